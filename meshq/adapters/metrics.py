@@ -56,6 +56,12 @@ EVENT_COUNTERS = {
         "Received calls for which this instance had to ask the caller for a start permit",
     ),
     "outbound_resent": ("outbound_resent", "Calls resent after a lost broker connection"),
+    "fast_path_sent": ("fast_path_sent", "Calls sent directly to an instance's own queue"),
+    "fast_path_fallback": (
+        "fast_path_fallbacks",
+        "Fast-path calls that were resent to the shared queue, by reason: returned, unroutable, retry or lost",
+    ),
+    "forged_call": ("forged_calls", "Calls dropped because they reached this instance's own queue as replies"),
     "expired": ("expired", "Messages not started because their deadline had passed"),
     "redelivered": ("redelivered", "Messages redelivered after their consumer was lost"),
     "requeued": ("requeued", "Messages returned to their queue, by reason: not-ready, selector or repeat (a retry)"),
@@ -84,7 +90,7 @@ EVENT_COUNTERS = {
     "broker_lost": ("broker_reconnects", "Times that the publishing connection to the broker was lost"),
 }
 """The counter name (without `meshq_` and `_total`) and the help text for each event."""
-EVENTS_WITH_REASON = frozenset({"requeued", "dead_lettered", "mirror_failed"})
+EVENTS_WITH_REASON = frozenset({"requeued", "dead_lettered", "mirror_failed", "fast_path_fallback"})
 
 
 MAX_LABEL_SETS = 2000

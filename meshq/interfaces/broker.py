@@ -99,6 +99,10 @@ class Delivery(Protocol):
     """The queue from which the message was delivered. A retry is sent to the same queue."""
 
     @property
+    def published_to(self) -> tuple[str, str]:
+        """The exchange and the routing key, for which the broker has checked the publisher's permissions."""
+
+    @property
     def can_settle(self) -> bool:
         """Whether `ack` and `requeue` still have an effect. False once the connection is lost."""
 
@@ -334,11 +338,13 @@ class Broker(Protocol):
             BrokerUnavailableError: The broker is unreachable, or a permission is missing.
         """
 
-    def open_reply_queue(self, service: str, instance: str, handler: ReplyHandler, inbox: int = 0) -> None:
+    def open_reply_queue(
+        self, service: str, instance: str, handler: ReplyHandler, call_keys: Sequence[str] = ()
+    ) -> None:
         """Request an exclusive reply queue for this instance, and pass its messages to `handler`.
 
-        Each connection gets a new queue. Its address is `reply_to`. If `inbox` is set, every such queue is also bound
-        with that `inbox_routing_key`.
+        Each connection gets a new queue. Its address is `reply_to`. Every such queue is also bound to the calls
+        exchange with the routing keys `call_keys`. Its messages need no acknowledgement.
         """
 
     @property

@@ -3,6 +3,8 @@
 Calls to the same topic made in one event-loop iteration are sent as one broker message at the end of the iteration. A
 call that cannot be sent is buffered for up to `MAX_BUFFER_SECONDS`, which is long enough to fail over to another broker
 node or to drain a full socket. If the broker may have lost a call, the call is resent, provided that a retry is safe.
+
+A message goes to the topic's shared queue, unless `FastPath` finds an instance for it.
 """
 
 import asyncio
@@ -15,6 +17,7 @@ from meshq.core.protocol.topology import reply_queue_from_key
 from meshq.core.streams import BodyStream
 from meshq.core.traffic.limits import MAX_BATCH_CALLS, get_call_batch_size, request_too_large, split_into_batches
 from meshq.interfaces import Publication
+from meshq.messaging.fast_path import FastPath
 from meshq.messaging.pending_calls import PendingCall, PendingCalls
 from meshq.messaging.sender import Sender
 
@@ -43,6 +46,7 @@ class CallBatcher:
         self._snapshot_source = sender.snapshots
         self._pending_calls = calls
         self._reject_call = reject
+        self.fast_path = FastPath(sender, calls, self.resend, reject)
         self._batches: dict[tuple[str, int], list[PendingCall]] = {}
         """Calls collected in this event-loop iteration, by (topic, remaining milliseconds)."""
         self._snapshot_for_batch_sizes = sender.snapshots.snapshot
@@ -78,6 +82,8 @@ class CallBatcher:
         )
         if is_batchable and self.can_send and self._get_batch_size(pending_call.route.topic) > 1:
             self._add_to_batch(pending_call)
+            return None
+        if self.can_send and self.fast_path.try_send([pending_call], pending_call.timeout_ms):
             return None
         return self._send(pending_call, pending_call.timeout_ms)
 
@@ -169,13 +175,14 @@ class CallBatcher:
         if problem is not None:
             self._reject_call(pending_call.id, problem)
 
-    def resend(self, message_id: str, previous_attempts: int) -> None:
-        """Resend a call with its remaining timeout, unless it has completed or expired.
+    def resend(self, message_id: str, previous_attempts: int, crash_count: int = 0) -> None:
+        """Resend a call to the shared queue with its remaining timeout, unless it has completed or expired.
 
         Args:
             message_id: The ID of the call.
             previous_attempts: 1 if an instance may have received the call, otherwise 0. It is added to the attempt
                 number, unless the call needs a start permit: that copy has no permit instead.
+            crash_count: How often an app has failed on the call, if an instance has reported that.
         """
         pending_call = self._pending_calls.get(message_id)
         if pending_call is None:
@@ -184,7 +191,7 @@ class CallBatcher:
         if remaining_ms <= 0:
             return
         if pending_call.native_properties is None:
-            request = pending_call.request._replace(remaining_ms=remaining_ms)
+            request = pending_call.request._replace(remaining_ms=remaining_ms, crash_count=crash_count)
             if request.permit is None:
                 request = request._replace(attempt=request.attempt + previous_attempts)
             elif previous_attempts:
@@ -226,11 +233,18 @@ class CallBatcher:
     def _add_to_batch(self, pending_call: PendingCall) -> None:
         """Add the call to a batch that is sent at the end of this event-loop iteration.
 
-        A batch contains only calls with the same topic and timeout, because the broker expires a message as a whole.
+        A batch contains only calls with the same topic and timeout, because the broker expires a message as a whole. On
+        the fast path, a full batch is sent at once. Otherwise each stage would be idle while the previous one works.
         """
         if not self._batches:
             asyncio.get_running_loop().call_soon(self._flush_batches)
-        self._batches.setdefault((pending_call.route.topic, pending_call.timeout_ms), []).append(pending_call)
+        route = pending_call.route
+        batch = self._batches.setdefault((route.topic, pending_call.timeout_ms), [])
+        batch.append(pending_call)
+        if route.fast_path and len(batch) >= self._get_batch_size(route.topic):
+            full_batch = batch.copy()
+            batch.clear()
+            self._send_in_batches(route.topic, full_batch, pending_call.timeout_ms)
 
     def _flush_batches(self, previous_call_count: int = 0) -> None:
         """Send the collected batches, unless they are still growing.
@@ -244,12 +258,14 @@ class CallBatcher:
             return
         batches, self._batches = self._batches, {}
         for (topic, remaining_ms), batch in batches.items():
-            still_pending_calls = [
-                pending_call for pending_call in batch if self._pending_calls.get(pending_call.id) is pending_call
-            ]
-            for batch_calls in split_into_batches(
-                still_pending_calls, lambda pending_call: len(pending_call.encoded_message), self._get_batch_size(topic)
-            ):
+            self._send_in_batches(topic, batch, remaining_ms)
+
+    def _send_in_batches(self, topic: str, calls: list[PendingCall], remaining_ms: int) -> None:
+        still_pending_calls = [call for call in calls if self._pending_calls.get(call.id) is call]
+        for batch_calls in split_into_batches(
+            still_pending_calls, lambda call: len(call.encoded_message), self._get_batch_size(topic)
+        ):
+            if not self.fast_path.try_send(batch_calls, remaining_ms):
                 self._send_batch(batch_calls, remaining_ms)
 
     def _send_batch(self, batch_calls: list[PendingCall], remaining_ms: int) -> None:

@@ -263,10 +263,11 @@ class Caller:
             return self._reject(call, call_id, problem, on_response, now)
         if remaining_ms <= 0:
             return self._reject(call, call_id, DEADLINE_PASSED_PROBLEM, on_response, now)
-        permit = None
+        permit, may_use_fast_path = None, route.fast_path and not call.key
         # A recovered call could be overtaken by the next call with its ordering key.
         if properties is None and not call.key and not is_idempotent_call(call.method, call.headers):
             permit = self.request_reply_client.permit_issuer.get_initial_permit(route.topic, remaining_ms, now)
+            may_use_fast_path = may_use_fast_path and permit is not None
         digest, sent_ms = None if permit is None else permit.digest, mesh_ms if call.accepts_stream else None
         request = self._build_request(
             call, call_id, route, mesh_ms + remaining_ms, remaining_ms, permit=digest, sent_ms=sent_ms
@@ -294,6 +295,7 @@ class Caller:
             properties,
             permit,
             is_timeout_extensible,
+            may_use_fast_path,
         )
         problem = self.request_reply_client.send(pending_call, has_full_timeout=remaining_ms == timeout_ms)
         if problem is not None:

@@ -56,7 +56,7 @@ class OutboundStreams:
 
     def cancel(self, pending_call: PendingCall) -> None:
         """Cancel a call that has left the table of pending calls without a reply. Call this before `forget`."""
-        self._remember_service(pending_call.call.address.service)
+        self.remember_service(pending_call.call.address.service)
         if (holder := self._holders.get(pending_call.id)) is not None and pending_call.id not in self._streams:
             self._send(pending_call.id, FrameType.RESET, holder)
 
@@ -85,7 +85,7 @@ class OutboundStreams:
             if frame.type is FrameType.CHECK:
                 self._send(frame.id, FrameType.WAITING, frame.address)
         elif frame.type in (FrameType.HEAD, FrameType.UPGRADE) or (frame.type is FrameType.ACK and body is not None):
-            self._remember_service(frame.address.service)
+            self.remember_service(frame.address.service)
             stream = self._streams[frame.id] = self.endpoint.open(frame.id, frame.address, _get_peer(frame.address))
             stream.on_head = partial(self._on_head, stream, body)
             stream.on_close = partial(self._on_close, frame.id, pending_call.route.topic)
@@ -123,7 +123,8 @@ class OutboundStreams:
             detail = f"the stream broke before the response, so the outcome of the call is unknown: {reason}"
             self._reject_call(call_id, Problem(Code.BAD_GATEWAY, detail, retryable=False))
 
-    def _remember_service(self, service: str) -> None:
+    def remember_service(self, service: str) -> None:
+        """Record that this instance may call the service."""
         if len(self._called_services) >= MAX_CALLED_SERVICES:
             self._called_services.clear()
         self._called_services.add(service)

@@ -7,6 +7,7 @@ from typing import Any, Generic, NamedTuple, TypeVar
 
 from meshq.core.delivery.decisions import is_safe_to_retry
 from meshq.core.delivery.permits import InitialPermit
+from meshq.core.errors import Code, Problem
 from meshq.core.http import HttpResponse
 from meshq.core.protocol.call import Call
 from meshq.core.protocol.message import Request
@@ -44,6 +45,8 @@ class PendingCall(NamedTuple):
     """The start permit with which the call was first sent; None if it uses no permits."""
     is_timeout_extensible: bool = False
     """Whether the timeout restarts whenever the upload of the request body makes progress."""
+    may_use_fast_path: bool = False
+    """Whether the route allows the fast path, and the call is either idempotent or has a `permit`."""
 
     @property
     def request(self) -> Request:
@@ -59,6 +62,17 @@ class PendingCall(NamedTuple):
         Always False for an external AMQP client, which might process the call twice.
         """
         return self.native_properties is None and is_safe_to_retry(self.request)
+
+
+def unknown_outcome(pending_call: PendingCall) -> Problem:
+    """Return the error for a non-idempotent call that could not be recovered."""
+    return Problem(
+        Code.BAD_GATEWAY,
+        f"an instance of {pending_call.call.address.service} or a broker connection was lost before this "
+        f"{pending_call.call.method} got its reply, so its outcome is unknown; it is not retried, because the app might "
+        "handle it twice (send an Idempotency-Key to allow retries)",
+        retryable=False,
+    )
 
 
 _MAX_EXTRA_STALE_HEAP_ENTRIES = 256

@@ -15,15 +15,16 @@ from meshq.core.delivery.permits import (
     RECOVERY_TIMEOUT_SECONDS,
     InitialPermit,
     build_initial_permit,
+    covers_permit,
 )
-from meshq.core.errors import Code, Problem
+from meshq.core.errors import Problem
 from meshq.core.protocol.message import PermitAction, PermitRecord
 from meshq.core.protocol.message_codec import encode
 from meshq.core.protocol.topology import CALLS_EXCHANGE, inbox_routing_key
 from meshq.core.traffic.limits import MAX_BATCH_REPLIES, split_into_batches
 from meshq.interfaces import Publication
 from meshq.messaging.call_batcher import CallBatcher
-from meshq.messaging.pending_calls import PendingCall, PendingCalls
+from meshq.messaging.pending_calls import PendingCall, PendingCalls, unknown_outcome
 from meshq.messaging.sender import Sender
 
 OVERDUE_SECONDS = 0.5
@@ -34,8 +35,6 @@ it in that time would have an unknown outcome. If the service is merely slow, th
 """
 OVERDUE_CHECK_INTERVAL_SECONDS = 0.05
 INQUIRY_INTERVAL_SECONDS = 0.5
-CLOCK_RATE_MARGIN = 1.01
-"""Allows for the different rates of two machines' monotonic clocks. NTP slews a clock by at most 0.05 %."""
 
 
 @dataclass(slots=True)
@@ -143,10 +142,7 @@ class PermitIssuer:
             permit.started_by = record.inbox
             if permit.fail_at is not None:
                 permit.fail_at = now + RECOVERY_TIMEOUT_SECONDS
-        elif (
-            record.action is PermitAction.RELEASE
-            and record.history_ms > (now - permit.issued_at) * 1000 * CLOCK_RATE_MARGIN
-        ):
+        elif record.action is PermitAction.RELEASE and covers_permit(record, now - permit.issued_at):
             permit.holders.remove(record.inbox)
             if permit.started_by == record.inbox:  # its app refused the connection
                 permit.started_by = 0
@@ -213,14 +209,3 @@ class PermitIssuer:
                 for batch in split_into_batches(records, lambda _: 0, MAX_BATCH_REPLIES):
                     body = b"".join(map(encode, batch))
                     self._broker.send(Publication(CALLS_EXCHANGE, key, body, batch[0].id, "reply", reply_to))
-
-
-def unknown_outcome(pending_call: PendingCall) -> Problem:
-    """Return the error for a non-idempotent call that could not be recovered."""
-    return Problem(
-        Code.BAD_GATEWAY,
-        f"an instance of {pending_call.call.address.service} or a broker connection was lost before this "
-        f"{pending_call.call.method} got its reply, so its outcome is unknown; it is not retried, because the app might "
-        "handle it twice (send an Idempotency-Key to allow retries)",
-        retryable=False,
-    )

@@ -19,8 +19,9 @@ from meshq.core.http import HttpResponse, get_error_code
 from meshq.core.interop import celery
 from meshq.core.interop.amqp_mapping import MissingFieldError, to_http_response
 from meshq.core.protocol.call import as_response
-from meshq.core.protocol.message import ErrorReply, Message, PermitAction, PermitRecord, Response, StreamFrame
+from meshq.core.protocol.message import ErrorReply, Message, PermitAction, PermitRecord, Request, Response, StreamFrame
 from meshq.core.protocol.message_codec import CONTENT_TYPE, DecodeError, decode
+from meshq.core.protocol.topology import fast_path_routing_key, inbox_routing_key
 from meshq.core.registry.instances import InstanceState, is_in_panic_mode
 from meshq.core.registry.load_reports import OutboundStats
 from meshq.core.registry.request_stats import add_sample
@@ -32,8 +33,8 @@ from meshq.interfaces import Delivery
 from meshq.messaging.call_batcher import CallBatcher
 from meshq.messaging.call_counts import CallCounts
 from meshq.messaging.outbound_streams import OutboundStreams
-from meshq.messaging.pending_calls import CallTableFullError, DeadlineTimer, PendingCall, PendingCalls
-from meshq.messaging.permit_issuer import PermitIssuer, unknown_outcome
+from meshq.messaging.pending_calls import CallTableFullError, DeadlineTimer, PendingCall, PendingCalls, unknown_outcome
+from meshq.messaging.permit_issuer import PermitIssuer
 from meshq.messaging.sender import Sender
 
 logger = logging.getLogger(__name__)
@@ -91,12 +92,18 @@ class RequestReplyClient:
         self._call_counts = CallCounts()
         # If each service has a broker user named after it, a reply's validated user-id authenticates the sender.
         self._verifies_sender = sender.broker.user == sender.service
-        sender.broker.open_reply_queue(sender.service, sender.instance, self, sender.inbox)
+        call_keys = [fast_path_routing_key(topic, sender.inbox) for topic in sender.served_topics]
+        if sender.inbox:
+            call_keys.append(inbox_routing_key(sender.service, sender.inbox))
+        sender.broker.open_reply_queue(sender.service, sender.instance, self, call_keys)
         self._batcher = CallBatcher(sender, self._pending_calls, self._reject)
+        self._fast_path = self._batcher.fast_path
+        self.on_fast_path_calls: Callable[[list[Message], Delivery], None] = lambda messages, delivery: None
+        """Receives the calls that arrive in this instance's reply queue."""
         self.permit_issuer = PermitIssuer(sender, self._pending_calls, self._batcher, self._reject)
         self.on_caller_records: Callable[[list[PermitRecord], Delivery], None] = lambda records, delivery: None
         """Receives the permit records that callers of this instance send to its reply queue."""
-        self.streams = OutboundStreams(sender, self._pending_calls, self._batcher.forget, self._on_head, self._reject)
+        self.streams = OutboundStreams(sender, self._pending_calls, self._on_stream_opened, self._on_head, self._reject)
         self.on_caller_frame: Callable[[StreamFrame, Delivery], None] = lambda frame, delivery: None
         """Receives the stream frames that callers of this instance send to its reply queue."""
 
@@ -209,6 +216,9 @@ class RequestReplyClient:
             logger.error("failed to decode the reply to call %s: %s; dropping it", correlation_id, error)
             self._metrics.count("undecodable")
             return
+        if isinstance(messages[0], Request):
+            self.on_fast_path_calls(messages, delivery)
+            return
         if isinstance(messages[0], PermitRecord) and messages[0].action in _CALLER_ACTIONS:
             self.on_caller_records([message for message in messages if isinstance(message, PermitRecord)], delivery)
             return
@@ -255,6 +265,8 @@ class RequestReplyClient:
         return Problem(Code.BAD_GATEWAY, detail, retryable=False).as_response()
 
     def on_unroutable(self, message_id: str) -> None:
+        if self._fast_path.on_unroutable(message_id):
+            return
         for call_id in self._batcher.pop_call_ids(message_id):
             pending_call = self._pending_calls.get(call_id)
             if pending_call is None:
@@ -286,7 +298,9 @@ class RequestReplyClient:
         """Start to recover a call whose request or reply may have been lost. Return False if that is not safe."""
         if self.streams.get(pending_call.id) is not None:  # the stream retransmits what was lost
             return True
-        if pending_call.permit is not None:
+        if self._fast_path.has_call(pending_call.id):
+            self._fast_path.on_connection_lost()
+        elif pending_call.permit is not None:
             self.permit_issuer.recover(pending_call)
         elif pending_call.can_resend:
             self._batcher.mark_for_resend(pending_call.id)
@@ -302,6 +316,7 @@ class RequestReplyClient:
                 self._reject(call_id, unknown_outcome(pending_call))
 
     def on_rejected(self, exchange: str, routing_key: str, reason: str) -> None:
+        routing_key = self._fast_path.get_shared_routing_key(routing_key)  # one permission covers both
         problem = self._sender.denials.add(exchange, routing_key, reason)
         for call_id, pending_call in self._batcher.get_sent_calls():
             if exchange == pending_call.destination.exchange and routing_key in ("", pending_call.destination.key):
@@ -321,7 +336,7 @@ class RequestReplyClient:
                 self._metrics.count("undecodable")
             elif self._verifies_sender and user_id != message.service:
                 self._metrics.count("forged_reply")
-            else:
+            elif not self._fast_path.on_record(message):
                 self.permit_issuer.on_record(message)
             return
         if (pending_call := self._pending_calls.get(message.id)) is not None:
@@ -344,10 +359,16 @@ class RequestReplyClient:
         if self.streams.get(message.id) is not None:  # it is about a copy: the instance that has the stream uses that
             self._metrics.count("late_reply")
             return
+        self._fast_path.forget(message.id, has_response=True)
         self._pop_call(message.id)
+        self.streams.remember_service(service)  # if the call is redelivered now, its next receiver gets a reset
         if self._load_shedders is not None:
             self._load_shedders[service].record_reply(pending_call.started_at, self._clock.monotonic())
         self._respond(pending_call, as_response(message, pending_call.call.method))
+
+    def _on_stream_opened(self, call_id: str) -> None:
+        self._batcher.forget(call_id)
+        self._fast_path.forget(call_id, has_response=True)
 
     def _on_head(self, reply: Response | ErrorReply, body: BodyStream | None) -> None:
         pending_call = self._pop_call(reply.id)
@@ -372,6 +393,7 @@ class RequestReplyClient:
         else:
             del self._pending_count_by_service[service]
         self._batcher.forget(pending_call.id)
+        self._fast_path.forget(pending_call.id)
         self.permit_issuer.forget(pending_call.id)
         self.streams.forget(pending_call.id)
 
@@ -414,7 +436,7 @@ class RequestReplyClient:
                 with suppress(CallTableFullError):
                     self._pending_calls.add(pending_call.id, deadline, len(pending_call.encoded_message), pending_call)
                     return
-        if self.permit_issuer.is_unaccounted_for(pending_call.id):
+        if self.permit_issuer.is_unaccounted_for(pending_call.id) or self._fast_path.is_unaccounted_for(pending_call):
             problem = unknown_outcome(pending_call)
         else:
             problem = Problem(Code.DEADLINE, self._describe_timeout(pending_call), retryable=pending_call.can_resend)

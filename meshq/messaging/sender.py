@@ -57,6 +57,8 @@ class Sender:
     tracer: Tracer | None = None
     inbox: int = 0
     """The `Instance.inbox` of a sidecar; 0 for a tool that receives no calls."""
+    served_topics: tuple[str, ...] = ()
+    """The topics whose calls this instance receives."""
     claim_check: ClaimCheck = field(default_factory=ClaimCheck)
     """Stores the bodies of large durable messages. The default has no object store."""
     denials: DenialCache = field(init=False)

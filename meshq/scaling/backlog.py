@@ -24,7 +24,7 @@ from meshq.core.protocol.topology import (
     parse_results_service,
 )
 from meshq.core.registry.instances import InstanceState
-from meshq.core.registry.load_reports import LoadReport, OutboundStats
+from meshq.core.registry.load_reports import InboundStats, LoadReport, OutboundStats
 from meshq.interfaces import QueueStats
 from meshq.scaling.subscriptions import AttributedStats
 from meshq.scaling.workloads import Workload
@@ -86,8 +86,8 @@ class MeshStats:
         """Request-reply call statistics by target topic and calling instance."""
         self.spooled_count_by_topic: Counter[str] = Counter()
         """Number of spooled messages by target topic."""
-        self.requeued_counts_by_topic: dict[str, dict[str, float]] = defaultdict(dict)
-        """Cumulative requeued request-reply calls by topic and instance, including draining instances."""
+        self.inbound_stats_by_topic: dict[str, dict[str, InboundStats]] = defaultdict(dict)
+        """The statistics of handled messages by topic and instance, including draining instances."""
         for queue in queues or ():
             self._add_queue(queue)
         for topic_name, queue in subscription_stats:
@@ -102,7 +102,7 @@ class MeshStats:
             self.call_stats_by_topic[topic_name][f"{service}/{instance_id} {topic_name}"] = counts
         for topic_name, stats in report.inbound_stats.items():
             if topic_name.rpartition(".v")[0] == service:
-                self.requeued_counts_by_topic[topic_name][f"{instance_id} {topic_name}"] = stats.requeued
+                self.inbound_stats_by_topic[topic_name][f"{instance_id} {topic_name}"] = stats
 
     def _add_queue(self, queue: QueueStats) -> None:
         name = parse_queue_name(queue.queue)
@@ -132,9 +132,14 @@ def count_shared_messages(
     if not queues and any(instance.state is InstanceState.READY for instance in workload.instances):
         return UNKNOWN_COUNTS
     queues += [mesh_stats.other_queues[name] for name in external_queues if name in mesh_stats.other_queues]
+    fast_path_counts = [
+        stats.fast_path_in_flight
+        for name in workload.served_topics
+        for stats in mesh_stats.inbound_stats_by_topic[name].values()
+    ]
     return SharedQueueCounts(
         _sum_if_known(queue.ready for queue in queues),
-        _sum_if_known(queue.in_flight for queue in queues),
+        _sum_if_known([*(queue.in_flight for queue in queues), *fast_path_counts]),
         None
         if any(queue.dequeued_total is None for queue in queues)
         else {queue.queue: queue.dequeued_total or 0.0 for queue in queues},

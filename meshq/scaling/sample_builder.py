@@ -35,6 +35,7 @@ class _WorkloadTotals:
     handled_counter: CounterSum = field(default_factory=CounterSum)
     failed_counter: CounterSum = field(default_factory=CounterSum)
     expired_counter: CounterSum = field(default_factory=CounterSum)
+    fast_path_counter: CounterSum = field(default_factory=CounterSum)
     requeued_counter: CounterSum = field(default_factory=CounterSum)
     dequeue_counter: DequeueCounter = field(default_factory=DequeueCounter)
     distribution: QueueDistribution = field(default_factory=QueueDistribution)
@@ -226,24 +227,28 @@ class SampleBuilder:
         totals.handled_counter.add({key: float(stats.handled) for key, stats in inbound_stats.items()})
         totals.failed_counter.add({key: float(stats.failed) for key, stats in inbound_stats.items()})
         totals.expired_counter.add({key: float(stats.expired) for key, stats in callers.items()})
-        totals.requeued_counter.add(
-            {key: n for name in workload.served_topics for key, n in mesh_stats.requeued_counts_by_topic[name].items()}
-        )
+        all_stats = {
+            key: stats
+            for name in workload.served_topics
+            for key, stats in mesh_stats.inbound_stats_by_topic[name].items()
+        }
+        totals.requeued_counter.add({key: float(stats.requeued) for key, stats in all_stats.items()})
+        totals.fast_path_counter.add({key: float(stats.fast_path_calls) for key, stats in all_stats.items()})
 
     def _count_dequeued(
         self, totals: _WorkloadTotals, counts: SharedQueueCounts, at: float, handled_count: float | None
     ) -> float | None:
         """Return the cumulative number of dequeued messages: those acknowledged, minus requeued, plus expired calls.
 
-        Expired request-reply calls are added because they are never acknowledged. Returns None until their count is
+        Expired and fast-path calls are added because they are never acknowledged. Returns None until their count is
         known, because adding them later would look like a burst of traffic.
         """
-        dequeued_count = totals.dequeue_counter.update(at, counts.dequeued, handled_count)
-        return (
-            None
-            if dequeued_count is None or not totals.expired_counter.has_readings
-            else dequeued_count + totals.expired_counter.total - totals.requeued_counter.total
-        )
+        fast_path_count = totals.fast_path_counter.total
+        handled_from_queues = None if handled_count is None else handled_count - fast_path_count
+        dequeued_count = totals.dequeue_counter.update(at, counts.dequeued, handled_from_queues)
+        if dequeued_count is None or not totals.expired_counter.has_readings:
+            return None
+        return dequeued_count + fast_path_count + totals.expired_counter.total - totals.requeued_counter.total
 
     def _get_oldest_report_time(
         self, workload: Workload, instance_reports: Mapping[str, LoadReport] | None, at: float

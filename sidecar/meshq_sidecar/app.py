@@ -23,6 +23,7 @@ from meshq.core.delivery.timeouts import DEFAULT_APP_TIMEOUT_SECONDS, AppTimeout
 from meshq.core.protocol.topology import is_partition_queue
 from meshq.core.registry.instances import InstanceLoad, InstanceState, Snapshot
 from meshq.core.traffic.adaptive_concurrency import INITIAL_LIMIT, AdaptiveConcurrencyLimit
+from meshq.core.traffic.limits import CALL_PREFETCH_FACTOR
 from meshq.core.traffic.memory_budget import ResponseBufferBudget
 from meshq.core.traffic.routing import get_awaited_topics
 from meshq.dns.resolv import DNS_PORT, filter_upstream_servers
@@ -51,7 +52,7 @@ from meshq_sidecar.api.status import SelfApi, SidecarStatus
 from meshq_sidecar.api.subscriptions import SubscriptionsApi
 from meshq_sidecar.drain import DrainController
 from meshq_sidecar.inbound.app_client import AppClient
-from meshq_sidecar.inbound.capacity import CALL_PREFETCH_FACTOR, CapacityController, CapacityThrottle, compute_prefetch
+from meshq_sidecar.inbound.capacity import CapacityController, CapacityThrottle, compute_prefetch
 from meshq_sidecar.inbound.durable.consumer_timeout import ConsumerTimeoutCheck
 from meshq_sidecar.inbound.durable.pipeline import DurablePipeline
 from meshq_sidecar.inbound.durable.result_writer import ResultWriter
@@ -204,6 +205,7 @@ class Sidecar:
             self._backlog_limiter,
             topic_usage,
             inbox=self._membership.inbox,
+            served_topics=self._served_topics,
             claim_check=self._claim_check,
         )
         sender.tracer = self._tracer
@@ -293,6 +295,7 @@ class Sidecar:
         )
         client, pipeline = self.caller.request_reply_client, self.request_reply_pipeline
         client.on_caller_records, client.on_caller_frame = pipeline.on_caller_records, pipeline.caller_monitor.on_frame
+        client.on_fast_path_calls = pipeline.on_fast_path_calls
         client.streams.endpoint.idle_timeout = pipeline.stream_endpoint.idle_timeout = settings.stream_idle_timeout
         self._result_writer = ResultWriter(
             self._store,

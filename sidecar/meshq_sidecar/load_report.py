@@ -2,7 +2,7 @@
 
 from dataclasses import dataclass
 
-from meshq.core.registry.load_reports import LoadReport, NotReadyStatus, truncate_report
+from meshq.core.registry.load_reports import InboundStats, LoadReport, NotReadyStatus, truncate_report
 from meshq.core.registry.request_stats import StatsRecorder, encode_window
 from meshq.core.traffic.routing import get_awaited_topics
 from meshq.interfaces import Clock
@@ -23,12 +23,16 @@ class LoadReporter:
         status = self.status
         slots = min(status.get_load().capacity, status.settings.app_max_open)
         slots = min(slots, status.drain_controller.durable_pipeline.long_jobs.concurrency_limit or slots)
-        count_unacked_streams = status.drain_controller.request_reply_pipeline.count_unacked_streams
+        pipeline = status.drain_controller.request_reply_pipeline
+        inbound_stats = dict.fromkeys(status.topics, InboundStats())
+        inbound_stats |= self.inbound_counters.get_stats_by_topic(self.clock.monotonic())
+        for topic, stats in inbound_stats.items():
+            inbound_stats[topic] = stats._replace(
+                unacked_streams=min(stats.open_streams, pipeline.count_unacked_streams(topic)),
+                fast_path_in_flight=pipeline.count_fast_path_calls(topic),
+            )
         report = LoadReport(
-            inbound_stats={
-                topic: stats._replace(unacked_streams=min(stats.open_streams, count_unacked_streams(topic)))
-                for topic, stats in self.inbound_counters.get_stats_by_topic(self.clock.monotonic()).items()
-            },
+            inbound_stats={topic: stats for topic, stats in inbound_stats.items() if any(stats)},
             outbound_stats=status.request_reply_client.get_stats_by_topic(),
             spooled_counts={}
             if status.spool_forwarder is None

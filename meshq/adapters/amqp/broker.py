@@ -35,6 +35,7 @@ from meshq.adapters.amqp.topology import (
 )
 from meshq.core.protocol import topology
 from meshq.core.protocol.declarations import (
+    Binding,
     DesiredTopology,
     Topology,
     base_topology,
@@ -59,6 +60,10 @@ from meshq.tasks import BackgroundTasks, call_logging_errors, resolve_future, wa
 
 logger = logging.getLogger(__name__)
 
+UNBIND_TIMEOUT_SECONDS = 2.0
+IN_TRANSIT_SECONDS = 0.1
+"""The time that a message which the broker has already routed may need to reach this client."""
+
 
 class ReplyQueue:
     """The exclusive reply queue of one instance.
@@ -67,19 +72,19 @@ class ReplyQueue:
         service: The service name.
         instance: The instance ID.
         handler: Receives the replies.
-        inbox: The instance's inbox number, or 0.
+        call_keys: The queue's routing keys on the calls exchange.
         on_lost: Called when the queue is lost, after `handler` has been notified.
     """
 
     def __init__(
-        self, service: str, instance: str, handler: ReplyHandler, inbox: int, on_lost: Callable[[], None]
+        self, service: str, instance: str, handler: ReplyHandler, call_keys: Sequence[str], on_lost: Callable[[], None]
     ) -> None:
         self.handler = handler
         self.routing_key = ""
         """The routing key for replies; "" while there is no reply queue."""
         self._service = service
         self._instance = instance
-        self._inbox = inbox
+        self._call_keys = call_keys
         self._on_lost = on_lost
 
     async def open(self, connection: FastConnection, declarer: TopologyDeclarer) -> None:
@@ -91,7 +96,7 @@ class ReplyQueue:
             TimeoutError: The broker did not respond.
         """
         epoch = topology.reply_epoch(secrets.token_hex(4), is_authenticated=declarer.user == self._service)
-        reply_topology = reply_queue_topology(self._service, self._instance, epoch, self._inbox)
+        reply_topology = reply_queue_topology(self._service, self._instance, epoch, self._call_keys)
         errors = await declarer.declare_all(reply_topology)
         if errors:
             raise ConnectionError(errors[0])
@@ -106,6 +111,17 @@ class ReplyQueue:
         await channel.consume(queue, auto_ack=True, exclusive=True)
         channel.pika_channel.add_on_cancel_callback(lambda _: self.mark_lost())
         self.routing_key = topology.reply_routing_key(self._service, self._instance, epoch)
+
+    async def stop_receiving_calls(self, connection: FastConnection | None, user: str) -> None:
+        """Make further calls unroutable, and wait for those in transit. Closing the connection would discard them."""
+        if connection is None or not (self.routing_key and self._call_keys):
+            return
+        queue = topology.reply_queue_from_key(self.routing_key)
+        bindings = tuple(Binding(topology.CALLS_EXCHANGE, queue, key) for key in self._call_keys)
+        with suppress(ChannelClosedError, TimeoutError):
+            async with asyncio.timeout(UNBIND_TIMEOUT_SECONDS):
+                await TopologyDeclarer(connection, user).unbind_all(Topology(bindings=bindings))
+            await asyncio.sleep(IN_TRANSIT_SECONDS)
 
     def mark_lost(self) -> None:
         """Notify the reply handler that the reply queue is gone. Calling this again has no effect."""
@@ -229,9 +245,10 @@ class AmqpBroker:
 
     async def close(self) -> None:
         publishers = self._publisher, self._external_publisher.publisher
-        await asyncio.gather(
-            *(publisher.wait_for_confirms(3.0) for publisher in publishers), self._consumer_manager.wait_stopped()
-        )
+        steps = [*(publisher.wait_for_confirms(3.0) for publisher in publishers), self._consumer_manager.wait_stopped()]
+        if self._reply_queue is not None:
+            steps.append(self._reply_queue.stop_receiving_calls(self._consume_connection.connection, self.user))
+        await asyncio.gather(*steps)
         await asyncio.gather(self._publish_connection.close(3.0), self._consume_connection.close(3.0))
         await self._tasks.close()
 
@@ -452,8 +469,10 @@ class AmqpBroker:
             self._browsers[queue] = QueueBrowser(connection, queue, self.user)
         return await self._browsers[queue].browse(max_messages)
 
-    def open_reply_queue(self, service: str, instance: str, handler: ReplyHandler, inbox: int = 0) -> None:
-        self._reply_queue = ReplyQueue(service, instance, handler, inbox, self._desired_state_changed.set)
+    def open_reply_queue(
+        self, service: str, instance: str, handler: ReplyHandler, call_keys: Sequence[str] = ()
+    ) -> None:
+        self._reply_queue = ReplyQueue(service, instance, handler, call_keys, self._desired_state_changed.set)
         self._desired_state_changed.set()
 
     @property

@@ -239,10 +239,10 @@ class FastConnection(AsyncioConnection):
 
     def _adapter_emit_data(self, data: bytes) -> None:
         if not self._write_buffer:
-            self._loop.call_soon(self._flush)
+            self._loop.call_soon(self.flush)
         self._write_buffer.append(data)
 
-    def _flush(self) -> None:
+    def flush(self) -> None:
         data = b"".join(self._write_buffer)
         self._write_buffer.clear()
         was_full, self._write_buffer_bytes = self._write_buffer_bytes >= WRITE_HIGH_WATER_BYTES, 0

@@ -86,6 +86,10 @@ class AmqpDelivery:
         self.user_id = user_id if is_user_id_trusted(queue, exchange, header) else ""
 
     @property
+    def published_to(self) -> tuple[str, str]:
+        return self._exchange.decode("latin-1"), self._routing_key.decode("latin-1")
+
+    @property
     def can_settle(self) -> bool:
         return self._settler is None or self._settler.is_open
 

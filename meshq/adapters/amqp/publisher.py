@@ -32,6 +32,7 @@ from meshq.adapters.amqp.confirm_timeout import (
 )
 from meshq.adapters.amqp.connection import FastConnection
 from meshq.adapters.amqp.frames import encode_publication, parse_header
+from meshq.core.protocol.topology import FAST_PATH_KIND
 from meshq.interfaces import Clock, Publication, PublishOutcome
 from meshq.tasks import call_logging_errors, wait_for_event
 
@@ -231,6 +232,11 @@ class Publisher:
             return self._external_publisher.send(publication)
         if publication.kind == "reply":
             self._write(publication, self._no_confirm_channel_number, mandatory=False)
+        elif publication.kind == FAST_PATH_KIND:
+            # A classic queue may nack a message that it has delivered, so resending it could duplicate a call.
+            self._write(publication, self._no_confirm_channel_number, mandatory=True)
+            assert self._connection is not None
+            self._connection.flush()  # the receiver can start while this process reads further calls
         elif publication[:2] in self._no_confirm_destinations or self._try_skip_confirms(publication[:2]):
             self._write(publication, self._no_confirm_channel_number, mandatory=True)
         else:  # Calls bypass the confirm window: the table of pending calls already limits their number.

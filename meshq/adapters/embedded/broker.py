@@ -26,7 +26,7 @@ from dataclasses import dataclass
 from functools import partial
 from pathlib import Path
 
-from meshq.adapters.embedded.delivery import BaseQueue, ConsumerState
+from meshq.adapters.embedded.delivery import BaseQueue, ConsumerState, EmbeddedDelivery
 from meshq.adapters.embedded.exchange import MessageRouter
 from meshq.adapters.embedded.log import EmbeddedStream, MemoryStreamStorage
 from meshq.adapters.embedded.messages import MessageManager
@@ -67,7 +67,7 @@ class EmbeddedBroker:
         self._hub = hub
         self._desired_topology = DesiredTopology(Topology())
         self._subscriptions: list[EmbeddedSubscription] = []
-        self._reply_config: tuple[str, str, ReplyHandler, int] | None = None
+        self._reply_config: tuple[str, str, ReplyHandler, Sequence[str]] | None = None
         self._state_callbacks: list[Callable[[BrokerState], None]] = []
         # For the current connection:
         self._connected = False
@@ -224,17 +224,19 @@ class EmbeddedBroker:
 
         return BrowseResult(list(consumer.unsettled_deliveries.values()), remaining_count, release)
 
-    def open_reply_queue(self, service: str, instance: str, handler: ReplyHandler, inbox: int = 0) -> None:
-        self._reply_config = (service, instance, handler, inbox)
+    def open_reply_queue(
+        self, service: str, instance: str, handler: ReplyHandler, call_keys: Sequence[str] = ()
+    ) -> None:
+        self._reply_config = (service, instance, handler, call_keys)
         if self._connected:
             self._consume_replies()
 
     def _consume_replies(self) -> None:
         if self._reply_config is None:
             return
-        service, instance, handler, inbox = self._reply_config
+        service, instance, handler, call_keys = self._reply_config
         epoch = reply_epoch(secrets.token_hex(4), is_authenticated=self.user == service)
-        reply_topology = reply_queue_topology(service, instance, epoch, inbox)
+        reply_topology = reply_queue_topology(service, instance, epoch, call_keys)
         self._hub.declare(reply_topology, self)
         self._reply_consumer = ConsumerState(UNLIMITED_PREFETCH, self._wrap_consumer(partial(_dispatch_reply, handler)))
         self._hub.router.consume(reply_topology.queues[0].name, self._reply_consumer, self)
@@ -261,7 +263,9 @@ class EmbeddedSubscription:
 
 
 def _dispatch_reply(handler: ReplyHandler, delivery: Delivery) -> None:
+    assert isinstance(delivery, EmbeddedDelivery)
     delivery.ack()
+    delivery.is_auto_acked = True
     handler.on_reply(delivery.message_id, delivery)
 
 

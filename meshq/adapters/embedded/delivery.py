@@ -161,10 +161,12 @@ class EmbeddedDelivery:
         self.priority = publication.priority
         self.user_id = entry.user
         self.queue = entry.queue.spec.name
+        self.published_to = publication.exchange, publication.routing_key
+        self.is_auto_acked = False
 
     @property
     def can_settle(self) -> bool:
-        return self.consumer is not None
+        return self.consumer is not None or self.is_auto_acked
 
     def properties(self) -> dict[str, Any]:
         publication = self.entry.publication

@@ -16,6 +16,7 @@ from hashlib import blake2b
 from typing import NamedTuple
 
 from meshq.core.names import parse_topic
+from meshq.core.protocol.message import PermitRecord
 from meshq.core.registry.instances import InstanceState, Snapshot
 
 RECOVERY_TIMEOUT_SECONDS = 10.0
@@ -25,6 +26,8 @@ It exceeds the time that an instance needs to leave a failed broker node and con
 """
 MAX_PERMIT_SECONDS = 30 * 60.0
 """The minimum time for which an instance remembers a release. A call with a longer timeout uses no permits."""
+CLOCK_RATE_MARGIN = 1.01
+"""Allows for the different rates of two machines' monotonic clocks. NTP slews a clock by at most 0.05 %."""
 
 
 class InitialPermit(NamedTuple):
@@ -38,6 +41,11 @@ class InitialPermit(NamedTuple):
 
 NO_HOLDERS = InitialPermit(b"", frozenset())
 """The permit of a call that every instance must claim."""
+
+
+def covers_permit(release: PermitRecord, permit_age_seconds: float) -> bool:
+    """Return whether the releasing instance would remember the call if it had started it during the permit's life."""
+    return release.history_ms > permit_age_seconds * 1000 * CLOCK_RATE_MARGIN
 
 
 def build_initial_permit(topic: str, snapshot: Snapshot) -> InitialPermit | None:

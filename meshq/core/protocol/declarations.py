@@ -31,7 +31,6 @@ from meshq.core.protocol.topology import (
     call_routing_key,
     dead_letter_queue,
     delayed_event_destination,
-    inbox_routing_key,
     key_queue,
     log_queue,
     partition_routing_key,
@@ -314,16 +313,15 @@ def log_topology(event_topic: str) -> Topology:
     return Topology(queues=(queue,), bindings=tuple(event_bindings(queue.name, event_topic)))
 
 
-def reply_queue_topology(service: str, instance: str, epoch: str, inbox: int = 0) -> Topology:
+def reply_queue_topology(service: str, instance: str, epoch: str, call_keys: Sequence[str] = ()) -> Topology:
     """Return the topology for an instance's reply queue.
 
     This is an exclusive classic queue, which is deleted when its connection closes. It stays nearly empty, because its
-    consumer receives all messages immediately. With an `inbox` number, it also receives the permit records of callers.
+    consumer receives all messages immediately. Callers reach it with the `call_keys` on the calls exchange.
     """
     queue = QueueSpec(reply_queue(service, instance, epoch), (OVERFLOW_DROP_HEAD,), durable=False, exclusive=True)
     bindings = [Binding(REPLIES_EXCHANGE, queue.name, reply_routing_key(service, instance, epoch))]
-    if inbox:
-        bindings.append(Binding(CALLS_EXCHANGE, queue.name, inbox_routing_key(service, inbox)))
+    bindings += [Binding(CALLS_EXCHANGE, queue.name, key) for key in call_keys]
     return Topology(queues=(queue,), bindings=tuple(bindings))
 
 

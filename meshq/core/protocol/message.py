@@ -200,6 +200,7 @@ class PermitAction(Enum):
     CLAIM_FIRST = "claim-first"  # the same, and the instance received the call's first delivery
     STARTED = "started"  # the call is in flight, or has a granted permit and waits for capacity
     RELEASE = "release"  # the instance has not started the call, and never will with this permit
+    RETURN = "return"  # the instance hands back a fast-path call. `number` is its crash count if the app failed
     # from the caller to an instance
     GRANT = "grant"
     DENY = "deny"  # the instance must drop its copy of the call

@@ -96,7 +96,7 @@ otherwise deliver with an empty body. Such a release could not have carried that
       a   word  action, as in PermitAction
       s   word  the called service
       b   uint  the inbox number of the called instance
-      n   uint  the number of the permit, default 0
+      n   uint  the number of the permit, default 0. In a return: the crash count, if the app failed on the call
       h   uint  release: for how many milliseconds back the instance remembers all calls that it started, default 0
     stream frame (docs/internals/streaming.md); its payload is body data, or the record of a response or error reply
       a   word  type, as in FrameType

@@ -17,6 +17,8 @@ DEAD_LETTER_EXCHANGE = "meshq.dead"
 DELAY_EXCHANGE = "meshq.delay"
 RETURN_EXCHANGE = "meshq.return"
 LOST_QUEUE = "meshq.lost"
+FAST_PATH_KIND = "fast-path"
+"""The AMQP `type` of a message to a `fast_path_routing_key`. It is published at once, and never confirmed or resent."""
 CONSUMER_TAG = "meshq"
 """The consumer tag of every sidecar consumer. It can be constant because each consumer has its own channel."""
 
@@ -83,6 +85,11 @@ def inbox_routing_key(service: str, inbox: int) -> str:
     at least `PARTITION_COUNT`.
     """
     return partition_routing_key(f"{service}.v0", max(inbox, PARTITION_COUNT))
+
+
+def fast_path_routing_key(topic: str, inbox: int) -> str:
+    """Return the routing key on the calls exchange for fast-path calls to one instance, like `inbox_routing_key`."""
+    return partition_routing_key(topic, max(inbox, PARTITION_COUNT))
 
 
 def call_routing_key(topic: str) -> str:

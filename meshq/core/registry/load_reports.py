@@ -60,6 +60,10 @@ class InboundStats(NamedTuple):
     """The number of streamed responses that are open now."""
     unacked_streams: int = 0
     """The number of those whose call is not acknowledged yet, so that the broker still counts it as in flight."""
+    fast_path_calls: int = 0
+    """The number of finished calls that arrived on the fast path, and that no queue's counters include."""
+    fast_path_in_flight: int = 0
+    """The number of such calls that are in flight now."""
 
 
 class OutboundStats(NamedTuple):
@@ -204,8 +208,7 @@ def decode_report(packed_report: bytes) -> LoadReport:
                     _decode_text,
                     _decode_count,
                     _decode_seconds,
-                    _decode_count,
-                    _decode_count,
+                    *[_decode_count] * 4,
                 )
             ),
         ),

@@ -99,6 +99,11 @@ MAX_BATCH_BYTES = 64 * 1024
 MAX_BATCH_REPLIES = 50
 """The maximum number of replies or results in a batch."""
 MAX_BATCH_CALLS = 16
+CALL_PREFETCH_FACTOR = 4
+"""Maximum number of request-reply calls that an instance holds per concurrency slot.
+
+With more, calls would wait in one sidecar while other instances are idle.
+"""
 BATCH_CAPACITY_DIVISOR = 4
 """A batch of calls holds at most the receiving instance's concurrency limit divided by this number.
 

@@ -114,6 +114,7 @@ class Route(NamedTuple):
     """The topic that must be scaled up from zero, or "". The call is then reported to the autoscaling service."""
     worker: ExternalWorker | None = None
     """The external AMQP client that receives these calls, if any. `topic` is then the service name."""
+    fast_path: bool = False
 
 
 @dataclass(frozen=True, slots=True)
@@ -345,6 +346,7 @@ def _build_route(
         policy.timeout_ms,
         _build_mirror_route(service, policy, major),
         _get_topic_to_activate(service, major),
+        fast_path=policy.fast_path,
     )
 
 

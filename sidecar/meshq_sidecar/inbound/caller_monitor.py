@@ -133,7 +133,8 @@ class CallerMonitor:
         return not (
             now < job.confirmed_until
             or now < self._unresponsive_until.get(job.reply_to, 0.0)
-            or (request.permit == b"" and not job.permit_number)  # its claim for a permit is a check too
+            # A claim for a permit is a check too.
+            or (request.permit == b"" and not (job.permit_number or job.source.is_fast_path))
             or not job.delivery.can_settle
             or is_expired(
                 get_remaining_ms(request, clock.mesh_ms(), clock.is_synchronized, int((now - job.received_at) * 1000))

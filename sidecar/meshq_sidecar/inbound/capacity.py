@@ -12,6 +12,7 @@ from collections.abc import Callable
 from typing import Protocol
 
 from meshq.core.delivery.timeouts import CONSUMER_TIMEOUT_MARGIN_SECONDS
+from meshq.core.traffic.limits import CALL_PREFETCH_FACTOR
 from meshq.interfaces import Clock
 from meshq_sidecar.inbound.app_client import AppClient
 from meshq_sidecar.inbound.intake_budget import IntakeBudget
@@ -77,11 +78,6 @@ DURABLE_PREFETCH_FACTOR = 8
 
 A quorum queue delivers more messages only after its members have stored the acknowledgements. Without a large prefetch,
 a fast app would be idle during that time.
-"""
-CALL_PREFETCH_FACTOR = 4
-"""Maximum prefetch of request-reply calls per concurrency slot.
-
-With a larger prefetch, calls would wait in this sidecar while other instances are idle.
 """
 MAX_PREFETCH_SECONDS = 1.0
 """Maximum amount of work to prefetch, in seconds of the app's processing time."""

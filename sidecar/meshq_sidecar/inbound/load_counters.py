@@ -23,6 +23,8 @@ class _TopicCounters:
     handled_at_last_failure: int = 0
     stream_seconds: float = 0.0
     open_streams: int = 0
+    unacked_streams: int = 0
+    fast_path_count: int = 0
 
 
 class InboundCounters:
@@ -59,6 +61,9 @@ class InboundCounters:
     def record_requeue(self, topic: str) -> None:
         """Count a request-reply call that was returned to its queue."""
         self._counters_by_topic[topic].requeued_count += 1
+
+    def record_fast_path_call(self, topic: str) -> None:
+        self._counters_by_topic[topic].fast_path_count += 1
 
     def record_retry(self, topic: str, due_at: float) -> None:
         """Count a retry that waits in the broker's delay queues until `due_at` (monotonic seconds)."""

@@ -52,6 +52,7 @@ class PermitHolder:
         context: The dependencies of the inbound pipelines.
         running_jobs: A live view of the calls that are in flight.
         waiting_jobs: A live view of the calls that wait for capacity.
+        fast_path_jobs: A live view of the unfinished calls that arrived on the fast path.
         completed_calls: The calls that have left `running_jobs` or were rejected, by attempt key.
         replies: Resends recent replies.
         on_granted: Called with a job whose claim was granted.
@@ -63,6 +64,7 @@ class PermitHolder:
         context: InboundContext,
         running_jobs: Collection[Job],
         waiting_jobs: Collection[Job],
+        fast_path_jobs: Collection[Job],
         completed_calls: RecentMessages,
         replies: ReplyBatcher,
         on_granted: Callable[[Job], None],
@@ -72,6 +74,7 @@ class PermitHolder:
         self._clock = context.clock
         self._running_jobs = running_jobs
         self._waiting_jobs = waiting_jobs
+        self._fast_path_jobs = fast_path_jobs
         self._completed_calls = completed_calls
         self._replies = replies
         self._on_granted = on_granted
@@ -100,7 +103,7 @@ class PermitHolder:
         """Return whether this instance has a valid permit for a call that needs one."""
         if self._fences and job.permit_number <= self._fences.get(_get_key(job), (-1, 0.0))[0]:
             return False
-        if job.permit_number or job.request.permit in self._known_digests:
+        if job.permit_number or job.source.is_fast_path or job.request.permit in self._known_digests:
             return True
         topic, snapshot = job.source.topic, self._context.snapshots.snapshot
         if self._checked_snapshots.get(topic) is not snapshot:
@@ -128,6 +131,12 @@ class PermitHolder:
         if number:
             self._release(job.request.id, number, job.sender, job.reply_to)
 
+    def hand_back(self, job: Job, crash_count: int) -> None:
+        """Return a fast-path call to its caller. `crash_count` is 0 unless the app has failed on it."""
+        if job.reply_to:
+            service, inbox = self._context.identity.service, self._context.inbox
+            self._send(PermitRecord(job.request.id, PermitAction.RETURN, service, inbox, crash_count), job.reply_to)
+
     def on_records(self, records: Sequence[PermitRecord], sender: SenderIdentity, reply_to: str) -> None:
         """Handle the records of a caller whose current reply address is `reply_to`."""
         inquiries = []
@@ -153,7 +162,7 @@ class PermitHolder:
         granted_jobs = [
             job for job in self._waiting_jobs if job.permit_number and job.delivery.can_settle and self.may_start(job)
         ]
-        running_jobs = {_get_key(job): job for job in (*granted_jobs, *self._running_jobs)}
+        running_jobs = {_get_key(job): job for job in (*granted_jobs, *self._fast_path_jobs, *self._running_jobs)}
         completed_ids = set()
         for inquiry in inquiries:
             if (job := running_jobs.get((sender.name, inquiry.id))) is not None:

@@ -53,6 +53,8 @@ class QueueSource(NamedTuple):
     """
     timeout: float | None = None
     """The subscription's own app timeout, in seconds."""
+    is_fast_path: bool = False
+    """Whether the calls bypass `queue`, and arrive in this instance's reply queue without acknowledgements."""
 
     @property
     def enforces_delivery_limit(self) -> bool:

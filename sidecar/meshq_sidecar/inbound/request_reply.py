@@ -10,6 +10,8 @@ caller (see `permit_holder`).
 
 A call that has a stream (see `streams`) is in flight until the stream has closed, and is never retried.
 
+A call that arrives on the fast path (see `fast_path`) is handed back to its caller wherever another is republished.
+
 No caller waits for the reply to a mirrored call. If it fails, it is counted and never retried.
 """
 
@@ -35,8 +37,13 @@ from meshq.core.delivery.poison_requests import PoisonRequestDetector
 from meshq.core.errors import CODE_INFO, Code, Problem
 from meshq.core.http import FailureKind, HttpResponse, RequestFailure, filter_response_headers, get_header
 from meshq.core.protocol import topology
-from meshq.core.protocol.message import ErrorReply, PermitRecord, Request, Response, is_valid_message_id
-from meshq.core.protocol.message_codec import UnsupportedWireVersionError, encode_error_reply, encode_response
+from meshq.core.protocol.message import ErrorReply, Message, PermitRecord, Request, Response, is_valid_message_id
+from meshq.core.protocol.message_codec import (
+    DecodeError,
+    UnsupportedWireVersionError,
+    encode_error_reply,
+    encode_response,
+)
 from meshq.core.selectors import Selector
 from meshq.core.streams import BodyStream
 from meshq.core.traffic.limits import MESSAGE_GROWTH_MARGIN_BYTES
@@ -46,6 +53,7 @@ from meshq.messaging.streams import BODY_TOO_LARGE_ERROR, StreamEndpoint
 from meshq.tasks import noop
 from meshq_sidecar.inbound.batch_delivery import share_delivery
 from meshq_sidecar.inbound.caller_monitor import CallerMonitor
+from meshq_sidecar.inbound.fast_path import FastPathGate
 from meshq_sidecar.inbound.golden_metrics import record_request
 from meshq_sidecar.inbound.idempotency import KEY_REUSED_PROBLEM, ClaimResult, ClaimToken, StoredResponse
 from meshq_sidecar.inbound.identity import SenderIdentity
@@ -83,10 +91,17 @@ class RequestReplyPipeline(InboundPipeline[Job, SettlementDecision]):
     def __init__(self, context: InboundContext, topics: tuple[str, ...], prefetch: int, max_stream_body: int) -> None:
         super().__init__(context)
         self._queue_sources = [QueueSource(topology.call_queue(topic), topic) for topic in topics]
+        self._fast_path_sources = {
+            (topology.CALLS_EXCHANGE, topology.fast_path_routing_key(source.topic, context.inbox)): source._replace(
+                is_fast_path=True
+            )
+            for source in self._queue_sources
+        }
         self._prefetch = 0
         self._is_app_ready = False
         self._subscriptions: list[ConsumerHandle] = []
         self._waiting_jobs: deque[Job] = deque()
+        self._fast_path = FastPathGate(context, self._waiting_jobs, self._requeue_overdue_calls, self._on_stall_change)
         self._poison_detector = PoisonRequestDetector()
         self._poison_suspect_timer: asyncio.TimerHandle | None = None
         """While this timer runs, other calls take priority over suspected poison requests."""
@@ -103,6 +118,7 @@ class RequestReplyPipeline(InboundPipeline[Job, SettlementDecision]):
             context,
             self._running_jobs,
             self._waiting_jobs,
+            self._fast_path.jobs,
             self._recently_replied_calls,
             self._reply_batcher,
             self._on_permit_granted,
@@ -135,6 +151,10 @@ class RequestReplyPipeline(InboundPipeline[Job, SettlementDecision]):
 
     def count_unacked_streams(self, topic: str) -> int:
         return self._streams.count_unacked(topic)
+
+    def count_fast_path_calls(self, topic: str) -> int:
+        """Return how many fast-path calls to the topic the broker would count as in flight, if it knew them."""
+        return sum(job.source.topic == topic and not self._streams.is_acked(job) for job in self._fast_path.jobs)
 
     # --- consumer lifecycle -------------------------------------------------------------------------------------------
 
@@ -185,11 +205,25 @@ class RequestReplyPipeline(InboundPipeline[Job, SettlementDecision]):
         self._reply_batcher.on_broker_state(state)
 
     def _start_consumers(self) -> None:
-        if self._is_app_ready and self._prefetch and not self._subscriptions and not self._intake_budget.is_full:
+        is_blocked = self._intake_budget.is_full or self._fast_path.is_stalled
+        if self._is_app_ready and self._prefetch and not self._subscriptions and not is_blocked:
+            self._fast_path.expect_backlog()
             self._subscriptions = [
                 self._broker.subscribe(source.queue, self._prefetch, partial(self._on_delivery, source))
                 for source in self._queue_sources
             ]
+
+    def _on_stall_change(self) -> None:
+        if self._fast_path.is_stalled:
+            self._cancel_consumers()
+            self._requeue_excess_calls(0)
+        self._start_consumers()
+
+    def _requeue_overdue_calls(self, jobs: list[Job]) -> None:
+        for job in jobs:
+            self._waiting_jobs.remove(job)
+            self._requeue_or_reject(job)
+        self._on_checked()  # a slot may have been reserved for one of them
 
     def _cancel_consumers(self) -> None:
         subscriptions, self._subscriptions = self._subscriptions, []
@@ -224,14 +258,26 @@ class RequestReplyPipeline(InboundPipeline[Job, SettlementDecision]):
 
     def _on_delivery(self, source: QueueSource, delivery: Delivery) -> None:
         try:
-            self._decode_and_admit(source, delivery)
+            self._admit_messages(source, decode_delivery(delivery, source), delivery)
         except UnsupportedWireVersionError as version_error:
             self._reject_unsupported_version(source, delivery, version_error)
         except Exception as error:  # noqa: BLE001 - it is logged with the dead letter
             self._settler.dead_letter_undecodable(delivery, source, error)
 
-    def _decode_and_admit(self, source: QueueSource, delivery: Delivery) -> None:
-        requests = [parse_request(message, source) for message in decode_delivery(delivery, source)]
+    def on_fast_path_calls(self, messages: list[Message], delivery: Delivery) -> None:
+        """Handle calls from this instance's reply queue, unless they got there with the permission to reply."""
+        source = self._fast_path_sources.get(delivery.published_to)
+        if source is None:
+            self._metrics.count("forged_call")
+            return
+        try:
+            self._admit_messages(source, messages, delivery)
+        except DecodeError as error:
+            logger.error("dropping an invalid call from the fast path: %s", error)
+            self._metrics.count("undecodable")
+
+    def _admit_messages(self, source: QueueSource, messages: list[Message], delivery: Delivery) -> None:
+        requests = [parse_request(message, source) for message in messages]
         is_memory_reserved = bool(self._subscriptions) and self._intake_budget.try_reserve(delivery)
         if self._subscriptions and not is_memory_reserved:
             delivery = self._intake_budget.defer_settlement(delivery)
@@ -239,10 +285,15 @@ class RequestReplyPipeline(InboundPipeline[Job, SettlementDecision]):
         for request, selector in requests:
             sender = self._identify_sender(request, delivery)
             job = Job(source, shared_delivery, request, selector, sender, self._clock.monotonic())
-            if is_memory_reserved:
+            if not source.is_fast_path:
+                self._fast_path.on_shared_call(job)
+            if is_memory_reserved and (not source.is_fast_path or self._admits_fast_path_call(job)):
                 self.admit(job)
-            else:  # the call was in transit when consuming stopped, or the intake memory budget is exhausted
+            else:  # this instance is full, or the call was in transit when consuming stopped
                 self.requeue_unstarted(job)
+
+    def _admits_fast_path_call(self, job: Job) -> bool:
+        return not self._streams.is_near_limit and self._fast_path.try_admit(job)
 
     def _reject_unsupported_version(
         self, source: QueueSource, delivery: Delivery, version_error: UnsupportedWireVersionError
@@ -356,6 +407,7 @@ class RequestReplyPipeline(InboundPipeline[Job, SettlementDecision]):
         else:
             self._waiting_jobs.append(job)
             self._app_client.limiter.dispatch()
+            self._fast_path.on_waiting()
 
     def _is_poison_suspect(self, job: Job) -> bool:
         return (
@@ -484,7 +536,10 @@ class RequestReplyPipeline(InboundPipeline[Job, SettlementDecision]):
             if job.request.streamed_body is not None:
                 job.request_body = self._streams.create_request_body(job, is_hashed=job.idempotency_claim is not None)
             self.caller_monitor.on_started()
+            self._fast_path.on_started(now)
             super()._send_to_app(job)
+        elif job.source.is_fast_path:  # this instance has released the call, so the caller has sent another copy
+            self._on_job_done(job)
         elif job.reply_to:
             self._permit_holder.claim(job)
         else:
@@ -680,6 +735,12 @@ class RequestReplyPipeline(InboundPipeline[Job, SettlementDecision]):
             self._republish(job, Republish(job.request, RepublishReason.NOT_READY))
 
     def _republish(self, job: Job, decision: Republish) -> None:
+        if job.source.is_fast_path:
+            self._fast_path.jobs.discard(job)
+            is_retry = decision.reason is RepublishReason.RETRY
+            self._permit_holder.hand_back(job, decision.request.crash_count if is_retry else 0)
+            self._on_job_done(job)
+            return
         self._metrics.count(f"requeued:{decision.reason.value}")
         if not job.delivery.can_settle:
             self._abandon(job)
@@ -705,6 +766,9 @@ class RequestReplyPipeline(InboundPipeline[Job, SettlementDecision]):
     def _on_job_done(self, job: Job) -> None:
         """Release a job's resources after its delivery was settled or replaced by a redelivery."""
         self._release_idempotency_claim(job)
+        if job in self._fast_path.jobs:
+            self._fast_path.jobs.remove(job)
+            self._app_client.inbound_counters.record_fast_path_call(job.source.topic)
         if job.accepts_stream:
             self.caller_monitor.forget(job)
             if job.request_body is not None:

@@ -80,6 +80,14 @@ class InboundStreams:
         self._max_acked_jobs = max_calls
         self._ack_responding_jobs()
 
+    @property
+    def is_near_limit(self) -> bool:
+        """Whether further streams would occupy the prefetch."""
+        return bool(self._unacked_responding_jobs)
+
+    def is_acked(self, job: Job) -> bool:
+        return job in self._acked_jobs
+
     def count_unacked(self, topic: str) -> int:
         """Return how many of the topic's calls are left unacknowledged although their response has started."""
         return sum(job.source.topic == topic for job in self._unacked_responding_jobs)

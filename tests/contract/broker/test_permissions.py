@@ -215,7 +215,7 @@ OWN_TOPOLOGIES = {
     "another major": service_topology("orders.v2"),
     "results": results_topology("orders"),
     "route lookups": declarations.route_lookup_topology("orders", "a", "1"),
-    "replies": reply_queue_topology("orders", "a", "1", 2**52),
+    "replies": reply_queue_topology("orders", "a", "1", [f"orders.v{major}.key.{2**52}" for major in (0, 1)]),
     "shared": subscription_topology("orders", "paid", PAID),
     "exclusive": subscription_topology("orders", "one", PAID, SubscriptionMode.EXCLUSIVE),
     "a pattern": subscription_topology("orders", "all", "payments.*.v1"),

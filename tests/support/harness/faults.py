@@ -324,9 +324,11 @@ class BrokerProxy:
         if self._pod.running:
             self._reconnecting = asyncio.ensure_future(self.open())
 
-    def open_reply_queue(self, service: str, instance: str, handler: ReplyHandler, inbox: int = 0) -> None:
+    def open_reply_queue(
+        self, service: str, instance: str, handler: ReplyHandler, call_keys: Sequence[str] = ()
+    ) -> None:
         self._reply_handler = handler
-        self._client.open_reply_queue(service, instance, handler, inbox)
+        self._client.open_reply_queue(service, instance, handler, call_keys)
 
     def _is_denied(self, publication: Publication) -> bool:
         exchange, key = publication.exchange, publication.routing_key

@@ -295,7 +295,7 @@ class Harness:
 
     async def depth(self, queue: str) -> QueueDepth:
         """Return the message counts of a queue such as `meshq.orders.v1.work`, after pending acknowledgements."""
-        await asyncio.sleep(0.1)  # acknowledgements are batched for up to 50 ms
+        await asyncio.sleep(0.05 if self.virtual else 0.1)  # acknowledgements are batched for up to 50 ms
         (stats,) = await (await self.broker_client()).stats([queue])
         return QueueDepth(stats.ready or 0, stats.in_flight or 0)
 

@@ -427,12 +427,11 @@ async def test_undecodable_and_duplicate_replies_are_counted_and_dropped(harness
     request = await orders.app.next_request()
 
     await publish_reply(harness, checkout, reply(request.id), body=b"garbage")
-    await publish_reply(harness, checkout, sent_requests(checkout)[0])
     for status in (201, 202, 203):
         await publish_reply(harness, checkout, reply(request.id, status))
 
     assert (await call).status == 201
-    assert await checkout.metric("meshq_undecodable_replies_total") == 2
+    assert await checkout.metric("meshq_undecodable_replies_total") == 1
     assert await checkout.metric("meshq_late_replies_total") == 2
     assert await checkout.metric("meshq_outbound_requests_total") == 1
 

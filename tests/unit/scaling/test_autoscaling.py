@@ -39,7 +39,7 @@ async def desired_during(harness: Harness, seconds: int, topic: str = "orders.v1
 
 
 async def start_work(checkout: Pod, kind: str, address: str = "orders") -> None:
-    if kind == "request-reply":
+    if kind in ("request-reply", "fast path"):
         checkout.call(address, headers={"Meshq-Timeout": "10m"})
     elif kind == "event":
         await checkout.publish("cart.closed@1")
@@ -59,16 +59,17 @@ async def complete_one(checkout: Pod, orders: Pod, seconds: float) -> None:
     request.respond(200)
 
 
-@pytest.mark.parametrize("kind", ["request-reply", "durable", "ordered", "event"])
+@pytest.mark.parametrize("kind", ["request-reply", "fast path", "durable", "ordered", "event"])
 async def test_service_scales_to_zero_only_after_its_long_request_ends_and_the_idle_time_passes(
     harness: Harness, kind: str
 ) -> None:
     orders = await start_orders(harness, MESHQ_ORDERED="1", MESHQ_SUBSCRIBE="closed:cart.closed@1=/closed")
     checkout = await harness.start_client("checkout")
-    await harness.set_route("orders", scale=IDLE)
-    await complete_one(checkout, orders, 0.1)
+    await harness.set_route("orders", scale=IDLE, fastPath=kind == "fast path")
+    await complete_one(checkout, orders, 0.5)
     await start_work(checkout, kind)
     request = await orders.app.next_request()
+    await asyncio.sleep(6)  # a heartbeat
 
     assert await desired_during(harness, 60) == [1]
     row = await signal(harness)
@@ -78,6 +79,28 @@ async def test_service_scales_to_zero_only_after_its_long_request_ends_and_the_i
     request.respond(200)
     assert await desired_during(harness, 20) == [1]
     assert await desired_during(harness, 15) == [1, 0]
+
+
+@pytest.mark.parametrize("fast_path", [False, True])
+async def test_request_reply_calls_count_as_arrivals(harness: Harness, fast_path: bool) -> None:
+    orders, checkout = await start_orders(harness), await harness.start_client("checkout")
+    await harness.set_route("orders", fastPath=fast_path)
+    orders.app.respond_with(after=0.2)
+    await signal(harness)
+    for _ in range(30):
+        await checkout.call("orders")
+    await asyncio.sleep(15)
+    assert (await signal(harness))["counts"]["arrived"] == 30
+
+
+async def test_fast_path_call_of_a_lost_instance_does_not_keep_the_service_busy(harness: Harness) -> None:
+    orders, checkout = await start_orders(harness), await harness.start_client("checkout")
+    await harness.set_route("orders", scale=IDLE, fastPath=True)
+    await complete_one(checkout, orders, 0.5)
+    checkout.call("orders", "POST /")
+    await asyncio.sleep(6)
+    await orders.kill()
+    assert (await desired_during(harness, 120))[-1] == 0
 
 
 async def test_message_in_flight_at_a_draining_instance_keeps_the_service_from_being_idle(harness: Harness) -> None:

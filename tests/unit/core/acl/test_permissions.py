@@ -25,7 +25,9 @@ from tests.support.subscriptions import subscription_topology
 FULL_TOPOLOGY = (
     service_topology("orders.v1", ordered=True)
     + results_topology("orders")
-    + reply_queue_topology("orders", "orders-7d9f-k3m2qa", "0f1e2d3c", 2**52)
+    + reply_queue_topology(
+        "orders", "orders-7d9f-k3m2qa", "0f1e2d3c", [f"orders.v{major}.key.{2**52}" for major in (0, 1)]
+    )
     + subscription_topology("orders", "paid", "payments.settled.v1")
     + subscription_topology("orders", "one", "payments.*.v1", SubscriptionMode.EXCLUSIVE)
     + subscription_topology("orders", "all", "#.v1")

@@ -1,0 +1,220 @@
+"""With `fastPath`, calls bypass the shared queue while an instance has capacity, and keep all their guarantees."""
+
+import asyncio
+
+import pytest
+
+from meshq.core.protocol.message import Request
+from meshq.core.protocol.message_codec import encode_request
+from meshq.core.protocol.topology import CALLS_EXCHANGE, REPLIES_EXCHANGE
+from meshq.interfaces import Publication
+from tests.support.harness import Harness, Pod
+
+SHARED_KEY = "orders.v1.call"
+
+
+async def start_mesh(harness: Harness, instance_count: int = 1, **settings: str) -> tuple[Pod, list[Pod]]:
+    instances = [await harness.start("orders", **settings) for _ in range(instance_count)]
+    shop = await harness.start_client("shop")
+    await harness.set_route("orders", fastPath=True)
+    await asyncio.sleep(1)  # an instance that has just begun to consume expects a backlog
+    return shop, instances
+
+
+def count_shared_calls(caller: Pod) -> int:
+    return sum(publication.routing_key == SHARED_KEY for publication in caller.broker.published)
+
+
+def get_busy_first(instances: list[Pod]) -> list[Pod]:
+    return sorted(instances, key=lambda instance: not instance.app.in_flight)
+
+
+@pytest.mark.parametrize("method", ["GET", "POST"])
+async def test_call_bypasses_the_shared_queue_and_is_counted(harness: Harness, method: str) -> None:
+    shop, (orders,) = await start_mesh(harness)
+    call = shop.call("orders", f"{method} /", headers={"Meshq-Timeout": "1m"})
+    request = await orders.app.next_request()
+    await asyncio.sleep(30)  # a slow call is not mistaken for a lost one
+    request.respond(201)
+    assert (await call).status == 201
+    assert (request.headers["Meshq-Caller"], len(orders.app.requests), count_shared_calls(shop)) == ("shop", 1, 0)
+    await asyncio.sleep(6)
+    (row,) = (await harness.control("GET /v1/stats")).json()
+    assert row["successRate"] == 1
+
+
+async def test_ordered_and_durable_calls_use_their_queues(harness: Harness) -> None:
+    shop, (orders,) = await start_mesh(harness, MESHQ_ORDERED="1")
+    orders.app.respond_with()
+    assert (await shop.call("orders", headers={"Meshq-Key": "a"})).status == 200
+    await shop.send("orders")
+    assert await shop.metric("meshq_fast_path_sent_total") == 0
+
+
+async def test_calls_are_spread_over_the_instances(harness: Harness) -> None:
+    shop, instances = await start_mesh(harness, 3, MESHQ_APP_CONCURRENCY="4")
+    for _ in range(12):
+        shop.call("orders")
+    await harness.settle()
+    assert [len(instance.app.in_flight) for instance in instances] == [4, 4, 4]
+    assert count_shared_calls(shop) == 0
+
+
+@pytest.mark.parametrize("busy_seconds", [0, 1])
+async def test_call_moves_from_an_instance_that_another_caller_occupies(harness: Harness, busy_seconds: int) -> None:
+    shop, instances = await start_mesh(harness, 2, MESHQ_APP_CONCURRENCY="1")
+    (await harness.start_client("reports")).call("orders")
+    await asyncio.sleep(busy_seconds + 0.001)
+    busy, idle = get_busy_first(instances)
+    idle.app.respond_with()
+    for _ in range(10):
+        started_at = harness.now
+        assert (await shop.call("orders", "POST /")).status == 200
+        assert harness.now - started_at < 0.06
+    assert (len(busy.app.requests), count_shared_calls(shop)) == (1, 0)
+
+
+async def test_queued_calls_do_not_wait_behind_a_slow_fast_path_call(harness: Harness) -> None:
+    shop, instances = await start_mesh(harness, 2, MESHQ_APP_CONCURRENCY="1")
+    slow_call = shop.call("orders")
+    await harness.settle()
+    busy, idle = get_busy_first(instances)
+    idle.app.respond_with(after=0.01)
+    responses = await asyncio.gather(*(shop.call("orders", "POST /") for _ in range(30)))
+    assert {response.status for response in responses} == {200}
+    assert count_shared_calls(shop) > 0
+    assert not slow_call.done()
+
+    busy.app.in_flight[0].respond()
+    busy.app.respond_with()
+    await idle.terminate()
+    await harness.set_route("orders")
+    assert (await shop.call("orders")).status == 200  # the instance consumes the shared queue again
+
+
+async def test_new_calls_do_not_overtake_a_backlog(harness: Harness) -> None:
+    shop, (orders,) = await start_mesh(harness, MESHQ_APP_CONCURRENCY="1")
+    reports = await harness.start_client("reports")
+    orders.app.respond_with(after=0.02)
+    backlog = [reports.call("orders", "GET /old") for _ in range(100)]
+    await asyncio.sleep(0.5)
+    calls = []
+    for _ in range(10):
+        calls.append(shop.call("orders", "GET /new"))
+        await asyncio.sleep(0.1)
+    await asyncio.gather(*backlog, *calls)
+    assert [request.target for request in orders.app.requests] == ["/old"] * 100 + ["/new"] * 10
+
+    await asyncio.sleep(1)
+    await shop.call("orders")
+    assert count_shared_calls(shop) == 10
+
+
+@pytest.mark.parametrize("event", ["pause", "drain", "exit", "app stop"])
+async def test_call_waits_in_the_shared_queue_if_its_instance_has_left_unnoticed(harness: Harness, event: str) -> None:
+    shop, (orders,) = await start_mesh(harness)
+    harness.faults.outage("registry", shop)
+    if event == "exit":
+        await orders.terminate()
+    elif event == "app stop":
+        orders.app.stop()
+    else:
+        await orders.api(f"POST /v1/self/{event}")
+    call = shop.call("orders", "POST /")
+    await harness.settle()
+    assert await shop.metric("meshq_fast_path_fallbacks_total") == 1
+    successor = await harness.start("orders")
+    (await successor.app.next_request()).respond()
+    assert ((await call).status, orders.app.requests) == (200, [])
+
+
+async def test_lost_instance_fails_a_post_and_retries_a_get_within_seconds(harness: Harness) -> None:
+    shop, (orders,) = await start_mesh(harness)
+    get, post = shop.call("orders", "GET /"), shop.call("orders", "POST /")
+    await orders.app.next_requests(2)
+    successor = await harness.start("orders")
+    successor.app.respond_with()
+    killed_at = harness.now
+    await orders.kill()
+    assert (await get).status == 200
+    assert harness.now - killed_at < 1
+    assert (await post).error == "bad-gateway"
+    assert harness.now - killed_at < 8
+    assert [(request.method, request.attempt) for request in successor.app.requests] == [("GET", 2)]
+
+
+async def test_silent_instance_gets_no_further_calls_and_keeps_only_its_post(harness: Harness) -> None:
+    shop, (orders,) = await start_mesh(harness)
+    orders.app.respond_with()
+    with harness.faults.block_sends(orders):
+        get, post = shop.call("orders", "GET /"), shop.call("orders", "POST /")
+        successor = await harness.start("orders")
+        successor.app.respond_with()
+        await asyncio.sleep(1)
+        await asyncio.gather(*(shop.call("orders", "PUT /") for _ in range(5)))
+        await harness.until(lambda: count_shared_calls(shop))
+    assert ((await get).status, (await post).status) == (200, 200)
+    assert [request.method for request in orders.app.requests if request.method != "GET"] == ["POST"]
+    assert "POST" not in [request.method for request in successor.app.requests]
+
+
+@pytest.mark.parametrize("disconnected", ["caller", "instance", "both"])
+async def test_post_survives_a_lost_connection(harness: Harness, disconnected: str) -> None:
+    shop, (orders,) = await start_mesh(harness)
+    call = shop.call("orders", "POST /")
+    request = await orders.app.next_request()
+    pod = {"caller": shop, "instance": orders, "both": None}[disconnected]
+    with harness.faults.outage("broker", pod):
+        request.respond()
+        await asyncio.sleep(6)
+    assert ((await call).status, len(orders.app.requests)) == (200, 1)
+
+
+async def test_post_that_never_arrived_is_resent_and_its_late_original_is_dropped(
+    harness: Harness, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    shop, (orders,) = await start_mesh(harness)
+    orders.app.respond_with(after=2)
+    delayed: list[Publication] = []
+    with monkeypatch.context() as patch:
+        patch.setattr(shop.broker, "send", lambda publication: delayed.append(publication) is None)
+        call = shop.call("orders", "POST /")
+        await harness.settle()
+    await harness.until(lambda: orders.app.requests)
+    shop.broker.send(delayed[0])
+    assert (await call).status == 200
+    await asyncio.sleep(5)
+    assert len(orders.app.requests) == 1
+
+
+async def test_idempotent_call_that_breaks_the_app_is_retried_once(harness: Harness) -> None:
+    shop, instances = await start_mesh(harness, 3)
+    for instance in instances:
+        instance.app.handler = lambda request: request.reset()
+    assert (await shop.call("orders")).error == "bad-gateway"
+    assert sorted(request.attempt for instance in instances for request in instance.app.requests) == [1, 2]
+
+
+async def test_allow_list_applies(harness: Harness) -> None:
+    shop, (orders,) = await start_mesh(harness)
+    harness.faults.outage("registry", shop)
+    await harness.set_route("orders", fastPath=True, allow=["reports"])
+    assert (await shop.call("orders")).error == "denied"
+    assert (orders.app.requests, count_shared_calls(shop)) == ([], 0)
+
+
+async def test_denied_key_counts_for_all_instances_and_the_shared_queue(harness: Harness) -> None:
+    shop, (orders,) = await start_mesh(harness)
+    orders.app.respond_with()
+    await shop.call("orders")
+    denial = harness.faults.deny(CALLS_EXCHANGE, shop.broker.published[-1].routing_key)
+    assert [(await shop.call("orders")).error for _ in range(3)] == ["denied"] * 3
+    assert denial.hits == 1
+
+
+async def test_permission_to_reply_does_not_allow_calls(harness: Harness) -> None:
+    _, (orders,) = await start_mesh(harness)
+    body = encode_request(Request("forged", "POST", b"/", [], None, "stock"))
+    await harness.publish_raw(Publication(REPLIES_EXCHANGE, orders.broker.reply_to, body, "forged", "call"), "stock")
+    await harness.settle()
+    assert (orders.app.requests, await orders.metric("meshq_forged_calls_total")) == ([], 1)
