@@ -152,6 +152,7 @@ nav:
       - Compiled build: internals/compiled-build.md
       - Broker topology: internals/broker-topology.md
       - Call recovery: internals/call-recovery.md
+      - Fast path: internals/fast-path.md
       - Streaming: internals/streaming.md
       - Claim check: internals/claim-check.md
       - Wire formats: internals/wire-formats.md

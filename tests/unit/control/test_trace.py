@@ -253,7 +253,7 @@ def test_trace_lists_unresponsive_sidecars_and_ignores_invalid_journal_entries()
         return QUEUES
 
     async def find_job(_: str) -> Job:
-        raise StoreUnavailableError("Redis is away")
+        raise StoreUnavailableError("Redis is unavailable")
 
     def dead() -> DeadLetterManager:
         raise UnavailableError("the broker is away")
