@@ -137,6 +137,8 @@ class FastPath:
         message_id = self._publish(target, body, max(1, remaining_ms))
         if not message_id:
             return False
+        if not target.calls:  # the instance may have reconnected since its queue was last found missing
+            target.missing_since = None
         for call in calls:
             target.calls[call.id] = self._sent_calls[call.id] = _SentCall(target, message_id, instance_count, now)
             self._metrics.count("fast_path_sent")

@@ -8,6 +8,7 @@ from meshq.core.protocol.message import Request
 from meshq.core.protocol.message_codec import encode_request
 from meshq.core.protocol.topology import CALLS_EXCHANGE, REPLIES_EXCHANGE
 from meshq.interfaces import Publication
+from meshq.messaging.fast_path import SILENCE_SECONDS
 from tests.support.harness import Harness, Pod
 
 SHARED_KEY = "orders.v1.call"
@@ -168,6 +169,19 @@ async def test_post_survives_a_lost_connection(harness: Harness, disconnected: s
         request.respond()
         await asyncio.sleep(6)
     assert ((await call).status, len(orders.app.requests)) == (200, 1)
+
+
+async def test_slow_post_succeeds_after_an_earlier_outage_of_its_instance(harness: Harness) -> None:
+    shop, (orders,) = await start_mesh(harness)
+    harness.faults.outage("registry", shop)
+    await asyncio.sleep(60)  # from now on, the caller's snapshot does not change
+    call = shop.call("orders", "POST /")
+    await orders.app.next_request()
+    with harness.faults.outage("broker", orders):
+        assert (await call).error == "bad-gateway"
+    await asyncio.sleep(SILENCE_SECONDS)
+    orders.app.respond_with(after=2)
+    assert ((await shop.call("orders", "POST /")).status, count_shared_calls(shop)) == (200, 0)
 
 
 async def test_post_that_never_arrived_is_resent_and_its_late_original_is_dropped(
