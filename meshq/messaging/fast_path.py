@@ -55,12 +55,16 @@ class _Target:
     """Since when a reply or record from the instance has been awaited; None if none is."""
     missing_since: float | None = None
 
-    def is_available(self, call_count: int, now: float) -> bool:
-        if now < self.backoff_until or len(self.calls) + call_count > self.capacity * CALL_PREFETCH_FACTOR:
+    def is_available(self, calls: list[PendingCall], now: float) -> bool:
+        if now < self.backoff_until or len(self.calls) + len(calls) > self.capacity * CALL_PREFETCH_FACTOR:
             return False
         silent_seconds = 0.0 if self.silent_since is None else now - self.silent_since
-        # Without an outstanding call there is nothing to inquire about, so the next call serves as a probe.
-        return silent_seconds <= OVERDUE_SECONDS or (not self.calls and silent_seconds > RETRY_SECONDS)
+        if silent_seconds <= OVERDUE_SECONDS:
+            return True
+        # Without an outstanding call there is nothing to inquire about, so the next call serves as a probe. A call that
+        # cannot be retried does so only once the broker would have deleted the queue of a dead instance.
+        can_retry = all(call.permit is None for call in calls)
+        return not self.calls and silent_seconds > (RETRY_SECONDS if can_retry else SILENCE_SECONDS)
 
     def record_sign_of_life(self, now: float) -> None:
         self.silent_since, self.missing_since = now if self.calls else None, None
@@ -130,7 +134,7 @@ class FastPath:
         if not all(call.may_use_fast_path for call in calls):
             return False
         now = self._clock.monotonic()
-        target = self._select_target(calls[0].route.topic, len(calls), now)
+        target = self._select_target(calls, now)
         if target is None:
             return False
         body = b"".join([call.encoded_message for call in calls])
@@ -155,9 +159,9 @@ class FastPath:
             if has_response:
                 sent_call.target.record_sign_of_life(self._clock.monotonic())
 
-    def _select_target(self, topic: str, call_count: int, now: float) -> _Target | None:
+    def _select_target(self, calls: list[PendingCall], now: float) -> _Target | None:
         """Choose the less loaded of two random instances (Mitzenmacher, "The Power of Two Choices", 2001)."""
-        available = [target for target in self._get_targets(topic) if target.is_available(call_count, now)]
+        available = [target for target in self._get_targets(calls[0].route.topic) if target.is_available(calls, now)]
         candidates = [target for target in available if len(target.calls) < target.capacity] or available
         if len(candidates) < 2:
             return candidates[0] if candidates else None

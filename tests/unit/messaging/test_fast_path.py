@@ -184,6 +184,19 @@ async def test_slow_post_succeeds_after_an_earlier_outage_of_its_instance(harnes
     assert ((await shop.call("orders", "POST /")).status, count_shared_calls(shop)) == (200, 0)
 
 
+async def test_post_is_not_used_to_probe_a_silent_instance(harness: Harness) -> None:
+    shop, (orders,) = await start_mesh(harness)
+    with harness.faults.block_sends(orders), harness.faults.hold_publishes(orders):
+        assert (await shop.call("orders", headers={"Meshq-Timeout": "1s"})).error == "deadline"
+        await asyncio.sleep(5)
+        shop.call("orders", "POST /")
+        await harness.settle()
+        assert await shop.metric("meshq_fast_path_sent_total") == 1
+        shop.call("orders", "GET /")
+        await harness.settle()
+        assert await shop.metric("meshq_fast_path_sent_total") == 2
+
+
 async def test_post_that_never_arrived_is_resent_and_its_late_original_is_dropped(
     harness: Harness, monkeypatch: pytest.MonkeyPatch
 ) -> None:
