@@ -22,6 +22,8 @@ MAX_UNSENT_BATCHES = 1_000
 """Maximum number of reply batches buffered while the broker is unavailable. Further ones are dropped and counted."""
 RESEND_WINDOW_SECONDS = 20.0
 """How long replies are kept for resending. It covers the time to detect a silent broker node and to reconnect."""
+IN_TRANSIT_SECONDS = 2.0
+"""How long a reply is not resent to the same address. On a congested connection, each copy would delay the others."""
 MAX_RESEND_BATCHES = 4_000
 MAX_RESEND_BYTES = 8 * 2**20
 """Maximum total size of the recent replies that are kept for resending after a connection loss."""
@@ -78,12 +80,15 @@ class ReplyBatcher:
         self._pending_replies.setdefault(reply_to, []).append((message_id, encoded_reply, delivery))
 
     def resend(self, call_ids: set[str], reply_to: str) -> None:
-        """Send the replies to these calls to a new address of the same service, if they are still kept."""
+        """Send the replies to these calls again, to an address of the same service, if they are still kept."""
         service = topology.parse_reply_service(reply_to)
         if self._find_denial(topology.REPLIES_EXCHANGE, reply_to) is not None:
             return
-        for _, publication, batch_ids in self._recently_sent_batches:
-            if not call_ids.isdisjoint(batch_ids) and topology.parse_reply_service(publication.routing_key) == service:
+        cutoff = self._clock.monotonic() - IN_TRANSIT_SECONDS
+        for sent_at, publication, batch_ids in self._recently_sent_batches:
+            if call_ids.isdisjoint(batch_ids) or (sent_at > cutoff and publication.routing_key == reply_to):
+                continue
+            if topology.parse_reply_service(publication.routing_key) == service:
                 self._broker.send(publication._replace(routing_key=reply_to))
 
     def on_broker_state(self, state: BrokerState) -> None:

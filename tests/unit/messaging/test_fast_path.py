@@ -197,6 +197,20 @@ async def test_post_is_not_used_to_probe_a_silent_instance(harness: Harness) -> 
         assert await shop.metric("meshq_fast_path_sent_total") == 2
 
 
+async def test_reply_in_transit_is_not_resent_for_each_inquiry(
+    harness: Harness, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    shop, (orders,) = await start_mesh(harness)
+    orders.app.respond_with()
+    in_transit: list[Publication] = []
+    with monkeypatch.context() as patch:
+        patch.setattr(orders.broker, "send", lambda publication: in_transit.append(publication) is None)
+        call = shop.call("orders", "POST /")
+        await asyncio.sleep(1.5)
+    assert len(in_transit) == 1
+    assert ((await call).status, len(orders.app.requests)) == (200, 1)  # it was lost after all
+
+
 async def test_post_that_never_arrived_is_resent_and_its_late_original_is_dropped(
     harness: Harness, monkeypatch: pytest.MonkeyPatch
 ) -> None:
