@@ -73,7 +73,7 @@ class _Target:
 @dataclass(slots=True, eq=False)
 class _SentCall:
     target: _Target
-    message_id: str
+    message_number: int
     instance_count: int
     """The number of instances that have been tried, including this one."""
     heard_at: float
@@ -138,13 +138,13 @@ class FastPath:
         if target is None:
             return False
         body = b"".join([call.encoded_message for call in calls])
-        message_id = self._publish(target, body, max(1, remaining_ms))
-        if not message_id:
+        if not self._publish(target, body, max(1, remaining_ms)):
             return False
         if not target.calls:  # the instance may have reconnected since its queue was last found missing
             target.missing_since = None
         for call in calls:
-            target.calls[call.id] = self._sent_calls[call.id] = _SentCall(target, message_id, instance_count, now)
+            sent_call = _SentCall(target, self._message_count, instance_count, now)
+            target.calls[call.id] = self._sent_calls[call.id] = sent_call
             self._metrics.count("fast_path_sent")
         if target.silent_since is None:
             target.silent_since = now
@@ -194,20 +194,20 @@ class FastPath:
                 targets.append(target)
         return targets
 
-    def _publish(self, target: _Target, body: bytes, expiration_ms: int) -> str:
-        """Publish to an instance. Return the message ID, by which `on_unroutable` finds the instance, or ""."""
+    def _publish(self, target: _Target, body: bytes, expiration_ms: int) -> bool:
+        """Publish to an instance. `on_unroutable` finds the instance and the message's number in the message ID."""
         self._message_count += 1
         message_id, reply_to = f"{target.routing_key}#{self._message_count}", self._broker.reply_to
         publication = Publication(
             CALLS_EXCHANGE, target.routing_key, body, message_id, FAST_PATH_KIND, reply_to, expiration_ms
         )
-        return message_id if reply_to and self._broker.send(publication) else ""
+        return bool(reply_to) and self._broker.send(publication)
 
     # --- calls that the instance has not started ----------------------------------------------------------------------
 
     def on_unroutable(self, message_id: str) -> bool:
         """Handle a message that the broker has returned. Return False if it was not sent on the fast path."""
-        routing_key, separator, _ = message_id.partition("#")
+        routing_key, separator, number = message_id.partition("#")
         target = self._targets.get(routing_key)
         if target is not None:
             now = self._clock.monotonic()
@@ -216,7 +216,9 @@ class FastPath:
                 target.missing_since = now
             for call_id, sent_call in list(target.calls.items()):
                 pending_call = self._pending_calls.get(call_id)
-                if sent_call.message_id == message_id:
+                if sent_call.message_number > int(number):  # the broker has delivered it, or will return it too
+                    break
+                if sent_call.message_number == int(number):
                     self.forget(call_id)
                     self._redirect(call_id, sent_call, "unroutable")
                 elif pending_call is not None and pending_call.permit is None:

@@ -8,6 +8,7 @@ from meshq.core.protocol.message import Request
 from meshq.core.protocol.message_codec import encode_request
 from meshq.core.protocol.topology import CALLS_EXCHANGE, REPLIES_EXCHANGE
 from meshq.interfaces import Publication
+from meshq.messaging import request_reply
 from meshq.messaging.fast_path import SILENCE_SECONDS
 from tests.support.harness import Harness, Pod
 
@@ -209,6 +210,20 @@ async def test_reply_in_transit_is_not_resent_for_each_inquiry(
         await asyncio.sleep(1.5)
     assert len(in_transit) == 1
     assert ((await call).status, len(orders.app.requests)) == (200, 1)  # it was lost after all
+
+
+async def test_calls_use_the_shared_queue_if_an_older_sidecar_lacks_the_binding(
+    harness: Harness, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(request_reply, "fast_path_routing_key", lambda topic, inbox: f"{topic}.key.1000")
+    shop, (orders,) = await start_mesh(harness)
+    orders.app.respond_with()
+    for _ in range(3):
+        calls = [shop.call("orders", f"{method} /") for method in ("GET", "POST") * 20]
+        assert {response.status for response in await asyncio.gather(*calls)} == {200}
+        await asyncio.sleep(10)
+    assert [request.attempt for request in orders.app.requests] == [1] * 120
+    assert await shop.metric("meshq_fast_path_fallbacks_total") == await shop.metric("meshq_fast_path_sent_total") > 0
 
 
 async def test_post_that_never_arrived_is_resent_and_its_late_original_is_dropped(
