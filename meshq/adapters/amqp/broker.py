@@ -161,10 +161,12 @@ def _to_text(value: object) -> str:
 
 RETRY_INTERVAL_SECONDS = 5.0
 """Interval between retries of a declaration or consumer that the broker rejected."""
-QUEUE_CHECK_INTERVAL_SECONDS = 10.0
-"""Interval between checks that the consumed queues still exist. When a quorum queue is deleted soon after its
-declaration, the broker does not always cancel its consumers (observed in 12 of 25 deletions under load, on a three-node
-RabbitMQ 3.10 cluster).
+QUEUE_CHECK_INTERVAL_SECONDS, MAX_QUEUE_CHECK_INTERVAL_SECONDS = 10.0, 60.0
+"""First and longest interval between checks that the consumed queues still exist.
+
+When a quorum queue is deleted soon after its declaration, the broker does not always cancel its consumers (observed in
+12 of 25 deletions under load, on a three-node RabbitMQ 3.10 cluster). Later, that is rare, and each check costs the
+broker a query to every queue's leader. The interval therefore doubles until the declarations or consumers change.
 """
 QUEUES_PER_STATS_CHANNEL, MAX_STATS_CHANNELS = 50, 8
 """Limits for spreading queue statistics requests over several channels.
@@ -485,6 +487,7 @@ class AmqpBroker:
         declarer = TopologyDeclarer(connection, self.user)
         self._declared_topology = None
         waiters: list[asyncio.Future[None]] = []
+        check_interval = QUEUE_CHECK_INTERVAL_SECONDS
         try:
             while True:
                 self._desired_state_changed.clear()
@@ -510,9 +513,12 @@ class AmqpBroker:
                     resolve_future(waiter, None)
                 await wait_for_event(
                     self._desired_state_changed,
-                    RETRY_INTERVAL_SECONDS if self._topology_errors else QUEUE_CHECK_INTERVAL_SECONDS,
+                    RETRY_INTERVAL_SECONDS if self._topology_errors else check_interval,
                 )
-                if not self._desired_state_changed.is_set():
+                if self._desired_state_changed.is_set():
+                    check_interval = QUEUE_CHECK_INTERVAL_SECONDS
+                else:
+                    check_interval = min(2 * check_interval, MAX_QUEUE_CHECK_INTERVAL_SECONDS)
                     await self._consumer_manager.check_queues_exist(declarer)
         finally:
             self._consumer_manager.on_connection_lost()
