@@ -23,7 +23,7 @@ unexport PYTHONDONTWRITEBYTECODE
 .DELETE_ON_ERROR:
 .PHONY: help demo demo-kubernetes check lint format clean
 .PHONY: test test-all test-compiled test-kubernetes unit contract contract-on e2e fault test-python-versions chaos soak-crash soak-hostile outage soak-operations compat conformance migration
-.PHONY: bench bench-streams bench-registry bench-signals bench-control bench-jobs bench-dashboard bench-scaling bench-dns bench-kubernetes bench-webhook
+.PHONY: bench bench-streams bench-registry bench-signals bench-control bench-jobs bench-dashboard bench-scaling bench-dns bench-idle bench-kubernetes bench-webhook
 .PHONY: definitions screenshots docs docs-serve stats proto lock pin image release
 .PHONY: need-servers need-test-tools need-all-test-tools need-node need-nginx need-browser need-kubernetes need-seaweedfs need-postgresql need-h2spec need-keda
 
@@ -163,6 +163,9 @@ bench-scaling: $(ready)  ## Compare the autoscaler with KEDA, AWS and the HPA on
 
 bench-dns: $(ready)  ## Compare mesh DNS with a plain UDP echo server
 	@$(bin)/python -m benchmarks.dns $(ARGS)
+
+bench-idle: $(ready)  ## Measure what idle services and instances cost the broker
+	@$(bin)/python -m benchmarks.idle_broker $(ARGS)
 
 bench-kubernetes: $(ready) need-servers need-kubernetes  ## Time the commands that install meshq in a cluster
 	@$(bin)/python -m benchmarks.kubernetes $(ARGS)

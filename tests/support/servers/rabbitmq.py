@@ -266,7 +266,8 @@ def find_installed() -> Path | None:
 class LocalNode:
     """One node from an installed RabbitMQ."""
 
-    def __init__(self, name: str, script: Path, folder: Path, epmd_port: int) -> None:
+    def __init__(self, name: str, script: Path, folder: Path, epmd_port: int, is_tuned: bool) -> None:
+        self._is_tuned = is_tuned
         self.name = name
         self._script = script
         self.amqp_port = free_port()
@@ -301,7 +302,7 @@ prometheus.tcp.ip = {LOOPBACK}
 prometheus.tcp.port = {self.prometheus_port}
 # Small: three of these share a machine with the tests.
 vm_memory_high_watermark.relative = 0.1
-{TEST_SETTINGS}{settings}
+{TEST_SETTINGS if self._is_tuned else ""}{settings}
 """)
         shutil.copy(BROKER_CONFIG / "enabled_plugins", self.folder)
 
@@ -326,7 +327,7 @@ vm_memory_high_watermark.relative = 0.1
             # Expire the statistics of a queue's previous leader after 5 s instead of 2 min, because tests wait for the
             # new leader's.
             "RABBITMQ_SERVER_ADDITIONAL_ERL_ARGS": "+S 2:2 +A 8 -kernel inet_dist_use_interface {127,0,0,1}"
-            " -rabbit core_metrics_gc_interval 5000",
+            + (" -rabbit core_metrics_gc_interval 5000" if self._is_tuned else ""),
             # The script then execs the server, so that signals reach it directly.
             "RUNNING_UNDER_SYSTEMD": "true",
         }
@@ -389,15 +390,18 @@ vm_memory_high_watermark.relative = 0.1
 
 
 @contextmanager
-def local_cluster(script: Path, size: int = 3, settings: str = "") -> Iterator[Cluster]:
+def local_cluster(script: Path, size: int = 3, settings: str = "", *, is_tuned: bool = True) -> Iterator[Cluster]:
     """Run a cluster of `size` nodes, and wait until it is healthy. Its data is deleted on exit.
 
-    `settings` are extra rabbitmq.conf lines.
+    `settings` are extra rabbitmq.conf lines. Without `is_tuned`, the nodes omit `TEST_SETTINGS`, and handle statistics
+    as in production.
     """
     folder = Path(tempfile.mkdtemp(prefix="meshq-rabbitmq-"))
     epmd_port = free_port()
     epmd = ServerProcess(["epmd", "-address", LOOPBACK, "-port", str(epmd_port)], folder / "epmd.log")
-    nodes = [LocalNode(f"meshq{i}@localhost", script, folder / f"node{i}", epmd_port) for i in range(1, size + 1)]
+    nodes = [
+        LocalNode(f"meshq{i}@localhost", script, folder / f"node{i}", epmd_port, is_tuned) for i in range(1, size + 1)
+    ]
     try:
         epmd.start()
         wait_for(lambda: is_listening(epmd_port), 60, "epmd")
