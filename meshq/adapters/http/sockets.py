@@ -34,6 +34,8 @@ _RECEIVE_QUEUE_OFFSET = _INODE_OFFSET - 12
 
 _TCP_QUICKACK = getattr(socket, "TCP_QUICKACK", None)
 """The TCP_QUICKACK socket option, or None outside Linux. Other systems delay ACKs for less time."""
+_TCP_NOTSENT_LOWAT = getattr(socket, "TCP_NOTSENT_LOWAT", 25)
+"""The option's number. conda-forge's Python is built with Linux headers that are too old to define it."""
 
 
 def is_peer_closed(sock: Any, has_received_eof: bool) -> bool:
@@ -160,7 +162,7 @@ def set_reset_on_close(transport: asyncio.Transport, is_enabled: bool) -> None:
 
 def limit_unsent_bytes(transport: asyncio.Transport) -> None:
     """Keep the kernel from buffering megabytes for a slow reader, during which a stream would appear to be idle."""
-    _set_option(transport, socket.IPPROTO_TCP, socket.TCP_NOTSENT_LOWAT, MAX_UNSENT_BYTES)
+    _set_option(transport, socket.IPPROTO_TCP, _TCP_NOTSENT_LOWAT, MAX_UNSENT_BYTES)
 
 
 def _set_option(transport: asyncio.Transport, level: int, option: int, value: int | bytes) -> None:
