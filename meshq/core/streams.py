@@ -123,6 +123,11 @@ class BodyStream:
         """The number of bytes that can be read now."""
         return 0 if self.outcome is not None else self.written_bytes - self.read_bytes
 
+    @property
+    def has_outcome(self) -> bool:
+        """Whether `outcome` is set. Unlike a comparison, it does not make mypyc assume that `outcome` stays None."""
+        return self.outcome is not None
+
     def add_done_callback(self, callback: "Callable[[BodyStream], object]") -> None:
         """Call `callback` with the stream once `outcome` is set, immediately if it already is."""
         if self.outcome is None:

@@ -384,6 +384,9 @@ class Http1Connection(HttpConnection):
             call_soon_if_open(asyncio.get_running_loop(), self._resume_advancing)
         if self._output_buffers or self._response_reservations:
             self._write()
+        self._close_or_keep_reading(has_responded, must_yield)
+
+    def _close_or_keep_reading(self, has_responded: bool, must_yield: bool) -> None:
         if self._is_closed:  # closing, or the connection belongs to another protocol now
             return
         if self._state is _LAST_REQUEST and not self._exchanges and not self._unsent_tls_chunks:
@@ -619,7 +622,7 @@ class Http1Connection(HttpConnection):
             return True
         is_close_delimited = _is_close_delimited(exchange, stream)
         is_chunked = stream.length is None and not is_close_delimited
-        while stream.outcome is None:
+        while not stream.has_outcome:
             if self._write_paused or self._transport.is_closing():
                 return False
             max_bytes = TLS_WRITE_CHUNK_BYTES if self._is_tls else STREAM_WRITE_BYTES

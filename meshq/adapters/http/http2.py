@@ -18,9 +18,8 @@ Extended CONNECT (RFC 8441) is not advertised, so browsers open their WebSockets
 import asyncio
 import logging
 from collections.abc import Callable, Sequence
-from dataclasses import dataclass, field
 from functools import partial
-from typing import Any, cast
+from typing import cast
 
 from h2.errors import ErrorCodes
 from h2.events import DataReceived, Event, RequestReceived, StreamEnded, StreamReset, TrailersReceived
@@ -89,37 +88,66 @@ FLOOD_CREDIT_PER_SWEEP, FLOOD_CREDIT_PER_RESPONSE = 33, 2
 """Credit added to the allowance for useless frames (`FLOOD_BUDGET`), per timeout check and per response."""
 
 _PLACEHOLDER_REQUEST = method_only_request(b"")
-_EMPTY_BUFFER = memoryview(b"")
 
 
-@dataclass(slots=True, eq=False, repr=False)
 class _Stream(BaseHttpExchange["Http2Connection"]):
     """Implementation of `interfaces.HttpExchange` for an HTTP/2 stream."""
 
-    _connection: Any | None  # an Http2Connection; mypyc does not let a field narrow an inherited attribute
-    id: int
-    opened_at: float
-    # Values at the last progress check: the time, the connection's received bytes, and the stream's progress in bytes.
-    last_check_at: float
-    connection_bytes_at_check: int
-    stream_bytes_at_check: int = 0
-    request: HttpRequest = _PLACEHOLDER_REQUEST
-    rejection_response: HttpResponse | None = None
-    is_receiving: bool = True  # the request is incomplete and not rejected
-    has_end_stream: bool = False  # the client has sent END_STREAM
-    declared_length: int | None = None  # Content-Length, CHUNKED if unknown, or None for no body
-    max_body_bytes: int = 0
-    body: bytearray = field(default_factory=bytearray)
-    body_reservation: MemoryReservation | None = None
-    awaits_memory: bool = False
-    upload: BodyStream | None = None  # the streamed request body; `body` holds the bytes not yet written to it
-    upload_window_bytes: int = 0  # 0 until the handler starts to read the upload
-    has_response: bool = False  # the response headers have been sent
-    unsent_body: memoryview = _EMPTY_BUFFER  # the rest of the response body
-    download: BodyStream | None = None  # the streamed response body
-    stalled_since: float | None = None  # the first timeout check since the last DATA frame was sent
-    response_reservation: MemoryReservation | None = None
-    _disconnect_callback: Callable[[], object] | None = None
+    __slots__ = (
+        "awaits_memory",
+        "body",
+        "body_reservation",
+        "connection_bytes_at_check",
+        "declared_length",
+        "download",
+        "has_end_stream",
+        "has_response",
+        "id",
+        "is_receiving",
+        "last_check_at",
+        "max_body_bytes",
+        "opened_at",
+        "rejection_response",
+        "response_reservation",
+        "stalled_since",
+        "stream_bytes_at_check",
+        "unsent_body",
+        "upload",
+        "upload_window_bytes",
+    )
+
+    def __init__(
+        self,
+        connection: "Http2Connection",
+        stream_id: int,
+        opened_at: float,
+        last_check_at: float,
+        connection_bytes_at_check: int,
+    ) -> None:
+        self._connection = connection
+        self.id = stream_id
+        self.opened_at = opened_at
+        # Values at the last progress check: the time, the connection's received bytes, and the stream's progress in bytes.
+        self.last_check_at = last_check_at
+        self.connection_bytes_at_check = connection_bytes_at_check
+        self.stream_bytes_at_check = 0
+        self.request = _PLACEHOLDER_REQUEST
+        self.rejection_response: HttpResponse | None = None
+        self.is_receiving = True  # the request is incomplete and not rejected
+        self.has_end_stream = False  # the client has sent END_STREAM
+        self.declared_length: int | None = None  # Content-Length, CHUNKED if unknown, or None for no body
+        self.max_body_bytes = 0
+        self.body = bytearray()
+        self.body_reservation: MemoryReservation | None = None
+        self.awaits_memory = False
+        self.upload: BodyStream | None = None  # the streamed request body; `body` holds the bytes not yet written to it
+        self.upload_window_bytes = 0  # 0 until the handler starts to read the upload
+        self.has_response = False  # the response headers have been sent
+        self.unsent_body: memoryview | bytes = b""  # the rest of the response body
+        self.download: BodyStream | None = None  # the streamed response body
+        self.stalled_since: float | None = None  # the first timeout check since the last DATA frame was sent
+        self.response_reservation: MemoryReservation | None = None
+        self._disconnect_callback = None
 
     def respond(self, response: HttpResponse) -> None:
         connection, self._connection, self._disconnect_callback = self._connection, None, None
@@ -530,7 +558,7 @@ class Http2Connection(HttpConnection):
     def _remove_stream(self, stream: _Stream) -> None:
         del self._streams[stream.id]
         self._sending_streams.pop(stream, None)
-        stream.unsent_body, stream.response_reservation = _EMPTY_BUFFER, None
+        stream.unsent_body, stream.response_reservation = b"", None
         if not self._sending_streams:
             self._server.response_budget.recipients.pop(self, None)
         self._idle_since = self._server.now()
@@ -585,7 +613,7 @@ class Http2Connection(HttpConnection):
         self._session.discard_input()
         self._server.response_budget.recipients.pop(self, None)
         for stream in streams.values():
-            stream.unsent_body, stream.response_reservation = _EMPTY_BUFFER, None
+            stream.unsent_body, stream.response_reservation = b"", None
             self._disconnect_handler(stream, "the client disconnected")
 
     def abort(self) -> None:
