@@ -18,6 +18,8 @@ from setuptools.command.build_ext import build_ext
 
 # `make check` checks the types. Here third-party packages stay untyped, so the C code is the same in every environment.
 MYPY_OPTIONS = ["--config-file=", "--explicit-package-bases", "--no-site-packages", "--ignore-missing-imports"]
+# mypyc replaces code that mypy considers unreachable with an exception, so such code must fail the build.
+MYPY_OPTIONS += ["--warn-unreachable", "--follow-imports=silent"]
 
 
 class ParallelBuild(build_ext):
@@ -44,7 +46,7 @@ class MypycBuildHook(BuildHookInterface):
         for package in self.build_config.packages:
             (work / Path(package).name).symlink_to(Path(self.root, package))
         with chdir(work):
-            arguments = [*MYPY_OPTIONS, "--follow-imports=silent", *self._find_modules()]
+            arguments = [*MYPY_OPTIONS, *self._find_modules()]
             # One library needs less memory than one per module. One C file per module can be compiled in parallel.
             extensions = mypycify(arguments, opt_level="1", debug_level="0", group_name="meshq", multi_file=True)
             distribution = Distribution({"ext_modules": extensions, "cmdclass": {"build_ext": ParallelBuild}})

@@ -454,6 +454,7 @@ def test_calls_on_new_connection_use_confirms_and_are_resent_if_nacked() -> None
     run(test)
 
 
+@pytest.mark.uncompiled
 def test_nacked_call_is_resent_once_connection_is_writable(monkeypatch: pytest.MonkeyPatch) -> None:
     async def test(harness: ConnectedPublisher) -> None:
         tried, send = asyncio.Event(), harness.publisher.send
@@ -524,6 +525,7 @@ def test_publisher_tracks_bounded_number_of_call_destinations(monkeypatch: pytes
     run(test)
 
 
+@pytest.mark.uncompiled
 def test_nacked_call_is_resent_with_backoff(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(amqp_publisher, "MAX_RESEND_DELAY_SECONDS", 0.004)
 

@@ -778,6 +778,7 @@ def test_cancel_after_response_has_no_effect(run) -> None:
     run(scenario())
 
 
+@pytest.mark.uncompiled
 def test_cancelling_a_request_whose_response_has_already_arrived_keeps_the_connection_open(run) -> None:
     """The connection may already be carrying another request."""
 
@@ -939,6 +940,7 @@ def test_response_is_freed_without_garbage_collection(run, then_close: bool) -> 
             assert len(response.body) == size
             if then_close:
                 await with_timeout(client.close())
+            await asyncio.sleep(0)  # until then, the callback that woke this task refers to the future
             del response
             assert tracemalloc.get_traced_memory()[0] - before < size // 2
 

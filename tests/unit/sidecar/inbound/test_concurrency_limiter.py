@@ -35,6 +35,7 @@ async def test_request_reply_and_durable_calls_take_turns_at_the_concurrency_lim
 
 
 @pytest.mark.parametrize(("connections", "capacity", "limit"), [(2, 8, 2), (2, 1, 1), (None, 8, 8)])
+@pytest.mark.uncompiled
 def test_concurrency_limit_is_minimum_of_capacity_and_app_connection_limit(
     connections: int | None, capacity: int, limit: int
 ) -> None:
