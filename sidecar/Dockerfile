@@ -6,26 +6,38 @@
 # That target pins the base image by digest (sidecar/base.lock), because tags are mutable.
 ARG PYTHON=python:3.13-slim
 
-FROM ${PYTHON} AS build
+FROM ${PYTHON} AS tools
 WORKDIR /src
 
+# mypyc needs a C compiler, and Python's headers, which only a base image with Debian's own Python lacks.
 # binutils provides `strip`: debug symbols make some packages' shared libraries ten times larger.
-RUN apt-get update && apt-get install -y --no-install-recommends binutils && rm -rf /var/lib/apt/lists/*
+RUN apt-get update && apt-get install -y --no-install-recommends binutils gcc libc6-dev \
+    $(test -e /usr/local/include/python3*/Python.h || echo python3-dev) && rm -rf /var/lib/apt/lists/*
 
-# Two virtual environments without pip: /opt/meshq is copied into the final image, /opt/build builds the wheel.
-RUN python3 -m venv --without-pip /opt/meshq && python3 -m venv --without-pip /opt/build
-ARG LOCK=requirements.lock
-COPY sidecar/${LOCK} sidecar/build.lock sidecar/
-RUN pip --python /opt/meshq install --no-cache-dir --no-compile --require-hashes -r sidecar/${LOCK} \
- && find /opt/meshq/lib -name '*.so' -exec strip --strip-debug {} + \
+
+# This stage does not depend on LOCK, so both images share one compilation.
+FROM tools AS wheel
+COPY sidecar/build.lock sidecar/
+RUN python3 -m venv --without-pip /opt/build \
  && pip --python /opt/build install --no-cache-dir --require-hashes -r sidecar/build.lock
-
-# Copy the project last, so that a code change does not invalidate the layers above.
 COPY pyproject.toml README.md LICENSE ./
 COPY meshq meshq
+COPY sidecar/hatch_build.py sidecar/
 COPY sidecar/meshq_sidecar sidecar/meshq_sidecar
-RUN pip --python /opt/build wheel --no-cache-dir --no-deps --no-build-isolation --wheel-dir /wheels . \
- && pip --python /opt/meshq install --no-cache-dir --no-compile --no-deps --no-index /wheels/*.whl \
+RUN HATCH_BUILD_HOOKS_ENABLE=1 /opt/build/bin/hatchling build --target wheel --directory /wheels
+
+
+# /opt/meshq, a virtual environment without pip, is copied into the final image.
+FROM tools AS build
+ARG LOCK=requirements.lock
+COPY sidecar/${LOCK} sidecar/
+RUN python3 -m venv --without-pip /opt/meshq \
+ && pip --python /opt/meshq install --no-cache-dir --no-compile --require-hashes -r sidecar/${LOCK} \
+ && find /opt/meshq/lib -name '*.so' -exec strip --strip-debug {} +
+
+# Install the project last, so that a code change does not invalidate the layers above.
+COPY --from=wheel /wheels /wheels
+RUN pip --python /opt/meshq install --no-cache-dir --no-compile --no-deps --no-index /wheels/*.whl \
  && /opt/meshq/bin/python -m compileall -q -f --invalidation-mode unchecked-hash /opt/meshq/lib
 # Hash-based .pyc files contain no timestamp, which keeps the build reproducible. -f recompiles the timestamp-based
 # files that pip leaves behind.
@@ -36,6 +48,8 @@ FROM ${PYTHON} AS installed
 # Remove pip, so that an attacker cannot use it to install packages.
 RUN rm -rf /usr/local/lib/python3*/site-packages/pip* /usr/local/lib/python3*/ensurepip /usr/local/bin/pip* \
     /usr/lib/python3/dist-packages/pip* /usr/bin/pip*
+# The official image has no bytecode for the standard library, so every start would compile the modules that it imports.
+RUN python3 -m compileall -q --invalidation-mode unchecked-hash "$(python3 -c 'import os; print(os.path.dirname(os.__file__))')"
 COPY --from=build /opt/meshq /opt/meshq
 
 # The sidecar writes only to the spool volume (MESHQ_SPOOL_DIR), so the root filesystem can be read-only.
