@@ -342,7 +342,6 @@ def decode_hello(frame: list[Any]) -> Hello:
 def decode_request(frame: list[Any]) -> HttpRequest:
     if len(frame) < 6:
         raise DecodeError("the REQUEST frame has too few elements")
-    body: Any
     _, _, method, target, flat_headers, body = frame[:6]
     if not isinstance(method, bytes) or not is_valid_method(method):
         raise DecodeError("the REQUEST frame has no valid method")
@@ -350,7 +349,7 @@ def decode_request(frame: list[Any]) -> HttpRequest:
         raise DecodeError(f"the REQUEST frame has no origin-form target of at most {MAX_TARGET_BYTES} bytes")
     stream = None
     if body is not None and not isinstance(body, bytes):
-        body, stream = None, _decode_stream(body)
+        stream, body = _decode_stream(body), None
     headers = _decode_headers(flat_headers)
     if sum(map(_is_host_header, flat_headers[::2])) > 1:
         raise DecodeError("the REQUEST frame has more than one Host header")
@@ -363,7 +362,7 @@ def decode_response(frame: list[Any]) -> HttpResponse:
     _, _, status, flat_headers, body = frame[:5]
     stream = None
     if not isinstance(body, bytes):
-        body, stream = b"", _decode_stream(body)
+        stream, body = _decode_stream(body), b""
     if not (status == 101 and type(status) is int if stream and stream.is_tunnel else _is_valid_status(status)):
         raise DecodeError("the RESPONSE frame has no valid status")
     return HttpResponse(status, _decode_headers(flat_headers), body, stream)
