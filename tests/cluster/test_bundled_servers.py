@@ -61,6 +61,7 @@ from tests.cluster.workloads import (
     run_job,
     shop,
 )
+from tests.fault.call_paths import both_paths
 from tests.support.processes.dev_mesh import meshq_command
 from tests.support.processes.example_mesh import EXAMPLES
 from tests.support.servers.kubernetes import GATEWAY_API_CRDS
@@ -532,23 +533,32 @@ def connect_caller_to(broker: int) -> None:
     shop.wait_for_call("orders")
 
 
+def count_fast_path_calls() -> float:
+    metrics = shop.send("http://localhost:3601/metrics").body
+    return sum(map(float, re.findall(r"^meshq_fast_path_sent_total\S* (\S+)$", metrics, re.MULTILINE)))
+
+
 @pytest.mark.skipif(
     not (os.environ.get("STOP_NODE") and os.environ.get("START_NODE")),
     reason="needs STOP_NODE and START_NODE: commands that cut and restore the power of the node that they are given",
 )
+@both_paths
 @pytest.mark.parametrize("broker", range(BROKER_NODES))
 def test_node_loss_loses_nothing_and_recovers_within_15_seconds(
-    mesh: None, undo: ExitStack, report: Report, broker: int
+    mesh: None, undo: ExitStack, report: Report, broker: int, fast_path: bool
 ) -> None:
     """The worst case for each broker's node: the caller runs elsewhere, but is connected to that broker."""
     nodes = get_pod_nodes(MESHQ, BROKER_SELECTOR)
     assert len(set(nodes)) == BROKER_NODES
     node = nodes[broker]
     installations.wait_for_broker_cluster()
+    apply_mesh_service(undo, "orders", route={"fastPath": fast_path})
+    wait_for_condition("orders", "Ready")
     move_caller_off(node)
     connect_caller_to(broker)
     log(kubectl("get", "pods", "--all-namespaces", f"--field-selector=spec.nodeName={node}"))
     load = start_load(undo)
+    fast_path_count = count_fast_path_calls()
 
     with ExitStack() as outage:
         outage.callback(run_hook, "START_NODE", node)
@@ -567,6 +577,7 @@ def test_node_loss_loses_nothing_and_recovers_within_15_seconds(
     report(f"{node} was down for {restarted - stopped:.0f} s; calls were normal after {recovery:.1f} s; {result}")
     affected_per_second = Counter(round(call.started - stopped) for call in affected)
     log(f"slow or failed calls by second since the stop at {stopped:.1f} s: {sorted(affected_per_second.items())}")
+    assert (count_fast_path_calls() > fast_path_count) == fast_path
     assert [call for call in result.failures if call.kind in IDEMPOTENT_METHODS] == []
     assert len(result.failures) <= MAX_FAILED_POSTS
     assert recovery <= MAX_RECOVERY_SECONDS

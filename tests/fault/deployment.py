@@ -12,6 +12,7 @@ from contextlib import contextmanager
 from pathlib import Path
 
 from meshq.core.protocol.topology import work_queue
+from tests.fault.call_paths import call_path
 from tests.fault.checker import QueueCheckReport
 from tests.fault.durable_load import (
     SLOW_SEND_INTERVAL_SECONDS,
@@ -25,6 +26,7 @@ from tests.fault.durable_load import (
     list_delivered_ids,
     request_reply_target,
 )
+from tests.support.processes.load import BackgroundLoad, assert_no_duplicate_posts, background_load
 from tests.support.processes.pods import (
     AppProcess,
     ProcessMesh,
@@ -126,6 +128,15 @@ class Deployment:
         with durable_load(senders | dict(extra_senders or {})) as history:
             history.wait_for_more(50)
             yield history
+
+    @contextmanager
+    def calls(self, fast_path: bool) -> Iterator[BackgroundLoad]:
+        """Make request-reply calls from the shop, and assert that each gets a response and that no POST runs twice."""
+        with call_path(self.mesh, self.shop, "orders", fast_path), background_load(self.shop, "orders") as calls:
+            calls.wait_for_more(20)
+            yield calls
+        calls.assert_all_got_response()
+        assert_no_duplicate_posts(self.one.app)
 
     def assert_guarantees(self, history: History, *, duplicates: bool, results: bool = True) -> QueueCheckReport:
         """Drain the queues and check the delivery guarantees. `duplicates` allows duplicate deliveries."""

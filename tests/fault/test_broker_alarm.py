@@ -132,7 +132,8 @@ def test_delivery_is_redelivered_after_consumer_timeout(node: Cluster) -> None:
         node.nodes[0].rabbitmqctl("eval", limits.format(1_800_000, 60_000))
 
 
-def test_message_over_broker_size_limit_does_not_fail_other_calls(node: Cluster) -> None:
+@pytest.mark.parametrize("fast_path", [False, pytest.param(True, marks=pytest.mark.long)])
+def test_message_over_broker_size_limit_does_not_fail_other_calls(node: Cluster, fast_path: bool) -> None:
     """One call in twenty has an oversized body or response, which is streamed. POST requests are never resent."""
     harness = Harness(node, node.new_vhost())
 
@@ -140,6 +141,8 @@ def test_message_over_broker_size_limit_does_not_fail_other_calls(node: Cluster)
         orders = await harness.start("orders")
         orders.app.handler = lambda request: request.respond(200, bytes(10**6 if request.target == "/download" else 1))
         shop = await harness.start_client("shop")
+        if fast_path:
+            await harness.enable_fast_path(shop, "orders")
 
         for path, size in [("/upload", 10**6), ("/download", 1)] * 2:
             requests = [("/small", 1)] * 10 + [(path, size)] + [("/small", 1)] * 9
@@ -148,6 +151,7 @@ def test_message_over_broker_size_limit_does_not_fail_other_calls(node: Cluster)
             assert [response.status for response in responses] == [200] * 20
             assert len(responses[10].body) == (10**6 if path == "/download" else 1)
         assert [(await pod.status())["largestMessage"] for pod in (shop, orders)] == [524_288] * 2
+        assert (await shop.metric("meshq_fast_path_sent_total") > 20) == fast_path
 
     limit = "application:set_env(rabbit, max_message_size, {0}), persistent_term:put(max_message_size, {0})."
     node.nodes[0].rabbitmqctl("eval", limit.format(524_288))

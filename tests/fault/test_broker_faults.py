@@ -7,6 +7,7 @@ from pathlib import Path
 
 import pytest
 
+from tests.fault.call_paths import both_paths
 from tests.fault.deployment import (
     BATCH_SIZE,
     WORK_QUEUE,
@@ -28,7 +29,6 @@ from tests.fault.durable_load import (
     list_delivered_ids,
 )
 from tests.fault.proxy import proxies
-from tests.support.processes.load import background_load
 from tests.support.servers.processes import LOOPBACK, free_port, wait_for
 from tests.support.servers.rabbitmq import Cluster
 from tests.support.servers.wire import random_load_balancer
@@ -119,11 +119,12 @@ def test_no_message_is_lost_when_broker_majority_is_paused_for_20_seconds(
     deployment.assert_guarantees(history, duplicates=True)
 
 
+@both_paths
 def test_no_message_is_lost_when_leader_node_is_partitioned(
-    deployment: Deployment, fault_cluster: Cluster, vhost: str
+    deployment: Deployment, fault_cluster: Cluster, vhost: str, fast_path: bool
 ) -> None:
     """The leader node is partitioned from the other nodes and from every client."""
-    with deployment.load() as history:
+    with deployment.load() as history, deployment.calls(fast_path):
         node = find_leader(fault_cluster, vhost, WORK_QUEUE)
         node.isolate()
         history.wait_for_more(100)
@@ -133,8 +134,9 @@ def test_no_message_is_lost_when_leader_node_is_partitioned(
     deployment.assert_guarantees(history, duplicates=True)
 
 
+@both_paths
 def test_calls_resume_within_15_seconds_when_a_node_behind_a_load_balancer_loses_power(
-    fault_cluster: Cluster, vhost: str, redis_url: str, tmp_path: Path
+    fault_cluster: Cluster, vhost: str, redis_url: str, tmp_path: Path, fast_path: bool
 ) -> None:
     """The node leads the work queue and has every sidecar's connections. The load balancer keeps selecting it."""
     port = free_port()
@@ -149,7 +151,7 @@ def test_calls_resume_within_15_seconds_when_a_node_behind_a_load_balancer_loses
                 sidecar.stop()
                 sidecar.start().wait_ready()
         deployment.shop.wait_for_instances("orders", 2)
-        with deployment.load() as history, background_load(deployment.shop, "orders") as calls:
+        with deployment.load() as history, deployment.calls(fast_path) as calls:
             history.reset_gaps()
             node.isolate()
             node.pause()
@@ -171,12 +173,13 @@ def test_calls_resume_within_15_seconds_when_a_node_behind_a_load_balancer_loses
         ),
     ],
 )
+@both_paths
 def test_no_message_is_lost_or_duplicated_during_resource_alarm(
-    deployment: Deployment, fault_cluster: Cluster, on: tuple[str, ...], off: tuple[str, ...]
+    deployment: Deployment, fault_cluster: Cluster, on: tuple[str, ...], off: tuple[str, ...], fast_path: bool
 ) -> None:
     """Publishers are blocked and report it, consumers continue, and nothing is duplicated."""
     node = fault_cluster.nodes[0]
-    with deployment.load() as history:
+    with deployment.load() as history, deployment.calls(fast_path) as calls:
         try:
             node.rabbitmqctl(*on)
             deployment.shop.wait(lambda: "blocks publishers" in deployment.shop.checks().get("broker", ""), "blocked")
@@ -185,6 +188,7 @@ def test_no_message_is_lost_or_duplicated_during_resource_alarm(
             node.rabbitmqctl(*off)
         history.wait_for_more(50)
     deployment.assert_guarantees(history, duplicates=False)
+    assert {call.code for call in calls.failed()} <= {"unavailable"}
 
 
 def test_no_message_is_lost_when_broker_closes_channels(deployment: Deployment, fault_cluster: Cluster) -> None:
@@ -196,14 +200,15 @@ def test_no_message_is_lost_when_broker_closes_channels(deployment: Deployment, 
     deployment.assert_guarantees(history, duplicates=True)
 
 
+@both_paths
 def test_no_message_is_lost_when_connections_reset_mid_frame(
-    fault_cluster: Cluster, vhost: str, redis_url: str, tmp_path: Path
+    fault_cluster: Cluster, vhost: str, redis_url: str, tmp_path: Path, fast_path: bool
 ) -> None:
     with proxies(fault_cluster.addresses) as broker_proxies:
         hosts = ",".join(f"{LOOPBACK}:{proxy.port}" for proxy in broker_proxies)
         url = re.sub(r"@[^/]*/", f"@{hosts}/", fault_cluster.url(vhost))
         with deploy(url, redis_url, tmp_path / "mesh") as deployment:
-            with deployment.load() as history:
+            with deployment.load() as history, deployment.calls(fast_path):
                 for count in (1, 7, 8, 100, 333, 1024, 4096, 5000):
                     for proxy in broker_proxies:
                         proxy.reset_after(count)

@@ -5,6 +5,7 @@ from pathlib import Path
 
 import pytest
 
+from tests.fault.call_paths import both_paths, call_path
 from tests.support.processes.load import assert_no_duplicate_posts, background_load
 from tests.support.processes.pods import running_process_mesh
 from tests.support.servers.rabbitmq import Cluster
@@ -16,8 +17,9 @@ HELD_CALL_HEADERS = {"Meshq-Timeout": "10m"}
 """The call is held for as long as `rabbitmqctl` runs, which can exceed a minute on a busy machine."""
 
 
+@both_paths
 def test_no_call_fails_while_each_broker_node_is_drained(
-    fault_cluster: Cluster, vhost: str, redis_url: str, tmp_path: Path
+    fault_cluster: Cluster, vhost: str, redis_url: str, tmp_path: Path, fast_path: bool
 ) -> None:
     logins = create_broker_users(fault_cluster, vhost, {"orders": None, "shop": {"calls": ["orders"]}}, alone=True)
     urls = {service: fault_cluster.url(vhost, *login) for service, login in logins.items()}
@@ -32,7 +34,7 @@ def test_no_call_fails_while_each_broker_node_is_drained(
         shop.wait_for_instances("orders", 2)
         app = pods[0].app
 
-        with background_load(shop, "orders", "orders@1") as calls:
+        with call_path(mesh, shop, "orders", fast_path), background_load(shop, "orders", "orders@1") as calls:
             for node in fault_cluster.nodes:
                 calls.wait_for_more(100)
                 held_call = threads.submit(

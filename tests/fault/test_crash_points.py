@@ -75,6 +75,7 @@ class Scenario(NamedTuple):
     """Another client publishes bytes that are not a message."""
     sender_in_gate: bool = False
     """Most scenarios are alike for the sender, so `make test` kills it only in these."""
+    fast_path: bool = False
 
 
 # --- scenarios --------------------------------------------------------------------------------------------------------
@@ -166,6 +167,9 @@ SCENARIOS = {
     "undecodable": Scenario([], garbage_is_dead_lettered, ["undecodable"], undecodable=True),
     "spooled": Scenario([*ordered("a1", "a2"), Message("call")], spooled=True, sender_in_gate=True),
 }
+SCENARIOS |= {
+    f"fast-path {method}": SCENARIOS[f"request-reply {method}"]._replace(fast_path=True) for method in ("POST", "PUT")
+}
 
 
 # --- checks of every scenario -----------------------------------------------------------------------------------------
@@ -238,6 +242,9 @@ class CrashRunner:
 
     async def run(self, crash_at: int) -> History:
         history = self._history = History(self._victim)
+        if self._scenario.fast_path:
+            await self._harness.set_route(RECEIVER, fastPath=True)
+            await asyncio.sleep(1)  # an instance that has just begun to consume returns fast-path calls
         victims = [self._pods[service] for service in VICTIMS[self._victim]]
         with self._harness.faults.crash(*victims, at=crash_at, on_crash=self._preserve_files) as crash:
             self.operations = crash.operations
@@ -256,6 +263,12 @@ class CrashRunner:
             history.results = {call_id: await self._pods[SENDER].result(call_id) for call_id in history.accepted}
         await self._collect_dead_letters()
         return history
+
+    async def has_used_fast_path(self) -> bool:
+        sender = self._pods[SENDER]
+        return await sender.metric("meshq_fast_path_sent_total") > await sender.metric(
+            "meshq_fast_path_fallbacks_total"
+        )
 
     async def _send(self, run: int) -> list["asyncio.Task[Response]"]:
         sender = self._pods[SENDER]
@@ -349,4 +362,5 @@ async def test_delivery_guarantees_hold_when_a_sidecar_is_killed_at_any_step(
             raise
         if not history.crashed:
             break
+    assert await runner.has_used_fast_path() == scenario.fast_path
     assert crash_at > 1 or (scenario.undecodable and victim == "sender"), "the victim never took part"

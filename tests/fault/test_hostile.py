@@ -26,6 +26,7 @@ from meshq.core.blobs import BlobRef
 from meshq.core.names import OPERATOR_NAME
 from meshq.core.protocol import topology
 from meshq.core.registry.route_policy import Policy
+from tests.fault.call_paths import both_paths
 from tests.fault.deployment import wait_seconds
 from tests.fault.hostile import HOSTILE_SERVICE, AmqpFuzzer, Fuzzer, RedisFuzzer
 from tests.fault.hostile_streams import STOLEN_PATH, StreamAttacker
@@ -130,8 +131,9 @@ def store_body(pod: ProcessPod, store: Path) -> BlobRef:
 
 
 @pytest.mark.long
+@both_paths
 def test_hostile_service_cannot_disrupt_or_call_other_services(
-    fault_cluster: Cluster, vhost: str, fault_redis: RedisServer, tmp_path: Path
+    fault_cluster: Cluster, vhost: str, fault_redis: RedisServer, tmp_path: Path, fast_path: bool
 ) -> None:
     print(f"hostile: SEED={SEED} SECONDS={DURATION_SECONDS:g}")
     for node in fault_cluster.nodes:  # as in broker-config; RabbitMQ briefly uses gigabytes to log malformed tables
@@ -139,7 +141,7 @@ def test_hostile_service_cannot_disrupt_or_call_other_services(
     services = {name: {"calls": "*", "publishes": "*", "subscribes": "*"} for name in (*CALLERS, HOSTILE_SERVICE)}
     at_broker = create_broker_users(fault_cluster, vhost, services, alone=True)
     at_redis = RedisUsers(fault_redis.url, *services, mesh=MESH)
-    allowed = (Policy(service, allow=frozenset(callers)) for service, callers in CALLERS.items())
+    allowed = (Policy(service, allow=frozenset(callers), fast_path=fast_path) for service, callers in CALLERS.items())
     put_policies(at_redis.url_for(OPERATOR_NAME), MESH, *allowed)
     with redis.Redis.from_url(fault_redis.url, decode_responses=True) as admin:
         known = admin.command().values()
@@ -206,6 +208,7 @@ def test_hostile_service_cannot_disrupt_or_call_other_services(
                 records = [record for record in records if record.headers.get("meshq-caller") != HOSTILE_SERVICE]
             reached = {record.headers.get("x-id", record.path) for record in records}
             assert reached <= caller.sent_ids, "somebody else got through"
+        assert all(bool(pods[name].sidecar.metric("fast_path_sent_total")) == fast_path for name in ("orders", "shop"))
         assert not pods["files"].app.handled(STOLEN_PATH)
         assert (store / blob.key).exists()
         assert all(pods[service].sidecar.metric("forged_replies_total") for service in ("files", "shop"))

@@ -1,4 +1,7 @@
-"""When a sidecar or broker node is killed during a call, idempotent calls are retried and others are not."""
+"""When a sidecar or broker node is killed during a call, idempotent calls are retried and others are not.
+
+A graceful shutdown fails no call.
+"""
 
 import time
 from collections.abc import Iterator
@@ -7,6 +10,7 @@ from pathlib import Path
 
 import pytest
 
+from tests.fault.call_paths import both_paths, call_path
 from tests.support.processes.load import assert_no_duplicate_posts, background_load
 from tests.support.processes.pods import PodResponse, ProcessMesh, ProcessPod, SidecarProcess, running_process_mesh
 from tests.support.servers.rabbitmq import Cluster
@@ -50,16 +54,18 @@ def wait_within_deadline(call: "Future[PodResponse]", started: float) -> PodResp
     return response
 
 
+@both_paths
 def test_get_is_retried_but_post_fails_with_502_when_the_callee_sidecar_is_killed(
-    cluster_of_pods: ProcessMesh, threads: ThreadPoolExecutor
+    cluster_of_pods: ProcessMesh, threads: ThreadPoolExecutor, fast_path: bool
 ) -> None:
-    """RabbitMQ redelivers both calls. The second instance must recognise the redelivery."""
+    """The shared queue redelivers both calls to the second instance. On the fast path, both vanish silently."""
     victim, shop = cluster_of_pods.pod("orders"), cluster_of_pods.sidecar("shop")
     shop.wait_ready().wait_for_instances("orders", 1)
     calls = {}
-    for method in ("GET", "POST"):
-        calls[method] = start_held_call(threads, shop, method, method)
-        victim.app.wait_handled(f"/hold/{method}")
+    with call_path(cluster_of_pods, shop, "orders", fast_path):
+        for method in ("GET", "POST"):
+            calls[method] = start_held_call(threads, shop, method, method)
+            victim.app.wait_handled(f"/hold/{method}")
 
     victim.sidecar.kill()
     victim.app.release("GET")
@@ -71,14 +77,30 @@ def test_get_is_retried_but_post_fails_with_502_when_the_callee_sidecar_is_kille
 
 
 @pytest.mark.long
+@both_paths
+def test_rolling_restart_fails_no_call(cluster_of_pods: ProcessMesh, fast_path: bool) -> None:
+    one, two, shop = start_two_orders_and_shop(cluster_of_pods)
+    with call_path(cluster_of_pods, shop, "orders", fast_path), background_load(shop, "orders", "orders@1") as calls:
+        for pod in (one, two) * 3:
+            calls.wait_for_more(100)
+            pod.sidecar.terminate()
+            assert pod.sidecar.wait_exit() == 0
+            pod.sidecar.start().wait_ready()
+            shop.wait_for_instances("orders", 2)
+    assert calls.failed() == []
+    assert_no_duplicate_posts(one.app)
+
+
+@pytest.mark.long
+@both_paths
 def test_in_flight_calls_get_a_response_in_time_when_any_one_broker_node_is_killed(
-    fault_cluster: Cluster, vhost: str, redis_url: str, tmp_path: Path, threads: ThreadPoolExecutor
+    fault_cluster: Cluster, vhost: str, redis_url: str, tmp_path: Path, threads: ThreadPoolExecutor, fast_path: bool
 ) -> None:
     """The killed nodes include the queue's leader and the nodes that the sidecars are connected to."""
     with running_process_mesh(fault_cluster.url(vhost), redis_url, tmp_path / "mesh") as processes:
         one, two, shop = start_two_orders_and_shop(processes)
         for node in fault_cluster.nodes:
-            with background_load(shop, "orders", "orders@1") as calls:
+            with call_path(processes, shop, "orders", fast_path), background_load(shop, "orders", "orders@1") as calls:
                 started = time.monotonic()
                 held = {
                     method: start_held_call(threads, shop, method, f"{method}-{node.name}")
@@ -94,6 +116,7 @@ def test_in_flight_calls_get_a_response_in_time_when_any_one_broker_node_is_kill
                         pod.app.release(f"{method}-{node.name}")
                 safe, unsafe = (wait_within_deadline(held[method], started) for method in ("GET", "POST"))
                 assert safe.status == 200, node.name
+                print(f"held POST: {unsafe.status} {unsafe.code}")
                 assert (unsafe.status, unsafe.code) in [(200, ""), (502, "bad-gateway"), (504, "deadline")], node.name
                 for sidecar in (one.sidecar, two.sidecar, shop):
                     sidecar.wait_ready()

@@ -7,11 +7,12 @@ from pathlib import Path
 
 import pytest
 
+from tests.fault.call_paths import both_paths, call_path
 from tests.fault.transfers import TRANSFER_TYPES, VISIBLE_ERRORS, Transfer, Upload
 from tests.support.processes.pods import ProcessMesh, ProcessPod, SidecarProcess, running_process_mesh
 from tests.support.servers.rabbitmq import Cluster
 
-pytestmark = [pytest.mark.rabbitmq, pytest.mark.redis, pytest.mark.long]
+pytestmark = [pytest.mark.rabbitmq, pytest.mark.redis, pytest.mark.long, both_paths]
 
 BLOCK_COUNT = 1024
 """64 MiB, so that the app is still sending at the fault. Linux can grow a socket's receive buffer to 32 MiB."""
@@ -23,8 +24,8 @@ MAX_GROWTH_BYTES = 16 * 2**20
 class Scenario:
     """The sidecar of `shop`, which calls the pod of `files`."""
 
-    def __init__(self, mesh: ProcessMesh, cluster: Cluster, vhost: str) -> None:
-        self.mesh, self._cluster, self._vhost = mesh, cluster, vhost
+    def __init__(self, mesh: ProcessMesh, cluster: Cluster, vhost: str, fast_path: bool) -> None:
+        self.mesh, self._cluster, self._vhost, self._fast_path = mesh, cluster, vhost, fast_path
         self.files, self.shop = mesh.pod("files", **LIMITS), mesh.sidecar("shop", drain_timeout="60s")
 
     @property
@@ -47,13 +48,14 @@ class Scenario:
         self.shop.wait(lambda: self.shop.instances("files"), "files known")
         with ExitStack() as cleanup:
             transfers: list[Transfer] = []
-            for transfer_type in TRANSFER_TYPES:
-                transfers.append(transfer := transfer_type(self.shop, "files", BLOCK_COUNT))
-                cleanup.callback(transfer.close)
-                transfer.advance(BLOCK_COUNT // 8)
+            with call_path(self.mesh, self.shop, "files", self._fast_path):
+                for transfer_type in TRANSFER_TYPES:
+                    transfers.append(transfer := transfer_type(self.shop, "files", BLOCK_COUNT))
+                    cleanup.callback(transfer.close)
+                    transfer.advance(BLOCK_COUNT // 8)
             self.shop.wait(lambda: self.files.app.count_open_streams() == len(transfers), "all streams open")
             yield transfers
-        started = [record.headers["x-id"] for record in self.files.app.handled() if "/uploaded/" not in record.path]
+        started = [record.headers.get("x-id") for record in self.files.app.handled() if "/uploaded/" not in record.path]
         assert [started.count(transfer.id) for transfer in transfers] == [1] * len(transfers)
 
     def finish(self, transfers: list[Transfer]) -> list[bool]:
@@ -64,7 +66,9 @@ class Scenario:
             if error is not None and not isinstance(error, VISIBLE_ERRORS):
                 raise error
             if isinstance(transfer, Upload):  # the app must not mistake a truncated body for a complete one either
-                paths = [record.path for record in self.files.app.handled() if record.headers["x-id"] == transfer.id]
+                paths = [
+                    record.path for record in self.files.app.handled() if record.headers.get("x-id") == transfer.id
+                ]
                 assert paths[1:] == ([] if error else [f"/uploaded/{transfer.digest.hexdigest()}"])
         return [error is None for error in errors]
 
@@ -87,9 +91,9 @@ class Scenario:
 
 
 @pytest.fixture
-def scenario(fault_cluster: Cluster, vhost: str, redis_url: str, tmp_path: Path) -> Iterator[Scenario]:
+def scenario(fault_cluster: Cluster, vhost: str, redis_url: str, tmp_path: Path, fast_path: bool) -> Iterator[Scenario]:
     with running_process_mesh(fault_cluster.url(vhost), redis_url, tmp_path / "mesh") as mesh:
-        yield Scenario(mesh, fault_cluster, vhost)
+        yield Scenario(mesh, fault_cluster, vhost, fast_path)
 
 
 @pytest.mark.parametrize("victim", ["caller", "receiver", "app"])

@@ -8,6 +8,7 @@ from pathlib import Path
 
 import pytest
 
+from tests.fault.call_paths import both_paths, call_path
 from tests.support.processes.pods import PodResponse, SidecarProcess, http_request, running_process_mesh
 from tests.support.servers.processes import wait_for
 
@@ -23,8 +24,9 @@ DURABLE = {"Prefer": "respond-async"}
 
 @pytest.mark.needs_linux
 @pytest.mark.long  # it moves a gigabyte; the harness tests check each limit of MESHQ_MAX_MEMORY
+@both_paths
 def test_sidecar_stays_within_memory_limit_under_concurrent_large_bodies(
-    broker_url: str, redis_url: str, tmp_path: Path
+    broker_url: str, redis_url: str, tmp_path: Path, fast_path: bool
 ) -> None:
     with running_process_mesh(broker_url, redis_url, tmp_path / "mesh") as processes:
         pod = processes.pod("orders", subscribe="settled:payments.settled@1=/on/settled", retry="2:1s")
@@ -53,7 +55,7 @@ def test_sidecar_stays_within_memory_limit_under_concurrent_large_bodies(
             lambda number: post(payments, f"/status/500?{number}", **DURABLE),
             lambda number: http_request(payments.port, "/v1/publish/payments.settled", "POST", None, BODY, timeout=120),
         ]
-        with ThreadPoolExecutor(CONCURRENCY) as threads:
+        with call_path(processes, payments, "orders", fast_path), ThreadPoolExecutor(CONCURRENCY) as threads:
             futures = [
                 (mode, threads.submit(senders[mode], number))
                 for number in range(REQUESTS_PER_MODE)

@@ -12,12 +12,11 @@ from pathlib import Path
 
 import pytest
 
+from tests.fault.call_paths import both_paths
 from tests.fault.deployment import TARGETS, deploy
-from tests.fault.durable_load import Target
 from tests.support.processes.pods import ROOT, environment, http_request
 
 NEXT_RELEASE_DIR = Path(__file__).parent / "next_release"
-REQUEST_REPLY_TARGET = Target("/v1/call/orders/work", {"Meshq-Timeout": "50s"})
 LOGGED_EVENT = "payments.settled"
 LOGGED_SENDER = str([target.path for target in TARGETS].index(f"/v1/publish/{LOGGED_EVENT}"))
 """The sender whose events are logged."""
@@ -51,8 +50,9 @@ def run(*module: str) -> None:
 @pytest.mark.rabbitmq
 @pytest.mark.redis
 @pytest.mark.parametrize("sender", [True, False], ids=["the other sends", "the other receives"])
+@both_paths
 def test_adjacent_releases_interoperate_without_message_loss(
-    broker_url: str, redis_url: str, tmp_path: Path, other_release: dict[str, str], sender: bool
+    broker_url: str, redis_url: str, tmp_path: Path, other_release: dict[str, str], sender: bool, fast_path: bool
 ) -> None:
     """Covers calls with and without a response, results, ordered and unordered events, and event log replay."""
     receiving, sending = ({}, other_release) if sender else (other_release, {})
@@ -64,10 +64,10 @@ def test_adjacent_releases_interoperate_without_message_loss(
         environment=receiving,
         shop_environment=sending,
     ) as deployment:
-        with deployment.load(*TARGETS, REQUEST_REPLY_TARGET) as history:
+        with deployment.load() as history, deployment.calls(fast_path) as calls:
             history.wait_for_more(200)
         deployment.assert_guarantees(history, duplicates=False)
-        assert history.responses["200"] > 0, history.responses
+        assert calls.failed() == []
 
         subscription = {"event": LOGGED_EVENT, "path": "/again", "mode": "replay", "from": "first"}
         response = http_request(

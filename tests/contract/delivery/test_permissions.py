@@ -3,6 +3,10 @@
 import asyncio
 from typing import Any
 
+from meshq.core.protocol.message import Request
+from meshq.core.protocol.message_codec import encode_request
+from meshq.core.protocol.topology import REPLIES_EXCHANGE
+from meshq.interfaces import Publication
 from tests.contract.delivery.brokers import rabbitmq_only, rabbitmq_only_extended
 from tests.contract.delivery.helpers import EVENT, publish_numbers, start_subscriber, subscription, wait_for_requests
 from tests.support.harness import Harness
@@ -47,6 +51,28 @@ async def test_broker_authenticates_senders_and_denies_only_forbidden_messages(h
     await harness.until(lambda: stock.app.requests[-1].target == "/forged")
     headers = stock.app.requests[-1].headers
     assert (headers.get("Meshq-Caller"), headers["Meshq-Caller-Claimed"]) == (None, checkout_name)
+
+
+@rabbitmq_only
+async def test_fast_path_needs_the_permission_to_call(harness: Harness) -> None:
+    """`orders` calls `stock`, so `stock` may publish to the queue in which `orders` receives fast-path calls."""
+    names = shop_name, orders_name, stock_name = [f"{name}-{harness.vhost}" for name in ("shop", "orders", "stock")]
+    restrict(
+        harness, {shop_name: {"calls": [orders_name]}, orders_name: {"calls": [stock_name]}, stock_name: {}}, alone=True
+    )
+    shop, orders, stock = [await harness.start(name) for name in names]
+    orders.app.respond_with(200)
+
+    await harness.enable_fast_path(shop, orders_name)
+    assert orders.app.requests[-1].headers["Meshq-Caller"] == shop_name
+    request_count = len(orders.app.requests)
+
+    assert (await stock.call(orders_name, "POST /")).error == "denied"
+    assert await stock.metric("meshq_fast_path_sent_total") == 1
+    body = encode_request(Request("forged", "POST", b"/", [], None, stock_name))
+    await harness.publish_raw(Publication(REPLIES_EXCHANGE, orders.broker.reply_to, body, "forged", "call"), stock_name)
+    await harness.until(lambda: orders.metric("meshq_forged_calls_total"))
+    assert len(orders.app.requests) == request_count
 
 
 @rabbitmq_only

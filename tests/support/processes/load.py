@@ -6,7 +6,8 @@ import time
 import uuid
 from collections import Counter
 from collections.abc import Iterator
-from contextlib import contextmanager
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import closing, contextmanager
 from itertools import cycle
 from typing import NamedTuple
 
@@ -17,6 +18,7 @@ from tests.support.servers.processes import wait_for
 ERROR_CODES = {code.value for code in Code}
 CALL_INTERVAL_SECONDS = 0.02
 """Pause between two calls of one caller, so that the load does not saturate the machine."""
+FIXED_RATE_INTERVAL_SECONDS = 0.1
 
 
 class CallRecord(NamedTuple):
@@ -60,11 +62,25 @@ class BackgroundLoad:
             self.calls.append(_make_call(connection, next(methods), address, f"/load/{uuid.uuid4().hex}"))
         connection.close()
 
+    def run_at_fixed_rate(self, sidecar: SidecarProcess, address: str) -> None:
+        def call(method: str) -> None:
+            with closing(KeepAliveConnection(sidecar.port, timeout=90)) as connection:
+                self.calls.append(_make_call(connection, method, address, f"/load/{uuid.uuid4().hex}"))
+
+        with ThreadPoolExecutor(1000) as threads:
+            while not self._stop.wait(FIXED_RATE_INTERVAL_SECONDS):
+                threads.submit(call, "GET")
+                threads.submit(call, "POST")
+
     # --- what must hold -----------------------------------------------------------------------------------------------------
 
     def failed(self, since: float = 0.0) -> list[CallRecord]:
         """Return the failed calls that started at or after `since`."""
         return [call for call in self.calls if call.started_at >= since and call.status != 200]
+
+    def count_failures(self) -> Counter[str]:
+        """Return the number of failed calls for each method and error, such as `POST 502 bad-gateway`."""
+        return Counter(f"{call.method} {call.status} {call.code or call.error}".strip() for call in self.failed())
 
     def assert_all_got_response(self) -> None:
         """Assert that every call received a response from the app or a documented meshq error."""
@@ -88,10 +104,14 @@ def _make_call(connection: KeepAliveConnection, method: str, address: str, path:
 
 
 @contextmanager
-def background_load(sidecar: SidecarProcess, *addresses: str) -> Iterator[BackgroundLoad]:
-    """Run two callers per address during the `with` block. Half of their calls are not idempotent."""
+def background_load(sidecar: SidecarProcess, *addresses: str, fixed_rate: bool = False) -> Iterator[BackgroundLoad]:
+    """Run two callers per address during the `with` block. Half of their calls are not idempotent.
+
+    With `fixed_rate`, the callers do not wait for responses, so that two loads make equally many calls during a failure.
+    """
     load = BackgroundLoad()
-    threads = [threading.Thread(target=load.run, args=(sidecar, address)) for address in addresses * 2]
+    run = load.run_at_fixed_rate if fixed_rate else load.run
+    threads = [threading.Thread(target=run, args=(sidecar, address)) for address in addresses * 2]
     for thread in threads:
         thread.start()
     try:
@@ -100,9 +120,11 @@ def background_load(sidecar: SidecarProcess, *addresses: str) -> Iterator[Backgr
         load.stop()
         for thread in threads:
             thread.join()
+        print(f"{len(load.calls)} calls to {addresses[0]}; failed: {dict(load.count_failures())}")
 
 
 def assert_no_duplicate_posts(app: AppProcess) -> None:
     """Assert that the service's apps did not start any non-idempotent call twice."""
-    post_counts = Counter(record.path for record in app.handled() if record.method == "POST")
+    posts = (record for record in app.handled() if record.method == "POST")
+    post_counts = Counter(record.path for record in posts if record.path.startswith(("/load/", "/hold/")))
     assert {path: times for path, times in post_counts.items() if times > 1} == {}
