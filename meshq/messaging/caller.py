@@ -267,7 +267,8 @@ class Caller:
         # A recovered call could be overtaken by the next call with its ordering key.
         if properties is None and not call.key and not is_idempotent_call(call.method, call.headers):
             permit = self.request_reply_client.permit_issuer.get_initial_permit(route.topic, remaining_ms, now)
-            may_use_fast_path = may_use_fast_path and permit is not None
+            # An instance in a stale snapshot may be gone. On the shared queue, it gets the call only by claiming it.
+            may_use_fast_path = may_use_fast_path and permit is not None and not self.sender.snapshots.snapshot.stale
         digest, sent_ms = None if permit is None else permit.digest, mesh_ms if call.accepts_stream else None
         request = self._build_request(
             call, call_id, route, mesh_ms + remaining_ms, remaining_ms, permit=digest, sent_ms=sent_ms

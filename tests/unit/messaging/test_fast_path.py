@@ -115,7 +115,7 @@ async def test_new_calls_do_not_overtake_a_backlog(harness: Harness) -> None:
 @pytest.mark.parametrize("event", ["pause", "drain", "exit", "app stop"])
 async def test_call_waits_in_the_shared_queue_if_its_instance_has_left_unnoticed(harness: Harness, event: str) -> None:
     shop, (orders,) = await start_mesh(harness)
-    harness.faults.outage("registry", shop)
+    harness.faults.latency("registry", 2, shop)
     if event == "exit":
         await orders.terminate()
     elif event == "app stop":
@@ -174,8 +174,7 @@ async def test_post_survives_a_lost_connection(harness: Harness, disconnected: s
 
 async def test_slow_post_succeeds_after_an_earlier_outage_of_its_instance(harness: Harness) -> None:
     shop, (orders,) = await start_mesh(harness)
-    harness.faults.outage("registry", shop)
-    await asyncio.sleep(60)  # from now on, the caller's snapshot does not change
+    harness.faults.latency("registry", 60, shop)  # a new snapshot would reset what the caller knows
     call = shop.call("orders", "POST /")
     await orders.app.next_request()
     with harness.faults.outage("broker", orders):
@@ -183,6 +182,15 @@ async def test_slow_post_succeeds_after_an_earlier_outage_of_its_instance(harnes
     await asyncio.sleep(SILENCE_SECONDS)
     orders.app.respond_with(after=2)
     assert ((await shop.call("orders", "POST /")).status, count_shared_calls(shop)) == (200, 0)
+
+
+async def test_only_idempotent_calls_use_the_fast_path_while_the_snapshot_is_stale(harness: Harness) -> None:
+    shop, (orders,) = await start_mesh(harness)
+    orders.app.respond_with()
+    harness.faults.outage("registry", shop)
+    await harness.until(lambda: shop.metric("meshq_registry_stale"))
+    assert [(await shop.call("orders", f"{method} /")).status for method in ("GET", "POST")] == [200, 200]
+    assert (await shop.metric("meshq_fast_path_sent_total"), count_shared_calls(shop)) == (1, 1)
 
 
 async def test_post_is_not_used_to_probe_a_silent_instance(harness: Harness) -> None:
