@@ -25,6 +25,7 @@ class _BatchDelivery:
         self._delivery = delivery
         self._unsettled_count = message_count
         self._should_requeue = False
+        self.attachment: object = None
         # Copied because every message of the batch reads them, and `__getattr__` is ten times slower.
         self.reply_to, self.redelivered = delivery.reply_to, delivery.redelivered
 

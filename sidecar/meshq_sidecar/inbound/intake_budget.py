@@ -155,6 +155,7 @@ class IntakeBudget:
 class _DeferredDelivery:
     def __init__(self, intake_budget: IntakeBudget, delivery: Delivery) -> None:
         self._intake_budget = intake_budget
+        self.attachment: object = None
         self._delivery = delivery
 
     def __getattr__(self, name: str) -> object:
