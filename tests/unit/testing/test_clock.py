@@ -287,13 +287,13 @@ def test_mesh_for_testing_listens_on_no_port() -> None:
 def test_import_without_testing_extra_names_package_to_install() -> None:
     script = (
         "import sys\n"
-        "sys.modules['prometheus_client'] = None\n"
+        "sys.modules['httptools'] = None\n"
         "import meshq.testing\n"
         "try:\n"
         "    from meshq.testing import TestMesh\n"
         "except ImportError as error:\n"
         "    assert \"pip install '.[testing]'\" in str(error), error\n"
-        "    assert 'prometheus_client' in str(error), error\n"
+        "    assert 'httptools' in str(error), error\n"
         "else:\n"
         "    raise SystemExit('it was imported')\n"
     )
