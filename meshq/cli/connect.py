@@ -34,7 +34,7 @@ from meshq.cli.exit_codes import (
 )
 from meshq.cli.options import reject_ineffective_options
 from meshq.control import DEFAULT_URL
-from meshq.core.hosts import is_loopback
+from meshq.core.hosts import is_loopback, split_server_url
 from meshq.core.http import HttpRequest, HttpResponse
 
 CLUSTER_PREFIX = "kubernetes:"
@@ -56,7 +56,7 @@ def create_client(control: str | None) -> client.MeshClient:
     environment = os.environ
     control = control or environment.get("MESHQ_CONTROL_URL") or None
     if control is not None:
-        if urlsplit(control).scheme in ("http", "https"):
+        if split_server_url(control).scheme in ("http", "https"):
             token = environment.get("MESHQ_API_TOKEN", "")
             return client.ControlApiClient(control, f"the control API at {control}", token)
         if control.startswith(CLUSTER_PREFIX):

@@ -8,9 +8,10 @@ A browser sends a cross-origin request directly only if all its headers are CORS
 """
 
 import ipaddress
+import re
 from contextlib import suppress
 from enum import Enum
-from urllib.parse import urlsplit
+from urllib.parse import SplitResult, urlsplit
 
 from meshq.core.errors import Code, as_problem_error, problem_error
 from meshq.core.http import Headers, get_header
@@ -68,10 +69,26 @@ def is_loopback(host: str) -> bool:
     return (getattr(address, "ipv4_mapped", None) or address).is_loopback
 
 
+def split_server_url(url: str) -> SplitResult:
+    """Split a URL that may list several hosts.
+
+    `urlsplit` rejects a list that contains an IPv6 address, since the fix for CVE-2025-0938.
+
+    Raises:
+        ValueError: A host has misplaced brackets.
+    """
+    match = re.fullmatch(r"([^/?#]*//)([^/?#]*)(.*)", url.strip(), re.DOTALL)
+    if match is None:
+        return urlsplit(url)
+    for host in match[2].split(","):
+        urlsplit(f"//{host}")
+    return urlsplit(f"{match[1]}host{match[3]}")._replace(netloc=match[2])
+
+
 def parse_url_hosts(url: str) -> list[str]:
     """Return all hosts in a URL such as `redis://u:p@h1:1,h2,[::1]:2/0`; an empty list for `embedded:`."""
     hosts = []
-    for host in urlsplit(url).netloc.rpartition("@")[2].split(","):
+    for host in split_server_url(url).netloc.rpartition("@")[2].split(","):
         with suppress(ValueError):
             hosts.append(urlsplit(f"//{host}").hostname or "")
     return [host for host in hosts if host]

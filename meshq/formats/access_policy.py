@@ -3,12 +3,13 @@
 from collections.abc import Iterator, Sequence
 from difflib import get_close_matches
 from typing import Annotated, Any
-from urllib.parse import unquote, urlsplit
+from urllib.parse import unquote
 
 from pydantic import AfterValidator, BeforeValidator, Field, StrictBool, ValidationInfo, WithJsonSchema, field_validator
 
 from meshq.core.acl.permissions import UserPermissions, build_permissions, check_event_pattern
 from meshq.core.blobs import parse_blob_url
+from meshq.core.hosts import split_server_url
 from meshq.core.names import OPERATOR_NAME
 from meshq.core.subscriptions.model import ExternalSource
 from meshq.core.subscriptions.parser import parse_external_source
@@ -197,7 +198,7 @@ class AccessPolicy(StrictModel):
 
     @property
     def vhost(self) -> str:
-        return unquote(urlsplit(self.broker).path.strip("/")) or self.mesh
+        return unquote(split_server_url(self.broker).path.strip("/")) or self.mesh
 
     def iter_permissions(self) -> Iterator[UserPermissions]:
         for name, service in self.services.items():

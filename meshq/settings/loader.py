@@ -7,11 +7,12 @@ from collections.abc import Callable, Iterable, Mapping
 from contextlib import suppress
 from pathlib import Path
 from typing import Any, NamedTuple, TypeVar
-from urllib.parse import unquote, urlsplit
+from urllib.parse import unquote
 
 from meshq.core import names
 from meshq.core.blobs import parse_blob_url
 from meshq.core.delivery.timeouts import DEFAULT_CONSUMER_TIMEOUT_SECONDS, parse_app_timeout
+from meshq.core.hosts import split_server_url
 from meshq.core.names import Version, parse_event
 from meshq.core.registry.route_policy_codec import parse_retry_policy
 from meshq.core.selectors import Address, parse_address
@@ -113,7 +114,7 @@ def _url_rule(schemes: tuple[str, ...], example: str) -> SettingRule:
             return "embedded:"
         # The message does not quote the value, which may hold a password.
         try:
-            parts = urlsplit(url)
+            parts = split_server_url(url)
         except ValueError:
             raise ValueError(f"not a URL; expected one such as {example}, or embedded:") from None
         if parts.scheme not in schemes or not parts.netloc:
@@ -577,6 +578,6 @@ def make_password_reader(environment: Mapping[str, str], variable: str, setting:
 
 def _parse_password(url: str) -> str:
     try:
-        return unquote(urlsplit(url).netloc.rpartition("@")[0].partition(":")[2])
+        return unquote(split_server_url(url).netloc.rpartition("@")[0].partition(":")[2])
     except ValueError:
         return ""

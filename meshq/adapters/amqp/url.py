@@ -3,10 +3,11 @@
 import socket
 import ssl
 from dataclasses import dataclass
-from urllib.parse import unquote, urlsplit
+from urllib.parse import unquote
 
 import pika.exceptions
 
+from meshq.core.hosts import split_server_url
 from meshq.core.names import parse_host_port
 
 _ESCAPING_HINT = "and percent-encode / ? # @ : in names and passwords as %2F %3F %23 %40 %3A"
@@ -31,7 +32,7 @@ def parse_amqp_url(url: str) -> AmqpUrl:
     Raises:
         ValueError: The URL is invalid. The message never quotes the URL, which may contain a password.
     """
-    parts = urlsplit(url)
+    parts = split_server_url(url)
     if parts.scheme not in ("amqp", "amqps"):
         raise ValueError("the broker's URL must begin with amqp:// or amqps://")
     tls = parts.scheme == "amqps"

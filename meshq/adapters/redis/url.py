@@ -3,8 +3,9 @@
 from collections.abc import Callable
 from dataclasses import dataclass
 from enum import Enum
-from urllib.parse import parse_qsl, unquote, urlsplit
+from urllib.parse import parse_qsl, unquote
 
+from meshq.core.hosts import split_server_url
 from meshq.core.names import format_host_port, parse_host_port
 
 DEFAULT_PORT = 6379
@@ -77,7 +78,7 @@ def parse_redis_url(url: str, password: Password | None = None) -> RedisUrl:
         ValueError: The URL is invalid. The message never quotes the URL, because any part could contain a password.
     """
     try:
-        parts = urlsplit(url)
+        parts = split_server_url(url)
     except ValueError:
         raise _invalid_host_error() from None
     tls = parts.scheme.startswith("rediss")
