@@ -162,7 +162,7 @@ class FastPath:
     def _select_target(self, calls: list[PendingCall], now: float) -> _Target | None:
         """Choose the less loaded of two random instances (Mitzenmacher, "The Power of Two Choices", 2001)."""
         available = [target for target in self._get_targets(calls[0].route.topic) if target.is_available(calls, now)]
-        candidates = [target for target in available if len(target.calls) < target.capacity] or available
+        candidates = [target for target in available if len(target.calls) + len(calls) <= target.capacity] or available
         if len(candidates) < 2:
             return candidates[0] if candidates else None
         first, second = random.sample(candidates, 2)

@@ -110,6 +110,8 @@ BATCH_CAPACITY_DIVISOR = 4
 A whole batch goes to one instance. Small batches let concurrent calls still spread over instances, and an app with a
 low limit receives its calls one by one.
 """
+FAST_PATH_BATCH_CAPACITY_DIVISOR = 2
+"""The same with the fast path, where the caller addresses a batch to an instance that has enough free slots."""
 
 
 def split_into_batches(items: Iterable[T], get_size: Callable[[T], int], max_items: int) -> Iterator[list[T]]:
@@ -137,4 +139,6 @@ def get_call_batch_size(topic: str, snapshot: Snapshot) -> int:
     if service is None:
         return 1
     capacity = min((i.load.capacity for i in service.get_instances(major) if i.state in LIVE_STATES), default=0)
-    return max(1, min(capacity // BATCH_CAPACITY_DIVISOR, MAX_BATCH_CALLS))
+    policy = snapshot.policies.get(name)
+    divisor = FAST_PATH_BATCH_CAPACITY_DIVISOR if policy is not None and policy.fast_path else BATCH_CAPACITY_DIVISOR
+    return max(1, min(capacity // divisor, MAX_BATCH_CALLS))
