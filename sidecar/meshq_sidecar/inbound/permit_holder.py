@@ -85,6 +85,8 @@ class PermitHolder:
         """Maps each topic to the latest snapshot from which its digest was computed."""
         self._fences: OrderedDict[CallKey, tuple[int, float]] = OrderedDict()
         """Maps each call to its highest released permit and the monotonic time of that release, oldest first."""
+        self._returned_calls = RecentMessages(self._clock)
+        """Maps each fast-path call that was handed back to the crash count in its `RETURN` record."""
         self._claims: dict[CallKey, _Claim] = {}
         self._claim_timer: asyncio.TimerHandle | None = None
         self._unroutable_since_ms = RecentMessages(self._clock)
@@ -134,13 +136,20 @@ class PermitHolder:
     def hand_back(self, job: Job, crash_count: int) -> None:
         """Return a fast-path call to its caller. `crash_count` is 0 unless the app has failed on it."""
         if job.reply_to:
+            self._returned_calls.put(_get_key(job), crash_count)
             service, inbox = self._context.identity.service, self._context.inbox
             self._send(PermitRecord(job.request.id, PermitAction.RETURN, service, inbox, crash_count), job.reply_to)
 
-    def on_records(self, records: Sequence[PermitRecord], sender: SenderIdentity, reply_to: str) -> None:
+    def on_records(
+        self, records: Sequence[PermitRecord], sender: SenderIdentity, reply_to: str, is_fast_path: bool
+    ) -> None:
         """Handle the records of a caller whose current reply address is `reply_to`."""
         inquiries = []
         for record in records:
+            if is_fast_path and (crash_count := self._returned_calls.get((sender.name, record.id))) is not None:
+                # Not a release: under overload, many inquiries cross a return, and would use up the fences.
+                self._send(record._replace(action=PermitAction.RETURN, number=crash_count), reply_to)
+                continue
             claim = self._claims.get((sender.name, record.id))
             if claim is not None and not _may_control(sender, claim.job):
                 continue

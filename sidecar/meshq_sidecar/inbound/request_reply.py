@@ -507,7 +507,7 @@ class RequestReplyPipeline(InboundPipeline[Job, SettlementDecision]):
         caller = topology.parse_reply_service(delivery.reply_to)
         sender = self._identify_sender(Request("", "", b"", [], None, caller), delivery)
         if reply_to := sender.authorize_reply_to(delivery.reply_to):
-            self._permit_holder.on_records(records, sender, reply_to)
+            self._permit_holder.on_records(records, sender, reply_to, delivery.published_to in self._fast_path_sources)
 
     def _on_permit_granted(self, job: Job) -> None:
         self.caller_monitor.confirm(job)

@@ -7,7 +7,7 @@ import pytest
 from meshq.core.protocol.message import Request
 from meshq.core.protocol.message_codec import encode_request
 from meshq.core.protocol.topology import CALLS_EXCHANGE, REPLIES_EXCHANGE
-from meshq.interfaces import Publication
+from meshq.interfaces import Publication, PublishOutcome
 from meshq.messaging import request_reply
 from meshq.messaging.fast_path import SILENCE_SECONDS
 from tests.support.harness import Harness, Pod
@@ -249,6 +249,30 @@ async def test_post_that_never_arrived_is_resent_and_its_late_original_is_droppe
     assert (await call).status == 200
     await asyncio.sleep(5)
     assert len(orders.app.requests) == 1
+
+
+async def test_late_reply_does_not_show_that_its_instance_is_still_alive(harness: Harness) -> None:
+    shop, (orders,) = await start_mesh(harness)
+    orders.app.respond_with()
+    with harness.faults.block_sends(orders):
+        call = shop.call("orders", "POST /")
+        await asyncio.sleep(2)
+    await call
+    await shop.call("orders", "POST /")
+    assert count_shared_calls(shop) == 1
+    await asyncio.sleep(3)
+    await shop.call("orders", "POST /")
+    assert count_shared_calls(shop) == 1
+
+
+async def test_lost_return_is_repeated(harness: Harness) -> None:
+    shop, (orders,) = await start_mesh(harness)
+    harness.faults.outage("registry", shop)
+    await orders.api("POST /v1/self/pause")
+    harness.faults.fail_publishes(PublishOutcome.UNKNOWN, orders, times=1)
+    shop.call("orders")
+    await asyncio.sleep(1)
+    assert await shop.metric("meshq_fast_path_fallbacks_total", reason="returned") == 1
 
 
 async def test_idempotent_call_that_breaks_the_app_is_retried_once(harness: Harness) -> None:
