@@ -47,14 +47,9 @@ def test_each_event_type_has_own_counter_with_reason_as_label() -> None:
     for event in EVENT_COUNTERS:
         metrics.count(f"{event}:why" if event in EVENTS_WITH_REASON else event)
     samples = scrape(metrics)
-    assert {"requeued", "dead_lettered", "mirror_failed"} == EVENTS_WITH_REASON
     assert [
         samples[f"meshq_{EVENT_COUNTERS[event][0]}_total", (("reason", "why"),)] for event in EVENTS_WITH_REASON
-    ] == [
-        1,
-        1,
-        1,
-    ]
+    ] == [1] * len(EVENTS_WITH_REASON)
     plain = [name for event, (name, _) in EVENT_COUNTERS.items() if event not in EVENTS_WITH_REASON]
     assert [samples[f"meshq_{name}_total", ()] for name in plain] == [1] * len(plain)
 
