@@ -197,7 +197,7 @@ class DiskSpool:
 
     def _read_row(self) -> bool:
         """Load the next row. Return False if no further row can be read now."""
-        while self._last_read_row < self._last_written_row:
+        while self._last_read_row < self._last_written_row and not self._closed:
             is_new_connection = self._read_db is None
             try:
                 self._read_db = self._read_db or connect(self._file.path)
