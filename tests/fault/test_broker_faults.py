@@ -229,7 +229,7 @@ def test_delayed_retries_survive_deletion_of_work_queue(
     wait_for(lambda: count_ready_messages(fault_cluster, vhost, WORK_QUEUE) == 0, 60, "all of them in the delay levels")
     fault_cluster.management.request("DELETE", f"queues/{vhost}/{WORK_QUEUE}")
     for app in deployment.apps:
-        app.set_mode("well")
+        app.set_mode("healthy")
     with deployment.load(event_target("payments.settled")) as others:
         others.wait_for_more(50)
     deployment.wait_ready()

@@ -102,7 +102,9 @@ class ChaosMonkey:
             "receiving sidecar told to stop": lambda: _inject_each(sidecars, SidecarProcess.terminate, _restart),
             "sending sidecar killed": lambda: _inject(self._shop.kill, self._shop.start),
             "app killed": lambda: _inject_each(apps, lambda app: app.kill(), lambda app: app.start().wait_ready()),
-            "app unwell": lambda: _inject_each(apps, lambda app: app.set_mode(mode), lambda app: app.set_mode("well")),
+            "app unhealthy": lambda: _inject_each(
+                apps, lambda app: app.set_mode(mode), lambda app: app.set_mode("healthy")
+            ),
             "redis killed": lambda: _inject(self._redis.kill, self._redis.start),
         }
 

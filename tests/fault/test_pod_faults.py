@@ -82,7 +82,7 @@ def test_no_message_is_lost_while_apps_are_unhealthy(deployment: Deployment, mod
             app.set_mode(mode)
         history.wait_for_more(40)
         for app in deployment.apps:
-            app.set_mode("well")
+            app.set_mode("healthy")
         deployment.wait_delivered(40)
     deployment.assert_guarantees(history, duplicates=True)
 

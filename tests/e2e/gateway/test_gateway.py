@@ -69,7 +69,7 @@ def test_gateway_queues_requests_until_service_starts_and_drains_on_sigterm(
             last = threads.submit(http_request, port, "/orders/last", "GET", SHOP_HEADERS)
             second.app.wait_handled("/orders/last")
             gateway.send_signal(signal.SIGTERM)
-            second.app.set_mode("well")
+            second.app.set_mode("healthy")
             assert last.result().status == 200
             wait_for(lambda: not gateway.running, WAIT_TIMEOUT_SECONDS, "the end of the gateway")
             assert gateway.exit_code == 0, gateway.log.read_text()

@@ -8,7 +8,7 @@ The apps of one service may share a journal. The path selects the behaviour:
     /bytes/<number>    respond with that many bytes
     /garbage           send invalid HTTP
     /half              send part of a response, then close the connection
-    /mode/<mode>       set the behaviour for all other paths: `well` (echo), `slow` (hold until the mode changes),
+    /mode/<mode>       set the behaviour for all other paths: `healthy` (echo), `slow` (hold until the mode changes),
                        `garbage`, `half`, or a status
     /download/<count>  send that many blocks (`make_block`), chunked, as fast as they are read
     /upload            respond with the SHA-256 of the body, and write it to the journal if the body is complete
@@ -44,7 +44,7 @@ class App(ThreadingHTTPServer):
         self.released: dict[str, threading.Event] = defaultdict(threading.Event)
         self.open_streams: set[Handler] = set()
         self._mode_changed = threading.Condition()
-        self._current_mode = "well"
+        self._current_mode = "healthy"
         super().__init__(("127.0.0.1", port), Handler)
 
     def write_journal(self, record: dict[str, object]) -> None:

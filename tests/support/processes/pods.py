@@ -274,7 +274,7 @@ class AppProcess:
         http_request(self.port, f"/release/{name}")
 
     def set_mode(self, name: str) -> None:
-        """Set the app's mode: `well`, `slow`, `garbage`, `half` or a status (see held_app.py)."""
+        """Set the app's mode: `healthy`, `slow`, `garbage`, `half` or a status (see held_app.py)."""
         http_request(self.port, f"/mode/{name}")
 
 
