@@ -81,7 +81,7 @@ def split_server_url(url: str) -> SplitResult:
     if match is None:
         return urlsplit(url)
     for host in match[2].split(","):
-        urlsplit(f"//{host}")
+        urlsplit(f"//{host}")  # only to validate the brackets
     return urlsplit(f"{match[1]}host{match[3]}")._replace(netloc=match[2])
 
 

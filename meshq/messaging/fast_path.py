@@ -54,8 +54,8 @@ class _Target:
     silent_since: float | None = None
     """Since when a reply or record from the instance has been awaited; None if none is."""
     missing_since: float | None = None
-    suspect_until: float = 0.0
-    """Until when the instance gets only calls that can be retried, because it has recently been silent."""
+    idempotent_only_until: float = 0.0
+    """Until when the instance gets only idempotent calls, because it has recently been silent."""
 
     def is_available(self, calls: list[PendingCall], now: float) -> bool:
         if now < self.backoff_until or len(self.calls) + len(calls) > self.capacity * CALL_PREFETCH_FACTOR:
@@ -63,7 +63,7 @@ class _Target:
         silent_seconds = 0.0 if self.silent_since is None else now - self.silent_since
         can_retry = all(call.permit is None for call in calls)
         if silent_seconds <= OVERDUE_SECONDS:
-            return can_retry or now >= self.suspect_until
+            return can_retry or now >= self.idempotent_only_until
         # Without an outstanding call there is nothing to inquire about, so the next call serves as a probe. A call that
         # cannot be retried does so only once the broker would have deleted the queue of a dead instance.
         return not self.calls and silent_seconds > (RETRY_SECONDS if can_retry else SILENCE_SECONDS)
@@ -71,7 +71,7 @@ class _Target:
     def record_sign_of_life(self, now: float) -> None:
         # A broker node that was frozen delivers old messages, whose sender may have died in the meantime.
         if self.silent_since is not None and now - self.silent_since > 2 * OVERDUE_SECONDS:
-            self.suspect_until = now + RETRY_SECONDS
+            self.idempotent_only_until = now + RETRY_SECONDS
         self.silent_since, self.missing_since = now if self.calls else None, None
 
 
@@ -181,7 +181,8 @@ class FastPath:
             self._targets = {
                 key: target
                 for key, target in self._targets.items()
-                if target.calls or max(target.backoff_until, target.suspect_until, target.silent_since or 0.0) > cutoff
+                if target.calls
+                or max(target.backoff_until, target.idempotent_only_until, target.silent_since or 0.0) > cutoff
             }
         targets = self._targets_by_topic.get(topic)
         if targets is None:

@@ -111,7 +111,7 @@ A whole batch goes to one instance. Small batches let concurrent calls still spr
 low limit receives its calls one by one.
 """
 FAST_PATH_BATCH_CAPACITY_DIVISOR = 2
-"""The same with the fast path, where the caller addresses a batch to an instance that has enough free slots."""
+"""The divisor for a service with `fastPath`. Its batches can be larger, because the caller selects their instance."""
 
 
 def split_into_batches(items: Iterable[T], get_size: Callable[[T], int], max_items: int) -> Iterator[list[T]]:
