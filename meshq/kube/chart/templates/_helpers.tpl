@@ -223,3 +223,11 @@ has(object.spec.hostNetwork) && object.spec.hostNetwork
 || object.spec.containers.exists(c, has(c.ports) && c.ports.exists(p, p.containerPort in
 [1433, 1521, 1883, 2181, 3306, 4222, 5432, 5672, 6379, 9042, 9092, 11211, 26257, 27017]))
 {{- end }}
+
+{{/*
+RabbitMQ opens no channel while it looks up the name of a lost peer, which it does every few seconds. If the lost machine
+also ran a DNS server, queries get no response until Kubernetes notices, so a lookup must fail quickly.
+*/}}
+{{- define "meshq.brokerDnsConfig" -}}
+dnsConfig: {options: [{name: timeout, value: "1"}, {name: attempts, value: "1"}]}
+{{- end }}

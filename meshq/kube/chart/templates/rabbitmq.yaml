@@ -27,15 +27,16 @@ spec:
   tolerations: {{ toJson .Values.tolerations }}
   resources: {{ toJson .Values.rabbitmq.resources }}
   {{- include "meshq.antiAffinity" (dict "name" $component.name "required" true) | nindent 2 }}
-  {{- if .Values.nodeSelector }}
   override:
     statefulSet:
       spec:
         template:
           spec:
             containers: [] # required by the operator's schema; the operator merges this with its own
+            {{- include "meshq.brokerDnsConfig" . | nindent 12 }}
+            {{- if .Values.nodeSelector }}
             nodeSelector: {{ toJson .Values.nodeSelector }}
-  {{- end }}
+            {{- end }}
   secretBackend: {externalSecret: {name: meshq-rabbitmq}}
   persistence:
     storage: {{ .Values.rabbitmq.storage }}
@@ -106,6 +107,7 @@ spec:
     spec:
       automountServiceAccountToken: false
       terminationGracePeriodSeconds: 600
+      {{- include "meshq.brokerDnsConfig" . | nindent 6 }}
       {{- include "meshq.podDefaults" . | nindent 6 }}
       securityContext: {{ toJson .Values.rabbitmq.podSecurityContext }}
       {{- include "meshq.antiAffinity" (dict "name" $component.name "required" true) | nindent 6 }}
@@ -149,6 +151,7 @@ spec:
                   - |
                     # Wait until no quorum depends on this node, then transfer its queue leadership. If the Service is
                     # gone, meshq is being uninstalled, and the other nodes will not return.
+                    export RES_OPTIONS="timeout:5 attempts:2" # one lost DNS query must not skip the wait
                     for attempt in $(seq 60); do
                       getent hosts meshq-rabbitmq-nodes || exit 0
                       rabbitmq-upgrade await_online_quorum_plus_one -t 5 && break
