@@ -73,7 +73,7 @@ class CapacityThrottle:
 
 
 MAX_PREFETCH = 500
-DURABLE_PREFETCH_FACTOR = 8
+DURABLE_PREFETCH_FACTOR = 32
 """Maximum prefetch of durable messages per concurrency slot.
 
 A quorum queue delivers more messages only after its members have stored the acknowledgements. Without a large prefetch,

@@ -63,11 +63,11 @@ def respond_to_all(pod: Pod) -> None:
     ("capacity", "service_time", "prefetch"),
     [
         (0, 0.01, 0),
-        (1, 0.01, 8),
-        (62, 0.01, 496),
-        (63, 0.01, 500),
+        (1, 0.01, 32),
+        (15, 0.01, 480),
+        (16, 0.01, 500),
         (16, None, 16),
-        (16, 0.0, 128),
+        (4, 0.0, 128),
         (16, 0.5, 48),
         (16, 1.0, 32),
         (16, 4.0, 20),
@@ -119,8 +119,8 @@ async def test_prefetch_shrinks_while_the_app_is_stuck_but_not_while_it_is_idle(
     orders, checkout = await start_fast(harness, 2)
     await asyncio.sleep(30)
 
-    await fill_queues(harness, checkout, 20)
-    assert await count_unacked(harness) == (16, 8)
+    await fill_queues(harness, checkout, 70)
+    assert await count_unacked(harness) == (64, 8)
     # The new consumer has its own prefetch, on top of up to as many messages retained from the old one.
     await asyncio.sleep(1.5)
     assert await count_unacked(harness) == (4 + 4, 8)
@@ -130,7 +130,7 @@ async def test_prefetch_shrinks_while_the_app_is_stuck_but_not_while_it_is_idle(
     assert await count_unacked(harness) == (2 + 2, 2 + 2)
 
     respond_to_all(orders)
-    await harness.until(lambda: len(orders.app.requests) == 40)
+    await harness.until(lambda: len(orders.app.requests) == 140)
     assert {request.attempt for request in orders.app.requests} == {1}
 
 
@@ -146,12 +146,12 @@ async def test_prefetch_of_a_slow_app_does_not_grow_between_its_responses(harnes
     assert (await count_requeued(orders), await harness.depth(CALLS)) == (3, (6, 1))
 
 
-@pytest.mark.parametrize(("completed", "prefetched"), [(4, 2 + 16), (3, 2)])
+@pytest.mark.parametrize(("completed", "prefetched"), [(4, 2 + 64), (3, 2)])
 async def test_prefetch_grows_early_once_the_app_has_completed_twice_its_concurrency_limit_in_calls(
     harness: Harness, completed: int, prefetched: int
 ) -> None:
     orders, checkout = await start(harness, 2)
-    for _ in range(25):
+    for _ in range(75):
         await checkout.send("orders")
 
     for _ in range(completed):
@@ -213,11 +213,13 @@ async def test_small_capacity_reduction_limits_the_concurrency_and_requeues_noth
 async def test_large_capacity_reduction_requeues_the_excess_for_other_instances(harness: Harness) -> None:
     orders, checkout = await start_fast(harness, 4)
     await fill_queues(harness, checkout, 16)
+    for number in range(16, 40):
+        await checkout.send("orders", f"POST /durable/{number}")
     other = await harness.start("orders")
     other.app.respond_with(200)
 
     await set_capacity(orders, 1)
-    assert await count_requeued(orders) == (16 - 8) + (16 - 4)
+    assert await count_requeued(orders) == (40 - 32) + (16 - 4)
     for request in orders.app.in_flight:
         request.respond()
     await harness.settle()
@@ -229,7 +231,7 @@ async def test_large_capacity_reduction_requeues_the_excess_for_other_instances(
     respond_to_all(orders)
     assert await count_unacked(harness) == (0, 0)
     requests = orders.app.requests + other.app.requests
-    assert len(requests) == len({request.target for request in requests}) == 32
+    assert len(requests) == len({request.target for request in requests}) == 40 + 16
     assert {request.attempt for request in requests} == {1}
     assert min(int(request.target.rpartition("/")[2]) for request in other.app.requests) == 4, "the oldest calls stay"
 
@@ -285,14 +287,14 @@ async def test_capacity_zero_stops_consuming_and_lets_running_calls_finish(harne
 async def test_capacity_set_during_a_pause_applies_when_the_instance_resumes(harness: Harness, capacity: int) -> None:
     orders, checkout = await start_fast(harness, 4)
     await orders.api("POST /v1/self/pause", json={})
-    await fill_queues(harness, checkout, 17)
+    await fill_queues(harness, checkout, 65)
 
     for value in (0, 4, capacity):
         await set_capacity(orders, value)
         assert await count_unacked(harness) == (0, 0)
     await orders.api("POST /v1/self/resume")
 
-    assert (await count_unacked(harness), len(orders.app.requests)) == ((8 * capacity, 4 * capacity), capacity)
+    assert (await count_unacked(harness), len(orders.app.requests)) == ((32 * capacity, 4 * capacity), capacity)
 
 
 async def test_call_that_is_requeued_during_its_cancellation_check_is_processed_once(harness: Harness) -> None:
