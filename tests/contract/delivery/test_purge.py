@@ -110,7 +110,7 @@ async def test_purge_of_a_version_keeps_what_other_versions_need(harness: Harnes
 @embedded_only
 async def test_partition_with_an_active_consumer_is_reported_and_not_purged(harness: Harness) -> None:
     orders, shop = await harness.start("orders", MESHQ_ORDERED="1"), await harness.start_client("shop")
-    for _ in range(300):
+    for _ in range(600):  # more than the largest prefetch
         await shop.send("orders", headers={"Meshq-Key": "a"})
     await wait_for_requests(harness, 1, orders)
 

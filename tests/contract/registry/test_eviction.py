@@ -126,7 +126,8 @@ async def test_self_preservation_ends_when_all_instances_reregister(registries: 
         await owner.register(make_instance(name, service=service, ttl_ms=LONG_TTL_MS))
     recovered = await reader.snapshot()
     assert count_states(recovered) == {InstanceState.READY: 12}
-    assert not recovered.self_preservation
+    # Self-preservation ends with the next sweep, which an incremental read does not trigger.
+    await registries.wait_for_snapshot(reader, lambda observed: not observed.self_preservation, 2 + TTLS_PER_SECOND)
     await registries.advance(2 + TTLS_PER_SECOND)
     assert count_states(await reader.snapshot()) == {InstanceState.READY: 12}, "none of them was lost meanwhile"
 
