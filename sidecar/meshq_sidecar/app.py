@@ -460,6 +460,7 @@ class Sidecar:
                 max_response=settings.max_body,
                 max_header=settings.max_header,
                 stream_idle_timeout=settings.stream_idle_timeout,
+                is_local=False,
             ),
             self._dns_server.lookup,
         )

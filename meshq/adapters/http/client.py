@@ -405,6 +405,7 @@ class Client:
             (Node.js 5 s, gunicorn 2 s).
         sibling: Another client of the same app. Its idle connections are closed when one of this client's connections
             is stuck in the app's listen backlog.
+        is_local: Whether the server is on this host, which is the only case in which its listen backlog is visible.
     """
 
     def __init__(
@@ -419,7 +420,9 @@ class Client:
         stream_idle_timeout: float | None = None,
         idle_timeout: float = 1.0,
         sibling: "Client | None" = None,
+        is_local: bool = True,
     ) -> None:
+        self._is_local = is_local
         self._address = HttpAddress(host, port)
         self._max_response_bytes = max_response
         self._max_header_bytes = max_header
@@ -558,7 +561,7 @@ class Client:
                 )
             if connection.is_usable:
                 self._open_connections[connection] = None
-            if pending_request.send_count:
+            if pending_request.send_count and self._is_local:
                 # A crashing process closes its sockets one at a time, so its listening socket can still be open.
                 # Sending the retry there would count as a second delivery and make the request look like the cause of
                 # the crash.
@@ -579,7 +582,7 @@ class Client:
             connection.close()  # the request has ended, and another may have taken its slot
         else:
             connection.send(pending_request)
-            if self._backlog_check_timer is None:
+            if self._backlog_check_timer is None and self._is_local:
                 self._backlog_check_timer = asyncio.get_running_loop().call_later(
                     ACCEPT_CHECK_DELAY_SECONDS, self._check_listen_backlog, self.response_count
                 )

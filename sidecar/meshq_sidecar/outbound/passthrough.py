@@ -9,16 +9,15 @@ sidecar never connects to this machine or to a cloud metadata service.
 
 import asyncio
 import socket
-from collections import Counter
 from collections.abc import Awaitable, Callable
 
+from meshq.client_pool import ClientPool
 from meshq.core.errors import Code, Problem
 from meshq.core.http import (
     FailureKind,
     HttpRequest,
     HttpResponse,
     RequestFailure,
-    filter_response_headers,
     split_headers,
 )
 from meshq.core.ip import is_forbidden_address
@@ -47,11 +46,8 @@ class PassthroughProxy:
         create_client: Callable[[str, int], HttpClient],
         resolve_cluster_host: Callable[[str], Awaitable[str | None]],
     ) -> None:
-        self._create_client = create_client
+        self._pool = ClientPool(create_client, MAX_CLIENTS)
         self._resolve_cluster_host = resolve_cluster_host
-        self._clients: dict[tuple[str, int], HttpClient] = {}
-        self._open_counts: Counter[tuple[str, int]] = Counter()
-        """The number of unfinished requests and streams of each client that has any."""
         self._reachability_cache: dict[tuple[str, int], tuple[str | None, float]] = {}
         """Maps (host, port) to the host's IP address (None if it is unreachable) and the entry's expiry time."""
         self._tasks = BackgroundTasks()
@@ -69,15 +65,14 @@ class PassthroughProxy:
 
     async def close(self) -> None:
         await self._tasks.close()
-        for client in self._clients.values():
-            await client.close()
+        await self._pool.close()
 
     async def _forward(self, exchange: HttpExchange, host: str, port: int, target: bytes) -> None:
         ip = await _resolve(host, port)
         if isinstance(ip, Problem):
             _respond(exchange, ip.as_response())
         else:
-            await self._send(exchange, host, (ip, port), target)
+            self._send(exchange, host, (ip, port), target)
 
     async def _try_forward(
         self, exchange: HttpExchange, host: str, port: int, target: bytes, on_connection_refused: Callable[[], None]
@@ -86,7 +81,7 @@ class PassthroughProxy:
         if ip is None:
             on_connection_refused()
         else:
-            await self._send(exchange, host, (ip, port), target, on_connection_refused)
+            self._send(exchange, host, (ip, port), target, on_connection_refused)
 
     async def _find_reachable_address(self, host: str, port: int) -> str | None:
         """Return the IP address at which a cluster host accepts connections, or None.
@@ -113,7 +108,7 @@ class PassthroughProxy:
         self._reachability_cache[host, port] = ip, get_time() + REACHABILITY_CACHE_TTL_SECONDS
         return ip
 
-    async def _send(
+    def _send(
         self,
         exchange: HttpExchange,
         host: str,
@@ -125,14 +120,7 @@ class PassthroughProxy:
         headers = split_headers(request.headers).headers
         upstream_request = HttpRequest(request.method, target, headers, request.body, request.stream, True)
 
-        def release(_: object = None) -> None:
-            self._open_counts -= Counter([address])
-
         def on_outcome(outcome: HttpResponse | RequestFailure) -> None:
-            if isinstance(outcome, HttpResponse) and outcome.stream is not None:
-                outcome.stream.add_done_callback(release)
-            else:
-                release()
             if (
                 on_connection_refused is not None
                 and isinstance(outcome, RequestFailure)
@@ -140,16 +128,9 @@ class PassthroughProxy:
             ):
                 on_connection_refused()
             else:
-                _respond(exchange, _to_response(outcome, host, keep_content_length=request.method == b"HEAD"))
+                _respond(exchange, _to_response(outcome, host))
 
-        if address not in self._clients:
-            self._clients[address] = self._create_client(*address)
-        self._open_counts[address] += 1
-        exchange.on_disconnect(self._clients[address].request(upstream_request, REQUEST_TIMEOUT_SECONDS, on_outcome))
-        while len(self._clients) > MAX_CLIENTS and (
-            unused_address := next((key for key in self._clients if key not in self._open_counts), None)
-        ):
-            await self._clients.pop(unused_address).close()
+        exchange.on_disconnect(self._pool.request(address, upstream_request, REQUEST_TIMEOUT_SECONDS, on_outcome))
 
 
 def _respond(exchange: HttpExchange, response: HttpResponse) -> None:
@@ -188,9 +169,8 @@ def _is_local_address(ip: str) -> bool:
     return True
 
 
-def _to_response(outcome: HttpResponse | RequestFailure, host: str, keep_content_length: bool) -> HttpResponse:
+def _to_response(outcome: HttpResponse | RequestFailure, host: str) -> HttpResponse:
     if isinstance(outcome, HttpResponse):
-        headers = filter_response_headers(outcome.headers, keep_content_length or outcome.status == 304)
-        return outcome._replace(headers=headers)
+        return outcome
     code = Code.DEADLINE if outcome.kind is FailureKind.TIMEOUT else Code.BAD_GATEWAY
     return Problem(code, f"{host}: {outcome.detail}").as_response()
