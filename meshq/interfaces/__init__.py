@@ -33,7 +33,7 @@ from meshq.interfaces.broker import (
 )
 from meshq.interfaces.clock import Clock
 from meshq.interfaces.dns import NameServer
-from meshq.interfaces.http import HttpClient, HttpExchange, HttpHandler, HttpServer, UpgradedConnection
+from meshq.interfaces.http import HttpClient, HttpExchange, HttpHandler, HttpServer, RejectionFilter, UpgradedConnection
 from meshq.interfaces.registry import (
     BROADCAST_START,
     MAX_RETAINED_BROADCASTS,
@@ -86,6 +86,7 @@ __all__ = [
     "Registry",
     "RegistryPermissionError",
     "RegistryUnavailableError",
+    "RejectionFilter",
     "ReplyHandler",
     "RequestRecord",
     "Spool",

@@ -65,6 +65,8 @@ class UpgradedConnection(Protocol):
         """Enforce the connection's timeouts. `now` is the event loop's time, in seconds."""
 
 
+RejectionFilter = Callable[[HttpRequest, HttpResponse], HttpResponse]
+"""Changes the error with which the server itself rejects a request's body. The request has only its head."""
 HttpHandler = Callable[[HttpExchange], None]
 """A request handler. It may raise `ProblemError` instead of responding."""
 

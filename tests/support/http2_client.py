@@ -44,10 +44,11 @@ class Http2Client:
         owner: FakeConnectionOwner | None = None,
         window: int = 65_535,
         reads: bool = True,
+        **context: Any,
     ) -> None:
         self.owner = owner or FakeConnectionOwner(limits)
         self.transport = MemoryTransport()
-        self.connection = Http2Connection(self.owner, ClientContext(handler))
+        self.connection = Http2Connection(self.owner, ClientContext(handler, **context))
         self.events: list[Any] = []
         self.goaways: list[tuple[int, int]] = []
         """The last stream id and error code of each GOAWAY frame. h2 would ignore all frames after the first."""

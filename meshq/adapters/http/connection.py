@@ -5,10 +5,11 @@ from abc import ABC, abstractmethod
 from collections.abc import Callable
 from typing import NamedTuple, Protocol
 
-from meshq.adapters.http.request import Limits
+from meshq.adapters.http.request import Limits, RequestHead
 from meshq.core.errors import Code, Problem
+from meshq.core.http import HttpRequest, HttpResponse
 from meshq.core.traffic.memory_budget import MemoryBudget, ResponseBufferBudget
-from meshq.interfaces import HttpHandler, UpgradedConnection
+from meshq.interfaces import HttpHandler, RejectionFilter, UpgradedConnection
 
 LARGE_BODY_BYTES = 256 * 1024
 """A body of this size or more needs a reservation in the server's memory budget before it is read."""
@@ -100,6 +101,15 @@ class ClientContext(NamedTuple):
     handler: HttpHandler
     client_id: str = ""
     """Identifies the client across all its connections, so that the memory budget can limit each client's share."""
+    idle_timeout: float | None = None
+    """How long the connection stays open between requests, in seconds. None selects `Limits.idle_timeout`."""
+    rejection_filter: RejectionFilter | None = None
+
+    def filter_rejection(self, head: RequestHead | None, response: HttpResponse) -> HttpResponse:
+        """Apply `rejection_filter`, unless the request was rejected before it had a valid head."""
+        if head is None or self.rejection_filter is None:
+            return response
+        return self.rejection_filter(HttpRequest(head.method, head.target, head.headers, None), response)
 
 
 Http2Factory = Callable[[ConnectionOwner, ClientContext], UpgradedConnection]

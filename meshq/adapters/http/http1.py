@@ -175,9 +175,9 @@ class Http1Connection(HttpConnection):
     __slots__ = (
         "_awaits_memory",
         "_body_reservation",
+        "_context",
         "_deferred_exchange",
         "_exchanges",
-        "_handler",
         "_has_discarded_input",
         "_has_received_eof",
         "_has_sent_continue",
@@ -221,7 +221,7 @@ class Http1Connection(HttpConnection):
         self.response_budget = server.response_budget
         self._server = server
         self._limits = server.limits
-        self._handler = handler
+        self._context = ClientContext(handler)
         self._identify_client = identify_client
         self._http2_factory = server.http2_factory  # None once the first bytes show HTTP/1
         self._transport: asyncio.Transport = cast(asyncio.Transport, None)
@@ -264,7 +264,8 @@ class Http1Connection(HttpConnection):
         if self._is_tls:
             self._transport.set_write_buffer_limits(TLS_WRITE_CHUNK_BYTES)
         if self._identify_client is not None:
-            self._handler, self.client = self._identify_client(self._transport)
+            self._context = self._identify_client(self._transport)
+            self.client = self._context.client_id
             self._identify_client = None
         self._phase_started_at = self._server.now()
         sock = transport.get_extra_info("socket")
@@ -285,7 +286,7 @@ class Http1Connection(HttpConnection):
             is_tls = self._transport.get_extra_info("ssl_object") is not None
             is_http2 = self._has_negotiated_http2 if is_tls else self._reader.starts_with(HTTP2_PREFACE)
             if is_http2:
-                self.switch_protocol(b"", self._http2_factory(self._server, ClientContext(self._handler, self.client)))
+                self.switch_protocol(b"", self._http2_factory(self._server, self._context))
             if is_http2 is not False:
                 return
             self._http2_factory = None
@@ -530,7 +531,7 @@ class Http1Connection(HttpConnection):
         if not exchange.keep_alive and self._reader.stream is None:
             self._stop_reading_requests()
         try:
-            self._handler(exchange)
+            self._context.handler(exchange)
         except ProblemError as error:
             exchange.respond(error.problem.as_response())
         except Exception:
@@ -540,6 +541,7 @@ class Http1Connection(HttpConnection):
 
     def _reject(self, response: HttpResponse, reason: str = "the request was rejected") -> None:
         """Respond to the request that is being read, and close the connection. `reason` aborts its stream, if any."""
+        response = self._context.filter_rejection(self._reader.incomplete_head, response)
         if self._reader.stream is not None and self._deferred_exchange is None:  # the handler has the request
             if self._response_stream is not None:
                 self._close_after_stream(is_complete=False, reason=reason)
@@ -868,7 +870,7 @@ class Http1Connection(HttpConnection):
             if elapsed >= limits.header_timeout:
                 detail = f"the request line and headers were still incomplete after {limits.header_timeout:g} s"
                 self._reject(rejection_response(408, detail))
-        elif elapsed >= limits.idle_timeout:
+        elif elapsed >= (self._context.idle_timeout or limits.idle_timeout):
             self._close()
 
     def _check_body_rate(self, now: float, elapsed: float) -> None:

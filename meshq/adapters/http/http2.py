@@ -38,6 +38,7 @@ from meshq.adapters.http.http2_session import MAX_FRAMES_PER_ITERATION, MAX_STRE
 from meshq.adapters.http.request import (
     CHUNKED,
     MalformedRequestError,
+    RequestHead,
     body_too_large_error,
     join_cookie_headers,
     parse_http2_headers,
@@ -103,6 +104,7 @@ class _Stream(BaseHttpExchange["Http2Connection"]):
         "has_end_stream",
         "has_response",
         "id",
+        "incomplete_head",
         "is_receiving",
         "last_check_at",
         "max_body_bytes",
@@ -132,6 +134,7 @@ class _Stream(BaseHttpExchange["Http2Connection"]):
         self.connection_bytes_at_check = connection_bytes_at_check
         self.stream_bytes_at_check = 0
         self.request = _PLACEHOLDER_REQUEST
+        self.incomplete_head: RequestHead | None = None  # kept while the body is being received
         self.rejection_response: HttpResponse | None = None
         self.is_receiving = True  # the request is incomplete and not rejected
         self.has_end_stream = False  # the client has sent END_STREAM
@@ -167,7 +170,7 @@ class Http2Connection(HttpConnection):
         self.client = context.client_id
         self._server = server
         self._limits = server.limits
-        self._handler = context.handler
+        self._context = context
         self._on_connection_lost: Callable[[UpgradedConnection], None] = noop
         self._transport: asyncio.Transport = cast(asyncio.Transport, None)
         self._port = 0
@@ -290,8 +293,9 @@ class Http2Connection(HttpConnection):
             return
         stream = self._streams[event.stream_id] = _Stream(self, event.stream_id, now, now, self._received_bytes)
         try:
-            head = parse_http2_headers(event.headers, event.stream_ended is None, self._limits)
+            head = stream.incomplete_head = parse_http2_headers(event.headers, event.stream_ended is None, self._limits)
         except MalformedRequestError as error:
+            stream.incomplete_head = error.head
             stream.request = method_only_request(dict(event.headers).get(b":method", b""))
             self._reject(stream, rejection_response(error.status, error.detail))
             return
@@ -393,6 +397,7 @@ class Http2Connection(HttpConnection):
         size = len(stream.body) if stream.upload is None else len(stream.body) + stream.upload.written_bytes
         if stream.declared_length not in (None, CHUNKED, size):
             raise MalformedRequestError(400, "the request body is shorter than its Content-Length")
+        stream.incomplete_head = None
         if stream.upload is not None:
             stream.is_receiving, self._ready_uploads[stream] = False, None
             return
@@ -408,7 +413,7 @@ class Http2Connection(HttpConnection):
         if stream.has_response:
             self._cancel_response(stream, ErrorCodes.PROTOCOL_ERROR if response.status == 400 else ErrorCodes.CANCEL)
             return
-        stream.rejection_response = response
+        stream.rejection_response = self._context.filter_rejection(stream.incomplete_head, response)
         self._disconnect_handler(stream, f"the request was rejected with status {response.status}")
         self._ready_streams.append(stream)
 
@@ -419,7 +424,7 @@ class Http2Connection(HttpConnection):
                 continue  # reset by the client
             try:
                 if stream.rejection_response is None:
-                    self._handler(stream)
+                    self._context.handler(stream)
                 elif not stream.has_response:
                     self.send_response(stream, stream.rejection_response)
             except ProblemError as error:
@@ -635,7 +640,7 @@ class Http2Connection(HttpConnection):
         ):
             reason = f"a frame or header block was still incomplete after {limits.header_timeout:g} s"
             self._close(reason, ErrorCodes.ENHANCE_YOUR_CALM)
-        elif not self._streams and now - self._idle_since >= limits.idle_timeout:
+        elif not self._streams and now - self._idle_since >= (self._context.idle_timeout or limits.idle_timeout):
             self.drain()
         else:
             for stream in list(self._streams.values()):

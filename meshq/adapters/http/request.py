@@ -118,6 +118,8 @@ class MalformedRequestError(Exception):
         super().__init__(detail)
         self.status = status
         self.detail = detail
+        self.head: RequestHead | None = None
+        """The request's head, if it is valid but declares a body that is too large."""
 
 
 class RequestHead(NamedTuple):
@@ -164,7 +166,7 @@ def parse_head(raw_head: bytes, limits: Limits) -> RequestHead:
     _check_head_size(raw_head, lowercase_head.count(b"\r\n") - 2, line_match.end(), limits)
     host = _validate_host_header(_find_header_values(lowercase_head, b"\r\nhost:"), minor_version)
     authority = _check_target(method, target, host)
-    length = _get_body_length(lowercase_head, minor_version, limits)
+    length = _get_body_length(lowercase_head, minor_version)
     collector = HeaderCollector()
     parser = httptools.HttpRequestParser(collector)
     if length == CHUNKED:  # the codings were checked above; httptools would reject a tab or a comma after them
@@ -187,7 +189,7 @@ def parse_head(raw_head: bytes, limits: Limits) -> RequestHead:
         keep_alive = b"close" not in connection_options and (minor_version == 1 or b"keep-alive" in connection_options)
         if b"upgrade" in connection_options and method == b"GET" and minor_version == 1 and not length:
             is_websocket = _find_header_values(lowercase_head, b"\r\nupgrade:") == [b"websocket"]
-    return RequestHead(
+    head = RequestHead(
         method,
         target,
         headers,
@@ -197,6 +199,8 @@ def parse_head(raw_head: bytes, limits: Limits) -> RequestHead:
         _expects_continue(lowercase_head, minor_version) and bool(length),
         is_websocket,
     )
+    _check_body_length(head, limits)
+    return head
 
 
 def parse_http2_headers(headers: Headers, has_body: bool, limits: Limits) -> RequestHead:
@@ -242,16 +246,18 @@ def parse_http2_headers(headers: Headers, has_body: bool, limits: Limits) -> Req
             [authority.lower()],
         )
     _check_target(method, target, _validate_host_header(host_values, 1))
-    length = _parse_content_length(framing_headers.get(b"content-length", []), limits)
-    if length and not has_body:
-        raise MalformedRequestError(400, "the request has a nonzero Content-Length but no body")
+    length = _parse_content_length(framing_headers.get(b"content-length", []))
     if length is None and has_body and method != b"CONNECT":
         length = CHUNKED
         regular_headers.append((b"transfer-encoding", b"chunked"))
     expects_continue = b"expect" in framing_headers and _parse_expect_header(framing_headers[b"expect"])
-    return RequestHead(
+    head = RequestHead(
         method, target, regular_headers, length, 1, method != b"CONNECT", expects_continue and bool(length)
     )
+    _check_body_length(head, limits)
+    if length and not has_body:
+        raise MalformedRequestError(400, "the request has a nonzero Content-Length but no body")
+    return head
 
 
 def _partition_headers(headers: Headers) -> tuple[dict[bytes, bytes], Headers, dict[bytes, list[bytes]], int]:
@@ -422,7 +428,7 @@ def _without_default_port(host: bytes, scheme: bytes) -> bytes:
     return host.removesuffix(b":").removesuffix(b":443" if scheme == b"https" else b":80")
 
 
-def _get_body_length(lowercase_head: bytes, minor_version: int, limits: Limits) -> int | None:
+def _get_body_length(lowercase_head: bytes, minor_version: int) -> int | None:
     length_values = _find_header_values(lowercase_head, b"\r\ncontent-length:")
     if b"\r\ntransfer-encoding:" in lowercase_head:
         # Empty list elements are ignored (RFC 9110 section 5.6.1.2). An entirely empty header is rejected, because a
@@ -430,20 +436,24 @@ def _get_body_length(lowercase_head: bytes, minor_version: int, limits: Limits) 
         values = [value.strip(b", \t") for value in _find_header_values(lowercase_head, b"\r\ntransfer-encoding:")]
         _check_transfer_codings(_split_comma_list(values), minor_version, bool(length_values))
         return CHUNKED
-    return _parse_content_length(length_values, limits)
+    return _parse_content_length(length_values)
 
 
-def _parse_content_length(length_values: list[bytes], limits: Limits) -> int | None:
+def _parse_content_length(length_values: list[bytes]) -> int | None:
     if not length_values:
         return None
     if len(length_values) > 1:
         raise MalformedRequestError(400, "the request has more than one Content-Length header")
     if not _CONTENT_LENGTH_PATTERN.fullmatch(length_values[0]):
         raise MalformedRequestError(400, f"Content-Length {_format_value(length_values[0])} is not a number of bytes")
-    length = int(length_values[0])
-    if length > limits.max_body and length > limits.max_stream_body:
-        raise body_too_large_error(limits.max_request_body, limits.max_body_setting)
-    return length
+    return int(length_values[0])
+
+
+def _check_body_length(head: RequestHead, limits: Limits) -> None:
+    if head.body_length and head.body_length > limits.max_request_body:
+        error = body_too_large_error(limits.max_request_body, limits.max_body_setting)
+        error.head = head
+        raise error
 
 
 def body_too_large_error(max_body: int, setting: str = "") -> MalformedRequestError:

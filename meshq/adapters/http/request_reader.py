@@ -193,6 +193,7 @@ class RequestReader:
         "_head",
         "_limits",
         "_position",
+        "incomplete_head",
         "stream",
     )
 
@@ -203,6 +204,8 @@ class RequestReader:
         self._checked_bytes = 0  # bytes after `_position` already searched for the end of the head
         self._has_skipped_blank_line = False
         self._head: RequestHead | None = None
+        self.incomplete_head: RequestHead | None = None
+        """The head of the request whose body is being read, whether it is buffered or streamed."""
         self._body = bytearray()
         self._chunked_decoder: ChunkedBodyDecoder | None = None
         self.stream: BodyStream | None = None
@@ -267,6 +270,7 @@ class RequestReader:
                 if head.is_websocket and limits.max_stream_body:
                     return self._start_stream(head._replace(keep_alive=False), BodyStream(is_tunnel=True))
                 return self._finish_request(head, None if head.body_length is None else b"")
+            self.incomplete_head = head
             if head.body_length > limits.max_body:
                 return self._start_stream(head, BodyStream(head.body_length, expects_continue=head.expects_continue))
             self._head = head
@@ -315,7 +319,7 @@ class RequestReader:
         if self._position == len(self._data):
             self._data, self._position = b"", 0
         if is_last:
-            self.stream = self._chunked_decoder = None
+            self.stream = self._chunked_decoder = self.incomplete_head = None
         stream.write(data)
         if is_last:
             stream.end()  # without trailers, which would bypass the header filters; a buffered request has none either
@@ -339,13 +343,13 @@ class RequestReader:
         self._data = b""
         self._position = 0
         self._body = bytearray()
-        self._head = self._chunked_decoder = self.stream = None
+        self._head = self._chunked_decoder = self.stream = self.incomplete_head = None
         return discarded_bytes
 
     def _finish_request(self, head: RequestHead, body: bytes | None) -> tuple[RequestHead, bytes | None]:
         if self._position == len(self._data):
             self._data, self._position = b"", 0  # otherwise the buffer would retain a second copy of the request
-        self._head = self._chunked_decoder = None
+        self._head = self._chunked_decoder = self.incomplete_head = None
         self._has_skipped_blank_line = False
         return head, body
 
@@ -363,7 +367,8 @@ class RequestReader:
         raw_head = self._data[start : self._position]
         try:
             return parse_head(raw_head, self._limits)
-        except MalformedRequestError:
+        except MalformedRequestError as error:
+            self.incomplete_head = error.head
             # Prefer the error that would have been raised if the head had arrived in pieces.
             check_partial_head(raw_head[:-1], 0, self._limits)
             raise

@@ -426,6 +426,15 @@ def test_oversized_body_of_unknown_length_gets_413() -> None:
     assert client.owner.body_budget.reserved_bytes == 0
 
 
+def test_rejection_filter_receives_the_head_of_a_rejected_request() -> None:
+    client = Http2Client(
+        echo, Limits(max_body=1), rejection_filter=lambda request, _: HttpResponse(422 if request.headers else 500, [])
+    )
+    stream = client.start_request(request_headers(method=b"POST"))
+    client.send_body(stream, b"12", end=False)
+    assert client.status(stream) == 422
+
+
 def test_concurrent_responses_wait_for_their_flow_control_windows() -> None:
     received: list[HttpExchange] = []
     client = Http2Client(received.append, window=0, reads=False)
@@ -826,7 +835,7 @@ def test_memory_reserved_for_a_request_body_is_released_when_the_client_stalls()
 
 
 def test_idle_connection_is_closed_with_goaway() -> None:
-    client = Http2Client(echo, Limits(idle_timeout=60.0))
+    client = Http2Client(echo, Limits(idle_timeout=5.0), idle_timeout=60.0)
     client.request(request_headers())
     client.connection.check_timeouts(59.0)
     client.pump()
