@@ -106,6 +106,7 @@ nav:
           - Run the gateway: how-to/run-the-gateway.md
           - Configure TLS and authentication: how-to/gateway-tls-and-authentication.md
           - Use the Gateway API and Ingress: how-to/gateway-api-and-ingress.md
+          - Protect Kubernetes routes: how-to/gateway-policies.md
       - Operate:
           - Connect the CLI: how-to/connect-the-cli.md
           - Release a canary: how-to/release-a-canary.md
@@ -135,6 +136,7 @@ nav:
           - Route policy: reference/route-policy.md
           - Access policy: reference/access-policy.md
           - MeshService: reference/meshservice.md
+          - GatewayPolicy: reference/gatewaypolicy.md
           - Kubernetes annotations: reference/annotations.md
           - Helm values: reference/helm-values.md
           - JSON Schemas: schemas/README.md

@@ -125,5 +125,5 @@ Remove the shop and meshq, with all their data:
   kubectl delete namespace shop
   .venv/bin/meshq uninstall | kubectl delete --ignore-not-found -f -
   kubectl delete namespace meshq
-  kubectl delete crd meshservices.meshq.io meshserviceclaims.meshq.io
+  kubectl delete crd meshservices.meshq.io meshserviceclaims.meshq.io gatewaypolicies.meshq.io
 END

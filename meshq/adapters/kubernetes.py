@@ -8,7 +8,7 @@ and cannot be configured to accept the CA certificates that Python 3.13 rejects.
 import asyncio
 import ssl
 from base64 import b64decode, b64encode
-from collections.abc import AsyncIterator, Container, Iterator, Mapping, Sequence
+from collections.abc import AsyncIterator, Callable, Container, Iterator, Mapping, Sequence
 from contextlib import contextmanager, suppress
 from datetime import UTC, datetime
 from hashlib import sha256
@@ -202,13 +202,13 @@ class KubernetesClient:
 
     # The following methods implement meshq.gateway.kube.controller.KubernetesApi.
 
-    async def list_objects(self, path: str) -> tuple[Sequence[Any], str]:
+    async def list_objects(self, path: str, select: Callable[[Any], Any] = dict) -> tuple[Sequence[Any], str]:
         with self._translate_errors(path, ignored_statuses={404}):
             url = httpx2.URL(path).copy_set_param("limit", LIST_PAGE_SIZE)
             objects: list[Any] = []
             while True:
                 page = await self._request("GET", str(url), timeout=LIST_TIMEOUT_SECONDS, accept=self._list_type)
-                objects += map(_strip_unused_fields, page["items"] or ())
+                objects += (select(_strip_unused_fields(item)) for item in page["items"] or ())
                 if not page["metadata"].get("continue"):
                     return objects, page["metadata"]["resourceVersion"]
                 url = url.copy_set_param("continue", page["metadata"]["continue"])

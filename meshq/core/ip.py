@@ -51,6 +51,11 @@ def is_forbidden_address(address: str) -> bool:
     return _is_on_deny_list(parsed_address) or any(map(_is_on_deny_list, _embedded_ipv4_addresses(parsed_address)))
 
 
+def is_forbidden_backend_address(address: str) -> bool:
+    """Like `is_forbidden_address`, but allow loopback addresses, where a gateway has no privileged port."""
+    return is_forbidden_address(address) and not ip_address(address).is_loopback
+
+
 def _is_on_deny_list(address: IPv4Address | IPv6Address) -> bool:
     return (
         address.is_loopback

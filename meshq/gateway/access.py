@@ -3,18 +3,21 @@
 Each rejection response names the setting that caused it.
 """
 
+import json
+import re
 from collections.abc import Callable, Mapping
 from functools import partial
-from hashlib import sha256
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
+from weakref import WeakValueDictionary
 
 from meshq.core.errors import Code, Problem
 from meshq.core.http import Headers, HttpResponse, get_header, has_control_chars, problem_response
 from meshq.core.ip import get_client_id
 from meshq.extras import describe_missing_package
-from meshq.gateway.api_keys import read_api_keys
-from meshq.gateway.config.access import AccessRules
+from meshq.gateway.api_keys import parse_api_keys
+from meshq.gateway.config.access import AccessRules, AttachedAccess, TokenRules
+from meshq.gateway.external_auth import ExternalAuthorizer
 from meshq.gateway.forwarded_headers import build_network_matcher
 from meshq.gateway.rate_limit import RateLimiter, SharedRateLimits
 
@@ -22,6 +25,9 @@ if TYPE_CHECKING:
     from meshq.gateway.jwt_auth import JwksKeySet
 
 _CREDENTIAL_HEADERS = frozenset({b"authorization", b"x-api-key"})
+_SIMPLE_LIST_ITEM = re.compile(r"[^\s,\[][^,]*(?<!\s)")
+"""A string that keeps its meaning in a comma-separated header, and that cannot be mistaken for a JSON array."""
+_NO_TOKEN = Problem(Code.DENIED, "none was sent")
 
 
 class AccessGuard:
@@ -57,18 +63,24 @@ class AccessGuard:
         self._display_name = name = name or location
         self._clock = clock
         self._is_allowed_address = build_network_matcher(access.networks) if access.networks else None
-        self._api_keys = None if access.clients is None else read_api_keys(config_dir / access.clients)
+        self._api_keys = None
+        if access.clients is not None:
+            file = access.clients if isinstance(access, AttachedAccess) else config_dir / access.clients
+            document = access.clients_document if isinstance(access, AttachedAccess) else file.read_bytes()
+            self._api_keys = parse_api_keys(document, file)
+        self.key_set = key_set
+        self.authorizer = None if access.external_auth is None else ExternalAuthorizer(access.external_auth)
+        """The check that a request must pass after `admit`, if any."""
         self._verify_token = (
             None if key_set is None or access.tokens is None else partial(key_set.verify_token, rules=access.tokens)
         )
         self._claim_headers = {} if access.tokens is None else access.tokens.claims
-        self._identity_headers = identity_headers.union(name.lower().encode() for name in self._claim_headers.values())
-        if self._api_keys is not None or key_set is not None:
+        self._identity_headers = identity_headers | access.identity_headers
+        self._requires_credentials = self._api_keys is not None or key_set is not None
+        if self._requires_credentials or self.authorizer is not None:
             self._identity_headers |= {b"x-forwarded-user"}
         self._rate_limit_claim = "sub" if access.rate is None else access.rate.claim
         self._client_limiter = self._address_limiter = self._status_url_limiter = None
-        self.limiter_id = ""
-        """Identifies this guard's `addressRate` limit in the status URLs of async requests; empty without a limit."""
         if access.rate is not None:
             self._client_limiter = RateLimiter(access.rate, location, f"access.rate of {name}", shared_limits)
         if access.address_rate is not None:
@@ -79,19 +91,31 @@ class AccessGuard:
             self._status_url_limiter = RateLimiter(
                 access.address_rate, f"{location} answers", limit_name, shared_limits
             )
-            self.limiter_id = sha256(location.encode()).hexdigest()[:8]
-        issuer_and_audiences = access.tokens and (access.tokens.issuer, access.tokens.audiences)
-        self.auth_realm = f"{access.clients} {issuer_and_audiences}" if access.clients or issuer_and_audiences else ""
-        """The source of client identities (API key file, token issuer); empty if no authentication is required."""
+        sources = (
+            access.clients,
+            access.tokens and (access.tokens.issuer, access.tokens.audiences),
+            access.external_auth and (str(access.external_auth.backend_ref.name), access.external_auth.http),
+        )
+        namespace = access.namespace if isinstance(access, AttachedAccess) else ""
+        self.auth_realm = f"{namespace} {sources}" if any(sources) else ""
+        """The sources of client identities, such as the token issuer; empty if no authentication is required."""
 
     def get_principal(self, headers: Headers) -> str | HttpResponse:
         """Authenticate a request and return its principal: the client's identity, qualified by `auth_realm`.
 
         Returns:
-            The principal, an empty string if no authentication is required, or a 401 response.
+            The principal, an empty string if no authentication is required, or a rejection.
         """
-        identity = self._authenticate(headers, "sub") if self.auth_realm else ("", headers)
-        return identity if isinstance(identity, HttpResponse) else f"{identity[0]} {self.auth_realm}".strip()
+        identity = self._authenticate(headers, "sub") if self._requires_credentials else ("", headers)
+        # An authorization server may decide by host, so a result must not be available on a more permissive one.
+        host = "" if self.authorizer is None else (get_header(headers, b"host") or b"").decode("latin-1").lower()
+        return identity if isinstance(identity, HttpResponse) else f"{identity[0]} {self.auth_realm} {host}".strip()
+
+    def check_address(self, address: str) -> HttpResponse | None:
+        """Return a 403 response if `access.networks` does not allow the client's IP address, otherwise None."""
+        if self._is_allowed_address is None or self._is_allowed_address(address):
+            return None
+        return Problem(Code.DENIED, f"access.networks of {self._display_name} does not allow {address}").as_response()
 
     def check_failed_attempts(self, client_id: str, *, record_attempt: bool = False) -> HttpResponse | None:
         """Rate-limit a client's failed attempts to authenticate at the status URL of an async request.
@@ -120,10 +144,8 @@ class AccessGuard:
             The headers to forward to the app, or the rejection response. In the forwarded headers, an API key is
             replaced by the client's name, and the configured token claims are added.
         """
-        if self._is_allowed_address is not None and not self._is_allowed_address(address):
-            return Problem(
-                Code.DENIED, f"access.networks of {self._display_name} does not allow {address}"
-            ).as_response()
+        if (rejection := self.check_address(address)) is not None:
+            return rejection
         if self._identity_headers:
             headers = [pair for pair in headers if pair[0].lower() not in self._identity_headers]
         client_id = get_client_id(address)
@@ -131,7 +153,7 @@ class AccessGuard:
             rejection = self._address_limiter.check(client_id, self._clock())
             if rejection is not None:
                 return rejection
-        if self._api_keys is not None or self._verify_token is not None:
+        if self._requires_credentials:
             identity = self._authenticate(headers, self._rate_limit_claim)
             if isinstance(identity, HttpResponse):
                 return identity
@@ -140,9 +162,9 @@ class AccessGuard:
         return headers if rejection is None else rejection
 
     def _authenticate(self, headers: Headers, identity_claim: str) -> tuple[str, Headers] | HttpResponse:
-        """Return the client's identity and the headers to forward, or a 401 response.
+        """Return the client's identity and the headers to forward, or a rejection.
 
-        `claim` is the token claim that identifies the client. `sub` is used if the token lacks that claim.
+        `identity_claim` is the token claim that identifies the client. `sub` is used if the token lacks that claim.
         """
         if self._api_keys is not None and (name := self._api_keys.authenticate(headers)) is not None:
             headers = [pair for pair in headers if pair[0].lower() not in _CREDENTIAL_HEADERS]
@@ -151,17 +173,19 @@ class AccessGuard:
         if self._verify_token is not None:
             authorization = get_header(headers, b"authorization") or b""
             scheme, _, token = authorization.partition(b" ")
-            claims_or_error = self._verify_token(token.strip()) if scheme.lower() == b"bearer" else "none was sent"
-            if not isinstance(claims_or_error, str):
+            claims_or_error = self._verify_token(token.strip()) if scheme.lower() == b"bearer" else _NO_TOKEN
+            if not isinstance(claims_or_error, Problem):
                 # Drop any other Authorization header: the app could read one that was not checked.
                 headers = [pair for pair in headers if pair[0].lower() != b"authorization" or pair[1] == authorization]
-                identity_claim = identity_claim if identity_claim in claims_or_error else "sub"
+                identity_claim = "sub" if _get_claim(claims_or_error, identity_claim) is None else identity_claim
                 return (
-                    f"token {identity_claim} {claims_or_error.get(identity_claim)}",
+                    f"token {identity_claim} {_get_claim(claims_or_error, identity_claim)}",
                     headers + self._build_claim_headers(claims_or_error),
                 )
+            if claims_or_error.code is not Code.DENIED:
+                return claims_or_error.as_response()
             unmet_requirements.append(
-                f"access.tokens of {self._display_name} requires a valid bearer token ({claims_or_error})"
+                f"access.tokens of {self._display_name} requires a valid bearer token ({claims_or_error.detail})"
             )
         if self._api_keys is not None:
             unmet_requirements.append(
@@ -179,14 +203,31 @@ class AccessGuard:
         """Convert token claims to headers, skipping claims that are missing or contain control characters."""
         headers = []
         for claim, name in self._claim_headers.items():
-            value = claims.get(claim)
-            # Items that contain a comma are dropped, because the app would parse each of them as two.
-            if isinstance(value, list):
-                value = ",".join(item for item in map(str, value) if "," not in item)
-            text = str(value)
-            if value is not None and not has_control_chars(text.encode()):
-                headers.append((name.encode(), text.encode()))
+            value = _get_claim(claims, claim)
+            if value is not None and not has_control_chars(encoded_value := _encode_claim(value)):
+                headers.append((name.encode(), encoded_value))
         return headers
+
+
+def _get_claim(claims: Mapping[str, Any], name: str) -> Any:
+    """Return a possibly nested claim, or None. A key may itself contain dots, as in `https://shop.example/roles`."""
+    if name in claims:
+        return claims[name]
+    for key, nested_claims in claims.items():
+        is_parent = name.startswith(f"{key}.") and isinstance(nested_claims, dict)
+        if is_parent and (value := _get_claim(nested_claims, name[len(key) + 1 :])) is not None:
+            return value
+    return None
+
+
+def _encode_claim(value: object) -> bytes:
+    if isinstance(value, list) and all(isinstance(item, str) for item in value):
+        if all(map(_SIMPLE_LIST_ITEM.fullmatch, value)):
+            value = ",".join(value)
+        else:  # escaped, so that an app that splits at commas cannot find the role `admin` in `a,admin,b`
+            value = "[" + ",".join(json.dumps(item).replace(",", r"\u002c") for item in value) + "]"
+    text = value if isinstance(value, str) else json.dumps(value, separators=(",", ":"))
+    return text.encode(errors="surrogatepass")
 
 
 class AccessGuardFactory:
@@ -200,7 +241,7 @@ class AccessGuardFactory:
     def __init__(self, clock: Callable[[], float], shared_limits: SharedRateLimits | None = None) -> None:
         self._clock = clock
         self._shared_limits = shared_limits
-        self._key_sets: dict[tuple[str, Path], JwksKeySet] = {}
+        self._key_sets_by_url: WeakValueDictionary[str, JwksKeySet] = WeakValueDictionary()
 
     def create(
         self,
@@ -219,32 +260,23 @@ class AccessGuardFactory:
             OSError: The API key file or the JWKS file cannot be read.
             ValueError: One of these files is invalid, or token authentication needs a package that is not installed.
         """
-        if access == AccessRules() and not identity_headers:
+        if access.is_unrestricted and not identity_headers:
             return None
-        key_set = None if access.tokens is None else self._get_key_set(access.tokens.jwks, config_dir)
+        key_set = None if access.tokens is None else self._get_key_set(access, access.tokens, config_dir)
         return AccessGuard(
             access, location, config_dir, self._clock, key_set, identity_headers, name, self._shared_limits
         )
 
-    def _get_key_set(self, jwks_source: str, config_dir: Path) -> "JwksKeySet":
-        """Return the key set at `jwks_source`, a JWKS file or URL.
-
-        An unreadable or invalid file raises OSError or ValueError. A failed download is logged and retried later.
-        """
+    def _get_key_set(self, access: AccessRules, tokens: TokenRules, config_dir: Path) -> "JwksKeySet":
+        """Return the issuer's key set. One with a new URL is empty until its `refresh` has run."""
         try:
             from meshq.gateway.jwt_auth import JwksKeySet  # an optional extra
         except ImportError as error:
             raise ValueError(f"access.tokens: {describe_missing_package(error, 'gateway')}") from error
-        key_set = self._key_sets.get((jwks_source, config_dir)) or JwksKeySet(jwks_source, config_dir, self._clock)
-        if not key_set.is_remote:
-            key_set.load()
-        elif (jwks_source, config_dir) not in self._key_sets:
-            key_set.refresh()
-        self._key_sets[jwks_source, config_dir] = key_set
+        key_set = JwksKeySet(tokens.jwks, self._clock)
+        if tokens.is_remote:
+            return self._key_sets_by_url.setdefault(tokens.jwks, key_set)
+        key_set.load(
+            access.jwks_document if isinstance(access, AttachedAccess) else (config_dir / tokens.jwks).read_bytes()
+        )
         return key_set
-
-    @property
-    def stale_key_sets(self) -> "list[JwksKeySet]":
-        """The key sets that are due for a refresh."""
-        # Iterate over a copy: another thread may call `create` concurrently.
-        return [keys for keys in list(self._key_sets.values()) if keys.is_stale]

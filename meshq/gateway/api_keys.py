@@ -39,15 +39,14 @@ class ApiKeys:
         return None if key is None else self._names_by_digest.get(sha256(key.strip()).digest())
 
 
-def read_api_keys(file: Path) -> ApiKeys:
-    """Read a file of API keys, with one client per line: `name: key` or `name: sha256:<hex digest>`.
+def parse_api_keys(document: bytes, file: Path) -> ApiKeys:
+    """Parse the API keys of `file`, with one client per line: `name: key` or `name: sha256:<hex digest>`.
 
     Raises:
-        OSError: The file cannot be read.
         ValueError: A line is invalid or repeats a client name. The message never contains a key.
     """
     key_digests: dict[str, bytes] = {}
-    for line_number, line in enumerate(file.read_text("utf-8").splitlines(), 1):
+    for line_number, line in enumerate(document.decode(errors="replace").splitlines(), 1):
         if not line.strip() or line.startswith("#"):
             continue
         match = _CLIENT_LINE_PATTERN.fullmatch(line.strip())

@@ -9,16 +9,20 @@ import logging
 from collections.abc import Mapping, Sequence
 from dataclasses import replace
 from datetime import UTC, datetime
+from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING
 
+from meshq.adapters.http.client import Client
 from meshq.adapters.http.connection import MIN_UPLOAD_RATE_UNDER_MEMORY_PRESSURE
 from meshq.adapters.http.server import Limits as HttpLimits
 from meshq.adapters.tls import get_file_fingerprint
+from meshq.client_pool import ClientPool
 from meshq.core.diagnostics.findings import abbreviate_list, is_renewal_overdue
 from meshq.core.scaling.deployment import KubernetesApiError
 from meshq.gateway.access import AccessGuardFactory
 from meshq.gateway.async_results import AsyncResults
+from meshq.gateway.backend_client import BackendClient, EndpointTable
 from meshq.gateway.config.loader import load_config
 from meshq.gateway.config.model import LoadedConfig
 from meshq.gateway.kube.controller import KubernetesController, ReplicaState
@@ -36,15 +40,22 @@ from meshq_sidecar.app import Sidecar
 
 if TYPE_CHECKING:
     from meshq.adapters.kubernetes import KubernetesClient, ServiceAccount
+    from meshq.gateway.jwt_auth import JwksKeySet
 
 logger = logging.getLogger(__name__)
 
 CONFIG_POLL_INTERVAL_SECONDS = 1.0
 """Interval between checks for changes to the configuration file and the files that it references."""
+NEW_KEYS_WAIT_SECONDS = 1.0
+"""How long a new configuration waits for the keys of a new token issuer, whose tokens get 503 until they arrive."""
 ASYNC_RESULT_CONCURRENCY = 512
 """The gateway's MESHQ_APP_CONCURRENCY, which sets the prefetch count for the results of async requests."""
 MAX_REPORTED_ERROR_CHARS = 1000
 """Maximum length of the error text that the gateway reports in its instance metadata."""
+MAX_BACKEND_CLIENTS = 4096
+"""The number of endpoints outside the mesh for which the gateway keeps a connection pool."""
+MAX_BUFFERED_RESPONSE_BYTES = 128 * 1024
+"""A larger response from outside the mesh is streamed, which keeps the memory of each request small."""
 
 
 SIDECAR_ONLY_SETTINGS = (
@@ -138,14 +149,25 @@ class Gateway:
             loaded_config,
             limits,
             settings.max_memory,
-            lambda port, peer: self._proxy.get_handler(port, peer),
+            lambda port, peer: self._proxy.get_handlers(port, peer),
         )
         self.sidecar = Sidecar(settings, broker, registry, store, clock, listeners=self._listeners, tracer=tracer)
         self.sidecar.caller.sender.claim_check.min_upload_rate = MIN_UPLOAD_RATE_UNDER_MEMORY_PRESSURE
         self._async_results = AsyncResults(self.sidecar.requests_api.get_status, broker.secret)
+        create_client = partial(
+            Client,
+            max_response=MAX_BUFFERED_RESPONSE_BYTES,
+            max_header=settings.max_header,
+            max_connections=limits.max_connections,
+            stream_idle_timeout=settings.stream_idle_timeout,
+            is_local=False,
+        )
+        self._client_pool = ClientPool(create_client, MAX_BACKEND_CLIENTS)
+        self._backend_client = BackendClient(self.sidecar.caller, self._client_pool)
+        self._max_body_bytes = limits.max_request_body
         self._proxy = GatewayProxy(
             compile_config(loaded_config, self._guard_factory),
-            self.sidecar.caller,
+            self._backend_client,
             self._async_results,
             self._max_pending_bytes,
         )
@@ -171,13 +193,20 @@ class Gateway:
 
             self._kubernetes_client = KubernetesClient(self._service_account)
             self._controller = KubernetesController(
-                self._kubernetes_client, self._clock, self._loaded_config, self._apply_config, is_valid_key_pair
+                self._kubernetes_client,
+                self._clock,
+                self._loaded_config,
+                self._apply_config,
+                is_valid_key_pair,
+                self._set_endpoints,
+                self._max_body_bytes,
             )
             try:
                 await self._controller.initial_sync()
             except KubernetesApiError:
                 await self._kubernetes_client.close()
                 raise
+        await asyncio.gather(*self._refresh_keys(self._proxy.rules.key_sets))
         await self.sidecar.start()
         if self._controller is not None:
             self._controller.start(self._get_replica_state)
@@ -193,16 +222,27 @@ class Gateway:
         if self._kubernetes_client is not None:
             await self._kubernetes_client.close()
         await self.sidecar.stop()
+        await self._client_pool.close()
         await self._shared_rate_limits.close()
         await self._async_results.close()
 
     async def _apply_config(self, loaded_config: LoadedConfig) -> None:
         """Apply a new configuration, running the slow steps in a thread. Raises InvalidSettingsError."""
         tls_contexts = await asyncio.to_thread(load_tls_contexts, loaded_config)
-        self._proxy.rules = await asyncio.to_thread(compile_config, loaded_config, self._guard_factory)
+        rules = await asyncio.to_thread(compile_config, loaded_config, self._guard_factory)
+        if downloads := self._refresh_keys(rules.key_sets - self._proxy.rules.key_sets):
+            await asyncio.wait(downloads, timeout=NEW_KEYS_WAIT_SECONDS)
+        self._proxy.rules = rules
         self._certificate_validities = await asyncio.to_thread(read_certificate_validities, loaded_config)
         self._apply_limits(loaded_config)
         await self._listeners.reconfigure(loaded_config, tls_contexts)
+
+    def _set_endpoints(self, endpoints: EndpointTable) -> None:
+        self._backend_client.endpoints = endpoints
+
+    def _refresh_keys(self, key_sets: "frozenset[JwksKeySet]") -> "list[asyncio.Task[None]]":
+        """Start the downloads that are due. They run concurrently, so that a slow issuer delays nothing else."""
+        return [self._tasks.start(keys.refresh(), "download a JWKS") for keys in key_sets if keys.is_stale]
 
     def _get_replica_state(self) -> ReplicaState:
         """Return the state that the Kubernetes controller needs from this replica.
@@ -228,6 +268,7 @@ class Gateway:
     def _report_errors(self, *messages: str) -> None:
         """Publish this replica's errors in its instance metadata, for `meshq check` and the dashboard."""
         errors, watcher = [*messages, *self._listeners.port_errors.values()], self.sidecar.watcher
+        errors += sorted(keys.error for keys in self._proxy.rules.key_sets)
         if watcher.has_snapshot and (
             unknown_services := self._proxy.rules.backend_services - watcher.snapshot.services.keys()
         ):
@@ -254,8 +295,7 @@ class Gateway:
         expiry_warning = ""
         while True:
             await asyncio.sleep(CONFIG_POLL_INTERVAL_SECONDS)
-            for key_set in self._guard_factory.stale_key_sets:
-                await asyncio.to_thread(key_set.refresh)
+            self._refresh_keys(self._proxy.rules.key_sets)
             await self._listeners.retry_failed_ports()
             for port, reason in self._listeners.port_errors.items():
                 if port_errors.get(port) != reason:

@@ -10,6 +10,7 @@ import re
 from base64 import b64encode
 from collections import Counter
 from collections.abc import Awaitable, Callable, Iterable
+from functools import partial
 from hashlib import blake2b, sha256
 from hmac import compare_digest
 from html import escape
@@ -20,17 +21,20 @@ from meshq.core.errors import Code, Problem
 from meshq.core.http import (
     READ_METHODS,
     Headers,
+    HttpRequest,
     HttpResponse,
     get_error_code,
     get_header,
     method_not_allowed_response,
     not_found_response,
 )
+from meshq.core.ip import get_client_id
 from meshq.core.streams import BodyStream
 from meshq.gateway.access import AccessGuard
 from meshq.gateway.config.routes import Cors
 from meshq.gateway.cors import CorsPolicy, strip_cors_headers
-from meshq.gateway.rules import CompiledConfig
+from meshq.gateway.external_auth import Approval, ExternalAuthorizer
+from meshq.gateway.rules import Backend, CompiledConfig, CompiledRule
 from meshq.gateway.sanitize import redact_error, redact_status, redact_status_events, strip_internal_headers
 from meshq.interfaces import HttpExchange, StoreUnavailableError
 from meshq.tasks import BackgroundTasks
@@ -95,7 +99,7 @@ class AsyncResults:
         await self._tasks.close()
 
     def build_accepted_response(
-        self, mesh_response: HttpResponse, status_path: bytes, principal: str, limiter_id: str, request_headers: Headers
+        self, mesh_response: HttpResponse, status_path: bytes, principal: str, backend_id: str, request_headers: Headers
     ) -> HttpResponse:
         """Build the 202 response that gives the client its status URL.
 
@@ -104,12 +108,12 @@ class AsyncResults:
             status_path: Path prefix of status URLs.
             principal: The only client that may fetch the result, from `AccessGuard.get_principal`. If empty, the URL
                 alone grants access.
-            limiter_id: The `AccessGuard.limiter_id` of the rule's guard, or an empty string.
+            backend_id: The `Backend.id`, with which the status URL finds its rule's rate limit and response policy.
             request_headers: The client's request headers. Browsers get a progress page, other clients get JSON.
         """
         message_id = (get_header(mesh_response.headers, b"meshq-message-id") or b"").decode()
         token = f"{message_id}.{self._sign(principal, PRINCIPAL_HASH_BYTES)}" if principal else message_id
-        token += limiter_id and f"-{limiter_id}"
+        token += f"-{backend_id}"
         url = f"{status_path.decode()}{token}{self._sign(token)}"
         headers = [
             (b"Location", url.encode()),
@@ -131,7 +135,13 @@ class AsyncResults:
         return blake2b(b"status " + text.encode(), digest_size=size, key=self._signing_key).hexdigest()
 
     def handle_status_request(
-        self, exchange: HttpExchange, config: CompiledConfig, path: bytes, client_id: str, reservation: object = None
+        self,
+        exchange: HttpExchange,
+        config: CompiledConfig,
+        path: bytes,
+        address: str,
+        authorize: Callable[[ExternalAuthorizer, Callable[[Approval | HttpResponse], None]], None],
+        reservation: object = None,
     ) -> None:
         """Respond to a request for a status URL.
 
@@ -139,57 +149,81 @@ class AsyncResults:
             exchange: The request to respond to.
             config: The current configuration.
             path: The normalised request path, which starts with `rules.status_path`.
-            client_id: The client's address, as returned by `get_client_id`.
+            address: The client's IP address.
+            authorize: Queries an authorization server about this request, and passes the decision to a callback.
             reservation: The request's capacity reservation, kept alive until the response is sent.
         """
         request, path_suffix = exchange.request, path[len(config.status_path) :]
         token, signature = path_suffix[: -2 * SIGNATURE_BYTES].decode("latin-1"), path_suffix[-2 * SIGNATURE_BYTES :]
-        call_ref, _, limiter_id = token.partition("-")
+        call_ref, _, backend_id = token.partition("-")
         message_id, _, principal_hash = call_ref.partition(".")
-        guard = config.guards_by_limiter_id.get(limiter_id)
-        if request.method == b"OPTIONS" and get_header(request.headers, b"access-control-request-method"):
-            exchange.respond(_ALLOW_ANY_ORIGIN_POLICY.build_preflight_response(request.headers))
-        elif request.method not in READ_METHODS:
-            _respond(exchange, method_not_allowed_response(b"GET, HEAD", "use GET to fetch the result of a request"))
-        elif not compare_digest(signature, self._sign(token).encode()):
-            _respond(exchange, not_found_response(UNKNOWN_REQUEST_MESSAGE))
-        elif (
-            principal_hash
-            and guard is not None
-            and (rate_limit_response := guard.check_failed_attempts(client_id)) is not None
-        ):
-            _respond(exchange, rate_limit_response)
-        elif (
-            principal_hash
-            and (rejection := self._check_principal(principal_hash, request.headers, config.auth_guards)) is not None
-        ):
-            if guard is not None:
-                guard.check_failed_attempts(client_id, record_attempt=True)
-            _respond(exchange, rejection)
-        else:
-            url = path.decode("latin-1")
+        rule, backend = config.async_backends.get(backend_id, (None, None))
+        respond, client_id = partial(_respond, exchange, rule, backend), get_client_id(address)
+
+        def finish(decision: Approval | HttpResponse) -> None:
+            if isinstance(decision, HttpResponse):
+                respond(decision)
+                return
             self._tasks.start(
-                self._respond_with_result(exchange, message_id, url, client_id, reservation),
+                self._respond_with_result(
+                    request,
+                    partial(respond, cookies=decision.cookies),
+                    message_id,
+                    path.decode("latin-1"),
+                    client_id,
+                    reservation,
+                ),
                 "serve the result of an async request",
             )
 
-    def _check_principal(
-        self, principal_hash: str, headers: Headers, guards: Iterable[AccessGuard]
-    ) -> HttpResponse | None:
-        """Return None if the request authenticates as the principal in the URL, otherwise a rejection."""
+        if _is_preflight(request):
+            respond(HttpResponse(204, []))
+        elif request.method not in READ_METHODS:
+            respond(method_not_allowed_response(b"GET, HEAD", "use GET to fetch the result of a request"))
+        elif not compare_digest(signature, self._sign(token).encode()):
+            respond(not_found_response(UNKNOWN_REQUEST_MESSAGE))
+        elif rule and rule.access_guard and (rejection := rule.access_guard.check_address(address)) is not None:
+            respond(rejection)
+        elif not principal_hash:
+            finish(Approval([], []))
+        elif isinstance(
+            guard := self._authenticate(principal_hash, request.headers, config, rule, client_id), HttpResponse
+        ):
+            respond(guard)
+        elif guard.authorizer is None:
+            finish(Approval([], []))
+        else:
+            authorize(guard.authorizer, finish)
+
+    def _authenticate(
+        self, principal_hash: str, headers: Headers, config: CompiledConfig, rule: CompiledRule | None, client_id: str
+    ) -> AccessGuard | HttpResponse:
+        """Return the guard with which the request authenticates as the principal in the URL, or a rejection."""
+        own_guard = None if rule is None else rule.access_guard
+        if own_guard is not None and (limit_response := own_guard.check_failed_attempts(client_id)) is not None:
+            return limit_response
         rejection = not_found_response(UNKNOWN_REQUEST_MESSAGE)
-        for guard in guards:
+        # The URL outlives changes to its rule for as long as any rule has the same source of identities.
+        for guard in config.auth_guards:
             principal = guard.get_principal(headers)
-            if isinstance(principal, HttpResponse):
+            if not isinstance(principal, HttpResponse):
+                if compare_digest(principal_hash, self._sign(principal, PRINCIPAL_HASH_BYTES)):
+                    return guard
+            elif own_guard is None or own_guard.auth_realm == guard.auth_realm:
                 rejection = principal
-            elif compare_digest(principal_hash, self._sign(principal, PRINCIPAL_HASH_BYTES)):
-                return None
+        if own_guard is not None:
+            own_guard.check_failed_attempts(client_id, record_attempt=True)
         return rejection
 
     async def _respond_with_result(
-        self, exchange: HttpExchange, message_id: str, url: str, client_id: str, reservation: object
+        self,
+        request: HttpRequest,
+        respond: Callable[[HttpResponse], None],
+        message_id: str,
+        url: str,
+        client_id: str,
+        reservation: object,
     ) -> None:
-        request = exchange.request
         accept = (get_header(request.headers, b"accept") or b"") if request.method == b"GET" else b""
         try:
             response = await self._fetch_result(message_id, accept)
@@ -213,7 +247,7 @@ class AsyncResults:
             response = _render_progress_page(url, response.headers, _NOSCRIPT_REFRESH_HTML, json.loads(response.body))
         else:
             response = response._replace(body=redact_status(response.body) + b"\n")
-        _respond(exchange, response._replace(headers=strip_internal_headers(response.headers) + _PRIVACY_HEADERS))
+        respond(response._replace(headers=strip_internal_headers(response.headers) + _PRIVACY_HEADERS))
 
     def _relay_events(self, response: HttpResponse, source: BodyStream, client_id: str) -> HttpResponse:
         """Return a response with the redacted events of `source`, or an error if the client has too many streams."""
@@ -233,11 +267,29 @@ class AsyncResults:
         )
 
 
-def _respond(exchange: HttpExchange, response: HttpResponse) -> None:
-    """Send the response with CORS headers that allow any origin."""
-    exchange.respond(
-        response._replace(headers=strip_cors_headers(response.headers) + _ALLOW_ANY_ORIGIN_POLICY.build_headers(None))
-    )
+def _is_preflight(request: HttpRequest) -> bool:
+    return request.method == b"OPTIONS" and bool(get_header(request.headers, b"access-control-request-method"))
+
+
+def _respond(
+    exchange: HttpExchange,
+    rule: CompiledRule | None,
+    backend: Backend | None,
+    response: HttpResponse,
+    cookies: Iterable[tuple[bytes, bytes]] = (),
+) -> None:
+    """Send the response with the rule's response policy. Without a CORS policy there, any origin is allowed."""
+    request, headers, cors = exchange.request, [*response.headers, *cookies], _ALLOW_ANY_ORIGIN_POLICY
+    if rule is not None and backend is not None:
+        headers, cors = (
+            rule.response_header_change.apply(backend.response_header_change.apply(headers)),
+            rule.cors or cors,
+        )
+    if _is_preflight(request):
+        cors_headers = cors.build_preflight_response(request.headers).headers
+    else:
+        cors_headers = cors.build_headers(get_header(request.headers, b"origin"))
+    exchange.respond(response._replace(headers=strip_cors_headers(headers) + cors_headers))
 
 
 def _sandbox_headers(headers: Headers) -> Headers:

@@ -13,7 +13,7 @@ from meshq.core.traffic.memory_budget import MemoryBudget, ResponseBufferBudget
 from meshq.gateway.config.model import LoadedConfig
 from meshq.gateway.forwarded_headers import Peer, build_network_matcher
 from meshq.gateway.tls import TlsContexts, format_client_certificate, load_tls_contexts
-from meshq.interfaces import HttpHandler, HttpServer
+from meshq.interfaces import HttpHandler, HttpServer, RejectionFilter
 from meshq.settings import Settings
 from meshq.tasks import BackgroundTasks
 from meshq_sidecar.api.listeners import PortUnavailableError, listen_at, listen_for_admin
@@ -27,7 +27,10 @@ PORT_DRAIN_TIMEOUT_SECONDS = 30.0
 IDLE_CLOSE_GRACE_SECONDS = 2.0
 """How long idle connections stay open after the gateway has stopped listening on their port."""
 
-HandlerFactory = Callable[[int, Peer], HttpHandler]
+TRUSTED_PROXY_IDLE_TIMEOUT_SECONDS = 960.0
+"""It outlasts the idle timeouts of AWS (60 s and 350 s), Azure (240 s), Google Cloud (600 s) and Cloudflare (900 s)."""
+
+HandlerFactory = Callable[[int, Peer], tuple[HttpHandler, RejectionFilter]]
 
 
 class PortSpec(NamedTuple):
@@ -47,7 +50,7 @@ class GatewayListeners:
         loaded_config: The initial configuration.
         limits: Limits of the HTTP servers.
         max_memory_bytes: Memory budget for request and response bodies.
-        handler_factory: Returns the request handler for a new connection, given the local port and the peer.
+        handler_factory: Returns the request handler and rejection filter of a connection, given the local port and the peer.
 
     Raises:
         InvalidSettingsError: A listener's TLS files cannot be loaded.
@@ -68,6 +71,7 @@ class GatewayListeners:
         self._is_trusted_proxy = build_network_matcher(loaded_config.config.trusted_proxies)
         self._tls_contexts = load_tls_contexts(loaded_config)
         self._limits = limits
+        self._idle_timeout_ms = loaded_config.config.limits.idle_timeout
         # Half of the memory is for pending requests (see proxy.py), a quarter for requests that are still being read,
         # and a quarter for responses.
         self._body_budget, self._response_budget = (
@@ -110,6 +114,7 @@ class GatewayListeners:
                 _get_port_specs(loaded_config),
                 build_network_matcher(loaded_config.config.trusted_proxies),
             )
+            self._idle_timeout_ms = loaded_config.config.limits.idle_timeout
             self._tls_contexts |= tls_contexts  # merge: a draining port still needs its certificate
             if not self._started:
                 return
@@ -175,9 +180,10 @@ class GatewayListeners:
         client_id = "" if proxied_address is None and is_trusted_proxy else get_client_id(address)
         ssl_object = transport.get_extra_info("ssl_object")
         tls_info = () if ssl_object is None else (format_client_certificate(ssl_object), ssl_object.sni_hostname)
-        return ClientContext(
-            self._handler_factory(port_spec.port, Peer(address, port_spec.is_tls, *tls_info)), client_id
-        )
+        handler, rejection_filter = self._handler_factory(port_spec.port, Peer(address, port_spec.is_tls, *tls_info))
+        default_timeout = TRUSTED_PROXY_IDLE_TIMEOUT_SECONDS if is_trusted_proxy else None
+        idle_timeout = default_timeout if self._idle_timeout_ms is None else self._idle_timeout_ms / 1000
+        return ClientContext(handler, client_id, idle_timeout, rejection_filter)
 
     async def close_app_ports(self, timeout: float) -> None:
         async with self._lock:

@@ -9,10 +9,12 @@ from collections.abc import Callable
 from dataclasses import dataclass
 from functools import lru_cache, partial
 from math import ceil
+from typing import NamedTuple
 
 from meshq.core.errors import Code, Problem, ProblemError, problem_error
 from meshq.core.http import (
     Headers,
+    HttpRequest,
     HttpResponse,
     SplitHeaders,
     get_error_code,
@@ -24,11 +26,14 @@ from meshq.core.http import (
 from meshq.core.ip import get_client_id
 from meshq.core.names import bare_host
 from meshq.core.protocol.call import DurableOptions, parse_call
+from meshq.core.selectors import Address
 from meshq.core.streams import HIGH_WATER_BYTES, BodyStream
 from meshq.core.traffic.memory_budget import MemoryBudget
 from meshq.gateway.async_results import AsyncResults
-from meshq.gateway.cors import strip_cors_headers
-from meshq.gateway.forwarded_headers import Peer, set_forwarded_headers
+from meshq.gateway.backend_client import BackendClient
+from meshq.gateway.config.fields import ServicePort
+from meshq.gateway.external_auth import UNAVAILABLE_PROBLEM, Approval, ExternalAuthorizer
+from meshq.gateway.forwarded_headers import ForwardingInfo, Peer, set_forwarded_headers
 from meshq.gateway.matching import MatchedRule, RequestAttributes, fold_path, normalize_path, normalize_path_leniently
 from meshq.gateway.rules import (
     Backend,
@@ -39,45 +44,60 @@ from meshq.gateway.rules import (
     rewrite_path,
 )
 from meshq.gateway.sanitize import redact_error, strip_internal_headers
-from meshq.interfaces import HttpExchange, HttpHandler
-from meshq.messaging.caller import Caller
+from meshq.interfaces import HttpExchange, HttpHandler, RejectionFilter
 from meshq.messaging.request_reply import MAX_SHARE_PER_SERVICE
 
 REQUEST_OVERHEAD_BYTES = 8 * 1024
 """Memory that a pending request uses besides its headers and body: its connection and its call state."""
 
 
+class _RoutedRequest(NamedTuple):
+    """A request that matches a rule and has passed the gateway's own access checks."""
+
+    exchange: HttpExchange
+    rule: CompiledRule
+    path: bytes
+    prefix: bytes
+    """The path prefix that the rule matched."""
+    query: bytes
+    """The query string including its `?`, or empty."""
+    client_id: str
+    size: int
+    """The bytes that the request's headers and body may occupy while it waits."""
+
+
 class GatewayProxy:
-    """Routes external requests to mesh services.
+    """Routes external requests to their backends.
 
     Args:
         rules: The initial configuration.
-        caller: Sends calls into the mesh.
+        backend_client: Sends the calls.
         async_results: Issues and serves the status URLs of `mode: async`.
         max_pending_bytes: Memory budget for requests that are waiting for a response or streaming one.
     """
 
     def __init__(
-        self, rules: CompiledConfig, caller: Caller, async_results: AsyncResults, max_pending_bytes: int
+        self, rules: CompiledConfig, backend_client: BackendClient, async_results: AsyncResults, max_pending_bytes: int
     ) -> None:
         self.rules = rules
         """The current configuration. It may be replaced at any time."""
         self.max_body_bytes = 0
         """The request body limit of rules that do not set their own."""
-        self._caller = caller
+        self._backend_client = backend_client
         self.async_results = async_results
         self._memory_budget = MemoryBudget(max_pending_bytes)
         self._request_slots = MemoryBudget(0)  # counts requests instead of bytes
         self._slots_by_service: dict[str, MemoryBudget] = {}
         """Limits pending requests per service, so that one service or client cannot use the gateway's whole limit."""
-        self.get_handler: Callable[[int, Peer], HttpHandler] = lru_cache(maxsize=1024)(
-            lambda port, peer: partial(self._handle, port, peer)
+        self.get_handlers: Callable[[int, Peer], tuple[HttpHandler, RejectionFilter]] = lru_cache(maxsize=1024)(
+            lambda port, peer: (partial(self._handle, port, peer), partial(self._filter_rejection, port))
         )
-        """Returns the request handler for a port and peer. Cached, so a load balancer's connections share one."""
+        """Returns the handlers for a port and peer. Cached, so a load balancer's connections share them."""
 
     def set_max_pending(self, max_pending_requests: int) -> None:
         """Set the maximum number of requests that may be waiting for a response or streaming one."""
         self._request_slots.max_bytes = max_pending_requests
+        self._slots_by_service = {name: slots for name, slots in self._slots_by_service.items() if slots.reserved_bytes}
         for slots in self._slots_by_service.values():
             slots.max_bytes = ceil(max_pending_requests * MAX_SHARE_PER_SERVICE)
 
@@ -86,11 +106,19 @@ class GatewayProxy:
             self._route_request(port, peer, exchange)
         except ProblemError as error:
             self._count_rejection(error.problem.code.value)
-            exchange.respond(error.problem.as_response())
+            exchange.respond(self._filter_rejection(port, exchange.request, error.problem.as_response()))
+
+    def _filter_rejection(self, port: int, request: HttpRequest, response: HttpResponse) -> HttpResponse:
+        """Apply the response policy of the request's rule, if it has one."""
+        path, _, query = to_origin_form(request.target).partition(b"?")
+        hostname = bare_host((get_header(request.headers, b"host") or b"localhost").decode("latin-1")) or ""
+        attributes = RequestAttributes(request.method, normalize_path(path) or path, query, request.headers)
+        match = self.rules.route_table.find(port, hostname, attributes)
+        return response if match is None else match.rule.apply_response_policy(response, request.headers)
 
     def _count_rejection(self, code: str) -> None:
         """Record a metric for a request that was rejected before it reached a service."""
-        self._caller.sender.metrics.record_call("unknown", "gateway", code, 0.0)
+        self._backend_client.sender.metrics.record_call("unknown", "gateway", code, 0.0)
 
     def _route_request(self, port: int, peer: Peer, exchange: HttpExchange) -> None:
         request, config = exchange.request, self.rules
@@ -102,15 +130,17 @@ class GatewayProxy:
         normalized_path = normalize_path(path)
         if normalized_path is None:
             raise problem_error(Code.BAD_REQUEST, "the path contains a . or .. segment: send the resolved path")
-        if normalized_path.startswith(config.status_path):
-            client = get_client_id(
-                set_forwarded_headers(request.headers, peer, b"", config.is_trusted_proxy).client_address
-            )
-            reservation = self._reserve(_measure_headers(request.headers), client, "")
-            self.async_results.handle_status_request(exchange, config, normalized_path, client, reservation)
-            return
         parsed_headers = split_headers(request.headers)
         host = parsed_headers.inspected_headers.get(b"host") or b"localhost"
+        forwarding = set_forwarded_headers(parsed_headers.headers, peer, host, config.is_trusted_proxy)
+        client_id = get_client_id(forwarding.client_address)
+        if normalized_path.startswith(config.status_path):
+            reservation = self._reserve(_measure_headers(request.headers), client_id, "")
+            authorize = partial(self._authorize, exchange, forwarding)
+            self.async_results.handle_status_request(
+                exchange, config, normalized_path, forwarding.client_address, authorize, reservation
+            )
+            return
         hostname = bare_host(host.decode("latin-1")) or ""
         if (
             peer.sni_hostname
@@ -119,7 +149,8 @@ class GatewayProxy:
         ):
             self._count_rejection(Code.MISDIRECTED.value)
             detail = f"this connection was opened for {peer.sni_hostname}: open a new connection for this host"
-            exchange.respond(problem_response(421, "Misdirected request", detail, Code.MISDIRECTED, retryable=True))
+            response = problem_response(421, "Misdirected request", detail, Code.MISDIRECTED, retryable=True)
+            exchange.respond(self._filter_rejection(port, request, response))
             return
         attributes = RequestAttributes(request.method, normalized_path, query, parsed_headers.headers)
         if request.method == b"OPTIONS" and (method := attributes.header_map.get(b"access-control-request-method")):
@@ -127,7 +158,9 @@ class GatewayProxy:
                 port, hostname, RequestAttributes(method, normalized_path, query, parsed_headers.headers)
             )
             if preflight_match is not None and preflight_match.rule.cors is not None:
-                exchange.respond(preflight_match.rule.cors.build_preflight_response(parsed_headers.headers))
+                response = preflight_match.rule.cors.build_preflight_response(parsed_headers.headers)
+                headers = preflight_match.rule.response_header_change.apply(response.headers)
+                exchange.respond(response._replace(headers=headers))
                 return
         matched_rule = config.route_table.find(port, hostname, attributes)
         if matched_rule is None:
@@ -144,58 +177,92 @@ class GatewayProxy:
                     Code.BAD_REQUEST, "the path is a non-canonical form of a restricted path: use the exact path"
                 )
         rule, prefix = matched_rule
-        headers, client, proto = set_forwarded_headers(parsed_headers.headers, peer, host, config.is_trusted_proxy)
+        headers, client, proto = forwarding
         if rule.redirect is not None:
             redirect_url = build_redirect_url(
                 rule.redirect, host, proto, rewrite_path(rule.redirect.path, path, prefix), separator + query
             )
-            _respond(
-                exchange, rule, HttpResponse(rule.redirect.status_code, [(b"Location", redirect_url)]), request.headers
-            )
+            response = HttpResponse(rule.redirect.status_code, [(b"Location", redirect_url)])
+            exchange.respond(rule.apply_response_policy(response, request.headers))
             return
         if rule.access_guard is not None:
             headers_or_rejection = rule.access_guard.admit(headers, client)
             if isinstance(headers_or_rejection, HttpResponse):
-                self._count_rejection(str(headers_or_rejection.status))
-                _respond(exchange, rule, headers_or_rejection, request.headers)
+                self._reject(exchange, rule, headers_or_rejection)
                 return
             headers = headers_or_rejection
-        backend = rule.choose_backend(random.random)
-        if backend is None:
-            no_backend_response = problem_response(
-                500, "No service", "the matching route has no valid backend service", "internal"
-            )
-            _respond(exchange, rule, no_backend_response, request.headers)
-            return
-        parsed_headers = SplitHeaders(headers, {}, parsed_headers.inspected_headers)
-        self._forward(exchange, rule, backend, parsed_headers, path, prefix, separator + query, get_client_id(client))
+        max_body_bytes = self.max_body_bytes if rule.max_body_bytes is None else rule.max_body_bytes
+        size = _admit_body(request, rule, max_body_bytes) + _measure_headers(headers)
+        routed = _RoutedRequest(exchange, rule, path, prefix, separator + query, client_id, size)
+        authorizer = None if rule.access_guard is None else rule.access_guard.authorizer
+        if authorizer is None:
+            self._forward(routed, SplitHeaders(headers, {}, parsed_headers.inspected_headers))
+        else:
+            reservation = self._reserve(size, client_id, str(authorizer.backend))
+            on_decision = partial(self._on_authorization, routed, reservation)
+            self._authorize(exchange, forwarding._replace(headers=headers), authorizer, on_decision)
 
-    def _forward(
+    def _reject(self, exchange: HttpExchange, rule: CompiledRule, response: HttpResponse) -> None:
+        self._count_rejection(str(response.status))
+        exchange.respond(rule.apply_response_policy(response, exchange.request.headers))
+
+    def _authorize(
         self,
         exchange: HttpExchange,
-        rule: CompiledRule,
-        backend: Backend,
-        parsed_headers: SplitHeaders,
-        path: bytes,
-        prefix: bytes,
-        query: bytes,
-        client_id: str,
+        forwarding: ForwardingInfo,
+        authorizer: ExternalAuthorizer,
+        on_decision: Callable[[Approval | HttpResponse], None],
     ) -> None:
-        request = exchange.request
-        max_body_bytes = self.max_body_bytes if rule.max_body_bytes is None else rule.max_body_bytes
-        upload = request.stream
-        size = len(request.body or b"") if upload is None else _admit_upload(upload, rule, max_body_bytes)
-        if upload is None and size > max_body_bytes:
-            raise ProblemError(_too_large_problem(max_body_bytes))
+        """Query the authorization server. `on_decision` gets its approval or a rejection, unless the client has left."""
+        request, destination = exchange.request, self._backend_client.resolve(authorizer.backend)
+        if (
+            sum(name.lower() == b"authorization" for name, _ in forwarding.headers) > 1
+        ):  # the app may read the unchecked one
+            on_decision(Problem(Code.BAD_HEADER, "the request has more than one Authorization header").as_response())
+            return
+        if destination is None:
+            on_decision(UNAVAILABLE_PROBLEM.as_response())
+            return
+
+        def on_response(response: HttpResponse) -> None:
+            on_decision(authorizer.decide(response, forwarding.headers))
+
+        call = authorizer.build_call(
+            request.method, to_origin_form(request.target), forwarding.headers, forwarding.proto
+        )
+        exchange.on_disconnect(self._backend_client.call(destination, call, on_response))
+
+    def _on_authorization(
+        self, routed: _RoutedRequest, reservation: "_RequestReservation", decision: Approval | HttpResponse
+    ) -> None:
+        if isinstance(decision, HttpResponse):
+            self._reject(routed.exchange, routed.rule, decision)
+            return
+        reservation.release_request()  # `_forward` makes its own reservation
+        try:
+            self._forward(routed, split_headers(decision.request_headers), decision.cookies)
+        except ProblemError as error:
+            response = error.problem.as_response()
+            self._reject(routed.exchange, routed.rule, response._replace(headers=response.headers + decision.cookies))
+
+    def _forward(self, routed: _RoutedRequest, parsed_headers: SplitHeaders, cookies: Headers | None = None) -> None:
+        exchange, rule, path, prefix, query, client_id, size = routed
+        request, backend = exchange.request, rule.choose_backend(random.random)
+        destination = None if backend is None else self._backend_client.resolve(backend.address)
+        if backend is None or destination is None:
+            detail = "the matching route is invalid or has no valid backend service"
+            self._reject(exchange, rule, problem_response(500, "No service", detail, "internal"))
+            return
+        address = Address(str(destination)) if isinstance(destination, ServicePort) else destination
         principal = (
             rule.access_guard.get_principal(request.headers)
             if rule.is_durable and rule.access_guard is not None
             else ""
         )
         if isinstance(principal, HttpResponse):  # the token expired after the request was admitted
-            _respond(exchange, rule, principal, request.headers)
+            self._reject(exchange, rule, principal)
             return
-        reservation = self._reserve(size + _measure_headers(parsed_headers.headers), client_id, backend.address.service)
+        reservation = self._reserve(size, client_id, address.service)
         upstream_path, stripped_prefix = path, b""
         if rule.rewrite is not None:
             upstream_path = rewrite_path(rule.rewrite.path, path, prefix)
@@ -206,7 +273,7 @@ class GatewayProxy:
             parsed_headers = split_headers(headers)
         call = parse_call(
             request,
-            backend.address,
+            address,
             upstream_path + query,
             stripped_prefix,
             parsed_headers,
@@ -214,7 +281,7 @@ class GatewayProxy:
             transparent=True,
             accepts_stream=not rule.is_durable,
         )
-        clock, timeout_ms = self._caller.sender.clock, rule.timeout_ms
+        clock, timeout_ms = self._backend_client.sender.clock, rule.timeout_ms
         if rule.is_durable:
             deadline_ms = None if timeout_ms is None else clock.mesh_ms() + timeout_ms
             call = call._replace(durable=DurableOptions(), deadline_ms=deadline_ms)
@@ -222,13 +289,13 @@ class GatewayProxy:
             call = call._replace(timeout_ms=timeout_ms)
         for mirror in rule.mirrors:
             if random.random() < mirror.ratio:
-                self._caller.mirror(call._replace(address=mirror.backend_ref.name))
+                self._backend_client.mirror(mirror.backend_ref.name, call)
         retained_headers = request.headers if rule.is_durable or rule.cors is not None else []
         pending_request = _PendingRequest(
-            self, exchange, rule, backend, reservation, principal, retained_headers, upload
+            self, exchange, rule, backend, reservation, principal, retained_headers, request.stream, cookies
         )
         exchange.release_request()
-        exchange.on_disconnect(self._caller.call(call, pending_request.on_response))
+        exchange.on_disconnect(self._backend_client.call(destination, call, pending_request.on_response))
 
     def _reserve(self, size: int, client_id: str, service: str) -> "_RequestReservation":
         """Reserve a slot and memory for a pending request, or raise ProblemError if a limit is reached.
@@ -265,10 +332,14 @@ class _RequestReservation:
         service_slots.reserve(1, client)
         memory.reserve(size, client)
 
-    def hold_for(self, stream: BodyStream) -> None:
-        """Release the memory of the request's headers and body, and keep the rest until `stream` has ended."""
+    def release_request(self) -> None:
+        """Release the memory of the request's headers and body."""
         self._memory_budget.release(self._size_bytes - REQUEST_OVERHEAD_BYTES, self._client_id)
         self._size_bytes = REQUEST_OVERHEAD_BYTES
+
+    def hold_for(self, stream: BodyStream) -> None:
+        """Release the memory of the request's headers and body, and keep the rest until `stream` has ended."""
+        self.release_request()
         stream.add_done_callback(lambda _: self)
 
     def __del__(self) -> None:
@@ -291,6 +362,8 @@ class _PendingRequest:
     headers: Headers
     """The request headers, retained only if the response depends on them (CORS, `mode: async`)."""
     upload: BodyStream | None
+    cookies: Headers | None
+    """The `Set-Cookie` headers of the authorization server."""
 
     def on_response(self, response: HttpResponse) -> None:
         proxy, rule = self.proxy, self.rule
@@ -300,23 +373,29 @@ class _PendingRequest:
         elif error_code:
             response = redact_error(response, Code(error_code))
         elif rule.is_durable:
-            limiter_id = "" if rule.access_guard is None else rule.access_guard.limiter_id
             response = proxy.async_results.build_accepted_response(
-                response, proxy.rules.status_path, self.principal, limiter_id, self.headers
+                response, proxy.rules.status_path, self.principal, self.backend.id, self.headers
             )
         status, headers, body, stream = response
         if stream is not None:
             self.reservation.hold_for(stream)
         headers = self.backend.response_header_change.apply(strip_internal_headers(headers))
-        _respond(self.exchange, rule, HttpResponse(status, headers, body, stream), self.headers)
+        if self.cookies:
+            headers = self.cookies + headers
+        self.exchange.respond(rule.apply_response_policy(HttpResponse(status, headers, body, stream), self.headers))
 
 
-def _admit_upload(upload: BodyStream, rule: CompiledRule, max_body_bytes: int) -> int:
-    """Apply the rule's body limit to a streamed request, and return the bytes that it may buffer while it is queued.
+def _admit_body(request: HttpRequest, rule: CompiledRule, max_body_bytes: int) -> int:
+    """Apply the rule's body limit, and return the bytes that the body may occupy while the request is queued.
 
     Raises:
         ProblemError: The body is too large, or the rule cannot serve WebSockets.
     """
+    upload = request.stream
+    if upload is None:
+        if (size := len(request.body or b"")) > max_body_bytes:
+            raise ProblemError(_too_large_problem(max_body_bytes))
+        return size
     if upload.is_tunnel:
         if rule.is_durable:
             raise problem_error(Code.BAD_REQUEST, "this route has `mode: async`, so it cannot serve WebSockets")
@@ -340,14 +419,6 @@ def _is_access_bypass(matched_rule: MatchedRule[CompiledRule], lenient_match: Ma
         return False
     # If two rules have paths that differ only in case or a trailing slash, each applies as written.
     return not matched_rule.prefix or lenient_match.prefix != fold_path(matched_rule.prefix)
-
-
-def _respond(exchange: HttpExchange, rule: CompiledRule, response: HttpResponse, request_headers: Headers) -> None:
-    """Apply the rule's response header filter and CORS policy, and send the response."""
-    headers = rule.response_header_change.apply(response.headers)
-    if rule.cors is not None:
-        headers = strip_cors_headers(headers) + rule.cors.build_headers(get_header(request_headers, b"origin"))
-    exchange.respond(response if headers is response.headers else response._replace(headers=headers))
 
 
 def _measure_headers(headers: Headers) -> int:

@@ -3,13 +3,16 @@
 from bisect import bisect_right
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass
+from hashlib import sha256
 from itertools import accumulate
+from typing import TYPE_CHECKING
 from urllib.parse import quote
 
-from meshq.core.http import Headers
+from meshq.core.http import Headers, HttpResponse, get_header
 from meshq.core.selectors import Address
 from meshq.gateway.access import AccessGuard, AccessGuardFactory
-from meshq.gateway.config.access import AccessRules
+from meshq.gateway.config.access import AccessRules, AttachedAccess
+from meshq.gateway.config.fields import ServicePort
 from meshq.gateway.config.model import LoadedConfig
 from meshq.gateway.config.routes import (
     BackendFilter,
@@ -22,10 +25,13 @@ from meshq.gateway.config.routes import (
     ResponseMode,
     Rule,
 )
-from meshq.gateway.cors import CorsPolicy
+from meshq.gateway.cors import CorsPolicy, strip_cors_headers
 from meshq.gateway.forwarded_headers import build_network_matcher, split_port
 from meshq.gateway.matching import MatchConditions, RouteTable, fold_path, normalize_path, strip_prefix
 from meshq.settings import InvalidSettingsError, SettingError
+
+if TYPE_CHECKING:
+    from meshq.gateway.jwt_auth import JwksKeySet
 
 
 @dataclass(frozen=True, slots=True)
@@ -66,7 +72,9 @@ def _compile_header_modifier(modifier: HeaderModifier | None) -> HeaderChange:
 class Backend:
     """The address of a backend service and its backend-specific header changes."""
 
-    address: Address
+    id: str
+    """Identifies the rule and the backend in status URLs. It does not depend on the order of the routes."""
+    address: Address | ServicePort
     request_header_change: HeaderChange
     response_header_change: HeaderChange
 
@@ -85,7 +93,7 @@ class CompiledRule:
         self.name = "/".join(name for name in (route.name, rule.name) if name) or "gateway"
         """The rule's name in metrics."""
         access = route.access if rule.access is None else rule.access
-        self.access_restriction: AccessRules | Rule | None = None if access == AccessRules() else access
+        self.access_restriction: AccessRules | Rule | None = None if access.is_unrestricted else access
         """Identifies how the rule restricts access, so that rules can be compared.
 
         It is the `AccessRules`, the `Rule` itself if it rejects every request, or None if access is unrestricted.
@@ -102,11 +110,25 @@ class CompiledRule:
         self.cors = None if cors is None else CorsPolicy(cors)
         self.mirrors = [entry.request_mirror for entry in rule.filters if entry.request_mirror]
         weighted_backends = [entry for entry in rule.backend_refs or () if entry.weight]
-        self._backends = [
-            None if entry.name is None else Backend(entry.name, *_compile_header_filters(entry.filters))
+        rule_key = f"{route.name} {route.hostnames} {route.listeners} {rule.matches}" if self.is_durable else ""
+        self.backends = [
+            None
+            if entry.name is None
+            else Backend(
+                sha256(f"{rule_key} {entry.name}".encode()).hexdigest()[:16],
+                entry.name,
+                *_compile_header_filters(entry.filters),
+            )
             for entry in weighted_backends
         ]
         self._cumulative_weights = list(accumulate(entry.weight for entry in weighted_backends))
+
+    def apply_response_policy(self, response: HttpResponse, request_headers: Headers) -> HttpResponse:
+        """Apply the rule's response header filter and CORS policy."""
+        headers = self.response_header_change.apply(response.headers)
+        if self.cors is not None:
+            headers = strip_cors_headers(headers) + self.cors.build_headers(get_header(request_headers, b"origin"))
+        return response if headers is response.headers else response._replace(headers=headers)
 
     def choose_backend(self, random_fraction: Callable[[], float]) -> Backend | None:
         """Choose a backend at random, by weight.
@@ -117,10 +139,10 @@ class CompiledRule:
         Returns:
             The backend, or None if the rule has no backends or the chosen one is unresolved.
         """
-        if len(self._backends) < 2:
-            return self._backends[0] if self._backends else None
+        if len(self.backends) < 2:
+            return self.backends[0] if self.backends else None
         index = bisect_right(self._cumulative_weights, random_fraction() * self._cumulative_weights[-1])
-        return self._backends[min(index, len(self._backends) - 1)]
+        return self.backends[min(index, len(self.backends) - 1)]
 
 
 def rewrite_path(modifier: PathModifier | None, path: bytes, prefix: bytes) -> bytes:
@@ -179,17 +201,18 @@ class CompiledConfig:
     is_trusted_proxy: Callable[[str], bool]
     """Tests whether an IP address belongs to a trusted proxy."""
     status_path: bytes
-    guards_by_limiter_id: Mapping[str, AccessGuard]
-    """The access guards of the `mode: async` rules that set `addressRate`, by `AccessGuard.limiter_id`."""
+    async_backends: Mapping[str, tuple[CompiledRule, Backend]]
+    """The `mode: async` rules and their backends, by `Backend.id`."""
     auth_guards: tuple[AccessGuard, ...] = ()
     """The access guards that authenticate requests for async results, one for each `AccessGuard.auth_realm`."""
     backend_services: frozenset[str] = frozenset()
-    """The names of all backend services."""
+    """The names of all backend services in the mesh."""
     lenient_route_table: RouteTable[CompiledRule] | None = None
     """A variant of `route_table` for paths from `normalize_path_leniently`, used to detect access control bypasses.
 
     None if all rules have the same restriction, because there is then nothing to bypass.
     """
+    key_sets: "frozenset[JwksKeySet]" = frozenset()
 
 
 _RulesByPort = dict[int, dict[str, dict[str, list[tuple[MatchConditions, CompiledRule]]]]]
@@ -202,37 +225,51 @@ def compile_config(loaded_config: LoadedConfig, guard_factory: AccessGuardFactor
     Raises:
         InvalidSettingsError: An `access` section references an unreadable or invalid file.
     """
-    config, identity_headers = loaded_config.config, loaded_config.config.identity_headers
-    errors: list[SettingError] = []
+    config, errors = loaded_config.config, list[SettingError]()
+    guards: dict[str, AccessGuard | None] = {}
 
-    def create_guard(access: AccessRules, location: str, name: str) -> AccessGuard | None:
-        try:
-            return guard_factory.create(access, location, loaded_config.file.parent, identity_headers, name)
-        except (OSError, ValueError) as error:
-            errors.append(SettingError(f"{location}.access", str(error)))
-            return None
+    def get_namespace(route: HttpRoute) -> str:
+        return "" if config.kubernetes is None else route.name.partition("/")[0]
+
+    # A policy must not be able to remove headers from the requests of other namespaces.
+    identity_headers: dict[str, set[bytes]] = {}
+    for namespace, header in loaded_config.identity_headers:
+        identity_headers.setdefault(namespace, set()).add(header)
+    for route in config.routes:
+        for section in (route.access, *(rule.access for rule in route.rules if rule.access is not None)):
+            identity_headers.setdefault(get_namespace(route), set()).update(section.identity_headers)
+
+    def create_guard(route: HttpRoute, access: AccessRules, location: str, name: str) -> AccessGuard | None:
+        if isinstance(access, AttachedAccess):  # all targets of a policy share its rate limits
+            location = name = f"GatewayPolicy {access.namespace}/{access.policy_name}"
+        if location not in guards:
+            headers = frozenset(identity_headers[get_namespace(route)])
+            try:
+                guards[location] = guard_factory.create(access, location, loaded_config.file.parent, headers, name)
+            except (OSError, ValueError) as error:
+                errors.append(SettingError(f"{location}.access", str(error)))
+        return guards.get(location)
 
     guards_by_realm: dict[str, AccessGuard] = {}
-    guards_by_limiter_id: dict[str, AccessGuard] = {}
+    async_backends: dict[str, tuple[CompiledRule, Backend]] = {}
     rules_by_port: _RulesByPort = {}
     for port, hostname in (*((item.port, item.hostname) for item in config.listeners), *loaded_config.reserved_hosts):
         rules_by_port.setdefault(port, {})[hostname] = {}
     restrictions: list[AccessRules | Rule | None] = []
     for route_index, route in enumerate(config.routes):
         location, rules = f"routes[{route_index}]", []
-        route_guard = create_guard(route.access, location, route.name)
+        route_guard = create_guard(route, route.access, location, route.name)
         for rule_index, rule in enumerate(route.rules):
             rule_guard = (
                 route_guard
                 if rule.access is None
-                else create_guard(rule.access, f"{location}.rules[{rule_index}]", rule.name)
+                else create_guard(route, rule.access, f"{location}.rules[{rule_index}]", rule.name)
             )
             compiled_rule = CompiledRule(route, rule, rule_guard)
-            if rule_guard is not None and compiled_rule.is_durable:
-                if rule_guard.auth_realm:
+            if compiled_rule.is_durable:
+                async_backends |= {item.id: (compiled_rule, item) for item in compiled_rule.backends if item}
+                if rule_guard is not None and rule_guard.auth_realm:
                     guards_by_realm[rule_guard.auth_realm] = rule_guard
-                if rule_guard.limiter_id:
-                    guards_by_limiter_id[rule_guard.limiter_id] = rule_guard
             restrictions.append(compiled_rule.access_restriction)
             matches = rule.conditions if isinstance(rule, RejectingRule) else map(_compile_match, rule.matches)
             rules += [(conditions, compiled_rule) for conditions in matches]
@@ -246,7 +283,7 @@ def compile_config(loaded_config: LoadedConfig, guard_factory: AccessGuardFactor
     status_path = config.status_path.encode()
     is_trusted_proxy = build_network_matcher(config.trusted_proxies)
     backends = (item for route in config.routes for rule in route.rules for item in rule.backend_refs or ())
-    services = frozenset(item.name.service for item in backends if item.name is not None)
+    services = frozenset(item.name.service for item in backends if isinstance(item.name, Address))
     lenient_table = (
         _build_lenient_table(rules_by_port) if any(item != restrictions[0] for item in restrictions) else None
     )
@@ -254,10 +291,11 @@ def compile_config(loaded_config: LoadedConfig, guard_factory: AccessGuardFactor
         RouteTable(rules_by_port),
         is_trusted_proxy,
         status_path,
-        guards_by_limiter_id,
+        async_backends,
         tuple(guards_by_realm.values()),
         services,
         lenient_table,
+        frozenset(guard.key_set for guard in guards.values() if guard is not None and guard.key_set is not None),
     )
 
 

@@ -80,11 +80,12 @@ def read_certificate_validities(loaded_config: LoadedConfig) -> list[Certificate
 def _create_sni_context(contexts: Mapping[str, ssl.SSLContext], http2: bool) -> ssl.SSLContext:
     """Create a TLS context that selects one of `contexts` by SNI. With `http2`, it also offers h2 by ALPN."""
     contexts_by_hostname = HostnameMap(contexts)
+    default_context = next(iter(contexts.values()))  # health checks and load balancers send no SNI
 
     def select_context(connection: ssl.SSLObject, name: str | None, _: ssl.SSLContext) -> int | None:
         assert isinstance(connection, _SniSslObject), "guaranteed by sslobject_class below"
         connection.sni_hostname = (name or "").lower()
-        selected_context = next(contexts_by_hostname.find(connection.sni_hostname), None)
+        selected_context = next(contexts_by_hostname.find(connection.sni_hostname), None if name else default_context)
         if selected_context is None:
             return ssl.ALERT_DESCRIPTION_UNRECOGNIZED_NAME
         connection.context = selected_context

@@ -22,8 +22,11 @@ MISSING_KIND_POLL_INTERVAL_SECONDS = 10.0
 class ObjectSource(Protocol):
     """Lists and watches Kubernetes objects. Every method may raise KubernetesApiError."""
 
-    async def list_objects(self, path: str) -> tuple[Sequence[KubeObject], str]:
-        """Return the objects at `path` and the list's resource version, which is empty if the CRD is not installed."""
+    async def list_objects(self, path: str, select: Callable[[KubeObject], Any] = ...) -> tuple[Sequence[Any], str]:
+        """Return the objects at `path` and the list's resource version, which is empty if the CRD is not installed.
+
+        `select` converts each object as it arrives, so that a long list is never in memory in full.
+        """
 
     def watch(self, path: str, version: str) -> AsyncIterator[tuple[str, KubeObject]]:
         """Yield (event type, object) pairs: `ADDED`, `MODIFIED` or `DELETED`. The watch ends after a few minutes."""
@@ -61,8 +64,10 @@ class ObjectCache:
 
     async def refresh(self) -> str:
         """List the objects once, and return the list's resource version. Raises KubernetesApiError."""
-        items, version = await self._source.list_objects(self._path)
-        old, self.objects = self.objects, {get_namespaced_name(obj): self._select(obj) for obj in items}
+        items, version = await self._source.list_objects(
+            self._path, lambda obj: (get_namespaced_name(obj), self._select(obj))
+        )
+        old, self.objects = self.objects, dict(items)
         self.is_listed = bool(version)
         if changed := [name for name in old.keys() | self.objects.keys() if old.get(name) != self.objects.get(name)]:
             self._on_change(changed)

@@ -8,6 +8,7 @@ import re
 from collections.abc import Mapping
 from pathlib import Path
 
+from meshq.gateway.config.policy import GatewayPolicySpec
 from scripts.docs import cli, control_api, kubernetes, metrics, schemas, settings
 from scripts.docs.schema_reference import SchemaReference
 from scripts.imports import ROOT
@@ -26,6 +27,7 @@ def render_files() -> dict[Path, str]:
         "settings": settings.render_parts(schema["sidecar"]),
         "mesh-yaml": {"keys": mesh_file.render(), "inherited": settings.format_inherited_variables()},
         "gateway-yaml": {"keys": SchemaReference(schema["gateway"]).render()},
+        "gatewaypolicy": {"keys": SchemaReference(schemas.from_model(GatewayPolicySpec)).render()},
         "route-policy": {"keys": SchemaReference(schema["route-policy"]).render()},
         "access-policy": {"keys": SchemaReference(schema["access-policy"]).render()},
         "annotations": kubernetes.render_annotation_parts(),

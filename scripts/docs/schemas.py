@@ -45,7 +45,7 @@ class _NonNullSchemaGenerator(_EditorSchemaGenerator):
         return self.generate_inner(schema["schema"])
 
 
-def _from_model(model: type[BaseModel], generator: type[GenerateJsonSchema] = _EditorSchemaGenerator) -> Schema:
+def from_model(model: type[BaseModel], generator: type[GenerateJsonSchema] = _EditorSchemaGenerator) -> Schema:
     return model.model_json_schema(schema_generator=generator)
 
 
@@ -172,7 +172,7 @@ def _sidecar_schema() -> Schema:
 
 
 def _mesh_schema() -> Schema:
-    schema = _from_model(MeshFile)
+    schema = from_model(MeshFile)
     schema["$defs"]["Subscription"] = _SUBSCRIPTION
     for key in ("broker", "registry"):
         schema["properties"][key]["default"] = "embedded"  # the model holds the parsed form, `embedded:`
@@ -192,9 +192,9 @@ def build_schemas() -> dict[str, Schema]:
     """Return the schema of each configuration file, by name."""
     return {
         "mesh": _mesh_schema(),
-        "gateway": _from_model(GatewayFile, _NonNullSchemaGenerator),
-        "route-policy": _from_model(RoutePolicy),
-        "access-policy": _from_model(AccessPolicy),
+        "gateway": from_model(GatewayFile, _NonNullSchemaGenerator),
+        "route-policy": from_model(RoutePolicy),
+        "access-policy": from_model(AccessPolicy),
         "sidecar": _sidecar_schema(),
     }
 

@@ -19,6 +19,7 @@ test_bundled_servers.py
     scale-direct     test_mesh_service_scales_to_zero_and_call_scales_it_up
     scale-hpa        test_hpa_adds_replica_for_backlog
     gateway          test_gateway_serves_ingress_and_http_route_during_its_rollout
+                     test_gateway_serves_direct_protected_and_async_routes_on_one_host
     rollout          test_app_rollout_and_pod_deletion_fail_no_call
     drain            test_node_drain_fails_no_call
     broker-restart   test_broker_rollout_fails_no_call

@@ -51,7 +51,7 @@ CLUSTER_SCOPED_KINDS = (
     "apiservices,mutatingwebhookconfigurations,validatingadmissionpolicies,validatingadmissionpolicybindings,"
     "clusterroles,clusterrolebindings,ingressclasses"
 )
-MESHQ_CRDS = ("meshservices.meshq.io", "meshserviceclaims.meshq.io")
+MESHQ_CRDS = ("meshservices.meshq.io", "meshserviceclaims.meshq.io", "gatewaypolicies.meshq.io")
 BROKER_NODES = 3
 MAX_UNINSTALL_SECONDS = 240
 

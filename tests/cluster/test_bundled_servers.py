@@ -51,6 +51,7 @@ from tests.cluster.workloads import (
     Client,
     Load,
     Report,
+    Response,
     assert_stays_reachable,
     make_app,
     make_app_template,
@@ -73,6 +74,7 @@ MAX_FAILED_POSTS = 5
 SLOW_CALL_SECONDS = 2
 """A call normally takes 0.3 s. The margin allows for a busy machine."""
 LONG_JOB_SECONDS = 300
+GATEWAY_API = "gateway.networking.k8s.io/v1"
 EXTERNAL_METRICS_API = "apiservice/v1beta1.external.metrics.k8s.io"
 EXTERNAL_METRICS_VALUES = {"signals.apiService": "true"}
 
@@ -410,12 +412,78 @@ def install_gateway_api() -> None:
         kubectl("wait", "--for=condition=Established", "crd", *map(get_name, missing))
 
 
-def test_gateway_serves_ingress_and_http_route_during_its_rollout(mesh: None, undo: ExitStack, report: Report) -> None:
+@pytest.fixture
+def gateway_url(mesh: None, undo: ExitStack) -> str:
+    """Enable the gateway, with the Gateway `edge`."""
     install_gateway_api()
     undo.enter_context(installations.changed_chart({"gateway.enabled": "true", "gateway.kubernetes": "true"}))
     wait_for_rollouts(MESHQ)
-    api = "gateway.networking.k8s.io/v1"
     listener = {"name": "http", "port": 80, "protocol": "HTTP", "allowedRoutes": {"namespaces": {"from": "All"}}}
+    deploy(
+        undo,
+        make_object(GATEWAY_API, "GatewayClass", "meshq", spec={"controllerName": "meshq.io/gateway"}),
+        make_object(GATEWAY_API, "Gateway", "edge", MESHQ, spec={"gatewayClassName": "meshq", "listeners": [listener]}),
+    )
+    return f"http://meshq-gateway.{MESHQ}"
+
+
+def test_gateway_serves_direct_protected_and_async_routes_on_one_host(gateway_url: str, undo: ExitStack) -> None:
+    def make_route(name: str, backend: str, namespace: str = SHOP) -> Object:
+        rewrite = {
+            "type": "URLRewrite",
+            "urlRewrite": {"path": {"type": "ReplaceFullPath", "replaceFullPath": "/work"}},
+        }
+        rule = {
+            "matches": [{"path": {"value": f"/{name}"}}],
+            "filters": [rewrite],
+            "backendRefs": [{"name": backend, "namespace": namespace, "port": 80}],
+        }
+        spec = {"parentRefs": [{"name": "edge", "namespace": MESHQ}], "hostnames": [host["Host"]], "rules": [rule]}
+        return make_object(GATEWAY_API, "HTTPRoute", name, SHOP, spec=spec)
+
+    def make_policy(name: str, **spec: object) -> Object:
+        spec["targetRefs"] = [{"kind": "HTTPRoute", "name": name}]
+        return make_object("meshq.io/v1alpha1", "GatewayPolicy", name, SHOP, spec=spec)
+
+    def expect(status: int, path: str, method: str = "GET", **headers: str) -> Response:
+        return outside.wait_for_status(status, gateway_url + path, method=method, headers=host | headers)
+
+    host, solver = {"Host": "site.example"}, make_app("solver")
+    solver[1]["spec"]["template"]["metadata"]["labels"]["acme.cert-manager.io/http01-solver"] = "true"
+    alias = {"selector": {"app": "orders"}, "ports": [{"port": 80, "targetPort": 8080}]}
+    deploy(
+        undo,
+        *solver,
+        make_object("v1", "Service", "alias", SHOP, spec=alias),
+        make_object("v1", "Secret", "keys", SHOP, type="meshq.io/gateway", stringData={"acme": "key"}),
+        make_policy("admin", access={"clients": "keys"}),
+        make_policy("jobs", mode="async"),
+        *(make_route(name, "orders") for name in ("orders", "admin", "jobs")),
+        *(make_route(name, name) for name in ("solver", "alias")),
+        make_route("legacy", "client", OUTSIDE),
+    )
+
+    assert expect(200, "/orders").json()["caller"] == "gateway"
+    assert expect(200, "/solver").json()["pod"].startswith("solver-")
+    expect(503, "/alias")  # a second Service does not lead past the sidecars
+    expect(401, "/admin")
+    expect(200, "/admin", Authorization="Bearer key")
+    assert expect(200, expect(202, "/jobs", "POST").headers["location"]).json()["pod"].startswith("orders-")
+
+    expect(500, "/legacy")
+    grant = {
+        "from": [{"group": "gateway.networking.k8s.io", "kind": "HTTPRoute", "namespace": SHOP}],
+        "to": [{"group": "", "kind": "Service"}],
+    }
+    deploy(undo, make_object(f"{GATEWAY_API}beta1", "ReferenceGrant", "shop", OUTSIDE, spec=grant))
+    assert expect(200, "/legacy").json()["pod"].startswith("client-")
+    deploy(undo, make_object("networking.k8s.io/v1", "NetworkPolicy", "deny", OUTSIDE, spec={"podSelector": {}}))
+    expect(503, "/legacy")
+
+
+def test_gateway_serves_ingress_and_http_route_during_its_rollout(
+    gateway_url: str, undo: ExitStack, report: Report
+) -> None:
     route = {
         "parentRefs": [{"name": "edge", "namespace": MESHQ}],
         "hostnames": ["route.example"],
@@ -425,21 +493,18 @@ def test_gateway_serves_ingress_and_http_route_during_its_rollout(mesh: None, un
     ingress = {"ingressClassName": "meshq", "rules": [{"host": "ingress.example", "http": {"paths": [path]}}]}
     deploy(
         undo,
-        make_object(api, "GatewayClass", "meshq", spec={"controllerName": "meshq.io/gateway"}),
-        make_object(api, "Gateway", "edge", MESHQ, spec={"gatewayClassName": "meshq", "listeners": [listener]}),
-        make_object(api, "HTTPRoute", "orders", SHOP, spec=route),
+        make_object(GATEWAY_API, "HTTPRoute", "orders", SHOP, spec=route),
         make_object("networking.k8s.io/v1", "Ingress", "orders", SHOP, spec=ingress),
     )
 
-    url = f"http://meshq-gateway.{MESHQ}"
     for host in ("route.example", "ingress.example"):
-        assert outside.wait_for_status(200, f"{url}/work", headers={"Host": host}).json()["caller"] == "gateway"
+        assert outside.wait_for_status(200, f"{gateway_url}/work", headers={"Host": host}).json()["caller"] == "gateway"
     # kind, for example, assigns no load balancer addresses.
     if find("service/meshq-gateway", "-n", MESHQ)["status"]["loadBalancer"].get("ingress"):
         wait_for(lambda: find("gateway/edge", "-n", MESHQ)["status"].get("addresses"), "the Gateway's address")
         wait_for(lambda: find("ingress/orders", "-n", SHOP)["status"]["loadBalancer"], "the Ingress's address")
 
-    load = start_load(undo, outside, url, ["GET", "POST"], {"Host": "route.example"})
+    load = start_load(undo, outside, gateway_url, ["GET", "POST"], {"Host": "route.example"})
     kubectl("rollout", "restart", "-n", MESHQ, "deployment/meshq-gateway")
     wait_for_rollouts(MESHQ)
     load.assert_no_failures(report)

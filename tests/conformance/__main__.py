@@ -49,12 +49,12 @@ EXTRA_SERVICES = (
 )
 """Additional Services that select the first Deployment's pods. In the mesh, each is a service of its own."""
 FILE_ONLY_REASON = "Client certificates can be configured only in `gateway.yaml`, with `clientCa`."
-NO_CONNECTION_REASON = "The gateway reaches backends through the broker, and never connects to them."
+NO_BACKEND_TLS_REASON = "The gateway reaches backends through the broker or, outside the mesh, over plain HTTP."
 RETRIES_REASON = "Retries follow the mesh's own rules, not those of a route."
 UNSUPPORTED = {
-    "BackendTLSPolicy": NO_CONNECTION_REASON,
-    "BackendTLSPolicySANValidation": NO_CONNECTION_REASON,
-    "GatewayBackendClientCertificate": NO_CONNECTION_REASON,
+    "BackendTLSPolicy": NO_BACKEND_TLS_REASON,
+    "BackendTLSPolicySANValidation": NO_BACKEND_TLS_REASON,
+    "GatewayBackendClientCertificate": NO_BACKEND_TLS_REASON,
     "GatewayFrontendClientCertificateValidation": FILE_ONLY_REASON,
     "GatewayFrontendClientCertificateValidationInsecureFallback": FILE_ONLY_REASON,
     "GatewayInfrastructure": "A Gateway's Service is created in the namespace of the gateway's pods.",
@@ -85,8 +85,8 @@ The suite ran against a real Kubernetes API server, but not in a full cluster: t
 processes on one machine. Each Gateway had its own address (`servicePerGateway: true`, see
 [Use the Gateway API and Ingress](../how-to/gateway-api-and-ingress.md)).
 
-Each backend was a mesh service with the same name as its Kubernetes Service. The gateway routes by that name and never
-reads a Service's endpoints. The test HTTPRouteServiceTypes, which creates endpoints manually, therefore proves less for
+Each backend was a mesh service with the same name as its Kubernetes Service. The gateway reads endpoints only for
+Services outside the mesh. The test HTTPRouteServiceTypes, which creates endpoints manually, therefore proves less for
 meshq than for other gateways.
 
 ## Unsupported features

@@ -89,8 +89,8 @@ UNINSTALL_NOTES = (
         "kubectl delete namespace {namespace}"
     ),
     (
-        "- the MeshServices, the ownership of service names and the services' Secrets: "
-        "kubectl delete crd meshservices.meshq.io meshserviceclaims.meshq.io"
+        "- the MeshServices, the GatewayPolicies, the ownership of service names and the services' Secrets: "
+        "kubectl delete crd meshservices.meshq.io meshserviceclaims.meshq.io gatewaypolicies.meshq.io"
     ),
     "- sidecars in running pods: remove the label meshq.io/inject from their namespaces, and restart their Deployments",
     "- the Secrets and NetworkPolicies that `meshq policy render` generated for services",

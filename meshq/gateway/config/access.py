@@ -1,13 +1,13 @@
 """Schema of the `access` section of a route or rule: IP allow list, authentication and rate limits."""
 
 from pathlib import Path
-from typing import Annotated, Self
+from typing import Annotated, Literal, Self
 
-from pydantic import AfterValidator, Field, model_validator
+from pydantic import Field, model_validator
 
 from meshq.formats.model import StrictModel
-from meshq.formats.types import Text, duration, integer
-from meshq.gateway.config.fields import FilePath, HeaderName, Network
+from meshq.formats.types import Text, duration, integer, matching_pattern
+from meshq.gateway.config.fields import BackendName, FilePath, HeaderName, Network, UrlPath, string_shorthand
 
 
 class RateLimit(StrictModel):
@@ -26,12 +26,6 @@ class ClientRateLimit(RateLimit):
     """The JWT claim that identifies a client. Tokens with the same value share one rate limit."""
 
 
-def _validate_jwks_source(text: str) -> str:
-    if "://" in text and not text.startswith("https://"):
-        raise ValueError("must be an https URL or a file path")
-    return text
-
-
 class TokenRules(StrictModel):
     """Requirements for bearer tokens (JWT)."""
 
@@ -39,19 +33,82 @@ class TokenRules(StrictModel):
     """The value that a token's `iss` claim must have."""
     audiences: tuple[Text, ...] = ()
     """The accepted values of the `aud` claim. Default: any."""
-    jwks: Annotated[Text, AfterValidator(_validate_jwks_source)]
-    """The https URL or file path of the issuer's public keys (JWKS)."""
+    jwks: Text
+    """The URL or file path of the issuer's public keys (JWKS).
+
+    Instead of a file, a GatewayPolicy names a Secret of type `meshq.io/gateway` with the key `jwks.json`.
+    """
+    allow_http: bool = False
+    """Whether `jwks` may be a plain http URL. Its host must be a Kubernetes Service or have a private address.
+
+    For a GatewayPolicy, an operator must also list the URL in the gateway's `httpJwksUrls`.
+    """
     claims: dict[Text, HeaderName] = Field(default_factory=dict)
-    """Maps JWT claims to the request headers in which the app receives them: `{sub: X-User}`."""
+    """Maps JWT claims to the request headers in which the app receives them: `{sub: X-User}`.
+
+    A name such as `realm_access.roles` selects a nested claim. A string is sent as it is, a list of simple strings is
+    joined with commas, and any other value is sent as JSON.
+    """
+
+    @model_validator(mode="after")
+    def _check_scheme(self) -> Self:
+        if self.is_remote and not self.jwks.startswith(("https://", "http://") if self.allow_http else "https://"):
+            raise ValueError("jwks must be an https URL; for plain http inside the cluster, set allowHttp: true")
+        return self
+
+    @property
+    def is_remote(self) -> bool:
+        """Whether the keys are downloaded from a URL."""
+        return "://" in self.jwks
 
 
-class AccessRules(StrictModel):
-    """Access control: IP allow list, authentication and rate limits."""
+class HttpAuthOptions(StrictModel):
+    """The path and headers of authorization requests."""
+
+    path: UrlPath = "/"
+    """A prefix for the client's path. The server receives the client's method, but not its body."""
+    path_override: Annotated[Text, matching_pattern('/[!"$-~]*', "a path such as /oauth2/auth")] | None = None
+    """A fixed path, with an optional query, to use instead of the client's."""
+    allowed_headers: tuple[HeaderName, ...] = ()
+    """The client's headers to send besides Host, Authorization, Cookie and Accept."""
+    allowed_response_headers: tuple[HeaderName, ...] = ()
+    """The headers to copy from the server's approval to the request. Clients cannot forge them. Default: none."""
+
+    @model_validator(mode="after")
+    def _check_single_path(self) -> Self:
+        if {"path", "path_override"} <= self.model_fields_set:
+            raise ValueError("set either path or pathOverride, not both")
+        return self
+
+
+class ExternalAuthSettings(StrictModel):
+    """The keys of `externalAuth` that are the same in gateway.yaml and in a GatewayPolicy."""
+
+    protocol: Literal["HTTP"] = "HTTP"
+    """The protocol of the server. gRPC is not supported."""
+    http: HttpAuthOptions = HttpAuthOptions()
+    """What the gateway sends to the server, and copies from its response."""
+    timeout: Annotated[int, duration("24h", allow_zero=False)] | None = None
+    """The time limit for the server's response, after which the client gets 503. Default: 10s."""
+
+
+class ExternalAuth(ExternalAuthSettings):
+    """External authorization (forward auth): a server that allows or rejects each request."""
+
+    backend_ref: Annotated[BackendName, string_shorthand(BackendName, "name")]
+    """The authorization server."""
+
+
+class AccessSettings(StrictModel):
+    """The keys of `access` that are the same in gateway.yaml and in a GatewayPolicy."""
 
     networks: tuple[Network, ...] = ()
     """The allowed client addresses and networks. Other clients get 403."""
     clients: FilePath | None = None
-    """A file of API keys, with a line `name: key` for each client. Requests without valid credentials get 401."""
+    """A file of API keys, with a line `name: key` for each client. Requests without valid credentials get 401.
+
+    Instead of a file, a GatewayPolicy names a Secret of type `meshq.io/gateway`, with one entry for each client.
+    """
     tokens: TokenRules | None = None
     """The requirements for bearer tokens (JWT). Requests without valid credentials get 401."""
     rate: ClientRateLimit | None = None
@@ -65,8 +122,43 @@ class AccessRules(StrictModel):
             raise ValueError("rate.claim refers to a token claim, so `tokens` must be set too")
         return self
 
+
+def to_identity_headers(has_api_keys: bool, names: list[str]) -> frozenset[bytes]:
+    """Return the lower-case names of the headers that clients must not set. Credentials and Host are never among them."""
+    lower_names = frozenset(str(name).lower().encode() for name in names) - {b"authorization", b"cookie", b"host"}
+    return lower_names | {b"x-forwarded-user"} if has_api_keys else lower_names
+
+
+class AccessRules(AccessSettings):
+    """Access control: IP allow list, authentication and rate limits."""
+
+    external_auth: ExternalAuth | None = None
+    """A server that must approve each request, such as oauth2-proxy or authentik."""
+
+    @property
+    def is_unrestricted(self) -> bool:
+        return not any(getattr(self, name) for name in AccessRules.model_fields)
+
+    @property
+    def identity_headers(self) -> frozenset[bytes]:
+        """The lower-case names of the headers in which this section passes a client's identity to the app."""
+        names = [
+            *(self.tokens.claims.values() if self.tokens else ()),
+            *(self.external_auth.http.allowed_response_headers if self.external_auth else ()),
+        ]
+        return to_identity_headers(self.clients is not None, names)
+
     @property
     def files(self) -> list[Path]:
         """The API key file and JWKS file that this section references."""
-        jwks_files = [] if self.tokens is None or "://" in self.tokens.jwks else [Path(self.tokens.jwks)]
+        jwks_files = [] if self.tokens is None or self.tokens.is_remote else [Path(self.tokens.jwks)]
         return jwks_files if self.clients is None else [self.clients, *jwks_files]
+
+
+class AttachedAccess(AccessRules):
+    """The `access` of a GatewayPolicy, with the contents of the Secrets that it names instead of files."""
+
+    namespace: str
+    policy_name: str
+    clients_document: bytes = Field(b"", repr=False)
+    jwks_document: bytes = b""

@@ -1,14 +1,16 @@
-"""Validated field types of the gateway configuration: hostnames, paths, headers, durations and networks."""
+"""Validated field types of the gateway configuration: hostnames, paths, headers, networks and backends."""
 
 import ipaddress
 import re
 from pathlib import Path
-from typing import Annotated
+from typing import Annotated, NamedTuple
 
-from pydantic import AfterValidator
+from pydantic import AfterValidator, BeforeValidator, WrapValidator
 
 from meshq.core.http import has_control_chars, is_valid_path, split_headers
-from meshq.formats.types import Text, duration, matching_pattern, parsed_by
+from meshq.core.selectors import Address
+from meshq.formats.model import StrictModel
+from meshq.formats.types import ADDRESS_ANNOTATION, Text, duration, matching_pattern, parsed_by
 from meshq.gateway.matching import normalize_path
 
 _HOSTNAME = re.compile(r"(\*\.)?[a-z0-9]([a-z0-9-]*[a-z0-9])?(\.[a-z0-9]([a-z0-9-]*[a-z0-9])?)*", re.ASCII)
@@ -72,3 +74,32 @@ HeaderValue = Annotated[Text, AfterValidator(_validate_header_value)]
 DurationMs = Annotated[int, duration("24h")]
 FilePath = Annotated[Path, parsed_by(Path, "number")]
 Network = Annotated[ipaddress.IPv4Network | ipaddress.IPv6Network, parsed_by(_parse_network, examples=["10.0.0.0/8"])]
+
+
+class ServicePort(NamedTuple):
+    """A port of a Kubernetes Service outside the mesh. Only Kubernetes objects can refer to one."""
+
+    namespace: str
+    service: str
+    port: int | str | None
+    """The port's number or name, as in the reference."""
+    may_register: bool
+    """Whether a registry entry with the name `service` means that this Service has joined the mesh."""
+
+    def __str__(self) -> str:
+        return f"{self.namespace}/{self.service}"
+
+
+ALLOW_SERVICE_PORT = WrapValidator(lambda value, parse: value if isinstance(value, ServicePort) else parse(value))
+
+
+class BackendName(StrictModel):
+    """A reference to a service."""
+
+    name: Annotated[Address | ServicePort, ADDRESS_ANNOTATION, ALLOW_SERVICE_PORT]
+    """The address of the service, such as `orders@3`."""
+
+
+def string_shorthand(model: type[StrictModel], key: str) -> BeforeValidator:
+    """Return a validator that accepts a plain string as shorthand for `{key: string}`."""
+    return BeforeValidator(lambda value: {key: value} if isinstance(value, str) else value, str | model)

@@ -36,14 +36,14 @@ def parse_config(text: str) -> GatewayFile:
     config = document.validate(GatewayFile, document.get(), strict=False)
     errors = [
         document.error_at(location, message)
-        for location, message in (*_find_empty_values(document.get()), *_find_conflicts(config))
+        for location, message in (*find_empty_values(document.get()), *_find_conflicts(config))
     ]
     if errors:
         raise InvalidSettingsError(errors)
     return config
 
 
-def _find_empty_values(value: object, location: yaml_file.Location = ()) -> Iterator[tuple[yaml_file.Location, str]]:
+def find_empty_values(value: object, location: yaml_file.Location = ()) -> Iterator[tuple[yaml_file.Location, str]]:
     """Yield an error for each null or empty setting, such as `networks: []`, that could disable a restriction.
 
     Such values typically come from a template with an unset variable.
@@ -52,7 +52,7 @@ def _find_empty_values(value: object, location: yaml_file.Location = ()) -> Iter
         yield location, "is empty: set a value, or remove the key"
     elif isinstance(value, dict | list):
         for key, item in value.items() if isinstance(value, dict) else enumerate(value):
-            yield from _find_empty_values(item, (*location, key))
+            yield from find_empty_values(item, (*location, key))
 
 
 def _find_conflicts(config: GatewayFile) -> Iterator[tuple[yaml_file.Location, str]]:

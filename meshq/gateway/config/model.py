@@ -7,7 +7,7 @@ from typing import Annotated
 from pydantic import Field
 
 from meshq.formats.model import StrictModel
-from meshq.formats.types import Port, Size, Text, integer, matching_pattern
+from meshq.formats.types import Port, Size, Text, duration, integer, matching_pattern
 from meshq.gateway.config.access import AccessRules
 from meshq.gateway.config.fields import FilePath, Hostname, Network, UrlPath
 from meshq.gateway.config.routes import HttpRoute
@@ -65,6 +65,11 @@ class GatewayLimits(StrictModel):
 
     A body above MESHQ_MAX_BODY is streamed.
     """
+    idle_timeout: Annotated[int, duration("24h", allow_zero=False)] | None = None
+    """How long a connection stays open between requests. Default: 60s, and 16m for `trustedProxies`.
+
+    It must exceed the load balancer's idle timeout, or a request can race with the close and fail with 502.
+    """
 
 
 class KubernetesSettings(StrictModel):
@@ -76,6 +81,15 @@ class KubernetesSettings(StrictModel):
     """Whether to create a separate Kubernetes Service, with its own address, for each Gateway object."""
     ignored_annotations: tuple[Text, ...] = ()
     """Annotations of other ingress controllers that the gateway may ignore."""
+    selectorless_services: tuple[
+        Annotated[Text, matching_pattern("[a-z0-9*-]+/[a-z0-9*-]+", "namespace/name")], ...
+    ] = ()
+    """The Services without a selector that may be backends, as `namespace/name`. `*` matches any characters.
+
+    Anyone who can edit the endpoints of such a Service can make the gateway connect to other hosts.
+    """
+    http_jwks_urls: tuple[Annotated[Text, matching_pattern("http://.+", "an http URL")], ...] = ()
+    """The plain HTTP URLs that a GatewayPolicy may use as `jwks`. Otherwise a policy could send requests to any pod."""
 
 
 class GatewayFile(StrictModel):
@@ -102,19 +116,6 @@ class GatewayFile(StrictModel):
         )
         return [section for section in sections if section is not None]
 
-    @property
-    def identity_headers(self) -> frozenset[bytes]:
-        """The lower-case names of the headers that pass client names and token claims to apps."""
-        names = {
-            name
-            for section in self.access_rules
-            if section.tokens is not None
-            for name in section.tokens.claims.values()
-        }
-        if any(section.clients is not None for section in self.access_rules):
-            names.add("X-Forwarded-User")
-        return frozenset(name.lower().encode() for name in names)
-
 
 @dataclass(frozen=True, slots=True)
 class LoadedConfig:
@@ -124,6 +125,8 @@ class LoadedConfig:
     config: GatewayFile
     reserved_hosts: frozenset[tuple[int, str]] = frozenset()
     """(port, hostname) pairs whose requests no wildcard listener may serve, even if their own listener is invalid."""
+    identity_headers: frozenset[tuple[str, bytes]] = frozenset()
+    """(namespace, lower-case name) of the headers that clients must not set, even if their GatewayPolicy is invalid."""
 
     @property
     def files(self) -> list[Path]:

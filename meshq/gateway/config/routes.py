@@ -10,9 +10,11 @@ from pydantic import AfterValidator, BeforeValidator, Field, model_validator
 from meshq.core.protocol.call import MAX_TIMEOUT_MS
 from meshq.core.selectors import Address
 from meshq.formats.model import StrictModel
-from meshq.formats.types import ADDRESS_ANNOTATION, Port, ServiceAddress, Size, Text, integer, matching_pattern
+from meshq.formats.types import ADDRESS_ANNOTATION, Port, Size, Text, integer, matching_pattern
 from meshq.gateway.config.access import AccessRules
 from meshq.gateway.config.fields import (
+    ALLOW_SERVICE_PORT,
+    BackendName,
     DurationMs,
     ExactHostname,
     HeaderName,
@@ -20,7 +22,9 @@ from meshq.gateway.config.fields import (
     Hostname,
     HttpToken,
     PathReplacement,
+    ServicePort,
     UrlPath,
+    string_shorthand,
 )
 from meshq.gateway.matching import MatchConditions
 
@@ -29,11 +33,6 @@ def _reject_regex_type(value: Any) -> Any:
     if value == "RegularExpression":
         raise ValueError("RegularExpression is not supported, because matching a crafted request could take minutes")
     return value
-
-
-def _string_shorthand(model: type[StrictModel], key: str) -> BeforeValidator:
-    """Return a validator that accepts a plain string as shorthand for `{key: string}`."""
-    return BeforeValidator(lambda value: {key: value} if isinstance(value, str) else value, str | model)
 
 
 # --- Request matching -------------------------------------------------------------------------------------------------
@@ -62,7 +61,7 @@ class ValueMatch(StrictModel):
 class Match(StrictModel):
     """Conditions on a request. All of them must be met."""
 
-    path: Annotated[PathMatch, _string_shorthand(PathMatch, "value")] = PathMatch()
+    path: Annotated[PathMatch, string_shorthand(PathMatch, "value")] = PathMatch()
     """A path prefix such as `/orders`, or `{type: Exact, value: /orders}`."""
     method: Annotated[str, matching_pattern("[A-Z]{1,32}", "a method such as POST")] = ""
     """The HTTP method, such as `POST`."""
@@ -150,17 +149,10 @@ class Fraction(StrictModel):
     """The denominator of the fraction."""
 
 
-class MirrorRef(StrictModel):
-    """The service that receives mirrored requests."""
-
-    name: ServiceAddress
-    """The address of the service, such as `orders@3`."""
-
-
 class RequestMirror(StrictModel):
     """Traffic mirroring: sends copies of requests to another service and discards its responses."""
 
-    backend_ref: Annotated[MirrorRef, _string_shorthand(MirrorRef, "name")]
+    backend_ref: Annotated[BackendName, string_shorthand(BackendName, "name")]
     """The service that receives the copies."""
     percent: Annotated[int, integer(0, 100)] | None = None
     """The percentage of requests to mirror. Default: all."""
@@ -256,7 +248,7 @@ class BackendRef(StrictModel):
 
     # The name is None only for an unresolved Kubernetes backend. Its requests get a 500 response, as the Gateway API
     # requires for a Service that does not exist.
-    name: Annotated[Address | None, ADDRESS_ANNOTATION]
+    name: Annotated[Address | ServicePort | None, ADDRESS_ANNOTATION, ALLOW_SERVICE_PORT]
     """The address of the service, such as `orders` or `orders@^2.1`."""
     weight: Annotated[int, integer(0, 1_000_000)] = 1
     """The backend's share of the requests, relative to the other weights."""
@@ -303,7 +295,7 @@ class Rule(StrictModel):
     """The rule applies to a request that meets any one of these conditions. Default: all requests."""
     filters: Annotated[tuple[Filter, ...], AfterValidator(_validate_unique_filters)] = ()
     """The filters to apply, such as header changes, redirects, URL rewrites, mirroring and CORS."""
-    backend_refs: tuple[Annotated[BackendRef, _string_shorthand(BackendRef, "name")], ...] | None = None
+    backend_refs: tuple[Annotated[BackendRef, string_shorthand(BackendRef, "name")], ...] | None = None
     """The services to forward requests to: `[orders]`, or `[{name: orders@1, weight: 90}]`."""
     timeouts: Timeouts = Timeouts()
     """Time limits for the responses of this rule."""

@@ -1,86 +1,233 @@
-"""Resolves the backend references of HTTPRoutes and Ingresses to mesh addresses.
+"""Resolves backend references to mesh addresses or, for Services outside the mesh, to their endpoints.
 
-A Kubernetes Service refers to the mesh service of the same name. `group: meshq.io, kind: Service` refers to a mesh
-service directly, with an optional selector (`orders@2`), and needs no Kubernetes Service.
+A meshed Kubernetes Service refers to the mesh service of the same name. `group: meshq.io, kind: Service` refers to a
+mesh service directly, with an optional selector (`orders@2`), and needs no Kubernetes Service.
 """
 
-from collections.abc import Sequence
+import re
+from collections.abc import Iterable
+from fnmatch import fnmatchcase
+from functools import cached_property
 
+from meshq.client_pool import Endpoint
+from meshq.core.ip import is_forbidden_backend_address, parse_ip_address
+from meshq.core.names import SERVICE_PATTERN
 from meshq.core.selectors import parse_address
+from meshq.gateway.config.fields import ServicePort
+from meshq.gateway.config.model import KubernetesSettings
 from meshq.gateway.kube.annotations import review_annotations
 from meshq.gateway.kube.objects import (
     GATEWAY_API_GROUP,
+    MESH_API_GROUP,
     Condition,
     Kind,
     ObjectSnapshot,
     get_annotations,
     unresolved_condition,
 )
-from meshq.kube.watch import KubeObject
+from meshq.gateway.kube.sidecars import Injection, find_sidecar_evidence, list_selected
+from meshq.kube.watch import KubeObject, get_namespaced_name
 
-MESH_API_GROUP = "meshq.io"
+_SERVICE_NAME_LABEL = "kubernetes.io/service-name"
+_UNSUPPORTED_APP_PROTOCOLS = frozenset({"https", "tls", "grpc", "h2c", "kubernetes.io/h2c", "kubernetes.io/wss"})
 
-
-ResolvedBackend = tuple[str | None, Condition | None]
-"""(mesh address, error condition). If the address is None, requests to the backend get a 500 response."""
+ResolvedBackend = tuple[str | ServicePort | None, Condition | None]
+"""(mesh address or Service port, error condition). If the first is None, requests to the backend get a 500 response."""
 
 
 class BackendResolver:
-    """Resolves backend references to mesh addresses.
+    """Resolves backend references, and collects the endpoints of those outside the mesh.
 
     Args:
         objects: The cluster's objects.
         services: Names of the services in the registry.
-        ignored_annotations: Glob patterns for the annotation keys that the operator has declared harmless.
+        settings: The `kubernetes` section of the gateway configuration.
     """
 
-    def __init__(self, objects: ObjectSnapshot, services: frozenset[str], ignored_annotations: Sequence[str]) -> None:
+    def __init__(self, objects: ObjectSnapshot, services: frozenset[str], settings: KubernetesSettings) -> None:
         self._objects = objects
         self._mesh_service_names = services
-        self.ignored_annotations = ignored_annotations
+        self._settings = settings
+        self.ignored_annotations = settings.ignored_annotations
+        self.endpoints: dict[ServicePort, list[Endpoint]] = {}
+        """The ready endpoints of each valid backend outside the mesh that has been resolved."""
+        self._errors: dict[ServicePort, Condition | None] = {}
+        self._meshed_endpoints: dict[str, set[Endpoint]] = {}
 
-    def review_service(self, ref: KubeObject, namespace: str) -> tuple[list[str], list[str]]:
+    def review_service(self, ref: KubeObject, namespace: str, is_meshed: bool) -> tuple[list[str], list[str]]:
         """Check the annotations and ports of the Service that a backend refers to, and return (errors, warnings)."""
         service = self._objects.get(Kind.SERVICE, ref.get("namespace") or namespace, ref["name"])
         if ref.get("group") or service is None:
             return [], []
         review = review_annotations(get_annotations(service), self.ignored_annotations, proxy_keys_only=True)
         warnings = review.warnings
-        if len(service["spec"].get("ports") or ()) > 1:
+        if is_meshed and len(service["spec"].get("ports") or ()) > 1:
             warnings.append("the backend's port is ignored, because requests go to the sidecar's app port")
         prefix = f"Service {ref['name']}: "
         return [prefix + message for message in review.errors], [prefix + message for message in warnings]
 
-    def resolve(self, ref: KubeObject, namespace: str) -> ResolvedBackend:
-        """Resolve a backend reference of a route in `namespace`."""
+    def resolve(
+        self, ref: KubeObject, namespace: str, referrer: tuple[str, str] = (GATEWAY_API_GROUP, "HTTPRoute")
+    ) -> ResolvedBackend:
+        """Resolve a backend reference of an object in `namespace`, whose group and kind are `referrer`."""
         group, kind, name = ref.get("group") or "", ref.get("kind") or "Service", ref["name"]
         if kind != "Service" or group not in ("", MESH_API_GROUP):
             qualified_kind = f"{group}/{kind}" if group else kind
             return None, unresolved_condition(
                 "InvalidKind", f"{qualified_kind} {name} is not a supported backend: reference a Service"
             )
-        if group == "":
-            target_namespace = ref.get("namespace") or namespace
-            referrer = (GATEWAY_API_GROUP, "HTTPRoute", namespace)
-            if not self._objects.is_reference_allowed(referrer, "Service", (target_namespace, name)):
-                message = (
-                    f"no ReferenceGrant in {target_namespace} allows HTTPRoutes in {namespace} "
-                    f"to reference Service {name}"
-                )
+        if group == MESH_API_GROUP:
+            return self._resolve_mesh_address(name, "")
+        target_namespace = ref.get("namespace") or namespace
+        if not self._objects.is_reference_allowed((*referrer, namespace), "Service", (target_namespace, name)):
+            message = (
+                f"no ReferenceGrant in {target_namespace} allows the kind {referrer[1]} in {namespace} "
+                f"to reference Service {name}"
+            )
+            return None, unresolved_condition("RefNotPermitted", message)
+        service = self._objects.get(Kind.SERVICE, target_namespace, name)
+        if service is None:
+            return None, unresolved_condition("BackendNotFound", f"there is no Service {name} in {target_namespace}")
+        other_owner = self._find_other_owner(service)
+        if name in self._mesh_service_names and not other_owner:
+            return name, None
+        if evidence := find_sidecar_evidence(service, self._objects):
+            explanation = f". Its Service is not proxied directly, because {evidence}"
+            if other_owner:
+                message = f"the mesh service {name} belongs to namespace {other_owner}{explanation}"
                 return None, unresolved_condition("RefNotPermitted", message)
-            if self._objects.get(Kind.SERVICE, target_namespace, name) is None:
-                return None, unresolved_condition(
-                    "BackendNotFound", f"there is no Service {name} in {target_namespace}"
-                )
+            return self._resolve_mesh_address(name, explanation)
+        may_register = not other_owner and re.fullmatch(SERVICE_PATTERN, name) is not None
+        backend = ServicePort(target_namespace, name, ref.get("port"), may_register)
+        if backend not in self._errors:
+            self._errors[backend] = self._add_endpoints(backend, service)
+        return backend, self._errors[backend]
+
+    def _find_other_owner(self, service: KubeObject) -> str:
+        """Return the namespace of an unrelated mesh service that has the name of this Service, if there is one.
+
+        Mesh names have no namespace. Without this check, any namespace could take over the traffic of another's `web`.
+        """
+        namespace, name = get_namespaced_name(service)
+        claim = self._objects.get(Kind.SERVICE_CLAIM, "", name)
+        owner: str = namespace if claim is None else claim["spec"]["namespace"]
+        return owner if owner != namespace and self._may_have_endpoints(service) else ""
+
+    def _may_have_endpoints(self, service: KubeObject) -> bool:
+        name, patterns = "/".join(get_namespaced_name(service)), self._settings.selectorless_services
+        return bool(service["spec"].get("selector")) or any(fnmatchcase(name, pattern) for pattern in patterns)
+
+    def _resolve_mesh_address(self, name: str, explanation: str) -> ResolvedBackend:
         try:
             service = parse_address(name).service
         except ValueError as error:
-            return None, unresolved_condition("BackendNotFound", f"{name} is not a valid mesh address: {error}")
+            message = f"{name} is not a valid mesh address: {error}{explanation}"
+            return None, unresolved_condition("BackendNotFound", message)
         if service in self._mesh_service_names:
             return name, None
         # Keep the address: the first instance may be starting, and requests must then succeed without an object change.
         message = (
             f"{service} has never registered with the mesh: inject a sidecar into its pods or, if they have one, "
-            "use the name in their label meshq.io/service"
+            f"use the name in their label meshq.io/service{explanation}"
         )
         return name, unresolved_condition("BackendNotFound", message)
+
+    def _add_endpoints(self, backend: ServicePort, service: KubeObject) -> Condition | None:
+        """Add a Service's ready endpoints to `endpoints`. Return the reason if it, or one of them, is rejected."""
+        spec = service["spec"]
+        ports = [port for port in spec.get("ports") or () if port.get("protocol", "TCP") == "TCP"]
+        port = next((port for port in ports if backend.port in (port["port"], port.get("name", ""))), None)
+        if spec.get("type") == "ExternalName":
+            return unresolved_condition("InvalidKind", f"Service {backend} has the unsupported type ExternalName")
+        if not self._may_have_endpoints(service):
+            message = (
+                f"Service {backend} is not in the mesh and has no selector: "
+                "ask an operator to add it to the gateway's selectorlessServices"
+            )
+            return unresolved_condition("RefNotPermitted", message)
+        if port is None:
+            available = ", ".join(str(port["port"]) for port in ports) or "none"
+            return unresolved_condition("BackendNotFound", f"name a TCP port of Service {backend}; it has {available}")
+        if (port.get("appProtocol") or "").lower() in _UNSUPPORTED_APP_PROTOCOLS:
+            message = f"Service {backend} has appProtocol {port['appProtocol']}, but the gateway sends plain HTTP/1.1"
+            return unresolved_condition("UnsupportedProtocol", message)
+
+        endpoints, errors = set[Endpoint](), set[str]()
+        pod_ips = {ip for pod in list_selected(service, self._objects, Kind.POD) for ip in pod["ips"]}
+        # A pod of a dual-stack Service appears once for each family, and the gateway may have only the primary one.
+        families = (spec.get("ipFamilies") or ())[:1] if spec.get("selector") else ()
+        meshed_endpoints = self._get_meshed_endpoints(backend.namespace)
+        for item in self._find_slices(service):
+            numbers = {entry.get("name") or "": entry.get("port") for entry in item.get("ports") or ()}
+            number = numbers.get(port.get("name") or "")
+            if not number or (families and item["addressType"] not in families):
+                continue
+            for endpoint in item.get("endpoints") or ():
+                if (endpoint.get("conditions") or {}).get("ready") is False:  # the API defines a missing value as ready
+                    continue
+                address = endpoint["addresses"][0]  # the API defines no meaning for further addresses
+                error = self._check_endpoint(address, endpoint.get("targetRef") or {}, service, pod_ips)
+                if (address, number) in meshed_endpoints:
+                    error = "it also belongs to a Service in the mesh"
+                if error:
+                    errors.add(f"endpoint {address} of Service {backend} is not used, because {error}")
+                else:
+                    endpoints.add((address, number))
+        self.endpoints[backend] = sorted(endpoints)
+        return unresolved_condition("RefNotPermitted", "; ".join(sorted(errors))) if errors else None
+
+    def _find_slices(self, service: KubeObject) -> Iterable[KubeObject]:
+        namespace, name = get_namespaced_name(service)
+        return self._objects.find(Kind.ENDPOINT_SLICE, namespace, {_SERVICE_NAME_LABEL: name})
+
+    def _get_meshed_endpoints(self, namespace: str) -> set[Endpoint]:
+        """Return the endpoints of the namespace's registered Services, whose sidecars may not be recognizable."""
+        if namespace not in self._meshed_endpoints:
+            self._meshed_endpoints[namespace] = {
+                (endpoint["addresses"][0], port.get("port"))
+                for service in self._objects.find(Kind.SERVICE, namespace)
+                if service["metadata"]["name"] in self._mesh_service_names and not self._find_other_owner(service)
+                for item in self._find_slices(service)
+                for endpoint in item.get("endpoints") or ()
+                for port in item.get("ports") or ()
+            }
+        return self._meshed_endpoints[namespace]
+
+    def _check_endpoint(self, address: str, target: KubeObject, service: KubeObject, pod_ips: set[str]) -> str:
+        """Return why an endpoint must not be used, if so. A hand-written one can point anywhere (CVE-2021-25740)."""
+        try:
+            if is_forbidden_backend_address(address):
+                return "its address is link-local or reserved"
+        except ValueError:
+            return "it is not an IP address"
+        if (ip := str(parse_ip_address(address))) in pod_ips:
+            return ""
+        namespace = get_namespaced_name(service)[0]
+        pods = list(self._pods_by_ip.get(ip, ()))
+        if target.get("kind") == "Pod":
+            if (
+                pod := self._objects.get(Kind.POD, target.get("namespace") or namespace, target.get("name", ""))
+            ) is None:
+                return "its pod is not known yet"
+            pods.append(pod)
+        if any(pod["injection"] is Injection.ENABLED for pod in pods):
+            return "its pod has a sidecar"
+        if service["spec"].get("selector") and any(pod["metadata"]["namespace"] != namespace for pod in pods):
+            return "its pod is in another namespace"
+        return "it is another Service" if ip in self._cluster_ips and ip not in _get_cluster_ips(service) else ""
+
+    @cached_property
+    def _pods_by_ip(self) -> dict[str, list[KubeObject]]:
+        pods: dict[str, list[KubeObject]] = {}
+        for pod in self._objects.find(Kind.POD, None):
+            for ip in pod["ips"]:
+                pods.setdefault(ip, []).append(pod)
+        return pods
+
+    @cached_property
+    def _cluster_ips(self) -> set[str]:
+        return {ip for service in self._objects.find(Kind.SERVICE, None) for ip in _get_cluster_ips(service)}
+
+
+def _get_cluster_ips(service: KubeObject) -> set[str]:
+    return set(service["spec"].get("clusterIPs") or ())

@@ -9,6 +9,7 @@ import logging
 import os
 from base64 import b64decode
 from collections.abc import Awaitable, Callable, Iterable, Iterator, Mapping
+from dataclasses import replace
 from datetime import UTC, datetime
 from functools import partial
 from hashlib import sha256
@@ -17,9 +18,11 @@ from tempfile import TemporaryDirectory
 from typing import NamedTuple, Protocol
 
 from meshq.core.scaling.deployment import KubernetesApiError
-from meshq.gateway.config.model import Certificate, GatewayFile, LoadedConfig
-from meshq.gateway.kube.objects import IngressWarning, Kind, ObjectSnapshot
+from meshq.gateway.backend_client import EndpointTable
+from meshq.gateway.config.model import Certificate, LoadedConfig
+from meshq.gateway.kube.objects import WORKLOAD_KINDS, IngressWarning, Kind, ObjectSnapshot
 from meshq.gateway.kube.services import DIGEST_ANNOTATION
+from meshq.gateway.kube.sidecars import summarize_pod
 from meshq.gateway.kube.translate import Translation, translate_objects
 from meshq.interfaces import Clock
 from meshq.kube.watch import (
@@ -97,6 +100,8 @@ class KubernetesController:
         base_config: The settings that do not come from Kubernetes, including the name of the gateway's Service.
         apply_config: Called with each new configuration.
         is_valid_key_pair: Validates the certificate and key from a TLS Secret.
+        set_endpoints: Called with the endpoints of the backends outside the mesh, which change more often than routes.
+        max_body_bytes: The highest `maxBody` that a policy may set.
     """
 
     def __init__(
@@ -106,17 +111,29 @@ class KubernetesController:
         base_config: LoadedConfig,
         apply_config: ConfigApplier,
         is_valid_key_pair: KeyPairValidator,
+        set_endpoints: Callable[[EndpointTable], None],
+        max_body_bytes: int,
     ) -> None:
+        self._set_endpoints = set_endpoints
+        self._endpoints: EndpointTable = {}
+        self._max_body_bytes = max_body_bytes
         self._kubernetes_api = cluster
         self._clock = clock
         self._base_config = base_config
         self._apply_config = apply_config
         self._is_valid_key_pair = is_valid_key_pair
-        self._caches = {kind: ObjectCache(cluster, kind.value, partial(self._mark_changed, kind)) for kind in Kind}
+        self._caches = {
+            kind: ObjectCache(
+                cluster,
+                kind.value,
+                partial(self._mark_changed, kind),
+                summarize_pod if kind in (Kind.POD, *WORKLOAD_KINDS) else dict,
+            )
+            for kind in Kind
+        }
         self._reconcile_needed = asyncio.Event()
         """Set when the base configuration or an object that the routes depend on changes."""
-        self._applied_config: tuple[GatewayFile, frozenset[tuple[int, str]]] | None = None
-        """The gateway configuration in use, and the (port, hostname) pairs that its listeners have reserved."""
+        self._applied_config: LoadedConfig | None = None
         self._applied_objects: ObjectSnapshot | None = None
         """The Kubernetes objects from which `_applied_config` was built.
 
@@ -144,6 +161,7 @@ class KubernetesController:
 
     def start(self, get_replica_state: Callable[[], ReplicaState]) -> None:
         """Start the background tasks that watch objects, reconcile them and write statuses."""
+        self._reconcile_needed.set()  # `initial_sync` ran without the registry
         for kind in Kind:
             self._tasks.start(self._caches[kind].run(), f"watch Kubernetes objects: {kind.name}")
         self._tasks.start(self._reconcile_loop(get_replica_state), "reconcile Kubernetes objects")
@@ -212,19 +230,23 @@ class KubernetesController:
                 state.port_errors,
                 store_certificate,
                 now,
+                self._max_body_bytes,
             )
             try:
                 translation = await asyncio.shield(future)
             finally:
                 await asyncio.wait({future})  # the thread cannot be cancelled, and it writes to temp_dir
+            self._set_endpoints({**self._endpoints, **translation.endpoints})  # the old routes still serve requests
             config_updates = {"listeners": tuple(translation.listeners), "routes": tuple(translation.routes)}
             config = base_config.config.model_copy(update=config_updates)
-            if (config, translation.reserved_hosts) != self._applied_config:
-                await self._apply_config(
-                    LoadedConfig(Path(temp_dir, "gateway.yaml"), config, translation.reserved_hosts)
-                )
-                self._applied_config = (config, translation.reserved_hosts)
-        self._applied_objects = objects
+            loaded_config = LoadedConfig(
+                base_config.file, config, translation.reserved_hosts, translation.identity_headers
+            )
+            if loaded_config != self._applied_config:
+                await self._apply_config(replace(loaded_config, file=Path(temp_dir, "gateway.yaml")))
+                self._applied_config = loaded_config
+        self._applied_objects, self._endpoints = objects, translation.endpoints
+        self._set_endpoints(self._endpoints)
         return translation
 
     # --- Writing ------------------------------------------------------------------------------------------------------

@@ -5,13 +5,15 @@ HTTPRoute rules have the same form as the rules in the gateway configuration fil
 
 import re
 from collections.abc import Callable, Iterator, Sequence
+from contextlib import suppress
 from dataclasses import dataclass, field
 from typing import Literal
 
 from pydantic import ValidationError
 
 from meshq.formats.yaml_file import YamlDocument
-from meshq.gateway.config.routes import HttpRoute, RejectingRule, Rule
+from meshq.gateway.config.fields import ServicePort
+from meshq.gateway.config.routes import Filter, HttpRoute, RejectingRule, Rule
 from meshq.gateway.kube.annotations import review_annotations
 from meshq.gateway.kube.backends import BackendResolver
 from meshq.gateway.kube.gateways import GatewayListener
@@ -31,6 +33,7 @@ from meshq.gateway.kube.objects import (
     serialize_conditions,
     unresolved_condition,
 )
+from meshq.gateway.kube.policies import RoutePolicies
 from meshq.gateway.matching import MatchConditions, RegexMatch, normalize_path
 from meshq.kube.watch import KubeObject, NamespacedName, get_namespaced_name
 
@@ -62,6 +65,7 @@ def parse_rules(
     rule_specs: Sequence[KubeObject],
     namespace: str,
     backend_resolver: BackendResolver,
+    policies: RoutePolicies,
     route_errors: Sequence[str] = (),
 ) -> ParsedRules:
     """Translate the rules of an HTTPRoute.
@@ -70,41 +74,55 @@ def parse_rules(
         rule_specs: The route's `spec.rules`.
         namespace: The route's namespace.
         backend_resolver: Resolves the backend references.
+        policies: The route's policies.
         route_errors: Errors in the route as a whole. If there are any, every rule is invalid.
     """
     parsed_rules = ParsedRules(errors=list(route_errors))
 
-    def resolve(ref: KubeObject) -> str | None:
+    def resolve(ref: KubeObject) -> str | ServicePort | None:
         address, problem = backend_resolver.resolve(ref, namespace)
         if problem is not None:
             parsed_rules.unresolved_refs.append(problem)
         if address is not None:
-            service_errors, warnings = backend_resolver.review_service(ref, namespace)
+            service_errors, warnings = backend_resolver.review_service(ref, namespace, isinstance(address, str))
             errors.extend(service_errors)
             parsed_rules.warnings += warnings
         return address
 
+    rule_names = [rule_spec.get("name", "") for rule_spec in rule_specs]
     for index, rule_spec in enumerate(rule_specs):
         rule, errors = None, list[str]()
         try:
-            rule = _parse_rule(rule_spec, resolve)
+            rule, policy_errors = policies.apply(_parse_rule(rule_spec, resolve), rule_names)
+            errors += policy_errors
         except ValidationError as error:
             validation_errors = YamlDocument({"rules": list(rule_specs)}).convert_errors(error, ("rules", index))
             errors += [f"{problem.location}: {problem.message}" for problem in validation_errors]
         except (AttributeError, KeyError, TypeError) as error:  # another Gateway API release may allow other forms
             errors.append(f"rules[{index}] cannot be parsed: {error!r}")
-        parsed_rules.errors += errors
+        parsed_rules.errors += [message for message in errors if message not in parsed_rules.errors]
         if rule is None or errors or route_errors:
-            parsed_rules.rules.append(build_rejecting_rule(rule_spec.get("matches") or [{}]))
+            parsed_rules.rules.append(
+                build_rejecting_rule(rule_spec.get("matches") or [{}], rule_spec.get("filters") or ())
+            )
         else:
             parsed_rules.rules.append(rule)
             parsed_rules.valid_rule_count += 1
     return parsed_rules
 
 
-def build_rejecting_rule(matches: Sequence[KubeObject]) -> RejectingRule:
-    """Build a rule that rejects every request that these possibly invalid HTTPRoute matches could select."""
-    return RejectingRule(conditions=tuple(map(_build_covering_conditions, matches)))
+def build_rejecting_rule(matches: Sequence[KubeObject], filter_specs: Sequence[KubeObject] = ()) -> RejectingRule:
+    """Build a rule that rejects every request that these possibly invalid HTTPRoute matches could select.
+
+    The valid response filters among `filter_specs` apply to the rejections.
+    """
+    filters = {}
+    for filter_spec in filter_specs:
+        with suppress(ValidationError):
+            rule_filter = Filter.model_validate(filter_spec)
+            if rule_filter.cors or rule_filter.response_header_modifier:
+                filters[rule_filter.kind] = rule_filter
+    return RejectingRule(conditions=tuple(map(_build_covering_conditions, matches)), filters=tuple(filters.values()))
 
 
 def _build_covering_conditions(match: KubeObject) -> MatchConditions:
@@ -136,7 +154,7 @@ def _build_covering_conditions(match: KubeObject) -> MatchConditions:
     return MatchConditions(prefix, is_exact, (match.get("method") or "").encode(), headers, queries, tuple(patterns))
 
 
-def _parse_rule(rule_spec: KubeObject, resolve: Callable[[KubeObject], str | None]) -> Rule:
+def _parse_rule(rule_spec: KubeObject, resolve: Callable[[KubeObject], str | ServicePort | None]) -> Rule:
     """Convert an HTTPRoute rule to a `Rule`, resolving its backends. Raises ValidationError."""
     refs = rule_spec.get("backendRefs") or ()
     addresses = [resolve(ref) for ref in refs]
@@ -157,7 +175,7 @@ def _parse_rule(rule_spec: KubeObject, resolve: Callable[[KubeObject], str | Non
 
 
 def _resolve_filters(
-    filter_specs: Sequence[KubeObject], resolve: Callable[[KubeObject], str | None]
+    filter_specs: Sequence[KubeObject], resolve: Callable[[KubeObject], str | ServicePort | None]
 ) -> Iterator[KubeObject]:
     """Yield the filters with their mirror backends resolved, dropping mirrors that cannot be resolved."""
     for filter_spec in filter_specs:
@@ -181,6 +199,7 @@ def translate_route(
     gateways: dict[NamespacedName, Sequence[GatewayListener]],
     objects: ObjectSnapshot,
     backend_resolver: BackendResolver,
+    policies: RoutePolicies,
     now: str,
 ) -> tuple[HttpRoute | None, StatusUpdate]:
     """Translate an HTTPRoute, and add it to `attached_routes` of each listener that accepts it.
@@ -190,6 +209,7 @@ def translate_route(
         gateways: The listeners of each Gateway that this controller manages.
         objects: The cluster's objects.
         backend_resolver: Resolves the backend references.
+        policies: The route's policies.
         now: RFC 3339 timestamp for conditions that change.
 
     Returns:
@@ -202,7 +222,7 @@ def translate_route(
         *annotation_review.errors,
         *check_unknown_fields(route_object["spec"], "parentRefs hostnames rules", "spec"),
     ]
-    parsed_rules = parse_rules(route_object["spec"].get("rules") or [{}], namespace, backend_resolver, errors)
+    parsed_rules = parse_rules(route_object["spec"].get("rules") or [{}], namespace, backend_resolver, policies, errors)
     parsed_rules.warnings += annotation_review.warnings
     current_parents = (route_object.get("status") or {}).get("parents") or ()
     parents = [entry for entry in current_parents if entry["controllerName"] != CONTROLLER_NAME]
@@ -233,6 +253,7 @@ def translate_route(
         parents.append({"parentRef": ref, "controllerName": CONTROLLER_NAME, "conditions": conditions})
     route = None
     if listener_names:
+        policies.mark_served()
         route_name = f"{namespace}/{name}"
         route = HttpRoute(
             name=route_name, hostnames=hostnames, listeners=tuple(listener_names), rules=tuple(parsed_rules.rules)

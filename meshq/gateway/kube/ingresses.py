@@ -25,6 +25,7 @@ from meshq.gateway.kube.objects import (
     check_unknown_fields,
     get_annotations,
 )
+from meshq.gateway.kube.policies import PolicyIndex
 from meshq.kube.watch import KubeObject, get_namespaced_name
 
 HTTP_PORT, HTTPS_PORT = 80, 443
@@ -64,7 +65,9 @@ class IngressTranslator:
         port_owners: PortOwners,
         store_certificate: CertificateWriter,
         backend_resolver: BackendResolver,
+        policies: PolicyIndex,
     ) -> None:
+        self._policies = policies
         self._objects = objects
         self._frontend = frontend
         self._port_owners = port_owners
@@ -88,6 +91,7 @@ class IngressTranslator:
 
     def add(self, ingress: KubeObject) -> None:
         """Translate one Ingress. Add Ingresses oldest first, because the first one wins a conflict."""
+        self._policies.get("Ingress", ingress).mark_served()
         spec, annotation_review = ingress["spec"], self._review_annotations(ingress)
         errors = [
             *map(describe_unsupported_annotation, annotation_review.unsupported_keys),
@@ -142,7 +146,8 @@ class IngressTranslator:
             glob = re.escape(path_text).replace(r"\*", ".*").replace(r"\?", ".")
             return build_rejecting_rule([_build_regex_match(path_text), _build_regex_match(f"^{glob}")])
         if not is_rejected:
-            parsed_rules = parse_rules([rule], get_namespaced_name(ingress)[0], self._backend_resolver)
+            policies = self._policies.get("Ingress", ingress)
+            parsed_rules = parse_rules([rule], get_namespaced_name(ingress)[0], self._backend_resolver, policies)
             warnings += [f"requests for path {path_text} are rejected: {item}" for item in parsed_rules.errors]
             warnings += [*(item.message for item in parsed_rules.unresolved_refs), *parsed_rules.warnings]
             if parsed_rules.valid_rule_count:
@@ -200,6 +205,11 @@ def _build_routes(
     http_listener, https_listener = _listener_name(HTTP_PORT, host), _listener_name(HTTPS_PORT, host)
     rejecting_rules = [rule for rule in rules if isinstance(rule, RejectingRule)]
     served_rules = [rule for rule in rules if not isinstance(rule, RejectingRule)]
+    closed_rules = [
+        Rule.model_validate({"matches": rule.matches, "backendRefs": ()})
+        for rule in served_rules
+        if rule.access and not rule.access.is_unrestricted
+    ]
     redirect_rules = [Rule(matches=rule.matches, filters=(_HTTPS_REDIRECT_FILTER,)) for rule in served_rules]
     # Even if this Ingress does not serve the host over HTTPS, another one may, possibly through a wildcard.
     wildcards = [f"*{host[dot.start() :]}" for dot in re.finditer(r"\.", host)]
@@ -208,6 +218,7 @@ def _build_routes(
         (rejecting_rules, (http_listener, https_listener, *wildcard_listeners)),
         (redirect_rules if https_only else served_rules, (http_listener,)),
         (served_rules if is_secure else (), (https_listener,)),
+        (() if is_secure else closed_rules, (https_listener, *wildcard_listeners)),
     ):
         if rule_group:
             name = "/".join(get_namespaced_name(ingress))
@@ -232,9 +243,12 @@ def _to_http_route_rule(path: KubeObject) -> KubeObject:
     backend = path["backend"]
     resource = backend.get("resource")
     ref = backend["service"] if resource is None else {**resource, "group": resource.get("apiGroup")}
+    port = ref.get("port") or {}
     return {
         "matches": [{"path": {"type": kind, "value": path.get("path") or "/"}}],
-        "backendRefs": [{key: ref.get(key) for key in ("group", "kind", "name")}],
+        "backendRefs": [
+            {key: ref.get(key) for key in ("group", "kind", "name")} | {"port": port.get("number") or port.get("name")}
+        ],
     }
 
 

@@ -11,6 +11,9 @@ CONTROLLER_NAME = "meshq.io/gateway"
 INGRESS_CLASS_NAME = "meshq"
 """The `ingressClassName` of the Ingresses that meshq manages."""
 GATEWAY_API_GROUP = "gateway.networking.k8s.io"
+MESH_API_GROUP = "meshq.io"
+POLICY_SECRET_TYPE = "meshq.io/gateway"
+"""The type of the Secrets that a GatewayPolicy can name, so that the gateway need not load all others."""
 GATEWAY_CLASS_CRD = f"gatewayclasses.{GATEWAY_API_GROUP}"
 """The name of the GatewayClass CRD, whose schema differs between Gateway API releases."""
 MAX_CONDITION_MESSAGE_CHARS = 32_768
@@ -32,6 +35,15 @@ class Kind(Enum):
     SERVICE = "/api/v1/services"
     NAMESPACE = "/api/v1/namespaces"
     SECRET = "/api/v1/secrets?fieldSelector=type%3Dkubernetes.io/tls"
+    POLICY = f"/apis/{MESH_API_GROUP}/v1alpha1/gatewaypolicies"
+    POLICY_SECRET = f"/api/v1/secrets?fieldSelector=type%3D{POLICY_SECRET_TYPE}"
+    MESH_SERVICE = f"/apis/{MESH_API_GROUP}/v1alpha1/meshservices"
+    SERVICE_CLAIM = f"/apis/{MESH_API_GROUP}/v1alpha1/meshserviceclaims"
+    ENDPOINT_SLICE = "/apis/discovery.k8s.io/v1/endpointslices"
+    POD = "/api/v1/pods?fieldSelector=status.phase!%3DSucceeded,status.phase!%3DFailed"
+    DEPLOYMENT = "/apis/apps/v1/deployments"
+    STATEFUL_SET = "/apis/apps/v1/statefulsets"
+    DAEMON_SET = "/apis/apps/v1/daemonsets"
 
     def object_path(self, name: NamespacedName) -> str:
         """Return the API path of one object of this kind."""
@@ -40,8 +52,24 @@ class Kind(Enum):
         return f"{group_path}{namespace}/{plural}/{name[1]}"
 
 
+WORKLOAD_KINDS = (Kind.DEPLOYMENT, Kind.STATEFUL_SET, Kind.DAEMON_SET)
+_ROUTING_KINDS = (
+    Kind.GATEWAY_CLASS,
+    Kind.GATEWAY,
+    Kind.HTTP_ROUTE,
+    Kind.REFERENCE_GRANT,
+    Kind.INGRESS,
+    Kind.INGRESS_CLASS,
+    Kind.POLICY,
+)
+
+
 def get_annotations(obj: KubeObject) -> Mapping[str, str]:
     return obj["metadata"].get("annotations") or {}
+
+
+def get_labels(obj: KubeObject) -> Mapping[str, str]:
+    return obj["metadata"].get("labels") or {}
 
 
 def check_unknown_fields(spec: KubeObject, known_fields: str, prefix: str) -> list[str]:
@@ -74,7 +102,10 @@ class ObjectSnapshot:
 
     def __init__(self, objects_by_kind: Mapping[Kind, Mapping[NamespacedName, KubeObject]]) -> None:
         self._objects_by_kind = objects_by_kind
-        self._accessed_objects: set[tuple[Kind, NamespacedName]] = set()
+        self._accessed_objects: set[tuple[Kind, NamespacedName | str | None]] = set()
+        """The lookups by name, by namespace, and (None) in all namespaces."""
+        self._label_indexes: dict[Kind, dict[tuple[str, tuple[str, str] | None], list[KubeObject]]] = {}
+        """The objects by namespace and label. The label None lists the whole namespace."""
 
     def has_kind(self, kind: Kind) -> bool:
         return kind in self._objects_by_kind
@@ -83,12 +114,27 @@ class ObjectSnapshot:
         self._accessed_objects.add((kind, (namespace, name)))
         return self._objects_by_kind.get(kind, {}).get((namespace, name))
 
+    def find(self, kind: Kind, namespace: str | None, labels: Mapping[str, str] | None = None) -> Iterable[KubeObject]:
+        """Return the objects in a namespace that have these labels or, if `namespace` is None, all objects."""
+        self._accessed_objects.add((kind, namespace))
+        objects = self._objects_by_kind.get(kind, {})
+        if namespace is None:
+            return objects.values()
+        if kind not in self._label_indexes:
+            index = self._label_indexes[kind] = {}
+            for name, obj in objects.items():
+                for label in (None, *get_labels(obj).items()):
+                    index.setdefault((name[0], label), []).append(obj)
+        index, required = self._label_indexes[kind], (labels or {}).items()
+        candidates = min((index.get((namespace, label), []) for label in (None, *required)), key=len)
+        return [obj for obj in candidates if required <= get_labels(obj).items()]
+
     def is_dependency(self, kind: Kind, name: NamespacedName) -> bool:
         """Return whether a change to this object can affect the gateway's routes or the objects' statuses.
 
-        A cluster has many Services, Secrets and Namespaces, so they count only if they were looked up with `get`.
+        A cluster has many pods, Services and Secrets, so those count only if they were looked up with `get` or `find`.
         """
-        return kind not in (Kind.SERVICE, Kind.SECRET, Kind.NAMESPACE) or (kind, name) in self._accessed_objects
+        return kind in _ROUTING_KINDS or any((kind, key) in self._accessed_objects for key in (name, name[0], None))
 
     def list_objects(self, kind: Kind) -> Sequence[KubeObject]:
         """Return the objects of a kind, oldest first, because the older object wins a conflict."""
@@ -96,7 +142,7 @@ class ObjectSnapshot:
 
     def get_namespace_labels(self, namespace: str) -> Mapping[str, str]:
         namespace_object = self.get(Kind.NAMESPACE, "", namespace)
-        return {} if namespace_object is None else namespace_object["metadata"].get("labels") or {}
+        return {} if namespace_object is None else get_labels(namespace_object)
 
     def is_reference_allowed(self, referrer: tuple[str, str, str], kind: str, target: NamespacedName) -> bool:
         """Return whether an object may refer to `target`.

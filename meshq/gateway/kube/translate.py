@@ -1,10 +1,13 @@
 """Translates Kubernetes objects into the gateway's listeners and routes, and computes the objects' statuses."""
 
 import logging
+import sys
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import contextmanager
+from types import MappingProxyType
 from typing import NamedTuple
 
+from meshq.gateway.backend_client import EndpointTable
 from meshq.gateway.config.model import KubernetesSettings, Listener
 from meshq.gateway.config.routes import HttpRoute
 from meshq.gateway.kube import gateways, httproutes, ingresses
@@ -12,6 +15,7 @@ from meshq.gateway.kube.backends import BackendResolver
 from meshq.gateway.kube.frontend import FrontendService, PortOwners, build_frontend
 from meshq.gateway.kube.gateways import CertificateWriter, GatewayListener
 from meshq.gateway.kube.objects import Condition, IngressWarning, Kind, ObjectSnapshot, StatusUpdate, creation_order_key
+from meshq.gateway.kube.policies import PolicyIndex
 from meshq.gateway.kube.services import ServiceProvisioner
 from meshq.kube.watch import KubeObject, NamespacedName, get_namespaced_name
 
@@ -32,6 +36,8 @@ class Translation(NamedTuple):
     """Services to delete."""
     reserved_hosts: frozenset[tuple[int, str]] = frozenset()
     """The port and hostname of each listener, including the invalid ones."""
+    endpoints: EndpointTable = MappingProxyType({})
+    identity_headers: frozenset[tuple[str, bytes]] = frozenset()
 
 
 def translate_objects(
@@ -41,6 +47,7 @@ def translate_objects(
     port_errors: Mapping[int, str],
     store_certificate: CertificateWriter,
     now: str,
+    max_body_bytes: int = sys.maxsize,
 ) -> Translation:
     """Translate Gateways, HTTPRoutes and Ingresses into listeners, routes and statuses.
 
@@ -51,16 +58,18 @@ def translate_objects(
         port_errors: Port number to error message, for each port that the gateway cannot open.
         store_certificate: Stores a TLS Secret's certificate where a listener can load it.
         now: RFC 3339 timestamp for conditions that change.
+        max_body_bytes: The highest `maxBody` that a policy may set.
     """
     service_name, port_owners = settings.service, PortOwners()
     shared_frontend = build_frontend(service_name, objects.get(Kind.SERVICE, *service_name.split("/")), port_errors)
     provisioner = ServiceProvisioner(objects, service_name, port_errors) if settings.service_per_gateway else None
     frontends: dict[NamespacedName, FrontendService] = {}
     accepted_conditions: dict[NamespacedName, Condition] = {}
-    backend_resolver = BackendResolver(objects, mesh_services, settings.ignored_annotations)
+    backend_resolver = BackendResolver(objects, mesh_services, settings)
+    policies = PolicyIndex(objects, backend_resolver, settings, max_body_bytes)
     gateway_listeners: dict[NamespacedName, Sequence[GatewayListener]] = {}
     ingress_translator = ingresses.IngressTranslator(
-        objects, shared_frontend, port_owners, store_certificate, backend_resolver
+        objects, shared_frontend, port_owners, store_certificate, backend_resolver, policies
     )
     # Oldest first, so that a newer object cannot take over a port and hostname.
     for item in sorted(
@@ -79,7 +88,10 @@ def translate_objects(
     routes: list[tuple[HttpRoute | None, StatusUpdate]] = []
     for item in objects.list_objects(Kind.HTTP_ROUTE):
         with _skip_on_error(item):
-            routes.append(httproutes.translate_route(item, gateway_listeners, objects, backend_resolver, now))
+            route_policies = policies.get("HTTPRoute", item)
+            routes.append(
+                httproutes.translate_route(item, gateway_listeners, objects, backend_resolver, route_policies, now)
+            )
 
     statuses: list[StatusUpdate] = []
     for item in gateways.list_managed_gateway_classes(objects):
@@ -93,7 +105,7 @@ def translate_objects(
                     item, accepted_conditions[name], gateway_listeners[name], frontends[name], now
                 )
             )
-    statuses += [*(status for _, status in routes), *ingress_translator.statuses]
+    statuses += [*(status for _, status in routes), *ingress_translator.statuses, *policies.build_statuses(now)]
 
     listener_configs = (listener.config for item in gateway_listeners.values() for listener in item)
     return Translation(
@@ -108,6 +120,8 @@ def translate_objects(
         () if provisioner is None else provisioner.services_to_apply,
         () if provisioner is None else provisioner.orphaned_services,
         port_owners.owned_hosts,
+        backend_resolver.endpoints,
+        frozenset(policies.identity_headers),
     )
 
 

@@ -131,6 +131,10 @@ gateway:
   servicePerGateway: false
   # Annotation keys to ignore although they look like access restrictions, such as `["example.com/*"]`.
   ignoredAnnotations: []
+  # Services without a selector that routes may use as backends, such as `[shop/legacy]`.
+  selectorlessServices: []
+  # Plain HTTP URLs that a GatewayPolicy may use as `jwks`, for a token issuer inside the cluster.
+  httpJwksUrls: []
   # The name of a TLS Secret for listeners to use as `{cert: /etc/meshq-tls/tls.crt, key: /etc/meshq-tls/tls.key}`.
   tlsSecret: ""
   # The type of the gateway's Service. Use ClusterIP if you run your own load balancer.

@@ -16,6 +16,7 @@ import yaml
 from meshq.adapters.kubernetes import ServiceAccount
 from meshq.gateway.kube.gateways import SUPPORTED_FEATURES
 from meshq.gateway.kube.objects import GATEWAY_CLASS_CRD
+from meshq.kube.install import CHART_DIR
 from tests.support.documents import code_blocks
 from tests.support.gateway import RunningGateway, poll_until, run
 from tests.support.http_tools import connected, with_timeout
@@ -101,6 +102,8 @@ async def in_thread(work: Callable[..., Any], *arguments: Any) -> Any:
 def account(kube: KubernetesCluster, tmp_path_factory: pytest.TempPathFactory) -> ServiceAccount:
     """A service account with the RBAC rules in docs/how-to/gateway-api-and-ingress.md, and our GatewayClass."""
     kube.install_gateway_api()
+    kube.kubectl("apply", "-f", str(CHART_DIR / "crds" / "gatewaypolicies.yaml"))
+    kube.kubectl("wait", "--for=condition=Established", "crd/gatewaypolicies.meshq.io")
     kube.make_namespaces("infra", "web")
     files = {each.file: each.text for each in code_blocks(ROOT / "docs" / "how-to" / "gateway-api-and-ingress.md")}
     kube.apply(*yaml.safe_load_all(files["access.yaml"]), *yaml.safe_load_all(files["services.yaml"]))
@@ -186,13 +189,13 @@ def test_gateway_applies_kubernetes_objects_and_writes_their_status(
                         "parents"
                     ]
                     found = {each["type"]: each for each in parent["conditions"]}["ResolvedRefs"]
-                    return found["reason"] == "BackendNotFound" and "never registered with the mesh" in found["message"]
+                    return found["reason"] == "RefNotPermitted" and "has no selector" in found["message"]
 
                 await poll_until(is_unresolved)
 
                 async def warned() -> bool:
                     events = (await in_thread(kube.get, "events", "--namespace=web"))["items"]
-                    return any("database has never registered with the mesh" in each["message"] for each in events)
+                    return any("web/database is not in the mesh" in each["message"] for each in events)
 
                 await poll_until(warned)
 
@@ -278,3 +281,44 @@ def test_gateway_writes_supported_features_in_the_format_of_the_installed_crd(
                 await poll_until(reported)
 
     run(scenario())
+
+
+def test_documented_policies_are_accepted_and_a_null_closes_the_route(
+    kube: KubernetesCluster, account: ServiceAccount, tmp_path: Path
+) -> None:
+    jwks = "http://keycloak.auth.svc:8080/realms/shop/protocol/openid-connect/certs"
+    gateway = RunningGateway(tmp_path, f"kubernetes: {{service: infra/gateway, httpJwksUrls: ['{jwks}']}}", account)
+    blocks = code_blocks(ROOT / "docs" / "how-to" / "gateway-policies.md")
+    objects = [
+        item for block in blocks if block.text.startswith("apiVersion") for item in yaml.safe_load_all(block.text)
+    ]
+    for name in ("orders", "api", "admin", "wiki"):
+        objects.append(route(f"/{name}", "orders", name) | {"metadata": {"name": name, "namespace": "shop"}})
+        objects[-1]["spec"]["hostnames"] = ["policy.example"]
+        objects[-1]["spec"]["rules"][0] |= {"name": "reports", "backendRefs": [{"group": "meshq.io", "name": "orders"}]}
+    for namespace, name, port in (("shop", "oauth2-proxy", 4180), ("auth", "authentik-outpost", 9000)):
+        objects.append(service(namespace, name, {port: port}))
+        objects[-1]["spec"]["selector"] = {"app": name}
+    kube.make_namespaces("shop", "auth")
+    kube.apply(service("infra", "gateway", {80: gateway.port}), GATEWAY, *objects)
+    kube.kubectl(
+        "create", "secret", "generic", "partners", "-n", "shop", "--type=meshq.io/gateway", "--from-literal=a=b"
+    )
+
+    async def has_reasons(*reasons: str) -> bool:
+        table = await in_thread(kube.kubectl, "get", "gatewaypolicies", "-n", "shop", "--no-headers")
+        return {line.split()[-2] for line in table.splitlines()} == set(reasons)
+
+    async def scenario() -> None:
+        async with gateway:
+            await poll_until(lambda: has_reasons("Accepted"))
+            assert (await gateway.request("GET /orders\nHost: policy.example")).status == 401
+            patch = json.dumps([{"op": "replace", "path": "/spec/access/clients", "value": None}])
+            await in_thread(kube.kubectl, "patch", "gatewaypolicy/partners", "-n", "shop", "--type=json", "-p", patch)
+            await poll_until(lambda: has_reasons("Accepted", "Invalid"))
+            assert (await gateway.request("GET /orders\nHost: policy.example")).status == 500
+
+    try:
+        run(scenario())
+    finally:
+        kube.kubectl("delete", "gatewaypolicies,httproutes", "--all", "-n", "shop")

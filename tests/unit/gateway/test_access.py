@@ -2,33 +2,37 @@
 
 import asyncio
 import json
+import ssl
 import time
 from base64 import b64encode
 from collections.abc import Mapping
 from hashlib import sha256
-from http.client import IncompleteRead
 from pathlib import Path
 
 import jwt
 import pytest
-from cryptography.hazmat.primitives.asymmetric import ec
+import trustme
+from cryptography.hazmat.primitives.asymmetric import ec, rsa
 
 from meshq.adapters.clock import ManualClock
 from meshq.adapters.embedded.store import EmbeddedStore
 from meshq.core.http import Headers, HttpResponse, get_header
 from meshq.gateway import rate_limit
 from meshq.gateway.access import AccessGuard, AccessGuardFactory
-from meshq.gateway.api_keys import read_api_keys
+from meshq.gateway.api_keys import parse_api_keys
 from meshq.gateway.config.access import AccessRules, ClientRateLimit
 from meshq.gateway.config.loader import load_config
 from meshq.gateway.config.routes import Cors
 from meshq.gateway.cors import CorsPolicy
+from meshq.gateway.jwt_auth import JwksKeySet
 from meshq.gateway.matching import RequestAttributes
 from meshq.gateway.rate_limit import RateLimiter, SharedRateLimits
 from meshq.gateway.rules import compile_config
 from meshq.interfaces import StoreUnavailableError
 from tests.support.fakes.doubles import until
-from tests.support.gateway import RunningGateway, run
+from tests.support.gateway import RunningGateway, poll_until, run
+from tests.support.gateway_cluster import RecordingApp
+from tests.support.http_tools import running_server
 
 
 class FakeTime:
@@ -104,14 +108,13 @@ def test_api_key_is_accepted_as_basic_auth_or_bearer_token_or_x_api_key_header(t
         assert get_header(rejection.headers, b"www-authenticate")
 
 
-def test_invalid_api_key_file_is_reported_without_leaking_keys(tmp_path: Path) -> None:
+def test_invalid_api_key_file_is_reported_without_leaking_keys() -> None:
     for text, expected in (
         ("acme: secret key\n", "line 1: expected `name: key`"),
         ("a: b\na: c\n", "line 2: duplicate client name a"),
     ):
-        (tmp_path / "clients").write_text(text)
         with pytest.raises(ValueError, match=expected) as error:
-            read_api_keys(tmp_path / "clients")
+            parse_api_keys(text.encode(), Path("clients"))
         assert "secret" not in str(error.value)
 
 
@@ -234,7 +237,7 @@ def test_cors_allows_only_configured_origins() -> None:
 
 
 def create_token(
-    key: ec.EllipticCurvePrivateKey, key_id: str = "k1", algorithm: str = "ES256", **claims: object
+    key: ec.EllipticCurvePrivateKey | rsa.RSAPrivateKey, key_id: str = "k1", algorithm: str = "ES256", **claims: object
 ) -> bytes:
     body = {"iss": "https://login.example/", "sub": "ann", "aud": "shop", "exp": 4e9, "roles": ["a", "b"], **claims}
     return jwt.encode({k: v for k, v in body.items() if v}, key, algorithm, {"kid": key_id}).encode()
@@ -263,7 +266,7 @@ def test_only_valid_tokens_from_configured_issuer_are_accepted(tmp_path: Path) -
     assert access_guard.admit([(b"X-User", b"root"), (b"x-none", b"1"), bearer, unchecked], "::1") == [
         bearer,
         (b"X-User", b"ann"),
-        (b"X-Roles", b"a,b"),
+        (b"X-Roles", rb'["a","b","c\u002cadmin"]'),
     ]
     for wrong, expected in (
         (create_token(other), "Signature verification failed"),
@@ -306,21 +309,82 @@ def test_only_valid_tokens_from_configured_issuer_are_accepted(tmp_path: Path) -
         guards.create(AccessRules.model_validate({"tokens": {**rules, "jwks": "wrong"}}), "shop", tmp_path)
 
 
-def test_truncated_jwks_response_neither_raises_nor_causes_an_immediate_retry(monkeypatch: pytest.MonkeyPatch) -> None:
-    class Later(FakeTime):
-        now = 5.0
+def test_tokens_get_503_until_the_keys_can_be_downloaded(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("meshq.gateway.jwt_auth.UNKNOWN_KEY_REFRESH_INTERVAL_SECONDS", 0)
+    key, issuer = rsa.generate_private_key(65537, 2048), RecordingApp(b"<html>maintenance</html>")
+    # Like Microsoft Entra ID's keys, this one does not name an algorithm.
+    keys = {"keys": [jwt.algorithms.RSAAlgorithm.to_jwk(key.public_key(), as_dict=True) | {"kid": "k1"}]}
+    request = f"GET /\nAuthorization: Bearer {create_token(key, algorithm='PS384').decode()}"
 
-    def truncated_response(*_: object, **__: object) -> None:
-        raise IncompleteRead(b'{"keys": [')
+    async def scenario() -> None:
+        async with running_server(issuer) as (_, port):
+            tokens = f"{{issuer: 'https://login.example/', jwks: 'http://127.0.0.1:{port}/', allowHttp: true}}"
+            routes = f"[{{access: {{tokens: {tokens}}}, rules: [{{backendRefs: [orders]}}]}}]"
+            async with RunningGateway(tmp_path, f"listeners: [{{port: PORT}}]\nroutes: {routes}") as gateway:
 
-    monkeypatch.setattr("urllib.request.urlopen", truncated_response)
-    guards = AccessGuardFactory(lambda: Later.now)
-    tokens = {"issuer": "https://login.example/", "jwks": "https://login.example/keys"}
-    guards.create(AccessRules.model_validate({"tokens": tokens}), "shop", Path())
-    Later.now += 10
-    (keys,) = guards.stale_key_sets
-    keys.refresh()
-    assert not guards.stale_key_sets
+                async def is_accepted() -> bool:
+                    return (await gateway.request(request)).status == 200
+
+                await gateway.start_service("orders")
+                assert [(await gateway.request(head)).status for head in (request, "GET /")] == [503, 401]
+                issuer.response = HttpResponse(200, [], json.dumps(keys).encode())
+                await poll_until(is_accepted)
+
+    run(scenario())
+    assert issuer.headers["user-agent"].startswith("meshq/")
+
+
+@pytest.mark.parametrize(
+    ("scheme", "location", "error"),
+    [
+        ("https", "http://127.0.0.1/", "not an https URL"),
+        ("http", "http://169.254.169.254/", "outside the cluster"),
+        ("http", "http://1.1.1.1/", "outside the cluster"),
+        ("http", "/", "too many redirects"),
+    ],
+)
+def test_jwks_download_rejects_unsafe_redirect(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, scheme: str, location: str, error: str
+) -> None:
+    authority, tls, issuer = trustme.CA(), ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER), RecordingApp()
+    authority.issue_cert("127.0.0.1").configure_cert(tls)
+    authority.cert_pem.write_to_path(tmp_path / "ca.crt")
+    monkeypatch.setenv("SSL_CERT_FILE", str(tmp_path / "ca.crt"))
+    monkeypatch.setenv("no_proxy", "127.0.0.1")
+    issuer.response = HttpResponse(302, [(b"Location", location.encode())])
+
+    async def scenario() -> None:
+        async with running_server(issuer) as (server, port):
+            if scheme == "https":
+                port = await server.listen("127.0.0.1", 0, issuer, tls)
+            keys = JwksKeySet(f"{scheme}://127.0.0.1:{port}/", float)
+            await keys.refresh()
+            assert error in keys.error
+
+    run(scenario())
+
+
+@pytest.mark.parametrize(
+    ("claim", "value"),
+    [
+        ("realm", b'{"verified":false,"roles":["a","b"],"groups":[{"id":1}]}'),
+        ("realm.verified", b"false"),
+        ("realm.roles", b"a,b"),
+        ("realm.groups", b'[{"id":1}]'),
+        ("https://shop.example/user.plan", b"gold"),
+        ("sub.missing", None),
+    ],
+)
+def test_claims_are_forwarded_as_json_and_can_be_nested(tmp_path: Path, claim: str, value: bytes | None) -> None:
+    write_keys(tmp_path / "jwks.json", k1=(key := ec.generate_private_key(ec.SECP256R1())))
+    tokens = {"issuer": "https://login.example/", "jwks": "jwks.json", "claims": {claim: "X-Claim"}}
+    guard = AccessGuardFactory(float).create(AccessRules.model_validate({"tokens": tokens}), "shop", tmp_path)
+    assert guard is not None
+    realm = {"verified": False, "roles": ["a", "b"], "groups": [{"id": 1}]}
+    token = create_token(key, "k1", "ES256", realm=realm, **{"https://shop.example/user": {"plan": "gold"}})
+    headers = guard.admit([(b"Authorization", b"Bearer " + token)], "::1")
+    assert isinstance(headers, list)
+    assert get_header(headers, b"x-claim") == value
 
 
 def test_claim_headers_are_stripped_on_unauthenticated_routes(tmp_path: Path) -> None:
@@ -362,7 +426,7 @@ def test_remote_jwks_is_refreshed_every_five_minutes_or_sooner_on_unknown_key_id
     clock, file = ManualClock(), tmp_path / "jwks.json"
     old, new = (ec.generate_private_key(ec.SECP256R1()) for _ in range(2))
     write_keys(file, k1=old)
-    monkeypatch.setattr("urllib.request.urlopen", lambda *_, **__: file.open("rb"))
+    monkeypatch.setattr("meshq.gateway.jwt_auth._download", lambda _: asyncio.to_thread(file.read_bytes))
     guards = AccessGuardFactory(clock.monotonic)
     rules = {"issuer": "https://login.example/", "jwks": "https://login.example/keys"}
     access_guard = guards.create(AccessRules.model_validate({"tokens": rules}), "shop", Path())
@@ -370,8 +434,8 @@ def test_remote_jwks_is_refreshed_every_five_minutes_or_sooner_on_unknown_key_id
     def statuses_after(seconds: float, *tokens: bytes) -> list[int]:
         assert access_guard is not None
         clock.advance(seconds)
-        for keys in guards.stale_key_sets:
-            keys.refresh()
+        if access_guard.key_set is not None and access_guard.key_set.is_stale:
+            run(access_guard.key_set.refresh())
         return [get_status(access_guard.admit([(b"Authorization", b"Bearer " + each)], "::1")) for each in tokens]
 
     assert statuses_after(

@@ -81,6 +81,7 @@ async def fetch_status_url(outcome: ResultFetcher) -> HttpResponse:
         CompiledConfig(RouteTable({}), lambda address: False, b"/jobs/", {}),
         url.encode(),
         "",
+        lambda *_: None,
     )
     response = await exchange.wait_for_response()
     await async_results.close()

@@ -21,7 +21,7 @@ from meshq.gateway.config.loader import parse_config
 from meshq.gateway.config.model import LoadedConfig
 from meshq.gateway.forwarded_headers import Peer
 from meshq.gateway.listeners import GatewayListeners, PortSpec
-from meshq.interfaces import HttpExchange, HttpHandler
+from meshq.interfaces import HttpExchange, HttpHandler, RejectionFilter
 from tests.support.fakes.doubles import until
 from tests.support.gateway import RunningGateway, poll_until, run
 from tests.support.http_tools import (
@@ -133,9 +133,9 @@ def test_gateway_accepts_a_connection_whose_peer_address_is_unavailable() -> Non
     """Load balancers probe ports like this, and uvloop cannot provide such a client's address."""
     peers: list[Peer] = []
 
-    def create_handler(port: int, peer: Peer) -> HttpHandler:
+    def create_handler(port: int, peer: Peer) -> tuple[HttpHandler, RejectionFilter]:
         peers.append(peer)
-        return echo
+        return echo, lambda _, response: response
 
     sources = LoadedConfig(Path(), parse_config("routes: [{rules: [{backendRefs: [orders]}]}]"))
     GatewayListeners([], sources, Limits(), 1024, create_handler)._on_connection(
@@ -394,6 +394,8 @@ def test_certificate_is_selected_by_sni_and_reloaded_on_change(tmp_path: Path) -
         ) as gateway:
             assert await names(gateway.port, "a.example") == "first"
             assert await names(gateway.port, "b.example") == "other"
+            trust.check_hostname = False
+            assert await names(gateway.port, "") == "first", "a client without SNI gets the default certificate"
             with pytest.raises(OSError):  # noqa: PT011 - a reset or an alert, as the event loop likes
                 await names(gateway.port, "c.example")
             issue("a.example", "second")

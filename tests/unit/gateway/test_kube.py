@@ -22,6 +22,7 @@ from meshq.gateway.kube.translate import Translation, translate_objects
 from meshq.gateway.matching import RequestAttributes
 from meshq.gateway.rules import compile_config
 from meshq.kube.watch import get_namespaced_name
+from meshq.tasks import noop
 from tests.support.http_tools import WAIT_TIMEOUT_SECONDS, with_timeout
 from tests.support.virtual_time import pass_time, run
 
@@ -46,6 +47,8 @@ SERVICE:
   - {metadata: {namespace: stock, name: parts}, spec: {}}
 NAMESPACE:
   - {metadata: {name: shop, labels: {team: shop}}}
+MESH_SERVICE:
+  - {metadata: {namespace: shop, name: outside}}
 SECRET:
   - {metadata: {namespace: infra, name: good}}
   - {metadata: {namespace: infra, name: bad}}
@@ -797,7 +800,11 @@ def test_unsupported_gateway_setting_is_reported(old: str, new: str, expected: o
 class EmptyApi:
     """A `KubernetesApi` that is empty, never changes, and accepts every write."""
 
-    async def list_objects(self, path: str) -> tuple[list[Any], str]:
+    async def list_objects(self, path: str, select: Any = dict) -> tuple[list[Any], str]:
+        objects, version = await self.list_unselected(path)
+        return list(map(select, objects)), version
+
+    async def list_unselected(self, path: str) -> tuple[list[Any], str]:
         return [], "1"
 
     async def watch(self, path: str, version: str) -> AsyncIterator[tuple[str, Any]]:
@@ -820,7 +827,7 @@ class RejectingApi(EmptyApi):
         self.rejected_count = 0
         self.status_written = False
 
-    async def list_objects(self, path: str) -> tuple[list[Any], str]:
+    async def list_unselected(self, path: str) -> tuple[list[Any], str]:
         spec = {"controllerName": "meshq.io/gateway"}
         classes = [{"metadata": {"name": name, "resourceVersion": "1"}, "spec": spec} for name in ("first", "second")]
         return classes if path == Kind.GATEWAY_CLASS.value else [], "1"
@@ -835,7 +842,7 @@ class RejectingApi(EmptyApi):
 class TlsIngressApi(EmptyApi):
     """Has one Ingress with a certificate."""
 
-    async def list_objects(self, path: str) -> tuple[list[Any], str]:
+    async def list_unselected(self, path: str) -> tuple[list[Any], str]:
         metadata = {"namespace": "infra", "name": "gateway", "uid": "1", "resourceVersion": "1"}
         result = {
             Kind.SERVICE: {"type": "LoadBalancer", "ports": [{"port": 443, "targetPort": 8443}]},
@@ -856,7 +863,7 @@ def test_rejected_status_write_backs_off_without_blocking_other_writes(caplog: p
     async def scenario() -> None:
         cluster = RejectingApi()
         file = LoadedConfig(Path("gateway.yaml"), parse_config("kubernetes: {service: infra/gateway}"))
-        controller = KubernetesController(cluster, clock, file, apply_config, lambda cert, key: True)
+        controller = KubernetesController(cluster, clock, file, apply_config, lambda cert, key: True, noop, 0)
         await controller.initial_sync()
         controller.start(
             lambda: ReplicaState(frozenset({str(clock.monotonic())}), {}, is_leader=True)
@@ -883,7 +890,7 @@ def test_ingress_warning_events_are_emitted_again_periodically() -> None:
 
     async def scenario() -> None:
         file = LoadedConfig(Path("gateway.yaml"), parse_config("kubernetes: {service: infra/gateway}"))
-        controller = KubernetesController(RecordingApi(), clock, file, apply_config, lambda cert, key: True)
+        controller = KubernetesController(RecordingApi(), clock, file, apply_config, lambda cert, key: True, noop, 0)
         await controller.initial_sync()
         controller.start(lambda: ReplicaState(frozenset(), {}, is_leader=True))
         await pass_time(700)
@@ -899,7 +906,7 @@ def test_controller_reserves_hostname_of_invalid_listener_in_applied_config() ->
     applied: list[LoadedConfig] = []
 
     class StaticApi(EmptyApi):
-        async def list_objects(self, path: str) -> tuple[list[Any], str]:
+        async def list_unselected(self, path: str) -> tuple[list[Any], str]:
             return objects.get(Kind(path).name, []), "1"
 
     async def apply_config(sources: LoadedConfig) -> None:
@@ -907,7 +914,10 @@ def test_controller_reserves_hostname_of_invalid_listener_in_applied_config() ->
 
     file = LoadedConfig(Path("gateway.yaml"), parse_config("kubernetes: {service: infra/gateway}"))
     clock = ManualClock()
-    run(clock, KubernetesController(StaticApi(), clock, file, apply_config, lambda cert, key: True).initial_sync())
+    run(
+        clock,
+        KubernetesController(StaticApi(), clock, file, apply_config, lambda cert, key: True, noop, 0).initial_sync(),
+    )
     assert (8443, "a.test") in applied[0].reserved_hosts
 
 
@@ -923,7 +933,7 @@ class GatewayAddingApi(EmptyApi):
         self.statuses = asyncio.Queue[Any]()
         """The statuses of the Gateway."""
 
-    async def list_objects(self, path: str) -> tuple[list[Any], str]:
+    async def list_unselected(self, path: str) -> tuple[list[Any], str]:
         return [] if path == Kind.GATEWAY.value else self._found.get(path, []), "1"
 
     async def watch(self, path: str, version: str) -> AsyncIterator[tuple[str, Any]]:
@@ -945,7 +955,7 @@ def test_listener_reports_programmed_false_when_its_port_cannot_be_opened() -> N
     async def scenario() -> None:
         cluster = GatewayAddingApi()
         file = LoadedConfig(Path("gateway.yaml"), parse_config("kubernetes: {service: infra/gateway}"))
-        controller = KubernetesController(cluster, SystemClock(), file, apply_config, lambda cert, key: True)
+        controller = KubernetesController(cluster, SystemClock(), file, apply_config, lambda cert, key: True, noop, 0)
         await controller.initial_sync()
         controller.start(lambda: ReplicaState(frozenset(), dict(closed), is_leader=True))
         try:
@@ -969,7 +979,9 @@ def test_changed_config_file_is_applied_even_if_kubernetes_objects_are_unchanged
         limits.put_nowait(sources.config.limits.waiting)
 
     async def scenario() -> None:
-        controller = KubernetesController(EmptyApi(), SystemClock(), sources(10), apply_config, lambda cert, key: True)
+        controller = KubernetesController(
+            EmptyApi(), SystemClock(), sources(10), apply_config, lambda cert, key: True, noop, 0
+        )
         await controller.initial_sync()
         controller.start(lambda: ReplicaState(frozenset(), {}, is_leader=False))
         controller.set_base_config(sources(20))
@@ -997,7 +1009,7 @@ def test_cancelled_sync_waits_for_certificate_files_being_written() -> None:
     async def scenario() -> None:
         file = LoadedConfig(Path("gateway.yaml"), parse_config("kubernetes: {service: infra/gateway}"))
         reading = asyncio.create_task(
-            KubernetesController(TlsIngressApi(), SystemClock(), file, apply_config, fits).initial_sync()
+            KubernetesController(TlsIngressApi(), SystemClock(), file, apply_config, fits, noop, 0).initial_sync()
         )
         await asyncio.to_thread(entered.wait, WAIT_TIMEOUT_SECONDS)
         reading.cancel()
@@ -1007,3 +1019,14 @@ def test_cancelled_sync_waits_for_certificate_files_being_written() -> None:
 
     asyncio.run(scenario())
     assert result == [True]
+
+
+def test_protected_path_of_an_ingress_without_tls_is_closed_on_the_https_listener_of_its_host() -> None:
+    policy = """
+POLICY:
+  - metadata: {namespace: shop, name: office}
+    spec: {targetRefs: [{kind: Ingress, name: admin}], access: {networks: [10.0.0.0/8]}}
+"""
+    admin = ingress("admin", "/admin")
+    result = translate_yaml(policy, admin, ingress("site", tls=[{"secretName": "good"}]))
+    assert [outcome(result, path, port=8443) for path in ("/", "/admin")] == ["orders", 500]

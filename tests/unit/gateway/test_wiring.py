@@ -4,12 +4,9 @@ import asyncio
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
 from pathlib import Path
-from typing import Any
-from unittest.mock import Mock
 
 import pytest
 
-from meshq.gateway.access import AccessGuardFactory
 from meshq.gateway.app import Gateway
 from meshq.gateway.config.loader import load_config
 from meshq.settings import load_settings, with_instance_defaults
@@ -66,14 +63,17 @@ async def test_gateway_enforces_max_body_and_max_header_settings(harness: Harnes
         assert (await fetch(port, "GET /", headers={"X-Big": "x" * 2048})).status == 431
 
 
-async def test_stale_issuer_keys_are_refreshed_periodically(
-    harness: Harness, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+@pytest.mark.parametrize(
+    ("settings", "seconds"),
+    [("", 60), ("trustedProxies: [127.0.0.1]", 960), ("trustedProxies: [127.0.0.1]\nlimits: {idleTimeout: 5s}", 5)],
+)
+async def test_idle_connection_is_closed_after_the_idle_timeout(
+    harness: Harness, tmp_path: Path, settings: str, seconds: int
 ) -> None:
-    async def without_thread(function: Any, *arguments: Any) -> Any:
-        return function(*arguments)
-
-    monkeypatch.setattr(asyncio, "to_thread", without_thread)
-    monkeypatch.setattr(AccessGuardFactory, "stale_key_sets", [keys := Mock()])
-    async with gateway(harness, tmp_path):
-        await asyncio.sleep(1)
-    keys.refresh.assert_called_once()
+    async with gateway(harness, tmp_path, f"{OPEN_ROUTES}\n{settings}") as port:
+        reader, writer = await asyncio.open_connection("127.0.0.1", port)
+        started_at = harness.clock.monotonic()
+        writer.write(b"GET / HTTP/1.1\r\nHost: shop.example\r\n\r\n")
+        await reader.read()
+        writer.close()
+        assert seconds <= harness.clock.monotonic() - started_at <= seconds + 2

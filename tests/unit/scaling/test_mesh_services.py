@@ -29,8 +29,9 @@ class FakeCluster:
             spec = {"template": {"spec": {"containers": [container]}}}
             self.objects[f"{namespace}/deployments"] = [{"metadata": metadata, "spec": spec}]
 
-    async def list_objects(self, path: str) -> tuple[Sequence[Any], str]:
-        return next((items for suffix, items in self.objects.items() if path.endswith(suffix)), []), "1"
+    async def list_objects(self, path: str, select: Any = dict) -> tuple[Sequence[Any], str]:
+        items = next((items for suffix, items in self.objects.items() if path.endswith(suffix)), [])
+        return list(map(select, items)), "1"
 
     async def watch(self, path: str, version: str) -> AsyncIterator[tuple[str, Any]]:
         yield await asyncio.Future()

@@ -92,7 +92,7 @@ metadata:
     rbac.authorization.k8s.io/aggregate-to-admin: "true"
     rbac.authorization.k8s.io/aggregate-to-edit: "true"
 rules:
-  - {apiGroups: [meshq.io], resources: [meshservices], verbs: [create, update, patch, delete, deletecollection]}
+  - {apiGroups: [meshq.io], resources: [meshservices, gatewaypolicies], verbs: [create, update, patch, delete, deletecollection]}
 ---
 apiVersion: rbac.authorization.k8s.io/v1
 kind: ClusterRole
@@ -103,5 +103,5 @@ metadata:
     app.kubernetes.io/part-of: meshq
     rbac.authorization.k8s.io/aggregate-to-view: "true"
 rules:
-  - {apiGroups: [meshq.io], resources: [meshservices], verbs: [get, list, watch]}
+  - {apiGroups: [meshq.io], resources: [meshservices, gatewaypolicies], verbs: [get, list, watch]}
 {{- end }}

@@ -11,7 +11,7 @@ kind: ConfigMap
 data:
   gateway.yaml: |2
     {{- if .Values.gateway.kubernetes }}
-    kubernetes: {service: {{ .Release.Namespace }}/meshq-gateway, servicePerGateway: {{ .Values.gateway.servicePerGateway }}, ignoredAnnotations: {{ toJson .Values.gateway.ignoredAnnotations }}}
+    kubernetes: {service: {{ .Release.Namespace }}/meshq-gateway, servicePerGateway: {{ .Values.gateway.servicePerGateway }}, ignoredAnnotations: {{ toJson .Values.gateway.ignoredAnnotations }}, selectorlessServices: {{ toJson .Values.gateway.selectorlessServices }}, httpJwksUrls: {{ toJson .Values.gateway.httpJwksUrls }}}
     {{- end }}
 {{ indent 4 .Values.gateway.config }}
 ---
@@ -90,6 +90,12 @@ rules:
   - apiGroups: [networking.k8s.io, gateway.networking.k8s.io]
     resources: [ingresses/status, gatewayclasses/status, gateways/status, httproutes/status]
     verbs: [patch]
+  - {apiGroups: [meshq.io], resources: [gatewaypolicies, meshservices, meshserviceclaims], verbs: [list, watch]}
+  - {apiGroups: [meshq.io], resources: [gatewaypolicies/status], verbs: [patch]}
+  # For backends outside the mesh: their endpoints, and whether their pods have or will get sidecars.
+  - apiGroups: ["", apps, discovery.k8s.io]
+    resources: [pods, deployments, statefulsets, daemonsets, endpointslices]
+    verbs: [list, watch]
   - {apiGroups: [""], resources: [events], verbs: [create]}
   - apiGroups: [apiextensions.k8s.io]
     resources: [customresourcedefinitions]

@@ -1,0 +1,144 @@
+"""Sends the gateway's calls: through the mesh, or directly to the endpoints of a Service without sidecars."""
+
+import random
+import secrets
+from collections.abc import Callable, Mapping, Sequence
+from functools import partial
+
+from meshq.client_pool import ClientPool, Endpoint
+from meshq.core.errors import Code, Problem
+from meshq.core.http import FailureKind, HttpRequest, HttpResponse, RequestFailure, get_error_code, get_header
+from meshq.core.protocol.call import DEFAULT_TIMEOUT_MS, Call
+from meshq.core.registry.instances import EMPTY_SNAPSHOT
+from meshq.core.selectors import Address
+from meshq.core.url_rewriting import PathMount, add_mount_prefix
+from meshq.gateway.config.fields import ServicePort
+from meshq.messaging.caller import Caller
+from meshq.messaging.sender import Sender
+from meshq.tasks import noop
+
+MAX_ENDPOINTS_PER_CALL = 3
+"""How many endpoints may refuse the connection before a call fails. It is ingress-nginx's default."""
+MAX_DIRECT_MIRRORS = 16
+"""The limit of mirrored requests in flight outside the mesh. Each holds a body that no client is waiting for."""
+_ERROR_CODES = {FailureKind.TIMEOUT: Code.DEADLINE, FailureKind.CONNECTION_REFUSED: Code.UNAVAILABLE}
+
+EndpointTable = Mapping[ServicePort, Sequence[Endpoint]]
+"""The ready endpoints of each backend outside the mesh. A backend that must not be proxied has no entry."""
+
+
+class BackendClient:
+    """Sends calls to backends inside and outside the mesh."""
+
+    def __init__(self, caller: Caller, pool: ClientPool) -> None:
+        self.sender = caller.sender
+        self.endpoints: EndpointTable = {}
+        """The only addresses to which the gateway forwards requests. It may be replaced at any time."""
+        self._caller = caller
+        self._pool = pool
+        self._mirror_count = 0
+
+    def resolve(self, backend: Address | ServicePort) -> Address | ServicePort | None:
+        """Return the backend's current destination, or None if it is invalid.
+
+        The registry is checked for each request, so that a service is never proxied directly once it has registered.
+        """
+        if isinstance(backend, Address):
+            return backend
+        snapshot = self.sender.snapshots.snapshot
+        if backend.may_register and (snapshot is EMPTY_SNAPSHOT or backend.service in snapshot.services):
+            return Address(backend.service)
+        return backend if backend in self.endpoints else None
+
+    def call(
+        self, destination: Address | ServicePort, call: Call, on_response: Callable[[HttpResponse], None]
+    ) -> Callable[[], None]:
+        """Send a call to a destination from `resolve`, like `Caller.call`."""
+        if isinstance(destination, Address):
+            return self._caller.call(
+                call if call.address is destination else call._replace(address=destination), on_response
+            )
+        direct_call = _DirectCall(self._pool, self.sender, destination, self.endpoints[destination], call, on_response)
+        direct_call.send()
+        return direct_call.cancel
+
+    def mirror(self, backend: Address | ServicePort, call: Call) -> None:
+        """Send a copy of a call, and discard its response."""
+        destination = self.resolve(backend)
+        if isinstance(destination, Address):
+            self._caller.mirror(call._replace(address=destination))
+        elif destination is None or call.stream is not None or self._mirror_count >= MAX_DIRECT_MIRRORS:
+            self.sender.metrics.count("mirror_dropped")
+        else:
+            self._mirror_count += 1
+            self.call(destination, call._replace(accepts_stream=True), self._on_mirror_response)
+
+    def _on_mirror_response(self, response: HttpResponse) -> None:
+        self._mirror_count -= 1
+        if response.stream is not None:
+            response.stream.cancel()
+
+
+class _DirectCall:
+    """A call to a random endpoint. It moves on to another endpoint only if the request was never sent."""
+
+    def __init__(
+        self,
+        pool: ClientPool,
+        sender: Sender,
+        backend: ServicePort,
+        endpoints: Sequence[Endpoint],
+        call: Call,
+        on_response: Callable[[HttpResponse], None],
+    ) -> None:
+        self._pool, self._sender, self._backend, self._call = pool, sender, backend, call
+        self._on_response = on_response
+        self._untried_endpoints = random.sample(endpoints, min(len(endpoints), MAX_ENDPOINTS_PER_CALL))
+        self._started_at = sender.clock.monotonic()
+        self._cancel_request: Callable[[], None] = noop
+        self._is_cancelled = False
+
+    @property
+    def _remaining_seconds(self) -> float:
+        return self._started_at + (self._call.timeout_ms or DEFAULT_TIMEOUT_MS) / 1000 - self._sender.clock.monotonic()
+
+    def send(self) -> None:
+        if not self._untried_endpoints:
+            self._finish(Problem(Code.NO_INSTANCE, f"Service {self._backend} has no ready endpoint").as_response())
+            return
+        call, headers = self._call, self._call.headers
+        if call.prefix:
+            headers = [pair for pair in headers if pair[0].lower() != b"x-forwarded-prefix"]
+            headers.append((b"X-Forwarded-Prefix", call.prefix))
+        request = HttpRequest(call.method.encode(), call.target, headers, call.body, call.stream, call.accepts_stream)
+        endpoint = self._untried_endpoints.pop()
+        self._cancel_request = self._pool.request(
+            endpoint, request, self._remaining_seconds, partial(self._on_outcome, endpoint)
+        )
+
+    def cancel(self) -> None:
+        self._is_cancelled = True
+        self._cancel_request()
+
+    def _on_outcome(self, endpoint: Endpoint, outcome: HttpResponse | RequestFailure) -> None:
+        call = self._call
+        if isinstance(outcome, HttpResponse):
+            if call.prefix:
+                host = get_header(call.headers, b"host") or b""
+                mount = PathMount(call.prefix, host, host, call.target)
+                outcome = outcome._replace(headers=add_mount_prefix(outcome.headers, mount))
+            self._finish(outcome)
+        elif outcome.kind is FailureKind.CONNECTION_REFUSED and self._untried_endpoints and self._remaining_seconds > 0:
+            self.send()
+        else:
+            code = _ERROR_CODES.get(outcome.kind, Code.BAD_GATEWAY)
+            self._finish(Problem(code, f"Service {self._backend} at {endpoint[0]}: {outcome.detail}").as_response())
+
+    def _finish(self, response: HttpResponse) -> None:
+        call, call_id, name, now = self._call, secrets.token_hex(16), str(self._backend), self._sender.clock.monotonic()
+        code = "client-closed" if self._is_cancelled else get_error_code(response) or str(response.status)
+        self._sender.metrics.record_call(name, call.route, code, now - self._started_at)
+        self._sender.journal.record_send(call_id, self._started_at, now, name, code, call.method, call.target, None)
+        if not self._is_cancelled:
+            response.headers.append((b"Meshq-Message-Id", call_id.encode()))
+            self._on_response(response)

@@ -1,0 +1,86 @@
+"""External authorization (forward auth): another server decides whether a request may proceed.
+
+The protocol is that of the Gateway API's HTTP ExternalAuth filter (GEP-1494). The request also has the headers that
+Traefik and ingress-nginx send, because authorization servers are written for those proxies.
+"""
+
+import json
+import logging
+from typing import NamedTuple
+
+from meshq.core.errors import Code, Problem
+from meshq.core.http import Headers, HttpResponse, get_error_code, get_header
+from meshq.core.protocol.call import Call
+from meshq.core.selectors import Address
+from meshq.gateway.config.access import ExternalAuth
+from meshq.gateway.sanitize import strip_internal_headers
+
+logger = logging.getLogger(__name__)
+
+DEFAULT_TIMEOUT_MS = 10_000
+_ALWAYS_SENT_HEADERS = frozenset(
+    {b"host", b"authorization", b"cookie", b"accept", b"traceparent", b"forwarded"}
+    | {b"x-forwarded-for", b"x-forwarded-port", b"x-forwarded-proto"}
+)
+"""User-Agent is not among them, because oauth2-proxy can be configured to return 200 to that of a health check."""
+UNAVAILABLE_PROBLEM = Problem(Code.UNAVAILABLE, "the authorization server is unavailable: retry later")
+
+
+class Approval(NamedTuple):
+    """The authorization server's permission for a request."""
+
+    request_headers: Headers
+    """The headers to forward to the backend."""
+    cookies: Headers
+    """The server's `Set-Cookie` headers for the client, with which it refreshes a session."""
+
+
+class ExternalAuthorizer:
+    """Builds the authorization requests of one `externalAuth` section, and interprets their responses."""
+
+    def __init__(self, config: ExternalAuth) -> None:
+        self.backend = config.backend_ref.name
+        self._config = config
+        self._is_failing = False
+        self._sent_headers = _ALWAYS_SENT_HEADERS.union(name.lower().encode() for name in config.http.allowed_headers)
+        self._copied_headers = frozenset(name.lower().encode() for name in config.http.allowed_response_headers)
+
+    def build_call(self, method: bytes, target: bytes, headers: Headers, proto: bytes) -> Call:
+        """Build the authorization request for a client's request, whose body is not sent.
+
+        Args:
+            method: The client's method.
+            target: The client's path and query, before any rewrite.
+            headers: The client's headers, with the forwarding headers set.
+            proto: The client's scheme.
+        """
+        http, host = self._config.http, get_header(headers, b"host") or b"localhost"
+        # A trusted load balancer may pass on a client's X-Forwarded-Host, but the route was selected by Host.
+        generated = {
+            b"host": host,
+            b"x-forwarded-host": host,
+            b"x-forwarded-method": method,
+            b"x-forwarded-uri": target,
+            b"x-original-method": method,
+            b"x-original-url": b"%b://%b%b" % (b"https" if proto == b"https" else b"http", host, target),
+        }
+        names = self._sent_headers - generated.keys()
+        headers = [*generated.items(), *(pair for pair in headers if pair[0].lower() in names)]
+        target = http.path_override.encode() if http.path_override else http.path.rstrip("/").encode() + target
+        address, timeout_ms = Address(self.backend.service), self._config.timeout or DEFAULT_TIMEOUT_MS
+        return Call(address, method.decode(), target, headers, b"", timeout_ms, None, "external-auth")
+
+    def decide(self, response: HttpResponse, request_headers: Headers) -> Approval | HttpResponse:
+        """Return the approval if the server's response is 2xx, and otherwise the response for the client."""
+        error_code = get_error_code(response)
+        was_failing, self._is_failing = self._is_failing, bool(error_code) or not 200 <= response.status < 500
+        if self._is_failing:
+            if not was_failing:
+                cause = json.loads(response.body)["detail"] if error_code else f"it returned status {response.status}"
+                logger.warning("authorization by %s failed: %s; rejecting requests", self.backend, cause)
+            return UNAVAILABLE_PROBLEM.as_response()
+        if response.status >= 300:
+            return response._replace(headers=strip_internal_headers(response.headers))
+        headers = [pair for pair in request_headers if pair[0].lower() not in self._copied_headers]
+        headers += [pair for pair in response.headers if pair[0].lower() in self._copied_headers]
+        return Approval(headers, [pair for pair in response.headers if pair[0].lower() == b"set-cookie"])

@@ -1,0 +1,231 @@
+"""Attaches GatewayPolicies to the rules of HTTPRoutes and Ingresses (direct policy attachment, GEP-713).
+
+A policy that cannot be applied closes its targets, because it may be all that protects them.
+"""
+
+from base64 import b64decode
+from collections.abc import Iterator, Sequence
+from dataclasses import dataclass, field
+from pathlib import Path
+from typing import Any
+
+from pydantic import ValidationError
+
+from meshq.formats.yaml_file import YamlDocument
+from meshq.gateway.access import AccessGuardFactory
+from meshq.gateway.config.access import AttachedAccess, ExternalAuth, to_identity_headers
+from meshq.gateway.config.fields import BackendName, ServicePort
+from meshq.gateway.config.loader import find_empty_values
+from meshq.gateway.config.model import KubernetesSettings
+from meshq.gateway.config.policy import GatewayPolicySpec, PolicyAccess
+from meshq.gateway.config.routes import ResponseMode, Rule
+from meshq.gateway.kube.backends import BackendResolver
+from meshq.gateway.kube.objects import (
+    ACCEPTED_CONDITION,
+    CONTROLLER_NAME,
+    GATEWAY_API_GROUP,
+    MESH_API_GROUP,
+    POLICY_SECRET_TYPE,
+    Condition,
+    Kind,
+    ObjectSnapshot,
+    StatusUpdate,
+    check_unknown_fields,
+    rejected_condition,
+    serialize_conditions,
+)
+from meshq.kube.watch import KubeObject, get_namespaced_name
+
+JWKS_SECRET_KEY = "jwks.json"
+
+
+@dataclass(slots=True, eq=False)
+class _Attachment:
+    """One policy at one of its targets."""
+
+    policy_name: str
+    ref: KubeObject
+    settings: dict[str, Any]
+    """The `Rule` fields that the policy sets."""
+    error: Condition | None
+    """Why the policy cannot be applied to this target."""
+    rule_error: str = ""
+    """Why the policy cannot be applied to one of the target's rules. The other rules stay open."""
+    is_served: bool = False
+    """Whether the target exists and belongs to this gateway."""
+
+    @property
+    def section(self) -> str:
+        return self.ref.get("sectionName") or ""
+
+    def reject(self, reason: str, message: str) -> None:
+        self.error = self.error or rejected_condition(reason, message)
+
+
+@dataclass(slots=True)
+class RoutePolicies:
+    """The policies of one HTTPRoute or Ingress."""
+
+    attachments: list[_Attachment] = field(default_factory=list)
+
+    def apply(self, rule: Rule, rule_names: Sequence[str]) -> tuple[Rule, list[str]]:
+        """Return the rule with its policies' settings, and the errors for which it must be closed instead.
+
+        Args:
+            rule: A rule of the route.
+            rule_names: The names of all rules of the route.
+        """
+        settings: dict[str, Any] = {}
+        errors, mode_source = list[str](), None
+        for attachment in sorted(self.attachments, key=lambda item: item.section):  # a rule's own policies come last
+            if attachment.section and attachment.section not in rule_names:  # any rule may be the intended one
+                attachment.reject("TargetNotFound", f"the route has no rule with the name {attachment.section}")
+            elif attachment.section not in ("", rule.name):
+                continue
+            if attachment.error is not None and not errors:  # each policy's own status has the other errors
+                errors.append(f"GatewayPolicy {attachment.policy_name} cannot be applied: {attachment.error.message}")
+            settings |= attachment.settings
+            mode_source = attachment if "mode" in attachment.settings else mode_source
+        outside = [ref.name for ref in rule.backend_refs or () if isinstance(ref.name, ServicePort)]
+        if outside and mode_source is not None and settings["mode"] is ResponseMode.ASYNC:
+            mode_source.rule_error = f"`mode: async` needs a queue, but Service {outside[0]} is not in the mesh"
+            errors.append(f"GatewayPolicy {mode_source.policy_name} cannot be applied: {mode_source.rule_error}")
+        return rule.model_copy(update=settings), errors
+
+    def mark_served(self) -> None:
+        for attachment in self.attachments:
+            attachment.is_served = True
+
+
+class PolicyIndex:
+    """Validates all GatewayPolicies, resolves their references, and indexes them by target.
+
+    Args:
+        objects: The cluster's objects.
+        backend_resolver: Resolves the authorization servers.
+        settings: The `kubernetes` section of the gateway configuration.
+        max_body_bytes: The highest `maxBody` that the gateway can serve.
+    """
+
+    def __init__(
+        self,
+        objects: ObjectSnapshot,
+        backend_resolver: BackendResolver,
+        settings: KubernetesSettings,
+        max_body_bytes: int,
+    ) -> None:
+        self._http_jwks_urls = settings.http_jwks_urls
+        self._objects = objects
+        self._backend_resolver = backend_resolver
+        self._max_body_bytes = max_body_bytes
+        self._by_target: dict[tuple[str, str, str], RoutePolicies] = {}
+        self._key_owners: dict[tuple[str, ...], str] = {}
+        """The oldest policy that sets a key, by target, section and key."""
+        self.identity_headers: set[tuple[str, bytes]] = set()
+        """The identity headers of all policies, including the invalid ones, as (namespace, lower-case name)."""
+        self._policies = [(policy, list(self._attach(policy))) for policy in objects.list_objects(Kind.POLICY)]
+
+    def get(self, kind: str, route: KubeObject) -> RoutePolicies:
+        return self._by_target.get((kind, *get_namespaced_name(route)), RoutePolicies())
+
+    def _attach(self, policy: KubeObject) -> Iterator[_Attachment]:
+        namespace, name = get_namespaced_name(policy)
+        try:
+            settings, error = self._parse(policy), None
+        except Exception as cause:  # noqa: BLE001 - one namespace's policy must not stop the updates of all routes
+            settings, error = {}, rejected_condition("Invalid", str(cause))
+        self.identity_headers.update((namespace, header) for header in _list_identity_headers(policy["spec"]))
+        for ref in policy["spec"]["targetRefs"]:
+            attachment, target = _Attachment(name, ref, settings, error), (ref["kind"], namespace, ref["name"])
+            for key in settings:
+                if (owner := self._key_owners.setdefault((*target, attachment.section, key), name)) != name:
+                    attachment.reject(
+                        "Conflicted", f"GatewayPolicy {owner} sets the same key for this target: merge the two"
+                    )
+            self._by_target.setdefault(target, RoutePolicies()).attachments.append(attachment)
+            yield attachment
+
+    def _parse(self, policy: KubeObject) -> dict[str, Any]:
+        """Return the `Rule` fields that a policy sets. Raises ValueError."""
+        document = YamlDocument({"spec": policy["spec"]})
+        problems = [document.error_at(*problem) for problem in find_empty_values(policy["spec"], ("spec",))]
+        try:
+            spec = GatewayPolicySpec.model_validate(policy["spec"])
+        except ValidationError as error:
+            problems += document.convert_errors(error, ("spec",))
+        errors = check_unknown_fields(policy, "metadata spec status", "GatewayPolicy")
+        if errors := errors + [f"{problem.location}: {problem.message}" for problem in problems]:
+            raise ValueError("; ".join(errors))
+        if spec.max_body is not None and spec.max_body > self._max_body_bytes:
+            raise ValueError(f"spec.maxBody exceeds the gateway's MESHQ_MAX_STREAM_BODY ({self._max_body_bytes} bytes)")
+        access = None if spec.access is None else self._resolve_access(spec.access, *get_namespaced_name(policy))
+        settings = {"access": access, "mode": spec.mode, "max_body": spec.max_body}
+        if not (settings := {key: value for key, value in settings.items() if value is not None}):
+            raise ValueError("the policy has no effect: set access, mode or maxBody")
+        return settings
+
+    def _resolve_access(self, access: PolicyAccess, namespace: str, name: str) -> AttachedAccess:
+        fields: dict[str, Any] = dict(access)
+        if access.clients is not None:
+            keys = self._read_secret(namespace, str(access.clients))
+            fields["clients_document"] = b"".join(
+                b"%b: %b\n" % (key.encode(), keys[key].strip()) for key in sorted(keys)
+            )
+        if (
+            access.tokens
+            and access.tokens.jwks.startswith("http://")
+            and access.tokens.jwks not in self._http_jwks_urls
+        ):
+            raise ValueError(
+                f"{access.tokens.jwks} is plain HTTP: ask an operator to add it to the gateway's httpJwksUrls"
+            )
+        if access.tokens is not None and not access.tokens.is_remote:
+            fields["jwks_document"] = self._read_secret(namespace, access.tokens.jwks).get(JWKS_SECRET_KEY)
+            if fields["jwks_document"] is None:
+                raise ValueError(f"Secret {access.tokens.jwks} has no key {JWKS_SECRET_KEY}")
+        if (auth := access.external_auth) is not None:
+            referrer = MESH_API_GROUP, "GatewayPolicy"
+            backend, problem = self._backend_resolver.resolve(dict(auth.backend_ref), namespace, referrer)
+            # A server that is merely not running yet gives 503, and so does not close the route.
+            if problem is not None and not (isinstance(backend, str) or backend in self._backend_resolver.endpoints):
+                raise ValueError(f"spec.access.externalAuth.backendRef: {problem.message}")
+            backend_ref = BackendName.model_validate({"name": backend})
+            fields["external_auth"] = ExternalAuth.model_construct(**dict(auth, backend_ref=backend_ref))
+        attached = AttachedAccess.model_construct(namespace=namespace, policy_name=name, **fields)
+        AccessGuardFactory(float).create(attached, name, Path())  # validates the contents of the Secrets
+        return attached
+
+    def _read_secret(self, namespace: str, name: str) -> dict[str, bytes]:
+        secret = self._objects.get(Kind.POLICY_SECRET, namespace, name)
+        if secret is None:
+            raise ValueError(f"there is no Secret {name} of type {POLICY_SECRET_TYPE} in {namespace}")
+        return {key: b64decode(value or "") for key, value in (secret.get("data") or {}).items()}
+
+    def build_statuses(self, now: str) -> Iterator[StatusUpdate]:
+        """Yield each policy's status, with one ancestor for each target. Call this after translating the routes."""
+        for policy, attachments in self._policies:
+            current, ancestors = (policy.get("status") or {}).get("ancestors") or (), list[KubeObject]()
+            for attachment in attachments:
+                kind, name = attachment.ref["kind"], attachment.ref["name"]
+                if attachment.rule_error:
+                    attachment.reject("Invalid", attachment.rule_error)
+                if not attachment.is_served:
+                    attachment.reject("TargetNotFound", f"this gateway serves no {kind} {name} in this namespace")
+                ref = {"group": GATEWAY_API_GROUP if kind == "HTTPRoute" else "networking.k8s.io", "kind": kind}
+                ref |= {"name": name, **({"sectionName": attachment.section} if attachment.section else {})}
+                previous = next((entry.get("conditions") for entry in current if entry.get("ancestorRef") == ref), None)
+                conditions = serialize_conditions([attachment.error or ACCEPTED_CONDITION], policy, previous or (), now)
+                ancestors.append({"ancestorRef": ref, "controllerName": CONTROLLER_NAME, "conditions": conditions})
+            # `kubectl get` shows only the first ancestor.
+            ancestors.sort(key=lambda entry: entry["conditions"][0]["status"] == "True")
+            yield StatusUpdate(Kind.POLICY, policy, {"ancestors": ancestors})
+
+
+def _list_identity_headers(spec: KubeObject) -> frozenset[bytes]:
+    """Return the identity headers of an unvalidated spec. The app trusts them on other routes even while this one is closed."""
+    access = spec.get("access") or {}
+    claims, http = (
+        (access.get("tokens") or {}).get("claims") or {},
+        (access.get("externalAuth") or {}).get("http") or {},
+    )
+    return to_identity_headers("clients" in access, [*claims.values(), *(http.get("allowedResponseHeaders") or ())])

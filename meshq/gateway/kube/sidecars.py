@@ -1,0 +1,85 @@
+"""Decides from Kubernetes objects whether the pods of a Service have, or will get, sidecars.
+
+A direct request to such a pod would bypass the service's `allow` list, so a doubtful case counts as having sidecars.
+"""
+
+from enum import Enum, auto
+
+from meshq.gateway.kube.objects import WORKLOAD_KINDS, Kind, ObjectSnapshot, get_annotations, get_labels
+from meshq.kube.pod import SIDECAR_CONTAINER, is_disabled, is_injected
+from meshq.kube.sidecar_config import ACME_SOLVER_LABEL, INJECT_METADATA_KEY, SKIPPED_ANNOTATION, asks_for_mesh
+from meshq.kube.watch import KubeObject, get_namespaced_name
+
+
+class Injection(Enum):
+    """Whether a pod gets a sidecar."""
+
+    ENABLED = auto()  # it has one, or requests one
+    DISABLED = auto()
+    SKIPPED = auto()  # the injector finds the pod unsuitable
+    BY_NAMESPACE = auto()
+
+
+def summarize_pod(obj: KubeObject) -> KubeObject:
+    """Reduce a pod, or a workload's pod template, to its name, labels, `ips` and `injection`."""
+    template, status = (obj.get("spec") or {}).get("template") or obj, obj.get("status") or {}
+    pod = {"metadata": template.get("metadata") or {}, "spec": template.get("spec") or {}}
+    namespace, name = get_namespaced_name(obj)
+    return {
+        "metadata": {"namespace": namespace, "name": name, "labels": get_labels(pod)},
+        "ips": {status.get("podIP"), *(entry["ip"] for entry in status.get("podIPs") or ())} - {None},
+        "injection": _classify(pod),
+    }
+
+
+def _classify(pod: dict[str, KubeObject]) -> Injection:
+    containers = [*(pod["spec"].get("initContainers") or ()), *(pod["spec"].get("containers") or ())]
+    if is_injected(pod) or any(map(_is_sidecar, containers)):
+        return Injection.ENABLED
+    if is_disabled(pod):
+        return Injection.DISABLED
+    if asks_for_mesh(pod):
+        return Injection.ENABLED
+    is_skipped = SKIPPED_ANNOTATION in get_annotations(pod) or ACME_SOLVER_LABEL in get_labels(pod)
+    return Injection.SKIPPED if is_skipped else Injection.BY_NAMESPACE
+
+
+def _is_sidecar(container: KubeObject) -> bool:
+    """Recognize an injected sidecar, and one that was added to the manifest by hand."""
+    return (
+        container.get("name") == SIDECAR_CONTAINER
+        or any("meshq-sidecar" in text for text in (container.get("image") or "", *(container.get("command") or ())))
+        or any(variable["name"] in ("MESHQ_SERVICE", "MESHQ_CONFIG") for variable in container.get("env") or ())
+    )
+
+
+def list_selected(service: KubeObject, objects: ObjectSnapshot, *kinds: Kind) -> list[KubeObject]:
+    """Return the summaries of the pods or pod templates that a Service selects."""
+    namespace, selector = get_namespaced_name(service)[0], service["spec"].get("selector")
+    return [pod for kind in kinds for pod in objects.find(kind, namespace, selector)] if selector else []
+
+
+def find_sidecar_evidence(service: KubeObject, objects: ObjectSnapshot) -> str:
+    """Return the reason why a Service belongs to the mesh, or an empty string if no object indicates that."""
+    namespace, name = get_namespaced_name(service)
+    if objects.get(Kind.MESH_SERVICE, namespace, name) is not None:
+        return f"there is a MeshService {name}"
+    if not (selector := service["spec"].get("selector")):
+        return ""
+    current = {pod["injection"] for pod in list_selected(service, objects, Kind.POD)}
+    future = {template["injection"] for template in list_selected(service, objects, *WORKLOAD_KINDS)}
+    if Injection.SKIPPED in current:  # the injector records this in the pods, but not in their template
+        future.discard(Injection.BY_NAMESPACE)
+    # Even without a pod or a workload, the selector shows some labels of the future pods.
+    injections = current | future or {_classify({"metadata": {"labels": selector}, "spec": {}})}
+    if Injection.ENABLED in injections:
+        return "its pods have or request sidecars"
+    namespace_object = objects.get(Kind.NAMESPACE, "", namespace)
+    if namespace_object is None:
+        return f"namespace {namespace} is not known yet"
+    namespace_settings = {**get_annotations(namespace_object), **objects.get_namespace_labels(namespace)}
+    if namespace_settings.get(INJECT_METADATA_KEY) == "enabled" and Injection.BY_NAMESPACE in injections:
+        return (
+            f"namespace {namespace} has injection enabled, and the pods lack the label {INJECT_METADATA_KEY}=disabled"
+        )
+    return ""

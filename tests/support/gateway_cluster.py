@@ -1,0 +1,130 @@
+"""A gateway that reads Kubernetes objects from memory, where endpoints may have loopback addresses."""
+
+import asyncio
+import json
+from collections import defaultdict
+from collections.abc import AsyncIterator, Callable
+from itertools import count
+from pathlib import Path
+from typing import Any
+from unittest.mock import patch
+
+import yaml
+
+from meshq.adapters.http.server import Limits
+from meshq.adapters.kubernetes import ServiceAccount
+from meshq.core.http import HttpRequest, HttpResponse
+from meshq.gateway.kube.objects import Kind
+from meshq.interfaces import HttpExchange, HttpHandler
+from tests.support.fakes.doubles import until
+from tests.support.gateway import RunningGateway, poll_until
+from tests.support.http_tools import running_server
+
+
+class RecordingApp:
+    """Records its requests, and returns `response` unless that is None."""
+
+    def __init__(self, body: bytes = b"") -> None:
+        self.response: HttpResponse | None = HttpResponse(200, [], body)
+        self.requests: list[HttpRequest] = []
+
+    def __call__(self, exchange: HttpExchange) -> None:
+        self.requests.append(exchange.request)
+        if self.response is not None:
+            exchange.respond(self.response)
+
+    @property
+    def headers(self) -> dict[str, str]:
+        """The headers of the latest request, by lower-case name. Repeated values are joined."""
+        values = defaultdict(list)
+        for name, value in self.requests[-1].headers:
+            values[name.decode().lower()].append(value.decode())
+        return {name: ", ".join(items) for name, items in values.items()}
+
+
+class MemoryApi:
+    """Implements the gateway's `KubernetesApi`."""
+
+    def __init__(self) -> None:
+        self._objects = defaultdict[str, dict[tuple[str, str], Any]](dict)
+        self._events = defaultdict[str, asyncio.Queue[tuple[str, Any]]](asyncio.Queue)
+        self._versions = count(1)
+        self.reports: dict[str, str] = {}
+        """The latest status or Event of each object, by `plural/name`."""
+
+    def put(self, kind: Kind, name: str, text: str = "{}") -> None:
+        """Create or replace an object. `name` is `namespace/name`, or a name in `shop`; `text` is YAML."""
+        namespace, name = name.split("/") if "/" in name else ("shop", name)
+        obj, version = yaml.safe_load(text), str(next(self._versions))
+        obj.setdefault("metadata", {}).update(namespace=namespace, name=name, uid=name, resourceVersion=version)
+        self._objects[kind.value][namespace, name] = obj
+        self._events[kind.value].put_nowait(("MODIFIED", obj))
+
+    async def list_objects(self, path: str, select: Callable[[Any], Any] = dict) -> tuple[list[Any], str]:
+        self._events.pop(path, None)
+        return [select(obj) for obj in self._objects[path].values()], "1"
+
+    async def watch(self, path: str, version: str) -> AsyncIterator[tuple[str, Any]]:
+        while True:
+            yield await self._events[path].get()
+
+    async def set_status(self, path: str, version: str, status: Any) -> None:
+        self.reports["/".join(path.split("/")[-2:])] = json.dumps(status)
+
+    async def create_warning_event(self, ingress: Any, message: str) -> None:
+        self.reports[f"events/{ingress['metadata']['name']}"] = message
+
+    async def close(self) -> None: ...
+
+
+class ClusterGateway(RunningGateway):
+    """A gateway with the Gateway `infra/edge` for `shop.example`. `settings` are keys of its `kubernetes` section."""
+
+    def __init__(self, folder: Path, settings: str = "") -> None:
+        super().__init__(
+            folder, f"kubernetes: {{service: infra/gateway, {settings}}}", ServiceAccount("", folder, folder)
+        )
+        self.api = MemoryApi()
+        self.put = self.api.put
+        listener = (
+            "{name: http, port: 80, protocol: HTTP, hostname: shop.example, allowedRoutes: {namespaces: {from: All}}}"
+        )
+        self.put(Kind.NAMESPACE, "/shop")
+        self.put(Kind.NAMESPACE, "/other")
+        self.put(Kind.SERVICE, "infra/gateway", f"spec: {{ports: [{{port: 80, targetPort: {self.port}}}]}}")
+        self.put(Kind.GATEWAY_CLASS, "/meshq", "spec: {controllerName: meshq.io/gateway}")
+        self.put(Kind.GATEWAY, "infra/edge", f"spec: {{gatewayClassName: meshq, listeners: [{listener}]}}")
+
+    async def _start(self) -> None:
+        with patch("meshq.adapters.kubernetes.KubernetesClient", return_value=self.api):
+            await super()._start()
+
+    def put_route(self, name: str, *rules: str) -> None:
+        parent = "{name: edge, namespace: infra}"
+        self.put(Kind.HTTP_ROUTE, name, f"spec: {{parentRefs: [{parent}], rules: [{', '.join(rules)}]}}")
+
+    def put_endpoint(self, service: str, port: int, endpoint: str = "{addresses: [127.0.0.1]}") -> None:
+        text = f"""
+        metadata: {{labels: {{kubernetes.io/service-name: {service.rpartition("/")[2]}}}}}
+        addressType: IPv4
+        ports: [{{name: metrics, port: 1}}, {{name: http, port: {port}}}]
+        endpoints: [{endpoint}]
+        """
+        self.put(Kind.ENDPOINT_SLICE, f"{service}-{port}", text)
+
+    async def start_outside(self, service: str, handler: HttpHandler) -> int:
+        """Start an endpoint of a Service without sidecars, and return its port."""
+        _, port = await self._stack.enter_async_context(running_server(handler, Limits(max_stream_body=2**30)))
+        ports = "[{name: metrics, port: 9090}, {name: http, port: 80}]"
+        self.put(Kind.SERVICE, service, f"spec: {{selector: {{app: {service.rpartition('/')[2]}}}, ports: {ports}}}")
+        self.put_endpoint(service, port)
+        return port
+
+    async def wait_for_status(self, status: int, head: str = "GET /") -> None:
+        async def has_status() -> bool:
+            return (await self.request(head)).status == status
+
+        await poll_until(has_status)
+
+    async def wait_for_report(self, name: str, text: str) -> None:
+        await until(lambda: text in self.api.reports.get(name, ""))
