@@ -23,6 +23,7 @@ data:
           command: [meshq, gateway, --config, /etc/meshq-gateway/gateway.yaml]
           env:
             - {name: MESHQ_CONFIG, value: /etc/meshq/sidecar.yaml}
+            - {name: XDG_CACHE_HOME, value: /var/cache}
             {{- include "meshq.caEnv" . | indent 12 }}
             {{- range .Values.gateway.env }}
             - {{ toJson . }}
@@ -37,6 +38,7 @@ data:
           resources: {{ toJson .Values.gateway.resources }}
           volumeMounts:
             - {name: settings, mountPath: /etc/meshq, readOnly: true}
+            - {name: cache, mountPath: /var/cache}
             - {name: config, mountPath: /etc/meshq-gateway, readOnly: true}
             {{- if .Values.gateway.tlsSecret }}
             - {name: tls, mountPath: /etc/meshq-tls, readOnly: true}
@@ -45,6 +47,8 @@ data:
       volumes:
         - name: settings
           secret: {secretName: meshq-gateway}
+        - name: cache # the registry snapshot, for a restart while Redis is unavailable
+          emptyDir: {medium: Memory, sizeLimit: 64Mi}
         - name: config
           configMap: {name: meshq-gateway}
         {{- if .Values.gateway.tlsSecret }}
