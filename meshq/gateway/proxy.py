@@ -215,9 +215,8 @@ class GatewayProxy:
     ) -> None:
         """Query the authorization server. `on_decision` gets its approval or a rejection, unless the client has left."""
         request, destination = exchange.request, self._backend_client.resolve(authorizer.backend)
-        if (
-            sum(name.lower() == b"authorization" for name, _ in forwarding.headers) > 1
-        ):  # the app may read the unchecked one
+        # The server might check one of two credentials, and the app read the other.
+        if sum(name.lower() == b"authorization" for name, _ in forwarding.headers) > 1:
             on_decision(Problem(Code.BAD_HEADER, "the request has more than one Authorization header").as_response())
             return
         if destination is None:
