@@ -6,6 +6,7 @@ docs/internals/fast-path.md describes the protocol.
 """
 
 import asyncio
+import math
 import random
 from collections.abc import Callable
 from dataclasses import dataclass, field
@@ -15,7 +16,13 @@ from meshq.core.errors import Problem
 from meshq.core.names import parse_topic
 from meshq.core.protocol.message import PermitAction, PermitRecord
 from meshq.core.protocol.message_codec import encode
-from meshq.core.protocol.topology import CALLS_EXCHANGE, FAST_PATH_KIND, call_routing_key, fast_path_routing_key
+from meshq.core.protocol.topology import (
+    CALLS_EXCHANGE,
+    FAST_PATH_ID_SEPARATOR,
+    FAST_PATH_KIND,
+    call_routing_key,
+    fast_path_routing_key,
+)
 from meshq.core.registry.instances import InstanceState
 from meshq.core.traffic.limits import CALL_PREFETCH_FACTOR, MAX_BATCH_REPLIES, split_into_batches
 from meshq.interfaces import Publication
@@ -57,10 +64,13 @@ class _Target:
     idempotent_only_until: float = 0.0
     """Until when the instance gets only idempotent calls, because it has recently been silent."""
 
+    def get_silent_seconds(self, now: float) -> float:
+        return 0.0 if self.silent_since is None else now - self.silent_since
+
     def is_available(self, calls: list[PendingCall], now: float) -> bool:
         if now < self.backoff_until or len(self.calls) + len(calls) > self.capacity * CALL_PREFETCH_FACTOR:
             return False
-        silent_seconds = 0.0 if self.silent_since is None else now - self.silent_since
+        silent_seconds = self.get_silent_seconds(now)
         can_retry = all(call.permit is None for call in calls)
         if silent_seconds <= OVERDUE_SECONDS:
             return can_retry or now >= self.idempotent_only_until
@@ -70,7 +80,7 @@ class _Target:
 
     def record_sign_of_life(self, now: float) -> None:
         # A broker node that was frozen delivers old messages, whose sender may have died in the meantime.
-        if self.silent_since is not None and now - self.silent_since > 2 * OVERDUE_SECONDS:
+        if self.get_silent_seconds(now) > 2 * OVERDUE_SECONDS:
             self.idempotent_only_until = now + RETRY_SECONDS
         self.silent_since, self.missing_since = now if self.calls else None, None
 
@@ -116,7 +126,8 @@ class FastPath:
         self._sent_calls: dict[str, _SentCall] = {}
         self._message_count = 0
         self._inquiry_timer: asyncio.TimerHandle | None = None
-        self._recovering_until = 0.0
+        self._interrupted_at = -math.inf
+        """The latest time at which this sidecar could not send inquiries. Silence until then proves nothing."""
 
     def has_call(self, call_id: str) -> bool:
         return call_id in self._sent_calls
@@ -159,10 +170,14 @@ class FastPath:
     def forget(self, call_id: str, *, has_response: bool = False) -> None:
         """Stop following a call. `has_response` shows that its instance is alive."""
         sent_call = self._sent_calls.pop(call_id, None)
-        if sent_call is not None:
-            del sent_call.target.calls[call_id]
-            if has_response:
-                sent_call.target.record_sign_of_life(self._clock.monotonic())
+        if sent_call is None:
+            return
+        target, now = sent_call.target, self._clock.monotonic()
+        del target.calls[call_id]
+        if has_response:
+            target.record_sign_of_life(now)
+        elif not target.calls and target.get_silent_seconds(now) <= OVERDUE_SECONDS:
+            target.silent_since = None  # a cancelled call gets no reply, so the instance owes none
 
     def _select_target(self, calls: list[PendingCall], now: float) -> _Target | None:
         """Choose the less loaded of two random instances (Mitzenmacher, "The Power of Two Choices", 2001)."""
@@ -203,7 +218,8 @@ class FastPath:
     def _publish(self, target: _Target, body: bytes, expiration_ms: int) -> bool:
         """Publish to an instance. `on_unroutable` finds the instance and the message's number in the message ID."""
         self._message_count += 1
-        message_id, reply_to = f"{target.routing_key}#{self._message_count}", self._broker.reply_to
+        message_id = f"{target.routing_key}{FAST_PATH_ID_SEPARATOR}{self._message_count}"
+        reply_to = self._broker.reply_to
         publication = Publication(
             CALLS_EXCHANGE, target.routing_key, body, message_id, FAST_PATH_KIND, reply_to, expiration_ms
         )
@@ -213,7 +229,7 @@ class FastPath:
 
     def on_unroutable(self, message_id: str) -> bool:
         """Handle a message that the broker has returned. Return False if it was not sent on the fast path."""
-        routing_key, separator, number = message_id.partition("#")
+        routing_key, separator, number = message_id.partition(FAST_PATH_ID_SEPARATOR)
         target = self._targets.get(routing_key)
         if target is not None:
             now = self._clock.monotonic()
@@ -279,7 +295,7 @@ class FastPath:
 
     def on_connection_lost(self) -> None:
         """Give the instances time to reconnect, because they may have been using the same broker node."""
-        self._recovering_until = self._clock.monotonic() + RECOVERY_TIMEOUT_SECONDS
+        self._interrupted_at = self._clock.monotonic()
 
     def _schedule_inquiries(self) -> None:
         if self._inquiry_timer is None and self._sent_calls:
@@ -305,14 +321,17 @@ class FastPath:
         for target, records in inquiries.items():
             if self._sender.denials.find(CALLS_EXCHANGE, call_routing_key(target.topic)) is None:
                 for batch in split_into_batches(records, len, MAX_BATCH_REPLIES):
-                    self._publish(target, b"".join(batch), int(RETRY_SECONDS * 1000))
+                    if not self._publish(target, b"".join(batch), int(RETRY_SECONDS * 1000)):
+                        self._interrupted_at = now
 
     def _is_lost(self, pending_call: PendingCall, sent_call: _SentCall, now: float) -> bool:
         silent_seconds, missing_since = now - sent_call.heard_at, sent_call.target.missing_since
         if pending_call.permit is None:
-            return silent_seconds >= RETRY_SECONDS
+            return min(silent_seconds, now - self._interrupted_at) >= RETRY_SECONDS
+        if now - self._interrupted_at < RECOVERY_TIMEOUT_SECONDS:
+            return False
         is_missing = missing_since is not None and now - missing_since >= MISSING_QUEUE_SECONDS
-        return now >= self._recovering_until and (is_missing or silent_seconds >= SILENCE_SECONDS)
+        return is_missing or silent_seconds >= SILENCE_SECONDS
 
     def _give_up(self, pending_call: PendingCall) -> None:
         self.forget(pending_call.id)

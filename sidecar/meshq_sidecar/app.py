@@ -637,6 +637,7 @@ class Sidecar:
         await self._passthrough_proxy.close()
         self.request_reply_pipeline.stream_endpoint.reset_all("the instance stopped before the call had finished")
         await self._link_pool.close()
+        await self.request_reply_pipeline.close()
         await self.durable_pipeline.close()
         await self._idempotency_guard.close()
         await self._result_writer.close()

@@ -19,6 +19,8 @@ RETURN_EXCHANGE = "meshq.return"
 LOST_QUEUE = "meshq.lost"
 FAST_PATH_KIND = "fast-path"
 """The AMQP `type` of a message to a `fast_path_routing_key`. It is published at once, and never confirmed or resent."""
+FAST_PATH_ID_SEPARATOR = "#"
+"""The ID of such a message is its routing key, this character and a number. No other message ID contains it."""
 CONSUMER_TAG = "meshq"
 """The consumer tag of every sidecar consumer. It can be constant because each consumer has its own channel."""
 
@@ -88,7 +90,10 @@ def inbox_routing_key(service: str, inbox: int) -> str:
 
 
 def fast_path_routing_key(topic: str, inbox: int) -> str:
-    """Return the routing key on the calls exchange for fast-path calls to one instance, like `inbox_routing_key`."""
+    """Return the routing key on the calls exchange for fast-path calls to one instance.
+
+    It has the same form as `inbox_routing_key`, and for major version 0 the two are equal.
+    """
     return partition_routing_key(topic, max(inbox, PARTITION_COUNT))
 
 

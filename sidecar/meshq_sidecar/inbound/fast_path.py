@@ -9,8 +9,10 @@ import math
 from collections.abc import Callable, Collection
 
 from meshq.core.diagnostics.journal import get_sent_ms
+from meshq.core.names import parse_topic
 from meshq.core.registry.instances import LIVE_STATES
 from meshq.core.traffic.limits import CALL_PREFETCH_FACTOR
+from meshq.tasks import BackgroundTasks
 from meshq_sidecar.inbound.job import Job
 from meshq_sidecar.inbound.pipeline import InboundContext
 
@@ -41,6 +43,7 @@ class FastPathGate:
         on_overdue: Callable[[list[Job]], None],
         on_stall_change: Callable[[], None],
     ) -> None:
+        self._broker = context.broker
         self._clock = context.clock
         self._snapshots = context.snapshots
         self._service = context.identity.service
@@ -56,6 +59,11 @@ class FastPathGate:
         self._stalls: list[float] = []
         """When the current stall began, if there is one. As a queue of the limiter, it reports the next free slot."""
         self._limiter.add_source(self._end_stall, self._stalls)
+        self._next_stall_check_at = -math.inf
+        self._tasks = BackgroundTasks()
+
+    async def close(self) -> None:
+        await self._tasks.close()
 
     @property
     def is_stalled(self) -> bool:
@@ -96,15 +104,33 @@ class FastPathGate:
         cutoff = now - MAX_WAIT_SECONDS / 2
         if overdue_jobs := [job for job in self._waiting_jobs if job in self.jobs and job.received_at <= cutoff]:
             self._on_overdue(overdue_jobs)
-        is_stuck = not self._limiter.has_capacity and now - self._last_started_at >= STALL_SECONDS
-        if is_stuck and self.jobs and self._waiting_jobs and not self._stalls and self._has_other_instances():
-            self._stalls.append(now)
-            self._on_stall_change()
+        if now >= self._next_stall_check_at and (queues := self._find_blocked_queues()):
+            self._next_stall_check_at = math.inf
+            self._tasks.start(self._stall_unless_backlogged(queues), "check the shared queue for a backlog")
         self.on_waiting()
 
-    def _has_other_instances(self) -> bool:
+    def _find_blocked_queues(self) -> list[str]:
+        """Return the shared queues whose calls are stuck behind fast-path calls here, and that have other consumers."""
+        is_stuck = not self._limiter.has_capacity and self._clock.monotonic() - self._last_started_at >= STALL_SECONDS
+        if not is_stuck or not self.jobs or self._stalls:
+            return []
+        sources = {(job.source.queue, job.source.topic) for job in self._waiting_jobs}
+        return [queue for queue, topic in sources if self._has_other_instances(topic)]
+
+    def _has_other_instances(self, topic: str) -> bool:
         service = self._snapshots.snapshot.services.get(self._service)
-        return service is not None and sum(instance.state in LIVE_STATES for instance in service.instances) > 1
+        instances = [] if service is None else service.get_instances(parse_topic(topic)[1])
+        return sum(instance.state in LIVE_STATES for instance in instances) > 1
+
+    async def _stall_unless_backlogged(self, queues: list[str]) -> None:
+        """With a backlog no instance is idle, and requeueing would only move the oldest calls to its end."""
+        try:
+            has_backlog = any(stats.ready for stats in await self._broker.stats(queues))
+        finally:
+            self._next_stall_check_at = self._clock.monotonic() + STALL_SECONDS
+        if not has_backlog and self._find_blocked_queues():
+            self._stalls.append(self._clock.monotonic())
+            self._on_stall_change()
 
     def _end_stall(self) -> bool:
         self._stalls.clear()

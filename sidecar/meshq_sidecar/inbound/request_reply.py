@@ -169,6 +169,9 @@ class RequestReplyPipeline(InboundPipeline[Job, SettlementDecision]):
         self._is_app_ready = False
         self._stop_consuming()
 
+    async def close(self) -> None:
+        await self._fast_path.close()
+
     def set_prefetch(self, prefetch: int) -> None:
         """Change the prefetch of each queue, and requeue fetched calls that exceed it. 0 stops consuming."""
         max_open = self._app_client.limiter.max_open
@@ -507,7 +510,8 @@ class RequestReplyPipeline(InboundPipeline[Job, SettlementDecision]):
         caller = topology.parse_reply_service(delivery.reply_to)
         sender = self._identify_sender(Request("", "", b"", [], None, caller), delivery)
         if reply_to := sender.authorize_reply_to(delivery.reply_to):
-            self._permit_holder.on_records(records, sender, reply_to, delivery.published_to in self._fast_path_sources)
+            is_fast_path = topology.FAST_PATH_ID_SEPARATOR in delivery.message_id
+            self._permit_holder.on_records(records, sender, reply_to, is_fast_path)
 
     def _on_permit_granted(self, job: Job) -> None:
         self.caller_monitor.confirm(job)

@@ -15,8 +15,10 @@ from tests.support.harness import Harness, Pod
 SHARED_KEY = "orders.v1.call"
 
 
-async def start_mesh(harness: Harness, instance_count: int = 1, **settings: str) -> tuple[Pod, list[Pod]]:
-    instances = [await harness.start("orders", **settings) for _ in range(instance_count)]
+async def start_mesh(
+    harness: Harness, instance_count: int = 1, version: str = "1.0.0", **settings: str
+) -> tuple[Pod, list[Pod]]:
+    instances = [await harness.start("orders", version, **settings) for _ in range(instance_count)]
     shop = await harness.start_client("shop")
     await harness.set_route("orders", fastPath=True)
     await asyncio.sleep(1)  # an instance that has just begun to consume expects a backlog
@@ -38,11 +40,13 @@ async def test_call_bypasses_the_shared_queue_and_is_counted(harness: Harness, m
     request = await orders.app.next_request()
     await asyncio.sleep(30)  # a slow call is not mistaken for a lost one
     request.respond(201)
-    assert (await call).status == 201
+    response = await call
+    assert response.status == 201
     assert (request.headers["Meshq-Caller"], len(orders.app.requests), count_shared_calls(shop)) == ("shop", 1, 0)
     await asyncio.sleep(6)
     (row,) = (await harness.control("GET /v1/stats")).json()
     assert row["successRate"] == 1
+    assert "201" in (await harness.cli("trace", response.headers["Meshq-Message-Id"])).out
 
 
 async def test_ordered_and_durable_calls_use_their_queues(harness: Harness) -> None:
@@ -110,6 +114,60 @@ async def test_new_calls_do_not_overtake_a_backlog(harness: Harness) -> None:
     await asyncio.sleep(1)
     await shop.call("orders")
     assert count_shared_calls(shop) == 10
+
+
+async def test_prefetched_calls_keep_their_place_in_a_backlog(harness: Harness) -> None:
+    shop, instances = await start_mesh(harness, 2, MESHQ_APP_CONCURRENCY="1")
+    for instance in instances:
+        instance.app.respond_with(after=0.5)
+    calls = []
+    for number in range(30):
+        calls.append(shop.call("orders", f"GET /{number}"))
+        await asyncio.sleep(0.005)
+    await asyncio.gather(*calls[:6])
+    assert not any(call.done() for call in calls[20:])
+    await asyncio.gather(*calls)
+
+
+async def test_returned_post_starts_from_the_shared_queue_of_major_version_0(harness: Harness) -> None:
+    shop, (orders,) = await start_mesh(harness, version="0.1.0", MESHQ_APP_CONCURRENCY="1")
+    orders.app.respond_with(after=1)
+    shop.call("orders", "POST /")
+    await asyncio.sleep(0.7)  # the next call needs a start permit, because this one is slow
+    assert (await shop.call("orders", "POST /")).status == 200
+
+
+@pytest.mark.parametrize("method", ["PUT", "POST"])
+async def test_full_write_buffer_is_not_mistaken_for_a_lost_instance(harness: Harness, method: str) -> None:
+    shop, (orders,) = await start_mesh(harness)
+    call = shop.call("orders", f"{method} /", headers={"Meshq-Timeout": "1m"})
+    request = await orders.app.next_request()
+    with harness.faults.block_sends(shop):
+        await asyncio.sleep(SILENCE_SECONDS + 1)
+    await asyncio.sleep(1)
+    request.respond()
+    assert ((await call).status, len(orders.app.requests)) == (200, 1)
+
+
+async def test_client_disconnect_cancels_its_call_and_keeps_the_instance_in_use(harness: Harness) -> None:
+    shop, (orders,) = await start_mesh(harness)
+    call = shop.call("orders", "POST /")
+    await orders.app.next_request()
+    call.cancel()
+    await asyncio.sleep(2)
+    assert orders.app.in_flight == []
+    orders.app.respond_with()
+    assert ((await shop.call("orders", "POST /")).status, count_shared_calls(shop)) == (200, 0)
+
+
+async def test_idempotency_key_deduplicates_across_instances(harness: Harness) -> None:
+    shop, instances = await start_mesh(harness, 2, MESHQ_APP_CONCURRENCY="1")
+    for instance in instances:
+        instance.app.respond_with(after=1)
+    responses = await asyncio.gather(*(shop.call("orders", "POST /", headers={"Idempotency-Key": "a"}) for _ in "12"))
+    assert [response.status for response in responses] == [200, 200]
+    assert sum(len(instance.app.requests) for instance in instances) == 1
+    assert await shop.metric("meshq_fast_path_sent_total") == 2
 
 
 @pytest.mark.parametrize("event", ["pause", "drain", "exit", "app stop"])
