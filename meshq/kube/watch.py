@@ -61,6 +61,8 @@ class ObjectCache:
         self.objects: dict[NamespacedName, KubeObject] = {}
         self.is_listed = False
         """Whether `objects` is complete. It is False before the first listing, and while the CRD is not installed."""
+        self.is_failing = False
+        """Whether `run` has lost its watch, so that `objects` may be out of date."""
 
     async def refresh(self) -> str:
         """List the objects once, and return the list's resource version. Raises KubernetesApiError."""
@@ -68,7 +70,7 @@ class ObjectCache:
             self._path, lambda obj: (get_namespaced_name(obj), self._select(obj))
         )
         old, self.objects = self.objects, dict(items)
-        self.is_listed = bool(version)
+        self.is_listed, self.is_failing = bool(version), False
         if changed := [name for name in old.keys() | self.objects.keys() if old.get(name) != self.objects.get(name)]:
             self._on_change(changed)
         return version
@@ -95,5 +97,5 @@ class ObjectCache:
             except KubernetesApiError as error:
                 if str(error) != last_error:
                     logger.warning("Kubernetes watch failed: %s; keeping the last known objects and retrying", error)
-                last_error = str(error)
+                last_error, self.is_failing = str(error), True
                 await asyncio.sleep(RETRY_DELAY_SECONDS)

@@ -131,6 +131,8 @@ class KubernetesController:
             )
             for kind in Kind
         }
+        self._routes_and_policies: dict[Kind, dict[NamespacedName, KubeObject]] = {}
+        """These objects as of the latest reconciliation at which the policies were known."""
         self._reconcile_needed = asyncio.Event()
         """Set when the base configuration or an object that the routes depend on changes."""
         self._applied_config: LoadedConfig | None = None
@@ -186,12 +188,15 @@ class KubernetesController:
     # --- Reconciling --------------------------------------------------------------------------------------------------
 
     async def _reconcile_loop(self, get_replica_state: Callable[[], ReplicaState]) -> None:
-        reconciled_state, last_error = None, ""
+        reconciled_state, last_error, is_frozen = None, "", False
         while True:
             await wait_for_event(self._reconcile_needed, MESH_POLL_INTERVAL_SECONDS)
             await asyncio.sleep(DEBOUNCE_SECONDS)
             state = get_replica_state()
-            if state == reconciled_state and not self._reconcile_needed.is_set():
+            was_frozen, is_frozen = is_frozen, self._are_policies_unknown
+            if is_frozen and not was_frozen:
+                logger.warning("cannot read the GatewayPolicies; applying no route changes until that succeeds")
+            if state == reconciled_state and is_frozen == was_frozen and not self._reconcile_needed.is_set():
                 continue
             self._reconcile_needed.clear()
             reconciled_state = None  # forces a retry if reconciliation fails
@@ -212,12 +217,28 @@ class KubernetesController:
                 self._translation = translation if state.is_leader else None
                 self._write_needed.set()
 
+    @property
+    def _are_policies_unknown(self) -> bool:
+        """Whether the policy watch fails, or the CRD has vanished without its objects having been deleted."""
+        cache = self._caches[Kind.POLICY]
+        return cache.is_failing or (not cache.is_listed and bool(self._routes_and_policies.get(Kind.POLICY)))
+
+    def _take_snapshot(self) -> ObjectSnapshot:
+        """Return the cached objects. Routes stay as they were while their policies are unknown, so that none opens."""
+        objects = {kind: dict(cache.objects) for kind, cache in self._caches.items() if cache.is_listed}
+        if self._are_policies_unknown:
+            return ObjectSnapshot(objects | self._routes_and_policies)
+        self._routes_and_policies = {
+            kind: objects.get(kind, {}) for kind in (Kind.HTTP_ROUTE, Kind.INGRESS, Kind.POLICY)
+        }
+        return ObjectSnapshot(objects)
+
     async def _reconcile(self, state: ReplicaState) -> Translation:
         """Translate the cached objects and apply the result if it has changed. Raises InvalidSettingsError."""
         base_config, settings = self._base_config, self._base_config.config.kubernetes
         assert settings is not None
         self._applied_objects = None
-        objects = ObjectSnapshot({kind: dict(cache.objects) for kind, cache in self._caches.items() if cache.is_listed})
+        objects = self._take_snapshot()
         now = datetime.fromtimestamp(self._clock.mesh_ms() // 1000, UTC).strftime("%Y-%m-%dT%H:%M:%SZ")
         with TemporaryDirectory(prefix="meshq-", dir=TMPFS_DIR) as temp_dir:
             store_certificate = partial(_store_certificate, Path(temp_dir), self._is_valid_key_pair)

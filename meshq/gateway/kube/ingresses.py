@@ -210,7 +210,10 @@ def _build_routes(
         for rule in served_rules
         if rule.access and not rule.access.is_unrestricted
     ]
-    redirect_rules = [Rule(matches=rule.matches, filters=(_HTTPS_REDIRECT_FILTER,)) for rule in served_rules]
+    redirect_rules = [
+        rule if _is_acme_challenge(rule) else Rule(matches=rule.matches, filters=(_HTTPS_REDIRECT_FILTER,))
+        for rule in served_rules
+    ]
     # Even if this Ingress does not serve the host over HTTPS, another one may, possibly through a wildcard.
     wildcards = [f"*{host[dot.start() :]}" for dot in re.finditer(r"\.", host)]
     wildcard_listeners = [_listener_name(HTTPS_PORT, hostname) for hostname in (*wildcards, "")]
@@ -223,6 +226,11 @@ def _build_routes(
         if rule_group:
             name = "/".join(get_namespaced_name(ingress))
             yield HttpRoute(name=name, hostnames=(host,) if host else (), listeners=listeners, rules=tuple(rule_group))
+
+
+def _is_acme_challenge(rule: Rule) -> bool:
+    """Return whether the rule serves an HTTP-01 challenge (RFC 8555), which must work before there is a certificate."""
+    return all(match.path.value.startswith("/.well-known/acme-challenge/") for match in rule.matches)
 
 
 def _group_paths_by_host(spec: KubeObject) -> dict[str, list[KubeObject]]:

@@ -234,7 +234,8 @@ def serialize_conditions(
         now: RFC 3339 timestamp for conditions that change.
     """
     transition_times = {
-        (condition["type"], condition["status"]): condition["lastTransitionTime"] for condition in previous_conditions
+        (condition["type"], condition.get("status")): condition.get("lastTransitionTime", now)
+        for condition in previous_conditions
     }
     generation = obj["metadata"].get("generation", 0)
     managed_conditions = [

@@ -643,6 +643,12 @@ def test_ingress_with_force_ssl_redirect_is_never_served_over_plain_http() -> No
     assert (outcome(without_tls, "/"), "force-ssl-redirect" in dump_events_and_statuses(without_tls)) == (500, True)
 
 
+def test_acme_challenge_is_not_redirected_to_https() -> None:
+    path = "/.well-known/acme-challenge/token"
+    result = translate_yaml(ingress("site", path, {NGINX + "ssl-redirect": "true"}, tls=TLS))
+    assert outcome(result, path) == "orders"
+
+
 def test_client_certificate_annotation_blocks_all_ingresses_with_same_host() -> None:
     partners = ingress("partners", "/partners", {NGINX + "auth-tls-verify-client": "on"})
     result = translate_yaml(partners, ingress("api", "/api"), ingress("other", host="b.test"))
