@@ -184,9 +184,14 @@ def problem_response(
     header lets callers distinguish these errors from an app's.
     """
     body = {"type": PROBLEM_TYPE_PREFIX + code, "title": title, "status": status, "detail": detail, "code": code}
-    data = json.dumps(body | {"retryable": retryable, **extensions}, ensure_ascii=False).encode()
+    data = json.dumps(body | {"retryable": retryable, **extensions}, ensure_ascii=False).encode(errors="replace")
     headers = [(b"Content-Type", b"application/problem+json"), (b"Meshq-Error", code.encode())]
     return HttpResponse(status, headers, data)
+
+
+def internal_error_response() -> HttpResponse:
+    """Return the 500 response for an unhandled error in a handler. It reveals no details to the client."""
+    return problem_response(500, "Internal error", "internal error in meshq; see its log for details", "internal")
 
 
 def get_error_code(response: HttpResponse) -> str:

@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING, Any
 from weakref import WeakValueDictionary
 
 from meshq.core.errors import Code, Problem
-from meshq.core.http import Headers, HttpResponse, get_header, has_control_chars, problem_response
+from meshq.core.http import Headers, HttpResponse, get_header, problem_response
 from meshq.core.ip import get_client_id
 from meshq.extras import describe_missing_package
 from meshq.gateway.api_keys import parse_api_keys
@@ -25,7 +25,9 @@ if TYPE_CHECKING:
     from meshq.gateway.jwt_auth import JwksKeySet
 
 _CREDENTIAL_HEADERS = frozenset({b"authorization", b"x-api-key"})
-_SIMPLE_LIST_ITEM = re.compile(r"[^\s,\[][^,]*(?<!\s)")
+_UNSAFE_IN_HEADER = re.compile(r"\A\s|\s\Z|[\x00-\x1f\x7f\ud800-\udfff]")
+"""Matches a string that a header cannot carry unchanged."""
+_SIMPLE_LIST_ITEM = re.compile(r"[^,\[][^,]*")
 """A string that keeps its meaning in a comma-separated header, and that cannot be mistaken for a JSON array."""
 _NO_TOKEN = Problem(Code.DENIED, "none was sent")
 
@@ -81,16 +83,15 @@ class AccessGuard:
             self._identity_headers |= {b"x-forwarded-user"}
         self._rate_limit_claim = "sub" if access.rate is None else access.rate.claim
         self._client_limiter = self._address_limiter = self._status_url_limiter = None
+        get_limiter = RateLimiter if shared_limits is None else shared_limits.get_limiter
         if access.rate is not None:
-            self._client_limiter = RateLimiter(access.rate, location, f"access.rate of {name}", shared_limits)
+            self._client_limiter = get_limiter(access.rate, location, f"access.rate of {name}")
         if access.address_rate is not None:
             limit_name = f"access.addressRate of {name}"
-            self._address_limiter = RateLimiter(access.address_rate, location, limit_name, shared_limits)
+            self._address_limiter = get_limiter(access.address_rate, location, limit_name)
             # A separate limiter, so that a client that guesses keys on a status URL does not use up the limit for
             # ordinary requests from its address.
-            self._status_url_limiter = RateLimiter(
-                access.address_rate, f"{location} answers", limit_name, shared_limits
-            )
+            self._status_url_limiter = get_limiter(access.address_rate, f"{location} answers", limit_name)
         sources = (
             access.clients,
             access.tokens and (access.tokens.issuer, access.tokens.audiences),
@@ -110,6 +111,20 @@ class AccessGuard:
         # An authorization server may decide by host, so a result must not be available on a more permissive one.
         host = "" if self.authorizer is None else (get_header(headers, b"host") or b"").decode("latin-1").lower()
         return identity if isinstance(identity, HttpResponse) else f"{identity[0]} {self.auth_realm} {host}".strip()
+
+    def set_identity_headers(self, headers: Headers) -> Headers:
+        """Return a request's headers as `admit` would forward them, without checking addresses or rate limits."""
+        headers = self._strip_identity_headers(headers)
+        identity = self._authenticate(headers, "sub") if self._requires_credentials else None
+        return headers if identity is None or isinstance(identity, HttpResponse) else identity[1]
+
+    def _strip_identity_headers(self, headers: Headers) -> Headers:
+        names = self._identity_headers
+        return [pair for pair in headers if pair[0].lower() not in names] if names else headers
+
+    @property
+    def restricts_addresses(self) -> bool:
+        return self._is_allowed_address is not None
 
     def check_address(self, address: str) -> HttpResponse | None:
         """Return a 403 response if `access.networks` does not allow the client's IP address, otherwise None."""
@@ -146,9 +161,7 @@ class AccessGuard:
         """
         if (rejection := self.check_address(address)) is not None:
             return rejection
-        if self._identity_headers:
-            headers = [pair for pair in headers if pair[0].lower() not in self._identity_headers]
-        client_id = get_client_id(address)
+        headers, client_id = self._strip_identity_headers(headers), get_client_id(address)
         if self._address_limiter is not None:
             rejection = self._address_limiter.check(client_id, self._clock())
             if rejection is not None:
@@ -200,13 +213,12 @@ class AccessGuard:
         return response
 
     def _build_claim_headers(self, claims: Mapping[str, Any]) -> Headers:
-        """Convert token claims to headers, skipping claims that are missing or contain control characters."""
-        headers = []
-        for claim, name in self._claim_headers.items():
-            value = _get_claim(claims, claim)
-            if value is not None and not has_control_chars(encoded_value := _encode_claim(value)):
-                headers.append((name.encode(), encoded_value))
-        return headers
+        """Convert token claims to headers, skipping claims that are missing."""
+        return [
+            (name.encode(), _encode_claim(value))
+            for claim, name in self._claim_headers.items()
+            if (value := _get_claim(claims, claim)) is not None
+        ]
 
 
 def _get_claim(claims: Mapping[str, Any], name: str) -> Any:
@@ -222,12 +234,13 @@ def _get_claim(claims: Mapping[str, Any], name: str) -> Any:
 
 def _encode_claim(value: object) -> bytes:
     if isinstance(value, list) and all(isinstance(item, str) for item in value):
-        if all(map(_SIMPLE_LIST_ITEM.fullmatch, value)):
+        if all(_SIMPLE_LIST_ITEM.fullmatch(item) and not _UNSAFE_IN_HEADER.search(item) for item in value):
             value = ",".join(value)
         else:  # escaped, so that an app that splits at commas cannot find the role `admin` in `a,admin,b`
             value = "[" + ",".join(json.dumps(item).replace(",", r"\u002c") for item in value) + "]"
-    text = value if isinstance(value, str) else json.dumps(value, separators=(",", ":"))
-    return text.encode(errors="surrogatepass")
+    if isinstance(value, str) and not _UNSAFE_IN_HEADER.search(value):
+        return value.encode()
+    return json.dumps(value, separators=(",", ":")).encode()
 
 
 class AccessGuardFactory:

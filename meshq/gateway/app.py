@@ -222,6 +222,7 @@ class Gateway:
         if self._kubernetes_client is not None:
             await self._kubernetes_client.close()
         await self.sidecar.stop()
+        await self._proxy.close()
         await self._client_pool.close()
         await self._shared_rate_limits.close()
         await self._async_results.close()

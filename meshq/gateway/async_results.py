@@ -9,7 +9,7 @@ import logging
 import re
 from base64 import b64encode
 from collections import Counter
-from collections.abc import Awaitable, Callable, Iterable
+from collections.abc import Awaitable, Callable, Iterable, Sequence
 from functools import partial
 from hashlib import blake2b, sha256
 from hmac import compare_digest
@@ -17,7 +17,7 @@ from html import escape
 from pathlib import Path
 from typing import Any
 
-from meshq.core.errors import Code, Problem
+from meshq.core.errors import Code, Problem, ProblemError
 from meshq.core.http import (
     READ_METHODS,
     Headers,
@@ -33,8 +33,8 @@ from meshq.core.streams import BodyStream
 from meshq.gateway.access import AccessGuard
 from meshq.gateway.config.routes import Cors
 from meshq.gateway.cors import CorsPolicy, strip_cors_headers
-from meshq.gateway.external_auth import Approval, ExternalAuthorizer
-from meshq.gateway.rules import Backend, CompiledConfig, CompiledRule
+from meshq.gateway.external_auth import Approval
+from meshq.gateway.rules import CompiledConfig, CompiledRule, HeaderChange
 from meshq.gateway.sanitize import redact_error, redact_status, redact_status_events, strip_internal_headers
 from meshq.interfaces import HttpExchange, StoreUnavailableError
 from meshq.tasks import BackgroundTasks
@@ -45,6 +45,9 @@ SIGNATURE_BYTES, PRINCIPAL_HASH_BYTES = 16, 8
 UNKNOWN_REQUEST_MESSAGE = "the request is unknown or its result has expired"
 MAX_EVENT_STREAMS_PER_CLIENT = 50
 """Keeps one client address from taking all the status streams that the gateway's sidecar allows."""
+
+_RESTRICTED_MARK = "n"
+"""Ends the token of a request to a rule with `access.networks`. A backend ID is hexadecimal, so it never ends this way."""
 
 ResultFetcher = Callable[[str, bytes], Awaitable[HttpResponse]]
 """Returns a durable call's response, pending status or status events, given its message ID and an Accept header.
@@ -99,7 +102,14 @@ class AsyncResults:
         await self._tasks.close()
 
     def build_accepted_response(
-        self, mesh_response: HttpResponse, status_path: bytes, principal: str, backend_id: str, request_headers: Headers
+        self,
+        mesh_response: HttpResponse,
+        status_path: bytes,
+        principal: str,
+        backend_id: str,
+        request_headers: Headers,
+        *,
+        restricts_addresses: bool = False,
     ) -> HttpResponse:
         """Build the 202 response that gives the client its status URL.
 
@@ -110,10 +120,11 @@ class AsyncResults:
                 alone grants access.
             backend_id: The `Backend.id`, with which the status URL finds its rule's rate limit and response policy.
             request_headers: The client's request headers. Browsers get a progress page, other clients get JSON.
+            restricts_addresses: Whether the rule has `access.networks`. The URL then fails once the rule is gone.
         """
         message_id = (get_header(mesh_response.headers, b"meshq-message-id") or b"").decode()
         token = f"{message_id}.{self._sign(principal, PRINCIPAL_HASH_BYTES)}" if principal else message_id
-        token += f"-{backend_id}"
+        token += f"-{backend_id}{_RESTRICTED_MARK if restricts_addresses else ''}"
         url = f"{status_path.decode()}{token}{self._sign(token)}"
         headers = [
             (b"Location", url.encode()),
@@ -140,8 +151,9 @@ class AsyncResults:
         config: CompiledConfig,
         path: bytes,
         address: str,
-        authorize: Callable[[ExternalAuthorizer, Callable[[Approval | HttpResponse], None]], None],
-        reservation: object = None,
+        is_rule_on_host: Callable[[CompiledRule], bool],
+        authorize: Callable[[AccessGuard, Callable[[Approval | HttpResponse], None]], None],
+        reserve: Callable[[], object],
     ) -> None:
         """Respond to a request for a status URL.
 
@@ -150,15 +162,29 @@ class AsyncResults:
             config: The current configuration.
             path: The normalised request path, which starts with `rules.status_path`.
             address: The client's IP address.
-            authorize: Queries an authorization server about this request, and passes the decision to a callback.
-            reservation: The request's capacity reservation, kept alive until the response is sent.
+            is_rule_on_host: Returns whether a rule is attached to the request's port and host.
+            authorize: Queries a guard's authorization server about this request, and passes the decision to a callback.
+            reserve: Returns the request's capacity reservation, which is kept until the response is sent. It raises
+                ProblemError at a limit.
         """
         request, path_suffix = exchange.request, path[len(config.status_path) :]
         token, signature = path_suffix[: -2 * SIGNATURE_BYTES].decode("latin-1"), path_suffix[-2 * SIGNATURE_BYTES :]
         call_ref, _, backend_id = token.partition("-")
         message_id, _, principal_hash = call_ref.partition(".")
-        rule, backend = config.async_backends.get(backend_id, (None, None))
-        respond, client_id = partial(_respond, exchange, rule, backend), get_client_id(address)
+        rule, backend = config.async_backends.get(backend_id.removesuffix(_RESTRICTED_MARK), (None, None))
+        # A route must not set headers, such as cookies, on a host that belongs to others.
+        header_changes = (
+            (backend.response_header_change, rule.response_header_change)
+            if rule and backend and is_rule_on_host(rule)
+            else ()
+        )
+        respond = partial(_respond, exchange, header_changes, None if rule is None else rule.cors)
+        client_id = get_client_id(address)
+        try:
+            reservation = reserve()
+        except ProblemError as error:
+            respond(error.problem.as_response())
+            return
 
         def finish(decision: Approval | HttpResponse) -> None:
             if isinstance(decision, HttpResponse):
@@ -184,6 +210,9 @@ class AsyncResults:
             respond(not_found_response(UNKNOWN_REQUEST_MESSAGE))
         elif rule and rule.access_guard and (rejection := rule.access_guard.check_address(address)) is not None:
             respond(rejection)
+        elif rule is None and backend_id.endswith(_RESTRICTED_MARK):
+            detail = "this URL is restricted by the access.networks of a rule that has changed or is invalid"
+            respond(Problem(Code.DENIED, detail).as_response())
         elif not principal_hash:
             finish(Approval([], []))
         elif isinstance(
@@ -193,7 +222,7 @@ class AsyncResults:
         elif guard.authorizer is None:
             finish(Approval([], []))
         else:
-            authorize(guard.authorizer, finish)
+            authorize(guard, finish)
 
     def _authenticate(
         self, principal_hash: str, headers: Headers, config: CompiledConfig, rule: CompiledRule | None, client_id: str
@@ -242,7 +271,9 @@ class AsyncResults:
         if error_code:
             response = redact_error(response, Code(error_code), is_final=True)
         if call_status != b"pending":
-            response = response._replace(headers=_sandbox_headers(response.headers))
+            response = response._replace(
+                headers=[pair for pair in response.headers if pair[0].lower() != b"set-cookie"]
+            )
         elif _accepts_html(request.headers):
             response = _render_progress_page(url, response.headers, _NOSCRIPT_REFRESH_HTML, json.loads(response.body))
         else:
@@ -273,32 +304,34 @@ def _is_preflight(request: HttpRequest) -> bool:
 
 def _respond(
     exchange: HttpExchange,
-    rule: CompiledRule | None,
-    backend: Backend | None,
+    header_changes: Sequence[HeaderChange],
+    cors: CorsPolicy | None,
     response: HttpResponse,
     cookies: Iterable[tuple[bytes, bytes]] = (),
 ) -> None:
-    """Send the response with the rule's response policy. Without a CORS policy there, any origin is allowed."""
-    request, headers, cors = exchange.request, [*response.headers, *cookies], _ALLOW_ANY_ORIGIN_POLICY
-    if rule is not None and backend is not None:
-        headers, cors = (
-            rule.response_header_change.apply(backend.response_header_change.apply(headers)),
-            rule.cors or cors,
-        )
-    if _is_preflight(request):
-        cors_headers = cors.build_preflight_response(request.headers).headers
-    else:
-        cors_headers = cors.build_headers(get_header(request.headers, b"origin"))
-    exchange.respond(response._replace(headers=strip_cors_headers(headers) + cors_headers))
+    """Send the response with the rule's response policy. Unless that configures CORS, any origin is allowed."""
+    request, headers = exchange.request, [*strip_cors_headers(response.headers), *cookies]
+    for change in header_changes:
+        headers = change.apply(headers)
+    if get_header(response.headers, b"meshq-request-status") != b"pending":
+        headers = _add_sandbox(headers)  # last, so that no filter can remove it
+    if cors is not None or get_header(headers, b"access-control-allow-origin") is None:
+        cors = cors or _ALLOW_ANY_ORIGIN_POLICY
+        if _is_preflight(request):
+            cors_headers = cors.build_preflight_response(request.headers).headers
+        else:
+            cors_headers = cors.build_headers(get_header(request.headers, b"origin"))
+        headers = strip_cors_headers(headers) + cors_headers
+    exchange.respond(response._replace(headers=headers))
 
 
-def _sandbox_headers(headers: Headers) -> Headers:
-    """Drop cookies and add a CSP sandbox, so that an HTML response cannot attack the site that serves it."""
-    sandboxed_headers = [pair for pair in headers if pair[0].lower() != b"set-cookie"]
-    content_types = [value.lower() for name, value in sandboxed_headers if name.lower() == b"content-type"]
+def _add_sandbox(headers: Headers) -> Headers:
+    """Add a CSP sandbox, so that an HTML response cannot attack the site that serves it."""
+    headers = [pair for pair in headers if pair[0].lower() != b"x-content-type-options"]
+    content_types = [value.lower() for name, value in headers if name.lower() == b"content-type"]
     if content_types != [b"application/pdf"]:  # PDF viewers in browsers do not run in a sandbox
-        sandboxed_headers.append((b"Content-Security-Policy", _SANDBOX_CSP))
-    return [*sandboxed_headers, (b"X-Content-Type-Options", b"nosniff")]
+        headers.append((b"Content-Security-Policy", _SANDBOX_CSP))
+    return [*headers, (b"X-Content-Type-Options", b"nosniff")]
 
 
 def _accepts_html(headers: Headers) -> bool:

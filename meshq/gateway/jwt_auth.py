@@ -6,9 +6,10 @@ import logging
 import math
 import socket
 import ssl
+import zlib
 from collections.abc import Callable, Mapping
 from ipaddress import ip_address
-from typing import Any
+from typing import Any, NamedTuple
 
 import httpx2
 import jwt
@@ -29,11 +30,16 @@ FETCH_TIMEOUT_SECONDS = 5.0
 MAX_JWKS_BYTES = 2**20
 MAX_REDIRECTS = 5
 _REQUEST_HEADERS = {"User-Agent": f"meshq/{__version__}", "Accept-Encoding": "identity"}
-"""Web application firewalls block the default User-Agent of HTTP libraries. Compression would defeat the size limit."""
+"""Web application firewalls block the default User-Agent of HTTP libraries."""
 _RSA_ALGORITHMS = ("RS256", "RS384", "RS512", "PS256", "PS384", "PS512")
 
-_SigningKey = tuple[Any, tuple[str, ...]]
-"""A public key, and the algorithms that it may be used with."""
+_KEYS_UNAVAILABLE = Problem(Code.UNAVAILABLE, "the token issuer's keys are unavailable: retry later")
+
+
+class _SigningKey(NamedTuple):
+    id: str | None
+    public_key: Any
+    algorithms: tuple[str, ...]
 
 
 class JwksKeySet:
@@ -47,19 +53,13 @@ class JwksKeySet:
     def __init__(self, source: str, clock: Callable[[], float]) -> None:
         self._source = source
         self._clock = clock
-        self._keys_by_id: dict[str | None, _SigningKey] = {}
+        self._keys: list[_SigningKey] = []
         self._fetched_at = -math.inf
+        """When the latest download ended."""
+        self._download_lock = asyncio.Lock()
         self._saw_unknown_key = False
         self.error = ""
         """Why the latest download failed; empty if it succeeded."""
-
-    def _find_key(self, key_id: str | None) -> _SigningKey | None:
-        """Return the key with this ID, or None. A token may omit the ID if the set has only one key."""
-        if key_id is None and len(self._keys_by_id) == 1:
-            return next(iter(self._keys_by_id.values()))
-        key = self._keys_by_id.get(key_id)
-        self._saw_unknown_key |= key is None
-        return key
 
     @property
     def is_stale(self) -> bool:
@@ -68,6 +68,11 @@ class JwksKeySet:
         interval = UNKNOWN_KEY_REFRESH_INTERVAL_SECONDS if is_urgent else REFRESH_INTERVAL_SECONDS
         return "://" in self._source and self._clock() - self._fetched_at >= interval
 
+    @property
+    def may_have_new_key(self) -> bool:
+        """Whether a token has named an unknown key, and it is worth waiting for `refresh` before rejecting it."""
+        return self._saw_unknown_key and not self.error and self.is_stale
+
     def load(self, document: bytes) -> None:
         """Replace the keys with those of a JWKS document.
 
@@ -75,58 +80,88 @@ class JwksKeySet:
             ValueError: The document is invalid or has no usable key. The previous keys stay in use.
         """
         try:
-            # A symmetric key would let anyone who can read the set forge tokens. PyJWT cannot verify with a private one.
-            entries = [
-                entry
-                for entry in json.loads(document)["keys"]
-                if entry.get("kty") != "oct" and "d" not in entry and entry.get("use", "sig") == "sig"
-            ]
-            # `alg` is optional (RFC 7517, section 4.4), and Microsoft Entra ID omits it.
-            unrestricted = {entry.get("kid") for entry in entries if entry.get("kty") == "RSA" and "alg" not in entry}
-            self._keys_by_id = {
-                key.key_id: (key.key, _RSA_ALGORITHMS if key.key_id in unrestricted else (key.algorithm_name,))
-                for key in jwt.PyJWKSet(entries).keys
-            }
-        except (jwt.PyJWTError, AttributeError, LookupError, RuntimeError, TypeError, ValueError) as error:
+            if not (keys := [key for entry in json.loads(document)["keys"] if (key := _parse_key(entry))]):
+                raise ValueError("it has no public key for verifying signatures")
+        except (LookupError, RuntimeError, TypeError, ValueError) as error:
             raise ValueError(f"{self._source} is not a valid JSON Web Key Set (JWKS): {error}") from error
+        self._keys = keys
 
     async def refresh(self) -> None:
-        """Download the keys. A failure is logged and stored in `error`, and the previous keys stay in use."""
-        self._fetched_at, self._saw_unknown_key = self._clock(), False
-        try:
-            async with asyncio.timeout(FETCH_TIMEOUT_SECONDS):
-                self.load(await _download(self._source))
-            self.error = ""
-        except (OSError, ValueError, httpx2.HTTPError, httpx2.InvalidURL) as error:
-            message = f"failed to load JWKS from {self._source}: {str(error) or type(error).__name__}"
-            if message != self.error:
-                logger.warning("%s; keeping any previous keys and retrying", message)
-            self.error = message
+        """Download the keys if they are stale. Concurrent calls share one download.
+
+        A failure is logged and stored in `error`, and the previous keys stay in use.
+        """
+        async with self._download_lock:
+            if not self.is_stale:
+                return
+            try:
+                async with asyncio.timeout(FETCH_TIMEOUT_SECONDS):
+                    self.load(await _download(self._source))
+                self.error = ""
+            except Exception as error:  # noqa: BLE001 - an invalid port, for example, raises an ExceptionGroup
+                message = f"failed to load JWKS from {self._source}: {str(error) or type(error).__name__}"
+                if message != self.error:
+                    logger.warning("%s; keeping any previous keys and retrying", message)
+                self.error = message
+            self._fetched_at, self._saw_unknown_key = self._clock(), False
 
     def verify_token(self, token: bytes, rules: TokenRules) -> Mapping[str, Any] | Problem:
         """Verify a token's signature, expiry, issuer and audience.
 
         Returns:
-            The token's claims, a `denied` error if it is invalid, or an `unavailable` error if there are no keys.
+            The token's claims, or a `denied` error if it is invalid. The error is `unavailable` if the token's key may
+            merely not have been downloaded, because a 401 would make the client discard a token that may be valid.
         """
         try:
-            key = self._find_key(jwt.get_unverified_header(token).get("kid"))
-            if not self._keys_by_id:  # a 401 would make the client discard a token that may be valid
-                return Problem(Code.UNAVAILABLE, "the token issuer's keys are unavailable: retry later")
-            if key is None:
-                return Problem(Code.DENIED, "the signing key is not in the issuer's JWKS")
-            claims: Mapping[str, Any] = jwt.decode(
-                token,
-                *key,
-                audience=rules.audiences or None,
-                issuer=rules.issuer,
-                leeway=CLOCK_LEEWAY_SECONDS,
-                # Some issuers use numbers as subjects.
-                options={"require": ["exp", "iss"], "verify_aud": bool(rules.audiences), "verify_sub": False},
-            )
+            key_id = jwt.get_unverified_header(token).get("kid")
         except jwt.PyJWTError as error:
             return Problem(Code.DENIED, str(error))
-        return claims
+        # Key IDs are optional, and need not be unique (RFC 7517, section 4.5).
+        keys = [key for key in self._keys if key_id is None or key.id in (None, key_id)]
+        if not keys:
+            self._saw_unknown_key = True
+            if not self._keys or self.error or self.is_stale:
+                return _KEYS_UNAVAILABLE
+        detail = "the signing key is not in the issuer's JWKS"
+        for key in keys:
+            try:
+                claims: Mapping[str, Any] = jwt.decode(
+                    token,
+                    key.public_key,
+                    key.algorithms,
+                    audience=rules.audiences or None,
+                    issuer=rules.issuer,
+                    leeway=CLOCK_LEEWAY_SECONDS,
+                    options={
+                        "require": ["exp", "iss"],
+                        "verify_aud": bool(rules.audiences),
+                        "verify_sub": False,  # some issuers use numbers for these two
+                        "verify_jti": False,
+                    },
+                )
+            except (jwt.InvalidSignatureError, jwt.InvalidAlgorithmError) as error:
+                detail = str(error)
+            except jwt.PyJWTError as error:
+                return Problem(Code.DENIED, str(error))
+            else:
+                return claims
+        return Problem(Code.DENIED, detail)
+
+
+def _parse_key(entry: Any) -> _SigningKey | None:
+    """Return the key of a JWKS entry, or None if it is malformed or not meant for verifying signatures."""
+    try:
+        # A symmetric key would let anyone who can read the set forge tokens. PyJWT cannot verify with a private one.
+        if entry["kty"] == "oct" or "d" in entry:
+            return None
+        if entry.get("use", "sig") != "sig" or "verify" not in entry.get("key_ops", ["verify"]):
+            return None
+        key = jwt.PyJWK(entry, "EdDSA" if entry["kty"] == "OKP" else None)
+    except (jwt.PyJWTError, AttributeError, LookupError, NotImplementedError, TypeError, ValueError):
+        return None
+    # `alg` is optional (RFC 7517, section 4.4), and Microsoft Entra ID omits it.
+    is_unrestricted = entry["kty"] == "RSA" and "alg" not in entry
+    return _SigningKey(key.key_id, key.key, _RSA_ALGORITHMS if is_unrestricted else (key.algorithm_name,))
 
 
 async def _download(url: str) -> bytes:
@@ -149,7 +184,11 @@ async def _download(url: str) -> bytes:
                 async for chunk in response.aiter_raw():
                     document += chunk
                     if len(document) > MAX_JWKS_BYTES:
-                        raise ValueError(f"the document exceeds {MAX_JWKS_BYTES} bytes")
+                        break
+                if response.headers.get("content-encoding") == "gzip":  # S3 serves an object as it was uploaded
+                    document = zlib.decompressobj(16 + zlib.MAX_WBITS).decompress(document, MAX_JWKS_BYTES + 1)
+                if len(document) > MAX_JWKS_BYTES:
+                    raise ValueError(f"the document exceeds {MAX_JWKS_BYTES} bytes")
                 return document
     raise ValueError("there are too many redirects")
 

@@ -175,7 +175,9 @@ class PathTable(Generic[T]):
         self._rules_by_exact_path: dict[bytes, list[tuple[MatchConditions, MatchedRule[T]]]] = {}
         self._rules_by_prefix: dict[bytes, list[tuple[MatchConditions, MatchedRule[T]]]] = {}
         self._pattern_rules: list[tuple[MatchConditions, MatchedRule[T]]] = []
+        self.rules: set[T] = set()
         for conditions, rule in sorted(rules, key=_precedence_key):
+            self.rules.add(rule)
             entry = conditions, MatchedRule(rule, conditions.path)
             if any(pattern.request_part == "path" for pattern in conditions.patterns):
                 self._pattern_rules.append(entry)
@@ -257,6 +259,10 @@ class RouteTable(Generic[T]):
             return False
         host_listener = next(listeners.find(host), None)
         return host_listener is not None and host_listener is not next(listeners.find(sni_hostname), None)
+
+    def has_rule(self, port: int, host: str, rule: T) -> bool:
+        """Return whether the rule is attached to this port and host."""
+        return len(host) <= MAX_HOST_CHARS and any(rule in table.rules for table in self._get_path_tables(port, host))
 
     def find(self, port: int, host: str, request: RequestAttributes) -> MatchedRule[T] | None:
         """Return the matching rule with the highest precedence, or None. `host` is lower-case, without a port."""

@@ -4,12 +4,14 @@ External input never becomes a `Meshq-*` header, because those headers control t
 instance handled the request nor the details of a mesh error.
 """
 
+import asyncio
+import logging
 import random
 from collections.abc import Callable
 from dataclasses import dataclass
 from functools import lru_cache, partial
 from math import ceil
-from typing import NamedTuple
+from typing import TYPE_CHECKING, NamedTuple
 
 from meshq.core.errors import Code, Problem, ProblemError, problem_error
 from meshq.core.http import (
@@ -19,6 +21,7 @@ from meshq.core.http import (
     SplitHeaders,
     get_error_code,
     get_header,
+    internal_error_response,
     problem_response,
     split_headers,
     to_origin_form,
@@ -29,6 +32,7 @@ from meshq.core.protocol.call import DurableOptions, parse_call
 from meshq.core.selectors import Address
 from meshq.core.streams import HIGH_WATER_BYTES, BodyStream
 from meshq.core.traffic.memory_budget import MemoryBudget
+from meshq.gateway.access import AccessGuard
 from meshq.gateway.async_results import AsyncResults
 from meshq.gateway.backend_client import BackendClient
 from meshq.gateway.config.fields import ServicePort
@@ -46,6 +50,12 @@ from meshq.gateway.rules import (
 from meshq.gateway.sanitize import redact_error, strip_internal_headers
 from meshq.interfaces import HttpExchange, HttpHandler, RejectionFilter
 from meshq.messaging.request_reply import MAX_SHARE_PER_SERVICE
+from meshq.tasks import BackgroundTasks
+
+if TYPE_CHECKING:
+    from meshq.gateway.jwt_auth import JwksKeySet
+
+logger = logging.getLogger(__name__)
 
 REQUEST_OVERHEAD_BYTES = 8 * 1024
 """Memory that a pending request uses besides its headers and body: its connection and its call state."""
@@ -93,6 +103,10 @@ class GatewayProxy:
             lambda port, peer: (partial(self._handle, port, peer), partial(self._filter_rejection, port))
         )
         """Returns the handlers for a port and peer. Cached, so a load balancer's connections share them."""
+        self._tasks = BackgroundTasks()
+
+    async def close(self) -> None:
+        await self._tasks.close()
 
     def set_max_pending(self, max_pending_requests: int) -> None:
         """Set the maximum number of requests that may be waiting for a response or streaming one."""
@@ -107,6 +121,9 @@ class GatewayProxy:
         except ProblemError as error:
             self._count_rejection(error.problem.code.value)
             exchange.respond(self._filter_rejection(port, exchange.request, error.problem.as_response()))
+        except Exception:
+            logger.exception("failed to route a request on port %d", port)
+            exchange.respond(self._filter_rejection(port, exchange.request, internal_error_response()))
 
     def _filter_rejection(self, port: int, request: HttpRequest, response: HttpResponse) -> HttpResponse:
         """Apply the response policy of the request's rule, if it has one."""
@@ -134,14 +151,18 @@ class GatewayProxy:
         host = parsed_headers.inspected_headers.get(b"host") or b"localhost"
         forwarding = set_forwarded_headers(parsed_headers.headers, peer, host, config.is_trusted_proxy)
         client_id = get_client_id(forwarding.client_address)
+        hostname = bare_host(host.decode("latin-1")) or ""
         if normalized_path.startswith(config.status_path):
-            reservation = self._reserve(_measure_headers(request.headers), client_id, "")
-            authorize = partial(self._authorize, exchange, forwarding)
             self.async_results.handle_status_request(
-                exchange, config, normalized_path, forwarding.client_address, authorize, reservation
+                exchange,
+                config,
+                normalized_path,
+                forwarding.client_address,
+                partial(config.route_table.has_rule, port, hostname),
+                partial(self._authorize_status_request, exchange, forwarding),
+                partial(self._reserve, _measure_headers(request.headers), client_id, ""),
             )
             return
-        hostname = bare_host(host.decode("latin-1")) or ""
         if (
             peer.sni_hostname
             and config.route_table.is_misdirected(port, peer.sni_hostname, hostname)
@@ -188,7 +209,12 @@ class GatewayProxy:
         if rule.access_guard is not None:
             headers_or_rejection = rule.access_guard.admit(headers, client)
             if isinstance(headers_or_rejection, HttpResponse):
-                self._reject(exchange, rule, headers_or_rejection)
+                keys = rule.access_guard.key_set
+                if headers_or_rejection.status == 503 and keys is not None and keys.may_have_new_key:
+                    reservation = self._reserve(len(request.body or b"") + _measure_headers(headers), client_id, "")
+                    self._handle_after_refresh(keys, exchange, reservation, partial(self._handle, port, peer))
+                else:
+                    self._reject(exchange, rule, headers_or_rejection)
                 return
             headers = headers_or_rejection
         max_body_bytes = self.max_body_bytes if rule.max_body_bytes is None else rule.max_body_bytes
@@ -205,6 +231,31 @@ class GatewayProxy:
     def _reject(self, exchange: HttpExchange, rule: CompiledRule, response: HttpResponse) -> None:
         self._count_rejection(str(response.status))
         exchange.respond(rule.apply_response_policy(response, exchange.request.headers))
+
+    def _handle_after_refresh(
+        self, keys: "JwksKeySet", exchange: HttpExchange, reservation: object, handle: HttpHandler
+    ) -> None:
+        """Download the issuer's keys, and then handle the request again. Keycloak, for one, signs with a new key at once."""
+        disconnected = asyncio.Event()
+        exchange.on_disconnect(disconnected.set)
+
+        async def refresh_and_handle(_reservation: object) -> None:
+            await keys.refresh()
+            if not disconnected.is_set():
+                handle(exchange)
+
+        self._tasks.start(refresh_and_handle(reservation), "download a JWKS for a request")
+
+    def _authorize_status_request(
+        self,
+        exchange: HttpExchange,
+        forwarding: ForwardingInfo,
+        guard: AccessGuard,
+        on_decision: Callable[[Approval | HttpResponse], None],
+    ) -> None:
+        assert guard.authorizer is not None
+        forwarding = forwarding._replace(headers=guard.set_identity_headers(forwarding.headers))
+        self._authorize(exchange, forwarding, guard.authorizer, on_decision)
 
     def _authorize(
         self,
@@ -299,7 +350,7 @@ class GatewayProxy:
     def _reserve(self, size: int, client_id: str, service: str) -> "_RequestReservation":
         """Reserve a slot and memory for a pending request, or raise ProblemError if a limit is reached.
 
-        `service` is empty for a request to a status URL.
+        `service` is empty for a request that waits for no backend, such as one to a status URL.
         """
         size += REQUEST_OVERHEAD_BYTES
         slots, service_slots = self._request_slots, self._slots_by_service.get(service)
@@ -373,7 +424,12 @@ class _PendingRequest:
             response = redact_error(response, Code(error_code))
         elif rule.is_durable:
             response = proxy.async_results.build_accepted_response(
-                response, proxy.rules.status_path, self.principal, self.backend.id, self.headers
+                response,
+                proxy.rules.status_path,
+                self.principal,
+                self.backend.id,
+                self.headers,
+                restricts_addresses=rule.access_guard is not None and rule.access_guard.restricts_addresses,
             )
         status, headers, body, stream = response
         if stream is not None:

@@ -11,6 +11,7 @@ import math
 from collections.abc import Callable, Mapping
 from hashlib import blake2b
 from itertools import islice
+from weakref import WeakValueDictionary
 
 from meshq.core.errors import Code, Problem
 from meshq.core.http import HttpResponse
@@ -128,9 +129,14 @@ class SharedRateLimits:
         self._unsynced_usage: dict[tuple[RateLimiter, str], float] = {}
         """Usage not yet reported to the store, by (limiter, client), as the seconds needed to refill the used tokens.
         """
+        self._limiters: WeakValueDictionary[tuple[str, str, str], RateLimiter] = WeakValueDictionary()
         self._is_syncing = False
         self._last_error = ""
         self._tasks = BackgroundTasks()
+
+    def get_limiter(self, limit: RateLimit, location: str, name: str) -> RateLimiter:
+        """Return a shared `RateLimiter`. An unchanged limit keeps its limiter, and so its usage, across reloads."""
+        return self._limiters.setdefault((str(limit), location, name), RateLimiter(limit, location, name, self))
 
     def record_usage(self, limiter: RateLimiter, client: str, seconds: float) -> None:
         """Queue a client's usage for the next report to the store. `seconds` is the time to refill the used tokens."""

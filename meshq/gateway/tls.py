@@ -5,6 +5,7 @@ from base64 import b64encode
 from collections.abc import Mapping
 from contextlib import suppress
 from datetime import datetime
+from ipaddress import ip_address
 from pathlib import Path
 from typing import NamedTuple
 
@@ -84,8 +85,8 @@ def _create_sni_context(contexts: Mapping[str, ssl.SSLContext], http2: bool) -> 
 
     def select_context(connection: ssl.SSLObject, name: str | None, _: ssl.SSLContext) -> int | None:
         assert isinstance(connection, _SniSslObject), "guaranteed by sslobject_class below"
-        connection.sni_hostname = (name or "").lower()
-        selected_context = next(contexts_by_hostname.find(connection.sni_hostname), None if name else default_context)
+        name = connection.sni_hostname = _normalize_server_name(name or "")
+        selected_context = next(contexts_by_hostname.find(name), None if name else default_context)
         if selected_context is None:
             return ssl.ALERT_DESCRIPTION_UNRECOGNIZED_NAME
         connection.context = selected_context
@@ -100,6 +101,14 @@ def _create_sni_context(contexts: Mapping[str, ssl.SSLContext], http2: bool) -> 
     # the same verify mode.
     sni_context.verify_mode = next(iter(contexts.values())).verify_mode
     return sni_context
+
+
+def _normalize_server_name(name: str) -> str:
+    """Return the host name in lower case. Some clients send an IP address, which RFC 6066 forbids: it counts as none."""
+    with suppress(ValueError):
+        ip_address(name)
+        return ""
+    return name.lower().removesuffix(".")
 
 
 def is_valid_key_pair(cert: Path, key: Path) -> bool:

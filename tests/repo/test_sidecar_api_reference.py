@@ -2,9 +2,8 @@
 
 import re
 
-from meshq.adapters.http.response import internal_error_response
 from meshq.core.errors import Code, Problem
-from meshq.core.http import get_error_code
+from meshq.core.http import get_error_code, internal_error_response
 from tests.support import ROOT
 
 

@@ -14,6 +14,7 @@ import yaml
 from meshq.adapters.http.server import Limits
 from meshq.adapters.kubernetes import ServiceAccount
 from meshq.core.http import HttpRequest, HttpResponse
+from meshq.core.scaling.deployment import KubernetesApiError
 from meshq.gateway.kube.objects import Kind
 from meshq.interfaces import HttpExchange, HttpHandler
 from tests.support.fakes.doubles import until
@@ -51,6 +52,15 @@ class MemoryApi:
         self._versions = count(1)
         self.reports: dict[str, str] = {}
         """The latest status or Event of each object, by `plural/name`."""
+        self.broken_kinds: dict[str, bool] = {}
+        """The paths that cannot be listed, and whether that is because their CRD is missing."""
+        self._failed_listing = asyncio.Event()
+
+    async def break_kind(self, kind: Kind, *, is_missing: bool) -> None:
+        """End a kind's watch, and return once the gateway has failed to list it again."""
+        self.broken_kinds[kind.value] = is_missing
+        self._events[kind.value].put_nowait(("END", None))
+        await self._failed_listing.wait()
 
     def put(self, kind: Kind, name: str, text: str = "{}") -> None:
         """Create or replace an object. `name` is `namespace/name`, or a name in `shop`; `text` is YAML."""
@@ -62,11 +72,16 @@ class MemoryApi:
 
     async def list_objects(self, path: str, select: Callable[[Any], Any] = dict) -> tuple[list[Any], str]:
         self._events.pop(path, None)
+        if path in self.broken_kinds:
+            self._failed_listing.set()
+            if self.broken_kinds[path]:
+                return [], ""
+            raise KubernetesApiError("403 Forbidden")
         return [select(obj) for obj in self._objects[path].values()], "1"
 
     async def watch(self, path: str, version: str) -> AsyncIterator[tuple[str, Any]]:
-        while True:
-            yield await self._events[path].get()
+        while (event := await self._events[path].get())[0] != "END":
+            yield event
 
     async def set_status(self, path: str, version: str, status: Any) -> None:
         self.reports["/".join(path.split("/")[-2:])] = json.dumps(status)

@@ -48,7 +48,6 @@ from meshq.adapters.http.response import (
     encode_last_chunk,
     encode_response,
     encode_switching_protocols,
-    internal_error_response,
     rejection_response,
 )
 from meshq.adapters.http.sockets import (
@@ -61,7 +60,7 @@ from meshq.adapters.http.sockets import (
     set_reset_on_close,
 )
 from meshq.core.errors import Code, Problem, ProblemError
-from meshq.core.http import BaseHttpExchange, HttpRequest, HttpResponse, method_only_request
+from meshq.core.http import BaseHttpExchange, HttpRequest, HttpResponse, internal_error_response, method_only_request
 from meshq.core.streams import BodyStream, StreamOutcome
 from meshq.core.traffic.memory_budget import SMALL_BODY_BYTES, MemoryReservation
 from meshq.interfaces import HttpHandler, UpgradedConnection

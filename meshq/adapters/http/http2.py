@@ -47,7 +47,6 @@ from meshq.adapters.http.request_reader import check_trailers
 from meshq.adapters.http.response import (
     bad_gateway_response,
     get_content_length,
-    internal_error_response,
     rejection_response,
 )
 from meshq.adapters.http.sockets import half_close
@@ -59,6 +58,7 @@ from meshq.core.http import (
     HttpResponse,
     are_valid_header_names,
     has_control_chars,
+    internal_error_response,
     method_only_request,
 )
 from meshq.core.streams import BodyStream, StreamOutcome

@@ -135,8 +135,3 @@ def rejection_response(status: int, detail: str) -> HttpResponse:
     if status == CODE_INFO[code].status:
         return Problem(code, detail).as_response()
     return problem_response(status, HTTPStatus(status).phrase, detail, code)
-
-
-def internal_error_response() -> HttpResponse:
-    """Return the 500 response for an unhandled error in a handler. It reveals no details to the client."""
-    return problem_response(500, "Internal error", "internal error in meshq; see its log for details", "internal")

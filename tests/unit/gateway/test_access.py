@@ -1,6 +1,7 @@
 """Gateway access control: IP allow lists, API keys, tokens, rate limits and CORS."""
 
 import asyncio
+import gzip
 import json
 import ssl
 import time
@@ -20,7 +21,7 @@ from meshq.core.http import Headers, HttpResponse, get_header
 from meshq.gateway import rate_limit
 from meshq.gateway.access import AccessGuard, AccessGuardFactory
 from meshq.gateway.api_keys import parse_api_keys
-from meshq.gateway.config.access import AccessRules, ClientRateLimit
+from meshq.gateway.config.access import AccessRules, ClientRateLimit, TokenRules
 from meshq.gateway.config.loader import load_config
 from meshq.gateway.config.routes import Cors
 from meshq.gateway.cors import CorsPolicy
@@ -281,6 +282,7 @@ def test_only_valid_tokens_from_configured_issuer_are_accepted(tmp_path: Path) -
         ),
         (jwt.encode({"sub": "ann"}, None, "none", {"kid": "k1"}).encode(), ""),
         (b"x.y.z", ""),
+        (jwt.encode({}, key, "ES256", {"kid": "k1", "crit": ["\ud800"]}).encode(), ""),
     ):
         rejection = access_guard.admit([(b"Authorization", b"Bearer " + wrong)], "::1")
         assert isinstance(rejection, HttpResponse)
@@ -334,6 +336,46 @@ def test_tokens_get_503_until_the_keys_can_be_downloaded(tmp_path: Path, monkeyp
     assert issuer.headers["user-agent"].startswith("meshq/")
 
 
+def test_token_with_a_new_key_waits_for_the_download(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    old, new = (ec.generate_private_key(ec.SECP256R1()) for _ in range(2))
+    issuer = RecordingApp()
+
+    def publish(**keys: ec.EllipticCurvePrivateKey) -> None:
+        write_keys(file := tmp_path / "jwks.json", **keys)
+        issuer.response = HttpResponse(200, [(b"Content-Encoding", b"gzip")], gzip.compress(file.read_bytes()))
+
+    async def scenario() -> None:
+        publish(k1=old)
+        async with running_server(issuer) as (_, port):
+            tokens = f"{{issuer: 'https://login.example/', jwks: 'http://127.0.0.1:{port}/', allowHttp: true}}"
+            routes = f"[{{access: {{tokens: {tokens}}}, rules: [{{backendRefs: [orders]}}]}}]"
+            async with RunningGateway(tmp_path, f"listeners: [{{port: PORT}}]\nroutes: {routes}") as gateway:
+                await gateway.start_service("orders")
+                publish(k1=old, k2=new)
+                monkeypatch.setattr("meshq.gateway.jwt_auth.UNKNOWN_KEY_REFRESH_INTERVAL_SECONDS", 0)
+                request = f"POST /\nAuthorization: Bearer {create_token(new, 'k2').decode()}"
+                responses = await asyncio.gather(*(gateway.request(request, b"body") for _ in range(5)))
+                assert {(response.status, response.body) for response in responses} == {(200, b"body")}
+
+    run(scenario())
+
+
+@pytest.mark.parametrize("key_id", [{"kid": "k1"}, {}])
+def test_signing_key_is_found_among_keys_with_the_same_or_no_id(key_id: dict[str, str]) -> None:
+    ec_key, other = (ec.generate_private_key(ec.SECP256R1()) for _ in range(2))
+    rsa_key = rsa.generate_private_key(65537, 2048)
+    entries = [
+        jwt.algorithms.ECAlgorithm.to_jwk(ec_key.public_key(), as_dict=True),
+        jwt.algorithms.RSAAlgorithm.to_jwk(rsa_key.public_key(), as_dict=True),
+        jwt.algorithms.ECAlgorithm.to_jwk(other.public_key(), as_dict=True) | {"key_ops": ["encrypt"]},
+        {"kty": "RSA", "alg": "none"},
+    ]
+    keys, rules = JwksKeySet("jwks.json", float), TokenRules(issuer="https://login.example/", jwks="jwks.json")
+    keys.load(json.dumps({"keys": [entry | key_id for entry in entries]}).encode())
+    tokens = create_token(ec_key), create_token(rsa_key, algorithm="RS256"), create_token(other)
+    assert [isinstance(keys.verify_token(token, rules), dict) for token in tokens] == [True, True, False]
+
+
 @pytest.mark.parametrize(
     ("scheme", "location", "error"),
     [
@@ -373,6 +415,8 @@ def test_jwks_download_rejects_unsafe_redirect(
         ("realm.groups", b'[{"id":1}]'),
         ("https://shop.example/user.plan", b"gold"),
         ("sub.missing", None),
+        ("padded", b'" admin"'),
+        ("lines", rb'["a\nb"]'),
     ],
 )
 def test_claims_are_forwarded_as_json_and_can_be_nested(tmp_path: Path, claim: str, value: bytes | None) -> None:
@@ -381,7 +425,8 @@ def test_claims_are_forwarded_as_json_and_can_be_nested(tmp_path: Path, claim: s
     guard = AccessGuardFactory(float).create(AccessRules.model_validate({"tokens": tokens}), "shop", tmp_path)
     assert guard is not None
     realm = {"verified": False, "roles": ["a", "b"], "groups": [{"id": 1}]}
-    token = create_token(key, "k1", "ES256", realm=realm, **{"https://shop.example/user": {"plan": "gold"}})
+    claims = {"https://shop.example/user": {"plan": "gold"}, "padded": " admin", "lines": ["a\nb"]}
+    token = create_token(key, "k1", "ES256", realm=realm, **claims)
     headers = guard.admit([(b"Authorization", b"Bearer " + token)], "::1")
     assert isinstance(headers, list)
     assert get_header(headers, b"x-claim") == value
@@ -448,7 +493,8 @@ def test_remote_jwks_is_refreshed_every_five_minutes_or_sooner_on_unknown_key_id
     assert statuses_after(299, create_token(old)) == [200]
     assert statuses_after(1.1, create_token(old)) == [401]
     file.unlink()
-    assert statuses_after(301, create_token(new, "k2")) == [200], "a failed renewal keeps the keys"
+    assert statuses_after(301, create_token(new, "k2")) == [200], "a failed download keeps the keys"
+    assert statuses_after(0, create_token(new, "k3")) == [503], "the issuer may have published this key"
 
 
 def test_async_result_owner_is_identified_by_token_subject_and_issuer(tmp_path: Path) -> None:
@@ -470,7 +516,7 @@ def test_async_result_owner_is_identified_by_token_subject_and_issuer(tmp_path: 
     assert ann not in (owner("https://a.example/", sub="bob"), owner("https://b.example/"))
 
 
-def test_token_claim_with_a_line_break_is_not_forwarded_as_a_header(tmp_path: Path) -> None:
+def test_token_claim_with_a_line_break_cannot_add_a_header(tmp_path: Path) -> None:
     key = ec.generate_private_key(ec.SECP256R1())
     write_keys(tmp_path / "jwks.json", k1=key)
     rules = {"issuer": "https://login.example/", "jwks": "jwks.json", "claims": {"sub": "X-User"}}
@@ -479,5 +525,6 @@ def test_token_claim_with_a_line_break_is_not_forwarded_as_a_header(tmp_path: Pa
     )
     assert access_guard is not None
     bearer = (b"Authorization", b"Bearer " + create_token(key, sub="ann\r\nX-Admin: 1"))
-    assert access_guard.admit([(b"X-Forwarded-User", b"root"), bearer], "::1") == [bearer]
+    headers = access_guard.admit([(b"X-Forwarded-User", b"root"), bearer], "::1")
+    assert headers == [bearer, (b"X-User", rb'"ann\r\nX-Admin: 1"')]
     assert get_status(access_guard.admit([(b"Authorization", b"Basic " + create_token(key))], "::1")) == 401

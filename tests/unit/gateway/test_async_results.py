@@ -81,7 +81,9 @@ async def fetch_status_url(outcome: ResultFetcher) -> HttpResponse:
         CompiledConfig(RouteTable({}), lambda address: False, b"/jobs/", {}),
         url.encode(),
         "",
+        lambda _: True,
         lambda *_: None,
+        object,
     )
     response = await exchange.wait_for_response()
     await async_results.close()
@@ -113,6 +115,30 @@ def test_async_results_except_pdfs_are_served_with_csp_sandbox(kinds: tuple[byte
     response = asyncio.run(fetch_status_url(outcome))
     assert (header_text(response, "Content-Security-Policy") is None) is is_unsandboxed
     assert header_text(response, "X-Content-Type-Options") == "nosniff"
+
+
+def test_header_filter_keeps_the_sandbox_and_applies_only_on_hosts_of_its_route(tmp_path: Path) -> None:
+    headers = "{name: Content-Security-Policy, value: img-src *}, {name: Set-Cookie, value: a=1}"
+    headers += ", {name: Access-Control-Allow-Origin, value: 'https://app.example'}"
+    rule = f"{{mode: async, backendRefs: [orders], filters: [{{responseHeaderModifier: {{set: [{headers}]}}}}]}}"
+    text = f"listeners: [{{port: PORT}}]\nroutes: [{{hostnames: [shop.example], rules: [{rule}]}}]"
+
+    async def scenario() -> None:
+        async with RunningGateway(tmp_path, text) as gateway:
+            await gateway.start_service("orders")
+            url = json.loads((await gateway.request("POST /", b"<script>")).body)["url"]
+
+            async def done() -> bool:
+                return (await gateway.request(f"GET {url}")).status == 200
+
+            await poll_until(done)
+            own, foreign = [await gateway.request(f"GET {url}\nHost: {name}.example") for name in ("shop", "bank")]
+            assert (own.get(b"set-cookie"), foreign.get(b"set-cookie")) == (b"a=1", None)
+            assert own.get(b"access-control-allow-origin") == b"https://app.example"
+            for response in (own, foreign):
+                assert any(value.startswith(b"sandbox ") for _, value in response.headers)
+
+    run(scenario())
 
 
 def test_async_result_is_served_only_to_client_that_sent_request(tmp_path: Path) -> None:
@@ -172,6 +198,7 @@ def test_concurrent_status_url_requests_are_limited_per_client(tmp_path: Path, m
             await until(lambda: sum(each.done() for each in requests) == 2)
             may_respond.set()
             assert sorted([(await each).status for each in requests]) == [200, 200, 429, 429]
+            assert {(await each).get(b"access-control-allow-origin") for each in requests} == {b"*"}
 
     run(scenario())
 

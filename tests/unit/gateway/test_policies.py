@@ -60,6 +60,80 @@ def test_rule_policy_overrides_only_its_own_keys_and_status_url_survives_key_rot
     run(scenario())
 
 
+@pytest.mark.parametrize("failure", ["error", "missing CRD"])
+def test_routes_do_not_change_while_policies_cannot_be_read(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, failure: str
+) -> None:
+    monkeypatch.setattr("meshq.kube.watch.MISSING_KIND_POLL_INTERVAL_SECONDS", 0.05)
+
+    async def scenario() -> None:
+        gateway, closed = ClusterGateway(tmp_path), "access: {networks: [192.0.2.7]}"
+        await gateway.start_outside("web", RecordingApp())
+        gateway.put(Kind.POLICY, "admin", policy(closed))
+        gateway.put_route("admin", f"{{matches: [{{path: {{value: /admin}}}}], {WEB}}}")
+        gateway.put_route("shop", "{matches: [{path: {value: /shop}}], backendRefs: [{name: shop, port: 80}]}")
+        async with gateway:
+            await gateway.api.break_kind(Kind.POLICY, is_missing=failure == "missing CRD")
+            gateway.put(Kind.POLICY, "new", policy(closed, "name: new"))
+            gateway.put_route("new", f"{{matches: [{{path: {{value: /new}}}}], {WEB}}}")
+            await gateway.start_outside("shop", RecordingApp())
+            await gateway.wait_for_status(200, "GET /shop")  # endpoints are still updated
+            assert [(await gateway.request(f"GET /{path}")).status for path in ("admin", "new")] == [403, 404]
+            gateway.api.broken_kinds.clear()
+            await gateway.wait_for_status(403, "GET /new")
+
+    run(scenario())
+
+
+def test_rate_limit_is_not_reset_by_other_route_changes(tmp_path: Path) -> None:
+    async def scenario() -> None:
+        async with ClusterGateway(tmp_path) as gateway:
+            await gateway.start_outside("web", RecordingApp())
+            gateway.put(Kind.POLICY, "rate", policy("access: {rate: {requests: 1, per: 1h}}"))
+            gateway.put_route("admin", f"{{{WEB}}}")
+            await gateway.wait_for_status(429)
+            gateway.put_route("other", f"{{matches: [{{path: {{value: /other}}}}], {WEB}}}")
+            await gateway.wait_for_report("httproutes/other", '"reason": "Accepted"')
+            assert (await gateway.request("GET /")).status == 429
+
+    run(scenario())
+
+
+def test_status_url_with_an_address_restriction_closes_with_its_route(tmp_path: Path) -> None:
+    async def scenario() -> None:
+        async with ClusterGateway(tmp_path) as gateway:
+            await gateway.start_service("orders", RecordingApp())
+            gateway.put(Kind.POLICY, "jobs", policy("mode: async, access: {networks: [127.0.0.1]}"))
+            gateway.put_route("admin", f"{{{ORDERS}}}")
+            await gateway.wait_for_report("gatewaypolicies/jobs", '"reason": "Accepted"')
+            url = json.loads((await gateway.request("POST /")).body)["url"]
+            await gateway.wait_for_status(200, f"GET {url}")
+            gateway.put(Kind.POLICY, "jobs", policy("mode: async, access: {networks: [127.0.0.1], clients: missing}"))
+            await gateway.wait_for_status(403, f"GET {url}")
+
+    run(scenario())
+
+
+def test_authorization_server_gets_only_verified_identities_for_a_status_url(tmp_path: Path) -> None:
+    http = "{allowedHeaders: [X-Forwarded-User, X-User], allowedResponseHeaders: [X-User]}"
+
+    async def scenario() -> None:
+        async with ClusterGateway(tmp_path) as gateway:
+            await gateway.start_service("orders", RecordingApp())
+            await gateway.start_outside("login", login := RecordingApp())
+            gateway.put(Kind.POLICY_SECRET, "keys", secret(acme="k1"))
+            access = f"{{clients: keys, externalAuth: {{{AUTH_SERVER}, http: {http}}}}}"
+            gateway.put(Kind.POLICY, "jobs", policy(f"mode: async, access: {access}"))
+            gateway.put_route("admin", f"{{{ORDERS}}}")
+            await gateway.wait_for_report("gatewaypolicies/jobs", '"reason": "Accepted"')
+            url = json.loads((await gateway.request("POST /\nX-API-Key: k1")).body)["url"]
+            await gateway.wait_for_status(200, f"GET {url}\nAuthorization: Bearer k1\nX-User: root")
+            names = "x-forwarded-uri", "x-forwarded-user", "x-user", "authorization"
+            assert [login.headers.get(name) for name in names] == [url, "acme", None, None]
+
+    run(scenario())
+
+
 def test_targets_of_one_policy_share_its_rate_limit(tmp_path: Path) -> None:
     async def scenario() -> None:
         async with ClusterGateway(tmp_path) as gateway:
