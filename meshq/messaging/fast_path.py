@@ -60,6 +60,8 @@ class _Target:
     backoff_until: float = 0.0
     silent_since: float | None = None
     """Since when a reply or record from the instance has been awaited; None if none is."""
+    earlier_silence_seconds: float = 0.0
+    """How long the instance had been silent when its last outstanding call was cancelled or timed out."""
     missing_since: float | None = None
     idempotent_only_until: float = 0.0
     """Until when the instance gets only idempotent calls, because it has recently been silent."""
@@ -83,6 +85,7 @@ class _Target:
         if self.get_silent_seconds(now) > 2 * OVERDUE_SECONDS:
             self.idempotent_only_until = now + RETRY_SECONDS
         self.silent_since, self.missing_since = now if self.calls else None, None
+        self.earlier_silence_seconds = 0.0
 
 
 @dataclass(slots=True, eq=False)
@@ -163,7 +166,7 @@ class FastPath:
             target.calls[call.id] = self._sent_calls[call.id] = sent_call
             self._metrics.count("fast_path_sent")
         if target.silent_since is None:
-            target.silent_since = now
+            target.silent_since = now - target.earlier_silence_seconds
         self._schedule_inquiries()
         return True
 
@@ -176,8 +179,9 @@ class FastPath:
         del target.calls[call_id]
         if has_response:
             target.record_sign_of_life(now)
-        elif not target.calls and target.get_silent_seconds(now) <= OVERDUE_SECONDS:
-            target.silent_since = None  # a cancelled call gets no reply, so the instance owes none
+        elif not target.calls and (silent_seconds := target.get_silent_seconds(now)) <= OVERDUE_SECONDS:
+            # A cancelled call gets no reply, so the instance owes none until the next call.
+            target.silent_since, target.earlier_silence_seconds = None, silent_seconds
 
     def _select_target(self, calls: list[PendingCall], now: float) -> _Target | None:
         """Choose the less loaded of two random instances (Mitzenmacher, "The Power of Two Choices", 2001)."""
@@ -247,6 +251,7 @@ class FastPath:
                     self._give_up(pending_call)
             if not target.calls:  # a new queue starts with a clean record
                 target.silent_since = target.missing_since = None
+                target.earlier_silence_seconds = 0.0
         return bool(separator)
 
     def on_record(self, record: PermitRecord) -> bool:

@@ -160,6 +160,15 @@ async def test_client_disconnect_cancels_its_call_and_keeps_the_instance_in_use(
     assert ((await shop.call("orders", "POST /")).status, count_shared_calls(shop)) == (200, 0)
 
 
+async def test_silent_instance_is_skipped_after_a_few_calls_with_short_timeouts(harness: Harness) -> None:
+    shop, instances = await start_mesh(harness, 2)
+    for instance in instances:
+        instance.app.respond_with()
+    with harness.faults.block_sends(instances[0]), harness.faults.hold_publishes(instances[0]):
+        errors = [(await shop.call("orders", "POST /", headers={"Meshq-Timeout": "400ms"})).error for _ in range(40)]
+    assert errors.count("deadline") <= 3
+
+
 async def test_idempotency_key_deduplicates_across_instances(harness: Harness) -> None:
     shop, instances = await start_mesh(harness, 2, MESHQ_APP_CONCURRENCY="1")
     for instance in instances:
