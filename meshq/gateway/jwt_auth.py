@@ -118,10 +118,6 @@ class JwksKeySet:
             return Problem(Code.DENIED, str(error))
         # Key IDs are optional, and need not be unique (RFC 7517, section 4.5).
         keys = [key for key in self._keys if key_id is None or key.id in (None, key_id)]
-        if not keys:
-            self._saw_unknown_key = True
-            if not self._keys or self.error or self.is_stale:
-                return _KEYS_UNAVAILABLE
         detail = "the signing key is not in the issuer's JWKS"
         for key in keys:
             try:
@@ -145,6 +141,10 @@ class JwksKeySet:
                 return Problem(Code.DENIED, str(error))
             else:
                 return claims
+        if key_id is None or all(key.id != key_id for key in keys):
+            self._saw_unknown_key = True
+            if not self._keys or self.error or self.is_stale:
+                return _KEYS_UNAVAILABLE
         return Problem(Code.DENIED, detail)
 
 

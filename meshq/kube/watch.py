@@ -62,7 +62,8 @@ class ObjectCache:
         self.is_listed = False
         """Whether `objects` is complete. It is False before the first listing, and while the CRD is not installed."""
         self.is_failing = False
-        """Whether `run` has lost its watch, so that `objects` may be out of date."""
+        """Whether `objects` may be wrong: the watch fails, or the CRD vanished without its objects being deleted."""
+        self._has_vanished = False
 
     async def refresh(self) -> str:
         """List the objects once, and return the list's resource version. Raises KubernetesApiError."""
@@ -70,7 +71,8 @@ class ObjectCache:
             self._path, lambda obj: (get_namespaced_name(obj), self._select(obj))
         )
         old, self.objects = self.objects, dict(items)
-        self.is_listed, self.is_failing = bool(version), False
+        self.is_listed = bool(version)
+        self.is_failing = self._has_vanished = not version and (bool(old) or self._has_vanished)
         if changed := [name for name in old.keys() | self.objects.keys() if old.get(name) != self.objects.get(name)]:
             self._on_change(changed)
         return version

@@ -193,7 +193,7 @@ class KubernetesController:
             await wait_for_event(self._reconcile_needed, MESH_POLL_INTERVAL_SECONDS)
             await asyncio.sleep(DEBOUNCE_SECONDS)
             state = get_replica_state()
-            was_frozen, is_frozen = is_frozen, self._are_policies_unknown
+            was_frozen, is_frozen = is_frozen, self._caches[Kind.POLICY].is_failing
             if is_frozen and not was_frozen:
                 logger.warning("cannot read the GatewayPolicies; applying no route changes until that succeeds")
             if state == reconciled_state and is_frozen == was_frozen and not self._reconcile_needed.is_set():
@@ -217,16 +217,10 @@ class KubernetesController:
                 self._translation = translation if state.is_leader else None
                 self._write_needed.set()
 
-    @property
-    def _are_policies_unknown(self) -> bool:
-        """Whether the policy watch fails, or the CRD has vanished without its objects having been deleted."""
-        cache = self._caches[Kind.POLICY]
-        return cache.is_failing or (not cache.is_listed and bool(self._routes_and_policies.get(Kind.POLICY)))
-
     def _take_snapshot(self) -> ObjectSnapshot:
         """Return the cached objects. Routes stay as they were while their policies are unknown, so that none opens."""
         objects = {kind: dict(cache.objects) for kind, cache in self._caches.items() if cache.is_listed}
-        if self._are_policies_unknown:
+        if self._caches[Kind.POLICY].is_failing:
             return ObjectSnapshot(objects | self._routes_and_policies)
         self._routes_and_policies = {
             kind: objects.get(kind, {}) for kind in (Kind.HTTP_ROUTE, Kind.INGRESS, Kind.POLICY)

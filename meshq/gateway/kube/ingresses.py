@@ -230,7 +230,7 @@ def _build_routes(
 
 def _is_acme_challenge(rule: Rule) -> bool:
     """Return whether the rule serves an HTTP-01 challenge (RFC 8555), which must work before there is a certificate."""
-    return all(match.path.value.startswith("/.well-known/acme-challenge/") for match in rule.matches)
+    return all(f"{match.path.value}/".startswith("/.well-known/acme-challenge/") for match in rule.matches)
 
 
 def _group_paths_by_host(spec: KubeObject) -> dict[str, list[KubeObject]]:
