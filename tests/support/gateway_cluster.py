@@ -93,12 +93,14 @@ class MemoryApi:
 
 
 class ClusterGateway(RunningGateway):
-    """A gateway with the Gateway `infra/edge` for `shop.example`. `settings` are keys of its `kubernetes` section."""
+    """A gateway with the Gateway `infra/edge` for `shop.example`.
 
-    def __init__(self, folder: Path, settings: str = "") -> None:
-        super().__init__(
-            folder, f"kubernetes: {{service: infra/gateway, {settings}}}", ServiceAccount("", folder, folder)
-        )
+    `settings` are keys of its `kubernetes` section, and `config` is the rest of its configuration file.
+    """
+
+    def __init__(self, folder: Path, settings: str = "", config: str = "") -> None:
+        text = f"kubernetes: {{service: infra/gateway, {settings}}}\n{config}"
+        super().__init__(folder, text, ServiceAccount("", folder, folder))
         self.api = MemoryApi()
         self.put = self.api.put
         listener = (

@@ -15,6 +15,7 @@ routes:
   - rules:
       - backendRefs: [orders]
 """
+_NO_TRUSTED_PROXIES_MESSAGE = "proxyProtocol requires trustedProxies: list the load balancers' addresses there"
 
 
 def load_config(path: Path) -> LoadedConfig:
@@ -64,6 +65,8 @@ def _find_conflicts(config: GatewayFile) -> Iterator[tuple[yaml_file.Location, s
             ("kubernetes",),
             "listeners and routes come from Kubernetes when this is set, so remove them from the file",
         )
+    if config.kubernetes is not None and config.kubernetes.proxy_protocol and not config.trusted_proxies:
+        yield ("kubernetes",), _NO_TRUSTED_PROXIES_MESSAGE
     first_index_by_address: dict[tuple[int, str], int] = {}
     first_listener_by_port = {entry.port: entry for entry in reversed(config.listeners)}
     for index, listener in enumerate(config.listeners):
@@ -85,10 +88,7 @@ def _find_conflicts(config: GatewayFile) -> Iterator[tuple[yaml_file.Location, s
         if listener.http2 is not first_on_port.http2:
             yield location, f"all listeners on port {listener.port} must have the same http2 setting"
         if listener.proxy_protocol and not config.trusted_proxies:
-            yield (
-                location,
-                "proxyProtocol requires trustedProxies: list the load balancers' addresses there",
-            )
+            yield location, _NO_TRUSTED_PROXIES_MESSAGE
     listener_names = {entry.name for entry in config.listeners if entry.name}
     for index, route in enumerate(config.routes):
         for name in route.listeners:

@@ -79,6 +79,8 @@ class KubernetesSettings(StrictModel):
     """The Kubernetes Service that exposes the gateway, as `namespace/name`."""
     service_per_gateway: bool = False
     """Whether to create a separate Kubernetes Service, with its own address, for each Gateway object."""
+    proxy_protocol: bool = False
+    """Whether each connection, on every listener, begins with a PROXY protocol header. Requires `trustedProxies`."""
     ignored_annotations: tuple[Text, ...] = ()
     """Annotations of other ingress controllers that the gateway may ignore."""
     selectorless_services: tuple[

@@ -108,8 +108,9 @@ def translate_objects(
     statuses += [*(status for _, status in routes), *ingress_translator.statuses, *policies.build_statuses(now)]
 
     listener_configs = (listener.config for item in gateway_listeners.values() for listener in item)
+    listeners = [*(item for item in listener_configs if item is not None), *ingress_translator.listeners.values()]
     return Translation(
-        [*(item for item in listener_configs if item is not None), *ingress_translator.listeners.values()],
+        [listener.model_copy(update={"proxy_protocol": settings.proxy_protocol}) for listener in listeners],
         [
             *(route for route, _ in routes if route is not None),
             *ingress_translator.routes,

@@ -129,6 +129,8 @@ gateway:
   # Give each Gateway object its own address (requires `kubernetes`). This grants the gateway permission to create,
   # update and delete Services in its namespace.
   servicePerGateway: false
+  # Expect a PROXY protocol header on every connection (requires `kubernetes`, and `trustedProxies` in `config`).
+  proxyProtocol: false
   # Annotation keys to ignore although they look like access restrictions, such as `["example.com/*"]`.
   ignoredAnnotations: []
   # Services without a selector that routes may use as backends, such as `[shop/legacy]`.

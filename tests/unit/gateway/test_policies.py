@@ -328,3 +328,23 @@ routes:
                 assert (response.status, *headers) == (status, b"max-age=60", b"https://app.example"), request
 
     run(scenario())
+
+
+def test_ip_allow_list_uses_the_address_from_the_proxy_protocol(tmp_path: Path) -> None:
+    async def scenario() -> None:
+        async with ClusterGateway(tmp_path, "proxyProtocol: true", "trustedProxies: [127.0.0.1]") as gateway:
+
+            async def get_status(client: str) -> int:
+                async with connected(gateway.port) as peer:
+                    peer.send(f"PROXY TCP4 {client} 10.0.0.1 56324 80\r\n".encode())
+                    peer.send(b"GET / HTTP/1.1\r\nHost: shop.example\r\nX-Forwarded-For: 192.0.2.7\r\n\r\n")
+                    return (await peer.read_response()).status
+
+            await gateway.start_service("orders")
+            gateway.put(Kind.POLICY, "office", policy("access: {networks: [192.0.2.0/24]}"))
+            gateway.put_route("admin", f"{{{ORDERS}}}")
+            await gateway.wait_for_report("gatewaypolicies/office", '"reason": "Accepted"')
+
+            assert [await get_status("192.0.2.7"), await get_status("198.51.100.7")] == [200, 403]
+
+    run(scenario())

@@ -128,6 +128,8 @@ def test_conflicting_listeners_are_reported() -> None:
         "listeners[1]: either all listeners on port 2 must set proxyProtocol, or none",
         "listeners[1]: proxyProtocol requires trustedProxies: list the load balancers' addresses there",
     ]
+    (error,) = get_config_errors("kubernetes: {service: infra/gateway, proxyProtocol: true}")
+    assert "proxyProtocol requires trustedProxies" in error
 
 
 def test_http2_is_enabled_by_default_only_on_tls_listeners() -> None:

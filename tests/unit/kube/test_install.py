@@ -56,6 +56,7 @@ def test_install_reports_invalid_values_without_leaking_passwords() -> None:
             "--set",
             "webhook.replicas=none",
             *("--set", "defaultAccess=deny", "--set", "controller.enabled=false"),
+            *("--set", "gateway.proxyProtocol=true"),
         ],
     )
     assert (result.exit_code, result.stdout) == (64, "")
@@ -63,6 +64,7 @@ def test_install_reports_invalid_values_without_leaking_passwords() -> None:
     assert "meshq: registryUrl: expected a value such as redis://" in result.stderr
     assert "meshq: webhook.replicas: 'none' is not of type 'integer'" in result.stderr
     assert "because only the controller enforces it" in result.stderr
+    assert "meshq: gateway.kubernetes: expected a value such as true" in result.stderr
     assert "secret@" not in result.stderr
 
 

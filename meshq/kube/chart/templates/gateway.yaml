@@ -11,7 +11,13 @@ kind: ConfigMap
 data:
   gateway.yaml: |2
     {{- if .Values.gateway.kubernetes }}
-    kubernetes: {service: {{ .Release.Namespace }}/meshq-gateway, servicePerGateway: {{ .Values.gateway.servicePerGateway }}, ignoredAnnotations: {{ toJson .Values.gateway.ignoredAnnotations }}, selectorlessServices: {{ toJson .Values.gateway.selectorlessServices }}, httpJwksUrls: {{ toJson .Values.gateway.httpJwksUrls }}}
+    kubernetes:
+      service: {{ .Release.Namespace }}/meshq-gateway
+      servicePerGateway: {{ toJson .Values.gateway.servicePerGateway }}
+      proxyProtocol: {{ toJson .Values.gateway.proxyProtocol }}
+      ignoredAnnotations: {{ toJson .Values.gateway.ignoredAnnotations }}
+      selectorlessServices: {{ toJson .Values.gateway.selectorlessServices }}
+      httpJwksUrls: {{ toJson .Values.gateway.httpJwksUrls }}
     {{- end }}
 {{ indent 4 .Values.gateway.config }}
 ---
