@@ -56,7 +56,7 @@ def test_install_reports_invalid_values_without_leaking_passwords() -> None:
             "--set",
             "webhook.replicas=none",
             *("--set", "defaultAccess=deny", "--set", "controller.enabled=false"),
-            *("--set", "gateway.proxyProtocol=true"),
+            *("--set", "gateway.enabled=true", "--set", "gateway.proxyProtocol=true"),
         ],
     )
     assert (result.exit_code, result.stdout) == (64, "")
@@ -65,6 +65,7 @@ def test_install_reports_invalid_values_without_leaking_passwords() -> None:
     assert "meshq: webhook.replicas: 'none' is not of type 'integer'" in result.stderr
     assert "because only the controller enforces it" in result.stderr
     assert "meshq: gateway.kubernetes: expected a value such as true" in result.stderr
+    assert "because proxyProtocol requires it" in result.stderr
     assert "secret@" not in result.stderr
 
 
@@ -177,7 +178,7 @@ def test_chart_gateway_has_valid_config_and_documented_rbac(tmp_path: Path) -> N
     assert documented
     file = tmp_path / "gateway.yaml"
     of_kubernetes = {"enabled": True, "kubernetes": True, "servicePerGateway": True, "config": "limits: {waiting: 7}\n"}
-    for given in (*documented, of_kubernetes):
+    for given in (*documented, of_kubernetes, of_kubernetes | {"proxyProtocol": None, "config": None}):
         found = render_gateway(**given)
         file.write_text(found["ConfigMap"]["data"][file.name])
         checked = CliRunner().invoke(app, ["gateway", "--config", str(file), "--check"])
