@@ -1,6 +1,7 @@
 """Opens and closes the gateway's TCP ports, and identifies the client of each connection."""
 
 import asyncio
+import logging
 from collections.abc import Callable, Mapping, Sequence
 from functools import partial
 from typing import NamedTuple
@@ -8,18 +9,21 @@ from typing import NamedTuple
 from meshq.adapters.http.http2 import Http2Connection
 from meshq.adapters.http.server import ClientContext, ConnectionTracker, Server
 from meshq.adapters.http.server import Limits as HttpLimits
+from meshq.core.errors import Code, Problem
 from meshq.core.ip import get_client_id
 from meshq.core.traffic.memory_budget import MemoryBudget, ResponseBufferBudget
 from meshq.gateway.config.model import LoadedConfig
 from meshq.gateway.forwarded_headers import Peer, build_network_matcher
 from meshq.gateway.tls import TlsContexts, format_client_certificate, load_tls_contexts
-from meshq.interfaces import HttpHandler, HttpServer, RejectionFilter
+from meshq.interfaces import HttpExchange, HttpHandler, HttpServer, RejectionFilter
 from meshq.settings import Settings
 from meshq.tasks import BackgroundTasks
 from meshq_sidecar.api.listeners import PortUnavailableError, listen_at, listen_for_admin
 from meshq_sidecar.api.routes import AdminApi
 from meshq_sidecar.app import ADMIN_LIMITS
 from meshq_sidecar.outbound.proxy import OutboundProxy
+
+logger = logging.getLogger(__name__)
 
 PORT_DRAIN_TIMEOUT_SECONDS = 30.0
 """Time allowed for in-flight requests to finish on a port that was removed from the configuration."""
@@ -29,6 +33,8 @@ IDLE_CLOSE_GRACE_SECONDS = 2.0
 
 TRUSTED_PROXY_IDLE_TIMEOUT_SECONDS = 960.0
 """It outlasts the idle timeouts of AWS (60 s and 350 s), Azure (240 s), Google Cloud (600 s) and Cloudflare (900 s)."""
+
+UNTRUSTED_PROXY_PROBLEM = Problem(Code.DENIED, "the sender of the PROXY header is not in the gateway's trustedProxies")
 
 HandlerFactory = Callable[[int, Peer], tuple[HttpHandler, RejectionFilter]]
 
@@ -69,6 +75,7 @@ class GatewayListeners:
         self._addresses = addresses
         self._desired_ports = _get_port_specs(loaded_config)
         self._is_trusted_proxy = build_network_matcher(loaded_config.config.trusted_proxies)
+        self._has_logged_untrusted_proxy = False
         self._tls_contexts = load_tls_contexts(loaded_config)
         self._limits = limits
         self._idle_timeout_ms = loaded_config.config.limits.idle_timeout
@@ -115,6 +122,7 @@ class GatewayListeners:
                 build_network_matcher(loaded_config.config.trusted_proxies),
             )
             self._idle_timeout_ms = loaded_config.config.limits.idle_timeout
+            self._has_logged_untrusted_proxy = False
             self._tls_contexts |= tls_contexts  # merge: a draining port still needs its certificate
             if not self._started:
                 return
@@ -168,22 +176,36 @@ class GatewayListeners:
     ) -> ClientContext:
         """Identify the client of a new connection and choose its request handler.
 
-        `proxied_address` is the client address from the PROXY protocol header. It is used only if the peer is a trusted
-        proxy.
+        `proxied_address` is the client address from the PROXY protocol header, if it has one.
         """
         peer = transport.get_extra_info("peername")  # None if the client has already reset the connection
         address = "" if peer is None else str(peer[0]).partition("%")[0]
         is_trusted_proxy = self._is_trusted_proxy(address)
-        if proxied_address is not None and is_trusted_proxy:
-            address = proxied_address
+        if port_spec.proxy_protocol and not is_trusted_proxy:
+            # The peer is often a cluster node. With its address, outside clients would pass an internal allow list.
+            return ClientContext(partial(self._reject_untrusted_proxy, address), get_client_id(address))
+        address = proxied_address or address
         # A load balancer has many clients, so the per-client connection limit does not apply to it.
         client_id = "" if proxied_address is None and is_trusted_proxy else get_client_id(address)
         ssl_object = transport.get_extra_info("ssl_object")
         tls_info = () if ssl_object is None else (format_client_certificate(ssl_object), ssl_object.sni_hostname)
-        handler, rejection_filter = self._handler_factory(port_spec.port, Peer(address, port_spec.is_tls, *tls_info))
+        client = Peer(address, port_spec.is_tls, *tls_info)
+        if port_spec.proxy_protocol and proxied_address is None:
+            client = client._replace(is_identified=False)
+        handler, rejection_filter = self._handler_factory(port_spec.port, client)
         default_timeout = TRUSTED_PROXY_IDLE_TIMEOUT_SECONDS if is_trusted_proxy else None
         idle_timeout = default_timeout if self._idle_timeout_ms is None else self._idle_timeout_ms / 1000
         return ClientContext(handler, client_id, idle_timeout, rejection_filter)
+
+    def _reject_untrusted_proxy(self, address: str, exchange: HttpExchange) -> None:
+        if not self._has_logged_untrusted_proxy:
+            self._has_logged_untrusted_proxy = True
+            logger.warning(
+                "rejecting requests with a PROXY header from %s, which is not in trustedProxies: add it if it is a load "
+                "balancer, or set the Service's externalTrafficPolicy to Local if it is a node",
+                address,
+            )
+        exchange.respond(UNTRUSTED_PROXY_PROBLEM.as_response())
 
     async def close_app_ports(self, timeout: float) -> None:
         async with self._lock:

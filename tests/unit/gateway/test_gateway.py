@@ -658,7 +658,7 @@ def test_listener_with_client_ca_requires_valid_client_certificate(tmp_path: Pat
     run(scenario())
 
 
-def test_proxy_protocol_address_is_used_only_from_trusted_proxies(tmp_path: Path) -> None:
+def test_proxy_protocol_is_accepted_only_from_trusted_proxies(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
     routes = "\nroutes: [{rules: [{backendRefs: [orders]}]}]"
 
     async def scenario() -> None:
@@ -666,18 +666,25 @@ def test_proxy_protocol_address_is_used_only_from_trusted_proxies(tmp_path: Path
         async with RunningGateway(tmp_path, text) as gateway:
             await gateway.start_service("orders", reflect_request)
 
-            async def client_address() -> str:
+            async def get_client_address(addresses: bytes = b"TCP4 192.0.2.7 10.0.0.1 56324 80") -> str | int:
                 async with connected(gateway.port) as peer:
-                    peer.send(b"PROXY TCP4 192.0.2.7 10.0.0.1 56324 80\r\nGET / HTTP/1.1\r\nHost: shop.example\r\n\r\n")
-                    return str(json.loads((await peer.read_response()).body)["fields"]["x-forwarded-for"])
+                    peer.send(b"PROXY %b\r\n" % addresses)
+                    peer.send(b"GET / HTTP/1.1\r\nHost: shop.example\r\nX-Forwarded-For: 203.0.113.1\r\n\r\n")
+                    response = await peer.read_response()
+                if response.status != 200:
+                    return response.status
+                return str(json.loads(response.body)["fields"]["x-forwarded-for"])
 
-            assert await client_address() == "192.0.2.7"
+            assert await get_client_address() == "192.0.2.7"
+            assert await get_client_address(b"UNKNOWN") == LOOPBACK
             gateway.write_config(text.replace("127.0.0.1", "10.0.0.0/8"))
 
-            async def not_believed() -> bool:
-                return await client_address() == LOOPBACK
+            async def is_rejected() -> bool:
+                return await get_client_address() == 403
 
-            await poll_until(not_believed)
+            await poll_until(is_rejected)
+            assert await is_rejected()
+            assert caplog.text.count("PROXY header from 127.0.0.1, which is not in trustedProxies") == 1
 
     run(scenario())
 
