@@ -67,6 +67,7 @@ class Templates:
 
         Raises:
             KeyError: The template uses a function, variable or definition that does not exist.
+            ValueError: The template uses `else if`.
         """
         return self._render(_parse(template), {"": context, "$": context})
 
@@ -123,6 +124,8 @@ def _parse(template: str) -> list[str | _Action]:
             nodes.append(part)
         elif part == "else":
             open_blocks[-1] = (block, block.alternative)
+        elif part.startswith("else "):
+            raise ValueError(f"`{part}` is not supported: nest an `if` inside the `else`")
         elif part == "end":
             open_blocks.pop()
         elif not part.startswith("/*"):

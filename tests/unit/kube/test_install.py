@@ -69,6 +69,11 @@ def test_install_reports_invalid_values_without_leaking_passwords() -> None:
     assert "secret@" not in result.stderr
 
 
+def test_object_store_url_comes_from_the_users_secret_unless_it_is_set() -> None:
+    assert "key: MESHQ_BLOB_URL" in render_manifests("meshq", {"secret": "own"})
+    assert "key: MESHQ_BLOB_URL" not in render_manifests("meshq", {"secret": "own", "blobUrl": "s3://bucket/prefix"})
+
+
 def test_uninstall_lists_all_installed_resources_except_namespace() -> None:
     installed, uninstalled = (CliRunner().invoke(app, [command, *URLS]) for command in ("install", "uninstall"))
     made, gone = (

@@ -139,9 +139,9 @@ readinessProbe:
 {{ include "meshq.secretEnv" (dict "name" "MESHQ_MANAGEMENT_URL" "secret" $secret "optional" true) }}
 {{- if .Values.blobUrl }}
 - {name: MESHQ_BLOB_URL, value: {{ toJson .Values.blobUrl }}}
-{{- else if .Values.secret }}
+{{- else }}{{ if .Values.secret }}
 {{ include "meshq.secretEnv" (dict "name" "MESHQ_BLOB_URL" "secret" $secret "optional" true) }}
-{{- end }}
+{{- end }}{{ end }}
 {{- include "meshq.caEnv" . }}
 {{- if .Values.caSecret }}
 - {name: SSL_CERT_FILE, value: /etc/meshq-ca/ca.crt} # for the management API, whose client uses OpenSSL's defaults
