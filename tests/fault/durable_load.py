@@ -62,6 +62,8 @@ class History:
     def __init__(self, senders: Collection[str]) -> None:
         self.attempted: set[str] = set()
         self.acknowledged: set[str] = set()
+        self.accepted_events = Counter[str]()
+        """Batch ID to its number of accepted events. A 202 response can report some events as refused."""
         self.order: dict[str, list[str]] = {}
         """Sender to its acknowledged IDs, in order."""
         self.ids_by_message_id: dict[str, str] = {}
@@ -104,6 +106,8 @@ class History:
                 self.order.setdefault(name, []).append(request_id)
                 if "Meshq-Message-Id" in response.headers:  # a batch has none
                     self.ids_by_message_id[response.headers["Meshq-Message-Id"]] = request_id
+                else:
+                    self.accepted_events[request_id] = response.body.count(b'"accepted"')
                 if "Location" in response.headers:
                     self.requests.append(response.headers["Meshq-Message-Id"])
         if connection is not None:
@@ -172,7 +176,8 @@ def drain_and_check(
     """
 
     def drained() -> bool:
-        return history.acknowledged <= {*list_delivered_ids(app), *dead()}
+        arrived = Counter([*list_delivered_ids(app), *dead()])
+        return history.acknowledged <= arrived.keys() and history.accepted_events <= arrived
 
     with suppress(TimeoutError):  # the report lists the missing messages
         wait_for(drained, timeout, "the full drain", poll=0.25)

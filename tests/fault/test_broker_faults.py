@@ -85,12 +85,8 @@ def test_all_senders_make_progress_while_broker_nodes_are_killed_one_at_a_time(
             node.start()
             fault_cluster.wait_healthy()
     deployment.assert_guarantees(history, duplicates=True, results=False)
-    delivery_counts = Counter(list_delivered_ids(deployment.one.app))
-    assert [
-        message_id
-        for message_id in history.acknowledged
-        if message_id.startswith("batch") and delivery_counts[message_id] < BATCH_SIZE
-    ] == []
+    assert BATCH_SIZE in history.accepted_events.values()
+    assert history.accepted_events - Counter(list_delivered_ids(deployment.one.app)) == {}
 
 
 def test_no_message_is_lost_during_rolling_broker_restart(deployment: Deployment, fault_cluster: Cluster) -> None:
