@@ -46,7 +46,7 @@ UNKNOWN_REQUEST_MESSAGE = "the request is unknown or its result has expired"
 MAX_EVENT_STREAMS_PER_CLIENT = 50
 """Keeps one client address from taking all the status streams that the gateway's sidecar allows."""
 
-_RESTRICTED_MARK = "n"
+_IP_RESTRICTED_SUFFIX = "n"
 """Ends the token of a request to a rule with `access.networks`. A backend ID is hexadecimal, so it never ends this way."""
 
 ResultFetcher = Callable[[str, bytes], Awaitable[HttpResponse]]
@@ -124,7 +124,7 @@ class AsyncResults:
         """
         message_id = (get_header(mesh_response.headers, b"meshq-message-id") or b"").decode()
         token = f"{message_id}.{self._sign(principal, PRINCIPAL_HASH_BYTES)}" if principal else message_id
-        token += f"-{backend_id}{_RESTRICTED_MARK if restricts_addresses else ''}"
+        token += f"-{backend_id}{_IP_RESTRICTED_SUFFIX if restricts_addresses else ''}"
         url = f"{status_path.decode()}{token}{self._sign(token)}"
         headers = [
             (b"Location", url.encode()),
@@ -160,7 +160,7 @@ class AsyncResults:
         Args:
             exchange: The request to respond to.
             config: The current configuration.
-            path: The normalised request path, which starts with `rules.status_path`.
+            path: The normalised request path, which starts with `config.status_path`.
             address: The client's IP address.
             is_rule_on_host: Returns whether a rule is attached to the request's port and host.
             authorize: Queries a guard's authorization server about this request, and passes the decision to a callback.
@@ -171,7 +171,7 @@ class AsyncResults:
         token, signature = path_suffix[: -2 * SIGNATURE_BYTES].decode("latin-1"), path_suffix[-2 * SIGNATURE_BYTES :]
         call_ref, _, backend_id = token.partition("-")
         message_id, _, principal_hash = call_ref.partition(".")
-        rule, backend = config.async_backends.get(backend_id.removesuffix(_RESTRICTED_MARK), (None, None))
+        rule, backend = config.async_backends.get(backend_id.removesuffix(_IP_RESTRICTED_SUFFIX), (None, None))
         # A route must not set headers, such as cookies, on a host that belongs to others.
         header_changes = (
             (backend.response_header_change, rule.response_header_change)
@@ -210,7 +210,7 @@ class AsyncResults:
             respond(not_found_response(UNKNOWN_REQUEST_MESSAGE))
         elif rule and rule.access_guard and (rejection := rule.access_guard.check_address(address)) is not None:
             respond(rejection)
-        elif rule is None and backend_id.endswith(_RESTRICTED_MARK):
+        elif rule is None and backend_id.endswith(_IP_RESTRICTED_SUFFIX):
             detail = "this URL is restricted by the access.networks of a rule that has changed or is invalid"
             respond(Problem(Code.DENIED, detail).as_response())
         elif not principal_hash:

@@ -38,8 +38,10 @@ class Peer(NamedTuple):
     """The value for `Client-Cert`, if the peer presented a certificate."""
     sni_hostname: str = ""
     """The SNI hostname, in lower case."""
-    is_identified: bool = True
-    """False if a PROXY header named no client. `address` is then the load balancer's, but anyone may be sending."""
+    is_client_unknown: bool = False
+    """Whether the PROXY header had no client address. `address` is then the load balancer's, but the forwarding headers
+    come from the unknown client, so they are not trusted.
+    """
 
 
 def build_network_matcher(networks: Networks) -> Callable[[str], bool]:
@@ -90,7 +92,7 @@ def set_forwarded_headers(
         elif forwarding_name:
             previous_value = received_headers.get(forwarding_name)
             received_headers[forwarding_name] = pair[1] if previous_value is None else previous_value + b", " + pair[1]
-    if not (received_headers and peer.is_identified and is_trusted_proxy(peer.address)):
+    if not received_headers or peer.is_client_unknown or not is_trusted_proxy(peer.address):
         build_headers = (
             _build_first_hop_headers if len(host) <= MAX_CACHED_HOST_BYTES else _build_first_hop_headers.__wrapped__
         )

@@ -109,8 +109,8 @@ class JwksKeySet:
         """Verify a token's signature, expiry, issuer and audience.
 
         Returns:
-            The token's claims, or a `denied` error if it is invalid. The error is `unavailable` if the token's key may
-            merely not have been downloaded, because a 401 would make the client discard a token that may be valid.
+            The token's claims, or a `denied` error if it is invalid. If its key is unknown and the key set may be out of
+            date, the error is `unavailable`, because a 401 would make the client discard a token that may be valid.
         """
         try:
             key_id = jwt.get_unverified_header(token).get("kid")
@@ -157,7 +157,9 @@ def _parse_key(entry: Any) -> _SigningKey | None:
         if entry.get("use", "sig") != "sig" or "verify" not in entry.get("key_ops", ["verify"]):
             return None
         key = jwt.PyJWK(entry, "EdDSA" if entry["kty"] == "OKP" else None)
-    except (jwt.PyJWTError, AttributeError, LookupError, NotImplementedError, TypeError, ValueError):
+    except (jwt.PyJWTError, KeyError, NotImplementedError, TypeError, ValueError):
+        # One bad entry must not invalidate the others (RFC 7517, section 5). PyJWT does not wrap every error: it raises
+        # NotImplementedError for `alg: none`, and TypeError for a member of the wrong type.
         return None
     # `alg` is optional (RFC 7517, section 4.4), and Microsoft Entra ID omits it.
     is_unrestricted = entry["kty"] == "RSA" and "alg" not in entry

@@ -191,7 +191,7 @@ class GatewayListeners:
         tls_info = () if ssl_object is None else (format_client_certificate(ssl_object), ssl_object.sni_hostname)
         client = Peer(address, port_spec.is_tls, *tls_info)
         if port_spec.proxy_protocol and proxied_address is None:
-            client = client._replace(is_identified=False)
+            client = client._replace(is_client_unknown=True)
         handler, rejection_filter = self._handler_factory(port_spec.port, client)
         default_timeout = TRUSTED_PROXY_IDLE_TIMEOUT_SECONDS if is_trusted_proxy else None
         idle_timeout = default_timeout if self._idle_timeout_ms is None else self._idle_timeout_ms / 1000

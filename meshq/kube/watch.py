@@ -63,7 +63,7 @@ class ObjectCache:
         """Whether `objects` is complete. It is False before the first listing, and while the CRD is not installed."""
         self.is_failing = False
         """Whether `objects` may be wrong: the watch fails, or the CRD vanished without its objects being deleted."""
-        self._has_vanished = False
+        self._is_crd_removed = False
 
     async def refresh(self) -> str:
         """List the objects once, and return the list's resource version. Raises KubernetesApiError."""
@@ -72,7 +72,7 @@ class ObjectCache:
         )
         old, self.objects = self.objects, dict(items)
         self.is_listed = bool(version)
-        self.is_failing = self._has_vanished = not version and (bool(old) or self._has_vanished)
+        self.is_failing = self._is_crd_removed = not version and (bool(old) or self._is_crd_removed)
         if changed := [name for name in old.keys() | self.objects.keys() if old.get(name) != self.objects.get(name)]:
             self._on_change(changed)
         return version

@@ -132,7 +132,7 @@ class KubernetesController:
             for kind in Kind
         }
         self._routes_and_policies: dict[Kind, dict[NamespacedName, KubeObject]] = {}
-        """These objects as of the latest reconciliation at which the policies were known."""
+        """The HTTPRoutes, Ingresses and GatewayPolicies from the last time that the policies could be read."""
         self._reconcile_needed = asyncio.Event()
         """Set when the base configuration or an object that the routes depend on changes."""
         self._applied_config: LoadedConfig | None = None
