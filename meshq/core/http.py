@@ -124,7 +124,7 @@ class FailureKind(Enum):
     CONNECTION_REFUSED = "refused"  # no connection was made, so the app never saw the request
     CONNECTION_BROKEN = "broken"  # the connection broke, or the response is not HTTP: the outcome is unknown
     TIMEOUT = "timeout"  # no complete response in time: the outcome is unknown
-    TOO_LARGE = "too-large"  # the response exceeds the size limit, or is an endless stream
+    TOO_LARGE = "too-large"  # the response exceeds the size limit
     CANCELLED = "cancelled"  # the sidecar stopped waiting
 
     @property
@@ -142,7 +142,10 @@ class RequestFailure(NamedTuple):
     kind: FailureKind
     detail: str
     status: int | None = None
-    """The HTTP status if the app's response was too large to deliver, otherwise None."""
+    """The HTTP status if the app's response was too large to deliver, otherwise None.
+
+    A successful status is set only if the app has sent the response to its end, because it completes the message.
+    """
     possible_start_count: int = 1
     """How many times the app may have started the request: 2 if it was resent after a keep-alive connection broke."""
 

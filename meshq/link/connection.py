@@ -96,7 +96,7 @@ class LinkExchange(BaseHttpExchange["Link"]):
                     raise frames.FrameTooLargeError("the response is a stream, but the request does not accept one")
                 link.send_streamed_response(self.request_id, response, stream)
             except frames.FrameTooLargeError as error:
-                self.fail(RequestFailure(FailureKind.TOO_LARGE, str(error), response.status))
+                self.fail(RequestFailure(FailureKind.TOO_LARGE, str(error)))
             else:
                 self._connection = self._disconnect_callback = None
                 if (discard := self._discard_request_stream) is not None:

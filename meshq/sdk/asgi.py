@@ -404,7 +404,7 @@ class AsgiRequestCycle:
                 self._start_stream()
             elif len(self._body) > MAX_BODY_BYTES:
                 detail = f"the response body exceeds the limit of {MAX_BODY_BYTES} bytes"
-                self._exchange.fail(RequestFailure(FailureKind.TOO_LARGE, detail, self._status))
+                self._exchange.fail(RequestFailure(FailureKind.TOO_LARGE, detail))
                 raise OSError(detail)  # stops the application from streaming an endless response
             else:
                 self._schedule_stream()

@@ -12,7 +12,7 @@ from typing import Annotated, Any, Literal, Self, TypeVar
 from fastapi import Depends, FastAPI, Request, Response, params
 from starlette.middleware.body_limit import MAX_BODY_SIZE_SCOPE_KEY
 from starlette.requests import HTTPConnection
-from starlette.routing import Match, Mount
+from starlette.routing import Match
 from starlette.types import Message, Receive, Scope, Send
 
 from meshq.core.delivery.timeouts import parse_app_timeout
@@ -288,7 +288,7 @@ class Service(FastAPI):
     async def _dispatch(self, scope: Scope, receive: Receive, send: Send) -> None:
         message_context: context.Context = scope[CONTEXT_SCOPE_KEY]
         root, separator, name = scope["path"].partition(EVENTS_PATH)
-        if is_event := bool(separator) and root in ("", scope.get("root_path")):
+        if separator and root in ("", scope.get("root_path")):
             if message_context.message_id and "meshq-event" not in message_context.headers:
                 problem = Problem("denied", f"{EVENTS_PATH} receives only events, not calls", retryable=False)
                 return await problem_response(problem)(scope, receive, send)
@@ -313,8 +313,6 @@ class Service(FastAPI):
             receive = await _infer_json_content_type(scope, receive)
         if UPLOAD_SCOPE_KEY in scope or LINK_SCOPE_KEY not in scope:  # any other body is within MESHQ_MAX_BODY
             receive = _limit_body_parameter(scope, receive)
-        if is_durable:
-            send = partial(_reject_redirect, scope, send, is_event)
         return await super().__call__(scope, receive, send)
 
     def _find_subscription(self, name: str, topic: str) -> Subscription | None:
@@ -339,19 +337,6 @@ class Service(FastAPI):
             ),
             None,
         )
-
-
-async def _reject_redirect(scope: Scope, send: Send, is_event: bool, message: Message) -> None:
-    """Forward an ASGI message, but dead-letter a durable message if it was redirected before its handler ran.
-
-    Otherwise the sidecar would treat the 3xx response as success, and acknowledge the unhandled message.
-    """
-    status = message.get("status", 0)
-    if 300 <= status < 400 and (is_event or (status in (307, 308) and isinstance(scope.get("route"), Mount | None))):
-        scope[CONTEXT_SCOPE_KEY].reject(
-            f"{scope['path']} was redirected ({status}): check the trailing slash and the middleware"
-        )
-    await send(message)
 
 
 def _limit_body_parameter(scope: Scope, receive: Receive) -> Receive:

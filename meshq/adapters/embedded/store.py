@@ -28,6 +28,7 @@ import msgpack
 from meshq.adapters.embedded.jobs import JobIndex
 from meshq.adapters.embedded.storage import SqliteFile, Statement
 from meshq.adapters.sqlite import CommitCallback
+from meshq.core.delivery.completion import is_completed
 from meshq.core.delivery.idempotency import (
     KEY_TTL_SECONDS,
     IdempotencyKey,
@@ -284,7 +285,7 @@ class EmbeddedStore:
         name, retention = f"req:{caller}:{message_id}", self._retention
         result_ttl = ttl_seconds or retention.result_ttl
         existing_entry = self._get(name, _CallEntry)
-        if existing_entry is None or existing_entry.status is None or existing_entry.status >= 400:
+        if existing_entry is None or not is_completed(existing_entry.status):
             self._drop(f"result:{caller}:{message_id}")
             if is_storable(result) and self._has_quota_for(result, caller, retention.max_bytes):
                 self._put(f"result:{caller}:{message_id}", result, result_ttl, on_disk=True)

@@ -141,8 +141,7 @@ class _PendingRequest:
         elif self.connection.reader.headers_complete and self.request.accepts_stream:
             self.connection.start_streaming()
         elif self.connection.reader.headers_complete:
-            status = self.connection.reader.status
-            self._abandon(RequestFailure(FailureKind.TOO_LARGE, "the app did not finish its response in time", status))
+            self._abandon(RequestFailure(FailureKind.TIMEOUT, "the app did not finish its response in time"))
         else:
             self._abandon(RequestFailure(FailureKind.TIMEOUT, "the app did not respond in time"))
 

@@ -40,7 +40,8 @@ class ResponseReader:
     `stream` is set, the body is written to it, and `outcome` tells the caller whether to end or to abort the stream.
 
     Args:
-        max_body: Maximum size of a buffered response body, in bytes.
+        max_body: Maximum size of a buffered response body, in bytes. A larger one that cannot be streamed is read to its
+            end and discarded, because closing the connection could interrupt the app's work.
         max_header: Maximum total size of the status line, headers, interim responses and trailers, in bytes.
     """
 
@@ -86,6 +87,7 @@ class ResponseReader:
         """The body size in bytes, or None if the body is chunked or ends when the connection closes."""
         self._chunked_decoder: ChunkedBodyDecoder | None = None
         self._body = bytearray()
+        self._received_bytes = 0
 
     @property
     def buffered_bytes(self) -> int:
@@ -135,10 +137,11 @@ class ResponseReader:
             self._read_chunks(self._chunked_decoder, data)
         elif self._content_length is None:
             self._append(data)
-        elif len(data) == self._content_length and not self._body and self.stream is None:
+        elif len(data) == self._content_length and not self._received_bytes and self.stream is None:
+            self._received_bytes = len(data)
             self._complete(data, self._keep_alive)
         else:
-            missing_bytes = self._content_length - (self.stream.written_bytes if self.stream else len(self._body))
+            missing_bytes = self._content_length - self._received_bytes
             self._append(data[:missing_bytes])
             if len(data) >= missing_bytes:
                 self._complete(bytes(self._body), self._keep_alive and len(data) == missing_bytes)
@@ -225,8 +228,7 @@ class ResponseReader:
         elif self.status == 101:
             self.start_stream()
         elif codings == [b"chunked"]:
-            max_body = sys.maxsize if self._accepts_stream else self._max_body
-            self._chunked_decoder = ChunkedBodyDecoder(max_body, self._remaining_header_bytes)
+            self._chunked_decoder = ChunkedBodyDecoder(sys.maxsize, self._remaining_header_bytes)
             # With both framing headers, or chunking in HTTP/1.0, the end of the response is ambiguous: do not reuse the
             # connection.
             self._keep_alive &= length is None and is_http11
@@ -235,51 +237,44 @@ class ResponseReader:
             self._fail(f"the app used the unsupported transfer coding {coding!r}")
         else:
             self._content_length = length
-            if length is not None and length > self._max_body:
-                self._on_too_large()
+            if length is not None and length > self._max_body and self._accepts_stream:
+                self.start_stream()
 
     def _append(self, data: bytes) -> None:
+        self._received_bytes += len(data)
         if self.stream is not None:
             self.stream.write(data)
             return
         self._body += data
-        if len(self._body) > self._max_body:
-            self._on_too_large()
-
-    def _on_too_large(self) -> None:
-        if self._accepts_stream:
-            self.start_stream()
-        else:
-            self._fail_too_large()
+        if self._received_bytes > self._max_body:
+            if self._accepts_stream:
+                self.start_stream()
+            else:
+                self._body.clear()
 
     def _read_chunks(self, chunked_decoder: ChunkedBodyDecoder, data: bytes) -> None:
         try:
             remaining_data = data[chunked_decoder.feed(data, 0) :]
         except MalformedRequestError as error:
-            if error.status == 413:
-                self._fail_too_large()
-            else:
-                self._fail(f"the app's chunked response is invalid: {error.detail}")
+            self._fail(f"the app's chunked response is invalid: {error.detail}")
             return
         self._append(bytes(chunked_decoder.body))
         chunked_decoder.body.clear()
-        if self.outcome is not None:
-            return
         if chunked_decoder.done:
             self._complete(bytes(self._body), self._keep_alive and not remaining_data)
         else:
             self._unparsed_data = remaining_data
 
     def _complete(self, body: bytes, is_reusable: bool) -> None:
-        self.outcome = HttpResponse(self.status, self._headers, body)
+        if self._received_bytes > self._max_body and self.stream is None:
+            detail = f"the app's response is over the limit of {self._max_body} bytes"
+            self.outcome = RequestFailure(FailureKind.TOO_LARGE, detail, self.status)
+        else:
+            self.outcome = HttpResponse(self.status, self._headers, body)
         self.is_reusable = is_reusable
 
     def _fail(self, detail: str) -> None:
         self.outcome = RequestFailure(FailureKind.CONNECTION_BROKEN, detail)
-
-    def _fail_too_large(self) -> None:
-        detail = f"the app's response is over the limit of {self._max_body} bytes"
-        self.outcome = RequestFailure(FailureKind.TOO_LARGE, detail, self.status)
 
     def _fail_head_too_large(self) -> None:
         limits_text = f"{self._max_header_bytes} bytes, {MAX_HEADERS} headers, {MAX_HEADER_NAME_BYTES} bytes per name"

@@ -35,6 +35,7 @@ from meshq.adapters.redis.batching import RedisBatcher
 from meshq.adapters.redis.connection import TlsContextFactory
 from meshq.adapters.redis.jobs import QUOTA_HASH_TAG, RedisJobHistory
 from meshq.adapters.redis.url import Password, parse_redis_url
+from meshq.core.delivery.completion import is_completed
 from meshq.core.delivery.idempotency import (
     KEY_TTL_SECONDS,
     LARGE_RESPONSE_BYTES,
@@ -201,6 +202,7 @@ class RedisStore:
             payload,
             _to_ms(result_ttl),
             _to_ms(tombstone_ttl if quota_grants[0] else result_ttl),
+            int(is_completed(status)),
         )
         call = self._call_for_large_value if len(payload) > LARGE_RESPONSE_BYTES else self._batcher.call
         (is_stored,) = await call("put_result", caller, self._request_keys(caller, message_id), args)

@@ -14,6 +14,7 @@ from datetime import UTC, datetime
 from enum import Enum
 from typing import NamedTuple
 
+from meshq.core.delivery.completion import is_completed
 from meshq.core.errors import Code, Problem
 from meshq.core.http import IDEMPOTENT_METHODS, FailureKind, Headers, HttpResponse, RequestFailure, get_header
 from meshq.core.names import Version
@@ -105,7 +106,11 @@ class SendToDeadLetters(NamedTuple):
 
     @property
     def cause(self) -> Cause | None:
-        return None if self.response is None else parse_cause(self.response.headers)
+        if self.response is None:
+            return None
+        if self.response.status < 400:
+            return Cause("Redirect", _describe_redirect(self.response)).truncated()
+        return parse_cause(self.response.headers)
 
 
 def is_safe_to_retry(request: Request) -> bool:
@@ -222,7 +227,7 @@ def decide_before_durable(
     return START_ATTEMPT
 
 
-RESULT_LIMITS_HINT = "a result must end within MESHQ_APP_TIMEOUT, and needs MESHQ_BLOB_URL to exceed MESHQ_MAX_BODY"
+RESULT_LIMITS_HINT = "a result needs MESHQ_BLOB_URL to exceed MESHQ_MAX_BODY"
 
 
 def decide_after_durable(
@@ -268,8 +273,11 @@ def decide_after_durable(
 def _decide_after_response(
     request: Request, response: HttpResponse, retry_policy: RetryPolicy, jitter: float, now_ms: int
 ) -> Completion | RetryAfterDelay | SendToDeadLetters:
-    if response.status < 400:
+    if is_completed(response.status):
         return Completion(response)
+    if response.status < 400:
+        detail = f"the app returned {_describe_redirect(response)}, and meshq does not follow redirects"
+        return SendToDeadLetters(dead_letters.REJECTED, f"{detail}: check the path and the app's middleware", response)
     retry_header = get_header(response.headers, b"meshq-retry")
     is_retry_requested = retry_header or get_header(response.headers, b"meshq-retry-state")
     if retry_header == b"no" or not (
@@ -292,6 +300,11 @@ def _decide_after_response(
         request._replace(attempt=request.attempt + 1, retry_state=get_retry_state(response) or request.retry_state),
         delay,
     )
+
+
+def _describe_redirect(response: HttpResponse) -> str:
+    location = (get_header(response.headers, b"location") or b"")[:300].decode("latin-1")
+    return f"{response.status} with Location {location!r}" if location else str(response.status)
 
 
 def get_retry_state(response: HttpResponse) -> str:

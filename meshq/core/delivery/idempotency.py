@@ -23,6 +23,7 @@ from base64 import b64decode, urlsafe_b64decode
 from hashlib import blake2b
 from typing import NamedTuple
 
+from meshq.core.delivery.completion import is_completed
 from meshq.core.http import Headers, HttpResponse, get_header
 from meshq.core.interop.amqp_mapping import header_aliases
 from meshq.core.names import parse_topic
@@ -224,12 +225,10 @@ def _digest(*parts: bytes) -> str:
     return hasher.hexdigest()
 
 
-def is_success_status(status: int) -> bool:
-    """Return whether the status (2xx or 3xx) marks an idempotency key as completed.
-
-    After any other status, a request with the same key is processed again.
-    """
-    return 200 <= status < 400
+def completes_key(status: int, *, durable: bool) -> bool:
+    """Return whether a complete response is stored for its idempotency key. If not, a duplicate is processed again."""
+    # A 304 is valid only for the conditional headers of one request, which are not part of the key.
+    return is_completed(status, durable=durable) and status != 304
 
 
 def encode_stored_response(

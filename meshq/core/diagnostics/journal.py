@@ -189,7 +189,8 @@ class Journal:
         decision_type = type(decision)
         if isinstance(outcome, HttpResponse):
             code: int | str | None = outcome.status
-            entries = self._successful_attempts if outcome.status < 400 else self._failed_attempts
+            has_failed = outcome.status >= 400 or decision_type is SendToDeadLetters
+            entries = self._failed_attempts if has_failed else self._successful_attempts
         else:
             code = None if outcome is None else outcome.kind.label
             entries = self._failed_attempts

@@ -12,6 +12,7 @@ from contextlib import suppress
 from datetime import UTC, datetime
 from typing import Any
 
+from meshq.core.delivery.completion import is_completed
 from meshq.core.errors import Code, problem_error
 from meshq.core.http import Headers, HttpResponse, get_error_code, get_header
 from meshq.core.interop.amqp_mapping import CORRELATION_ID_HEADER, MissingFieldError
@@ -104,7 +105,7 @@ def wants_result(headers: Headers) -> bool:
 def encode_task_result(task_id: str, response: HttpResponse) -> HttpResponse:
     """Convert the app's response to a task result in the format of Celery's rpc backend."""
     state, value = "SUCCESS", _body_as_json(response)
-    if response.status >= 400:
+    if not is_completed(response.status):
         source = "meshq" if get_error_code(response) else "the app"
         error_message = f"{source} returned {response.status}: {response.body[:MAX_RESPONSE_EXCERPT_BYTES].decode('utf-8', 'replace')}"
         state = "FAILURE"

@@ -16,6 +16,7 @@ from typing import Any
 
 from meshq.core.blobs import BlobRef
 from meshq.core.delivery.claim_check import make_call_key
+from meshq.core.delivery.completion import is_completed
 from meshq.core.delivery.results import CANCELLED_PROBLEM, CANCELLED_REASON, as_result_response, get_result_blob
 from meshq.core.errors import Code, Problem
 from meshq.core.http import (
@@ -330,7 +331,7 @@ def _is_dead_lettered(record: RequestRecord) -> bool:
     """Return whether the call's message was dead-lettered."""
     if record.result is not None:
         return _decode_result(record.result).failure_reason not in ("", CANCELLED_REASON)
-    return record.status is not None and record.status >= 400
+    return record.status is not None and not is_completed(record.status)
 
 
 def _decode_result(result: bytes) -> Response | ErrorReply:
@@ -367,9 +368,8 @@ def _to_event_data(call_id: str, outcome: HttpResponse, status: bytes) -> bytes:
 def _not_stored_response(status: int) -> HttpResponse:
     detail = f"the app returned {status}, but the response was not stored: it was too large, or the store was full"
     response = Problem(Code.RESPONSE_NOT_STORED, detail).as_response()
-    # A status of 400 or above means that the message was dead-lettered.
-    response.headers.append((b"Meshq-Request-Status", b"failed" if status >= 400 else b"done"))
-    response.headers.append((b"Meshq-Job-State", b"failed" if status >= 400 else b"succeeded"))
+    response.headers.append((b"Meshq-Request-Status", b"done" if is_completed(status) else b"failed"))
+    response.headers.append((b"Meshq-Job-State", b"succeeded" if is_completed(status) else b"failed"))
     response.headers.append((b"Meshq-Request-Code", b"%d" % status))
     return response
 

@@ -28,11 +28,11 @@ from meshq.core.delivery.idempotency import (
     KEY_TTL_SECONDS,
     IdempotencyKey,
     build_key,
+    completes_key,
     decode_stored_response,
     derive_retry_key,
     encode_stored_response,
     hash_credentials,
-    is_success_status,
 )
 from meshq.core.errors import Code, Problem
 from meshq.core.http import HttpResponse, RequestFailure
@@ -77,6 +77,7 @@ class ClaimToken(NamedTuple):
     owner: str
     message_id: str
     attempt: int
+    is_durable: bool
     is_long_job: bool = False
 
 
@@ -168,11 +169,10 @@ class IdempotencyGuard:
             next(self._claim_owner_name_generator),
             request.id,
             request.attempt,
+            request.durable,
             is_long_job,
         )
-        acquire_coroutine = self._acquire_claim(
-            token, on_result, is_claim_needed, request.durable, request.key_generated
-        )
+        acquire_coroutine = self._acquire_claim(token, on_result, is_claim_needed, request.key_generated)
         self._tasks.start(acquire_coroutine, f"claim the idempotency key of {request.id}")
 
     def complete(
@@ -189,7 +189,7 @@ class IdempotencyGuard:
                 is retried in the background.
         """
         status = outcome.status
-        if status is None or not is_success_status(status):
+        if status is None or not completes_key(status, durable=token.is_durable):
             self.release(token, on_done, get_retry_state(outcome) if isinstance(outcome, HttpResponse) else "")
             return
         encoded_response = b""
@@ -217,19 +217,16 @@ class IdempotencyGuard:
         token: ClaimToken,
         on_result: Callable[[ClaimResult], None],
         is_claim_needed: ClaimNeededPredicate,
-        wait_indefinitely: bool,
         key_generated: bool,
     ) -> None:
         reprocess_reason = ""
         try:
-            result = self._to_claim_result(await self._wait_for_claim(token, is_claim_needed, wait_indefinitely), token)
+            result = self._to_claim_result(await self._wait_for_claim(token, is_claim_needed), token)
             # Each iteration skips one earlier retry that succeeded but stored no response for these credentials.
             while key_generated and isinstance(result, Problem) and result.code is Code.RESPONSE_NOT_STORED:
                 reprocess_reason = result.detail
                 token = token._replace(key=derive_retry_key(token.key, token.credentials_hash))
-                result = self._to_claim_result(
-                    await self._wait_for_claim(token, is_claim_needed, wait_indefinitely), token
-                )
+                result = self._to_claim_result(await self._wait_for_claim(token, is_claim_needed), token)
         except StoreUnavailableError as error:
             self._track_unconfirmed_claim(token)
             result = unavailable_problem(str(error))
@@ -258,20 +255,18 @@ class IdempotencyGuard:
         elif isinstance(result, ClaimAcquired):
             self.release(token)
 
-    async def _wait_for_claim(
-        self, token: ClaimToken, is_claim_needed: ClaimNeededPredicate, wait_indefinitely: bool
-    ) -> IdempotencyClaim:
+    async def _wait_for_claim(self, token: ClaimToken, is_claim_needed: ClaimNeededPredicate) -> IdempotencyClaim:
         """Poll the store until no other delivery holds the idempotency key.
 
-        Stops early when `is_needed()` returns False or, unless `wait_indefinitely` is set, after one lease period.
+        Stops early when `is_needed()` returns False or, for a request-reply call, after one lease period.
         For a long job, it also stops when the other delivery renews its claim.
 
         Returns:
             The state of the claim: RUNNING if polling stopped early.
 
         Raises:
-            StoreUnavailableError: The store is unavailable, and either the claim is no longer needed or, without
-                `wait_indefinitely`, the outage has lasted `MAX_STORE_OUTAGE_SECONDS`.
+            StoreUnavailableError: The store is unavailable, and either the claim is no longer needed or, for a
+                request-reply call, the outage has lasted `MAX_STORE_OUTAGE_SECONDS`.
         """
         get_time = self._clock.monotonic
         last_response_at = get_time()
@@ -285,7 +280,7 @@ class IdempotencyGuard:
             except StoreUnavailableError:
                 self._metrics.count("store_unavailable")
                 if not is_claim_needed() or (
-                    not wait_indefinitely and get_time() - last_response_at >= MAX_STORE_OUTAGE_SECONDS
+                    not token.is_durable and get_time() - last_response_at >= MAX_STORE_OUTAGE_SECONDS
                 ):
                     raise
                 claim_expiry_ms = 0  # the owner could not renew its claim during the outage either
@@ -294,7 +289,7 @@ class IdempotencyGuard:
                 if (
                     claim.state is not ClaimState.RUNNING
                     or not is_claim_needed()
-                    or (not wait_indefinitely and get_time() >= deadline)
+                    or (not token.is_durable and get_time() >= deadline)
                     or (token.is_long_job and claim_expiry_ms not in (0, claim.expires_at_ms))
                 ):
                     return claim

@@ -32,7 +32,7 @@ from meshq.core.delivery.decisions import (
     decide_after_call,
     decide_before_call,
 )
-from meshq.core.delivery.idempotency import is_success_status
+from meshq.core.delivery.idempotency import completes_key
 from meshq.core.delivery.poison_requests import PoisonRequestDetector
 from meshq.core.errors import CODE_INFO, Code, Problem
 from meshq.core.http import FailureKind, HttpResponse, RequestFailure, filter_response_headers, get_header
@@ -584,7 +584,7 @@ class RequestReplyPipeline(InboundPipeline[Job, SettlementDecision]):
         if (
             isinstance(outcome, HttpResponse)
             and outcome.stream
-            and is_success_status(outcome.status)
+            and completes_key(outcome.status, durable=False)
             and job.has_idempotency_key
         ):
             token, job.idempotency_claim, job.app_body = job.idempotency_claim, None, outcome.stream

@@ -317,7 +317,7 @@ async def test_successful_result_is_not_overwritten(stores: StoreBackend) -> Non
 
 async def test_failed_result_is_replaced_by_later_result(stores: StoreBackend) -> None:
     store = await stores.connect()
-    await store.put_result("shop", "r1", "orders", b"refused", 422)
+    await store.put_result("shop", "r1", "orders", b"redirected", 307)
     await store.put_result("shop", "r1", "orders", b"", 503)
     assert await store.get_request("shop", "r1") == RequestRecord(None, "orders", status=503)
     await store.put_result("shop", "r1", "orders", b"done", 200)

@@ -37,13 +37,13 @@ async def test_durable_message_is_dead_lettered_if_it_gets_a_3xx_before_its_hand
         raise HTTPException(302, headers={"Location": "/login"})
 
     orders = Service("orders")
-    orders.post("/create")(lambda: RedirectResponse("/orders/1"))
+    orders.post("/create")(lambda: RedirectResponse("/orders/1", 303))
     orders.on("a.b")(lambda user=Depends(login): None)  # noqa: B008
-    assert await get_dead_letter_statuses(orders, "POST /create", "POST /create/", event="a.b") == [422, 422]
+    assert await get_dead_letter_statuses(orders, "POST /create", "POST /create/", event="a.b") == [307, 302]
 
     orders = Service("orders")
     orders.add_middleware(HTTPSRedirectMiddleware)
-    assert await get_dead_letter_statuses(orders, "POST /create") == [422]
+    assert await get_dead_letter_statuses(orders, "POST /create") == [307]
 
 
 @run

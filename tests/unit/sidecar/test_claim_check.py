@@ -346,16 +346,14 @@ async def test_sdk_sends_and_receives_stored_bodies(harness: Harness, store: Pat
 
 
 @pytest.mark.parametrize(
-    ("response", "status", "reason"),
+    "response",
     [
-        (b"Content-Length: 100001\r\n\r\n" + BODY, 502, "attempts"),
-        (b"Transfer-Encoding: chunked\r\n\r\n493e0\r\n" + BODY * 3 + b"\r\n0\r\n\r\n", 413, None),
+        b"Content-Length: 100001\r\n\r\n" + BODY,
+        b"Transfer-Encoding: chunked\r\n\r\n493e0\r\n" + BODY * 3 + b"\r\n0\r\n\r\n",
     ],
     ids=["truncated", "above the limit"],
 )
-async def test_incomplete_response_is_not_stored(
-    harness: Harness, store: Path, response: bytes, status: int, reason: str | None
-) -> None:
+async def test_incomplete_response_is_not_stored(harness: Harness, store: Path, response: bytes) -> None:
     shop, orders = await start_pair(harness, MESHQ_RETRY="1:1s", MESHQ_MAX_STREAM_BODY="200KiB")
     call_id = await shop.send("orders")
 
@@ -363,12 +361,12 @@ async def test_incomplete_response_is_not_stored(
 
     await asyncio.sleep(1)
     result = await shop.result(call_id)
-    assert (result.status, result.headers.get("Meshq-Request-Reason")) == (status, reason)
+    assert (result.status, result.headers.get("Meshq-Request-Reason")) == (502, "attempts")
     assert not objects(store)
 
 
 async def test_slow_small_response_is_buffered_within_the_timeout(harness: Harness, store: Path) -> None:
-    shop, orders = await start_pair(harness, MESHQ_APP_TIMEOUT="3s")
+    shop, orders = await start_pair(harness, MESHQ_APP_TIMEOUT="3s", MESHQ_RETRY="1")
     results = []
 
     for length in (9, 2):  # the first body would take too long
@@ -381,7 +379,7 @@ async def test_slow_small_response_is_buffered_within_the_timeout(harness: Harne
                 transport.write(b"x")
         results.append(await shop.result(call_id))
 
-    assert (results[0].error, results[1].body) == ("too-large", b"xx")
+    assert (results[0].error, results[1].body) == ("bad-gateway", b"xx")
     assert not objects(store)
 
 

@@ -13,6 +13,7 @@ from http import HTTPStatus
 from itertools import chain
 
 from meshq.core.delivery import results
+from meshq.core.delivery.completion import is_completed
 from meshq.core.delivery.decisions import (
     CancelRequest,
     Completion,
@@ -464,13 +465,13 @@ class DurablePipeline(InboundPipeline[DurableJob, SettlementDecision]):
     def _decide_settlement(
         self, job: DurableJob, outcome: HttpResponse | RequestFailure, *, caused_by_app_crash: bool = False
     ) -> SettlementDecision:
-        if job.cancelled_by and not (isinstance(outcome, HttpResponse) and outcome.status < 400):
+        if job.cancelled_by and not is_completed(outcome.status):
             return CancelRequest()
         if (decision := job.body_decision) is not None:
             job.body_decision = None
             return decision
         # Skip the retry policy on success, and for external AMQP clients, which receive error responses too.
-        if isinstance(outcome, HttpResponse) and (outcome.status < 400 or job.native_reply_to):
+        if isinstance(outcome, HttpResponse) and (is_completed(outcome.status) or job.native_reply_to):
             return Completion(outcome)
         return self._apply_retry_policy(job, outcome, caused_by_app_crash=caused_by_app_crash)
 
@@ -537,7 +538,7 @@ class DurablePipeline(InboundPipeline[DurableJob, SettlementDecision]):
             settlement = self._begin_settlement(job)
             if isinstance(response, HttpResponse):
                 settlement.build_too_large_reply = partial(self._build_too_large_reply, job, len(response.body))
-                if response.status >= HTTPStatus.BAD_REQUEST:
+                if not is_completed(response.status):
                     settlement.on_reply_undelivered = partial(
                         self._on_error_reply_undelivered, job, settlement, response
                     )

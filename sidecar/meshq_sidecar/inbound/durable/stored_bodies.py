@@ -7,6 +7,7 @@ from functools import partial
 
 from meshq.core.blobs import BlobRef
 from meshq.core.delivery.claim_check import MIRRORED_SUFFIX, BlobKey, BlobKind
+from meshq.core.delivery.completion import is_completed
 from meshq.core.delivery.decisions import Completion, RetryAfterDelay, SendToDeadLetters
 from meshq.core.delivery.idempotency import RetentionLimits
 from meshq.core.errors import Code, Problem
@@ -220,16 +221,16 @@ class StoredBodies:
                     if not (chunk := await anext(chunks, b"")):
                         return response._replace(body=b"".join(first_chunks), stream=None)
                     first_chunks.append(chunk)
-                if response.status >= 400:
+                if not is_completed(response.status):
                     return RequestFailure(FailureKind.TOO_LARGE, "the response exceeds MESHQ_MAX_BODY", response.status)
                 key = self._claim_check.make_key(BlobKind.RESULT, job.sender.name, job.request.id)
                 job.result_blob = await self._claim_check.put(key, read_all(), stream.length)
                 return response
         except _ResponseTooLargeError:
             detail = f"the response exceeds the limit of {self._max_stream_body} bytes (MESHQ_MAX_STREAM_BODY)"
-            return RequestFailure(FailureKind.TOO_LARGE, detail, response.status)
-        except TimeoutError:  # as without a store, the status decides about a retry
-            return RequestFailure(FailureKind.TOO_LARGE, "the app did not finish its response in time", response.status)
+            return RequestFailure(FailureKind.TOO_LARGE, detail)
+        except TimeoutError:
+            return RequestFailure(FailureKind.TIMEOUT, "the app did not finish its response in time")
         except StreamAbortedError as error:
             return RequestFailure(FailureKind.CONNECTION_BROKEN, f"the response is incomplete: {error}")
         except (BlobError, ValueError) as error:  # ValueError: the sender's name is not valid in a key

@@ -312,9 +312,9 @@ def test_request_to_closed_port_fails_with_connection_refused(run, free_port: in
 def test_response_over_size_limit_fails_as_too_large(run) -> None:
     async def scenario() -> None:
         for raw in (
-            build_response(b"Content-Length: 1001"),
-            build_response(body=b"x" * 1001),
-            build_response(b"Transfer-Encoding: chunked", body=b"3e8\r\n" + b"x" * 1000 + b"\r\n1\r\nx\r\n"),
+            build_response(b"Content-Length: 1001", body=b"x" * 1001),
+            build_response(b"Content-Length: 1000000", body=b"x" * 1_000_000),
+            build_response(b"Transfer-Encoding: chunked", body=b"3e8\r\n" + b"x" * 1000 + b"\r\n1\r\nx\r\n0\r\n\r\n"),
         ):
             async with running_app(respond_with(raw)) as (client, _):
                 failed = await send_request(client, GET)
@@ -325,23 +325,23 @@ def test_response_over_size_limit_fails_as_too_large(run) -> None:
 
 
 @pytest.mark.parametrize(
-    ("raw", "failure"),
+    "raw",
     [
-        (b"", FailureKind.TIMEOUT),
-        (b"HTTP/1.1 200 OK\r\nA: b\r\n", FailureKind.TIMEOUT),
-        (b"HTTP/1.1 100 Continue\r\n\r\n", FailureKind.TIMEOUT),
-        (build_response(b"Content-Length: 5", body=b"ab"), FailureKind.TOO_LARGE),
-        (build_response(body=b"data: x\n\n"), FailureKind.TOO_LARGE),
+        b"",
+        b"HTTP/1.1 200 OK\r\nA: b\r\n",
+        b"HTTP/1.1 100 Continue\r\n\r\n",
+        build_response(b"Content-Length: 5", body=b"ab"),
+        build_response(body=b"data: x\n\n"),
     ],
     ids=["nothing", "half-a-head", "interim", "half-a-body", "stream"],
 )
-def test_incomplete_response_fails_at_timeout(run, raw: bytes, failure: FailureKind) -> None:
+def test_incomplete_response_fails_at_timeout(run, raw: bytes) -> None:
     async def scenario() -> None:
         async with running_app(respond_with(raw)) as (client, fake_app):
             # The timeout must leave time to connect and read the partial response, even on a busy machine.
             failed = await send_request(client, GET, timeout=1.0)
             assert isinstance(failed, RequestFailure)
-            assert (failed.kind, failed.status) == (failure, 200 if failure is FailureKind.TOO_LARGE else None)
+            assert (failed.kind, failed.status) == (FailureKind.TIMEOUT, None)
             await fake_app.wait_closed()  # closed, so late data cannot be read as the next response
 
     run(scenario())

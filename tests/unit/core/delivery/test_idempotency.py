@@ -8,11 +8,11 @@ import pytest
 
 from meshq.core.delivery.idempotency import (
     build_key,
+    completes_key,
     decode_stored_response,
     encode_stored_response,
     get_principal,
     hash_credentials,
-    is_success_status,
     is_within_quota,
     should_deduplicate,
 )
@@ -148,12 +148,10 @@ def test_get_head_and_options_are_never_deduplicated() -> None:
     assert not should_deduplicate(PAY._replace(headers=[]))
 
 
-@pytest.mark.parametrize(
-    ("ends", "statuses"),
-    [(True, (200, 204, 302, 399)), (False, (400, 401, 404, 408, 409, 422, 425, 429, 500, 503, 599))],
-)
-def test_only_2xx_and_3xx_mark_idempotency_key_as_completed(ends: bool, statuses: tuple[int, ...]) -> None:
-    assert {is_success_status(status) for status in statuses} == {ends}
+@pytest.mark.parametrize(("durable", "redirects"), [(True, [303]), (False, [302, 303])])
+def test_only_completed_work_completes_an_idempotency_key(durable: bool, redirects: list[int]) -> None:
+    statuses = [status for status in range(100, 600) if completes_key(status, durable=durable)]
+    assert statuses == [*range(200, 300), *redirects]
 
 
 ANN, BOB = hash_credentials(with_authorization(b"ann").headers), hash_credentials(with_authorization(b"bob").headers)

@@ -104,7 +104,7 @@ async def test_pending_call_record_is_still_stored_after_13_days(harness: Harnes
         assert await harness.store.get_request("checkout", call_id) is not None
 
 
-@pytest.mark.parametrize(("status", "request_status"), [(201, "done"), (399, "done"), (400, "failed")])
+@pytest.mark.parametrize(("status", "request_status"), [(201, "done"), (303, "done"), (307, "failed"), (400, "failed")])
 async def test_status_code_of_a_result_is_reported_even_if_the_result_was_too_large_to_store(
     harness: Harness, status: int, request_status: str
 ) -> None:

@@ -5,6 +5,7 @@ from collections.abc import Iterable
 from datetime import datetime
 from email.utils import formatdate
 from itertools import pairwise
+from pathlib import Path
 from typing import Any
 
 import pytest
@@ -234,7 +235,7 @@ async def test_retry_waits_in_broker_and_keeps_caller_body_and_priority(harness:
 async def test_response_status_determines_the_outcome_of_a_durable_call(
     harness: Harness,
 ) -> None:
-    expected = {200: None, 302: None, 399: None}
+    expected = dict.fromkeys((200, 303, 304)) | dict.fromkeys((300, 301, 302, 307, 308, 399), "rejected")
     expected |= dict.fromkeys((400, 404, 409, 499), "rejected") | dict.fromkeys((408, 425, 429, 500, 599), "attempts")
     orders, checkout = await start(harness, MESHQ_RETRY="2:1s")
     orders.app.handler = lambda request: request.respond(int(request.target[1:]))
@@ -245,6 +246,41 @@ async def test_response_status_determines_the_outcome_of_a_durable_call(
     reasons = {dead_letter["id"]: dead_letter["reason"] for dead_letter in await harness.dead_letters("orders.v1")}
     assert {status: reasons.get(call_id) for status, call_id in sent.items()} == expected
     assert len(orders.app.requests) == len(expected) + 5
+
+
+async def test_redirected_job_fails_with_its_location_and_runs_when_replayed(harness: Harness) -> None:
+    orders, checkout = await start(harness)
+    call_id = await checkout.send("orders", headers={"Idempotency-Key": "k"})
+    (await orders.app.next_request()).respond(302, headers={"Location": "https://sso.example/login"})
+
+    (dead_letter,) = await harness.dead_letters("orders.v1")
+    assert "https://sso.example/login" in dead_letter["cause"]["message"]
+    assert (await checkout.result(call_id)).headers["Meshq-Job-State"] == "failed"
+
+    await harness.cli("dead", "replay", "orders.v1", call_id)
+    (await orders.app.next_request()).respond(201)
+    assert (await checkout.result(call_id)).status == 201
+
+
+@pytest.mark.parametrize("has_blob_store", [False, True])
+@pytest.mark.parametrize("size", [5, 5000], ids=["small", "over MESHQ_MAX_BODY"])
+async def test_job_succeeds_only_when_its_response_has_ended(
+    harness: Harness, tmp_path: Path, has_blob_store: bool, size: int
+) -> None:
+    harness.blob_url = tmp_path.as_uri() if has_blob_store else ""
+    orders, checkout = await start(harness, MESHQ_APP_TIMEOUT="3s", MESHQ_MAX_BODY="4KiB")
+    beginning = b"HTTP/1.1 200 OK\r\nTransfer-Encoding: chunked\r\n\r\n%x\r\n%b\r\n" % (size, b"x" * size)
+    call_id = await checkout.send("orders", headers={"Idempotency-Key": "k"})
+
+    (await orders.app.next_request()).transport.write(beginning)
+    retry = await orders.app.next_request()
+    retry.transport.write(beginning)
+    await asyncio.sleep(2)
+    assert (retry.attempt, retry.disconnected, (await checkout.result(call_id)).status) == (2, False, 202)
+
+    retry.transport.write(b"0\r\n\r\n")
+    await asyncio.sleep(1)
+    assert (await checkout.result(call_id)).headers["Meshq-Job-State"] == "succeeded"
 
 
 async def test_retry_after_header_sets_the_retry_delay(
