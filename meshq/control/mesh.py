@@ -43,6 +43,7 @@ from meshq.messaging.claim_check import ClaimCheck
 from meshq.messaging.durable_publisher import DurablePublisher, OutcomeCallback
 from meshq.messaging.events import EventPublisher
 from meshq.messaging.jobs import JobWriter
+from meshq.messaging.queue_depths import report_all_queues
 from meshq.messaging.sender import Sender
 from meshq.scaling.on_demand import OnDemandSampler
 from meshq.tasks import BackgroundTasks, noop, resolve_future
@@ -91,6 +92,7 @@ class ControlledMesh:
         self.scaler = scaler
         self.clock = clock
         self._broker = broker
+        self._registry = registry
         self._store = store
         self._job_writer = None if store is None else JobWriter(store)
         self._list_queues = list_queues
@@ -137,7 +139,9 @@ class ControlledMesh:
             # The control API has no result store, so a durable call returns its receipt but never its result.
             self._sender = sender
             on_accepted = (lambda *_: None) if self._job_writer is None else self._job_writer.put_accepted
-            self._caller = Caller(sender, durable_publisher, self._tasks, on_accepted=on_accepted, activate=activate)
+            self._caller = Caller(
+                sender, durable_publisher, self._tasks, broker.stats, on_accepted=on_accepted, activate=activate
+            )
             self._event_publisher = EventPublisher(sender, durable_publisher, activate)
 
             def replay(publication: Publication, on_done: OutcomeCallback) -> None:
@@ -163,13 +167,18 @@ class ControlledMesh:
         if self._broker is not None:
             await self._broker.open()
 
+    def start_reporting_queue_depths(self) -> None:
+        if self._list_queues is not None and self._registry is not None:
+            reporter = report_all_queues(self._list_queues, self._registry, lambda: self.registry_cache.snapshot)
+            self._tasks.start(reporter, "report queue depths")
+
     def start_sweeping(self, store: Store) -> None:
         """Delete the operator's expired objects periodically. `store` keeps the results of earlier sweeps."""
         if self._broker is not None and self._claim_check.is_enabled:
             sweeper = BlobSweeper(
                 service=SERVICE,
                 blob_store=self._claim_check.store,
-                broker=self._broker,
+                get_queue_stats=self._broker.stats,
                 store=store,
                 clock=self.clock,
                 get_snapshot=lambda: self.registry_cache.snapshot,

@@ -210,6 +210,10 @@ class ReplyHandler(Protocol):
         """Handle the loss of the publishing channel. Recently sent messages may not have reached the broker."""
 
 
+SMALL_BROWSE_SIZE = 16
+"""The number of messages that `Broker.browse` returns regardless of their size."""
+
+
 class BrokerUnavailableError(Exception):
     """The broker is unreachable, or the operation failed. The message states the cause and the fix."""
 
@@ -232,6 +236,8 @@ class Broker(Protocol):
     """This client's broker user, which consumers see as `Delivery.user_id`."""
     secret: bytes
     """A secret of at most 64 bytes that is shared by all clients of this broker user, and only by them."""
+    restricts_stats: bool
+    """Whether the broker denies this user the `stats` of other services' queues. `QueueDepths` then provides them."""
 
     async def open(self) -> None:
         """Start connecting in the background, and return after the first attempt.
@@ -332,7 +338,8 @@ class Broker(Protocol):
     async def browse(self, queue: str, max_messages: int) -> BrowseResult:
         """Read up to `max_messages` messages from the head of a queue without removing them.
 
-        The caller must call the result's `release`. A queue that does not exist is treated as empty.
+        The caller must call the result's `release`. Until then, another call continues behind these messages, and it
+        skips none if they were at most `SMALL_BROWSE_SIZE`. A queue that does not exist is treated as empty.
 
         Raises:
             BrokerUnavailableError: The broker is unreachable, or a permission is missing.
@@ -362,6 +369,6 @@ class Broker(Protocol):
     async def stats(self, queues: Sequence[str]) -> list[QueueStats]:
         """Return the statistics of the given queues, in the same order.
 
-        Queues that do not exist are omitted. A queue that does not respond in time has None for all values. Without a
-        connection, the list is empty.
+        Queues that do not exist are omitted. A queue that does not respond in time, or that this user may not query,
+        has None for all values. Without a connection, the list is empty.
         """

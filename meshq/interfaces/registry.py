@@ -227,6 +227,12 @@ class Registry(Protocol):
         A `progress` of None deletes the record.
         """
 
+    async def put_queue_depths(self, scope: str, depths: Mapping[str, int | None], ttl_seconds: float) -> None:
+        """Replace the report of `scope`, a service or one of its topics (see `meshq.messaging.queue_depths`)."""
+
+    async def get_queue_depths(self, scope: str) -> Mapping[str, int | None] | None:
+        """Return the report that `put_queue_depths` stored, or None if it is absent, expired or unreadable."""
+
     async def broadcast(self, channel: BroadcastChannel, messages: Sequence[str]) -> None:
         """Send messages to all readers of a channel.
 

@@ -5,7 +5,8 @@ import logging
 from dataclasses import dataclass
 
 from meshq.core.errors import Code, Problem
-from meshq.interfaces import Broker, BrokerUnavailableError
+from meshq.interfaces import BrokerUnavailableError
+from meshq.messaging.queue_depths import GetQueueStats
 from meshq.messaging.sender import SnapshotSource
 
 logger = logging.getLogger(__name__)
@@ -33,8 +34,8 @@ class BacklogLimiter:
     Messages to a queue of unknown length are accepted.
     """
 
-    def __init__(self, broker: Broker, snapshots: SnapshotSource) -> None:
-        self._broker = broker
+    def __init__(self, get_queue_stats: GetQueueStats, snapshots: SnapshotSource) -> None:
+        self._get_queue_stats = get_queue_stats
         self._snapshot_source = snapshots
         self._queue_depths: dict[str, _QueueDepth] = {}
 
@@ -67,7 +68,7 @@ class BacklogLimiter:
         try:
             async with asyncio.timeout(STATS_TIMEOUT_SECONDS):
                 ready_counts = {
-                    stats.queue: stats.ready for stats in await self._broker.stats(list(self._queue_depths))
+                    stats.queue: stats.ready for stats in await self._get_queue_stats(list(self._queue_depths))
                 }
         except (BrokerUnavailableError, TimeoutError) as error:
             logger.debug("failed to read queue lengths: %s", error)

@@ -12,7 +12,8 @@ from meshq.core.delivery.claim_check import BlobKey, BlobKind
 from meshq.core.protocol import topology
 from meshq.core.registry.instances import EMPTY_SNAPSHOT, Snapshot
 from meshq.core.subscriptions.routing import matches_binding_pattern
-from meshq.interfaces import BlobError, BlobStore, Broker, Clock, Store, StoreUnavailableError
+from meshq.interfaces import BlobError, BlobStore, Clock, Store, StoreUnavailableError
+from meshq.messaging.queue_depths import GetQueueStats
 
 logger = logging.getLogger(__name__)
 
@@ -36,7 +37,7 @@ class BlobSweeper:
 
     service: str
     blob_store: BlobStore
-    broker: Broker
+    get_queue_stats: GetQueueStats
     store: Store
     clock: Clock
     get_snapshot: Callable[[], Snapshot]
@@ -90,8 +91,8 @@ class BlobSweeper:
         queues = {*_list_queues(snapshot, kind, recipient), *_list_dead_letter_queues(snapshot, self.service)}
         if may_be_delayed:
             queues.update(topology.DELAY_QUEUES, [topology.log_queue(recipient)] if kind == BlobKind.EVENT else ())
-        all_stats = await self.broker.stats([*queues, topology.LOST_QUEUE])
-        # A queue is also omitted if the broker is disconnected or denies the query. This one always exists.
+        all_stats = await self.get_queue_stats([*queues, topology.LOST_QUEUE])
+        # A queue is also omitted if the broker is disconnected. This one always exists.
         if not any(stats.queue == topology.LOST_QUEUE for stats in all_stats):
             logger.warning(
                 "keeping expired objects, because the broker does not report the length of %s", topology.LOST_QUEUE

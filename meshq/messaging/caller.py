@@ -50,6 +50,7 @@ from meshq.interfaces import BlobError, Publication
 from meshq.messaging.durable_publisher import DurablePublisher, DurablePublishOutcome
 from meshq.messaging.mirror import TrafficMirror
 from meshq.messaging.pending_calls import CallTableFullError, PendingCall, ResponseCallback
+from meshq.messaging.queue_depths import GetQueueStats
 from meshq.messaging.queue_lookup import DurableQueueLookup
 from meshq.messaging.request_reply import MAX_REPLY_BYTES, RequestReplyClient
 from meshq.messaging.route_lookup import RouteLookup
@@ -66,6 +67,7 @@ class Caller:
         sender: The identity and connections of this instance.
         publisher: Publishes durable calls.
         tasks: Runs queue and route lookups in the background.
+        get_queue_stats: Looks up the queues of delayed calls.
         on_accepted: Called with the request, target service and options of each accepted durable call within the mesh.
         activate: Called with each called topic that has no instance, to trigger scale from zero.
         has_app: Whether an app is connected that can receive callbacks.
@@ -79,6 +81,7 @@ class Caller:
         sender: Sender,
         publisher: DurablePublisher,
         tasks: BackgroundTasks,
+        get_queue_stats: GetQueueStats,
         *,
         on_accepted: Callable[[Request, str, DurableOptions], None] = lambda request, service, options: None,
         activate: Callable[[str], None] = lambda topic: None,
@@ -100,7 +103,7 @@ class Caller:
         self.durable_enabled = durable_enabled
         """Whether the service has a results queue, which durable calls require."""
         self._route_table = RouteTable(sender.service, workers)
-        self._queue_lookup = DurableQueueLookup(sender.broker, sender.clock, tasks)
+        self._queue_lookup = DurableQueueLookup(get_queue_stats, sender.clock, tasks)
         self._traffic_mirror = TrafficMirror(sender, self._queue_lookup)
         self.request_reply_client = RequestReplyClient(sender, max_reply_bytes)
         self._abandon_call = self.request_reply_client.abandon

@@ -4,7 +4,8 @@ import asyncio
 from collections.abc import Callable
 
 from meshq.core.protocol import topology
-from meshq.interfaces import Broker, BrokerUnavailableError, Clock
+from meshq.interfaces import BrokerUnavailableError, Clock
+from meshq.messaging.queue_depths import GetQueueStats
 from meshq.tasks import BackgroundTasks
 
 CACHE_TTL_SECONDS = 30.0
@@ -22,8 +23,8 @@ class DurableQueueLookup:
     cached.
     """
 
-    def __init__(self, broker: Broker, clock: Clock, tasks: BackgroundTasks) -> None:
-        self._broker = broker
+    def __init__(self, get_queue_stats: GetQueueStats, clock: Clock, tasks: BackgroundTasks) -> None:
+        self._get_queue_stats = get_queue_stats
         self._clock = clock
         self._tasks = tasks
         self._cache: dict[str, tuple[float, bool]] = {}
@@ -58,7 +59,7 @@ class DurableQueueLookup:
         exists = True
         try:
             async with asyncio.timeout(LOOKUP_TIMEOUT_SECONDS):
-                existing_queues = {stats.queue for stats in await self._broker.stats((call_queue, queue))}
+                existing_queues = {stats.queue for stats in await self._get_queue_stats((call_queue, queue))}
             exists = queue in existing_queues or call_queue not in existing_queues
             if len(self._cache) >= MAX_CACHED_QUEUES:
                 self._cache.clear()

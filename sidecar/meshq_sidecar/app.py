@@ -20,6 +20,7 @@ from meshq.adapters.metrics import CONTENT_TYPE, PrometheusMetrics
 from meshq.adapters.snapshot_cache import SnapshotCache, get_cache_dir
 from meshq.core import names
 from meshq.core.delivery.timeouts import DEFAULT_APP_TIMEOUT_SECONDS, AppTimeouts
+from meshq.core.protocol.declarations import log_topology
 from meshq.core.protocol.topology import is_partition_queue
 from meshq.core.registry.instances import InstanceLoad, InstanceState, Snapshot
 from meshq.core.traffic.adaptive_concurrency import INITIAL_LIMIT, AdaptiveConcurrencyLimit
@@ -36,6 +37,7 @@ from meshq.messaging.caller import Caller
 from meshq.messaging.claim_check import ClaimCheck
 from meshq.messaging.durable_publisher import DurablePublisher
 from meshq.messaging.events import EventPublisher
+from meshq.messaging.queue_depths import QueueDepths
 from meshq.messaging.sender import Sender
 from meshq.settings import Settings
 from meshq.settings.model import DEFAULT_APP_CONCURRENCY
@@ -182,7 +184,8 @@ class Sidecar:
 
     def _init_outbound(self) -> None:
         settings, broker, clock, metrics = self.settings, self._broker, self._clock, self.metrics
-        self._backlog_limiter = BacklogLimiter(broker, self.watcher)
+        self._queue_depths = QueueDepths(broker, self._registry)
+        self._backlog_limiter = BacklogLimiter(self._queue_depths.get, self.watcher)
         self._blob_store = blob_store = factory.create_blob_store(settings.blob_url, settings.mesh)
         self._claim_check = ClaimCheck(settings.service, blob_store, settings.stream_idle_timeout, settings.result_ttl)
         self.requests_api = RequestsApi(self._store, clock, settings.service, self._claim_check, broker.secret)
@@ -218,6 +221,7 @@ class Sidecar:
             sender,
             self._durable_publisher,
             self._tasks,
+            self._queue_depths.get,
             on_accepted=self.requests_api.on_accepted,
             activate=activate_topic,
             has_app=settings.app_port is not None,
@@ -509,6 +513,8 @@ class Sidecar:
         await self._service_queues.open()  # before opening the broker, so that its first connection declares everything
         if settings.app_port is not None:
             await self._service_queues.serve()
+        for event in settings.log_events:
+            await self._broker.declare(log_topology(event.topic))
         await self._store.open()
         await self._membership.open(self._tasks)
         self._tasks.start(self._backlog_limiter.watch(), "monitor queue backlogs")
@@ -517,11 +523,15 @@ class Sidecar:
         route_responder = RouteResponder(self._sender, self.watcher, self._identity)
         self._tasks.start(route_responder.run(self._serving_event), "reply to route lookups")
         await self._broker.open()
+        self._tasks.start(
+            self._service_queues.report_depths(self._registry, self._store, settings.instance, self._serving_event),
+            "report queue depths",
+        )
         if self._spool_forwarder is not None:
             self._spool_forwarder.start()
         if settings.subscribe:  # the snapshot decides whether this version consumes them
             await self._membership.wait_for_first_snapshot()
-        await self._subscription_manager.open(settings.subscribe, settings.log_events)
+        await self._subscription_manager.open(settings.subscribe)
         self._tasks.start(self._subscription_manager.run(), "route events among major versions")
         if not (settings.durable and settings.ordered):
             self._tasks.start(self._adopt_existing_queues(), "adopt queues from an earlier run")
@@ -530,7 +540,7 @@ class Sidecar:
             sweeper = BlobSweeper(
                 service=settings.service,
                 blob_store=self._blob_store,
-                broker=self._broker,
+                get_queue_stats=self._queue_depths.get,
                 store=self._store,
                 clock=self._clock,
                 get_snapshot=lambda: self.watcher.snapshot,

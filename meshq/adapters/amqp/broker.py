@@ -7,7 +7,6 @@ every new connection. The reply queue is exclusive to its connection, so each co
 
 import asyncio
 import logging
-import re
 import secrets
 import ssl
 from collections.abc import Callable, Mapping, Sequence
@@ -31,6 +30,7 @@ from meshq.adapters.amqp.topology import (
     describe_access_error,
     describe_channel_error,
     parse_denied_destination,
+    parse_rabbitmq_version,
     parse_unusable_exchange,
 )
 from meshq.core.protocol import topology
@@ -141,22 +141,10 @@ def detect_priority_support(server_properties: Mapping[str, object]) -> Priority
     Args:
         server_properties: The server properties from the AMQP handshake.
     """
-    version = _parse_rabbitmq_version(server_properties)
+    version = parse_rabbitmq_version(server_properties)
     if version >= (4, 3):
         return PrioritySupport.STRICT
     return PrioritySupport.TWO_LEVELS if version >= (4, 0) else PrioritySupport.IGNORED
-
-
-def _parse_rabbitmq_version(server_properties: Mapping[str, object]) -> tuple[int, int]:
-    """Return the broker's major and minor version, or (0, 0) for an unknown version or product."""
-    version_match = re.match(r"(\d+)\.(\d+)", _to_text(server_properties.get("version")))
-    if version_match is None or _to_text(server_properties.get("product")) != "RabbitMQ":
-        return 0, 0
-    return int(version_match[1]), int(version_match[2])
-
-
-def _to_text(value: object) -> str:
-    return value.decode(errors="replace") if isinstance(value, bytes) else value if isinstance(value, str) else ""
 
 
 RETRY_INTERVAL_SECONDS = 5.0
@@ -221,6 +209,9 @@ class AmqpBroker:
         """The topology that is known to exist on the broker. It is redeclared if the desired topology differs."""
         self._declare_attempted = asyncio.Event()
         """Set after each attempt to declare the topology."""
+        self._has_declared_topology = False
+        """Whether any attempt has finished without an error for an event log."""
+        self.restricts_stats = False
         self.priority_support: PrioritySupport | None = None
         self.has_queue_consumer_timeouts: bool | None = None
         self._browsers: dict[str, QueueBrowser] = {}
@@ -312,7 +303,7 @@ class AmqpBroker:
         self._size_probe.on_connected(connection)
         connection.add_on_connection_blocked_callback(lambda *_: self._set_blocked(True))
         connection.add_on_connection_unblocked_callback(lambda *_: self._set_blocked(False))
-        await self._wait_for_exchanges(connection)
+        await self._wait_for_topology(connection)
         external_task = self._tasks.start(self._run_external_publisher(connection), f"{self._name} external publisher")
         try:
             await self._run_mesh_publisher(connection)
@@ -358,22 +349,25 @@ class AmqpBroker:
         if self._reply_queue is not None:
             self._notify_rejected(error, self._reply_queue.handler)
 
-    async def _wait_for_exchanges(self, connection: FastConnection) -> None:
-        """Wait until the exchanges have been declared on the consuming connection.
+    async def _wait_for_topology(self, connection: FastConnection) -> None:
+        """Wait until the topology that publishing depends on has been declared on the consuming connection.
 
-        Publishing to a missing exchange would close the channel and lose all of its messages in flight.
+        Publishing to a missing exchange would close the channel and lose all of its messages in flight. An event that
+        precedes its log, or a job that precedes the results queue, would be confirmed although a part of it is lost.
+        Only the first connection waits for the queues, so that one without a leader cannot delay a reconnection.
         """
         declarer = TopologyDeclarer(connection, self.user)
         has_waited = False
         while True:
             self._declare_attempted.clear()
-            missing_exchange = await declarer.find_missing_exchange(self._desired_topology.combined_topology.exchanges)
-            if not missing_exchange:
-                break
+            error = self._consume_connection.error or "the queues are not declared yet"
+            if self._has_declared_topology:
+                exchanges = [item for item in self._desired_topology.combined_topology.exchanges if not item.internal]
+                if not (missing_exchange := await declarer.find_missing_exchange(exchanges)):
+                    break
+                error = f"exchange {missing_exchange} does not exist"
             if has_waited:
-                self._publish_connection.report_rejection(
-                    self._topology_errors[0] if self._topology_errors else f"exchange {missing_exchange} does not exist"
-                )
+                self._publish_connection.report_rejection(self._topology_errors[0] if self._topology_errors else error)
             await wait_for_event(self._declare_attempted, RETRY_INTERVAL_SECONDS)
             has_waited = True
         declarer.close()
@@ -483,7 +477,7 @@ class AmqpBroker:
 
     async def _run_consume_session(self, connection: FastConnection) -> None:
         self.priority_support = detect_priority_support(connection.server_properties or {})
-        self.has_queue_consumer_timeouts = _parse_rabbitmq_version(connection.server_properties or {}) >= (3, 12)
+        self.has_queue_consumer_timeouts = parse_rabbitmq_version(connection.server_properties) >= (3, 12)
         declarer = TopologyDeclarer(connection, self.user)
         self._declared_topology = None
         waiters: list[asyncio.Future[None]] = []
@@ -500,6 +494,8 @@ class AmqpBroker:
                         desired_topology = self._desired_topology.combined_topology
                         errors += await declarer.declare_all(desired_topology)
                     self._declared_topology = None if errors else desired_topology
+                    self._has_declared_topology |= not any(topology.log_queue("") in error for error in errors)
+                    self.restricts_stats = declarer.is_restricted
                 if self._reply_queue is not None and not self._reply_queue.routing_key:
                     await self._reply_queue.open(connection, declarer)
                     self._last_notified_state = None  # force a notification: callers wait for the new reply queue

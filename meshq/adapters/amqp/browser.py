@@ -23,11 +23,11 @@ from meshq.adapters.amqp.connection import FastConnection
 from meshq.adapters.amqp.delivery import AmqpDelivery
 from meshq.adapters.amqp.topology import NOT_FOUND, describe_channel_error
 from meshq.interfaces import BrokerUnavailableError, BrowseResult
+from meshq.interfaces.broker import SMALL_BROWSE_SIZE
 from meshq.tasks import wait_for_event
 
 MAX_BROWSE_BYTES = 64 * 2**20
 """Maximum total body size that one `browse` call holds in memory. Further messages are not returned."""
-INITIAL_BATCH_SIZE = 16
 MAX_BATCH_SIZE = 1000
 """Maximum number of messages that one temporary consumer fetches while browsing.
 
@@ -78,7 +78,8 @@ class QueueBrowser:
                 ) from error
             finally:
                 await self._close_if_unused()
-        return BrowseResult(batch.deliveries, remaining_count, partial(self._release, batch))
+        deliveries, batch.deliveries = batch.deliveries, []  # an unreleased batch must not keep the bodies in memory
+        return BrowseResult(deliveries, remaining_count, partial(self._release, batch))
 
     async def _release(self, batch: "_BrowsedBatch") -> None:
         batch.released = True
@@ -169,7 +170,7 @@ class _BrowseChannel:
         """
         self._batch = batch = _BrowsedBatch(self)
         self._fetched_bytes = fetched_count = 0
-        remaining_count, batch_size = 1, min(INITIAL_BATCH_SIZE, max_messages)
+        remaining_count, batch_size = 1, min(SMALL_BROWSE_SIZE, max_messages)
         while remaining_count and batch_size > 0:
             try:
                 remaining_count = await self._consume(batch_size)
@@ -263,7 +264,7 @@ class _BrowseChannel:
         batch = self._batch
         if batch is not None:
             batch.unsettled_tags[tag] = None
-            if self._fetched_bytes < MAX_BROWSE_BYTES:
+            if self._fetched_bytes < MAX_BROWSE_BYTES or len(batch.deliveries) < SMALL_BROWSE_SIZE:
                 batch.deliveries.append(AmqpDelivery(batch, self._queue, tag, redelivered, header, body, exchange, key))
             self._fetched_bytes += len(body)
         self._delivery_event.set()

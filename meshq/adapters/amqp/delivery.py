@@ -96,10 +96,12 @@ class AmqpDelivery:
     @property
     def delivery_count(self) -> int | None:
         try:
-            count = (decode_properties(self._header).headers or {}).get("x-delivery-count", 0)
+            headers = decode_properties(self._header).headers or {}
         except DecodeError:
             return None
-        return count if isinstance(count, int) else None
+        # Since RabbitMQ 4.3, only x-acquired-count includes nacks, consumer timeouts and network partitions.
+        counts = [headers.get(name, 0) for name in ("x-delivery-count", "x-acquired-count")]
+        return max(counts) if all(isinstance(count, int) for count in counts) else None
 
     @property
     def encoded_properties(self) -> bytes:

@@ -10,6 +10,10 @@ If any of those is missing, it is declared, followed by all bindings. The events
 bindings, so that an interrupted declaration is detected as incomplete. The service's own queues are always declared,
 because only a declaration reveals mismatched arguments.
 
+Since RabbitMQ 4.2.6, a passive declaration needs a permission on its resource: configure in 4.2.6 and 4.3.0, and any
+permission in later releases (rabbitmq-server pull requests 16085 and 16272). A denial says nothing about the resource,
+so it is assumed to exist.
+
 A queue that holds messages is deleted only at an operator's request (`delete_queue_with_messages`). Quorum queues do
 not support the if-empty and if-unused flags, which close the whole connection with NOT_IMPLEMENTED (rabbitmq-server
 issue 10543). So this module checks the ready message and consumer counts instead. A client with unacknowledged messages
@@ -62,6 +66,8 @@ class TopologyDeclarer:
         self._connection = connection
         self.user = user
         self._channel: Channel | None = None
+        self.is_restricted = False
+        """Whether the broker has denied a passive declaration."""
 
     async def declare_all(self, desired_topology: Topology) -> list[str]:
         """Declare the topology. Return an error message for each declaration that the broker rejected."""
@@ -79,11 +85,13 @@ class TopologyDeclarer:
         is_complete = not await self.find_missing_exchange(marker_exchanges)
         errors = []
         for exchange in shared_part.exchanges:
+            if self.is_restricted:  # this user could not declare the rest either, and the broker logs each denial
+                break
             if exchange not in marker_exchanges and await self.find_missing_exchange((exchange,)):
                 is_complete = False
                 errors += await self._declare_exchange(exchange)
         for queue in shared_part.queues:
-            if await self.stats(queue.name) is None:
+            if not self.is_restricted and await self.stats(queue.name) is None:
                 is_complete = False
                 errors += await self._declare_queue(queue)
         if is_complete or errors:
@@ -108,7 +116,7 @@ class TopologyDeclarer:
     async def find_missing_exchange(self, exchanges: Sequence[ExchangeSpec]) -> str:
         """Return the name of the first of these exchanges that does not exist, or "" if all exist."""
         for exchange in exchanges:
-            if await self._query(_declare_exchange_passively, exchange.name) is None:
+            if await self._query(_declare_exchange_passively, exchange.name, if_denied=True) is None:
                 return exchange.name
         return ""
 
@@ -120,8 +128,9 @@ class TopologyDeclarer:
         return errors
 
     async def stats(self, queue: str) -> QueueStats | None:
-        """Return the queue's ready message and consumer counts, or None if it does not exist."""
-        counts = await self._query(Channel.get_queue_counts, queue)
+        """Return the queue's ready message and consumer counts (unknown if denied), or None if it does not exist."""
+        counts: tuple[int | None, int | None] | None
+        counts = await self._query(Channel.get_queue_counts, queue, if_denied=(None, None))
         return None if counts is None else QueueStats(queue, ready=counts[0], consumers=counts[1])
 
     def close(self) -> None:
@@ -141,6 +150,10 @@ class TopologyDeclarer:
         )
 
     async def _declare_queue(self, queue: QueueSpec) -> list[str]:
+        arguments = dict(queue.arguments)
+        if "x-queue-type" not in arguments and parse_rabbitmq_version(self._connection.server_properties) >= (4, 3):
+            # Classic queues no longer have a consumer timeout, and reject the argument since 4.3.2.
+            arguments.pop("x-consumer-timeout", None)
         return await self._try_operation(
             f"queue {queue.name}",
             {queue.name: "configure"},
@@ -148,7 +161,7 @@ class TopologyDeclarer:
             queue=queue.name,
             durable=queue.durable,
             exclusive=queue.exclusive,
-            arguments=dict(queue.arguments),
+            arguments=arguments,
         )
 
     async def _bind(self, binding: Binding, verb: str = "bind") -> list[str]:
@@ -161,14 +174,17 @@ class TopologyDeclarer:
             operation, endpoints = f"queue_{verb}", {"exchange": source, "queue": destination}
         return await self._try_operation(subject, permissions, operation, routing_key=binding.key, **endpoints)
 
-    async def _query(self, operation: Callable[[Channel, str], Awaitable[T]], name: str) -> T | None:
+    async def _query(self, operation: Callable[[Channel, str], Awaitable[T]], name: str, if_denied: T) -> T | None:
         """Run a query on the named queue or exchange. Return None if it does not exist."""
         try:
             return await operation(await self._get_channel(), name)
         except ChannelClosedError as error:
             if error.code == 0:
                 raise
-            return None
+            if error.code != ACCESS_REFUSED:
+                return None
+            self.is_restricted = True
+            return if_denied
         except TimeoutError:
             self.close()  # the channel is unusable until the overdue response arrives
             self._channel = None
@@ -191,6 +207,17 @@ class TopologyDeclarer:
                 raise
             return [describe_channel_error(subject, error, self.user, permissions)]
         return []
+
+
+def parse_rabbitmq_version(server_properties: Mapping[str, object] | None) -> tuple[int, int]:
+    """Return the broker's major and minor version, or (0, 0) for an unknown version or product."""
+    product, version = (_to_text((server_properties or {}).get(name)) for name in ("product", "version"))
+    version_match = re.match(r"(\d+)\.(\d+)", version)
+    return (int(version_match[1]), int(version_match[2])) if version_match and product == "RabbitMQ" else (0, 0)
+
+
+def _to_text(value: object) -> str:
+    return value.decode(errors="replace") if isinstance(value, bytes) else value if isinstance(value, str) else ""
 
 
 async def _declare_exchange_passively(channel: Channel, name: str) -> object:
@@ -291,7 +318,7 @@ async def find_idle_queues(declarer: TopologyDeclarer, queues: Sequence[str]) ->
     for _ in range(MAX_IDLE_POLLS):
         for queue in list(idle_polls):
             stats = await declarer.stats(queue)
-            if stats is None or stats.ready:
+            if stats is None or stats.ready != 0:
                 del idle_polls[queue]
                 continue
             idle_polls[queue] = 0 if stats.consumers else idle_polls[queue] + 1

@@ -63,6 +63,7 @@ class EmbeddedBroker:
         self.secret = user.encode()[:64]  # broker and clients are one process, so this need not be secret
         self.max_message_bytes: int | None = hub.messages.max_message_bytes
         self.priority_support: PrioritySupport | None = None
+        self.restricts_stats = False
         self.has_queue_consumer_timeouts: bool | None = True  # a delivery never times out
         self._hub = hub
         self._desired_topology = DesiredTopology(Topology())

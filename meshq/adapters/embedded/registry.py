@@ -72,6 +72,7 @@ class EmbeddedRegistry:
         self._leases = LeaseTable(ttl_ms, rng)
         self._callers: dict[str, dict[tuple[int, str], int]] = {}
         self._current_versions: dict[str, CurrentVersionRecord] = {}
+        self._queue_depths: dict[str, tuple[float, Mapping[str, int | None] | None]] = {}
         self._replay_progress: dict[tuple[str, str], InstanceReport] = {}
         self._majors: dict[str, dict[int, Version]] = {}
         """The known major versions by service. A service that has had an instance may have an empty entry."""
@@ -297,6 +298,13 @@ class EmbeddedRegistry:
             self._replay_progress[service, queue] = InstanceReport(
                 service, f":{queue}", self._apply_due_changes(), LoadReport(replay_progress=progress)
             )
+
+    async def put_queue_depths(self, scope: str, depths: Mapping[str, int | None], ttl_seconds: float) -> None:
+        self._queue_depths[scope] = self._clock.monotonic() + ttl_seconds, depths
+
+    async def get_queue_depths(self, scope: str) -> Mapping[str, int | None] | None:
+        expires_at, depths = self._queue_depths.get(scope, (0.0, None))
+        return depths if self._clock.monotonic() < expires_at else None
 
     async def broadcast(self, channel: BroadcastChannel, messages: Sequence[str]) -> None:
         self._broadcast_count += 1

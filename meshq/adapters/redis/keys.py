@@ -36,6 +36,9 @@ class RegistryKeys:
         operator_keys = (f"mq:{{{self._mesh_name}:{service}}}/{name}" for name in ("policy", "pauses"))
         return [*self.service_keys(service), *operator_keys]
 
+    def queue_depths_key(self, scope: str) -> str:
+        return f"mq:{{{self._mesh_name}:{scope.partition('.')[0]}}}:depths:{scope}"
+
     def caller_keys(self, service: str) -> list[str]:
         return [f"mq:{{{self._mesh_name}:{service}}}:callers"]
 

@@ -67,6 +67,8 @@ _CHANGE_LOG_OP_BY_SCRIPT = {
     "put_current_version": "keep_current",
 }
 """Maps a Lua script's name to the `op` value that it stores in the change log, if the two differ."""
+MAX_QUEUE_DEPTHS_BYTES = 2**20
+"""The size up to which a report of queue depths is read. Another service may have written anything."""
 
 
 class RedisRegistry:
@@ -366,6 +368,19 @@ class RedisRegistry:
     async def put_replay_progress(self, service: str, queue: str, progress: Mapping[str, int] | None) -> None:
         args = (queue, b"" if progress is None else encode_report(LoadReport(replay_progress=progress)))
         await self._script_runner.run("service/put_replay_progress", self._keys.service_keys(service), args)
+
+    async def put_queue_depths(self, scope: str, depths: Mapping[str, int | None], ttl_seconds: float) -> None:
+        key = self._keys.queue_depths_key(scope)
+        command = ("SET", key, msgpack.packb(depths), "PX", round(ttl_seconds * 1000))
+        await self._script_runner.execute(RedisCommand(key, command))
+
+    async def get_queue_depths(self, scope: str) -> Mapping[str, int | None] | None:
+        key = self._keys.queue_depths_key(scope)
+        report = await self._script_runner.execute(RedisCommand(key, ("GETRANGE", key, 0, MAX_QUEUE_DEPTHS_BYTES)))
+        try:
+            return {queue: depth if type(depth) is int else None for queue, depth in msgpack.unpackb(report).items()}
+        except (ValueError, AttributeError):  # not a msgpack map
+            return None
 
     async def broadcast(self, channel: BroadcastChannel, messages: Sequence[str]) -> None:
         """Append the messages to the channel's stream as one entry.

@@ -266,7 +266,7 @@ def _labels_regex(labels: Sequence[str], star_regex: str, hash_regex: str) -> st
 
 REDIS_COMMANDS = (
     # sent by the adapters
-    *("fcall", "fcall_ro", "xread", "xrevrange", "srandmember", "hmget", "ping", "role", "select"),
+    *("fcall", "fcall_ro", "xread", "xrevrange", "srandmember", "hmget", "getrange", "ping", "role", "select"),
     # used by their Redis functions, which run with the caller's ACL
     *("time", "info", "exists", "del", "pexpire"),
     *("get", "mget", "set"),
@@ -315,6 +315,7 @@ def service_acl_rules(mesh: str, service: str, *, cluster: bool = False) -> tupl
             f"{store_key_prefix}:{kind}:meshq.{service_name}.*"
             for kind in ("lead:{replay", "offset:{replay", "offset:{began:replay", "lead:{sweep", "offset:{sweep")
         ),
+        f"{store_key_prefix}:lead:{{depths:meshq.{service_name}.*",
         f"{store_key_prefix}:offset:{{attempts:meshq.{service_name}.*",
     )
 

@@ -291,6 +291,8 @@ def parse_pattern(value: object) -> EventPattern:
             f"{text[:130]!r} is not an event pattern: use dotted lower-case labels, * for one label, "
             f"** or # for any number of labels, and at most {names.MAX_EVENT_NAME_LENGTH} characters"
         )
+    if sum(label in MULTI_LABEL_WILDCARDS for label in labels) > 2:  # RabbitMQ's limit for a binding key, since 4.3.5
+        raise InvalidNameError(f"{text!r} is not an event pattern: use ** or # at most twice")
     return EventPattern(text, names.parse_major(major) if at_sign else 1)
 
 

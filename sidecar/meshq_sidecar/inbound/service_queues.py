@@ -7,6 +7,7 @@ hold accepted messages, and the broker still routes to them.
 
 import asyncio
 from collections.abc import Sequence
+from contextlib import suppress
 from dataclasses import dataclass
 
 from meshq.core.protocol import topology
@@ -18,12 +19,14 @@ from meshq.core.protocol.declarations import (
     service_topology,
     shared_topology,
 )
-from meshq.interfaces import Broker
+from meshq.interfaces import Broker, Registry, RegistryUnavailableError, Store, StoreUnavailableError
+from meshq.messaging.queue_depths import NO_QUEUE
 from meshq_sidecar.inbound.durable.consumers import DurableConsumers
 from meshq_sidecar.inbound.queue_source import QueueSource
 
 POLL_INTERVAL_SECONDS = 1.0
 """Interval between checks for queues from an earlier run, while the broker is unavailable."""
+REPORT_INTERVAL_SECONDS, REPORT_TTL_SECONDS = 2.0, 10.0
 
 
 @dataclass(eq=False)
@@ -86,3 +89,23 @@ class ServiceQueues:
             if connected and all(stats.ready is not None for stats in all_stats):
                 return [stats.queue for stats in all_stats]
             await asyncio.sleep(POLL_INTERVAL_SECONDS)
+
+    async def report_depths(self, registry: Registry, store: Store, instance: str, serving: asyncio.Event) -> None:
+        """Report the served topics' queue depths, if callers cannot query them (see `meshq.messaging.queue_depths`)."""
+        await serving.wait()
+        while True:
+            for topic in self.served_topics if self.broker.restricts_stats and self.broker.state.can_consume else ():
+                with suppress(RegistryUnavailableError, StoreUnavailableError):  # callers log a missing report
+                    if await store.acquire_lease(f"depths:meshq.{topic}", instance, REPORT_TTL_SECONDS / 2):
+                        await registry.put_queue_depths(topic, await self._read_depths(topic), REPORT_TTL_SECONDS)
+            await asyncio.sleep(REPORT_INTERVAL_SECONDS)
+
+    async def _read_depths(self, topic: str) -> dict[str, int | None]:
+        is_declared = {
+            topology.call_queue(topic): True,
+            topology.work_queue(topic): self.has_durable_queues,
+            **{topology.key_queue(topic, n): self.has_ordered_queues for n in range(topology.PARTITION_COUNT)},
+        }
+        all_stats = await self.broker.stats([queue for queue in is_declared if is_declared[queue]])
+        depths = {stats.queue: stats.ready for stats in all_stats}
+        return {queue: depths.get(queue) if is_declared[queue] else NO_QUEUE for queue in is_declared}

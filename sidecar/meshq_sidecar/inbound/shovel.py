@@ -8,10 +8,14 @@ change, and periodically.
 
 import asyncio
 import logging
+from collections import Counter
 from collections.abc import Iterator
+from contextlib import AsyncExitStack
+from enum import Enum
 from functools import partial
 
 from meshq.core.delivery.decisions import get_remaining_ms, is_safe_to_retry
+from meshq.core.errors import Problem
 from meshq.core.names import topic_name
 from meshq.core.protocol import topology
 from meshq.core.protocol.declarations import DELIVERY_LIMIT
@@ -20,7 +24,10 @@ from meshq.core.protocol.message_codec import DecodeError, encode_request
 from meshq.core.protocol.topology import work_destination
 from meshq.core.registry.current_version import UNAVAILABLE_STATES, current_major, get_default_weights
 from meshq.core.registry.instances import Snapshot
-from meshq.interfaces import Broker, BrokerUnavailableError, Clock, Delivery, Publication, PublishOutcome
+from meshq.interfaces import Broker, BrokerUnavailableError, Clock, Delivery, Publication
+from meshq.interfaces.broker import SMALL_BROWSE_SIZE
+from meshq.messaging.denial_cache import DenialCache
+from meshq.messaging.durable_publisher import DurablePublisher, DurablePublishOutcome
 from meshq.tasks import resolve_future, wait_for_event
 from meshq_sidecar.inbound.batch_delivery import share_delivery
 from meshq_sidecar.inbound.identity import InstanceIdentity, identify_sender
@@ -35,12 +42,17 @@ SWEEP_DELAY_AFTER_CHANGE_SECONDS, SWEEP_INTERVAL_SECONDS = 2.0, 60.0
 
 The short delay applies after the set of stopped versions has changed, and the interval applies otherwise.
 """
-MAX_MESSAGES_PER_SWEEP = 1000
 REPUBLISH_AFTER_DELIVERIES = DELIVERY_LIMIT // 2
 """Delivery count at or above which a message that stays in a stopped version's queue is republished to it.
 
 Each sweep of the queue counts as a delivery, so the message would otherwise reach the broker's delivery limit.
 """
+
+
+class _Outcome(Enum):
+    MOVED = "moved"
+    KEPT = "kept"
+    FAILED = "failed"
 
 
 class StoppedVersionShovel:
@@ -51,6 +63,7 @@ class StoppedVersionShovel:
 
     def __init__(self, broker: Broker, clock: Clock, identity: InstanceIdentity) -> None:
         self._broker = broker
+        self._publisher = DurablePublisher(broker, clock, DenialCache(clock))  # no spool: the old queue is safer
         self._clock = clock
         self._identity = identity
         self._stopped_topics: tuple[str, ...] = ()
@@ -61,13 +74,14 @@ class StoppedVersionShovel:
         self._unmovable_counts_by_queue: dict[str, int] = {}
         """Maps each queue to the number of its messages that explicitly address the stopped version, and so stay there.
 
-        A queue is read again only if it holds more messages than that.
+        A queue is read again only if its depth differs from that.
         """
 
     def on_snapshot(self, snapshot: Snapshot) -> None:
         stopped_topics = tuple(self._find_stopped_topics(snapshot))
         if stopped_topics != self._stopped_topics:
             self._stopped_topics = stopped_topics
+            self._unmovable_counts_by_queue.clear()
             self._stopped_topics_changed.set()
 
     def _find_stopped_topics(self, snapshot: Snapshot) -> Iterator[str]:
@@ -118,35 +132,41 @@ class StoppedVersionShovel:
         for stats in await self._broker.stats(
             [topology.call_queue(stopped_topic), topology.work_queue(stopped_topic), *partition_queues]
         ):
-            queue, ready_count = stats.queue, stats.ready or 0
-            if ready_count > self._unmovable_counts_by_queue.get(queue, 0):
-                ready_count -= await self._move_queue_messages(queue, stopped_topic)
-            self._unmovable_counts_by_queue[queue] = ready_count
+            if stats.ready != self._unmovable_counts_by_queue.get(stats.queue, 0) and stats.ready is not None:
+                await self._move_queue_messages(stats.queue, stats.ready, stopped_topic)
 
-    async def _move_queue_messages(self, queue: str, stopped_topic: str) -> int:
-        """Move the messages that specify no version from one queue to the current version, and return their number.
+    async def _move_queue_messages(self, queue: str, depth: int, stopped_topic: str) -> None:
+        """Read the first `depth` messages of a queue, and move those that specify no version to the current version.
+
+        The other messages stay unacknowledged until the end, so that they do not hide the messages behind them.
 
         Raises:
             BrokerUnavailableError: The queue could not be read.
         """
-        browse_result = await self._broker.browse(queue, MAX_MESSAGES_PER_SWEEP)
-        try:
-            moved_counts = await asyncio.gather(
-                *(self._move_delivery(delivery, stopped_topic) for delivery in browse_result.deliveries)
-            )
-        finally:
-            await browse_result.release()
-        if any(moved_counts):
+        counts = Counter[_Outcome]()
+        async with AsyncExitStack() as releases:
+            while counts.total() < depth and not counts[_Outcome.FAILED]:
+                if stopped_topic not in self._stopped_topics or not self._broker.state.can_publish:
+                    break
+                batch = await self._broker.browse(queue, min(SMALL_BROWSE_SIZE, depth - counts.total()))
+                releases.push_async_callback(batch.release)
+                if not batch.deliveries:
+                    break
+                counts.update(await asyncio.gather(*(self._move(item, stopped_topic) for item in batch.deliveries)))
+        self._unmovable_counts_by_queue[queue] = counts[_Outcome.KEPT]
+        if moved_count := counts[_Outcome.MOVED]:
             logger.info(
-                "moved %d messages that specify no version from queue %s to %s",
-                sum(moved_counts),
+                "moved %d messages that specify no version from queue %s to %s", moved_count, queue, self._current_topic
+            )
+        if counts[_Outcome.FAILED]:
+            logger.warning(
+                "cannot move messages from queue %s: the matching queue of %s is missing, full or unavailable; will retry",
                 queue,
                 self._current_topic,
             )
-        return sum(moved_counts)
 
-    async def _move_delivery(self, delivery: Delivery, stopped_topic: str) -> int:
-        """Move the delivery's requests that specify no version to the current version, and return their number.
+    async def _move(self, delivery: Delivery, stopped_topic: str) -> _Outcome:
+        """Move the delivery's requests that specify no version to the current version.
 
         A request that specifies a version stays in its queue, or is republished to the end of it.
         """
@@ -154,15 +174,15 @@ class StoppedVersionShovel:
         try:
             requests = [parse_request(message, source)[0] for message in decode_delivery(delivery, source)]
         except DecodeError:
-            return 0
+            return _Outcome.KEPT
         # Ordered messages must stay in order.
         near_delivery_limit = (delivery.delivery_count or 0) >= REPUBLISH_AFTER_DELIVERIES and not any(
             request.key for request in requests
         )
         if not near_delivery_limit and not any(request.unversioned for request in requests):
-            return 0
+            return _Outcome.KEPT
         if delivery.redelivered and not all(request.durable or is_safe_to_retry(request) for request in requests):
-            return 0  # an instance may have started one
+            return _Outcome.KEPT  # an instance may have started one
         shared_delivery = share_delivery(delivery, len(requests))
         sent_flags = [
             await self._republish(
@@ -170,7 +190,9 @@ class StoppedVersionShovel:
             )
             for request in requests
         ]
-        return sum(sent and request.unversioned for sent, request in zip(sent_flags, requests, strict=True))
+        if not all(sent_flags):
+            return _Outcome.FAILED
+        return _Outcome.MOVED if any(request.unversioned for request in requests) else _Outcome.KEPT
 
     async def _republish(self, request: Request, target_topic: str, delivery: Delivery) -> bool:
         verifies_callers = self._broker.user == self._identity.service
@@ -187,13 +209,13 @@ class StoppedVersionShovel:
         Returns whether the broker confirmed it.
         """
         destination = work_destination(target_topic, request.key)
-        outcome_future: asyncio.Future[PublishOutcome] = asyncio.get_running_loop().create_future()
+        outcome_future: asyncio.Future[DurablePublishOutcome | Problem] = asyncio.get_running_loop().create_future()
         publication = Publication(
             destination.exchange, destination.key, encode_request(request), request.id, "call", delivery.reply_to,
             priority=delivery.priority,
         )  # fmt: skip
-        self._broker.publish(publication, partial(resolve_future, outcome_future))
-        if await outcome_future is not PublishOutcome.CONFIRMED:
+        self._publisher.publish(publication, partial(resolve_future, outcome_future), request.key)
+        if await outcome_future is not DurablePublishOutcome.CONFIRMED:
             return False
         delivery.ack()
         return True

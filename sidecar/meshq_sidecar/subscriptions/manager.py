@@ -20,9 +20,8 @@ from typing import Any
 from meshq.core import names
 from meshq.core.errors import Code, problem_error
 from meshq.core.interop.amqp_mapping import PathTemplate
-from meshq.core.names import EventAddress
 from meshq.core.protocol import topology
-from meshq.core.protocol.declarations import Topology, dead_letter_topology, log_topology, subscription_topology
+from meshq.core.protocol.declarations import Topology, dead_letter_topology, subscription_topology
 from meshq.core.registry.instances import ServiceRecord, Snapshot
 from meshq.core.subscriptions.model import (
     ExternalSource,
@@ -113,13 +112,13 @@ class SubscriptionManager:
     def __len__(self) -> int:
         return len(self._active_subscriptions)
 
-    async def open(self, subscriptions: Iterable[Subscription], log_events: Iterable[EventAddress]) -> None:
-        """Create the configured subscriptions and event logs.
+    async def open(self, subscriptions: Iterable[Subscription]) -> None:
+        """Create the configured subscriptions.
 
         Failures are not raised. They are reported in `broker.state` or in the `error` property.
         """
         async with self._change_lock:
-            await self._start_subscriptions(subscriptions, [log_topology(event.topic) for event in log_events])
+            await self._start_subscriptions(subscriptions)
 
     async def close(self) -> None:
         """Stop copying event logs for `replay` subscriptions, and release their leases to other instances.
@@ -267,9 +266,7 @@ class SubscriptionManager:
 
     # --- creating and deleting subscriptions---------------------------------------------------------------------------
 
-    async def _start_subscriptions(
-        self, subscriptions: Iterable[Subscription], log_topologies: Iterable[Topology] = ()
-    ) -> None:
+    async def _start_subscriptions(self, subscriptions: Iterable[Subscription]) -> None:
         created_subscriptions = []
         for subscription in subscriptions:
             if not (error := self._find_blocking_conflict(subscription)):
@@ -280,13 +277,12 @@ class SubscriptionManager:
                 logger.error("%s", error)
             self._blocked_subscriptions[subscription.name] = subscription, error
         topologies = [
-            *log_topologies,
             *([dead_letter_topology(self.topic)] if created_subscriptions else []),
             *(active_subscription.topology for active_subscription in created_subscriptions),
         ]
         # Declare each topology separately, so that it can be withdrawn separately, but concurrently to save round
-        # trips.
-        await run_with_timeout(asyncio.gather(*map(self.broker.declare, topologies)), BROKER_TIMEOUT_SECONDS)
+        # trips. There is no timeout, because an instance that became ready before its bindings would miss events.
+        await asyncio.gather(*map(self.broker.declare, topologies))
         for active_subscription in created_subscriptions:
             self._activate(active_subscription)
         await self._reconcile_queues()

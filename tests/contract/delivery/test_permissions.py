@@ -1,6 +1,7 @@
 """Sidecars whose RabbitMQ users have only the permissions that `meshq policy` grants."""
 
 import asyncio
+from pathlib import Path
 from typing import Any
 
 from meshq.core.protocol.message import Request
@@ -8,7 +9,14 @@ from meshq.core.protocol.message_codec import encode_request
 from meshq.core.protocol.topology import REPLIES_EXCHANGE
 from meshq.interfaces import Publication
 from tests.contract.delivery.brokers import rabbitmq_only, rabbitmq_only_extended
-from tests.contract.delivery.helpers import EVENT, publish_numbers, start_subscriber, subscription, wait_for_requests
+from tests.contract.delivery.helpers import (
+    EVENT,
+    cut_connection,
+    publish_numbers,
+    start_subscriber,
+    subscription,
+    wait_for_requests,
+)
 from tests.support.harness import Harness
 from tests.support.users import create_broker_users
 
@@ -104,3 +112,20 @@ async def test_restricted_user_can_subscribe_in_several_modes_and_a_denied_updat
     await harness.until(shop.is_ready)
     await publish_numbers(payments, [8])
     assert [request.body for request in (await wait_for_requests(harness, 8, shop))[4:]] == [b"8"] * 4
+
+
+@rabbitmq_only
+async def test_event_is_not_published_before_its_log_exists(harness: Harness, tmp_path: Path) -> None:
+    restrict(harness, {"payments": {"publishes": [EVENT]}})  # without the permission to create the log
+    payments = harness.create("payments", app=False, MESHQ_LOG_EVENTS=EVENT, MESHQ_SPOOL_DIR=str(tmp_path))
+    await payments.start()
+    await publish_numbers(payments, [7])
+    assert "meshq.log." in (await payments.status())["checks"]["broker"]
+
+    harness.rabbitmq.management.set_permissions(harness.vhost, harness.logins["payments"][0], (".*", ".*", ".*"))
+    harness.rabbitmq.management.request("DELETE", f"topic-permissions/{harness.vhost}/{harness.logins['payments'][0]}")
+    cut_connection(harness, payments)
+    await harness.until(payments.is_ready)
+
+    shop = await start_subscriber(harness, subscription(mode="replay", **{"from": "first"}))
+    assert [request.body for request in await wait_for_requests(harness, 1, shop)] == [b"7"]

@@ -8,8 +8,9 @@ from meshq.core.protocol import topology
 from meshq.core.protocol.message import Request
 from meshq.core.protocol.message_codec import encode
 from meshq.interfaces import Publication, PublishOutcome
+from meshq.interfaces.broker import SMALL_BROWSE_SIZE
 from tests.contract.delivery.brokers import all_brokers
-from tests.contract.delivery.helpers import pause, resume, wait_for_depth, wait_for_requests
+from tests.contract.delivery.helpers import pause, resume, wait_for_depth, wait_for_numbers, wait_for_requests
 from tests.support.harness import Harness, Pod
 
 OLD_QUEUE = "meshq.orders.v1.work"
@@ -48,6 +49,39 @@ async def test_unversioned_messages_move_to_the_current_version_when_the_old_one
     if harness.virtual:
         assert {request.headers["Meshq-Caller"] for request in requests} == {"checkout"}
         assert (await checkout.result(call_id)).status == 201
+
+
+@all_brokers
+@pytest.mark.parametrize("headers", [{}, {"Meshq-Key": "k"}], ids=["unordered", "ordered"])
+async def test_whole_backlog_moves_past_the_messages_that_stay(harness: Harness, headers: dict[str, str]) -> None:
+    checkout, old, new = await start_versions(harness)
+    count = 3 * SMALL_BROWSE_SIZE + 1
+    for address in ("orders@1", "orders"):
+        for number in range(count):
+            await checkout.send(address, body=b"%d" % number, headers=headers)
+
+    await old.terminate()
+    stopped_at = harness.now
+    moved = await wait_for_numbers(harness, count, new)
+    assert harness.now - stopped_at < 60, "one sweep moves everything"
+
+    restarted = await harness.start("orders", MESHQ_ORDERED="1", MESHQ_WORKLOAD="old")
+    restarted.app.respond_with(200)
+    for request in restarted.app.in_flight:
+        request.respond(200)
+    for numbers in (moved, await wait_for_numbers(harness, count, restarted)):
+        assert (numbers if headers else sorted(numbers)) == list(range(count))
+
+
+async def test_move_is_retried_after_the_broker_has_rejected_it(harness: Harness) -> None:
+    checkout, old, new = await start_versions(harness)
+    await checkout.send("orders")
+
+    with harness.faults.fail_publishes(PublishOutcome.REJECTED, new):
+        await old.terminate()
+        await asyncio.sleep(30)
+
+    assert len(await wait_for_requests(harness, 1, new)) == 1
 
 
 async def test_messages_stay_in_the_old_versions_queue_while_it_is_paused(harness: Harness) -> None:
@@ -92,7 +126,7 @@ async def test_only_one_instance_of_the_current_version_moves_the_old_versions_m
     harness.faults.fail_publishes(PublishOutcome.REJECTED, first)
 
     await old.terminate()
-    await asyncio.sleep(70)
+    await asyncio.sleep(40)
 
     assert second.broker.published == []
     assert await harness.depth(OLD_QUEUE) == (1, 0), "the message stays until its copy is confirmed"

@@ -388,3 +388,14 @@ def test_acl_rules_reject_invalid_service_names() -> None:
     for name in ("*", "orders}:*", "dead", ""):
         with pytest.raises(InvalidNameError):
             permissions.service_acl_rules(MESH, name)
+
+
+async def test_service_reads_all_queue_depths_but_reports_only_its_own(users: ServiceUsers) -> None:
+    async with users.sidecar("orders") as (orders, store), users.sidecar("evil") as (evil, _):
+        assert await store.acquire_lease("depths:meshq.orders.v1", "orders-1", 600)
+        await orders.put_queue_depths("orders.v1", {"meshq.orders.v1.work": 7}, 600)
+
+        for scope in ("orders.v1", "orders", "lost"):
+            with pytest.raises(RegistryUnavailableError):
+                await evil.put_queue_depths(scope, {}, 600)
+        assert await evil.get_queue_depths("orders.v1") == {"meshq.orders.v1.work": 7}

@@ -292,3 +292,13 @@ async def test_corrupt_reports_key_does_not_hide_reports_of_other_services(
     async with backend.redis() as client:
         await client.set(KEY, "a stranger's")
     assert [item.service for item in await registry.get_reports()] == ["billing"]
+
+
+async def test_queue_depths_are_shared_between_clients(registries: RegistryBackend) -> None:
+    owner, reader = await registries.connect(), await registries.connect()
+    depths = {"meshq.orders.v1.work": 7, "meshq.orders.v1.call": None}
+
+    await owner.put_queue_depths("orders.v1", depths, 600)
+    await owner.put_queue_depths("log", {}, 600)
+
+    assert [await reader.get_queue_depths(scope) for scope in ("orders.v1", "log", "orders")] == [depths, {}, None]

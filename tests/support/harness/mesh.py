@@ -6,6 +6,7 @@ import inspect
 import logging
 import os
 import random
+import re
 from collections import Counter
 from collections.abc import Awaitable, Callable, Coroutine, Mapping
 from contextlib import AsyncExitStack
@@ -98,6 +99,10 @@ class Harness:
         """The random number, from 0 to 1, that lengthens every retry delay by up to a fifth."""
         self.broker_limits: dict[str, int] = {}
         """Limits of the embedded broker, such as `max_messages` or `max_message_bytes`. Set them before the first pod."""
+        self.restricts_stats = False
+        """Whether later pods on the embedded broker read queue depths from the registry, as on RabbitMQ 4.2.6."""
+        self.broker_address = ""
+        """The `host:port` of a proxy through which later pods reach RabbitMQ."""
         self.control_options: dict[str, Any] = {}
         """Keyword arguments of `ControlServer`, such as `access` or `tokens`. Set them before the first control request."""
         self.blob_url = ""
@@ -287,8 +292,12 @@ class Harness:
     def connect_broker(self, user: str) -> Broker:
         """Return a new broker connection. The caller opens and closes it."""
         if self.rabbitmq is None:
-            return self.hub.connect(user)
+            client = self.hub.connect(user)
+            client.restricts_stats = self.restricts_stats and user != CONTROL_USER
+            return client
         url = self.rabbitmq.url(self.vhost, *self.logins.get(user, ()))
+        if self.broker_address:
+            url = re.sub("@[^/]*", f"@{self.broker_address}", url)
         return factory.create_broker(url, f"harness {user}", user, self.clock, SYSTEM_TLS_FILES)
 
     async def broker_client(self, user: str = "operator") -> Broker:

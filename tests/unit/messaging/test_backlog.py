@@ -106,3 +106,19 @@ async def test_backlog_limiter_polls_only_recently_used_queues(
         await checkout.send("orders")
 
     assert polls == [[WORK, f"meshq.orders.v1.key.{get_partition('a')}"]] * 6 + [[WORK]] * 2
+
+
+async def test_control_api_reports_the_backlog_of_a_stopped_service_if_callers_may_not_query_it(
+    harness: Harness,
+) -> None:
+    harness.restricts_stats = True
+    orders, checkout = await start_pods(harness)
+    await harness.set_route("orders", backlogLimit=1)
+    await orders.terminate()
+    await checkout.send("orders")
+    await asyncio.sleep(60)
+
+    await checkout.send("orders")  # only queues in use are polled
+    await asyncio.sleep(2.1)
+
+    assert (await checkout.call("orders", headers=ASYNC)).error == "overloaded"

@@ -33,6 +33,21 @@ def add_object(harness: Harness, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
     return add
 
 
+async def test_service_that_may_not_query_queues_sweeps_only_with_the_control_apis_reports(
+    harness: Harness, add_object: AddObject
+) -> None:
+    harness.restricts_stats = True
+    unused, needed = add_object("shop/calls/shop"), add_object("shop/calls/orders")
+    await (await harness.start("orders")).terminate()
+    await (await harness.start("shop")).send("orders")
+    await asyncio.sleep(2.5 * INTERVAL)
+    assert unused.exists()
+
+    await harness.control_port()
+    await asyncio.sleep(3 * INTERVAL)
+    assert (unused.exists(), needed.exists()) == (False, True)
+
+
 async def test_expired_objects_are_deleted_by_their_writer_in_the_second_sweep(
     harness: Harness, add_object: AddObject
 ) -> None:

@@ -1,0 +1,89 @@
+"""The depths of other services' queues, for the backlog limit, queue lookups and the blob sweep.
+
+Since RabbitMQ 4.2.6, a user needs a permission on a queue to read its depth. Each of the three permissions would let a
+service interfere with another's messages: even write allows it to bind and unbind the queue. So the depths reach such a
+user through the registry, in reports that map queue names to ready messages:
+
+- One instance of each topic reports the queues that the topic's callers publish to.
+- `meshq control` reports all queues of each service, which covers services without an instance. The shared queues
+  belong to the reserved names `delay`, `log` and `lost`.
+"""
+
+import asyncio
+import logging
+from collections.abc import Awaitable, Callable, Mapping, Sequence
+from dataclasses import dataclass, field
+
+from meshq.core.protocol.topology import NAME_PREFIX
+from meshq.core.registry.instances import Snapshot
+from meshq.interfaces import Broker, QueueStats, Registry, RegistryUnavailableError
+
+logger = logging.getLogger(__name__)
+
+NO_QUEUE = -1
+"""The reported depth of a queue that does not exist. An unknown depth is None."""
+CONTROL_REPORT_SECONDS = 10.0
+
+GetQueueStats = Callable[[Sequence[str]], Awaitable[list[QueueStats]]]
+"""`QueueDepths.get`, or `Broker.stats` of a user that may query all queues."""
+
+
+@dataclass(eq=False)
+class QueueDepths:
+    """Reads queue depths from the broker if it allows that, and otherwise from the registry."""
+
+    broker: Broker
+    registry: Registry
+    _unreported_services: set[str] = field(default_factory=set)
+
+    async def get(self, queues: Sequence[str]) -> list[QueueStats]:
+        """Like `Broker.stats`, for meshq's queues. Only `ready` is sure to be set, and it can be 30 s old."""
+        if not self.broker.restricts_stats:
+            return await self.broker.stats(queues)
+        scopes = list({scope for queue in queues for scope in _get_scopes(queue)})
+        reports = dict(zip(scopes, await asyncio.gather(*map(self._read_report, scopes)), strict=True))
+        all_stats = []
+        for queue in queues:
+            service, topic = _get_scopes(queue)
+            report = reports[topic] if queue in (reports[topic] or ()) else reports[service]
+            if report is None and service not in self._unreported_services:
+                self._unreported_services.add(service)
+                logger.warning(
+                    "the depth of queue %s is unknown, so backlog limits and the blob sweep are suspended for it: this "
+                    "broker user may not query it, and the registry has no report. Check that `meshq control` is running",
+                    queue,
+                )
+            if (depth := None if report is None else report.get(queue, NO_QUEUE)) != NO_QUEUE:
+                all_stats.append(QueueStats(queue, depth))
+        return all_stats
+
+    async def _read_report(self, scope: str) -> Mapping[str, int | None] | None:
+        try:
+            return await self.registry.get_queue_depths(scope)
+        except RegistryUnavailableError:
+            return None
+
+
+async def report_all_queues(
+    list_queues: Callable[[], Awaitable[list[QueueStats]]], registry: Registry, get_snapshot: Callable[[], Snapshot]
+) -> None:
+    """Report the depths of all queues in the mesh, until cancelled."""
+    while True:
+        await asyncio.sleep(CONTROL_REPORT_SECONDS)
+        reports: dict[str, dict[str, int | None]] = {
+            service: {} for service in ("delay", "log", "lost", *get_snapshot().services)
+        }
+        try:
+            for stats in await list_queues():
+                if (service := _get_scopes(stats.queue)[0]) in reports:
+                    reports[service][stats.queue] = stats.ready
+            for service, depths in reports.items():
+                await registry.put_queue_depths(service, depths, 3 * CONTROL_REPORT_SECONDS)
+        except (OSError, RegistryUnavailableError) as error:  # a sidecar that needs a report logs a warning
+            logger.debug("cannot report queue depths: %s", error)
+
+
+def _get_scopes(queue: str) -> tuple[str, str]:
+    """Return the service and the topic whose reports may list a queue."""
+    labels = queue.removeprefix(NAME_PREFIX).split(".")
+    return labels[0], ".".join(labels[:2])
