@@ -6,8 +6,8 @@ repos:
   - repo: local
     hooks:
       - id: lint
-        name: make lint format
-        entry: make lint format
+        name: make format
+        entry: make format
         language: system
         types: [python]
         pass_filenames: false

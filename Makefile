@@ -21,8 +21,8 @@ unexport PYTHONDONTWRITEBYTECODE
 
 .DEFAULT_GOAL := help
 .DELETE_ON_ERROR:
-.PHONY: help demo demo-kubernetes check lint format clean
-.PHONY: test test-all test-compiled test-kubernetes unit contract contract-on e2e fault test-python-versions chaos soak-crash soak-hostile outage soak-operations compat conformance migration
+.PHONY: help demo demo-kubernetes check format clean
+.PHONY: test test-all test-kubernetes unit test-python-versions soak compat conformance migration
 .PHONY: bench bench-streams bench-registry bench-signals bench-control bench-jobs bench-dashboard bench-scaling bench-dns bench-idle bench-kubernetes bench-webhook
 .PHONY: definitions screenshots docs docs-serve stats proto lock pin image release
 .PHONY: need-servers need-test-tools need-all-test-tools need-node need-nginx need-browser need-kubernetes need-seaweedfs need-postgresql need-h2spec need-keda
@@ -46,10 +46,8 @@ check: $(ready)  ## Check lint, formatting, types, layering and the documentatio
 	@$(pytest) -q tests/repo/test_layering.py tests/repo/test_pages.py::test_generated_files_are_up_to_date tests/typing
 	@$(build-site)
 
-lint: $(ready)  ## Run ruff and apply its fixes
+format: $(ready)  ## Apply ruff's fixes and format the code
 	@$(bin)/ruff check --fix .
-
-format: $(ready)  ## Format the code with ruff
 	@$(bin)/ruff format .
 
 clean:  ## Remove .venv, caches and build output
@@ -58,26 +56,73 @@ clean:  ## Remove .venv, caches and build output
 
 ##@ Test
 
-# JOBS workers share one RabbitMQ. The slowest directories come first.
-side-by-side = $(pytest) -n $(or $(JOBS),4) --dist loadfile --no-loadscope-reorder --one-rabbitmq --durations=15 --durations-min=0.5 \
-	tests/fault tests/e2e tests/contract tests/property tests/repo tests/unit
+# $(call workers,N): run test files in parallel, in JOBS or else N processes.
+workers = -n $(or $(JOBS),$(1)) --dist loadfile --no-loadscope-reorder
+durations := --durations=15 --durations-min=0.5
+# The workers share one RabbitMQ. The slowest directories come first.
+main-suite = $(call workers,4) --one-rabbitmq $(durations) tests/fault tests/e2e tests/contract tests/property
 
 test: $(ready) need-test-tools  ## Run the main test suite (starts RabbitMQ and Redis)
-	@$(side-by-side) $(ARGS)
+	@$(pytest) $(main-suite) tests/repo tests/unit $(ARGS)
 
-# Browser tests run separately: starting or stopping a container changes the machine's addresses, and Chromium then drops
-# its requests, even to localhost (ERR_NETWORK_CHANGED). pytest exits with 5 if ARGS selects no test.
-test-all: $(ready) need-all-test-tools need-browser build/tools/oasdiff  ## Run the extended suite: clusters, chaos, browser, containers, Kubernetes
-	@$(bin)/python -m tests.support.servers.kubernetes || echo "make: continuing without the Kubernetes tests"
-	@$(MAKE) --silent need-seaweedfs || echo "make: continuing without the S3 tests"
-	@$(MAKE) --silent need-postgresql || echo "make: continuing without the outbox tests"
-	@MESHQ_TEST_LONG=1 $(pytest) -n 2 --dist loadfile tests/e2e -m browser $(ARGS) || test $$? = 5
-	@MESHQ_TEST_LONG=1 $(side-by-side) tests/typing -m "(long or docker or kubernetes) and not browser" $(ARGS)
-	@$(MAKE) --silent test-compiled
+# $(call check-suite,NAMES): stop unless every word of SUITE is one of the names.
+check-suite = $(if $(filter-out $(1),$(SUITE)),$(error unknown SUITE "$(SUITE)"; choose from: $(1)))
 
-test-compiled: pytest := build/compiled/bin/python -m pytest
-test-compiled: build/compiled/.installed need-test-tools  ## Run the main test suite on the image's Python and compiled modules
-	@$(side-by-side) $(ARGS)
+# tests/conftest.py assigns each extended test to one part. A part that fails does not stop the others.
+test-suites := contract e2e faults broker-faults browser docker kubernetes compiled
+test-all:  ## Run the extended suite, or a part: SUITE=faults
+	@$(call check-suite,$(test-suites)) status=0; summary=; \
+	for suite in $(or $(SUITE),$(test-suites)); do \
+		start=$$(date +%s); result=passed; $(MAKE) --silent test-all-$$suite || { result=FAILED; status=1; }; \
+		summary="$$summary$$suite: $$result in $$(($$(date +%s) - start)) s\n"; \
+	done; printf "\n$$summary"; exit $$status
+
+# The extended suite runs the pinned server versions from conda-forge if it can. With SERVERS= it uses those on the PATH.
+pinned-version = $(shell sed -n 's/^ *image: $(1):\([0-9.]*\).*/\1/p' broker-config/compose.yaml)
+SERVERS ?= $(if $(shell command -v micromamba),rabbitmq-server=$(call pinned-version,rabbitmq) redis-server=$(call pinned-version,redis))
+servers := $(if $(SERVERS),$(CURDIR)/.venv/servers-$(firstword $(shell echo '$(SERVERS)' | cksum)))
+long-pytest = $(if $(servers),PATH="$(servers)/bin:$$PATH") MESHQ_TEST_LONG=1 $(pytest)
+# $(call run-suite,OPTIONS). pytest exits with 5 if ARGS or a missing server leaves no test.
+run-suite = $(long-pytest) --suite $(@:test-all-%=%) $(durations) $(1) $(ARGS) || test $$? = 5
+
+$(addprefix test-all-,$(filter-out compiled,$(test-suites))) soak: $(ready) need-all-test-tools $(servers)
+
+test-all-contract: try-seaweedfs
+	@$(call run-suite,$(call workers,4) --one-rabbitmq tests/contract)
+
+test-all-e2e: try-seaweedfs try-postgresql need-h2spec .venv/mcp build/tools/oasdiff
+	@$(call run-suite,$(call workers,3) --one-rabbitmq)
+
+test-all-faults:
+	@$(call run-suite,$(call workers,3) --one-rabbitmq tests/fault)
+
+test-all-broker-faults:
+	@$(call run-suite,$(call workers,2) tests/fault)
+
+# Do not run this beside the docker part: starting or stopping a container changes the machine's addresses, and Chromium
+# then drops its requests, even to localhost (ERR_NETWORK_CHANGED).
+test-all-browser: need-browser
+	@$(call run-suite,$(call workers,2) tests/e2e)
+
+test-all-docker:
+	@$(call run-suite,$(call workers,2))
+
+test-all-kubernetes: try-kubernetes
+	@$(call run-suite,$(call workers,2))
+
+# The main suite on the image's Python and compiled modules, without the packages that are far from the per-message path.
+test-all-compiled: build/compiled/.installed need-test-tools
+	@build/compiled/bin/python -m pytest $(main-suite) tests/unit \
+		$(foreach package,cli control dev formats kube scaling,--ignore-glob='tests/*/$(package)') $(ARGS)
+
+soak-tests.chaos := test_chaos.py
+soak-tests.crash := test_crashing_url.py
+soak-tests.hostile := test_hostile.py
+soak-tests.operations := test_operations_simulated.py test_operations.py
+soak-tests.outage := gateway_outage.py
+soak:  ## Run a soak test: SUITE=chaos SECONDS=600 SEED=7
+	@$(call check-suite,chaos crash hostile operations outage) SOAK_SECONDS=$(or $(SECONDS),$(if $(filter outage,$(SUITE)),60,600)) SOAK_SEED=$(SEED) \
+		$(long-pytest) -s $(addprefix tests/fault/,$(foreach suite,$(or $(SUITE),chaos),$(soak-tests.$(suite)))) $(ARGS)
 
 # The tests read these variables from the environment. CONTRIBUTING.md describes them.
 test-kubernetes: $(ready)  ## Run the destructive tests on the cluster of KUBECONFIG: LOAD_IMAGES, STOP_NODE, START_NODE, KEEP=1
@@ -86,19 +131,6 @@ test-kubernetes: $(ready)  ## Run the destructive tests on the cluster of KUBECO
 unit: $(ready)  ## Run the tests that need no servers
 	@$(prepare) node
 	@$(pytest) -m "not rabbitmq and not redis and not docker and not kubernetes" tests/unit tests/property tests/repo $(ARGS)
-
-contract:  ## Run the contract suites on every adapter, including their extended tests
-e2e: build/tools/oasdiff  ## Run the end-to-end tests, including the extended ones
-fault:  ## Run the fault-injection tests, including the extended ones
-contract e2e fault: $(ready) need-all-test-tools
-	@MESHQ_TEST_LONG=1 $(pytest) tests/$@ $(ARGS)
-
-# The tests start the first rabbitmq-server and redis-server on the PATH. conda-forge's Valkey is also named redis-server.
-contract-on: $(ready) need-test-tools  ## Run the contract suites on conda-forge builds: SERVERS="rabbitmq-server=4.2 valkey-server"
-	@test -n "$(SERVERS)" || { echo 'make: name the packages, such as SERVERS="rabbitmq-server=4.2 redis-server=8"' >&2; exit 1; }
-	@micromamba create --quiet --yes --prefix $(CURDIR)/.venv/servers --override-channels --channel conda-forge $(SERVERS)
-	@PATH="$(CURDIR)/.venv/servers/bin:$$PATH" MESHQ_TEST_SERVERS=installed MESHQ_TEST_LONG=1 \
-		$(pytest) -m "not docker and not kubernetes" tests/contract $(ARGS)
 
 # uv finds or downloads each Python version.
 test-python-versions: $(ready)  ## Run the SDK tests on other Python versions: VERSIONS="3.12 3.13 3.14"
@@ -109,21 +141,6 @@ test-python-versions: $(ready)  ## Run the SDK tests on other Python versions: V
 		$(bin)/uv pip install --quiet --python $$python --no-deps --no-build-isolation --editable .; \
 		$$python/bin/python -m pytest -q tests/unit/sdk tests/typing tests/e2e/sdk/test_examples.py $(ARGS); \
 	done
-
-chaos: $(ready) need-all-test-tools  ## Inject random faults under load: SECONDS=600 SEED=n
-	@MESHQ_TEST_LONG=1 CHAOS_SECONDS=$(or $(SECONDS),600) CHAOS_SEED=$(SEED) $(pytest) -s tests/fault/test_chaos.py $(ARGS)
-
-soak-crash: $(ready) need-node  ## Crash an example app once a second: SECONDS=600
-	@MESHQ_TEST_LONG=1 CRASHING_SECONDS=$(or $(SECONDS),600) $(pytest) -s tests/fault/test_crashing_url.py $(ARGS)
-
-soak-hostile: $(ready) need-servers  ## Run a malicious service next to two honest ones: SECONDS=600 SEED=n
-	@MESHQ_TEST_LONG=1 HOSTILE_SECONDS=$(or $(SECONDS),600) HOSTILE_SEED=$(SEED) $(pytest) -s tests/fault/test_hostile.py $(ARGS)
-
-outage: $(ready) need-servers need-nginx  ## Compare the gateway with nginx while their only backend is down: SECONDS=60
-	@OUTAGE_SECONDS=$(or $(SECONDS),60) $(pytest) -s tests/fault/gateway_outage.py $(ARGS)
-
-soak-operations: $(ready) need-all-test-tools  ## Run random deployments, rollbacks and outages, simulated and then real: SECONDS=600 SEED=n
-	@MESHQ_TEST_LONG=1 OPERATIONS_SECONDS=$(or $(SECONDS),600) OPERATIONS_SEED=$(SEED) $(pytest) -s tests/fault/test_operations_simulated.py tests/fault/test_operations.py $(ARGS)
 
 compat: $(ready) need-servers need-node  ## Compare real HTTP clients and servers with and without the mesh
 	@$(bin)/python -m tests.compat $(ARGS)
@@ -241,8 +258,16 @@ need-servers: $(ready)
 need-test-tools: $(ready)
 	@$(prepare) servers $(test-tools)
 
-need-all-test-tools: $(ready) need-h2spec .venv/mcp
+need-all-test-tools: $(ready)
 	@$(prepare) servers $(test-tools) curl iptables libfaketime nginx prometheus promtool
+
+# Installs an optional program. If that fails, the tests that need it are skipped.
+try-%: $(ready)
+	@$(MAKE) --silent need-$* || echo "make: continuing without the tests that need $*"
+
+$(CURDIR)/.venv/servers-%: | $(ready)
+	@echo "make: installing $(SERVERS) from conda-forge"
+	@micromamba create --quiet --yes --prefix $@ --override-channels --channel conda-forge $(SERVERS) || { rm -rf $@; exit 1; }
 
 need-h2spec:
 	@if command -v go >/dev/null; then $(MAKE) --silent build/h2spec; \

@@ -15,14 +15,12 @@ from contextlib import ExitStack, suppress
 from importlib import import_module
 from itertools import groupby
 from pathlib import Path
-from typing import Any
 
 import pytest
 import typer.testing
 import uvloop
 from hypothesis import HealthCheck, settings
 from hypothesis.internal.conjecture import providers
-from xdist.scheduler import LoadFileScheduling
 
 from meshq.core import http
 from tests.compat import programs
@@ -34,11 +32,10 @@ from tests.support.servers.docker import (
     SMALL_PLAN_CONFIG,
     is_docker_available,
     rabbitmq_container,
-    redis_container,
 )
 from tests.support.servers.processes import ServerUnavailableError
 from tests.support.servers.processes import free_port as find_free_port
-from tests.support.servers.rabbitmq import BROKER_CONFIG, Cluster
+from tests.support.servers.rabbitmq import Cluster
 from tests.support.servers.redis import RedisDatabases, RedisServer
 from tests.support.servers.vhosts import mesh_vhost
 
@@ -63,8 +60,7 @@ typer.testing._get_command = functools.cache(typer.testing._get_command)
 
 collect_ignore = ["cluster"]  # destructive; only `make test-kubernetes` runs these tests
 
-SHARED_BROKER_NODES = 3 if find.IS_LONG_RUN else 1
-"""The number of nodes in the shared RabbitMQ cluster. Fault-injection tests use their own three-node cluster."""
+SUITES = ("contract", "e2e", "faults", "broker-faults", "browser", "docker", "kubernetes")
 
 NO_DOCKER_MESSAGE = "no Docker engine answers"
 
@@ -81,6 +77,25 @@ def _missing_kubernetes_tools() -> list[str]:
 
 def pytest_addoption(parser: pytest.Parser) -> None:
     parser.addoption("--one-rabbitmq", action="store_true", help="start one for all processes of -n, not one for each")
+    parser.addoption(
+        "--suite", choices=SUITES, help="run only this part of the extended suite (needs MESHQ_TEST_LONG=1)"
+    )
+
+
+def _get_suite(item: pytest.Function) -> str | None:
+    """Return the part of `make test-all` that runs a test, or None if `make test` is enough."""
+    marks, folder = {mark.name for mark in item.iter_markers()}, item.path.relative_to(ROOT).parts[1]
+    for mark in ("browser", "kubernetes", "docker"):
+        if mark in marks:
+            return mark
+    if folder == "contract":  # also the tests of `make test`, which may have run on other server versions
+        uses_server = {"rabbitmq", "redis_server", "fault_redis"}.intersection(item.fixturenames)
+        return "contract" if uses_server or marks & {"long", "rabbitmq", "redis"} else None
+    if "long" not in marks:
+        return None
+    if folder == "fault":
+        return "broker-faults" if "fault_cluster" in item.fixturenames else "faults"
+    return "e2e"
 
 
 def _close_and_then_warn(loop: uvloop.Loop) -> None:
@@ -152,7 +167,13 @@ def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item
         excluded_marks.add("docker")
     if _missing_kubernetes_tools():
         excluded_marks.add("kubernetes")
-    deselected = [item for item in items if excluded_marks.intersection(mark.name for mark in item.iter_markers())]
+    suite = config.getoption("suite")
+    deselected = [
+        item
+        for item in items
+        if excluded_marks.intersection(mark.name for mark in item.iter_markers())
+        or (suite and _get_suite(item) != suite)
+    ]
     if deselected:
         config.hook.pytest_deselected(items=deselected)
         deselected_set = set(deselected)
@@ -171,19 +192,6 @@ def _interleave_test_suites(items: list[pytest.Item]) -> None:
         share = 1.0 if folder == "unit" else 0.4  # short files come last, so that all processes end together
         position |= {file: share * number / len(files) for number, file in enumerate(files)}
     items.sort(key=lambda item: position[item.path])
-
-
-class _FileScheduler(LoadFileScheduling):
-    """Schedules all Kubernetes test files on one xdist worker, so that only one API server starts."""
-
-    def _split_scope(self, nodeid: str) -> str:
-        file = nodeid.partition("::")[0]
-        return "kubernetes" if "kube" in file and file.startswith(("tests/contract", "tests/e2e")) else file
-
-
-@pytest.hookimpl(optionalhook=True)
-def pytest_xdist_make_scheduler(config: pytest.Config, log: Any) -> LoadFileScheduling | None:
-    return _FileScheduler(config, log) if config.getoption("dist") == "loadfile" else None
 
 
 def pytest_runtest_setup(item: pytest.Item) -> None:
@@ -252,7 +260,7 @@ def pytest_xdist_setupnodes(config: pytest.Config) -> None:
     stack = ExitStack()
     config.add_cleanup(stack.close)
     with suppress(ServerUnavailableError):  # tests that need the server report the error
-        cluster = stack.enter_context(find.any_rabbitmq(SHARED_BROKER_NODES))
+        cluster = stack.enter_context(find.any_rabbitmq(nodes=1))
         environment = stack.enter_context(pytest.MonkeyPatch.context())
         for name, value in find.cluster_environment(cluster).items():
             environment.setenv(name, value)
@@ -260,14 +268,14 @@ def pytest_xdist_setupnodes(config: pytest.Config) -> None:
 
 @pytest.fixture(scope="session")
 def rabbitmq() -> Iterator[Cluster]:
-    """The shared RabbitMQ cluster. Fault-injection tests use `fault_cluster`."""
-    with find.any_rabbitmq(SHARED_BROKER_NODES) as cluster:
+    """The shared RabbitMQ node. Fault-injection tests use `fault_cluster`."""
+    with find.any_rabbitmq(nodes=1) as cluster:
         yield cluster
 
 
-@pytest.fixture(scope="module")
+@pytest.fixture(scope="session")
 def own_cluster() -> Iterator[Cluster]:
-    """A three-node cluster per test file, which backs `fault_cluster`."""
+    """A three-node cluster for each worker, which backs `fault_cluster`."""
     with find.dedicated_rabbitmq() as cluster:
         yield cluster
 
@@ -368,20 +376,6 @@ def rabbitmq4() -> Iterator[Cluster]:
     """RabbitMQ 4, one node in a container, with the limits of a small managed one; for tests marked `docker`."""
     with rabbitmq_container(RABBITMQ_IMAGE, SMALL_PLAN_CONFIG) as cluster:
         yield cluster
-
-
-@pytest.fixture(scope="session")
-def rabbitmq3() -> Iterator[Cluster]:
-    """RabbitMQ 3, one node in a container; for tests marked `docker`."""
-    with rabbitmq_container("rabbitmq:3-management", BROKER_CONFIG / "rabbitmq.conf") as cluster:
-        yield cluster
-
-
-@pytest.fixture(scope="session")
-def redis8() -> Iterator[RedisDatabases]:
-    """Redis 8 in a container; for tests marked `docker`."""
-    with redis_container() as server:
-        yield server
 
 
 @pytest.fixture(scope="session")

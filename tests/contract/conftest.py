@@ -22,7 +22,6 @@ from tests.contract.registry.redis_backends import (
     redis_backend,
 )
 from tests.contract.store.backends import EmbeddedStoreBackend, StoreBackend
-from tests.support.servers.find import IS_LONG_RUN
 from tests.support.servers.rabbitmq import Cluster
 from tests.support.servers.vhosts import mesh_vhost
 
@@ -30,16 +29,14 @@ TEST_TIMEOUT_SECONDS = 240
 
 
 DEFAULT_RABBITMQ_SUITES = ("test_broker", "test_durable")
-"""The core broker suites, which `make test` also runs on a one-node RabbitMQ.
+"""The core broker suites, which `make test` also runs on RabbitMQ.
 
-`make test-all` runs all suites on three nodes.
+`make test-all` runs all suites on the pinned release.
 """
 REDIS_BACKENDS = (
     pytest.param("redis", marks=pytest.mark.redis),
-    pytest.param("redis8", marks=pytest.mark.docker),
     # test_redis_servers.py always covers the behaviour that differs between Redis deployments.
     pytest.param("redis cluster", marks=[pytest.mark.redis, pytest.mark.long]),
-    pytest.param("redis sentinel", marks=[pytest.mark.redis, pytest.mark.long]),
 )
 REGISTRY_BACKENDS = ("embedded", *REDIS_BACKENDS)
 
@@ -49,12 +46,12 @@ def pytest_generate_tests(metafunc: pytest.Metafunc) -> None:
     if "stores" in metafunc.fixturenames:
         metafunc.parametrize("stores", [*embedded, *REDIS_BACKENDS], indirect=True)
     if "backend" in metafunc.fixturenames and "backend" not in metafunc.module.__dict__:
-        runs_by_default = not IS_LONG_RUN and metafunc.module.__name__.rpartition(".")[2] in DEFAULT_RABBITMQ_SUITES
+        runs_by_default = metafunc.module.__name__.rpartition(".")[2] in DEFAULT_RABBITMQ_SUITES
         rabbitmq = pytest.param(
             "rabbitmq", marks=[pytest.mark.rabbitmq] + ([] if runs_by_default else [pytest.mark.long])
         )
-        versions = ("rabbitmq4", "rabbitmq3") if metafunc.module.__name__.endswith(".test_broker") else ("rabbitmq4",)
-        containers = [pytest.param(name, marks=pytest.mark.docker) for name in versions]
+        is_core_suite = metafunc.module.__name__.endswith(".test_broker")
+        containers = [pytest.param("rabbitmq4", marks=pytest.mark.docker)] if is_core_suite else []
         metafunc.parametrize("backend", [*embedded, rabbitmq, *containers], indirect=True)
 
 

@@ -244,9 +244,4 @@ def wait_queues_persisted(cluster: Cluster, vhost: str) -> None:
     )
 
 
-def find_follower(cluster: Cluster, vhost: str, queue: str) -> Node:
-    first = find_leader(cluster, vhost, queue)
-    return next(node for node in cluster.nodes if node is not first)
-
-
 WORK_QUEUE = work_queue("orders.v1")

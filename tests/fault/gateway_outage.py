@@ -1,4 +1,4 @@
-"""`make outage`: stops and restarts the only service behind a gateway under load.
+"""`make soak SUITE=outage`: stops and restarts the only service behind a gateway under load.
 
 For comparison, nginx receives the same requests for an app with an equally long outage. Both results are printed.
 """
@@ -23,7 +23,7 @@ from tests.support.servers.processes import wait_for
 
 pytestmark = [pytest.mark.rabbitmq, pytest.mark.redis]
 
-OUTAGE_SECONDS = int(os.environ["OUTAGE_SECONDS"])
+OUTAGE_SECONDS = int(os.environ["SOAK_SECONDS"])
 REQUESTS_PER_SECOND = 200
 OUTAGE_REQUESTS = REQUESTS_PER_SECOND * OUTAGE_SECONDS
 """The number of requests that arrive during the outage."""

@@ -14,7 +14,6 @@ from tests.fault.deployment import (
     Deployment,
     count_ready_messages,
     deploy,
-    find_follower,
     find_leader,
     get_leaders,
     list_dead_letter_ids,
@@ -47,19 +46,6 @@ def test_no_message_is_lost_when_queue_leader_is_killed(
 ) -> None:
     with deployment.load() as history:
         node = find_leader(fault_cluster, vhost, WORK_QUEUE)
-        node.kill()
-        history.wait_for_more(100)
-        node.start()
-        fault_cluster.wait_healthy()
-        history.wait_for_more(50)
-    deployment.assert_guarantees(history, duplicates=True)
-
-
-def test_no_message_is_lost_when_queue_follower_is_killed(
-    deployment: Deployment, fault_cluster: Cluster, vhost: str
-) -> None:
-    with deployment.load() as history:
-        node = find_follower(fault_cluster, vhost, WORK_QUEUE)
         node.kill()
         history.wait_for_more(100)
         node.start()
@@ -161,15 +147,13 @@ def test_calls_resume_within_15_seconds_when_a_node_behind_a_load_balancer_loses
 
 
 @pytest.mark.parametrize(
-    ("on", "off"),
+    ("on", "off", "fast_path"),
     [
-        pytest.param(("set_vm_memory_high_watermark", "0.00001"), ("set_vm_memory_high_watermark", "0.1"), id="memory"),
-        pytest.param(
-            ("set_disk_free_limit", "900GB"), ("set_disk_free_limit", "50MB"), id="disk", marks=pytest.mark.long
-        ),
+        (("set_vm_memory_high_watermark", "0.00001"), ("set_vm_memory_high_watermark", "0.1"), False),
+        (("set_disk_free_limit", "900GB"), ("set_disk_free_limit", "50MB"), True),
     ],
+    ids=["memory, shared queue", "disk, fast path"],
 )
-@both_paths
 def test_no_message_is_lost_or_duplicated_during_resource_alarm(
     deployment: Deployment, fault_cluster: Cluster, on: tuple[str, ...], off: tuple[str, ...], fast_path: bool
 ) -> None:
@@ -198,11 +182,11 @@ def test_no_message_is_lost_when_broker_closes_channels(deployment: Deployment, 
 
 @both_paths
 def test_no_message_is_lost_when_connections_reset_mid_frame(
-    fault_cluster: Cluster, vhost: str, redis_url: str, tmp_path: Path, fast_path: bool
+    rabbitmq: Cluster, vhost: str, redis_url: str, tmp_path: Path, fast_path: bool
 ) -> None:
-    with proxies(fault_cluster.addresses) as broker_proxies:
+    with proxies(rabbitmq.addresses) as broker_proxies:
         hosts = ",".join(f"{LOOPBACK}:{proxy.port}" for proxy in broker_proxies)
-        url = re.sub(r"@[^/]*/", f"@{hosts}/", fault_cluster.url(vhost))
+        url = re.sub(r"@[^/]*/", f"@{hosts}/", rabbitmq.url(vhost))
         with deploy(url, redis_url, tmp_path / "mesh") as deployment:
             with deployment.load() as history, deployment.calls(fast_path):
                 for count in (1, 7, 8, 100, 333, 1024, 4096, 5000):

@@ -3,7 +3,7 @@
 Besides the durable load, two identical services receive request-reply calls and suffer the same failures. One of them
 has `fastPath`, and the test prints the failed calls of both.
 
-`make chaos SECONDS=600 SEED=7` is the long run; CI does a short one. A failure prints the seed that reproduces it.
+`make soak SUITE=chaos SECONDS=600 SEED=7` is the long run; CI does a short one. A failure prints the seed that reproduces it.
 """
 
 import os
@@ -24,10 +24,10 @@ from tests.support.processes.pods import ProcessPod, SidecarProcess
 from tests.support.servers.rabbitmq import Cluster, Node
 from tests.support.servers.redis import RedisServer
 
-DURATION_SECONDS = float(os.environ.get("CHAOS_SECONDS") or 20)
+DURATION_SECONDS = float(os.environ.get("SOAK_SECONDS") or 20)
 MAX_SUCCESS_GAP_SECONDS = 15.0
 """The longest time that a sender may go without a success, whatever fails."""
-SEED = int(os.environ.get("CHAOS_SEED") or random.randrange(10**6))
+SEED = int(os.environ.get("SOAK_SEED") or random.randrange(10**6))
 
 pytestmark = [pytest.mark.rabbitmq, pytest.mark.redis, pytest.mark.timeout(DURATION_SECONDS * 3 + 900)]
 

@@ -1,6 +1,6 @@
 """A poison request crashes an app of the example shop once a second, and all other calls still succeed.
 
-The shop's shopper reports the outcome of each call. `make soak-crash SECONDS=600` is the long run.
+The shop's shopper reports the outcome of each call. `make soak SUITE=crash SECONDS=600` is the long run.
 """
 
 import os
@@ -16,7 +16,7 @@ import pytest
 from tests.support.processes.dev_mesh import http_request
 from tests.support.processes.example_mesh import running_example
 
-DURATION_SECONDS = float(os.environ.get("CRASHING_SECONDS") or 10)
+DURATION_SECONDS = float(os.environ.get("SOAK_SECONDS") or 10)
 CRASHES = {
     "storefront": (
         "storefront.py",

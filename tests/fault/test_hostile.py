@@ -2,7 +2,7 @@
 
 One of them also streams to and from `files`, which the malicious service may call too (hostile_streams.py).
 
-`make soak-hostile SECONDS=3600 SEED=7` is the long run. A failure prints the seed that reproduces it.
+`make soak SUITE=hostile SECONDS=3600 SEED=7` is the long run. A failure prints the seed that reproduces it.
 """
 
 import hashlib
@@ -38,8 +38,8 @@ from tests.support.servers.rabbitmq import Cluster
 from tests.support.servers.redis import RedisServer
 from tests.support.users import RedisUsers, create_broker_users
 
-DURATION_SECONDS = float(os.environ.get("HOSTILE_SECONDS") or (60 if os.environ.get("CI") else 15))
-SEED = int(os.environ.get("HOSTILE_SEED") or random.randrange(10**6))
+DURATION_SECONDS = float(os.environ.get("SOAK_SECONDS") or (60 if os.environ.get("CI") else 15))
+SEED = int(os.environ.get("SOAK_SEED") or random.randrange(10**6))
 MESH = "default"
 CALLERS = {"orders": {"shop"}, "shop": {"orders"}, "files": {"shop", HOSTILE_SERVICE}}
 """The `allow` list of each honest service."""

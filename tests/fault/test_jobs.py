@@ -7,15 +7,14 @@ from typing import Any
 import pytest
 
 from tests.support.processes.pods import http_request, running_process_mesh
-from tests.support.servers.rabbitmq import Cluster
 
 pytestmark = [pytest.mark.rabbitmq, pytest.mark.redis, pytest.mark.long]
 
 
 def test_job_of_a_killed_worker_moves_to_another_and_can_be_cancelled_there(
-    fault_cluster: Cluster, vhost: str, redis_url: str, tmp_path: Path
+    broker_url: str, redis_url: str, tmp_path: Path
 ) -> None:
-    with running_process_mesh(fault_cluster.url(vhost), redis_url, tmp_path / "mesh") as mesh:
+    with running_process_mesh(broker_url, redis_url, tmp_path / "mesh") as mesh:
         first, shop = mesh.pod("ocr", instance="first"), mesh.sidecar("shop")
         first.sidecar.wait_ready()
         shop.wait_ready().wait_for_instances("ocr", 1)

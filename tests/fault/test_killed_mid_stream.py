@@ -91,9 +91,12 @@ class Scenario:
 
 
 @pytest.fixture
-def scenario(fault_cluster: Cluster, vhost: str, redis_url: str, tmp_path: Path, fast_path: bool) -> Iterator[Scenario]:
-    with running_process_mesh(fault_cluster.url(vhost), redis_url, tmp_path / "mesh") as mesh:
-        yield Scenario(mesh, fault_cluster, vhost, fast_path)
+def scenario(
+    request: pytest.FixtureRequest, vhost: str, redis_url: str, tmp_path: Path, fast_path: bool
+) -> Iterator[Scenario]:
+    cluster = request.getfixturevalue("fault_cluster" if "fault_cluster" in request.fixturenames else "rabbitmq")
+    with running_process_mesh(cluster.url(vhost), redis_url, tmp_path / "mesh") as mesh:
+        yield Scenario(mesh, cluster, vhost, fast_path)
 
 
 @pytest.mark.parametrize("victim", ["caller", "receiver", "app"])

@@ -12,7 +12,7 @@ from tests.support.servers.rabbitmq import Cluster
 
 pytestmark = [pytest.mark.rabbitmq, pytest.mark.redis, pytest.mark.long]
 
-JOB_SECONDS = 300
+JOB_SECONDS = 130
 REPORTS = 20
 API = {"Meshq-Api": "1"}
 
@@ -39,7 +39,7 @@ def report_progress(worker: SidecarProcess, caller: SidecarProcess, job_id: str,
 def test_job_that_outlasts_the_broker_wide_consumer_timeout_runs_once_and_reports_progress(
     redis_url: str, tmp_path: Path
 ) -> None:
-    """The broker checks its timeout once a minute, so the job outlasts it both before and after the drain."""
+    """The broker checks its timeout once a minute, so it would redeliver the job within two minutes."""
     with dedicated_rabbitmq(1, "consumer_timeout = 60000") as cluster:
         if not has_queue_consumer_timeouts(cluster):
             pytest.skip("needs RabbitMQ 3.12 or later")
@@ -65,13 +65,13 @@ def test_job_that_outlasts_the_broker_wide_consumer_timeout_runs_once_and_report
 
 
 def test_long_timeout_needs_a_stated_consumer_timeout_only_before_rabbitmq_3_12(
-    fault_cluster: Cluster, vhost: str, redis_url: str, tmp_path: Path
+    rabbitmq: Cluster, vhost: str, redis_url: str, tmp_path: Path
 ) -> None:
-    with running_process_mesh(fault_cluster.url(vhost), redis_url, tmp_path / "mesh") as mesh:
+    with running_process_mesh(rabbitmq.url(vhost), redis_url, tmp_path / "mesh") as mesh:
         worker, shop = mesh.pod("ocr", app_timeout="2h"), mesh.sidecar("shop")
         shop.wait_ready().wait_for_instances("ocr", 1)
         assert shop.call("ocr", "/job", "POST", {"Prefer": "respond-async"}).status == 202
-        if not has_queue_consumer_timeouts(fault_cluster):
+        if not has_queue_consumer_timeouts(rabbitmq):
             assert shop.call("ocr").status == 200
             assert "MESHQ_BROKER_CONSUMER_TIMEOUT=130m" in worker.sidecar.checks()["consumerTimeout"]
             assert not worker.app.handled("/job")

@@ -1,7 +1,7 @@
 """Random operations on real processes, during which every call must get a response.
 
 `meshq signals` scales Deployments of sidecars while major versions are rolled out, pods are lost, and Redis and the
-broker's statistics become unavailable. `make soak-operations SECONDS=600 SEED=7` is the long run; it first simulates a
+broker's statistics become unavailable. `make soak SUITE=operations SECONDS=600 SEED=7` is the long run; it first simulates a
 week in virtual time (tests/fault/test_operations_simulated.py).
 """
 
@@ -27,7 +27,7 @@ from tests.support.registries import put_policies
 from tests.support.servers.rabbitmq import Cluster
 from tests.support.servers.redis import RedisServer
 
-DURATION_SECONDS = float(os.environ.get("OPERATIONS_SECONDS") or 40)
+DURATION_SECONDS = float(os.environ.get("SOAK_SECONDS") or 40)
 """The duration of the test, in real time."""
 SCALE = {"min": 0, "max": 5, "wait": "1s", "lead": "1s", "idle": "3s", "stabilization": "3s"}
 MAX_EXPECTED_REPLICAS = 3

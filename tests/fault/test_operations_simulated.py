@@ -1,6 +1,6 @@
 """A week of operations in virtual time: rollouts, rollbacks, lost nodes, outages and services that scale to zero.
 
-`make soak-operations SEED=7` runs the whole week. A failure prints the seed, which reproduces it, and the preceding events.
+`make soak SUITE=operations SEED=7` runs the whole week. A failure prints the seed, which reproduces it, and the preceding events.
 """
 
 import os
@@ -11,7 +11,7 @@ from tests.fault.operations_simulation import Simulation
 from tests.support.harness import Harness
 from tests.support.operations import SEED, SERVICES, generate_week
 
-DAYS, DAY_SECONDS = (7, 3600.0) if "OPERATIONS_SEED" in os.environ else (1, 1200.0)
+DAYS, DAY_SECONDS = (7, 3600.0) if "SOAK_SEED" in os.environ else (1, 1200.0)
 """A simulated day leaves out its idle hours."""
 PEAK_REPLICAS = 6.0
 """The replicas of `orders` that are busy at noon on the busiest day."""

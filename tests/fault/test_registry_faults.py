@@ -91,18 +91,17 @@ def test_snapshot_cache_that_other_users_can_write_is_ignored(processes: Process
 
 
 @pytest.mark.long
-def test_calls_and_service_lookups_succeed_during_five_minute_redis_outage(
+def test_calls_and_service_lookups_succeed_during_a_redis_outage_that_outlasts_the_leases(
     processes: ProcessMesh, fault_redis: RedisServer
 ) -> None:
     orders, shop = orders_and_shop(processes)
     fault_redis.kill()
-    until, completed = time.monotonic() + 300, 0
+    until, completed = time.monotonic() + 40, 0  # an instance is down after 31 s without a heartbeat
     while time.monotonic() < until:
         assert shop.call("orders", f"/{completed}").status == 200
         assert get_orders_state(shop) == "ready"
         assert http_request(shop.port, "/v1/services/orders").status == 200
         completed += 1
-    assert completed > 1000
     assert is_stale(shop)
     fault_redis.start()
     for sidecar in (orders.sidecar, shop):

@@ -8,7 +8,7 @@ import random
 from random import Random
 from typing import NamedTuple
 
-SEED = int(os.environ.get("OPERATIONS_SEED", "1") or random.randrange(10**6))
+SEED = int(os.environ.get("SOAK_SEED", "1") or random.randrange(10**6))
 """Fixed in `make test-all`, so that a failure is caused by the change under test."""
 SERVICES = ("billing", "orders", "reports")
 """`orders` calls `billing` and waits for it (MESHQ_WAIT_FOR). `reports` receives durable messages and calls `orders`.

@@ -126,7 +126,6 @@ def create_restricted_vhost(fixture: str, request: pytest.FixtureRequest) -> Ite
     scope="module",
     params=[
         pytest.param("rabbitmq", marks=pytest.mark.rabbitmq),
-        pytest.param("rabbitmq4", marks=pytest.mark.docker),
     ],
 )
 def mesh(request: pytest.FixtureRequest) -> Iterator[RestrictedVhost]:

@@ -101,7 +101,6 @@ def create_prometheus_stats(cluster: Cluster, url: str) -> PrometheusQueueStats:
         "embedded",
         pytest.param("management", marks=pytest.mark.rabbitmq),
         pytest.param("prometheus", marks=pytest.mark.rabbitmq),
-        pytest.param("rabbitmq4", marks=pytest.mark.docker),
     ]
 )
 def backend(request: pytest.FixtureRequest) -> Iterator[QueueStatsBackend]:
@@ -109,8 +108,7 @@ def backend(request: pytest.FixtureRequest) -> Iterator[QueueStatsBackend]:
         yield EmbeddedStatsBackend(None)
         return
     # The long tests of this file have three nodes of their own, whose statistics no other test disturbs.
-    installed = "own_cluster" if request.node.get_closest_marker("long") else "rabbitmq"
-    cluster: Cluster = request.getfixturevalue("rabbitmq4" if request.param == "rabbitmq4" else installed)
+    cluster: Cluster = request.getfixturevalue("own_cluster" if request.node.get_closest_marker("long") else "rabbitmq")
     vhost = cluster.new_vhost()
     url = cluster.url(vhost)
     if request.param == "prometheus":
@@ -127,7 +125,6 @@ servers_in_extended_suite = pytest.mark.parametrize(
     [
         "embedded",
         *(pytest.param(name, marks=[pytest.mark.rabbitmq, pytest.mark.long]) for name in ("management", "prometheus")),
-        pytest.param("rabbitmq4", marks=pytest.mark.docker),
     ],
     indirect=True,
 )

@@ -76,8 +76,6 @@ class RabbitVhost(RabbitBackend):
 @pytest.fixture(
     params=[
         pytest.param("rabbitmq", marks=pytest.mark.rabbitmq),
-        pytest.param("rabbitmq4", marks=pytest.mark.docker),
-        pytest.param("rabbitmq3", marks=pytest.mark.docker),
     ]
 )
 def rabbit(request: pytest.FixtureRequest) -> Iterator[RabbitVhost]:

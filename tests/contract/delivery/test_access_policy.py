@@ -70,9 +70,9 @@ class PolicyFile(NamedTuple):
         raise AssertionError(f"{service} has no Secret")
 
 
-@pytest.fixture(params=["rabbitmq", pytest.param("rabbitmq4", marks=pytest.mark.docker)])
-def policy_file(request: pytest.FixtureRequest, redis_url: str, tmp_path: Path) -> Iterator[PolicyFile]:
-    instance = PolicyFile(tmp_path / "access.yaml", unique_name("m"), request.getfixturevalue(request.param), redis_url)
+@pytest.fixture
+def policy_file(rabbitmq: Cluster, redis_url: str, tmp_path: Path) -> Iterator[PolicyFile]:
+    instance = PolicyFile(tmp_path / "access.yaml", unique_name("m"), rabbitmq, redis_url)
     yield instance
     management = instance.cluster.management
     management.delete_vhost(instance.mesh)

@@ -50,7 +50,7 @@ class RedisServersRegistryBackend(RedisServersMixin, RedisBackend):
 class FastForwardRegistry(RedisServersRegistryBackend):
     """Skips time instead of waiting for it: the Lua functions are reloaded with an offset to Redis's clock.
 
-    The registry takes all its times from that clock. `make test-all` runs the same tests on other servers in real time.
+    The registry takes all its times from that clock. `make test-all` runs the same tests on Redis Cluster in real time.
     """
 
     _READ_CLOCK = "local TIME = checked_call('TIME')"
@@ -99,7 +99,7 @@ Backend = TypeVar("Backend", RedisServersRegistryBackend, RedisServersStoreBacke
 
 @contextmanager
 def redis_backend(request: pytest.FixtureRequest, topology: str, backend: type[Backend]) -> Iterator[Backend]:
-    """Yield a backend on an empty Redis. `topology` is "redis", "redis8", "redis cluster" or "redis sentinel"."""
+    """Yield a backend on an empty Redis. `topology` is "redis", "redis cluster" or "redis sentinel"."""
     if topology == "redis cluster":
         cluster: RedisCluster = request.getfixturevalue("redis_cluster")
         cluster.flush()
@@ -109,7 +109,7 @@ def redis_backend(request: pytest.FixtureRequest, topology: str, backend: type[B
         sentinel.flush()
         yield backend(sentinel.url, sentinel.master.url)
     else:
-        server: RedisDatabases = request.getfixturevalue("redis_server" if topology == "redis" else "redis8")
+        server: RedisDatabases = request.getfixturevalue("redis_server")
         url = server.new_database()
         yield backend(operator_url(url), url)
         server.release_database(url)

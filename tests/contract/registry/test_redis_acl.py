@@ -80,9 +80,7 @@ async def retry_on_timeout(operation: Callable[[], Awaitable[T]]) -> T:
                 raise
 
 
-@pytest.fixture(
-    params=[pytest.param("redis_server", marks=pytest.mark.redis), pytest.param("redis8", marks=pytest.mark.docker)]
-)
+@pytest.fixture(params=[pytest.param("redis_server", marks=pytest.mark.redis)])
 def users(request: pytest.FixtureRequest) -> Iterator[ServiceUsers]:
     server: RedisDatabases = request.getfixturevalue(request.param)
     url = server.new_database()

@@ -1,6 +1,6 @@
 """Smoke tests of the registry and store on each Redis topology, and topology-specific tests.
 
-`make contract` runs the full suites on all topologies.
+`make test-all SUITE=contract` also runs the full suites on Redis Cluster.
 """
 
 import asyncio

@@ -33,8 +33,8 @@ pytestmark = [pytest.mark.long, pytest.mark.rabbitmq, pytest.mark.redis]
 HERE = Path(__file__).parent
 MCP_DIR = ROOT / ".venv" / "mcp"
 MODES = ["direct", "path", "host", "proxy", "port", "name", "gateway", "http2"]
-BROWSER_MODES = [mode for mode in MODES if mode != "proxy"]
-"""A browser sends WebSockets through a proxy with CONNECT, which the sidecar rejects."""
+TRANSPORTS = ["direct", "path", "gateway", "http2"]
+"""The other modes differ from `path` only in how they name the service, which one test covers."""
 UPLOAD_BYTES = 20 * 2**20
 CURL_PARTIAL_BODY_EXIT_CODES = (18, 56, 92)
 """The connection was closed or reset, or the HTTP/2 stream was reset, before the end of the body."""
@@ -145,7 +145,7 @@ def test_curl_prints_each_event_before_the_app_sends_the_next(app: Deployment, m
         assert read_event(process) == ("2\n" if mode == "http2" else "1.1\n")
 
 
-@pytest.mark.parametrize("mode", MODES)
+@pytest.mark.parametrize("mode", TRANSPORTS)
 def test_curl_fails_if_the_stream_breaks(app: Deployment, mode: str, name: str) -> None:
     with curl(app.routes[mode], f"/events/{name}?break") as process:
         assert read_event(process) == "data: first\n\n"
@@ -153,7 +153,7 @@ def test_curl_fails_if_the_stream_breaks(app: Deployment, mode: str, name: str) 
         assert process.wait() in CURL_PARTIAL_BODY_EXIT_CODES
 
 
-@pytest.mark.parametrize("mode", MODES)
+@pytest.mark.parametrize("mode", TRANSPORTS)
 def test_interrupting_curl_cancels_the_handler(app: Deployment, mode: str, name: str) -> None:
     with curl(app.routes[mode], f"/events/{name}") as process:
         read_event(process)
@@ -162,7 +162,7 @@ def test_interrupting_curl_cancels_the_handler(app: Deployment, mode: str, name:
 
 
 @pytest.mark.parametrize("header", ["Expect: 100-continue", "Expect:", "Transfer-Encoding: chunked"])
-@pytest.mark.parametrize("mode", MODES)
+@pytest.mark.parametrize("mode", TRANSPORTS)
 def test_curl_uploads_a_large_file(app: Deployment, mode: str, header: str, large_file: Path) -> None:
     # With this option, curl would time out if the 100 response were missing.
     options = ("-H", header, "-H", "Authorization: Bearer x", "--expect100-timeout", "1000")
@@ -171,7 +171,7 @@ def test_curl_uploads_a_large_file(app: Deployment, mode: str, header: str, larg
 
 
 @pytest.mark.parametrize("header", ["Expect: 100-continue", "Expect:"])
-@pytest.mark.parametrize("mode", MODES)
+@pytest.mark.parametrize("mode", TRANSPORTS)
 def test_curl_receives_an_early_rejection_of_its_upload(
     app: Deployment, mode: str, header: str, large_file: Path
 ) -> None:
@@ -221,7 +221,7 @@ def blank_page() -> Iterator["Page"]:
         yield page
 
 
-@pytest.fixture(params=BROWSER_MODES)
+@pytest.fixture(params=TRANSPORTS)
 def page(request: pytest.FixtureRequest, app: Deployment, blank_page: "Page") -> "Page":
     blank_page.goto(f"{app.routes[request.param].url}/")
     return blank_page

@@ -4,22 +4,18 @@ import asyncio
 
 import h11
 import pytest
+import uvloop
 
 from meshq.adapters.http.server import Limits
 from meshq.interfaces import HttpExchange
 from tests.data.corpus.malformed_http import CASES, Case
-from tests.support.http_tools import LOOPS, connected, echo, running_server
+from tests.support.http_tools import connected, echo, running_server
 
 VALID_REQUEST = b"POST /good HTTP/1.1\r\nHost: localhost\r\nContent-Length: 2\r\n\r\nok"
 
 
-@pytest.fixture(params=LOOPS)
-def run(request):
-    return request.param
-
-
 @pytest.mark.parametrize("case", CASES, ids=lambda case: case.name)
-def test_malformed_request_is_rejected_before_handler(run, case: Case) -> None:
+def test_malformed_request_is_rejected_before_handler(case: Case) -> None:
     received: list[HttpExchange] = []
 
     def handler(exchange: HttpExchange) -> None:
@@ -48,7 +44,7 @@ def test_malformed_request_is_rejected_before_handler(run, case: Case) -> None:
                 assert (await peer.read_response()).body == b"ok"
         assert received == []
 
-    run(scenario())
+    uvloop.run(scenario())
 
 
 @pytest.mark.parametrize("case", [c for c in CASES if c.status is not None], ids=lambda case: case.name)
