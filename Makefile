@@ -25,7 +25,7 @@ unexport PYTHONDONTWRITEBYTECODE
 .PHONY: test test-all test-kubernetes unit test-python-versions soak compat conformance migration
 .PHONY: bench bench-streams bench-registry bench-signals bench-control bench-jobs bench-dashboard bench-scaling bench-dns bench-idle bench-kubernetes bench-webhook
 .PHONY: definitions screenshots docs docs-serve stats proto lock pin image release
-.PHONY: need-servers need-test-tools need-all-test-tools need-node need-nginx need-browser need-kubernetes need-seaweedfs need-postgresql need-h2spec need-keda
+.PHONY: need-servers need-test-tools need-all-test-tools need-node need-nginx need-browser need-kubernetes need-seaweedfs need-postgresql need-h2spec need-keda need-helm
 
 ##@ Development
 
@@ -36,7 +36,7 @@ demo: $(ready) need-node  ## Run the example shop on the embedded broker, until 
 	@exec $(bin)/meshq dev examples/shop/mesh.yaml $(if $(FOR),--for $(FOR))
 
 # The script reads its other variables from the environment. examples/shop/README.md describes them.
-demo-kubernetes: $(ready)  ## Install meshq and the example shop into the cluster of KUBECONFIG: LOAD_IMAGES or IMAGE_REPOSITORY
+demo-kubernetes: $(ready) need-helm  ## Install meshq and the example shop into the cluster of KUBECONFIG: LOAD_IMAGES or IMAGE_REPOSITORY
 	@PATH="$(CURDIR)/$(bin):$$PATH" BASE_IMAGE="$(BASE_IMAGE)" scripts/demo-kubernetes.sh
 
 check: $(ready)  ## Check lint, formatting, types, layering and the documentation site
@@ -255,10 +255,10 @@ test-tools := node dig ip ss
 need-servers: $(ready)
 	@$(prepare) servers
 
-need-test-tools: $(ready)
+need-test-tools: $(ready) try-helm
 	@$(prepare) servers $(test-tools)
 
-need-all-test-tools: $(ready)
+need-all-test-tools: $(ready) try-helm
 	@$(prepare) servers $(test-tools) curl iptables libfaketime nginx prometheus promtool
 
 # Installs an optional program. If that fails, the tests that need it are skipped.
@@ -268,6 +268,16 @@ try-%: $(ready)
 $(CURDIR)/.venv/servers-%: | $(ready)
 	@echo "make: installing $(SERVERS) from conda-forge"
 	@micromamba create --quiet --yes --prefix $@ --override-channels --channel conda-forge $(SERVERS) || { rm -rf $@; exit 1; }
+
+helm-version := 4.2.0
+need-helm: $(ready)
+	@command -v helm >/dev/null || test -x $(bin)/helm || \
+		{ command -v micromamba >/dev/null && echo "make: installing Helm from conda-forge into $(bin)" && \
+			micromamba create --quiet --yes --prefix $(CURDIR)/.venv/helm --override-channels --channel conda-forge kubernetes-helm=$(helm-version) && \
+			ln -f .venv/helm/bin/helm $(bin)/helm; } || \
+		{ command -v go >/dev/null && echo "make: building Helm into $(bin) (a few minutes)" && \
+			CGO_ENABLED=0 GOBIN=$(CURDIR)/$(bin) go install helm.sh/helm/v4/cmd/helm@v$(helm-version); } || \
+		{ echo "make: could not install Helm (needs micromamba or Go 1.26); see https://helm.sh/docs/intro/install/" >&2; exit 1; }
 
 need-h2spec:
 	@if command -v go >/dev/null; then $(MAKE) --silent build/h2spec; \
@@ -291,7 +301,7 @@ build/keda/operator:
 		CGO_ENABLED=0 go build -mod=mod -gcflags='all=-N -l -dwarf=false' -ldflags='-s -w' -o .. ./cmd/operator
 	@rm -rf $(@D)/src
 
-need-kubernetes: $(ready)  ## Install a Kubernetes API server from conda-forge into .venv (needs micromamba)
+need-kubernetes: $(ready) need-helm  ## Install a Kubernetes API server from conda-forge into .venv (needs micromamba)
 	@$(bin)/python -m tests.support.servers.kubernetes
 
 need-seaweedfs: $(ready)  ## Install the S3 server SeaweedFS from conda-forge into .venv (needs micromamba)

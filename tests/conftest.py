@@ -114,6 +114,7 @@ def pytest_configure() -> None:
     uvloop.Loop.close = _close_and_then_warn
     # A command that finds no other mesh uses the current kubeconfig, which must never be the developer's.
     os.environ["KUBECONFIG"] = os.devnull
+    os.environ["PATH"] += f"{os.pathsep}{ROOT / '.venv' / 'bin'}"  # where `make` installs Helm
     # CI cancels a run with SIGTERM. Treat it like Ctrl-C, so that the servers and their data are cleaned up.
     signal.signal(signal.SIGTERM, signal.default_int_handler)
     # A shell's background jobs ignore SIGINT, and subprocesses that the tests stop with SIGINT would inherit that.

@@ -32,4 +32,10 @@ jobs:
           persist-credentials: false
       # The checkout belongs to the runner's user, and some tests run git in it as root.
       - run: git config --global --add safe.directory "$GITHUB_WORKSPACE"
+      # `make test` builds Helm with Go.
+      - if: matrix.target == 'test'
+        uses: actions/setup-go@v6
+        with:
+          go-version: "1.26"
+          cache-dependency-path: Makefile
       - run: make ${{ matrix.target }}

@@ -9,10 +9,10 @@ import pytest
 import yaml
 
 from meshq import __version__
-from meshq.kube.install import render_manifests
 from scripts.release.__main__ import CHECKSUMS_FILE, release
 from scripts.release.images import save_image
-from tests.support.servers.kubernetes import require_executable
+from tests.support.chart import render_manifests
+from tests.support.servers.requirements import require_program
 
 pytestmark = [pytest.mark.long, pytest.mark.timeout(1800)]  # it installs three environments
 
@@ -43,10 +43,9 @@ def test_every_release_artifact_has_checksum(dist: Path) -> None:
     }
 
 
-@pytest.mark.kubernetes
 def test_packaged_chart_renders_same_manifests_as_meshq_install(dist: Path) -> None:
     command = [
-        require_executable("helm"),
+        require_program("helm"),
         "template",
         "meshq",
         str(dist / f"meshq-chart-{__version__}.tgz"),

@@ -4,17 +4,15 @@
 pods. `meshq inject` and `meshq uninject` add and remove sidecars in a manifest.
 """
 
-import json
-import re
 import sys
 from collections.abc import Callable
 from pathlib import Path
-from typing import TYPE_CHECKING, Annotated, Any, cast
+from typing import TYPE_CHECKING, Annotated
 
 import typer
 
 from meshq.cli.exit_codes import EXIT_FAILURE, EXIT_INVALID_SETTINGS, exit_on_invalid_settings, exit_with_error
-from meshq.cli.options import listen_option, port_option, read_document, read_file
+from meshq.cli.options import listen_option, port_option, read_file
 from meshq.extras import describe_missing_package
 
 if TYPE_CHECKING:
@@ -32,7 +30,11 @@ ValuesFilesOption = Annotated[
 ]
 SetValuesOption = Annotated[
     list[str] | None,
-    typer.Option("--set", metavar="NAME=VALUE", help="Set a chart value, such as webhook.replicas=3. Can be repeated."),
+    typer.Option(
+        "--set",
+        metavar="NAME=VALUE",
+        help="Set a chart value in Helm's syntax, such as webhook.replicas=3. Can be repeated.",
+    ),
 ]
 FileArgument = Annotated[str, typer.Argument(metavar="FILE", help="YAML or JSON manifests, or - for stdin.")]
 ImageOption = Annotated[
@@ -49,12 +51,11 @@ def install(
     """Print the Kubernetes manifests that install meshq.
 
     The manifests deploy the control plane and, unless the values name existing servers, RabbitMQ and Redis. Passwords
-    and tokens are generated in the cluster, so the same command also upgrades an installation. The values are those of
-    the Helm chart in deploy/helm, which renders the same manifests.
-    """
-    from meshq.kube.install import read_custom_resource_definitions
+    and tokens are generated in the cluster, so the same command also upgrades an installation.
 
-    manifests_yaml = read_custom_resource_definitions() + _render_manifests(namespace, files, settings)
+    Needs Helm: the command runs `helm template` on the chart in deploy/helm, and passes --values and --set to it.
+    """
+    manifests_yaml = _render_manifests(namespace, files, settings, "--include-crds")
     typer.echo(f"---\napiVersion: v1\nkind: Namespace\nmetadata:\n  name: {namespace}\n{manifests_yaml}", nl=False)
 
 
@@ -64,15 +65,17 @@ def uninstall(
     """Print the Kubernetes resources to delete to remove meshq.
 
     Pass the same values as to `meshq install`, and pipe the output to `kubectl delete --ignore-not-found -f -`.
-    Resources that must be removed manually are listed on stderr.
+    Resources that must be removed manually are listed on stderr. Needs Helm.
     """
     from ruamel.yaml import YAML
 
     resources = [
         resource
-        for resource in YAML(typ="safe").load_all(_render_manifests(namespace, files, settings, names_only=True))
+        for resource in YAML(typ="safe").load_all(_render_manifests(namespace, files, settings))
         if resource and resource["metadata"].get("annotations", {}).get("helm.sh/resource-policy") != "keep"
     ]
+    # The APIService precedes the ClusterRole that owns it, or Kubernetes could delete it before kubectl does.
+    resources.sort(key=lambda resource: resource["kind"] != "APIService")
     # Delete cluster-scoped resources first: without its server, a webhook would block the creation of pods.
     for resource in sorted(resources, key=lambda resource: "namespace" in resource["metadata"]):
         metadata = {name: resource["metadata"][name] for name in ("name", "namespace") if name in resource["metadata"]}
@@ -113,26 +116,17 @@ def generate_secrets(names: Annotated[list[str], typer.Argument(metavar="SECRET.
         typer.echo(f"Secret {name} {'created' if name in created_names else 'already exists'}")
 
 
-def _render_manifests(
-    namespace: str, files: list[str] | None, settings: list[str] | None, *, names_only: bool = False
-) -> str:
-    from meshq.kube.install import render_manifests
+def _render_manifests(namespace: str, files: list[str] | None, settings: list[str] | None, *options: str) -> str:
+    from meshq.kube.install import HelmError, HelmNotFoundError, render_chart
 
-    values = [read_document(file, "--values", "brokerUrl: amqp://rabbitmq.infra").as_json() for file in files or ()]
-    with exit_on_invalid_settings():
-        return render_manifests(namespace, *values, *map(_parse_set_option, settings or ()), names_only=names_only)
-
-
-def _parse_set_option(setting: str) -> dict[str, Any]:
-    """Parse NAME=VALUE into nested values, as Helm's --set does."""
-    path, separator, text = setting.partition("=")
-    if not path or not separator:
-        raise typer.BadParameter(f"{setting!r} is not of the form NAME=VALUE", param_hint="--set")
-    is_json_literal = re.fullmatch(r"true|false|null|0|-?[1-9]\d*", text)
-    value = json.loads(text) if is_json_literal else text
-    for name in reversed(path.split(".")):
-        value = {name: value}
-    return cast(dict[str, Any], value)
+    values = [f"--values={file}" for file in files or ()] + [f"--set={setting}" for setting in settings or ()]
+    stdin = sys.stdin.buffer.read() if "--values=-" in values else b""
+    try:
+        return render_chart(namespace, *options, *values, stdin=stdin)
+    except HelmNotFoundError as error:
+        exit_with_error(EXIT_FAILURE, str(error))
+    except HelmError as error:
+        exit_with_error(EXIT_INVALID_SETTINGS, f"helm template failed: {error}")
 
 
 def webhook(

@@ -1,4 +1,5 @@
-# Default values for `helm install meshq` and `meshq install`. values.schema.json validates them.
+# Default values for `helm install meshq` and `meshq install`.
+# values.schema.json and templates/validation.yaml validate them.
 
 # The mesh's name, which must match the one in the services' Secrets.
 mesh: default

@@ -11,12 +11,11 @@ from contextlib import closing
 from pathlib import Path
 
 import pytest
-import yaml
 
 from meshq.cli import connect
 from meshq.cli.client import ApiError, MeshUnreachableError
 from meshq.cli.connect import build_request, create_client, request_json
-from meshq.kube.install import render_manifests
+from tests.support.chart import parse_manifests, render_manifests
 from tests.support.fakes.control_api import FakeControlApi, running_fake_control_api
 from tests.support.processes.dev_mesh import meshq_command, wait_for_exit
 from tests.support.servers import kubernetes
@@ -43,7 +42,7 @@ def cluster() -> Iterator[KubernetesCluster]:
         cluster.kubectl("-n", "infra", "create", "secret", "generic", "keys", "--from-literal=token=from-cluster")
         for name, ready in (("a", "False"), ("b", "True"), ("c", "True")):
             create_control_pod(cluster, "infra", name, ready)
-        manifests = yaml.safe_load_all(render_manifests("infra"))
+        manifests = parse_manifests(render_manifests("infra"))
         cluster.apply(*(each for each in manifests if each and each["kind"] == "MutatingWebhookConfiguration"))
         yield cluster
 

@@ -9,7 +9,8 @@ import pytest
 from meshq.kube.inject import inject, uninject
 from meshq.kube.pod import SidecarDefaults
 from tests.data.corpus.manifests import MANIFESTS
-from tests.support.servers.kubernetes import KubernetesCluster, require_executable
+from tests.support.servers.kubernetes import KubernetesCluster
+from tests.support.servers.requirements import require_program
 
 pytestmark = pytest.mark.kubernetes
 DRY_RUN_CREATE = ("create", "--dry-run=server", "--validate=strict", "-o", "name", "-f")
@@ -55,7 +56,7 @@ def test_kubectl_get_output_can_be_injected_and_reapplied(kube: KubernetesCluste
 
 
 def test_helm_starter_chart_can_be_injected_and_uninjected(kube: KubernetesCluster, tmp_path: Path) -> None:
-    helm = require_executable("helm")
+    helm = require_program("helm")
     subprocess.run([helm, "create", tmp_path / "shop"], check=True, capture_output=True, timeout=60)
     rendered = subprocess.run([helm, "template", tmp_path / "shop"], check=True, capture_output=True, timeout=60)
     text = rendered.stdout.decode()

@@ -21,7 +21,8 @@ from meshq.cli.main import app
 from meshq.kube.controller import election, provisioner
 from meshq.kube.controller.app import Controller
 from meshq.kube.controller.provisioner import ControllerOptions
-from meshq.kube.install import CHART_DIR, render_manifests
+from meshq.kube.install import CHART_DIR
+from tests.support.chart import parse_manifests, render_manifests
 from tests.support.servers import find
 from tests.support.servers.kubernetes import KubernetesCluster
 from tests.support.servers.processes import wait_for
@@ -199,7 +200,7 @@ def world(kube: KubernetesCluster, tmp_path_factory: pytest.TempPathFactory) -> 
     kube.kubectl("label", "namespace", SHOP, EVIL, "meshq.io/inject=enabled")
     access = [
         obj
-        for obj in yaml.safe_load_all(render_manifests(HOME))
+        for obj in parse_manifests(render_manifests(HOME))
         if obj
         and obj["metadata"].get("labels", {}).get("app.kubernetes.io/name") == "meshq-controller"
         and ("Role" in obj["kind"] or "Admission" in obj["kind"] or obj["kind"] == "ServiceAccount")

@@ -4,7 +4,6 @@ import asyncio
 import json
 import os
 import ssl
-import subprocess
 import threading
 from collections.abc import Iterator
 from concurrent.futures import Future, ThreadPoolExecutor
@@ -31,13 +30,12 @@ from meshq.core.scaling.deployment import KubernetesApiError
 from meshq.interfaces import Clock
 from meshq.kube.generated_secrets import GENERATORS, create_missing_secrets
 from meshq.kube.inject import inject
-from meshq.kube.install import CHART_DIR, render_manifests
 from meshq.kube.pod import SidecarDefaults
 from meshq.kube.ports import DATA_STORE_PORTS
 from meshq.kube.serving_certificate import SelfManagedCertificate
 from meshq.kube.webhook import WEBHOOK_NAME, Webhook
-from meshq.settings import InvalidSettingsError
 from tests.support import ROOT
+from tests.support.chart import parse_manifests, render_manifests
 from tests.support.servers.kubernetes import KubernetesCluster, require_executable
 from tests.support.servers.processes import LOOPBACK, free_port, wait_for
 
@@ -46,7 +44,6 @@ pytestmark = pytest.mark.kubernetes
 TIMEOUT_SECONDS = 120.0
 URLS = {"brokerUrl": "amqp://control:secret@rabbitmq.infra/shop", "registryUrl": "redis://redis.infra"}
 VALUES: dict[str, dict[str, Any]] = {
-    "default": {"imageRepository": "example.com/platform"},
     "one node": {"rabbitmq": {"replicas": 1}, "apiToken": "a", "controlSecret": "b"},
     "usual": URLS,
     "least": {"secret": "meshq-control", "signals": {"enabled": False}, "webhook": {"enabled": False}, "networkPolicies": False},
@@ -80,46 +77,17 @@ DAY, HOUR = 86_400.0, 3600.0
 
 
 def parse_objects(text: str) -> dict[tuple[str, str], dict[str, Any]]:
-    found = [each for each in yaml.safe_load_all(text) if each]
-    return {(each["kind"], each["metadata"]["name"]): each for each in found}
+    return {(each["kind"], each["metadata"]["name"]): each for each in parse_manifests(text)}
 
 
 # --- Installed resources ----------------------------------------------------------------------------------------------
 
 
-def helm_template(values: dict[str, Any]) -> "subprocess.CompletedProcess[str]":
-    command = [require_executable("helm"), "template", "meshq", str(CHART_DIR), "--namespace", "meshq", "--values", "-"]
-    text = json.dumps(values)
-    return subprocess.run(command, check=False, input=text, capture_output=True, text=True, timeout=TIMEOUT_SECONDS)
-
-
-@pytest.mark.parametrize("name", VALUES)
-def test_helm_and_meshq_install_render_the_same_manifests(name: str) -> None:
-    made = helm_template(VALUES[name])
-    assert made.returncode == 0, made.stderr
-    assert parse_objects(render_manifests("meshq", VALUES[name])) == parse_objects(made.stdout)
-
-
-@pytest.mark.parametrize(
-    ("values", "expected"),
-    [
-        ({"rabbitmq": {"create": False}}, "brokerUrl"),
-        ({**URLS, "brokerUrl": "secret@rabbitmq"}, "brokerUrl"),
-        ({**URLS, "webhook": {"replicas": "two"}}, "webhook"),
-        ({**URLS, "webhok": {}}, "webhok"),
-        ({**URLS, "redis": {"create": True}}, "registryUrl"),
-        ({**URLS, "password": "0123456789abcdef"}, "password"),
-        ({**URLS, "gateway": {"enabled": True}}, "gateway"),
-        ({**URLS, "gateway": {"enabled": True, "config": "{}", "servicePerGateway": True}}, "kubernetes"),
-    ],
-)
-def test_helm_and_meshq_install_both_reject_invalid_values(values: dict[str, Any], expected: str) -> None:
-    with pytest.raises(InvalidSettingsError, match=expected) as raised:
-        render_manifests("meshq", values)
-    assert "secret@" not in str(raised.value)
-    made = helm_template(values)
-    assert made.returncode != 0
-    assert expected in made.stderr
+@pytest.mark.parametrize("name", ["one node", "least", "cert-manager", "gateway"])
+def test_manifests_pass_strict_validation(kube: KubernetesCluster, name: str) -> None:
+    objects = parse_manifests(render_manifests("default", VALUES[name]))
+    text = yaml.safe_dump_all(each for each in objects if each["apiVersion"] != "cert-manager.io/v1")
+    kube.kubectl("apply", "--server-side", "--dry-run=server", "--validate=strict", "-f", "-", text=text)
 
 
 def test_api_server_accepts_install_and_upgrade_manifests(kube: KubernetesCluster) -> None:

@@ -24,9 +24,9 @@ ASSETS_VARIABLE = "KUBEBUILDER_ASSETS"
 """Names the directory with the binaries, following the convention of other projects' tests."""
 INSTALL_DIR = ROOT / ".venv" / "kubernetes"
 """Where `make need-kubernetes` installs the binaries."""
-PACKAGES = ("etcd=3.4.16", "kubernetes-server=1.34.3", "kubernetes-client=1.34.3", "kubernetes-helm=4.2.0")
+PACKAGES = ("etcd=3.4.16", "kubernetes-server=1.34.3", "kubernetes-client=1.34.3")
 """The conda-forge packages to install."""
-EXECUTABLES = ("etcd", "kube-apiserver", "kube-controller-manager", "kubectl", "helm")
+EXECUTABLES = ("etcd", "kube-apiserver", "kube-controller-manager", "kubectl")
 GATEWAY_API_CRDS = Path(__file__).parent / "gateway-api.json"
 """The CRDs of Gateway API 1.6.3 (standard channel, Apache License 2.0), without descriptions and old versions."""
 START_TIMEOUT = 300

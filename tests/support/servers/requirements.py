@@ -49,4 +49,6 @@ def require_program(name: str) -> str:
     if path := shutil.which(name):
         return path
     hint = f" (on Debian: apt-get install {DEBIAN_PACKAGES[name]})" if name in DEBIAN_PACKAGES else ""
+    if name == "helm":
+        hint = " (`make need-helm` installs it)"
     raise MissingRequirementError(f"needs the program {name}{hint}")

@@ -5,12 +5,11 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-import yaml
 
 from meshq.cli.kubectl import Kubectl, KubectlError
 from meshq.core.diagnostics.findings import CheckStatus
 from meshq.kube.checks import ClusterFacts, DryRunResult, check_cluster, get_excluded_namespaces
-from meshq.kube.install import render_manifests
+from tests.support.chart import parse_manifests, render_manifests
 
 NOW = datetime(2026, 6, 1, tzinfo=UTC)
 WEBHOOK = {"webhooks": [{"clientConfig": {"service": {"name": "meshq-webhook", "namespace": "mesh"}}}]}
@@ -140,7 +139,7 @@ def test_cluster_problem_is_reported_with_hint(
 
 def test_excluded_namespaces_are_read_from_webhook_selector() -> None:
     urls = {"brokerUrl": "amqp://rabbitmq/default", "registryUrl": "redis://redis"}
-    objects = yaml.safe_load_all(render_manifests("infra", urls))
+    objects = parse_manifests(render_manifests("infra", urls))
     (webhook,) = [each for each in objects if each and each["kind"] == "MutatingWebhookConfiguration"]
     assert {"infra", "kube-system"} <= get_excluded_namespaces(webhook)
     assert get_excluded_namespaces(None) == set()

@@ -1,6 +1,6 @@
 """The `meshq install` and `meshq uninstall` commands, and the validation of chart values.
 
-tests/e2e/kubernetes/test_kubernetes.py compares the output with Helm's and applies it to an API server.
+tests/e2e/kubernetes/test_kubernetes.py applies the output to an API server.
 """
 
 import json
@@ -18,14 +18,17 @@ from meshq.cli.main import app
 from meshq.control.authorization import ApiAccessRules
 from meshq.gateway.kube.services import POD_PORT_RANGE
 from meshq.kube.generated_secrets import GENERATORS
-from meshq.kube.install import CHART_DIR, render_manifests
+from meshq.kube.install import CHART_DIR
+from tests.support.chart import parse_manifests, render_manifests
 from tests.support.documents import code_blocks
 from tests.support.harness import Harness
 from tests.support.servers.rabbitmq import BROKER_CONFIG
 
+pytestmark = pytest.mark.needs_program("helm")
+
 BUNDLED_SERVERS = {"rabbitmq": {"create": True}, "redis": {"create": True}}
 ROUTES = "routes: [{rules: [{backendRefs: [orders]}]}]"
-URLS = ["--set", "brokerUrl=amqp://a:b@rabbitmq,rabbitmq2/shop", "--set", "registryUrl=redis://redis"]
+URLS = ["--set", r"brokerUrl=amqp://a:b@rabbitmq\,rabbitmq2/shop", "--set", "registryUrl=redis://redis"]
 
 
 def test_install_merges_values_from_files_and_set_options(tmp_path: Path) -> None:
@@ -34,8 +37,9 @@ def test_install_merges_values_from_files_and_set_options(tmp_path: Path) -> Non
     given = ["-f", str(file), "--set", "signals.enabled=false", "--set", "webhook.replicas=3", "--set", "apiToken=0123"]
     result = CliRunner().invoke(app, ["install", "-n", "infra", *URLS, *given])
     assert (result.exit_code, result.stderr) == (0, "")
-    found = {(each["kind"], each["metadata"]["name"]): each for each in yaml.safe_load_all(result.stdout)}
+    found = {(each["kind"], each["metadata"]["name"]): each for each in parse_manifests(result.stdout)}
     assert ("Namespace", "infra") in found
+    assert ("CustomResourceDefinition", "meshservices.meshq.io") in found
     assert {name: each["spec"]["replicas"] for (kind, name), each in found.items() if kind == "Deployment"} == {
         "meshq-control": 5,
         "meshq-controller": 2,
@@ -44,29 +48,45 @@ def test_install_merges_values_from_files_and_set_options(tmp_path: Path) -> Non
     assert found["Secret", "meshq-servers"]["stringData"]["MESHQ_API_TOKEN"] == "0123"
 
 
-def test_install_reports_invalid_values_without_leaking_passwords() -> None:
-    result = CliRunner().invoke(
-        app,
-        [
-            "install",
-            "--set",
-            "brokerUrl=secret@rabbitmq",
-            "--set",
-            "redis.create=false",
-            "--set",
-            "webhook.replicas=none",
-            *("--set", "defaultAccess=deny", "--set", "controller.enabled=false"),
-            *("--set", "gateway.enabled=true", "--set", "gateway.proxyProtocol=true"),
-        ],
-    )
+@pytest.mark.parametrize(
+    ("values", "rejected"),
+    [
+        ("webhok.replicas=1,control.replicas=none", "webhok replicas"),
+        (
+            "brokerUrl=hunter2@h,registryUrl=hunter2@h,managementUrl=hunter2@h,blobUrl=s3://a:hunter2@b",
+            "brokerUrl: registryUrl: managementUrl: blobUrl:",
+        ),
+        (
+            "password=hunter2,redis.create=false,defaultAccess=deny,controller.enabled=false",
+            "password: registryUrl: defaultAccess:",
+        ),
+        (
+            "secret=own,apiToken=hunter2,mesh=shop,password=hunter2hunter2hunter2,rabbitmq.operator=true",
+            "MESHQ_API_TOKEN mesh: password: rabbitmq.operator:",
+        ),
+        (
+            "rabbitmq.create=true,brokerUrl=amqp://a:hunter2@h,image=a,sidecarImage=b,imageRepository=c",
+            "rabbitmq.create: imageRepository:",
+        ),
+        (
+            "gateway.enabled=true,gateway.proxyProtocol=true,signals.apiService=true,signals.enabled=false",
+            "gateway.config: gateway.proxyProtocol: trustedProxies signals.apiService:",
+        ),
+        ("gateway.enabled=true,gateway.config=a,gateway.servicePerGateway=true", "gateway.servicePerGateway:"),
+    ],
+)
+def test_install_reports_invalid_and_ineffective_values_without_leaking_passwords(values: str, rejected: str) -> None:
+    result = CliRunner().invoke(app, ["install", "--set", values])
     assert (result.exit_code, result.stdout) == (64, "")
-    assert "meshq: brokerUrl: expected a value such as amqp://" in result.stderr
-    assert "meshq: registryUrl: expected a value such as redis://" in result.stderr
-    assert "meshq: webhook.replicas: 'none' is not of type 'integer'" in result.stderr
-    assert "because only the controller enforces it" in result.stderr
-    assert "meshq: gateway.kubernetes: expected a value such as true" in result.stderr
-    assert "because proxyProtocol requires it" in result.stderr
-    assert "secret@" not in result.stderr
+    assert [name for name in rejected.split() if name not in result.stderr] == []
+    assert "hunter2" not in result.stderr
+
+
+def test_install_without_helm_explains_how_to_get_it(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
+    monkeypatch.setattr("sysconfig.get_path", lambda _: str(tmp_path))
+    result = CliRunner(env={"PATH": str(tmp_path)}).invoke(app, ["install"])
+    assert (result.exit_code, result.stdout) == (1, "")
+    assert "https://helm.sh/docs/intro/install/" in result.stderr
 
 
 def test_object_store_url_comes_from_the_users_secret_unless_it_is_set() -> None:
@@ -77,7 +97,7 @@ def test_object_store_url_comes_from_the_users_secret_unless_it_is_set() -> None
 def test_uninstall_lists_all_installed_resources_except_namespace() -> None:
     installed, uninstalled = (CliRunner().invoke(app, [command, *URLS]) for command in ("install", "uninstall"))
     made, gone = (
-        [(each["kind"], each["metadata"]["name"]) for each in yaml.safe_load_all(result.stdout) if each]
+        [(each["kind"], each["metadata"]["name"]) for each in parse_manifests(result.stdout)]
         for result in (installed, uninstalled)
     )
     assert gone.index(("MutatingWebhookConfiguration", "meshq-webhook")) < gone.index(("Deployment", "meshq-control"))
@@ -94,7 +114,7 @@ def test_default_install_needs_only_the_image_repository_and_contains_no_secret(
     }
     generated = get_first_container("meshq-control")["args"]
     assert generated == list(GENERATORS)
-    declared = {each["metadata"]["name"] for each in yaml.safe_load_all(text) if each["kind"] == "Secret"}
+    declared = {each["metadata"]["name"] for each in parse_manifests(text) if each["kind"] == "Secret"}
     assert set(re.findall(r"(?:secretName: |secretKeyRef: {name: )([\w-]+)", text)) <= {*generated, *declared}
     assert not declared & set(generated)
 
@@ -109,7 +129,7 @@ def test_values_and_policy_files_in_deployment_docs_are_consistent() -> None:
         runner.invoke(app, [*command, "-"], input=text).stdout
         for command, text in ((["install", "-f"], with_servers), (["policy", "render"], policy))
     )
-    found = list(yaml.safe_load_all("".join(printed)))  # one command gives both to kubectl
+    found = parse_manifests("".join(printed))  # one command gives both to kubectl
     secrets = {(each["metadata"]["name"], each["metadata"]["namespace"]) for each in found if each["kind"] == "Secret"}
     assert secrets == {
         ("meshq-control", "meshq"),
@@ -143,7 +163,7 @@ def test_chart_rabbitmq_and_redis_configs_match_repository_config_files(name: st
 
 def get_first_container(workload: str, **values: Any) -> Any:
     """Return the first container that starts in the workload's pods."""
-    for each in yaml.safe_load_all(render_manifests("meshq", values)):
+    for each in parse_manifests(render_manifests("meshq", values)):
         if each["kind"] in ("Deployment", "StatefulSet") and each["metadata"]["name"] == workload:
             pod = each["spec"]["template"]["spec"]
             return (pod.get("initContainers") or pod["containers"])[0]
@@ -152,7 +172,7 @@ def get_first_container(workload: str, **values: Any) -> Any:
 
 def test_every_chart_pod_is_hardened_and_replicated_pods_are_spread_across_nodes() -> None:
     values = {"password": "0" * 16, **BUNDLED_SERVERS, "gateway": {"enabled": True, "config": ROUTES}}
-    found = [each for each in yaml.safe_load_all(render_manifests("meshq", values)) if each]
+    found = parse_manifests(render_manifests("meshq", values))
     named = {(each["kind"], each["metadata"]["name"]) for each in found}
     workloads = [each for each in found if each["kind"] in ("Deployment", "StatefulSet")]
     assert len(workloads) >= 6
@@ -192,7 +212,7 @@ def test_chart_gateway_has_valid_config_and_documented_rbac(tmp_path: Path) -> N
         each
         for block in blocks
         if block.file in ("access.yaml", "services.yaml")
-        for each in yaml.safe_load_all(block.text)
+        for each in parse_manifests(block.text)
     ]
     expected = {each["kind"]: each["rules"] for each in policy if "rules" in each}
     assert {kind: each["rules"] for kind, each in found.items() if "rules" in each} == expected
@@ -202,8 +222,8 @@ def test_chart_gateway_has_valid_config_and_documented_rbac(tmp_path: Path) -> N
 
 def render_gateway(**values: Any) -> dict[str, Any]:
     """Return the gateway's manifests by kind."""
-    found = yaml.safe_load_all(render_manifests("meshq", {"secret": "own", "gateway": values}))
-    return {each["kind"]: each for each in found if each and each["metadata"]["name"] == "meshq-gateway"}
+    found = parse_manifests(render_manifests("meshq", {"secret": "own", "gateway": values}))
+    return {each["kind"]: each for each in found if each["metadata"]["name"] == "meshq-gateway"}
 
 
 async def test_control_api_health_probes_need_no_token(harness: Harness) -> None:

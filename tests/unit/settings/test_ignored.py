@@ -7,7 +7,6 @@ from typer.testing import CliRunner
 
 from meshq.cli.main import app
 from meshq.gateway.config.loader import parse_config
-from meshq.kube import install
 from meshq.kube.detect import Workload
 from meshq.kube.pod import SidecarDefaults, inject
 from meshq.kube.sidecar_config import InjectionError
@@ -83,26 +82,6 @@ def test_injector_warns_about_configuration_without_effect(
 def test_injector_rejects_unknown_value_of_the_inject_annotation() -> None:
     with pytest.raises(InjectionError, match="enabled or disabled"):
         injector_warnings({"annotations": {"meshq.io/inject": "off"}}, {})
-
-
-@pytest.mark.parametrize(
-    ("values", "ignored"),
-    [
-        ({"secret": "own", "apiToken": "0" * 32, "mesh": "shop"}, ["apiToken", "mesh"]),
-        ({"secret": "own", "password": "0" * 16, "rabbitmq": {"operator": True}}, ["password", "rabbitmq.operator"]),
-        (
-            {"rabbitmq": {"create": True}, "brokerUrl": "amqp://h", "registryUrl": "redis://h"},
-            ["brokerUrl"],
-        ),
-    ],
-)
-def test_helm_chart_rejects_values_that_another_value_makes_ineffective(
-    values: dict[str, object], ignored: list[str]
-) -> None:
-    with pytest.raises(InvalidSettingsError) as raised:
-        install.resolve_values(values)
-
-    assert [error.location for error in raised.value.errors] == ignored
 
 
 def test_gateway_rejects_access_rules_on_a_redirect() -> None:

@@ -1,6 +1,5 @@
 {{/*
-Definitions that the templates share. `meshq install` renders this chart without Helm, so use only what
-meshq/kube/template.py supports. Definitions for one component take `(dict "root" $ "name" "meshq-control")`.
+Definitions that the templates share. Definitions for one component take `(dict "root" $ "name" "meshq-control")`.
 */}}
 
 {{- define "meshq.labels" -}}
@@ -22,11 +21,11 @@ metadata:
 
 {{/* The full name of one of meshq's images. Takes `(dict "root" $ "name" "meshq" "override" .Values.image)`. */}}
 {{- define "meshq.image" -}}
-{{- $repository := .root.Values.imageRepository }}
-{{- or .override (printf "%s%s%s:%s" $repository (ternary "" "/" (not $repository)) .name .root.Chart.AppVersion) }}
+{{- $name := list .root.Values.imageRepository .name | compact | join "/" }}
+{{- .override | default (printf "%s:%s" $name .root.Chart.AppVersion) }}
 {{- end }}
 
-{{/* Non-empty if the chart deploys the server. The schema rejects a `create` value that contradicts this. */}}
+{{/* Non-empty if the chart deploys the server. validation.yaml rejects a `create` value that contradicts this. */}}
 {{- define "meshq.bundlesRabbitmq" }}{{ if not (or .Values.secret .Values.brokerUrl) }}true{{ end }}{{ end }}
 {{- define "meshq.bundlesRedis" }}{{ if not (or .Values.secret .Values.registryUrl) }}true{{ end }}{{ end }}
 
@@ -139,9 +138,9 @@ readinessProbe:
 {{ include "meshq.secretEnv" (dict "name" "MESHQ_MANAGEMENT_URL" "secret" $secret "optional" true) }}
 {{- if .Values.blobUrl }}
 - {name: MESHQ_BLOB_URL, value: {{ toJson .Values.blobUrl }}}
-{{- else }}{{ if .Values.secret }}
+{{- else if .Values.secret }}
 {{ include "meshq.secretEnv" (dict "name" "MESHQ_BLOB_URL" "secret" $secret "optional" true) }}
-{{- end }}{{ end }}
+{{- end }}
 {{- include "meshq.caEnv" . }}
 {{- if .Values.caSecret }}
 - {name: SSL_CERT_FILE, value: /etc/meshq-ca/ca.crt} # for the management API, whose client uses OpenSSL's defaults
@@ -214,6 +213,15 @@ subjects:
 apiVersion: rbac.authorization.k8s.io/v1
 kind: ClusterRole
 {{ include "meshq.clusterMetadata" . }}
+{{- end }}
+
+{{/* The values that are set for the `kubernetes` section of gateway.yaml, one per line. */}}
+{{- define "meshq.gatewayKubernetesOptions" }}
+{{- range $name := list "servicePerGateway" "proxyProtocol" "ignoredAnnotations" "selectorlessServices" "httpJwksUrls" }}
+{{- with get $.Values.gateway $name }}
+{{ $name }}: {{ toJson . }}
+{{- end }}
+{{- end }}
 {{- end }}
 
 {{/* A CEL expression for pods that probably get no sidecar. The ports are DATA_STORE_PORTS in meshq/kube/ports.py. */}}

@@ -13,25 +13,11 @@ data:
     {{- if .Values.gateway.kubernetes }}
     kubernetes:
       service: {{ .Release.Namespace }}/meshq-gateway
-      {{- if .Values.gateway.servicePerGateway }}
-      servicePerGateway: {{ toJson .Values.gateway.servicePerGateway }}
-      {{- end }}
-      {{- if .Values.gateway.proxyProtocol }}
-      proxyProtocol: {{ toJson .Values.gateway.proxyProtocol }}
-      {{- end }}
-      {{- if .Values.gateway.ignoredAnnotations }}
-      ignoredAnnotations: {{ toJson .Values.gateway.ignoredAnnotations }}
-      {{- end }}
-      {{- if .Values.gateway.selectorlessServices }}
-      selectorlessServices: {{ toJson .Values.gateway.selectorlessServices }}
-      {{- end }}
-      {{- if .Values.gateway.httpJwksUrls }}
-      httpJwksUrls: {{ toJson .Values.gateway.httpJwksUrls }}
-      {{- end }}
+      {{- include "meshq.gatewayKubernetesOptions" . | trim | nindent 6 }}
     {{- end }}
-{{- if .Values.gateway.config }}
-{{ indent 4 .Values.gateway.config }}
-{{- end }}
+    {{- with .Values.gateway.config }}
+    {{- nindent 4 . }}
+    {{- end }}
 ---
 {{ include "meshq.deployment" (dict "root" . "name" $component.name "replicas" .Values.gateway.replicas) }}
       terminationGracePeriodSeconds: 60

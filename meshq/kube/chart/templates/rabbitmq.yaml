@@ -34,14 +34,14 @@ spec:
           spec:
             containers: [] # required by the operator's schema; the operator merges this with its own
             {{- include "meshq.brokerDnsConfig" . | nindent 12 }}
-            {{- if .Values.nodeSelector }}
-            nodeSelector: {{ toJson .Values.nodeSelector }}
+            {{- with .Values.nodeSelector }}
+            nodeSelector: {{ toJson . }}
             {{- end }}
   secretBackend: {externalSecret: {name: meshq-rabbitmq}}
   persistence:
     storage: {{ .Values.rabbitmq.storage }}
-    {{- if .Values.rabbitmq.storageClassName }}
-    storageClassName: {{ .Values.rabbitmq.storageClassName }}
+    {{- with .Values.rabbitmq.storageClassName }}
+    storageClassName: {{ . }}
     {{- end }}
   rabbitmq:
     advancedConfig: {{ toJson (.Files.Get "files/advanced.config") }}
@@ -178,8 +178,8 @@ spec:
     - metadata: {name: data}
       spec:
         accessModes: [ReadWriteOnce]
-        {{- if .Values.rabbitmq.storageClassName }}
-        storageClassName: {{ .Values.rabbitmq.storageClassName }}
+        {{- with .Values.rabbitmq.storageClassName }}
+        storageClassName: {{ . }}
         {{- end }}
         resources: {requests: {storage: {{ .Values.rabbitmq.storage }}}}
 ---

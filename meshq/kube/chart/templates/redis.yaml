@@ -78,8 +78,8 @@ spec:
     - metadata: {name: data}
       spec:
         accessModes: [ReadWriteOnce]
-        {{- if .Values.redis.storageClassName }}
-        storageClassName: {{ .Values.redis.storageClassName }}
+        {{- with .Values.redis.storageClassName }}
+        storageClassName: {{ . }}
         {{- end }}
         resources: {requests: {storage: {{ .Values.redis.storage }}}}
 {{- if .Values.networkPolicies }}

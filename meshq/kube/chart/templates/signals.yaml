@@ -1,7 +1,6 @@
 {{- $component := dict "root" . "name" "meshq-signals" -}}
 {{- if .Values.signals.enabled }}
 {{- if .Values.signals.apiService }}
-# Must precede the ClusterRole that owns it: otherwise `kubectl delete` may find that Kubernetes has already deleted it.
 apiVersion: apiregistration.k8s.io/v1
 kind: APIService
 {{ include "meshq.clusterMetadata" (dict "name" "v1beta1.external.metrics.k8s.io") }}
