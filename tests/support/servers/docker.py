@@ -122,7 +122,7 @@ def rabbitmq_container(image: str, settings: Path) -> Iterator[Cluster]:
     container = create_container(image, {5672: amqp, 15672: http}).with_env(
         "RABBITMQ_ENABLED_PLUGINS", "rabbitmq_management"
     )
-    with container.with_copy_into_container(settings, "/etc/rabbitmq/conf.d/90-tests.conf"):
+    with container.with_copy_into_container(settings.read_bytes(), "/etc/rabbitmq/conf.d/90-tests.conf"):
         management = ManagementClient([(LOOPBACK, http)])
         wait_for(lambda: management.responds_ok("health/checks/port-listener/5672"), START_TIMEOUT, f"{image} ready")
         yield Cluster((), [(LOOPBACK, amqp)], management)

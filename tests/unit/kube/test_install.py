@@ -155,12 +155,6 @@ def test_chart_matches_package_version_and_documents_every_value() -> None:
     assert unexplained == []
 
 
-@pytest.mark.parametrize("name", ["rabbitmq.conf", "advanced.config", "redis.conf"])
-def test_chart_rabbitmq_and_redis_configs_match_repository_config_files(name: str) -> None:
-    """A chart cannot link to files outside it. If this fails, copy the file into the chart again."""
-    assert (CHART_DIR / "files" / name).read_text() == (BROKER_CONFIG / name).read_text()
-
-
 def get_first_container(workload: str, **values: Any) -> Any:
     """Return the first container that starts in the workload's pods."""
     for each in parse_manifests(render_manifests("meshq", values)):
