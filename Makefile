@@ -192,7 +192,7 @@ bench-webhook: $(ready)  ## Time the admission webhook
 
 ##@ Generate
 
-definitions: $(ready)  ## Generate broker-config/definitions.json from meshq/core/protocol/declarations.py
+definitions: $(ready)  ## Generate broker-config/definitions.json, and the image names in compose.yaml
 	@$(bin)/python -m scripts.gen_definitions
 
 screenshots: $(ready) need-node need-browser  ## Capture the dashboard screenshots in docs/images/
@@ -229,8 +229,8 @@ lock: $(ready)  ## Update the dependency lock files
 	@printf 'hatchling\nmypy\nsetuptools\n' | $(compile) --constraint requirements.lock - -o sidecar/build.lock
 	@printf 'cyclonedx-bom\n' | $(compile) --constraint requirements.lock - -o sidecar/sbom.lock
 
-pinned := sidecar/base.lock broker-config/compose.yaml examples/kubernetes/pod.yaml
-pin:  ## Update the pinned digests of third-party images
+pinned := sidecar/base.lock examples/kubernetes/pod.yaml
+pin:  ## Update the pinned digest of the Python base image
 	@set -e; for name in $$(grep -hoE '[a-z0-9./:-]+@sha256' $(pinned) | cut -d @ -f 1 | sort -u); do \
 		digest=$$(docker pull "$$name" | sed -n 's/^Digest: //p'); \
 		test -n "$$digest" || { echo "make: could not pull $$name" >&2; exit 1; }; \

@@ -9,10 +9,12 @@
 # For local experiments only: the ports are bound to the loopback address, and the passwords are public. All services
 # share one user, so the broker cannot authenticate callers. For per-service users, see
 # docs/how-to/restrict-access.md.
+#
+# `make definitions` copies the image names from the chart's values.yaml. Change them there.
 name: meshq
 
 x-rabbitmq: &rabbitmq
-  image: rabbitmq:4-management@sha256:af6f50d38098d8bd52fef7f3fa85015dd8b2bf6def58e995bf584ae9ba0f6407
+  image: rabbitmq:4.2.5-management
   restart: unless-stopped
   environment:
     RABBITMQ_ERLANG_COOKIE: meshq  # shared secret with which the nodes authenticate each other
@@ -50,7 +52,7 @@ services:
     volumes: ["rabbitmq-3:/var/lib/rabbitmq"]
 
   redis:
-    image: redis:8@sha256:f245f4c83b84a9e9a0588da1c9456e579455310f0945d5db52cd2ba27f2000cc
+    image: redis:8.8
     restart: unless-stopped
     command: ["redis-server", "/etc/redis/redis.conf", "--dir", "/data", "--requirepass", "meshq"]
     environment:

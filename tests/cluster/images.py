@@ -4,17 +4,13 @@ import functools
 import os
 import subprocess
 
-import yaml
-
 from meshq import __version__
-from meshq.kube.install import CHART_DIR
+from scripts.gen_definitions import PINNED_IMAGES
 from tests.cluster.commands import run, run_hook
 from tests.support import ROOT
 
 NAMES = ("meshq", "meshq-sidecar")
-_chart_values = yaml.safe_load((CHART_DIR / "values.yaml").read_text())
-RABBITMQ: str = _chart_values["rabbitmq"]["image"]
-REDIS: str = _chart_values["redis"]["image"]
+RABBITMQ, REDIS = PINNED_IMAGES["rabbitmq"], PINNED_IMAGES["redis"]
 
 
 def get_repository() -> str:

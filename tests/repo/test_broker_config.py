@@ -19,6 +19,11 @@ def test_definitions_file_is_up_to_date() -> None:
     )
 
 
+def test_compose_file_has_the_images_of_the_chart() -> None:
+    expected = definitions.render_compose_file(**definitions.PINNED_IMAGES)
+    assert definitions.COMPOSE_FILE.read_text() == expected, "run `make definitions`"
+
+
 def test_definitions_file_lists_every_shared_exchange_queue_and_binding() -> None:
     # Check the file independently of the function that generated it.
     file_content = json.loads(definitions.DEFINITIONS_FILE.read_text())

@@ -181,8 +181,8 @@ rabbitmq:
   # Deploy through the RabbitMQ Cluster Operator, which must be installed. Do not change this later: the queues would
   # not be migrated.
   operator: false
-  # The server's image.
-  image: rabbitmq:4-management
+  # The server's image. The default is a version that meshq is tested with.
+  image: rabbitmq:4.2.5-management
   # The size of each node's volume.
   storage: 20Gi
   # The storage class. If empty, the cluster's default is used.
@@ -198,8 +198,8 @@ redis:
   # Whether to deploy this server. `auto` deploys it unless `registryUrl` or `secret` is set. With `true` or `false`, the
   # installation fails if those values contradict it.
   create: auto
-  # The server's image.
-  image: redis:8
+  # The server's image. The default is a version that meshq is tested with.
+  image: redis:8.8
   # The size of the volume.
   storage: 2Gi
   # The storage class. If empty, the cluster's default is used.

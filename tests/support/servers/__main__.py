@@ -57,7 +57,7 @@ def _prepare_servers() -> list[str]:
                 raise ServerUnavailableError(
                     f"{error}\nSet {find.SERVERS_VARIABLE}=installed to use installed servers instead."
                 ) from error
-            source = f"the Docker image {image.partition('@')[0]}"
+            source = f"the Docker image {image}"
         elif executable:
             source = str(executable)
         elif _can_install():

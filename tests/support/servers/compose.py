@@ -10,7 +10,8 @@ from typing import Any, Self
 from ruamel.yaml import YAML
 from testcontainers.core.network import Network
 
-from tests.support.servers.docker import COMPOSE_FILE, ContainerProcess, create_container
+from scripts.gen_definitions import render_compose_file
+from tests.support.servers.docker import RABBITMQ_IMAGE, REDIS_IMAGE, ContainerProcess, create_container
 from tests.support.servers.management import ManagementClient
 from tests.support.servers.processes import LOOPBACK, ServerUnavailableError, free_port, wait_for
 from tests.support.servers.rabbitmq import (
@@ -29,7 +30,7 @@ VHOST = "default"
 
 
 def load_compose_file() -> dict[str, Any]:
-    compose: dict[str, Any] = YAML(typ="safe").load(COMPOSE_FILE)
+    compose: dict[str, Any] = YAML(typ="safe").load(render_compose_file(RABBITMQ_IMAGE, REDIS_IMAGE))
     return compose
 
 

@@ -2,6 +2,7 @@
 
 import functools
 import gc
+import os
 import warnings
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import ExitStack, contextmanager
@@ -10,21 +11,20 @@ from typing import Any, NamedTuple
 
 import docker
 from docker.errors import DockerException, ImageNotFound
-from ruamel.yaml import YAML
 from testcontainers.core.container import DockerContainer
 from testcontainers.core.image import DockerImage
 from testcontainers.core.network import Network
 
+from scripts.gen_definitions import PINNED_IMAGES
 from tests.support import ROOT
 from tests.support.servers.management import ManagementClient
 from tests.support.servers.processes import LOOPBACK, ServerUnavailableError, free_port, wait_for
-from tests.support.servers.rabbitmq import BROKER_CONFIG, START_TIMEOUT, Cluster
+from tests.support.servers.rabbitmq import START_TIMEOUT, Cluster
 from tests.support.servers.redis import Process, RedisDatabases, RedisServer
 
-COMPOSE_FILE = BROKER_CONFIG / "compose.yaml"
-_services = YAML(typ="safe").load(COMPOSE_FILE)["services"]
-RABBITMQ_IMAGE: str = _services["rabbitmq-1"]["image"]
-REDIS_IMAGE: str = _services["redis"]["image"]
+RABBITMQ_IMAGE = os.environ.get("MESHQ_TEST_RABBITMQ_IMAGE") or PINNED_IMAGES["rabbitmq"]
+REDIS_IMAGE = os.environ.get("MESHQ_TEST_REDIS_IMAGE") or PINNED_IMAGES["redis"]
+"""Valkey's image works too, because it also provides the commands `redis-server` and `redis-cli`."""
 
 
 @functools.cache
@@ -51,31 +51,13 @@ def _ping_docker() -> bool:
         client.close()
 
 
-@functools.cache
-def resolve_image(image: str) -> str:
-    """Return `image`, or only its tag if the engine has the tag but not the digest, as an offline engine may."""
-    tag, _, digest = image.partition("@")
-    if not digest:
-        return image
-    client = docker.from_env()
-    try:
-        local_references = {
-            reference
-            for local_image in client.images.list()
-            for reference in local_image.tags + local_image.attrs["RepoDigests"]
-        }
-    finally:
-        client.close()
-    return tag if tag in local_references and f"{tag.rpartition(':')[0]}@{digest}" not in local_references else image
-
-
 def pull(image: str) -> None:
     """Pull an image unless the engine has it. Raises ServerUnavailableError."""
     client = docker.from_env()
     try:
-        client.images.get(resolve_image(image))
+        client.images.get(image)
     except ImageNotFound:
-        print(f"tests: pulling {image.partition('@')[0]}", flush=True)
+        print(f"tests: pulling {image}", flush=True)
         try:
             client.images.pull(image)
         except DockerException as error:
@@ -102,7 +84,7 @@ def built_image(tag: str, **options: Any) -> Iterator[str]:
 
 def create_container(image: str, ports: Mapping[int, int] | None = None) -> DockerContainer:
     """Create a container without starting it. `ports` maps container ports to loopback ports of the host."""
-    container = DockerContainer(resolve_image(image))
+    container = DockerContainer(image)
     # `with_bind_ports` would bind every address.
     published: dict[str, Any] = {f"{inside}/tcp": (LOOPBACK, outside) for inside, outside in (ports or {}).items()}
     container.ports = published

@@ -1,0 +1,33 @@
+# Runs the contract suites on the newest server releases, to find a breaking change before the pinned images are updated.
+name: Newest servers
+
+on:
+  schedule:
+    - cron: "17 4 * * 1"
+  workflow_dispatch:
+
+permissions:
+  contents: read
+
+jobs:
+  contract:
+    name: ${{ matrix.rabbitmq || matrix.redis }}
+    runs-on: ubuntu-latest
+    timeout-minutes: 60
+    strategy:
+      fail-fast: false
+      matrix:
+        # Each job replaces one image and keeps the other pinned, so that a failure identifies the server.
+        include:
+          - rabbitmq: rabbitmq:management
+          - redis: redis:latest
+          - redis: valkey/valkey:latest
+    env:
+      MESHQ_TEST_SERVERS: docker
+      MESHQ_TEST_RABBITMQ_IMAGE: ${{ matrix.rabbitmq }}
+      MESHQ_TEST_REDIS_IMAGE: ${{ matrix.redis }}
+    steps:
+      - uses: actions/checkout@v5
+        with:
+          persist-credentials: false
+      - run: make test-all SUITE=contract
