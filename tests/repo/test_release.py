@@ -2,6 +2,7 @@
 
 import hashlib
 import subprocess
+import tarfile
 from pathlib import Path
 
 import docker
@@ -41,6 +42,11 @@ def test_every_release_artifact_has_checksum(dist: Path) -> None:
         f"meshq-{__version__}.cdx.json",
         f"meshq-sidecar-{__version__}.cdx.json",
     }
+
+
+def test_sdist_has_the_chart_inside_the_package(dist: Path) -> None:
+    with tarfile.open(dist / f"meshq-{__version__}.tar.gz") as sdist:
+        assert sdist.getmember(f"meshq-{__version__}/meshq/kube/chart/files/redis.conf").isfile()
 
 
 def test_packaged_chart_renders_same_manifests_as_meshq_install(dist: Path) -> None:
