@@ -33,7 +33,7 @@ ARG LOCK=requirements.lock
 COPY sidecar/${LOCK} sidecar/
 RUN python3 -m venv --without-pip /opt/meshq \
  && pip --python /opt/meshq install --no-cache-dir --no-compile --require-hashes -r sidecar/${LOCK} \
- && find /opt/meshq/lib -name '*.so' -exec strip --strip-debug {} +
+ && find /opt/meshq/lib -name '*.so' -exec strip --strip-unneeded {} +
 
 # Install the project last, so that a code change does not invalidate the layers above.
 COPY --from=wheel /wheels /wheels
