@@ -290,7 +290,7 @@ HOP_BY_HOP_HEADERS = frozenset(
 )
 _STRIPPED_HEADERS = HOP_BY_HOP_HEADERS | {b"content-length", b"expect"}
 _PROTECTED_HEADERS = frozenset(
-    b"host authorization cookie x-api-key content-type content-encoding forwarded "
+    b"host authorization cookie x-api-key content-type content-encoding forwarded x-forwarded-principal "
     b"x-forwarded-for x-forwarded-host x-forwarded-port x-forwarded-proto x-forwarded-user client-cert".split()
 )
 """Headers that are forwarded even if `Connection` lists them, because they identify the caller or the body."""

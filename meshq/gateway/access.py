@@ -29,6 +29,7 @@ _UNSAFE_IN_HEADER = re.compile(r"\A\s|\s\Z|[\x00-\x1f\x7f\ud800-\udfff]")
 """Matches a string that a header cannot carry unchanged."""
 _SIMPLE_LIST_ITEM = re.compile(r"[^,\[][^,]*")
 """A string that keeps its meaning in a comma-separated header, and that cannot be mistaken for a JSON array."""
+_PER_TOKEN_CLAIMS = frozenset({"exp", "iat", "nbf", "jti"})
 _NO_TOKEN = Problem(Code.DENIED, "none was sent")
 
 
@@ -91,7 +92,7 @@ class AccessGuard:
             self._address_limiter = get_limiter(access.address_rate, location, limit_name)
             # A separate limiter, so that a client that guesses keys on a status URL does not use up the limit for
             # ordinary requests from its address.
-            self._status_url_limiter = get_limiter(access.address_rate, f"{location} answers", limit_name)
+            self._status_url_limiter = get_limiter(access.address_rate, f"{location} status URLs", limit_name)
         sources = (
             access.clients,
             access.tokens and (access.tokens.issuer, access.tokens.audiences),
@@ -107,7 +108,7 @@ class AccessGuard:
         Returns:
             The principal, an empty string if no authentication is required, or a rejection.
         """
-        identity = self._authenticate(headers, "sub") if self._requires_credentials else ("", headers)
+        identity = self._authenticate(headers) if self._requires_credentials else ("", headers)
         # An authorization server may decide by host, so a result must not be available on a more permissive one.
         host = "" if self.authorizer is None else (get_header(headers, b"host") or b"").decode("latin-1").lower()
         return identity if isinstance(identity, HttpResponse) else f"{identity[0]} {self.auth_realm} {host}".strip()
@@ -115,7 +116,7 @@ class AccessGuard:
     def set_identity_headers(self, headers: Headers) -> Headers:
         """Return a request's headers as `admit` would forward them, without checking addresses or rate limits."""
         headers = self._strip_identity_headers(headers)
-        identity = self._authenticate(headers, "sub") if self._requires_credentials else None
+        identity = self._authenticate(headers) if self._requires_credentials else None
         return headers if identity is None or isinstance(identity, HttpResponse) else identity[1]
 
     def _strip_identity_headers(self, headers: Headers) -> Headers:
@@ -174,10 +175,10 @@ class AccessGuard:
         rejection = None if self._client_limiter is None else self._client_limiter.check(client_id, self._clock())
         return headers if rejection is None else rejection
 
-    def _authenticate(self, headers: Headers, identity_claim: str) -> tuple[str, Headers] | HttpResponse:
+    def _authenticate(self, headers: Headers, rate_limit_claim: str = "") -> tuple[str, Headers] | HttpResponse:
         """Return the client's identity and the headers to forward, or a rejection.
 
-        `identity_claim` is the token claim that identifies the client. `sub` is used if the token lacks that claim.
+        With `rate_limit_claim`, the identity is that of the client's rate limit, which several users may share.
         """
         if self._api_keys is not None and (name := self._api_keys.authenticate(headers)) is not None:
             headers = [pair for pair in headers if pair[0].lower() not in _CREDENTIAL_HEADERS]
@@ -190,9 +191,8 @@ class AccessGuard:
             if not isinstance(claims_or_error, Problem):
                 # Drop any other Authorization header: the app could read one that was not checked.
                 headers = [pair for pair in headers if pair[0].lower() != b"authorization" or pair[1] == authorization]
-                identity_claim = "sub" if _get_claim(claims_or_error, identity_claim) is None else identity_claim
                 return (
-                    f"token {identity_claim} {_get_claim(claims_or_error, identity_claim)}",
+                    _identify_token(claims_or_error, rate_limit_claim),
                     headers + self._build_claim_headers(claims_or_error),
                 )
             if claims_or_error.code is not Code.DENIED:
@@ -219,6 +219,15 @@ class AccessGuard:
             for claim, name in self._claim_headers.items()
             if (value := _get_claim(claims, claim)) is not None
         ]
+
+
+def _identify_token(claims: Mapping[str, Any], rate_limit_claim: str) -> str:
+    if rate_limit_claim:
+        name = "sub" if _get_claim(claims, rate_limit_claim) is None else rate_limit_claim
+        return f"token {name} {_get_claim(claims, name)}"
+    # `sub` is optional (RFC 7519, section 4.1.2). Without it, any other claim may be the one that names the user.
+    names = {"sub"} if claims.get("sub") else claims.keys() - _PER_TOKEN_CLAIMS
+    return f"token {json.dumps({name: claims[name] for name in names}, sort_keys=True)}"
 
 
 def _get_claim(claims: Mapping[str, Any], name: str) -> Any:

@@ -15,7 +15,7 @@ from hashlib import blake2b, sha256
 from hmac import compare_digest
 from html import escape
 from pathlib import Path
-from typing import Any
+from typing import Any, NamedTuple
 
 from meshq.core.errors import Code, Problem, ProblemError
 from meshq.core.http import (
@@ -33,7 +33,8 @@ from meshq.core.streams import BodyStream
 from meshq.gateway.access import AccessGuard
 from meshq.gateway.config.routes import Cors
 from meshq.gateway.cors import CorsPolicy, strip_cors_headers
-from meshq.gateway.external_auth import Approval
+from meshq.gateway.external_auth import Approval, get_external_identity
+from meshq.gateway.forwarded_headers import ForwardingInfo
 from meshq.gateway.rules import CompiledConfig, CompiledRule, HeaderChange
 from meshq.gateway.sanitize import redact_error, redact_status, redact_status_events, strip_internal_headers
 from meshq.interfaces import HttpExchange, StoreUnavailableError
@@ -46,6 +47,7 @@ UNKNOWN_REQUEST_MESSAGE = "the request is unknown or its result has expired"
 MAX_EVENT_STREAMS_PER_CLIENT = 50
 """Keeps one client address from taking all the status streams that the gateway's sidecar allows."""
 
+_NO_IDENTITY = "0"
 _IP_RESTRICTED_SUFFIX = "n"
 """Ends the token of a request to a rule with `access.networks`. A backend ID is hexadecimal, so it never ends this way."""
 
@@ -83,6 +85,18 @@ _PROGRESS_PAGE_HEADERS = [
 ]
 
 
+class Principal(NamedTuple):
+    """The identities that the gateway authenticated for a request. Each is empty if it does not apply."""
+
+    client: str
+    """The result of `AccessGuard.get_principal`."""
+    external: str
+    """The result of `get_external_identity`."""
+
+
+ANONYMOUS = Principal("", "")
+
+
 class AsyncResults:
     """Issues status URLs for `mode: async` requests and serves their results.
 
@@ -105,7 +119,7 @@ class AsyncResults:
         self,
         mesh_response: HttpResponse,
         status_path: bytes,
-        principal: str,
+        principal: Principal,
         backend_id: str,
         request_headers: Headers,
         *,
@@ -116,14 +130,13 @@ class AsyncResults:
         Args:
             mesh_response: The mesh's response to the durable call, which carries the message ID.
             status_path: Path prefix of status URLs.
-            principal: The only client that may fetch the result, from `AccessGuard.get_principal`. If empty, the URL
-                alone grants access.
+            principal: The only client that may fetch the result. If anonymous, the URL alone grants access.
             backend_id: The `Backend.id`, with which the status URL finds its rule's rate limit and response policy.
             request_headers: The client's request headers. Browsers get a progress page, other clients get JSON.
             restricts_addresses: Whether the rule has `access.networks`. The URL then fails once the rule is gone.
         """
         message_id = (get_header(mesh_response.headers, b"meshq-message-id") or b"").decode()
-        token = f"{message_id}.{self._sign(principal, PRINCIPAL_HASH_BYTES)}" if principal else message_id
+        token = ".".join([message_id, *map(self._hash_identity, principal)]) if any(principal) else message_id
         token += f"-{backend_id}{_IP_RESTRICTED_SUFFIX if restricts_addresses else ''}"
         url = f"{status_path.decode()}{token}{self._sign(token)}"
         headers = [
@@ -136,6 +149,9 @@ class AsyncResults:
             return _render_progress_page(url, headers, _IMMEDIATE_REFRESH_HTML, {"state": "queued"})
         body = {"id": message_id, "status": "accepted", "url": url}
         return HttpResponse(202, [(b"Content-Type", b"application/json"), *headers], json.dumps(body).encode() + b"\n")
+
+    def _hash_identity(self, identity: str) -> str:
+        return self._sign(identity, PRINCIPAL_HASH_BYTES) if identity else _NO_IDENTITY
 
     def _sign(self, text: str, size: int = SIGNATURE_BYTES) -> str:
         """Return a keyed hash of `text`, in hex.
@@ -150,7 +166,7 @@ class AsyncResults:
         exchange: HttpExchange,
         config: CompiledConfig,
         path: bytes,
-        address: str,
+        forwarding: ForwardingInfo,
         is_rule_on_host: Callable[[CompiledRule], bool],
         authorize: Callable[[AccessGuard, Callable[[Approval | HttpResponse], None]], None],
         reserve: Callable[[], object],
@@ -161,7 +177,7 @@ class AsyncResults:
             exchange: The request to respond to.
             config: The current configuration.
             path: The normalised request path, which starts with `config.status_path`.
-            address: The client's IP address.
+            forwarding: The client's address, and its headers with the forwarding headers set.
             is_rule_on_host: Returns whether a rule is attached to the request's port and host.
             authorize: Queries a guard's authorization server about this request, and passes the decision to a callback.
             reserve: Returns the request's capacity reservation, which is kept until the response is sent. It raises
@@ -170,7 +186,7 @@ class AsyncResults:
         request, path_suffix = exchange.request, path[len(config.status_path) :]
         token, signature = path_suffix[: -2 * SIGNATURE_BYTES].decode("latin-1"), path_suffix[-2 * SIGNATURE_BYTES :]
         call_ref, _, backend_id = token.partition("-")
-        message_id, _, principal_hash = call_ref.partition(".")
+        message_id, principal_hash, external_hash, *_ = *call_ref.split("."), _NO_IDENTITY, _NO_IDENTITY
         rule, backend = config.async_backends.get(backend_id.removesuffix(_IP_RESTRICTED_SUFFIX), (None, None))
         # A route must not set headers, such as cookies, on a host that belongs to others.
         header_changes = (
@@ -179,6 +195,7 @@ class AsyncResults:
             else ()
         )
         respond = partial(_respond, exchange, header_changes, None if rule is None else rule.cors)
+        address = forwarding.client_address
         client_id = get_client_id(address)
         try:
             reservation = reserve()
@@ -186,14 +203,18 @@ class AsyncResults:
             respond(error.problem.as_response())
             return
 
-        def finish(decision: Approval | HttpResponse) -> None:
+        def finish(decision: Approval | HttpResponse | None = None) -> None:
             if isinstance(decision, HttpResponse):
                 respond(decision)
+                return
+            identity = get_external_identity(forwarding.headers, decision)
+            if external_hash != _NO_IDENTITY and not compare_digest(external_hash, self._hash_identity(identity)):
+                respond(not_found_response(UNKNOWN_REQUEST_MESSAGE))
                 return
             self._tasks.start(
                 self._respond_with_result(
                     request,
-                    partial(respond, cookies=decision.cookies),
+                    partial(respond, cookies=decision.cookies if decision else []),
                     message_id,
                     path.decode("latin-1"),
                     client_id,
@@ -213,14 +234,14 @@ class AsyncResults:
         elif rule is None and backend_id.endswith(_IP_RESTRICTED_SUFFIX):
             detail = "this URL is restricted by the access.networks of a rule that has changed or is invalid"
             respond(Problem(Code.DENIED, detail).as_response())
-        elif not principal_hash:
-            finish(Approval([], []))
+        elif principal_hash == _NO_IDENTITY:
+            finish()
         elif isinstance(
             guard := self._authenticate(principal_hash, request.headers, config, rule, client_id), HttpResponse
         ):
             respond(guard)
         elif guard.authorizer is None:
-            finish(Approval([], []))
+            finish()
         else:
             authorize(guard, finish)
 
@@ -236,7 +257,7 @@ class AsyncResults:
         for guard in config.auth_guards:
             principal = guard.get_principal(headers)
             if not isinstance(principal, HttpResponse):
-                if compare_digest(principal_hash, self._sign(principal, PRINCIPAL_HASH_BYTES)):
+                if compare_digest(principal_hash, self._hash_identity(principal)):
                     return guard
             elif own_guard is None or own_guard.auth_realm == guard.auth_realm:
                 rejection = principal

@@ -6,8 +6,11 @@ Traefik and ingress-nginx send, because authorization servers are written for th
 
 import json
 import logging
+import re
+from collections.abc import Container
 from typing import NamedTuple
 
+from meshq.core.delivery.idempotency import get_jwt_subject
 from meshq.core.errors import Code, Problem
 from meshq.core.http import Headers, HttpResponse, get_error_code, get_header
 from meshq.core.protocol.call import Call
@@ -23,6 +26,7 @@ _ALWAYS_SENT_HEADERS = frozenset(
     | {b"x-forwarded-for", b"x-forwarded-port", b"x-forwarded-proto"}
 )
 """User-Agent is not among them, because oauth2-proxy can be configured to return 200 to that of a health check."""
+_JWT = re.compile(rb"(?i:bearer +)?([\w-]+\.[\w-]+\.[\w-]+)")
 UNAVAILABLE_PROBLEM = Problem(Code.UNAVAILABLE, "the authorization server is unavailable: retry later")
 
 
@@ -33,6 +37,29 @@ class Approval(NamedTuple):
     """The headers to forward to the backend."""
     cookies: Headers
     """The server's `Set-Cookie` headers for the client, with which it refreshes a session."""
+    credentials: Headers
+    """The client's headers by which the server may have recognised the user."""
+    identity_headers: Headers
+    """The server's `allowedResponseHeaders` that have a value."""
+
+
+def get_external_identity(headers: Headers, approval: Approval | None) -> str:
+    """Return who the client is according to its certificate and the authorization server, or "" without either.
+
+    If the server does not name the user, only the credentials distinguish one user from another.
+    """
+    evidence = select_headers(headers, {b"client-cert"})
+    if approval is not None:
+        for name, value in approval.identity_headers or approval.credentials:
+            token = _JWT.fullmatch(value)  # a refreshed token is the same user
+            evidence.append((name, (get_jwt_subject(token[1]) if token else None) or value))
+    return repr(evidence) if evidence else ""
+
+
+def select_headers(headers: Headers, names: Container[bytes]) -> Headers:
+    """Return the non-empty headers that are among `names`, ordered by their lower-case names."""
+    selected = [(name.lower(), value) for name, value in headers if value and name.lower() in names]
+    return sorted(selected, key=lambda pair: pair[0])
 
 
 class ExternalAuthorizer:
@@ -43,6 +70,7 @@ class ExternalAuthorizer:
         self._config = config
         self._is_failing = False
         self._sent_headers = _ALWAYS_SENT_HEADERS.union(name.lower().encode() for name in config.http.allowed_headers)
+        self._credential_headers = (self._sent_headers - _ALWAYS_SENT_HEADERS) | {b"authorization", b"cookie"}
         self._copied_headers = frozenset(name.lower().encode() for name in config.http.allowed_response_headers)
 
     def build_call(self, method: bytes, target: bytes, headers: Headers, proto: bytes) -> Call:
@@ -83,4 +111,9 @@ class ExternalAuthorizer:
             return response._replace(headers=strip_internal_headers(response.headers))
         headers = [pair for pair in request_headers if pair[0].lower() not in self._copied_headers]
         headers += [pair for pair in response.headers if pair[0].lower() in self._copied_headers]
-        return Approval(headers, [pair for pair in response.headers if pair[0].lower() == b"set-cookie"])
+        return Approval(
+            headers,
+            [pair for pair in response.headers if pair[0].lower() == b"set-cookie"],
+            select_headers(request_headers, self._credential_headers),
+            select_headers(response.headers, self._copied_headers),
+        )

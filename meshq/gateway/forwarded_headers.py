@@ -13,6 +13,7 @@ from functools import lru_cache
 from ipaddress import IPv4Network, IPv6Network
 from typing import NamedTuple
 
+from meshq.core.delivery.idempotency import PRINCIPAL_HEADER
 from meshq.core.http import Headers
 from meshq.core.ip import parse_ip_address
 
@@ -154,7 +155,7 @@ def _find_client_address(hops: list[bytes], is_trusted_proxy: Callable[[str], bo
 def _classify_header(name: bytes) -> bytes | None:
     """Return the lower-case name for a forwarding header, b"" for a header to drop, and None otherwise."""
     lower_name = name.lower()
-    if lower_name.translate(None, _SAFE_HEADER_NAME_CHARS) or lower_name == b"x-real-ip":
+    if lower_name.translate(None, _SAFE_HEADER_NAME_CHARS) or lower_name in (b"x-real-ip", PRINCIPAL_HEADER):
         return b""
     is_forwarding = (
         lower_name.startswith(b"x-forwarded-") or lower_name == b"forwarded" or lower_name in _CLIENT_CERT_HEADERS

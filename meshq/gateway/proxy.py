@@ -13,6 +13,7 @@ from functools import lru_cache, partial
 from math import ceil
 from typing import TYPE_CHECKING, NamedTuple
 
+from meshq.core.delivery.idempotency import build_principal_header
 from meshq.core.errors import Code, Problem, ProblemError, problem_error
 from meshq.core.http import (
     Headers,
@@ -33,10 +34,16 @@ from meshq.core.selectors import Address
 from meshq.core.streams import HIGH_WATER_BYTES, BodyStream
 from meshq.core.traffic.memory_budget import MemoryBudget
 from meshq.gateway.access import AccessGuard
-from meshq.gateway.async_results import AsyncResults
+from meshq.gateway.async_results import ANONYMOUS, AsyncResults, Principal
 from meshq.gateway.backend_client import BackendClient
 from meshq.gateway.config.fields import ServicePort
-from meshq.gateway.external_auth import UNAVAILABLE_PROBLEM, Approval, ExternalAuthorizer
+from meshq.gateway.external_auth import (
+    UNAVAILABLE_PROBLEM,
+    Approval,
+    ExternalAuthorizer,
+    get_external_identity,
+    select_headers,
+)
 from meshq.gateway.forwarded_headers import ForwardingInfo, Peer, set_forwarded_headers
 from meshq.gateway.matching import MatchedRule, RequestAttributes, fold_path, normalize_path, normalize_path_leniently
 from meshq.gateway.rules import (
@@ -157,7 +164,7 @@ class GatewayProxy:
                 exchange,
                 config,
                 normalized_path,
-                forwarding.client_address,
+                forwarding,
                 partial(config.route_table.has_rule, port, hostname),
                 partial(self._authorize_status_request, exchange, forwarding),
                 partial(self._reserve, _measure_headers(request.headers), client_id, ""),
@@ -290,12 +297,12 @@ class GatewayProxy:
             return
         reservation.release_request()  # `_forward` makes its own reservation
         try:
-            self._forward(routed, split_headers(decision.request_headers), decision.cookies)
+            self._forward(routed, split_headers(decision.request_headers), decision)
         except ProblemError as error:
             response = error.problem.as_response()
             self._reject(routed.exchange, routed.rule, response._replace(headers=response.headers + decision.cookies))
 
-    def _forward(self, routed: _RoutedRequest, parsed_headers: SplitHeaders, cookies: Headers | None = None) -> None:
+    def _forward(self, routed: _RoutedRequest, parsed_headers: SplitHeaders, approval: Approval | None = None) -> None:
         exchange, rule, path, prefix, query, client_id, size = routed
         request, backend = exchange.request, rule.choose_backend(random.random)
         destination = None if backend is None else self._backend_client.resolve(backend.address)
@@ -304,16 +311,8 @@ class GatewayProxy:
             self._reject(exchange, rule, problem_response(500, "No service", detail, "internal"))
             return
         address = Address(str(destination)) if isinstance(destination, ServicePort) else destination
-        principal = (
-            rule.access_guard.get_principal(request.headers)
-            if rule.is_durable and rule.access_guard is not None
-            else ""
-        )
-        if isinstance(principal, HttpResponse):  # the token expired after the request was admitted
-            self._reject(exchange, rule, principal)
-            return
         reservation = self._reserve(size, client_id, address.service)
-        upstream_path, stripped_prefix = path, b""
+        admitted_headers, upstream_path, stripped_prefix = parsed_headers.headers, path, b""
         if rule.rewrite is not None:
             upstream_path = rewrite_path(rule.rewrite.path, path, prefix)
             stripped_prefix = get_forwarded_prefix(rule.rewrite.path, prefix)
@@ -321,6 +320,17 @@ class GatewayProxy:
         headers = backend.request_header_change.apply(rule.request_header_change.apply(parsed_headers.headers))
         if headers is not parsed_headers.headers:
             parsed_headers = split_headers(headers)
+        principal, has_key = ANONYMOUS, b"idempotency-key" in parsed_headers.inspected_headers
+        if has_key or rule.is_durable:
+            client = "" if rule.access_guard is None else rule.access_guard.get_principal(request.headers)
+            if isinstance(client, HttpResponse):  # the token expired after the request was admitted
+                self._reject(exchange, rule, client)
+                return
+            principal = Principal(client, get_external_identity(admitted_headers, approval))
+        if has_key and principal != ANONYMOUS:
+            # The sidecar cannot derive this: it does not know which headers count, and a filter may have removed them.
+            credentials = approval.credentials if approval else select_headers(admitted_headers, {b"authorization"})
+            parsed_headers.headers.append(build_principal_header("\n".join(principal), credentials))
         call = parse_call(
             request,
             address,
@@ -341,6 +351,7 @@ class GatewayProxy:
             if random.random() < mirror.ratio:
                 self._backend_client.mirror(mirror.backend_ref.name, call)
         retained_headers = request.headers if rule.is_durable or rule.cors is not None else []
+        cookies = None if approval is None else approval.cookies
         pending_request = _PendingRequest(
             self, exchange, rule, backend, reservation, principal, retained_headers, request.stream, cookies
         )
@@ -407,7 +418,7 @@ class _PendingRequest:
     rule: CompiledRule
     backend: Backend
     reservation: _RequestReservation
-    principal: str
+    principal: Principal
     """The principal that may fetch the result of a `mode: async` request."""
     headers: Headers
     """The request headers, retained only if the response depends on them (CORS, `mode: async`)."""

@@ -20,6 +20,7 @@ mesh needs memory for:
 
 import json
 from base64 import b64decode, urlsafe_b64decode
+from contextlib import suppress
 from hashlib import blake2b
 from typing import NamedTuple
 
@@ -117,6 +118,8 @@ _CREDENTIAL_HEADERS = frozenset(
 `x-forwarded-user` is included because the gateway replaces an authenticated client's API key with the client's name.
 Each name is also listed with the `amqp-header-` prefix, which it has if it came from a native AMQP message.
 """
+PRINCIPAL_HEADER = b"x-forwarded-principal"
+"""Set by the gateway to `<hash of the identity that it authenticated>.<hash of the credentials that proved it>`."""
 _DIGEST_HEX_DIGITS = 32
 """The length of a hash in hex digits (128 bits).
 
@@ -190,31 +193,48 @@ def derive_retry_key(key: IdempotencyKey, credentials_digest: str) -> Idempotenc
     return key._replace(scope=_digest(key.scope.encode(), credentials_digest.encode()))
 
 
+def build_principal_header(identity: str, credentials: Headers) -> tuple[bytes, bytes]:
+    """Return the `PRINCIPAL_HEADER` for a client that the gateway has authenticated."""
+    credentials_digest = _digest(*(part for pair in credentials for part in pair))
+    return PRINCIPAL_HEADER, f"{_digest(identity.encode())}.{credentials_digest}".encode()
+
+
 def hash_credentials(headers: Headers) -> str:
-    """Return a hash of the request's credential headers, as 32 hex digits."""
+    """Return a hash of the request's credentials, including those that the gateway checked, as 32 hex digits."""
+    return _digest(get_header(headers, PRINCIPAL_HEADER) or b"", *_list_credentials(headers))
+
+
+def _list_credentials(headers: Headers) -> list[bytes]:
     lowercase_headers = [(name.lower(), value) for name, value in headers]
-    return _digest(*(part for pair in lowercase_headers if pair[0] in _CREDENTIAL_HEADERS for part in pair))
+    return [part for pair in lowercase_headers if pair[0] in _CREDENTIAL_HEADERS for part in pair]
 
 
 def get_principal(headers: Headers) -> bytes:
-    """Return the unverified user identity that a request claims. A refreshed token yields the same principal.
+    """Return a hash of the user on whose behalf a request is made. A refreshed token yields the same principal.
 
-    This is the issuer and subject of a JWT, the Basic user name, or else a hash of all credentials.
+    It covers the identity that the gateway authenticated, if any, and the one that the request claims: the issuer and
+    subject of a JWT, the Basic user name, or else all credentials.
     """
     authorization = get_header(headers, b"authorization") or get_header(headers, b"amqp-header-authorization")
     scheme, _, token = (authorization or b"").partition(b" ")
+    user = None
+    if scheme.lower() == b"bearer":
+        user = get_jwt_subject(token)
+    elif scheme.lower() == b"basic":
+        with suppress(ValueError):
+            name, colon, _ = b64decode(token).partition(b":")
+            user = name if colon else None
+    gateway_identity = (get_header(headers, PRINCIPAL_HEADER) or b"").partition(b".")[0]
+    return _digest(gateway_identity, *(_list_credentials(headers) if user is None else [user])).encode()
+
+
+def get_jwt_subject(token: bytes) -> bytes | None:
+    """Return the unverified issuer and subject of a JWT, or None if `token` is not a JWT with a subject."""
     try:
-        match scheme.lower():
-            case b"bearer":
-                claims = json.loads(urlsafe_b64decode(token.split(b".")[1] + b"=="))
-                return json.dumps([claims.get("iss"), claims["sub"]]).encode()
-            case b"basic":
-                name, colon, _ = b64decode(token).partition(b":")
-                if colon:
-                    return name
+        claims = json.loads(urlsafe_b64decode(token.split(b".")[1] + b"=="))
+        return json.dumps([claims.get("iss"), claims["sub"]]).encode()
     except (ValueError, LookupError, AttributeError, RecursionError):
-        pass  # not a JWT or valid Basic credentials
-    return hash_credentials(headers).encode()
+        return None
 
 
 def _digest(*parts: bytes) -> str:

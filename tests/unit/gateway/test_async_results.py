@@ -13,7 +13,8 @@ from meshq.core.errors import Code
 from meshq.core.http import HttpResponse
 from meshq.core.jobs import JobQuery
 from meshq.core.protocol.message import ErrorReply
-from meshq.gateway.async_results import AsyncResults, ResultFetcher
+from meshq.gateway.async_results import ANONYMOUS, AsyncResults, ResultFetcher
+from meshq.gateway.forwarded_headers import ForwardingInfo
 from meshq.gateway.matching import RouteTable
 from meshq.gateway.rules import CompiledConfig
 from meshq.interfaces import HttpExchange
@@ -72,7 +73,7 @@ async def fetch_status_url(outcome: ResultFetcher) -> HttpResponse:
     """Return the response that a client gets at the status URL, given this outcome."""
     async_results = AsyncResults(outcome, b"secret")
     receipt = async_results.build_accepted_response(
-        HttpResponse(202, [(b"Meshq-Message-Id", b"m1")]), b"/jobs/", "", "", []
+        HttpResponse(202, [(b"Meshq-Message-Id", b"m1")]), b"/jobs/", ANONYMOUS, "", []
     )
     url = header_text(receipt, "Location") or ""
     exchange = FakeHttpExchange("GET", url)
@@ -80,7 +81,7 @@ async def fetch_status_url(outcome: ResultFetcher) -> HttpResponse:
         cast(HttpExchange, exchange),
         CompiledConfig(RouteTable({}), lambda address: False, b"/jobs/", {}),
         url.encode(),
-        "",
+        ForwardingInfo([], "", b"http"),
         lambda _: True,
         lambda *_: None,
         object,
