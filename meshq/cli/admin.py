@@ -44,19 +44,18 @@ class ServerAdmin:
                 settings = load_server_settings(os.environ, [])
             self._broker_url = amqp_url.parse_amqp_url(settings.broker_url)
             clock, management_url = SystemClock(), os.environ.get("MESHQ_MANAGEMENT_URL", "")
-            self.broker = BrokerAdmin(settings.broker_url, management_url, clock)
+            files = tls_files(os.environ)
+            self.broker = BrokerAdmin(settings.broker_url, management_url, clock, files)
             self._stats_sources: dict[str, ListQueues] = {}
             if urls := os.environ.get("MESHQ_PROMETHEUS_URLS"):
                 self._stats_sources["the Prometheus endpoints"] = PrometheusQueueStats(
-                    settings.broker_url, urls, clock
+                    settings.broker_url, urls, clock, files
                 ).queues
             self._stats_sources["the management API"] = ManagementQueueStats(
-                settings.broker_url, management_url, clock
+                settings.broker_url, management_url, clock, files
             ).queues
             self._mesh_name = settings.mesh
-            self._redis_tls = (
-                ReloadingTlsContext(tls_files(os.environ)) if settings.registry_url.startswith("rediss") else None
-            )
+            self._redis_tls = ReloadingTlsContext(files) if settings.registry_url.startswith("rediss") else None
             self.redis = RedisUserAdmin(settings.registry_url, self._redis_tls)
             self._redis_url = redis_url.parse_redis_url(settings.registry_url)
         except (ValueError, OSError) as error:

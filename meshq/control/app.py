@@ -12,6 +12,7 @@ from meshq.adapters import factory
 from meshq.adapters.clock import SystemClock
 from meshq.adapters.http.probe import send_request
 from meshq.adapters.metrics import PrometheusMetrics
+from meshq.adapters.tls import SYSTEM_TLS_FILES, ClientTlsFiles
 from meshq.control import DOMAIN, SERVICE
 from meshq.control.authorization import ApiAccessRules
 from meshq.control.mesh import ControlledMesh, ListQueues
@@ -62,7 +63,7 @@ def build_mesh_from_urls(
             broker = factory.create_broker(broker_url, "meshq control", SERVICE, clock, tls_config)
     if broker is not None:
         with collect_errors(errors, "MESHQ_MANAGEMENT_URL"):
-            list_queues = build_queue_lister(broker_url, environment.get("MESHQ_MANAGEMENT_URL", ""), clock)
+            list_queues = build_queue_lister(broker_url, environment.get("MESHQ_MANAGEMENT_URL", ""), clock, tls_config)
     if registry_url:
         with collect_errors(errors, "MESHQ_REGISTRY_URL"):
             registry = factory.create_registry(registry_url, mesh_name, clock, tls_config)
@@ -119,10 +120,12 @@ async def send_admin_request(
     return await send_request(port, request, timeout, host=host)
 
 
-def build_queue_lister(broker_url: str, management_url: str, clock: Clock) -> ListQueues:
+def build_queue_lister(
+    broker_url: str, management_url: str, clock: Clock, tls: ClientTlsFiles = SYSTEM_TLS_FILES
+) -> ListQueues:
     from meshq.adapters.amqp.management import ManagementQueueStats
 
-    return ManagementQueueStats(broker_url, management_url, clock).queues
+    return ManagementQueueStats(broker_url, management_url, clock, tls).queues
 
 
 class ControlServer:

@@ -116,7 +116,7 @@ def connect(plan: Plan, state_dir: Path, clock: Clock, stack: AsyncExitStack) ->
         list_queues, stats_interval = _make_queue_lister(embedded_hub), EMBEDDED_STATS_INTERVAL_SECONDS
     else:
         list_queues, stats_interval = (
-            build_queue_lister(plan.broker, os.environ.get("MESHQ_MANAGEMENT_URL", ""), clock),
+            build_queue_lister(plan.broker, os.environ.get("MESHQ_MANAGEMENT_URL", ""), clock, default_tls_files),
             SAMPLE_INTERVAL_SECONDS,
         )
     blob_store = factory.create_blob_store(plan.blob_url, plan.mesh)

@@ -23,7 +23,7 @@ from meshq.adapters.clock import SystemClock
 from meshq.adapters.http.asgi import AsgiServer
 from meshq.adapters.keda_grpc import KedaServer
 from meshq.adapters.metrics import CONTENT_TYPE, SignalMetrics
-from meshq.adapters.tls import ServerTlsFiles, load_server_files
+from meshq.adapters.tls import ClientTlsFiles, ServerTlsFiles, load_server_files
 from meshq.core.names import make_instance_id, parse_topic
 from meshq.core.registry.instances import Instance, Snapshot
 from meshq.core.scaling.deployment import KubernetesApiError, ScaleTarget
@@ -162,7 +162,7 @@ class SignalsServer:
             self._registry = factory.create_registry(server.registry_url, server.mesh, clock, tls)
             self._store = factory.create_store(server.registry_url, server.mesh, clock, tls)
         with collect_errors(errors, "MESHQ_BROKER_URL"):
-            list_queues, get_stats_error = _create_stats_source(settings, clock)
+            list_queues, get_stats_error = _create_stats_source(settings, clock, tls)
         if settings.tls is not None:
             with collect_errors(errors, "MESHQ_SIGNALS_CERT"):
                 self._tls_credentials = load_server_files(settings.tls)
@@ -273,7 +273,9 @@ def get_topic_instances(snapshot: Snapshot, topic: str) -> Sequence[Instance]:
     return service.instances if topic == service.name else service.get_instances(parse_topic(topic)[1])
 
 
-def _create_stats_source(settings: SignalsSettings, clock: Clock) -> tuple[ListQueues, Callable[[], str]]:
+def _create_stats_source(
+    settings: SignalsSettings, clock: Clock, tls: ClientTlsFiles
+) -> tuple[ListQueues, Callable[[], str]]:
     """Return two functions: one lists the broker's queues, and the other returns why statistics are incomplete.
 
     Raises:
@@ -281,9 +283,9 @@ def _create_stats_source(settings: SignalsSettings, clock: Clock) -> tuple[ListQ
     """
     broker_url = settings.server.broker_url
     if settings.prometheus_urls:
-        prometheus_stats = PrometheusQueueStats(broker_url, settings.prometheus_urls, clock)
+        prometheus_stats = PrometheusQueueStats(broker_url, settings.prometheus_urls, clock, tls)
         return prometheus_stats.queues, lambda: prometheus_stats.error
-    return ManagementQueueStats(broker_url, settings.management_url, clock).queues, lambda: ""
+    return ManagementQueueStats(broker_url, settings.management_url, clock, tls).queues, lambda: ""
 
 
 @contextmanager

@@ -219,8 +219,8 @@ class Settings:
     last 7 days, up to 1 GiB.
     """
     tls_ca: Path | None = None
-    """The CA certificates for `amqps` and `rediss`. The default is the system's trust store. All three TLS files are
-    reloaded when they change.
+    """The CA certificates for `amqps`, `rediss` and the broker's HTTPS endpoints. The default is the system's trust
+    store. All three TLS files are reloaded when they change.
     """
     tls_cert: Path | None = None
     """The client certificate for the broker and the registry."""

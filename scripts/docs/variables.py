@@ -43,8 +43,8 @@ NON_SIDECAR_VARIABLES = {
     "MESHQ_MANAGEMENT_URL": Variable(
         "URL",
         "",
-        "The RabbitMQ management API, from which meshq reads the queues and their depths. The default is port "
-        "15672 of the broker's first host.",
+        "The RabbitMQ management API, from which meshq reads the queues and their depths. The default is the "
+        "broker's first host: HTTPS on port 15671 with `amqps://`, and otherwise HTTP on port 15672.",
     ),
     "MESHQ_PROMETHEUS_URLS": Variable(
         "list",

@@ -102,7 +102,7 @@ ALLOWED_IMPORTS = {
     "meshq.dns": BASE_LAYER,
     "meshq.link": BASE_LAYER,
     "meshq.messaging": BASE_LAYER,
-    "meshq.adapters.amqp": (*BASE_LAYER, "meshq.adapters.tcp"),
+    "meshq.adapters.amqp": (*BASE_LAYER, "meshq.adapters.tcp", "meshq.adapters.tls"),
     "meshq.adapters.redis": (*BASE_LAYER, "meshq.adapters.tcp"),
     "meshq.adapters.factory": (*BASE_LAYER, "meshq.adapters", "meshq.extras"),
     "meshq.adapters.embedded": (*BASE_LAYER, "meshq.adapters.lock", "meshq.adapters.sqlite"),

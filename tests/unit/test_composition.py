@@ -123,7 +123,7 @@ async def test_control_api_uses_configured_broker_registry_tokens_and_host_names
 
     adapters.broker.assert_called_once_with(BROKER, name=ANY, clock=harness.clock, tls=adapters.files, password=None)
     adapters.registry.assert_called_once_with(REGISTRY, "shop", tls=adapters.files, password=None)
-    adapters.management.assert_called_once_with(BROKER, MANAGEMENT, harness.clock)
+    adapters.management.assert_called_once_with(BROKER, MANAGEMENT, harness.clock, adapters.files)
     adapters.logs.assert_called_once_with(settings.server.log_level, settings.server.log_format)
     assert {queue.name for queue in shared_topology().queues} <= set(harness.hub.queue_names)
     assert harness.network.listening == {("0.0.0.0", 3590)}
@@ -174,7 +174,7 @@ async def test_signals_server_uses_configured_broker_registry_certificates_and_p
     for adapter in (adapters.registry, adapters.store):
         adapter.assert_called_once_with(REGISTRY, "shop", tls=adapters.files, password=None)
     source = adapters.prometheus if prometheus else adapters.management
-    source.assert_called_once_with(BROKER, prometheus or MANAGEMENT, harness.clock)
+    source.assert_called_once_with(BROKER, prometheus or MANAGEMENT, harness.clock, adapters.files)
     adapters.server_files.assert_called_once_with(ServerTlsFiles(Path("cert"), Path("key"), Path("ca")))
     keda, http, tls = adapters.keda.return_value, adapters.http.return_value, adapters.server_files.return_value
     assert keda.mock_calls == [call.start("10.0.0.5", 9090, tls), call.close()]

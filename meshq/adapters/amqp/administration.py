@@ -10,6 +10,7 @@ from typing import Any
 from urllib.parse import quote
 
 from meshq.adapters.amqp.http_endpoint import create_management_endpoint
+from meshq.adapters.tls import SYSTEM_TLS_FILES, ClientTlsFiles
 from meshq.core.acl.definitions import (
     IDENTITY_KEYS,
     DefinitionChange,
@@ -35,14 +36,17 @@ class BrokerAdmin:
         management_url: The URL of the management API; "" derives it from `broker_url`. The user in these URLs must be
             an administrator.
         clock: The clock for timeouts.
+        tls_files: The certificate files for an https URL.
 
     Raises:
         ValueError: A URL is invalid.
     """
 
-    def __init__(self, broker_url: str, management_url: str, clock: Clock) -> None:
+    def __init__(
+        self, broker_url: str, management_url: str, clock: Clock, tls_files: ClientTlsFiles = SYSTEM_TLS_FILES
+    ) -> None:
         self._clock = clock
-        self._endpoint = create_management_endpoint(broker_url, management_url, clock)
+        self._endpoint = create_management_endpoint(broker_url, management_url, clock, tls_files)
 
     def get_json(self, path: str, timeout: float | None = None) -> Any:
         """Fetch `/api/<path>` and return the decoded JSON. `timeout` is in seconds."""

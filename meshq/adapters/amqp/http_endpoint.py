@@ -3,6 +3,7 @@
 import asyncio
 import base64
 import http.client
+import ssl
 import time
 from collections.abc import Callable
 from contextlib import closing
@@ -12,10 +13,11 @@ from urllib.parse import SplitResult, unquote, urlsplit
 
 from meshq.adapters import tcp
 from meshq.adapters.amqp import url as amqp_url
+from meshq.adapters.tls import SYSTEM_TLS_FILES, ClientTlsFiles, ReloadingTlsContext
 from meshq.core.names import format_host_port
 from meshq.interfaces import Clock
 
-MANAGEMENT_PORT = 15672
+MANAGEMENT_PORT, MANAGEMENT_TLS_PORT = 15672, 15671
 REQUEST_TIMEOUT_SECONDS = 5.0
 """Default HTTP timeout. It is sufficient even for a node with an active alarm or thousands of queues."""
 MAX_RESPONSE_BYTES = 64 * 2**20
@@ -50,21 +52,29 @@ class BrokerHttpEndpoint:
         setting_name: The name of the setting that provides the URL, for error messages.
         clock: The clock for timeouts.
         credentials: The user name and password to use if the URL has none.
+        tls_files: The certificate files for an https URL.
 
     Raises:
-        ValueError: The URL is invalid.
+        ValueError: The URL or a certificate file is invalid.
     """
 
     def __init__(
-        self, url: str, description: str, setting_name: str, clock: Clock, credentials: tuple[str, str] | None = None
+        self,
+        url: str,
+        description: str,
+        setting_name: str,
+        clock: Clock,
+        credentials: tuple[str, str] | None = None,
+        tls_files: ClientTlsFiles = SYSTEM_TLS_FILES,
     ) -> None:
         url_parts = urlsplit(url)
         if url_parts.scheme not in ("http", "https") or not url_parts.hostname:
             raise ValueError(f"the URL of {description} must begin with http:// or https://")
-        self._connection_class = (
-            http.client.HTTPSConnection if url_parts.scheme == "https" else http.client.HTTPConnection
-        )
-        self._host, self._port = url_parts.hostname, url_parts.port or self._connection_class.default_port
+        try:
+            self._tls = ReloadingTlsContext(tls_files) if url_parts.scheme == "https" else None
+        except OSError as error:
+            raise ValueError(f"cannot load MESHQ_TLS_CA, MESHQ_TLS_CERT or MESHQ_TLS_KEY: {error}") from error
+        self._host, self._port = url_parts.hostname, url_parts.port or (443 if self._tls else 80)
         self._path = url_parts.path.rstrip("/")
         self._headers = {"User-Agent": "meshq", "Connection": "close", **_build_auth_header(url_parts, credentials)}
         self._description = description
@@ -106,13 +116,23 @@ class BrokerHttpEndpoint:
         """Send one request and return (status, body). The body of an error response to GET is not read."""
         headers = self._headers if body is None else {**self._headers, "Content-Type": "application/json"}
         try:
-            with closing(self._connection_class(self._host, self._port, timeout=timeout)) as connection:
+            connection = (
+                http.client.HTTPSConnection(self._host, self._port, timeout=timeout, context=self._tls())
+                if self._tls
+                else http.client.HTTPConnection(self._host, self._port, timeout=timeout)
+            )
+            with closing(connection):
                 connection._create_connection = tcp.connect_blocking  # type: ignore[attr-defined]
                 connection.request(method, self._path + target, body, headers)
                 with connection.getresponse() as response:
                     if response.status in SUCCESS_STATUSES:
                         return response.status, self._read_body(response, self._clock.monotonic() + timeout)
                     return response.status, b"" if method == "GET" else response.read(MAX_ERROR_BODY_BYTES)
+        except ssl.SSLCertVerificationError as error:
+            raise OSError(
+                f"{self._description} at {self._address} has a certificate that meshq does not trust: "
+                f"{error.verify_message}; set MESHQ_TLS_CA or {self._setting_name}"
+            ) from error
         except http.client.HTTPException as error:
             raise self.no_response_error("the response is truncated or is not HTTP") from error
         except OSError as error:
@@ -141,25 +161,30 @@ class BrokerHttpEndpoint:
         return b"".join(chunks)
 
 
-def create_management_endpoint(broker_url: str, management_url: str, clock: Clock) -> BrokerHttpEndpoint:
+def create_management_endpoint(
+    broker_url: str, management_url: str, clock: Clock, tls_files: ClientTlsFiles
+) -> BrokerHttpEndpoint:
     """Create a client for the management API.
 
     Args:
         broker_url: The AMQP URL. Its credentials are used if `management_url` has none.
-        management_url: The URL of the API; "" selects port 15672 on the broker's first host.
+        management_url: The URL of the API; "" selects the broker's first host, with HTTPS if the broker uses TLS.
         clock: The clock for timeouts.
+        tls_files: The certificate files for an https URL.
 
     Raises:
         ValueError: A URL is invalid.
     """
     parsed_broker_url = amqp_url.parse_amqp_url(broker_url)
-    url = management_url or f"http://{format_host_port(parsed_broker_url.hosts[0][0], MANAGEMENT_PORT)}"
+    scheme, port = ("https", MANAGEMENT_TLS_PORT) if parsed_broker_url.tls else ("http", MANAGEMENT_PORT)
+    url = management_url or f"{scheme}://{format_host_port(parsed_broker_url.hosts[0][0], port)}"
     return BrokerHttpEndpoint(
         url,
         "the broker's management API",
         "MESHQ_MANAGEMENT_URL",
         clock,
         (parsed_broker_url.user, parsed_broker_url.password),
+        tls_files,
     )
 
 

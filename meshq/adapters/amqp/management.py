@@ -24,6 +24,7 @@ from urllib.parse import quote
 
 from meshq.adapters.amqp import url as amqp_url
 from meshq.adapters.amqp.http_endpoint import create_management_endpoint, run_in_daemon_thread
+from meshq.adapters.tls import SYSTEM_TLS_FILES, ClientTlsFiles
 from meshq.core.acl.definitions import as_object, has_message_stats
 from meshq.interfaces import Clock, QueueStats
 
@@ -57,9 +58,11 @@ UNRELIABLE_QUEUE_STATES = frozenset({None, "down", "minority", "crashed", "stopp
 class ManagementQueueStats:
     """Reads queue statistics from the management API. See `create_management_endpoint` for the arguments."""
 
-    def __init__(self, broker_url: str, management_url: str, clock: Clock) -> None:
+    def __init__(
+        self, broker_url: str, management_url: str, clock: Clock, tls_files: ClientTlsFiles = SYSTEM_TLS_FILES
+    ) -> None:
         self._clock = clock
-        self._endpoint = create_management_endpoint(broker_url, management_url, clock)
+        self._endpoint = create_management_endpoint(broker_url, management_url, clock, tls_files)
         self._queues_path = (
             f"/api/queues/{quote(amqp_url.parse_amqp_url(broker_url).vhost, safe='')}?columns={','.join(QUEUE_COLUMNS)}"
         )

@@ -31,6 +31,7 @@ from urllib.parse import quote
 from meshq.adapters.amqp import url as amqp_url
 from meshq.adapters.amqp.http_endpoint import BrokerHttpEndpoint, run_in_daemon_thread
 from meshq.adapters.amqp.management import to_count
+from meshq.adapters.tls import SYSTEM_TLS_FILES, ClientTlsFiles
 from meshq.core.scaling.counters import CounterSet
 from meshq.interfaces import Clock, QueueStats
 
@@ -81,12 +82,13 @@ class PrometheusQueueStats:
         broker_url: The AMQP URL, which determines the virtual host.
         urls: One URL per node, separated by commas, such as `http://rabbit-0:15692,http://rabbit-1:15692`.
         clock: The clock for timeouts and scrape times.
+        tls_files: The certificate files for an https URL.
 
     Raises:
         ValueError: `urls` is empty or a URL is invalid.
     """
 
-    def __init__(self, broker_url: str, urls: str, clock: Clock) -> None:
+    def __init__(self, broker_url: str, urls: str, clock: Clock, tls_files: ClientTlsFiles = SYSTEM_TLS_FILES) -> None:
         node_urls = [url.strip() for url in urls.split(",") if url.strip()]
         if not node_urls:
             raise ValueError(
@@ -95,7 +97,8 @@ class PrometheusQueueStats:
         self._vhost = amqp_url.parse_amqp_url(broker_url).vhost
         self._clock = clock
         self._node_endpoints = [
-            BrokerHttpEndpoint(url, "RabbitMQ's Prometheus endpoint", URLS_SETTING_NAME, clock) for url in node_urls
+            BrokerHttpEndpoint(url, "RabbitMQ's Prometheus endpoint", URLS_SETTING_NAME, clock, tls_files=tls_files)
+            for url in node_urls
         ]
         self._counts_by_channel: dict[BrokerHttpEndpoint, bool] = {}
         """For each node, whether its latest response counted dequeued messages per channel instead of per queue."""

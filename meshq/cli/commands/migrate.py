@@ -79,11 +79,12 @@ def _fetch_queue_details(queue: str) -> tuple[dict[str, Any], list[dict[str, Any
     """Fetch the queue's details, and all queues and channels of its virtual host, from the management API."""
     from meshq.adapters.amqp import url as amqp_url
     from meshq.adapters.amqp.administration import BrokerAdmin
+    from meshq.settings.servers import tls_files
 
     url = os.environ.get("MESHQ_BROKER_URL", "")
     try:
         vhost = amqp_url.parse_amqp_url(url).vhost
-        broker = BrokerAdmin(url, os.environ.get("MESHQ_MANAGEMENT_URL", ""), SystemClock())
+        broker = BrokerAdmin(url, os.environ.get("MESHQ_MANAGEMENT_URL", ""), SystemClock(), tls_files(os.environ))
     except ValueError as error:
         exit_with_error(EXIT_INVALID_SETTINGS, f"MESHQ_BROKER_URL or MESHQ_MANAGEMENT_URL: {error}")
     queues_path = f"queues/{quote(vhost, safe='')}"

@@ -12,7 +12,8 @@ brokerUrl: ""
 # The URL of Redis, valid in every namespace: `redis://user:password@redis.infra`. If this and `secret` are empty,
 # the chart deploys Redis.
 registryUrl: ""
-# The URL of RabbitMQ's management API. If empty, port 15672 on the broker's first host is used.
+# The URL of RabbitMQ's management API. If empty, the broker's first host is used: HTTPS on port 15671 with `amqps://`,
+# and otherwise HTTP on port 15672.
 managementUrl: ""
 # The operator token, which the control API requires for calls and changes. If empty, it is generated in the cluster and
 # stored in the Secret meshq-tokens.
@@ -22,7 +23,7 @@ apiToken: ""
 controlSecret: ""
 # The name of a Secret in this namespace that replaces all of the above, with the keys MESHQ_MESH, MESHQ_BROKER_URL,
 # MESHQ_REGISTRY_URL, MESHQ_MANAGEMENT_URL, MESHQ_API_TOKEN and MESHQ_CONTROL_SECRET. `meshq policy render` generates
-# one named meshq-control, which assumes a management API on port 15672.
+# one named meshq-control, which assumes the default `managementUrl`.
 secret: ""
 # The name of a Secret whose ca.crt is the private CA of the RabbitMQ and Redis certificates. Not needed with a public
 # CA. The controller copies it to the services' Secrets. With `meshq policy`, set MESHQ_TLS_CA for the sidecars.

@@ -49,7 +49,9 @@ class Controller:
         tls_files = servers.tls_files(environment)
         errors: list[SettingError] = []
         with collect_errors(errors, "MESHQ_BROKER_URL or MESHQ_MANAGEMENT_URL"):
-            broker = BrokerAdmin(settings.broker_url, environment.get("MESHQ_MANAGEMENT_URL", ""), self._clock)
+            broker = BrokerAdmin(
+                settings.broker_url, environment.get("MESHQ_MANAGEMENT_URL", ""), self._clock, tls_files
+            )
         with collect_errors(errors, "MESHQ_REGISTRY_URL"):
             tls = ReloadingTlsContext(tls_files) if settings.registry_url.startswith("rediss") else None
             redis = RedisUserAdmin(settings.registry_url, tls)

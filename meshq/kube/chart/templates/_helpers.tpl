@@ -142,9 +142,6 @@ readinessProbe:
 {{ include "meshq.secretEnv" (dict "name" "MESHQ_BLOB_URL" "secret" $secret "optional" true) }}
 {{- end }}
 {{- include "meshq.caEnv" . }}
-{{- if .Values.caSecret }}
-- {name: SSL_CERT_FILE, value: /etc/meshq-ca/ca.crt} # for the management API, whose client uses OpenSSL's defaults
-{{- end }}
 {{- end }}
 
 {{/* An `env` entry that comes from `secret`, from "value" if that is set, or else from the generated Secret. */}}

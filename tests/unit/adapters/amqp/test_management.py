@@ -3,15 +3,18 @@
 import asyncio
 import json
 from collections.abc import Callable
+from pathlib import Path
 from typing import Any
 
 import pytest
+import trustme
 
 from meshq.adapters.amqp import http_endpoint
 from meshq.adapters.amqp.administration import BrokerAdmin
 from meshq.adapters.amqp.http_endpoint import BrokerHttpEndpoint
 from meshq.adapters.amqp.management import ManagementQueueStats
 from meshq.adapters.clock import ManualClock, SystemClock
+from meshq.adapters.tls import create_server_context
 from meshq.core.acl.definitions import DefinitionChange
 from meshq.core.scaling.counters import CounterIncrease, CounterSet
 from meshq.interfaces import QueueStats
@@ -245,6 +248,26 @@ def test_unreachable_management_api_raises_os_error(free_port: int) -> None:
     stats = ManagementQueueStats("amqp://h/v", f"http://127.0.0.1:{free_port}", ManualClock())
     with pytest.raises(OSError, match="Connection refused"):
         asyncio.run(stats.queues())
+
+
+def test_amqps_selects_https_with_the_brokers_ca(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    ca, context, url = trustme.CA(), create_server_context(), "amqps://127.0.0.1/v"
+    ca.issue_cert("127.0.0.1").configure_cert(context)
+    ca.cert_pem.write_to_path(ca_file := tmp_path / "ca.crt")
+
+    async def respond(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+        await reader.readuntil(b"\r\n\r\n")
+        writer.write(b"HTTP/1.1 200 OK\r\nContent-Length: 2\r\n\r\n[]")
+        writer.close()
+
+    async def scenario() -> None:
+        async with await asyncio.start_server(respond, "127.0.0.1", 0, ssl=context) as server:
+            monkeypatch.setattr(http_endpoint, "MANAGEMENT_TLS_PORT", server.sockets[0].getsockname()[1])
+            with pytest.raises(OSError, match="set MESHQ_TLS_CA"):
+                await ManagementQueueStats(url, "", ManualClock()).queues()
+            assert not await ManagementQueueStats(url, "", ManualClock(), (ca_file, None, None)).queues()
+
+    asyncio.run(scenario())
 
 
 def test_management_url_without_scheme_is_rejected() -> None:
