@@ -54,6 +54,18 @@ def make_validator(parse: Callable[[str], object]) -> Callable[[str | None], str
     return check
 
 
+def require_terminal(action: str, remedy: str) -> None:
+    """Raise a usage error if there is no terminal for a confirmation prompt, because a missing prompt is not consent."""
+    if not sys.stdin.isatty():
+        raise typer.BadParameter(f"there is no terminal to confirm {action}: preview it with --dry-run, then {remedy}")
+
+
+YesOption = Annotated[
+    bool,
+    typer.Option("--yes", "-y", help="Delete messages without a confirmation prompt. Required without a terminal."),
+]
+
+
 def reject_ineffective_options(reason: str, options: Mapping[str, object]) -> None:
     """Exit with a usage error if the user passed an option that would have no effect.
 

@@ -15,7 +15,7 @@ import typer
 from meshq.cli import connect
 from meshq.cli.client import ApiError, ControlApiClient, MeshClient, MeshUnreachableError
 from meshq.cli.exit_codes import EXIT_FAILURE, exit_with_error
-from meshq.cli.options import since_option
+from meshq.cli.options import require_terminal, since_option
 from meshq.cli.output import (
     ControlOption,
     DryRunOption,
@@ -237,7 +237,8 @@ def drop(
 ) -> None:
     """Delete dead letters permanently.
 
-    Without IDs or filters, all dead letters of the topic are deleted. Only a terminal gets a confirmation prompt.
+    Without IDs or filters, all dead letters of the topic are deleted. That requires --all, or confirmation on a
+    terminal.
     """
     options = {"ids": ids or None, "reason": reason, "since": since, "limit": limit}
     _run_action("drop", topic, options, dry_run, select_all, output, control)
@@ -297,6 +298,8 @@ def _run_action(
 
     `options` holds the fields of the request body, with None for an option that was not given.
     """
+    if "" in (options["reason"], *(options["ids"] or ())):  # probably an unset shell variable
+        raise typer.BadParameter("an ID or --reason is empty: give it a value, or omit it")
     has_filter = bool(options["ids"] or options["reason"] or options["since"])
     body = {name: value for name, value in options.items() if value is not None} | {
         "all": not has_filter,
@@ -306,7 +309,8 @@ def _run_action(
         if _is_service_name(topic):
             topic = str(resolve_version(client, parse_target(topic)))
         request = connect.build_request("POST", f"/v1/dead/{connect.quote_segment(topic)}/{action}", body)
-        if not (has_filter or select_all or dry_run) and sys.stdin.isatty():
+        if not (has_filter or select_all or dry_run):
+            require_terminal(f"the {action} of all dead letters", "add IDs, --reason, --since or --all")
             limit_prefix = f"the {options['limit']} oldest of " if options["limit"] else ""
             count_text = pluralize(_count_dead_letters(client, topic), "dead letter")
             typer.confirm(f"{action} {limit_prefix}{count_text} of {topic}?", abort=True, err=True)

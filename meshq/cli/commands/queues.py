@@ -1,6 +1,5 @@
 """`meshq queues`: shows the backlog of each topic, and purges the queues of a service."""
 
-import sys
 from typing import Annotated, Any
 
 import typer
@@ -8,7 +7,7 @@ import typer
 from meshq.cli import tables
 from meshq.cli.connect import build_request, open_client, request_json
 from meshq.cli.exit_codes import EXIT_FAILURE, exit_with_error
-from meshq.cli.options import reject_ineffective_options
+from meshq.cli.options import YesOption, reject_ineffective_options, require_terminal
 from meshq.cli.output import (
     ControlOption,
     DryRunOption,
@@ -40,9 +39,7 @@ def queues(
     output: FormatOption = OutputFormat.TABLE,
     watch: WatchOption = False,
     dry_run: DryRunOption = False,
-    yes: Annotated[
-        bool, typer.Option("--yes", "-y", help="Purge without a confirmation prompt. Required without a terminal.")
-    ] = False,
+    yes: YesOption = False,
     control: ControlOption = None,
 ) -> None:
     """Show backlogs and message rates, or purge a backlog.
@@ -69,8 +66,8 @@ def queues(
 
 
 def _purge(control: str | None, target: Target, output: OutputFormat, *, dry_run: bool, is_confirmed: bool) -> None:
-    if not (dry_run or is_confirmed or sys.stdin.isatty()):
-        raise typer.BadParameter("there is no terminal to confirm the purge: preview it with --dry-run, then add --yes")
+    if not (dry_run or is_confirmed):
+        require_terminal("the purge", "add --yes")
     path = f"/v1/purge/{target.address}"
     with open_client(control) as client:
         if dry_run or not is_confirmed:

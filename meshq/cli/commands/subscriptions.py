@@ -1,13 +1,12 @@
 """`meshq subscriptions`: lists event subscriptions, and removes unused ones."""
 
-import sys
 from typing import Annotated
 
 import typer
 
 from meshq.cli import tables
 from meshq.cli.connect import build_request, quote_segment, request_json
-from meshq.cli.options import reject_ineffective_options
+from meshq.cli.options import YesOption, reject_ineffective_options, require_terminal
 from meshq.cli.output import (
     ControlOption,
     DryRunOption,
@@ -36,32 +35,37 @@ def subscriptions(
     output: FormatOption = OutputFormat.TABLE,
     watch: WatchOption = False,
     dry_run: DryRunOption = False,
+    yes: YesOption = False,
     control: ControlOption = None,
 ) -> None:
     """List or remove event subscriptions.
 
     `remove SERVICE NAME` deletes a subscription that no instance of any version uses, including its queued events.
+    If it has any, the command asks for confirmation.
     """
     match arguments or []:
         case [] | [_]:
-            reject_ineffective_options("without `remove`", {"--dry-run": dry_run})
+            reject_ineffective_options("without `remove`", {"--dry-run": dry_run, "--yes": yes})
             target = parse_target(arguments[0]) if arguments else None
             query = {"service": target and target.service}
             show_resource(control, "/v1/subscriptions", query, tables.subscriptions_table, output, watch, target=target)
         case ["remove", service, name]:
             reject_ineffective_options("with `remove`", {"--watch": watch})
-            _remove_subscription(control, parse_target(service).service, name, output, dry_run=dry_run)
+            _remove_subscription(control, parse_target(service).service, name, output, dry_run=dry_run, yes=yes)
         case _:
             raise typer.BadParameter("expected no arguments, SERVICE, or `remove SERVICE NAME`")
 
 
-def _remove_subscription(control: str | None, service: str, name: str, output: OutputFormat, *, dry_run: bool) -> None:
+def _remove_subscription(
+    control: str | None, service: str, name: str, output: OutputFormat, *, dry_run: bool, yes: bool
+) -> None:
     path = f"/v1/subscriptions/{quote_segment(service)}/{quote_segment(name)}"
     with open_client_for(control, Target(service)) as client:
-        if dry_run or sys.stdin.isatty():
+        if dry_run or not yes:
             result = request_json(client, build_request("GET", path), REMOVE_TIMEOUT_SECONDS)
             event_count_text = pluralize(result["dropped"], "event")
             if result["dropped"] != 0 and not dry_run:
+                require_terminal(f"dropping {event_count_text}", "add --yes")
                 typer.confirm(
                     f"drop {event_count_text} queued in subscription {name} of {service}?", abort=True, err=True
                 )

@@ -87,16 +87,16 @@ class Selection(StrictModel):
     model_config = ConfigDict(
         json_schema_extra={
             "anyOf": [
-                {"properties": {"ids": {"type": "array", "minItems": 1}}, "required": ["ids"]},
-                {"properties": {"reason": {"type": "string", "minLength": 1}}, "required": ["reason"]},
+                {"properties": {"ids": {"type": "array"}}, "required": ["ids"]},
+                {"properties": {"reason": {"type": "string"}}, "required": ["reason"]},
                 {"properties": {"since": {"type": "string"}}, "required": ["since"]},
                 {"properties": {"all": {"const": True}}, "required": ["all"]},
             ]
         }
     )
 
-    ids: Annotated[list[str], Field(max_length=MAX_SELECTED_IDS)] | None = None
-    reason: str | None = None
+    ids: Annotated[list[str], Field(min_length=1, max_length=MAX_SELECTED_IDS)] | None = None
+    reason: Annotated[str, Field(min_length=1)] | None = None
     since: SinceParam | None = None
     """Only messages dead-lettered since this time."""
     limit: Annotated[int, integer(1, MAX_LIMIT_PARAMETER)] | None = None

@@ -167,7 +167,7 @@ def check_retire_succeeds(shop: Shop) -> None:
     until(lambda: "instances" not in shop.retire_obstacles())
     assert {"deadLetters", "subscriptions", "policy"} <= shop.retire_obstacles()
     assert cli.run("retire", "orders@1", "--force").returncode == 1, "dead letters are never passed over"
-    assert cli.json("dead", "drop", "orders.v1")["done"] == 1
+    assert cli.json("dead", "drop", "orders.v1", "--all")["done"] == 1
     until(lambda: "deadLetters" not in shop.retire_obstacles())
     cli.run_ok("route", "set", "orders", "--weight", "1=0", "--weight", "2=100")
     assert shop.retire_obstacles() <= {"subscriptions", "callers"}

@@ -160,7 +160,7 @@ def test_cli_works_directly_on_broker_and_registry(services: Services, rabbitmq:
     assert (dead_letter["id"], dead_letter["reason"], dead_letter["status"]) == (accepted["id"], "rejected", 404)
     assert cli.json("dead", "replay", "orders.v1", dead_letter["id"])["done"] == 1
     cli.until(lambda dead_letters: [each["replays"] for each in dead_letters] == [1], "dead", "show", "orders.v1")
-    assert cli.json("dead", "drop", "orders.v1")["done"] == 1
+    assert cli.json("dead", "drop", "orders.v1", "--all")["done"] == 1
 
 
 def test_admin_port_serves_health_probes_and_metrics_omit_request_paths(services: Services) -> None:

@@ -123,7 +123,7 @@ async def test_dead_replay_skips_messages_at_replay_limit_unless_forced(harness:
     result = await harness.cli("dead", "replay", "orders.v2", "--dry-run")
     assert (result.code, result.out.splitlines()[-1]) == (0, "1 would be replayed, 1 skipped")
     assert (await harness.depth(topology.work_queue(ORDERS))).ready == 0
-    result = await harness.cli("dead", "replay", "orders.v2")
+    result = await harness.cli("dead", "replay", "orders.v2", "--all")
     assert (result.code, result.out.splitlines()[-1], result.err) == (
         1,
         "1 replayed, 1 skipped",
@@ -160,17 +160,25 @@ async def test_dead_drop_deletes_matching_dead_letters(harness: Harness) -> None
     assert (await harness.depth(topology.dead_letter_queue(ORDERS))).ready == 0
 
 
+async def test_missing_or_empty_filter_selects_nothing_without_a_terminal(harness: Harness) -> None:
+    await declare(harness, QUEUES)
+    await add_dead_letter(harness, 1)
+    for arguments in ([], [""], ["--limit", "9"], ["--since", ""], ["--reason", "", "--since", "1d"]):
+        assert (await harness.cli("dead", "drop", "orders.v2", *arguments)).code == 2, arguments
+    for body in ({"ids": [], "since": "1d"}, {"reason": "", "all": True}):
+        assert (await harness.control("POST /v1/dead/orders.v2/drop", json=body)).status == 400, body
+    assert (await harness.depth(topology.dead_letter_queue(ORDERS))).ready == 1
+
+
 @pytest.mark.parametrize("action", ["drop", "replay"])
 async def test_unfiltered_drop_or_replay_requires_confirmation_on_terminal(
     harness: Harness, monkeypatch: pytest.MonkeyPatch, action: str
 ) -> None:
-    from meshq.cli.commands import dead_letters as command
-
     class Terminal:
         def isatty(self) -> bool:
             return True
 
-    monkeypatch.setattr(command, "sys", type("sys", (), {"stdin": Terminal(), "stderr": Terminal()}))
+    monkeypatch.setattr("meshq.cli.options.sys", type("sys", (), {"stdin": Terminal()}))
     await declare(harness, QUEUES)
     await add_dead_letter(harness, 1)
     result = await harness.cli("dead", action, "orders.v2")
@@ -209,8 +217,8 @@ async def test_unknown_topic_exits_with_1(harness: Harness) -> None:
     for arguments in (
         ["list", "order.v2"],
         ["show", "order.v2", "x"],
-        ["replay", "order.v2"],
-        ["drop", "order.v2"],
+        ["replay", "order.v2", "--all"],
+        ["drop", "order.v2", "--all"],
     ):
         result = await harness.cli("dead", *arguments)
         expected = "meshq: order.v2 has no dead-letter queue; did you mean orders.v2?\n"
@@ -239,7 +247,7 @@ def test_usage_error_exits_with_2(arguments: list[str]) -> None:
 
 
 @pytest.mark.parametrize(
-    "arguments", [["list"], ["show", "orders.v2"], ["replay", "orders.v2"], ["drop", "orders.v2", "--all"]]
+    "arguments", [["list"], ["show", "orders.v2"], ["replay", "orders.v2", "--all"], ["drop", "orders.v2", "--all"]]
 )
 def test_unreachable_mesh_exits_with_69(arguments: list[str], free_port: int) -> None:
     result = CliRunner().invoke(app, ["dead", *arguments, "--control", f"http://127.0.0.1:{free_port}"])

@@ -218,7 +218,7 @@ async def test_retire_removes_a_version_only_after_its_blockers_are_resolved(har
     await old.terminate()
     await run(harness, "route set orders --weight 1=0 --weight 2=100")
     assert (await harness.cli("retire", "orders@1", "--force")).code == 1, "--force never discards dead letters"
-    assert (await run_json(harness, "dead drop orders.v1"))["done"] == 2
+    assert (await run_json(harness, "dead drop orders.v1 --all"))["done"] == 2
     await asyncio.sleep(10)
 
     assert "orders.v1 was retired" in await run(harness, "retire orders@1 --force")

@@ -58,7 +58,8 @@ async def test_subscription_without_consumers_is_marked_abandoned_and_can_be_rem
     assert (unknown.code, "choose from paid, settled" in unknown.err) == (1, True)
     preview = await harness.cli("subscriptions", "remove", "orders", "settled", "--dry-run")
     assert (preview.code, preview.out) == (0, "settled of orders would be removed; 2 events dropped\n")
-    removed = await harness.cli("subscriptions", "remove", "orders", "settled")
+    assert (await harness.cli("subscriptions", "remove", "orders", "settled")).code == 2, "there is no terminal"
+    removed = await harness.cli("subscriptions", "remove", "orders", "settled", "--yes")
     assert (removed.code, removed.out) == (0, "settled of orders was removed; 2 events dropped\n")
     assert (await harness.control("GET /v1/subscriptions?service=orders")).json() == [paid_row]
 

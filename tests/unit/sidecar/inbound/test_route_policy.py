@@ -183,7 +183,7 @@ async def test_replayed_dead_letter_has_the_permissions_of_its_sender(
     await shop.send("orders")
     await harness.set_route("orders", allow=["shop", OPERATOR])
 
-    await harness.cli("dead", "replay", "orders.v1", "--limit", "1")
+    await harness.cli("dead", "replay", "orders.v1", "--all", "--limit", "1")
     await harness.settle()
 
     assert [request.headers["Meshq-Caller"] for request in orders.app.requests] == (["shop"] if allowed else [])
