@@ -168,7 +168,7 @@ class ControlApiClient:
     def close(self) -> None:
         """Do nothing: each request has its own connection."""
 
-    def with_token(self, headers: Headers) -> Headers:
+    def _with_token(self, headers: Headers) -> Headers:
         """Return `headers` with the operator token added, unless they already contain a token."""
         if not self.token or get_header(headers, b"meshq-token") is not None:
             return headers
@@ -228,7 +228,7 @@ class ControlApiClient:
             ):
                 target = url.path.rstrip("/").encode() + request.target
                 connection.putrequest(request.method.decode(), target.decode("latin-1"), skip_accept_encoding=True)
-                for name, value in self.with_token(request.headers):
+                for name, value in self._with_token(request.headers):
                     connection.putheader(name, value)
                 if request.body is not None:
                     connection.putheader("Content-Length", str(len(request.body)))

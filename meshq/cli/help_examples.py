@@ -49,7 +49,6 @@ EXAMPLES = {
     "resume": ("resume orders-7d9f-k3m2qa",),
     "drain": ("drain orders-7d9f-k3m2qa --wait",),
     "gc": ("gc --dry-run",),
-    "bench": ("bench orders /orders/7", 'bench orders /orders -d \'{"item": "tea"}\' -c 32 --for 1m'),
     "contracts": ("contracts orders:app", "contracts orders:app -o yaml"),
     "install": ("install --set imageRepository=registry.example.com/platform | kubectl apply -f -",),
     "uninstall": ("uninstall | kubectl delete --ignore-not-found -f -",),

@@ -7,7 +7,6 @@ import typer
 from meshq import __version__
 from meshq.cli import help_examples, top
 from meshq.cli.commands import (
-    bench,
     call,
     check,
     cleanup,
@@ -64,7 +63,6 @@ app.command("pause")(instances.pause)
 app.command("resume")(instances.resume)
 app.command("drain")(instances.drain)
 app.command("gc")(cleanup.gc)
-app.command("bench")(bench.bench)
 app.command("contracts")(contracts.contracts)
 app.command("install")(install.install)
 app.command("uninstall")(install.uninstall)

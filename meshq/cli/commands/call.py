@@ -88,7 +88,7 @@ def call(
     Exits with 1 if the status is 400 or above, or if the response is incomplete.
     """
     body = open_data(data)
-    request = build_call_request(path, method, body, headers)
+    request = _build_call_request(path, method, body, headers)
     if durable:
         request.headers.append((b"Prefer", b"respond-async"))
     elif output is not None:
@@ -127,7 +127,7 @@ def call(
         exit_with_error(EXIT_FAILURE, f"the app returned status {response.status}")
 
 
-def build_call_request(
+def _build_call_request(
     path: str, method: str | None, data: str | bytes | StreamedBody | None, raw_headers: list[str] | None
 ) -> HttpRequest:
     """Build a request from the PATH argument and the -X, -d and -H options."""

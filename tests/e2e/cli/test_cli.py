@@ -74,21 +74,6 @@ def test_queues_command_prints_one_row_per_topic_or_per_queue(mesh: DevProcess) 
     assert [row.split()[1] for row in queues] == [f"meshq.orders.v2.{kind}" for kind in ("call", "dead", "work")]
 
 
-@pytest.mark.parametrize("via", ["sidecar", "control"])
-def test_bench_reports_latency_and_fails_if_no_call_succeeds(mesh: DevProcess, via: str) -> None:
-    sidecar_args = ["--sidecar", f"http://127.0.0.1:{sidecar_port(mesh)}"] if via == "sidecar" else []
-    result = run_meshq(
-        "bench", "orders", "/a", "--for", "500ms", "--rate", "40", "-o", "json", *sidecar_args, cwd=mesh.folder
-    )
-    assert result.returncode == 0, result.stderr
-    report = json.loads(result.stdout)
-    assert report["codes"] == {"200": report["calls"]}
-    assert 0 < report["calls"] <= 20
-    assert 0 < report["latencyMs"]["p50"] <= report["latencyMs"]["max"]
-    failed = run_meshq("bench", "orders", "/broken", "-c", "1", "--for", "200ms", *sidecar_args, cwd=mesh.folder)
-    assert (failed.returncode, "no call succeeded" in failed.stderr) == (1, True)
-
-
 @pytest.mark.parametrize("via", ["--control", "MESHQ_CONTROL_URL", "folder"])
 def test_mesh_is_selected_by_control_url_environment_variable_or_folder(
     mesh: DevProcess, tmp_path: Path, via: str

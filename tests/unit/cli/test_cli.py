@@ -83,8 +83,6 @@ def empty_folder(monkeypatch: pytest.MonkeyPatch, tmp_path: Path, free_port: int
         ["tap", "Orders"],
         ["tap", "payments.settled@^1"],
         ["tap", "--slow", "5"],
-        ["bench"],
-        ["bench", "orders", "--for", "0s"],
         ["queues", "orders.2"],
         ["retire", "orders@^1"],
         ["retire", "Orders@1"],
@@ -122,7 +120,6 @@ def test_usage_error_exits_with_2(arguments: list[str]) -> None:
         ["retire", "orders@1"],
         ["tap"],
         ["gc", "--dry-run"],
-        ["bench", "orders"],
         ["route", "show"],
         ["route", "show", "orders"],
         ["route", "set", "orders", "--weight", "1=1"],
@@ -148,15 +145,6 @@ def test_unreachable_control_api_exits_with_69(free_port: int) -> None:
     result = run(app, ["services", "--control", f"http://127.0.0.1:{free_port}"])
     assert result.exit_code == 69
     assert f"http://127.0.0.1:{free_port} cannot be reached" in result.stderr
-
-
-def test_bench_prefers_control_option_over_meshq_url_variable(monkeypatch: pytest.MonkeyPatch, free_port: int) -> None:
-    """The calls must not go to the sidecar that MESHQ_URL names in the user's shell."""
-    monkeypatch.setenv("MESHQ_URL", "http://127.0.0.1:1")
-    given = ["--control", f"http://127.0.0.1:{free_port}", "-c", "1", "--rate", "1", "--for", "1s"]
-    result = run(app, ["bench", "orders", *given])
-    assert result.exit_code == 69
-    assert f"all calls to http://127.0.0.1:{free_port} failed" in result.stderr
 
 
 def test_unreachable_broker_exits_with_69(monkeypatch: pytest.MonkeyPatch, free_port: int) -> None:
