@@ -53,7 +53,7 @@ class SnapshotCache:
     def __init__(self, folder: Path, registry_url: str, mesh: str, *, private: bool) -> None:
         # Hashed, because the URL may hold a password.
         name = hashlib.sha256(f"{registry_url}\n{mesh}".encode()).hexdigest()[:32]
-        self._path = folder / f"picture-{name}"
+        self._path = folder / f"snapshot-{name}"
         self._require_private_directory = private
         self._last_error = ""
         """The last write error, so that it is logged only once."""

@@ -31,7 +31,7 @@ class Code(StrEnum):
     DENIED = "denied"
     UNKNOWN_SERVICE = "unknown-service"
     NO_SUCH_VERSION = "no-such-version"
-    RESPONSE_NOT_STORED = "answer-not-kept"
+    RESPONSE_NOT_STORED = "response-not-stored"
     KEY_REUSED = "key-reused"
     TOO_LARGE = "too-large"
     MISDIRECTED = "misdirected"

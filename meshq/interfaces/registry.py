@@ -34,8 +34,8 @@ class FencedError(Exception):
 class BroadcastChannel(Enum):
     """A channel on which the registry relays messages to any number of readers."""
 
-    ACTIVATIONS = "wakes"  # topics and subscription queues that receive messages but have no instance
-    SCALING_DECISIONS = "answers"  # the decisions of one replica of `meshq signals`, for the other replicas
+    ACTIVATIONS = "activations"  # topics and subscription queues that receive messages but have no instance
+    SCALING_DECISIONS = "decisions"  # the decisions of one replica of `meshq signals`, for the other replicas
     TAP_PERMITS = "permits"  # operators' authorisations to tap traffic, for all sidecars (core/diagnostics/tap.py)
 
 

@@ -18,7 +18,7 @@ class ClaimState(Enum):
     NEW = "new"  # the caller holds the claim, and must call `complete_key` or `release_key`
     RUNNING = "running"  # another delivery with this key is being handled
     DONE = "done"  # the request was handled, and its response is stored
-    NOT_STORED = "not kept"  # the request was handled, but its response could not be stored
+    NOT_STORED = "not stored"  # the request was handled, but its response could not be stored
     REUSED = "reused"  # the key was already used with a different body
 
 

@@ -454,9 +454,9 @@ class RedisFuzzer(Fuzzer):
     def _key(self) -> str:
         rng, mesh = self.rng, self._mesh
         service = rng.choice((*SERVICES, HOSTILE_SERVICE, HOSTILE_SERVICE))
-        kinds = ("inst", "lease", "gone", "ready", "ends", "about", "unsaid", "reports", "callers")
-        common = rng.choice(("state", "log", "services", "wakes"))
-        stored = rng.choice(("once", "req", "result", "claim"))
+        kinds = ("inst", "lease", "evicted", "ready", "expiries", "info", "unlogged", "reports", "callers")
+        common = rng.choice(("state", "log", "services", "activations"))
+        stored = rng.choice(("dedup", "req", "result", "claim"))
         return rng.choice(
             (
                 f"mq:{{{mesh}:{service}}}:{rng.choice(kinds)}",
@@ -468,7 +468,7 @@ class RedisFuzzer(Fuzzer):
 
     def _argument(self) -> str | bytes | int:
         rng = self.rng
-        fields = ("rev", "epoch", "sweep", "holding", "policy", "a", "a:status", "a:wants", "returned")
+        fields = ("rev", "epoch", "sweep", "preserving", "policy", "a", "a:status", "a:commands", "returned")
         return rng.choice(
             (
                 *(rng.text(), rng.name(), rng.choice(fields), rng.choice(NUMBERS), rng.choice(NUMBERS)),

@@ -162,13 +162,13 @@ SWEEP_INTERVAL_MS = 1000
 """The delay before searching the file for expired keys again, after a search that found none."""
 
 _VALUE_TYPES: dict[str, type[Any]] = {
-    "once": _IdempotencyEntry,
-    "left": str,
+    "dedup": _IdempotencyEntry,
+    "retry": str,
     "req": _CallEntry,
     "result": bytes,
     "job": JobRecord,
     "gaps": HistoryGaps,
-    "lead": str,
+    "leader": str,
     "offset": int,
 }
 """The value type for each key prefix. `left` holds the retry state for the next attempt with the same idempotency key."""
@@ -261,7 +261,7 @@ class EmbeddedStore:
 
         A key may apply to one request digest or to all requests in its scope, so both names are looked up.
         """
-        name = f"once:{key.service}:{key.scope}"
+        name = f"dedup:{key.service}:{key.scope}"
         per_digest_name = f"{name}:{key.digest}"
         if existing_entry := self._get(per_digest_name, _IdempotencyEntry):
             return per_digest_name, existing_entry
@@ -343,9 +343,9 @@ class EmbeddedStore:
         return build_listing(query, jobs, gaps)
 
     async def acquire_lease(self, name: str, owner: str, ttl_seconds: float) -> bool:
-        if self._get(f"lead:{name}", str) not in (None, owner):
+        if self._get(f"leader:{name}", str) not in (None, owner):
             return False
-        self._put(f"lead:{name}", owner, ttl_seconds)
+        self._put(f"leader:{name}", owner, ttl_seconds)
         return True
 
     async def put_offset(self, name: str, offset: int, ttl_seconds: float | None = None) -> None:
@@ -358,8 +358,8 @@ class EmbeddedStore:
         now = self._clock.monotonic()
         bucket_levels = {}
         for name, usage in usage_seconds.items():
-            drained_at = max(now, self._get(f"spent:{service}:{name}", float) or 0.0) + usage
-            self._put(f"spent:{service}:{name}", drained_at, drained_at - now)
+            drained_at = max(now, self._get(f"rate:{service}:{name}", float) or 0.0) + usage
+            self._put(f"rate:{service}:{name}", drained_at, drained_at - now)
             bucket_levels[name] = drained_at - now
         return bucket_levels
 
@@ -443,7 +443,7 @@ class EmbeddedStore:
 
 
 def _retry_state_name(key: IdempotencyKey) -> str:
-    return f"left:{key.service}:{key.scope}:{key.digest}"
+    return f"retry:{key.service}:{key.scope}:{key.digest}"
 
 
 def _decode_entry(name: str, value: bytes, until_ms: int | None) -> _Entry | None:

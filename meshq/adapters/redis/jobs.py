@@ -7,7 +7,7 @@ access to their common jobs, and to no others. Keys, all prefixed with `meshq:<m
     jobs:{<service>/<caller>}:unfinished    the index of the unfinished jobs
     jobs:{<service>/<caller>}:finished      the index of the finished jobs
     jobs:{<service>/<caller>}:gaps          the times up to which jobs are missing
-    {room}:jobs                             the size of every history (report_history.lua)
+    {quota}:jobs                            the size of every history (report_history.lua)
 
 There is no index by state or label. A listing scans in short pages instead, which keeps the writes cheap. The limit on
 the number of jobs bounds the cost of a scan.
@@ -35,7 +35,7 @@ from meshq.core.jobs import (
 )
 from meshq.interfaces import StoreUnavailableError
 
-QUOTA_HASH_TAG = "room"
+QUOTA_HASH_TAG = "quota"
 SCAN_PAGE_SIZE = 1000
 """The number of jobs that one function call examines. It blocks Redis for about 5 ms."""
 REPORT_INTERVAL_SECONDS = 5.0

@@ -22,14 +22,14 @@ class RegistryKeys:
         """A dummy lease key. read_changes.lua checks write access to it to find out if the user can write all leases.
         """
         self.broadcast_keys = {
-            BroadcastChannel.ACTIVATIONS: f"mq:{{{mesh}}}:wakes",
-            BroadcastChannel.SCALING_DECISIONS: f"mq:{{{mesh}:}}:answers",
+            BroadcastChannel.ACTIVATIONS: f"mq:{{{mesh}}}:activations",
+            BroadcastChannel.SCALING_DECISIONS: f"mq:{{{mesh}:}}:decisions",
             BroadcastChannel.TAP_PERMITS: f"mq:{{{mesh}:}}:permits",
         }
         """The stream key of each broadcast channel. A service's Redis user can write only to the activations stream."""
 
     def service_keys(self, service: str) -> list[str]:
-        names = ("inst", "lease", "gone", "ready", "ends", "about", "unsaid", "reports", "paused")
+        names = ("inst", "lease", "evicted", "ready", "expiries", "info", "unlogged", "reports", "paused")
         return [f"mq:{{{self._mesh_name}:{service}}}:{name}" for name in names]
 
     def service_and_policy_keys(self, service: str) -> list[str]:

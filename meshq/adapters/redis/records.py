@@ -180,7 +180,7 @@ def decode_instance(
     is_evicted = instance_id not in lease_expiries
     lease_expiry_ms = expiry_marker if is_evicted else parse_int(float(lease_expiries[instance_id]))
     is_expired = now_ms >= lease_expiry_ms
-    packed_commands = fields.get(instance_id + b":wants")
+    packed_commands = fields.get(instance_id + b":commands")
     own_pause, commands, has_pause_ended = (
         (None, NO_COMMANDS, False) if packed_commands is None else _decode_commands(packed_commands, now_ms)
     )

@@ -121,7 +121,7 @@ class ServiceDecoder:
         declarations = tuple(self._decode_declarations(name, service_data))
         service = ServiceRecord(name, MappingProxyType(majors), tuple(instances), current_version, declarations)
         if previous_snapshot is not None and instance_ids is not None:
-            created_at = service_data.get(b"born", b"")
+            created_at = service_data.get(b"created", b"")
             return previous_snapshot._replace(
                 service=service,
                 policy=policy,
@@ -138,7 +138,7 @@ class ServiceDecoder:
             sum(entry.is_expired for entry in entries),
             any(entry.has_unlogged_expiry for entry in entries),
             any(entry.is_evictable for entry in entries),
-            service_data.get(b"born", b""),
+            service_data.get(b"created", b""),
             _parse_lease_recovery_time(service_data.get(b"returned", b""), now),
             cache,
             pauses,

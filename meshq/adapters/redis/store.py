@@ -2,16 +2,16 @@
 
 Keys, all prefixed with `meshq:<mesh>:`, and the scripts in lua/store/ that describe them:
 
-    once:{<callee>}:<scope>                  an idempotency key (`find_claim` in common.lua)
-    once:{<callee>}:<scope>:<digest>:left    retry state for the next attempt (release_key.lua)
-    once:{<callee>}:<scope>:<id>:response    a large response, referenced from the key as `@<status>:<id>`
+    dedup:{<callee>}:<scope>                 an idempotency key (`find_claim` in common.lua)
+    dedup:{<callee>}:<scope>:<digest>:retry  retry state for the next attempt (release_key.lua)
+    dedup:{<callee>}:<scope>:<id>:response   a large response, referenced from the key as `@<status>:<id>`
     req:{<caller>}:<id>                      the record of a durable call (record_accepted.lua)
     result:{<caller>}:<id>                   its result (put_result.lua)
-    lead:{<name>}                            a leader lease (acquire_lease.lua)
+    leader:{<name>}                          a leader lease (acquire_lease.lua)
     offset:{<name>}                          a stream offset
-    spent:{<service>}:<name>                 a rate-limit bucket: the time at which it is empty (add_usage.lua)
-    {room}:bytes, {room}:bytes:<service>     quota counters for stored bytes (reserve_quota.lua)
-    {room}:tombstones                        quota counter for tombstones
+    rate:{<service>}:<name>                  a rate-limit bucket: the time at which it is empty (add_usage.lua)
+    {quota}:bytes, {quota}:bytes:<service>   quota counters for stored bytes (reserve_quota.lua)
+    {quota}:tombstones                       quota counter for tombstones
 
 The keys of the job history are described in jobs.py.
 
@@ -234,7 +234,7 @@ class RedisStore:
 
     async def acquire_lease(self, name: str, owner: str, ttl_seconds: float) -> bool:
         (is_acquired,) = await self._batcher.call(
-            "acquire_lease", name, [f"{self._key_prefix}:lead:{{{name}}}"], (owner, _to_ms(ttl_seconds))
+            "acquire_lease", name, [f"{self._key_prefix}:leader:{{{name}}}"], (owner, _to_ms(ttl_seconds))
         )
         return bool(is_acquired)
 
@@ -249,7 +249,7 @@ class RedisStore:
     async def add_usage(self, service: str, usage_seconds: Mapping[str, float]) -> Mapping[str, float]:
         if not usage_seconds:
             return {}
-        keys = [f"{self._key_prefix}:spent:{{{service}}}:{name}" for name in usage_seconds]
+        keys = [f"{self._key_prefix}:rate:{{{service}}}:{name}" for name in usage_seconds]
         bucket_levels_ms = await self._batcher.call(
             "add_usage", service, keys, [usage * 1000 for usage in usage_seconds.values()], len(keys)
         )
@@ -290,8 +290,8 @@ class RedisStore:
 
     def _idempotency_keys(self, key: IdempotencyKey) -> list[str]:
         """Return the three Redis keys of an idempotency key: without and with the request digest, and retry state."""
-        name = f"{self._key_prefix}:once:{{{key.service}}}:{key.scope}"
-        return [name, f"{name}:{key.digest}", f"{name}:{key.digest}:left"]
+        name = f"{self._key_prefix}:dedup:{{{key.service}}}:{key.scope}"
+        return [name, f"{name}:{key.digest}", f"{name}:{key.digest}:retry"]
 
     def _request_keys(self, caller: str, message_id: str) -> list[str]:
         return [f"{self._key_prefix}:{kind}:{{{caller}}}:{message_id}" for kind in ("req", "result")]

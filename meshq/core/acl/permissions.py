@@ -304,18 +304,18 @@ def service_acl_rules(mesh: str, service: str, *, cluster: bool = False) -> tupl
         f"%R~mq:{{{mesh}:*",  # the instances and policies of all services
         f"~mq:{{{mesh}:*}}:callers",  # to register as a caller of other services
         f"({' '.join(f'+{command}' for command in SHARED_KEY_COMMANDS)} ~mq:{{{mesh}}}:*)",
-        *(f"{store_key_prefix}:{kind}:{{{service_name}}}:*" for kind in ("once", "req", "result", "spent")),
+        *(f"{store_key_prefix}:{kind}:{{{service_name}}}:*" for kind in ("dedup", "req", "result", "rate")),
         *(  # the jobs that the service has received or sent
             f"{store_key_prefix}:{kind}:{{{history}}}:*"
             for kind in ("job", "jobs")
             for history in (f"{service_name}/*", f"*/{service_name}")
         ),
-        f"{store_key_prefix}:{{room}}:*",  # storage quota usage
+        f"{store_key_prefix}:{{quota}}:*",  # storage quota usage
         *(
             f"{store_key_prefix}:{kind}:meshq.{service_name}.*"
-            for kind in ("lead:{replay", "offset:{replay", "offset:{began:replay", "lead:{sweep", "offset:{sweep")
+            for kind in ("leader:{replay", "offset:{replay", "offset:{started:replay", "leader:{sweep", "offset:{sweep")
         ),
-        f"{store_key_prefix}:lead:{{depths:meshq.{service_name}.*",
+        f"{store_key_prefix}:leader:{{depths:meshq.{service_name}.*",
         f"{store_key_prefix}:offset:{{attempts:meshq.{service_name}.*",
     )
 

@@ -2,7 +2,7 @@ r"""The on-disk encoding of a registry snapshot, which lets a sidecar start whil
 
 The file consists of:
 
-    meshq-picture 1\n   the format version; other versions are rejected
+    meshq-snapshot 1\n   the format version; other versions are rejected
     32 bytes            SHA-256 of the rest
     msgpack             {"saved", "revision", "epoch", "services": [[name, [[major, version]...], [instance...]]...],
                         "policies": {service: route policy as JSON}, "policyMs": {service: when it was set},
@@ -35,7 +35,7 @@ from meshq.core.registry.instances import (
 from meshq.core.registry.route_policy_codec import decode_policy, policy_as_json
 from meshq.core.subscriptions.model import SubscriptionDeclaration
 
-_MAGIC = b"meshq-picture 1\n"
+_MAGIC = b"meshq-snapshot 1\n"
 _DIGEST_BYTES = 32
 
 

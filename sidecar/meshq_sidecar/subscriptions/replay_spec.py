@@ -34,7 +34,7 @@ class ReplaySpec(NamedTuple):
     @property
     def started_at_key(self) -> str:
         """Store key of the time at which the stream replay started."""
-        return f"began:{self.store_key}"
+        return f"started:{self.store_key}"
 
 
 def build_replay_spec(subscription: Subscription, queue: str, major: int) -> ReplaySpec:

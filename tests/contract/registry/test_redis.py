@@ -44,8 +44,8 @@ pytestmark = pytest.mark.redis
 
 INSTANCES_KEY = "mq:{test:orders}:inst"
 LEASES_KEY = "mq:{test:orders}:lease"
-EVICTED_KEY = "mq:{test:orders}:gone"
-SERVICE_INFO_KEY = "mq:{test:orders}:about"
+EVICTED_KEY = "mq:{test:orders}:evicted"
+SERVICE_INFO_KEY = "mq:{test:orders}:info"
 STATE_KEY = "mq:{test}:state"
 LOG_KEY = "mq:{test}:log"
 
@@ -154,7 +154,7 @@ async def test_service_keys_share_a_hash_slot_and_meshes_are_isolated(backend: R
         await other.close()
     async with backend.redis() as client:
         keys = {key.decode() for key in await client.keys()}
-    service = {f"mq:{{test:orders}}:{name}" for name in ("inst", "lease", "ready", "about")}
+    service = {f"mq:{{test:orders}}:{name}" for name in ("inst", "lease", "ready", "info")}
     assert keys == service | {f"mq:{{test}}:{name}" for name in ("state", "log", "services")} | {"mq:{other}:state"}
 
 
@@ -552,7 +552,7 @@ async def test_operator_pause_lost_in_failover_is_restored_by_reregistration(
         assert await owner.heartbeat("orders", "a", generation, InstanceLoad()) is not None
         commands = get_only_instance(await owner.snapshot()).commands
         await client.hset(INSTANCES_KEY, "a:status", before)
-        await client.hdel(INSTANCES_KEY, "a:wants")
+        await client.hdel(INSTANCES_KEY, "a:commands")
     assert await owner.heartbeat("orders", "a", generation, InstanceLoad()) is None
     await owner.register(make_instance(commands=commands, ttl_ms=60_000))
     observed: Instance = get_only_instance(await operator.snapshot())
@@ -649,7 +649,7 @@ async def test_corrupt_service_data_does_not_block_lease_sweep_for_other_service
     await owner.register(make_instance())
     await owner.register(make_instance("b", service="broken", majors=(), ttl_ms=LONG_TTL_MS))
     async with backend.redis() as client:
-        await client.set("mq:{test:broken}:ends", "not a sorted set")
+        await client.set("mq:{test:broken}:expiries", "not a sorted set")
         await write_raw_record(client, "x", msgpack.packb(VALID_RECORD | {"majors": ["x"]}))
         await client.zadd(LEASES_KEY, {"x": 1})
     with caplog.at_level(logging.WARNING):

@@ -174,7 +174,7 @@ async def test_service_acl_denies_access_to_other_services_data(users: ServiceUs
         await store.put_result("orders", "r", "shop", b"result", 200)
         await store.add_usage("orders", {"ann": LONG_TTL_SECONDS})
     with redis.Redis.from_url(users.url) as admin, redis.Redis.from_url(users.url_for("evil")) as evil:
-        orders_data = {key: admin.dump(key) for key in admin.scan_iter() if b"orders" in key and b"room" not in key}
+        orders_data = {key: admin.dump(key) for key in admin.scan_iter() if b"orders" in key and b"quota" not in key}
         assert len(orders_data) >= 7
         response_keys = [key for key in orders_data if key.startswith(b"meshq:")]
         assert len(response_keys) == 6
@@ -182,13 +182,13 @@ async def test_service_acl_denies_access_to_other_services_data(users: ServiceUs
             *((command, key) for key in response_keys for command in ("GET", "HGETALL", "DUMP")),
             *(("DEL", key) for key in orders_data),
             *(("SET", f"mq:{{test:{name}}}/policy", '9 {"allow":["evil"]}') for name in ("orders", "evil")),
-            ("HSET", "mq:{test:orders}:about", "2", "9.9.9"),
+            ("HSET", "mq:{test:orders}:info", "2", "9.9.9"),
             ("HSET", "mq:{test:postgres}:inst", "x", "y"),
             ("ZADD", "mq:{test:orders}:lease", 0, "a"),
             ("HSET", "mq:{test:orders}:paused", "a", "x"),
-            ("SET", "meshq:test:once:{orders}:guessed", "d=200paid"),
+            ("SET", "meshq:test:dedup:{orders}:guessed", "d=200paid"),
             ("DEL", "mq:{test}:services"),
-            ("XADD", "mq:{test:}:answers", "*", "topics", "[1]"),
+            ("XADD", "mq:{test:}:decisions", "*", "topics", "[1]"),
             ("SREM", "mq:{test}:services", "orders"),
             *(("EVAL", code, 0) for code in ("while true do end", "return redis.call('KEYS', '*')")),
             ("SCRIPT", "LOAD", "return 1"),
@@ -270,9 +270,9 @@ async def test_corrupt_data_from_one_service_does_not_hide_other_services(
     async with users.sidecar(OPERATOR_NAME) as (control, _), users.sidecar("shop") as (registry, _):
         await control.register(make_instance(ttl_ms=LONG_TTL_MS))
         with redis.Redis.from_url(users.url_for("evil")) as evil:
-            inst, lease, _, _, ends, about, unsaid, reports, _ = RegistryKeys(MESH).service_keys("evil")
+            inst, lease, _, _, ends, about, unlogged, reports, _ = RegistryKeys(MESH).service_keys("evil")
             evil.sadd("mq:{test}:services", b"\xff\xfe", "Not a service", "a/b", "", "evil")
-            evil.hset("mq:{test}:state", mapping={"rev": "soon", "epoch": b"\xff", "sweep": "inf", "given": huge})
+            evil.hset("mq:{test}:state", mapping={"rev": "soon", "epoch": b"\xff", "sweep": "inf", "evictions": huge})
             evil.xadd("mq:{test}:log", {b"\xff": b"\xff"})
             evil.hset(about, mapping={"returned": huge, huge: "1.0.0", b"\xff": "", "policy": '{"timeout": 1e999}'})
             for instance_id, status, ends_at in (
@@ -284,7 +284,7 @@ async def test_corrupt_data_from_one_service_does_not_hide_other_services(
             ):
                 evil.hset(inst, mapping={instance_id: msgpack.packb(record), instance_id + b":status": status})
                 evil.zadd(lease, {instance_id: ends_at})
-                evil.zadd(unsaid, {instance_id: "inf"})
+                evil.zadd(unlogged, {instance_id: "inf"})
             evil.zadd(ends, {b"\xff": 1})
             evil.set(reports, "in the way of giving them up")
         with caplog.at_level(logging.WARNING):
@@ -342,7 +342,7 @@ async def test_flood_of_fake_service_names_does_not_hide_real_services(users: Se
 @pytest.mark.long  # a hostile peer that writes 100 MB
 async def test_oversized_data_from_one_service_does_not_exhaust_reader_memory(users: ServiceUsers) -> None:
     keys, large = RegistryKeys(MESH), b"x" * 20 * MIB
-    inst, lease, _, _, _, about, unsaid, reports, _ = keys.service_keys("evil")
+    inst, lease, _, _, _, about, unlogged, reports, _ = keys.service_keys("evil")
     many = dict.fromkeys(map(str, range(60_000)), 1)
     record = msgpack.packb({"version": "2.0.0", "order": "x", "majors": [2], "address": "", "ttl": 0})
     async with users.sidecar(OPERATOR_NAME) as (control, _), users.sidecar("shop") as (registry, _):
@@ -364,7 +364,7 @@ async def test_oversized_data_from_one_service_does_not_exhaust_reader_memory(us
             evil.hset(keys.mesh_keys[0], mapping={"epoch": large, "rev": large})
             evil.hset(reports, mapping=many)  # type: ignore[arg-type]
             evil.hset(keys.caller_keys("orders")[0], mapping=many)  # type: ignore[arg-type]
-            evil.zadd(unsaid, many)
+            evil.zadd(unlogged, many)
             for key in (keys.change_log_key, keys.broadcast_keys[BroadcastChannel.ACTIVATIONS]):
                 evil.xadd(key, {"topics": large})
             tracemalloc.start()

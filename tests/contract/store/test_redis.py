@@ -219,7 +219,7 @@ async def test_idempotency_key_evicted_by_redis_is_not_treated_as_new(
             assert "maxmemory-policy to noeviction" in caplog.text
             assert await store.claim_key(handled, "a", LONG_TTL_SECONDS) == NEW
             await store.complete_key(handled, "a", b"yes", 200, LONG_TTL_SECONDS)
-            while await client.keys("meshq:*:once:*"):
+            while await client.keys("meshq:*:dedup:*"):
                 # use one connection, because client buffers count toward maxmemory
                 await client.set(f"{random.random()}", b"x" * 2**16, ex=600)
             with pytest.raises(StoreUnavailableError, match="meshq cannot determine whether this call is a duplicate"):
@@ -234,7 +234,7 @@ async def test_idempotency_key_evicted_by_redis_is_not_treated_as_new(
 async def test_failed_operation_does_not_affect_the_others_in_its_batch(stores: RedisStoreBackend) -> None:
     store = await stores.connect()
     async with stores.redis() as client:
-        await client.rpush("meshq:test:once:{orders}:k", "not what is there")
+        await client.rpush("meshq:test:dedup:{orders}:k", "not what is there")
     calls = [operation() for operation in all_operations(store)]
     outcomes = await asyncio.gather(*calls, return_exceptions=True)
     failed = [n for n, outcome in enumerate(outcomes) if isinstance(outcome, StoreUnavailableError)]
@@ -327,9 +327,9 @@ async def test_store_keys_have_hash_tags_and_only_offset_and_quota_keys_lack_a_t
     async with stores.redis() as client:
         keys = {key.decode() for key in await client.keys()}
         lasting = {key for key in keys if await client.pttl(key) < 0}
-    of_services = {"once:{orders}:k", "req:{shop}:r", "result:{shop}:r", "lead:{copy}"}
-    of_services |= {"job:{orders/shop}:r", "jobs:{orders/shop}:finished", "{room}:jobs"}
-    counts = {"{room}:bytes", "{room}:bytes:orders", "{room}:bytes:shop", "{room}:tombstones", "offset:{copy}"}
+    of_services = {"dedup:{orders}:k", "req:{shop}:r", "result:{shop}:r", "leader:{copy}"}
+    of_services |= {"job:{orders/shop}:r", "jobs:{orders/shop}:finished", "{quota}:jobs"}
+    counts = {"{quota}:bytes", "{quota}:bytes:orders", "{quota}:bytes:shop", "{quota}:tombstones", "offset:{copy}"}
     assert keys == {f"meshq:test:{name}" for name in of_services | counts}
     assert lasting == {f"meshq:test:{name}" for name in counts}
 
@@ -355,7 +355,7 @@ async def test_storage_quota_is_released_after_stored_data_expires(stores: Redis
     stores.retention = RetentionLimits(max_bytes=1200)
     store = await stores.connect()
     await store.put_result("shop", "r1", "orders", bytes(900), 200)
-    ledger = "meshq:test:{room}:bytes"
+    ledger = "meshq:test:{quota}:bytes"
     async with stores.redis() as client:
         seconds, _ = await client.time()
         (ends,) = [int(field) for field in await client.hkeys(ledger) if field.isdigit()]

@@ -14,7 +14,7 @@ STATUSES = {
     "denied": 403,
     "unknown-service": 404,
     "no-such-version": 404,
-    "answer-not-kept": 409,
+    "response-not-stored": 409,
     "key-reused": 422,
     "too-large": 413,
     "misdirected": 421,

@@ -180,7 +180,7 @@ def test_gateways_share_rate_limit_and_count_locally_while_store_is_unavailable(
             return rate.check(client, clock.monotonic()) is None
 
         assert [passes(here) for _ in range(3)] == [True] * 3
-        await until(lambda: store._get(f"spent:gateway:{here.store_key('ann')}", float))
+        await until(lambda: store._get(f"rate:gateway:{here.store_key('ann')}", float))
         assert passes(there)
         await until(lambda: there._refill_times_by_client["ann"] >= clock.monotonic() + 60)
         assert not passes(there), "with its first request it has learned of the others"

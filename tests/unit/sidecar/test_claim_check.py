@@ -310,7 +310,7 @@ async def test_large_result_is_served_until_it_expires(harness: Harness, store: 
     assert waited.body == (await shop.result(polled)).body == shop.app.requests[0].body == RESULT
     assert (await shop.request(f"HEAD /v1/requests/{polled}")).status == 200
     repeated = await shop.send("orders", headers={"Idempotency-Key": "1"})
-    assert (await shop.result(repeated)).error == "answer-not-kept"
+    assert (await shop.result(repeated)).error == "response-not-stored"
     await orders.stop()
     assert len(objects(store)) == 3
     await asyncio.sleep(HOUR + 1)

@@ -49,14 +49,14 @@ def store_harness(tmp_path: Path) -> StoreHarness:
 
 def test_restart_keeps_all_entries_except_in_progress_claims_and_leases(store_harness: StoreHarness) -> None:
     async def before(store: Store) -> None:
-        for scope in ("done", "not kept", "running", "freed"):
+        for scope in ("done", "not stored", "running", "freed"):
             assert await store.claim_key(IdempotencyKey("orders", scope, "d"), "a", HOUR) == NEW
         await store.complete_key(IdempotencyKey("orders", "done", "d"), "a", b"\x00answer", 200, DAY_SECONDS)
-        await store.complete_key(IdempotencyKey("orders", "not kept", "d"), "a", b"", 201, DAY_SECONDS)
+        await store.complete_key(IdempotencyKey("orders", "not stored", "d"), "a", b"", 201, DAY_SECONDS)
         await store.release_key(IdempotencyKey("orders", "freed", "d"), "a")
         await store.record_accepted("shop", "orders", ["pending", "completed"], DAY_SECONDS)
         await store.put_result("shop", "completed", "orders", b"result", 200)
-        await store.put_result("shop", "not kept", "orders", b"", 202)
+        await store.put_result("shop", "not stored", "orders", b"", 202)
         await store.update_jobs("orders", "shop", {"cancelled": JobUpdate(cancelled_by="caller")}, lost_until_ms=7)
         await store.acquire_lease("copy", "a", HOUR)
         await store.put_offset("copy", 2**40)
@@ -65,14 +65,14 @@ def test_restart_keeps_all_entries_except_in_progress_claims_and_leases(store_ha
         assert await store.claim_key(IdempotencyKey("orders", "done", "d"), "b", HOUR) == IdempotencyClaim(
             ClaimState.DONE, b"\x00answer"
         )
-        assert await store.claim_key(IdempotencyKey("orders", "not kept", "d"), "b", HOUR) == IdempotencyClaim(
+        assert await store.claim_key(IdempotencyKey("orders", "not stored", "d"), "b", HOUR) == IdempotencyClaim(
             ClaimState.NOT_STORED, status=201
         )
         assert await store.claim_key(IdempotencyKey("orders", "running", "d"), "b", HOUR) == NEW
         assert await store.claim_key(IdempotencyKey("orders", "freed", "d"), "b", HOUR) == NEW
         assert await store.get_request("shop", "pending") == RequestRecord(None, "orders")
         assert await store.get_request("shop", "completed") == RequestRecord(b"result", "orders")
-        assert await store.get_request("shop", "not kept") == RequestRecord(None, "orders", status=202)
+        assert await store.get_request("shop", "not stored") == RequestRecord(None, "orders", status=202)
         jobs, gaps = await store.list_jobs(JobQuery(), 0)
         assert ([(job.id, job.record.state) for job in jobs], gaps.missed_ms) == ([("cancelled", "cancelled")], 7)
         assert await store.acquire_lease("copy", "b", HOUR) is True

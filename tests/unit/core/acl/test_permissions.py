@@ -232,12 +232,12 @@ def redis_access(rules: Sequence[str], key: str) -> str:
     ("key", "other_service_access"),
     [
         ("mq:{MESH:SERVICE}:inst", "read"),
-        *((f"meshq:MESH:{kind}:{{SERVICE}}:id", "") for kind in ("once", "req", "result", "spent")),
+        *((f"meshq:MESH:{kind}:{{SERVICE}}:id", "") for kind in ("dedup", "req", "result", "rate")),
         *(
             (f"meshq:MESH:{kind}:meshq.SERVICE.on.paid.0123abcd}}", "")
-            for kind in ("lead:{replay", "offset:{replay", "offset:{began:replay", "offset:{attempts")
+            for kind in ("leader:{replay", "offset:{replay", "offset:{started:replay", "offset:{attempts")
         ),
-        *((f"meshq:MESH:{kind}:{{sweep:meshq.SERVICE.blobs}}", "") for kind in ("lead", "offset")),
+        *((f"meshq:MESH:{kind}:{{sweep:meshq.SERVICE.blobs}}", "") for kind in ("leader", "offset")),
     ],
 )
 def test_redis_key_is_writable_only_by_its_service_and_the_operator_of_its_mesh(

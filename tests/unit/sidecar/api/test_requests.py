@@ -89,7 +89,7 @@ async def test_result_is_deleted_after_an_hour(harness: Harness) -> None:
     assert (await checkout.result(call_id)).status == 201
     await asyncio.sleep(10)
     response = await checkout.result(call_id)
-    assert (response.status, response.error) == (410, "answer-not-kept")
+    assert (response.status, response.error) == (410, "response-not-stored")
     assert await cancel(checkout, call_id) == 409
 
 
@@ -113,7 +113,7 @@ async def test_status_code_of_a_result_is_reported_even_if_the_result_was_too_la
 
     response = await checkout.result("abc")
 
-    assert (status_and_reason(response), response.error) == ((409, request_status, None), "answer-not-kept")
+    assert (status_and_reason(response), response.error) == ((409, request_status, None), "response-not-stored")
     assert response.headers["Meshq-Request-Code"] == str(status)
 
 

@@ -72,7 +72,7 @@ async def test_call_with_app_supplied_idempotency_key_is_not_reprocessed_if_its_
     orders.app.respond_with(200, bytes(1001))
 
     assert await orders.sdk().call("orders", "POST /", retry=Retry(), returns=bytes, **options) == bytes(1001)
-    with pytest.raises(MeshError, match="answer-not-kept"):
+    with pytest.raises(MeshError, match="response-not-stored"):
         await orders.sdk().call("orders", "POST /", retry=Retry(), **options)
 
     assert len(orders.app.requests) == 1

@@ -178,14 +178,14 @@ async def test_stored_response_is_returned_only_for_identical_credentials(harnes
     ann, guess, bob = (f"Basic {b64encode(login).decode()}" for login in (b"ann:right", b"ann:wrong", b"bob:right"))
     await pay(checkout, Authorization=ann)
 
-    assert (await pay(checkout, Authorization=guess)).error == "answer-not-kept"
+    assert (await pay(checkout, Authorization=guess)).error == "response-not-stored"
     assert ((await pay(checkout, Authorization=ann)).body, len(orders.app.requests)) == (b"secret", 1)
     assert ((await pay(checkout, Authorization=bob)).status, len(orders.app.requests)) == (200, 2)
 
 
 @pytest.mark.parametrize(
     ("size", "first_error", "second_error"),
-    [(128 * 1024, None, None), (128 * 1024 + 1, "too-large", "answer-not-kept")],
+    [(128 * 1024, None, None), (128 * 1024 + 1, "too-large", "response-not-stored")],
     ids=["stored", "over MESHQ_MAX_BODY"],
 )
 async def test_idempotency_key_is_marked_processed_even_if_the_response_is_too_large_to_store(
@@ -221,7 +221,7 @@ async def test_duplicate_is_not_reprocessed_when_stored_response_is_unreadable(
     )
     await pay(checkout)
 
-    assert ((await pay(checkout)).error, len(orders.app.requests)) == ("answer-not-kept", 1)
+    assert ((await pay(checkout)).error, len(orders.app.requests)) == ("response-not-stored", 1)
 
 
 async def test_response_is_stored_before_the_message_is_acknowledged(harness: Harness) -> None:

@@ -98,7 +98,7 @@ async def test_reused_idempotency_key_with_another_body_or_query_gets_422(
     assert await harness.depth(QUEUE) == (0, 0)
 
 
-@pytest.mark.parametrize(("status", "error", "processed"), [(200, "answer-not-kept", 1), (404, None, 2)])
+@pytest.mark.parametrize(("status", "error", "processed"), [(200, "response-not-stored", 1), (404, None, 2)])
 async def test_response_over_max_body_marks_the_idempotency_key_processed_only_on_success(
     harness: Harness, status: int, error: str | None, processed: int
 ) -> None:

@@ -33,7 +33,7 @@ def disk_cache_settings(folder: Path) -> dict[str, str]:
 
 
 def read_saved(folder: Path) -> bytes:
-    (file,) = folder.glob("picture-*")
+    (file,) = folder.glob("snapshot-*")
     return file.read_bytes()
 
 

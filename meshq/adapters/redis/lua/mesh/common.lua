@@ -5,11 +5,11 @@
 --                       epoch: see start_new_epoch()
 --                       sweep: time of the next lease sweep
 --                       lowered: earliest sweep time requested since the current sweep began
---                       holding: present while the mesh is in self-preservation mode (no evictions)
---                       given, given:at: number of recent evictions, and time of the latest
+--                       preserving: present while the mesh is in self-preservation mode (no evictions)
+--                       evictions, evictions:at: number of recent evictions, and time of the latest
 --   2 log       stream  The change log. Entry IDs are <revision>-<random>. If a reader finds the ID of its snapshot in
 --                       the log, the entries after it are all the changes since. The ID is missing after trimming, or
---                       after a failover that lost the entry. The field `what` lists the changed subjects, separated by
+--                       after a failover that lost the entry. The field `subjects` lists what has changed, separated by
 --                       spaces: <service>/<id> for one instance, <service>/ for service-level data only, and <service>
 --                       if any of the service's data may have changed.
 --   3 services  set     Names of all known services.
@@ -57,7 +57,7 @@ local function append_change(op, subjects, random)
   local id = format_int(revision) .. '-' .. random
   redis.call('HSET', STATE, 'rev', id)
   local function add()
-    return redis.pcall('XADD', LOG, 'MAXLEN', '~', MAX_LOG_ENTRIES, id, 'op', op, 'what', subjects)
+    return redis.pcall('XADD', LOG, 'MAXLEN', '~', MAX_LOG_ENTRIES, id, 'op', op, 'subjects', subjects)
   end
   if type(add()) == 'table' then -- XADD failed: the log is ahead of the revision, so it predates a data loss
     redis.pcall('DEL', LOG) -- if denied, a later caller deletes it; until then readers do full reads

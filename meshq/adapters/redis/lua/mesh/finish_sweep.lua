@@ -14,9 +14,9 @@ due_ms = math.min(due_ms, NOW + MAX_SWEEP_INTERVAL_MS, get_number('lowered') or 
 redis.call('HSET', STATE, 'sweep', format_int(due_ms))
 local has_mode_changed
 if ARGV[5] == '1' then
-  has_mode_changed = redis.call('HSETNX', STATE, 'holding', 1) == 1
+  has_mode_changed = redis.call('HSETNX', STATE, 'preserving', 1) == 1
 else
-  has_mode_changed = redis.call('HDEL', STATE, 'holding') == 1
+  has_mode_changed = redis.call('HDEL', STATE, 'preserving') == 1
 end
 if has_mode_changed or ARGV[3] ~= '' then
   return append_change('sweep', ARGV[3], ARGV[2])

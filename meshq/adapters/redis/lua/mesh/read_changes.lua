@@ -75,7 +75,7 @@ if cursor ~= '-' then
     end
   end
 end
-local self_preservation = redis.call('HEXISTS', STATE, 'holding')
+local self_preservation = redis.call('HEXISTS', STATE, 'preserving')
 return {
   NOW, get_last_change_id(), redis.call('HGET', STATE, 'epoch'), self_preservation,
   sweep_in_ms, listing_mode, subjects, can_sweep,

@@ -4,21 +4,21 @@
 --   1 inst     hash    <id>: the instance's registration record (msgpack)
 --                      <id>:status: see read_status()
 --                      <id>:meta: its metadata (msgpack), if any
---                      <id>:wants: its pauses and drain request, if any, as msgpack of {own = pause, operator = pause,
+--                      <id>:commands: its pauses and drain request, if any, as msgpack of {own = pause, operator = pause,
 --                        drain = true}; a pause is {reason, until}
 --                      <id>:lost: present if a failover lost recent writes, so that the owner must register again
 --   2 lease    zset    <id>, scored by lease expiry time. Evicted instances are removed.
---   3 gone     zset    <id>, scored by eviction time.
+--   3 evicted  zset    <id>, scored by eviction time.
 --   4 ready    zset    <major>:<version sort key>:<version>:<id> for each ready instance. All scores are 0, so members
 --                      sort by their bytes, and the first of each major version has the lowest version.
---   5 ends     zset    <id>, scored by the time at which its next pause expires; /<field of `pauses`> likewise.
---   6 about    hash    <major>: the lowest ready version; retained while no instance is ready
+--   5 expiries zset    <id>, scored by the time at which its next pause expires; /<field of `pauses`> likewise.
+--   6 info     hash    <major>: the lowest ready version; retained while no instance is ready
 --                      run, run:at, run:since: see get_guard_end()
 --                      returned: when an expired lease was last renewed
---                      born: when the first instance registered; a different value reveals data loss
+--                      created: when the first instance registered; a different value reveals data loss
 --                      current: the current major version, starting with its revision (redis/records.py)
 --                      on <field of `subscriptions`>: empty; adds that subscription's declaration to snapshots
---   7 unsaid   zset    <id>, or '' for the whole service, scored by the time of a change that may be missing from the
+--   7 unlogged zset    <id>, or '' for the whole service, scored by the time of a change that may be missing from the
 --                      mesh's change log.
 --   8 reports  hash    <id>: "<time> <load report>" (core/registry/load_reports.py)
 --                      :<queue>: the same format, for a subscription's progress in replaying a stream
@@ -102,9 +102,9 @@ local function write_status(id, status)
   redis.call('HSET', INSTANCES, id .. ':status', table.concat(parts, ' '))
 end
 
--- Returns the instance's pauses and drain request (the field <id>:wants), without malformed pauses.
+-- Returns the instance's pauses and drain request (the field <id>:commands), without malformed pauses.
 local function read_commands(id)
-  local commands = unpack_table(redis.call('HGET', INSTANCES, id .. ':wants'))
+  local commands = unpack_table(redis.call('HGET', INSTANCES, id .. ':commands'))
   for _, requester in ipairs({'own', 'operator'}) do
     local pause = commands[requester]
     if type(pause) ~= 'table' or pause['until'] and type(pause['until']) ~= 'number' then
@@ -141,9 +141,9 @@ local function write_commands(id, commands)
     end
   end
   if next(commands) then
-    redis.call('HSET', INSTANCES, id .. ':wants', cmsgpack.pack(commands))
+    redis.call('HSET', INSTANCES, id .. ':commands', cmsgpack.pack(commands))
   else
-    redis.call('HDEL', INSTANCES, id .. ':wants')
+    redis.call('HDEL', INSTANCES, id .. ':commands')
   end
   if pause_end_ms then
     redis.call('ZADD', PAUSE_EXPIRIES, format_int(pause_end_ms), id)
@@ -217,7 +217,7 @@ end
 
 local function delete_instance(id)
   update_ready_index(id, false)
-  redis.call('HDEL', INSTANCES, id, id .. ':status', id .. ':meta', id .. ':wants', id .. ':lost')
+  redis.call('HDEL', INSTANCES, id, id .. ':status', id .. ':meta', id .. ':commands', id .. ':lost')
   redis.call('ZREM', LEASES, id)
   redis.call('ZREM', EVICTED, id)
   redis.call('ZREM', PAUSE_EXPIRIES, id)

@@ -4,7 +4,7 @@
 -- Returns: the same format as snapshot.lua.
 local fields, leases, evicted = {}, {}, {}
 for _, id in ipairs(ARGV) do
-  local names = {id, id .. ':status', id .. ':meta', id .. ':wants'}
+  local names = {id, id .. ':status', id .. ':meta', id .. ':commands'}
   for n, content in ipairs(redis.call('HMGET', INSTANCES, unpack(names))) do
     if content then
       fields[#fields + 1], fields[#fields + 2] = names[n], content

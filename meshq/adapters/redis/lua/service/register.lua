@@ -29,7 +29,7 @@ if ARGV[3] ~= '' then
   redis.call('HSET', INSTANCES, id .. ':meta', ARGV[3])
 end
 write_status(id, status)
-redis.call('HSETNX', SERVICE_INFO, 'born', format_int(NOW))
+redis.call('HSETNX', SERVICE_INFO, 'created', format_int(NOW))
 redis.call('ZADD', LEASES, format_int(due_ms), id)
 local own = unpack_table(ARGV[7])
 local pause_end_ms = write_commands(id, {

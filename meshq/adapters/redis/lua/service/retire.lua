@@ -37,5 +37,5 @@ if instance_count > 0 then
 end
 redis.call('DEL', INSTANCES, LEASES, EVICTED, READY, PAUSE_EXPIRIES, UNREPORTED, REPORTS, RETAINED_PAUSES)
 mark_unreported('')
-redis.call('HDEL', SERVICE_INFO, 'run', 'run:at', 'run:since', 'returned', 'born')
+redis.call('HDEL', SERVICE_INFO, 'run', 'run:at', 'run:since', 'returned', 'created')
 return {1, 1, redis.call('EXISTS', KEYS[10], KEYS[11]) == 0 and 1 or 0, NOW}

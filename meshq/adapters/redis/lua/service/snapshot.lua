@@ -1,7 +1,7 @@
 -- Reads a service's part of the registry snapshot.
 -- KEYS: see common.lua; KEYS[10] is the route policy, and KEYS[11] the service's pauses.
 -- ARGV: none.
--- Returns: msgpack of {now, hash `inst`, zset `lease` with scores, zset `gone` with scores, hash `about`, policy,
+-- Returns: msgpack of {now, hash `inst`, zset `lease` with scores, zset `evicted` with scores, hash `info`, policy,
 --   hash `pauses`}.
 return pack_reply({
   NOW,

@@ -5,7 +5,7 @@
 --   {'new', retry state}       the caller now holds the claim
 --   {'running', claim expiry}  another owner holds it
 --   {'done', response}         the request has completed
---   {'not kept', status}       the request has completed, but its response was not stored
+--   {'not stored', status}     the request has completed, but its response was not stored
 --   {'reused'}                 the key was used for a request with a different digest
 --   {'evicted'}                the key is missing, but Redis may have evicted it
 local evicted
@@ -26,7 +26,7 @@ return for_each_item(3, 5, function(key_offset, arg_offset)
     return {'reused'}
   end
   if digest and not owner then
-    return #rest > 3 and {'done', rest:sub(4)} or {'not kept', tonumber(rest)}
+    return #rest > 3 and {'done', rest:sub(4)} or {'not stored', tonumber(rest)}
   end
   if owner and owner ~= ARGS[arg_offset + 3] and rest ~= ARGS[arg_offset + 5] then
     return {'running', rest}
