@@ -29,7 +29,7 @@ from functools import partial
 from typing import cast
 
 from meshq.core.errors import Code, Problem, ProblemError
-from meshq.core.http import BaseHttpExchange, FailureKind, HttpRequest, HttpResponse, RequestFailure, problem_response
+from meshq.core.http import BaseHttpExchange, FailureKind, HttpRequest, HttpResponse, RequestFailure
 from meshq.core.protocol.message_codec import DecodeError
 from meshq.core.streams import BodyStream
 from meshq.core.traffic.memory_budget import SMALL_BODY_BYTES, MemoryReservation, ResponseBufferBudget
@@ -346,12 +346,8 @@ class Link(asyncio.Protocol):
     def _send_request(self, pending_request: _PendingRequest) -> None:
         request, request_id = pending_request.request, pending_request.request_id
         if request.stream is not None or (request.body is not None and len(request.body) > self.peer_max_body):
-            if self.peer is not None and self.peer.stream_above is not None:
-                stream = request.stream or BodyStream.from_bytes(request.body or b"")
-                request = pending_request.request = request._replace(body=None, stream=stream)
-            elif request.stream is not None:
-                self._run_response_callback(pending_request, _streams_unsupported_response(request.stream))
-                return
+            stream = request.stream or BodyStream.from_bytes(request.body or b"")
+            request = pending_request.request = request._replace(body=None, stream=stream)
         try:
             frame = frames.encode_request(request_id, request, request_id)
         except frames.FrameTooLargeError as error:
@@ -414,8 +410,7 @@ class Link(asyncio.Protocol):
         if self.peer is not None:
             raise DecodeError("received a second HELLO")
         self.peer = frames.decode_hello(frame)
-        if self.peer.stream_above is not None:
-            self.peer_max_body = min(self.peer.stream_above, frames.MAX_BODY_BYTES)
+        self.peer_max_body = min(self.peer.stream_above, frames.MAX_BODY_BYTES)
         self._on_hello(self)
         self._send_queued_requests()
 
@@ -634,13 +629,6 @@ _FRAME_HANDLERS: dict[int, Callable[[Link, list[object]], None]] = {
 def _check_stream_is_accepted(request: HttpRequest, stream: BodyStream) -> None:
     if not request.accepts_stream or (stream.is_tunnel and not (request.stream and request.stream.is_tunnel)):
         raise DecodeError("the RESPONSE frame has a stream that its request does not accept")
-
-
-def _streams_unsupported_response(stream: BodyStream) -> HttpResponse:
-    hint = "upgrade the app's meshq package and its sidecar to the same version"
-    if stream.is_tunnel:
-        return problem_response(501, "Not implemented", f"the link's peer does not support WebSockets: {hint}")
-    return _too_large_response(f"the body must be streamed, which the link's peer does not support: {hint}")
 
 
 def _stream_too_large_response(max_bytes: float) -> HttpResponse:

@@ -10,8 +10,8 @@ frame kind:
     HELLO     [0, {"requests": uint, "serves": bool, "port": true, "stream_above": uint}]
               The first frame from each peer, sent once. `requests`: how many concurrent requests the sender
               accepts. `serves`: whether the app has handlers. `port` (optional): the app also runs an HTTP server
-              on its port, for requests that match no handler. `stream_above` (optional): the sender supports
-              streams, and a body of more bytes than this must be one.
+              on its port, for requests that match no handler. `stream_above` (optional): a body of more bytes than
+              this must be a stream. The default is `MAX_BODY_BYTES`.
     REQUEST   [1, id, method, target, headers, body, accepts_stream]
               Strings are bin. `headers` is a flat array of names and values. `body` is bin, a stream (see below),
               or nil if there is none. `accepts_stream` (optional) is true if the response's body may be a stream.
@@ -46,8 +46,7 @@ unknown frame kinds, extra elements and unknown keys. Test vectors: tests/data/v
 Streams: in place of a body, the map `{"id": uint, "length": uint, "tunnel": true, "continue": true}` opens a stream.
 Only `id` is required. The writer chooses it, and never reuses it on the link. `length` is the size in bytes. `tunnel`
 marks one direction of a WebSocket connection, whose response has status 101. `continue` means that the client has sent
-`Expect: 100-continue`. A REQUEST may have a stream only if the peer announced `stream_above`, and a RESPONSE only if its
-request has `accepts_stream`.
+`Expect: 100-continue`. A RESPONSE may have a stream only if its request has `accepts_stream`.
 
 A stream starts without credit, so the first CREDIT tells the writer that the reader has started. Until then, a request
 can still be sent elsewhere. A stream is open until END, ABORT or STOP; frames for any other stream ID are ignored. Open
@@ -141,8 +140,8 @@ class Hello(NamedTuple):
     """How many concurrent requests the sender accepts."""
     serves: bool = False
     port: bool = False
-    stream_above: int | None = None
-    """The size of the largest body that the sender accepts in one frame, or None if it does not support streams."""
+    stream_above: int = MAX_BODY_BYTES
+    """The size of the largest body that the sender accepts in one frame."""
 
 
 class Pong(NamedTuple):
@@ -161,7 +160,7 @@ def encode_hello(hello: Hello) -> bytes:
     options: dict[str, object] = {"requests": hello.requests, "serves": hello.serves}
     if hello.port:
         options["port"] = True
-    if hello.stream_above is not None:
+    if hello.stream_above != MAX_BODY_BYTES:
         options["stream_above"] = hello.stream_above
     return _encode_frame([0, options])
 
@@ -335,7 +334,7 @@ def decode_hello(frame: list[Any]) -> Hello:
     options = frame[1] if len(frame) > 1 else None
     if not isinstance(options, dict) or not _is_uint(options.get("requests")):
         raise DecodeError("the HELLO frame has no valid `requests` limit")
-    stream_above = options["stream_above"] if _is_uint(options.get("stream_above")) else None
+    stream_above = options["stream_above"] if _is_uint(options.get("stream_above")) else MAX_BODY_BYTES
     return Hello(options["requests"], options.get("serves") is True, options.get("port") is True, stream_above)
 
 

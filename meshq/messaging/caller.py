@@ -554,7 +554,7 @@ class Caller:
 STREAMED_BODY_UNSUPPORTED_PROBLEM = Problem(
     Code.TOO_LARGE,
     "a body above MESHQ_MAX_BODY or a WebSocket must be streamed, which an external AMQP client (MESHQ_CALL) and "
-    "an older SDK do not support",
+    "a caller that accepts no streamed response do not support",
 )
 WORKER_RESULT_UNSUPPORTED_PROBLEM = Problem(
     Code.BAD_HEADER,

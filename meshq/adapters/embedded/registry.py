@@ -420,9 +420,9 @@ class EmbeddedRegistry:
             policy_updated_ms = {validate_service_name(name): int(at_ms) for name, at_ms in content["policyMs"].items()}
             subscriptions = {
                 name: {record.record_key: (record, now) for record in map(parse_record, entries)}
-                for name, entries in content.get("subscriptions", {}).items()
+                for name, entries in content["subscriptions"].items()
             }
-            pauses = dict(decode_service_pauses(content.get("pauses", {})))
+            pauses = dict(decode_service_pauses(content["pauses"]))
         except (OSError, ValueError, AttributeError, KeyError, TypeError) as error:
             log.warning("ignoring the registry file %s: %s", self._path, error)
             return

@@ -171,7 +171,7 @@ _VALUE_TYPES: dict[str, type[Any]] = {
     "leader": str,
     "offset": int,
 }
-"""The value type for each key prefix. `left` holds the retry state for the next attempt with the same idempotency key."""
+"""The value type for each key prefix. `retry` holds the state for the next attempt with the same idempotency key."""
 
 
 class EmbeddedStore:

@@ -227,8 +227,7 @@ def _metadata_field(instance_id: bytes) -> bytes:
 def _decode_record(packed: bytes) -> InstanceRecord:
     content = _unpack_map(packed)
     version, majors, address = (content[name] for name in ("version", "majors", "address"))
-    endpoints, ttl, workload = content.get("endpoints", {}), content.get("ttl", 0), content.get("workload", "")
-    inbox = content.get("inbox", 0)
+    endpoints, ttl, workload, inbox = (content[name] for name in ("endpoints", "ttl", "workload", "inbox"))
     is_valid = (
         isinstance(version, str)
         and isinstance(majors, list)

@@ -49,13 +49,11 @@ def covers_permit(release: PermitRecord, permit_age_seconds: float) -> bool:
 
 
 def build_initial_permit(topic: str, snapshot: Snapshot) -> InitialPermit | None:
-    """Return permit 0 for calls to `topic`, or None unless its instances are known and all support permits."""
+    """Return permit 0 for calls to `topic`, or None unless its instances are known and all have a sidecar."""
     name, major = parse_topic(topic)
     service = snapshot.services.get(name)
     instances = [] if service is None else service.get_instances(major)
-    # If all instances are down, the next one probably runs the same release as they did.
-    instances = [i for i in instances if i.state is not InstanceState.DOWN] or instances
-    if not instances or not all(i.inbox for i in instances):
+    if not instances or not all(i.inbox for i in instances if i.state is not InstanceState.DOWN):
         return None
     holders = sorted(i.inbox for i in instances if i.state is InstanceState.READY)
     return InitialPermit(blake2b(repr(holders).encode(), digest_size=12).digest(), frozenset(holders))

@@ -2,7 +2,7 @@
 
 A body is a sequence of one or more records. A reader accepts up to MAX_RECORDS. Each record is:
 
-    u8   wire version, 1; or 2 if the HTTP body is not in the payload (see below)
+    u8   wire version, 1
     u32  length of the header, big-endian
     u32  length of the payload, big-endian
     header   a msgpack map with short string keys, listed below
@@ -16,9 +16,6 @@ are in tests/data/vectors/message-v1.json.
 A release may therefore add keys and error codes without breaking older releases. Any other change needs a new wire
 version, rolled out in two steps: one release reads it, and only the next one writes it. The first byte and CONTENT_TYPE
 have the same meaning in every version.
-
-Version 2 has the same format as version 1. It marks a record whose HTTP body is elsewhere, which an older release would
-otherwise deliver with an empty body. Such a release could not have carried that body either.
 
     every record
       k   str   kind: "q" request, "r" response, "f" error reply (an error of meshq itself), "x" dead letter,
@@ -55,12 +52,11 @@ otherwise deliver with an empty body. Such a release could not have carried that
       am  array the original native AMQP message: its external queue (str), its encoded properties (bin), their
                 decoding error (str), and the size of its body (uint) if that differs from the HTTP body, else nil.
                 That body is then the end of the payload
-      pm  bin   the call needs a start permit: the digest of the holders of permit 0, or empty if it has none.
-                With this key, t is increased by PERMIT_CRASH_COUNT
+      pm  bin   the call needs a start permit: the digest of the holders of permit 0, or empty if it has none
       sm  uint  request-reply call: the caller accepts stream frames; when it sent the call, mesh time in milliseconds
-      sb  array version 2: the body follows in stream frames. Its length (uint or nil), whether it is a WebSocket
+      sb  array the body follows in stream frames. Its length (uint or nil), whether it is a WebSocket
                 tunnel (bool), and whether the client expects 100 Continue (bool)
-      bl  array version 2, durable message: the body is in the object store. Its key (str), its size (uint) and its
+      bl  array durable message: the body is in the object store. Its key (str), its size (uint) and its
                 SHA-256 digest (bin). See docs/internals/claim-check.md
     response
       s   uint  status
@@ -72,7 +68,7 @@ otherwise deliver with an empty body. Such a release could not have carried that
       p   word  result: the request's `traceparent`
       g   str   result with a callback: the request's `tracestate`, at most MAX_TRACE_LIST_LENGTH printable characters
       a   str   result with a callback: the request's `baggage`, with the same limit
-      bl  array version 2, result: as in a request
+      bl  array result: as in a request
     error reply
       c   word  code, as in meshq.core.errors; an unknown one counts as `bad-gateway`
       t   str   human-readable detail
@@ -152,8 +148,7 @@ from meshq.core.protocol.message import (
 
 CONTENT_TYPE = "application/vnd.meshq.v1+msgpack"
 WIRE_VERSION = 1
-DETACHED_BODY_WIRE_VERSION = 2
-NEWER_WIRE_VERSIONS = range(DETACHED_BODY_WIRE_VERSION + 1, 9)
+NEWER_WIRE_VERSIONS = range(WIRE_VERSION + 1, 9)
 """The values of a record's first byte that indicate a wire version from a newer release.
 
 The range ends before 9 (a tab), because higher values may be the first character of plain text.
@@ -162,11 +157,6 @@ MAX_RECORD_HEADER_BYTES = 256 * 1024
 """The size limit of a record's msgpack header. HTTP headers use at most 64 KiB; the rest is for future keys."""
 MAX_HTTP_HEADERS = 512
 MAX_RECORDS_PER_MESSAGE = 1000
-PERMIT_CRASH_COUNT = 2
-"""Added to the encoded crash count of a call that needs a start permit.
-
-A release that ignores permits rejects a call with this many crashes, and so can never start it without a permit.
-"""
 
 _RECORD_PREFIX = struct.Struct(">BII")
 _pack = msgpack.Packer().pack
@@ -189,7 +179,7 @@ def _optional_fields(record: type[Message], **keys: str) -> list[tuple[str, int,
 _REQUEST_FIELDS = _optional_fields(
     Request, s="selector", d="deadline_ms", w="remaining_ms", n="attempt", o="selector_misses", c="verified_caller",
     x="key", z="mirrored", l="replay_ms", g="key_forwarded", u="prefix", t="crash_count", q="unversioned",
-    gk="key_generated", sm="sent_ms",
+    gk="key_generated", sm="sent_ms", pm="permit",
 )  # fmt: skip
 _DURABLE_FIELDS = _optional_fields(
     Request, a="accepted_ms", v="event", b="callback", r="reply_copy_to", j="replays", y="retry_state",
@@ -231,8 +221,6 @@ def encode_request(message: Request) -> bytes:
     if body == b"":
         header["e"] = True
     _add_optional_fields(header, message, _REQUEST_FIELDS)
-    if message.permit is not None:
-        header["pm"], header["t"] = message.permit, message.crash_count + PERMIT_CRASH_COUNT
     if message.accepted_ms is not None:
         _add_optional_fields(header, message, _DURABLE_FIELDS)
     if (native_message := message.native) is not None:
@@ -244,10 +232,10 @@ def encode_request(message: Request) -> bytes:
         ]
         body = (body or b"") + (native_message.body or b"")
     if message.blob is not None:
-        return _encode_record(header | {"bl": list(message.blob)}, b"", DETACHED_BODY_WIRE_VERSION)
+        return _encode_record(header | {"bl": list(message.blob)}, b"")
     if message.streamed_body is not None:
         header["sb"] = list(message.streamed_body)
-        return _encode_record(header, b"", DETACHED_BODY_WIRE_VERSION)
+        return _encode_record(header, b"")
     return _encode_record(header, body or b"")
 
 
@@ -256,7 +244,7 @@ def encode_response(message: Response) -> bytes:
     header = {"k": "r", "i": message.id, "s": message.status, "h": headers, "y": message.served_by}
     _add_optional_fields(header, message, _RESPONSE_FIELDS)
     if message.blob is not None:
-        return _encode_record(header | {"bl": list(message.blob)}, b"", DETACHED_BODY_WIRE_VERSION)
+        return _encode_record(header | {"bl": list(message.blob)}, b"")
     return _encode_record(header, message.body)
 
 
@@ -315,9 +303,11 @@ def decode(data: bytes) -> list[Message]:
                 f"truncated record: {end - offset} bytes at offset {offset}, expected at least {_RECORD_PREFIX.size}"
             )
         version, header_size, payload_size = _RECORD_PREFIX.unpack_from(data, offset)
-        if version != WIRE_VERSION and version != DETACHED_BODY_WIRE_VERSION:
+        if version != WIRE_VERSION:
             error_type = UnsupportedWireVersionError if version in NEWER_WIRE_VERSIONS else DecodeError
-            raise error_type(f"wire version {version} at offset {offset}; this release reads only versions 1 and 2")
+            raise error_type(
+                f"wire version {version} at offset {offset}; this release reads only version {WIRE_VERSION}"
+            )
         start = offset + _RECORD_PREFIX.size
         if header_size > MAX_RECORD_HEADER_BYTES or start + header_size + payload_size > end:
             raise DecodeError(
@@ -332,9 +322,9 @@ def decode(data: bytes) -> list[Message]:
             raise DecodeError(f"more than {MAX_RECORDS_PER_MESSAGE} records in one body")
 
 
-def _encode_record(header: dict[str, Any], payload: bytes, version: int = WIRE_VERSION) -> bytes:
+def _encode_record(header: dict[str, Any], payload: bytes) -> bytes:
     packed_header: bytes = _pack(header)
-    return _RECORD_PREFIX.pack(version, len(packed_header), len(payload)) + packed_header + payload
+    return _RECORD_PREFIX.pack(WIRE_VERSION, len(packed_header), len(payload)) + packed_header + payload
 
 
 def _flatten_headers(headers: Headers) -> list[bytes]:
@@ -389,11 +379,9 @@ def _decode_request(message_id: str, fields: dict[str, Any], payload: bytes) -> 
     native_message = None
     if "am" in fields:
         native_message, payload = _decode_native(fields["am"], payload)
-    crash_count, permit = _decode_uint(fields["t"], "t") or 0 if "t" in fields else 0, get_field("pm")
-    if permit is not None:
-        if not isinstance(permit, bytes):
-            raise DecodeError("record field pm is not a digest")
-        crash_count = max(0, crash_count - PERMIT_CRASH_COUNT)
+    permit = get_field("pm")
+    if permit is not None and not isinstance(permit, bytes):
+        raise DecodeError("record field pm is not a digest")
     return Request(
         message_id,
         method,
@@ -415,7 +403,7 @@ def _decode_request(message_id: str, fields: dict[str, Any], payload: bytes) -> 
         _decode_uint(fields["l"], "l") or 0 if "l" in fields else 0,
         "g" in fields and _decode_flag(fields["g"], "g"),
         _decode_path(fields["u"], "u") if "u" in fields else b"",
-        crash_count,
+        _decode_uint(fields["t"], "t") or 0 if "t" in fields else 0,
         "q" in fields and _decode_flag(fields["q"], "q"),
         _decode_token(fields["y"], "y", MAX_RETRY_STATE_LENGTH) if accepted_ms is not None and "y" in fields else "",
         "gk" in fields and _decode_flag(fields["gk"], "gk"),

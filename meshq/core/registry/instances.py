@@ -142,7 +142,7 @@ class Instance:
     workload: str = ""
     """The instance's Deployment or equivalent; "" if unknown. Major versions of one workload replace each other."""
     inbox: int = 0
-    """A random number that identifies the sidecar's process to callers; 0 if it does not support start permits."""
+    """A random number that identifies the sidecar's process to callers; 0 for an instance without a sidecar."""
 
     @property
     def pausable_majors(self) -> tuple[int, ...]:

@@ -199,7 +199,6 @@ def decode_report(packed_report: bytes) -> LoadReport:
             lambda row: InboundStats(
                 *_decode_row(
                     row,
-                    4,
                     _decode_seconds,
                     _decode_seconds,
                     _decode_count,
@@ -215,9 +214,7 @@ def decode_report(packed_report: bytes) -> LoadReport:
         _decode_topic_map(
             content,
             "c",
-            lambda row: OutboundStats(
-                *_decode_row(row, 4, _decode_count, _decode_count, _decode_count, _decode_seconds)
-            ),
+            lambda row: OutboundStats(*_decode_row(row, _decode_count, _decode_count, _decode_count, _decode_seconds)),
         ),
         _decode_topic_map(content, "s", _decode_count),
         _decode_count(content.get("n", 0)),
@@ -225,7 +222,7 @@ def decode_report(packed_report: bytes) -> LoadReport:
         _decode_names(content, "a"),
         _decode_names(content, "e"),
         _decode_topic_map(content, "l", lambda number: -1 if number == -1 else _decode_count(number)),
-        NotReadyStatus(*_decode_row(content["u"], 2, _decode_text, _decode_seconds)) if "u" in content else None,
+        NotReadyStatus(*_decode_row(content["u"], _decode_text, _decode_seconds)) if "u" in content else None,
         content["g"] if isinstance(content.get("g"), bytes) else b"",
         _decode_count(content.get("o", 0)),
     )
@@ -245,10 +242,10 @@ def _decode_names(content: dict[Any, Any], key: str) -> tuple[str, ...]:
     return tuple(names[:MAX_TOPICS])
 
 
-def _decode_row(row: Any, min_length: int, *decoders: Callable[[Any], Any]) -> Iterator[Any]:
-    """Decode the elements of a statistics array. Older releases wrote only the first `min_length` elements."""
-    if not isinstance(row, list) or len(row) < min_length:
-        raise ValueError(f"a load report entry is not an array of at least {min_length} elements")
+def _decode_row(row: Any, *decoders: Callable[[Any], Any]) -> Iterator[Any]:
+    """Decode the elements of a statistics array."""
+    if not isinstance(row, list) or len(row) < len(decoders):
+        raise ValueError(f"a load report entry is not an array of at least {len(decoders)} elements")
     return (decode(value) for decode, value in zip(decoders, row, strict=False))
 
 

@@ -91,7 +91,7 @@ def decode_snapshot(data: bytes) -> CachedSnapshot:
                 {str(name): int(updated_ms) for name, updated_ms in content["policyMs"].items()}
             ),
             epoch=str(content["epoch"]),
-            pauses=decode_service_pauses(content.get("pauses", {})),
+            pauses=decode_service_pauses(content["pauses"]),
         )
         return CachedSnapshot(snapshot, int(content["saved"]))
     except (msgpack.UnpackException, LookupError, TypeError, AttributeError, RecursionError, InvalidNameError) as error:
@@ -100,13 +100,13 @@ def decode_snapshot(data: bytes) -> CachedSnapshot:
 
 def _decode_service(name: str, majors: list[Any], rows: list[Any], content: dict[str, Any]) -> ServiceRecord:
     versions = {int(major): parse_version(version) for major, version in majors}
-    current_version_row = content.get("current", {}).get(name)
+    current_version_row = content["current"].get(name)
     return ServiceRecord(
         name,
         MappingProxyType(versions),
         tuple(_decode_instance(name, row) for row in rows),
         None if current_version_row is None else CurrentVersionRecord(*current_version_row),
-        tuple(map(SubscriptionDeclaration.parse, content.get("subscriptions", {}).get(name, ()))),
+        tuple(map(SubscriptionDeclaration.parse, content["subscriptions"][name])),
     )
 
 
@@ -158,13 +158,10 @@ _INSTANCE_COLUMNS: dict[str, Callable[[Any], Any]] = {
     "workload": str,
     "inbox": int,
 }
-"""The `Instance` attributes in the order in which they are stored, each with its decoder.
-
-Files from older releases lack the last ones, `workload` and `inbox`.
-"""
+"""The `Instance` attributes in the order in which they are stored, each with its decoder."""
 
 
 def _decode_instance(service: str, row: list[Any]) -> Instance:
     return Instance(
-        service, **{name: decode(value) for (name, decode), value in zip(_INSTANCE_COLUMNS.items(), row, strict=False)}
+        service, **{name: decode(value) for (name, decode), value in zip(_INSTANCE_COLUMNS.items(), row, strict=True)}
     )

@@ -132,9 +132,6 @@ class LinkPool:
                 else min(self._serving_links, key=self._load_balancing_key)
             )
             if self._http_client is not None and self.has_http_fallback:
-                is_tunnel = request.stream is not None and request.stream.is_tunnel
-                if is_tunnel and link.peer is not None and link.peer.stream_above is None:  # an older SDK
-                    return self._http_client.request(request, timeout, on_done)
                 return _FallbackRequest(self._http_client, self._port_seen_open, request, timeout, on_done).send(link)
             return link.request(request, timeout, on_done)
         if self._http_client is not None:

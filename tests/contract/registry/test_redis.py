@@ -184,7 +184,16 @@ async def write_raw_record(client: Any, instance_id: str, record: bytes) -> None
     await client.zadd(LEASES_KEY, {instance_id: 2**50})
 
 
-VALID_RECORD = {"version": "2.0.0", "order": "x", "majors": [2], "address": "", "endpoints": {}, "ttl": 0}
+VALID_RECORD = {
+    "version": "2.0.0",
+    "order": "x",
+    "majors": [2],
+    "address": "",
+    "endpoints": {},
+    "ttl": 0,
+    "workload": "",
+    "inbox": 0,
+}
 
 
 async def test_unreadable_records_are_skipped_and_logged_once(

@@ -265,7 +265,16 @@ async def test_missing_lua_functions_are_reported_when_user_cannot_load_them(use
 async def test_corrupt_data_from_one_service_does_not_hide_other_services(
     users: ServiceUsers, caplog: pytest.LogCaptureFixture
 ) -> None:
-    record = {"version": "2.0.0", "order": "x", "majors": [2], "address": "", "endpoints": {}, "ttl": 0}
+    record = {
+        "version": "2.0.0",
+        "order": "x",
+        "majors": [2],
+        "address": "",
+        "endpoints": {},
+        "ttl": 0,
+        "workload": "",
+        "inbox": 0,
+    }
     huge = "9" * 5000
     async with users.sidecar(OPERATOR_NAME) as (control, _), users.sidecar("shop") as (registry, _):
         await control.register(make_instance(ttl_ms=LONG_TTL_MS))
@@ -344,7 +353,18 @@ async def test_oversized_data_from_one_service_does_not_exhaust_reader_memory(us
     keys, large = RegistryKeys(MESH), b"x" * 20 * MIB
     inst, lease, _, _, _, about, unlogged, reports, _ = keys.service_keys("evil")
     many = dict.fromkeys(map(str, range(60_000)), 1)
-    record = msgpack.packb({"version": "2.0.0", "order": "x", "majors": [2], "address": "", "ttl": 0})
+    record = msgpack.packb(
+        {
+            "version": "2.0.0",
+            "order": "x",
+            "majors": [2],
+            "address": "",
+            "endpoints": {},
+            "ttl": 0,
+            "workload": "",
+            "inbox": 0,
+        }
+    )
     async with users.sidecar(OPERATOR_NAME) as (control, _), users.sidecar("shop") as (registry, _):
         await control.register(make_instance(ttl_ms=LONG_TTL_MS))
 

@@ -46,7 +46,7 @@ def as_json(frame: list[Any]) -> dict[str, Any]:
     match kind:
         case "HELLO":
             hello = frames.decode_hello(frame)._asdict()
-            data: dict[str, Any] = {"hello": _without_defaults(hello, port=False, stream_above=None)}
+            data: dict[str, Any] = {"hello": _without_defaults(hello, port=False, stream_above=frames.MAX_BODY_BYTES)}
         case "REQUEST":
             data = {"id": frames.decode_id(frame), "request": _message_as_json(frames.decode_request(frame), frame)}
         case "RESPONSE":
@@ -178,7 +178,7 @@ VALID: list[tuple[str, bytes]] = [
     ("ping", frames.encode_ping(6)),
     ("pong: all is well", frames.encode_pong(6, Pong())),
     ("pong: with a fault, and wanting less", frames.encode_pong(6, Pong("the database is away", True))),
-    ("hello: with support for streams", frames.encode_hello(Hello(4096, stream_above=4 * 2**20))),
+    ("hello: with a lower size limit for unstreamed bodies", frames.encode_hello(Hello(4096, stream_above=4 * 2**20))),
     ("request: accepts a stream", frames.encode_request(1, MINIMAL_REQUEST._replace(accepts_stream=True))),
     *(
         (f"request: {name}", frames.encode_request(1, MINIMAL_REQUEST._replace(stream=stream), 7))

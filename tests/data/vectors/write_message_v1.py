@@ -277,7 +277,7 @@ INVALID: list[tuple[str, bytes]] = [
     ("a dead letter whose cause is too short", record({"k": "x", "i": "m1", "c": "rejected", "x": ["KeyError"]})),
     ("a dead letter with attempts below none", record({"k": "x", "i": "m1", "c": "rejected", "n": -1})),
     ("a dead letter whose sender has two lines", record({"k": "x", "i": "m1", "c": "rejected", "u": "a\nb"})),
-    ("a streamed body whose caller accepts no frames", record(MINIMAL_HEADER | {"sb": [1, False, False]}, version=2)),
+    ("a streamed body whose caller accepts no frames", record(MINIMAL_HEADER | {"sb": [1, False, False]})),
     ("a durable message with a streamed body", record(MINIMAL_HEADER | {"a": 1, "sm": 1, "sb": [1, False, False]})),
     ("a frame of an unknown type", record({"k": "s", "i": "m1", "a": "push", "s": ["orders", 9, 1]})),
     ("a frame without an address", record({"k": "s", "i": "m1", "a": "data"})),

@@ -173,16 +173,15 @@ async def test_request_streams_are_limited(length: int | None) -> None:
 
 
 @in_virtual_time
-async def test_an_older_peer_gets_no_streams() -> None:
-    handler, outcomes, older_peer = RecordingLinkHandler(), OutcomeRecorder(), RawLinkPeer()
-    transports = TransportPair(link := Link(handler), older_peer)
-    link.request(upload(BodyStream()), None, outcomes.callback())
-    older_peer.send(frames.encode_request(1, GET))
+async def test_streamed_response_fails_a_request_that_accepts_no_stream() -> None:
+    handler, peer = RecordingLinkHandler(), RawLinkPeer()
+    transports = TransportPair(Link(handler), peer)
+    peer.send(frames.encode_request(1, GET))
     await transports.settle()
     handler.exchanges[0].respond(HttpResponse(200, [], b"", source := BodyStream()))
     await transports.settle()
-    assert (outcomes[0].status, source.outcome) == (413, StreamOutcome.CANCELLED)
-    assert older_peer.frame_kinds() == [frames.FrameKind.HELLO, frames.FrameKind.FAILED]
+    assert source.outcome is StreamOutcome.CANCELLED
+    assert peer.frame_kinds() == [frames.FrameKind.HELLO, frames.FrameKind.FAILED]
 
 
 @in_virtual_time

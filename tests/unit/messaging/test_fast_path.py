@@ -287,7 +287,7 @@ async def test_reply_in_transit_is_not_resent_for_each_inquiry(
     assert ((await call).status, len(orders.app.requests)) == (200, 1)  # it was lost after all
 
 
-async def test_calls_use_the_shared_queue_if_an_older_sidecar_lacks_the_binding(
+async def test_calls_use_the_shared_queue_if_an_instance_lacks_the_binding(
     harness: Harness, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(request_reply, "fast_path_routing_key", lambda topic, inbox: f"{topic}.key.1000")

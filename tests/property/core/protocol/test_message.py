@@ -36,8 +36,7 @@ common_fields = (
     tokens,
 )
 empty_string = st.just("")
-crash_counts = st.integers(0, 2**52)  # a permit adds to the count on the wire
-trailing_fields = (st.booleans(), numbers, st.booleans(), st.just(b"") | paths, crash_counts)
+trailing_fields = (st.booleans(), numbers, st.booleans(), st.just(b"") | paths, numbers)
 natives = st.none() | st.builds(NativeMessage, printable, bodies, texts, st.none() | bodies)
 non_durable_fields = (st.none(), printable, empty_string, st.just(b""), empty_string, st.just(0))
 durable_fields = (numbers, printable, short_tokens, st.just(b"") | paths, short_tokens, numbers)

@@ -56,7 +56,7 @@ def test_vector_file_is_up_to_date() -> None:
     ("wire", "expected_error"),
     [
         (b"", "truncated record: 0 bytes at offset 0"),
-        (record(MINIMAL_HEADER, version=7), "wire version 7 at offset 0; this release reads only versions 1 and 2"),
+        (record(MINIMAL_HEADER, version=7), "wire version 7 at offset 0; this release reads only version 1"),
         (record(MINIMAL_HEADER) + record({"k": "q"}), "field i is not a message id"),
         (record(MINIMAL_HEADER | {"k": "z"}), "field k is 'z', not q, r, f, x, p or s"),
         (record(MINIMAL_HEADER | {"f": "a\nb"}), "field f contains a character that is not visible ASCII"),

@@ -87,7 +87,6 @@ def test_unknown_report_fields_are_ignored() -> None:
     assert decode_report(packed) == LoadReport(
         {"orders.v1": InboundStats(1.5, 2.0, 3, 1, 5, "503", 6)}, slots=4, not_ready_status=NotReadyStatus("a", 2.0)
     )
-    assert decode_report(msgpack.packb({"w": {"orders.v1": [1.5, 2, 3, 1]}})).inbound_stats["orders.v1"].requeued == 0
     assert decode_report(msgpack.packb({})) == LoadReport()
 
 
@@ -96,12 +95,12 @@ def test_unknown_report_fields_are_ignored() -> None:
     [
         [1],
         {"w": [1]},
-        {"w": {1: [1.0, 1.0, 1, 0]}},
+        {"w": {1: [1.0, 1.0, 1, 0, *InboundStats()[4:]]}},
         {"w": {"a.v1": [1.0, 1.0, 1]}},
-        {"w": {"a.v1": [float("nan"), 1.0, 1, 0]}},
-        {"w": {"a.v1": [float("inf"), 1.0, 1, 0]}},
-        {"w": {"a.v1": [1.0, -1.0, 1, 0]}},
-        {"w": {"a.v1": [1.0, 1.0, 1.0, 0]}},
+        {"w": {"a.v1": [float("nan"), 1.0, 1, 0, *InboundStats()[4:]]}},
+        {"w": {"a.v1": [float("inf"), 1.0, 1, 0, *InboundStats()[4:]]}},
+        {"w": {"a.v1": [1.0, -1.0, 1, 0, *InboundStats()[4:]]}},
+        {"w": {"a.v1": [1.0, 1.0, 1.0, 0, *InboundStats()[4:]]}},
         {"c": {"a.v1": [1, 1, True, 0.0]}},
         {"s": {"a.v1": -1}},
         {"n": "16"},

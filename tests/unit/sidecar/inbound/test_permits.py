@@ -7,14 +7,9 @@ from contextlib import nullcontext
 
 import pytest
 
-from meshq.core.delivery.decisions import decide_before_call
-from meshq.core.delivery.permits import build_initial_permit
-from meshq.core.errors import Problem
-from meshq.core.names import parse_version
 from meshq.core.protocol import topology
-from meshq.core.protocol.message import PermitAction, PermitRecord, Request
-from meshq.core.protocol.message_codec import decode, encode
-from meshq.core.registry.instances import Instance, InstanceState, ServiceRecord, Snapshot
+from meshq.core.protocol.message import PermitAction, PermitRecord
+from meshq.core.protocol.message_codec import encode
 from meshq.interfaces import Publication
 from tests.support.harness import Harness, Pod
 
@@ -159,14 +154,6 @@ async def test_other_services_cannot_release_grant_or_redirect_a_call(harness: H
     assert {publication.routing_key for publication in receiver.broker.published} == {checkout.broker.reply_to}
 
 
-def test_release_that_ignores_permits_rejects_a_call_that_needs_one() -> None:
-    encoded = encode(Request("m1", "POST", b"/", [], None, "checkout", permit=b""))
-    (request,) = decode(encoded.replace(b"\xa2pm", b"\xa2??"))
-
-    assert isinstance(request, Request)
-    assert isinstance(decide_before_call(request, False, None, parse_version("1.0.0"), None), Problem)
-
-
 @pytest.mark.parametrize("seed", range(2))
 async def test_posts_succeed_exactly_once_despite_random_connection_losses(harness: Harness, seed: int) -> None:
     rng, loop = random.Random(seed), asyncio.get_running_loop()
@@ -238,11 +225,3 @@ async def test_copies_of_a_post_do_not_take_the_permit_from_each_other_at_a_busy
     for client in clients:
         client.cancel()
     assert (status, count_requests([orders])[original.message_id]) == (200, 1)
-
-
-def test_call_to_a_stopped_service_whose_sidecars_ignore_permits_uses_none() -> None:
-    version = parse_version("1.0.0")
-    instance = Instance("orders", "a", version, (1,), InstanceState.DOWN)
-    snapshot = Snapshot(1, {"orders": ServiceRecord("orders", {1: version}, instances=(instance,))})
-
-    assert build_initial_permit("orders.v1", snapshot) is None
