@@ -29,17 +29,18 @@ unexport PYTHONDONTWRITEBYTECODE
 
 ##@ Development
 
-help:  ## List the targets
-	@awk -F ':.*## ' '/^##@ / { printf "\n%s\n", substr($$0, 5) } /^[a-z0-9-]+:.*## / { printf "  make %-21s %s\n", $$1, $$2 }' Makefile
+help:
+	@awk -F ':.*## ' '/^##@ / { printf "%s\n", substr($$0, 5) } /^[a-z0-9-]+:.*## / { printf "  make %-16s %s\n", $$1, $$2 }' Makefile
+	@echo "docs/internals/contributing.md lists the suites and the less common targets."
 
-demo: $(ready) need-node  ## Run the example shop on the embedded broker, until Ctrl-C or for FOR=20s
+demo: $(ready) need-node  ## Run the example shop, until Ctrl-C or for FOR=20s
 	@exec $(bin)/meshq dev examples/shop/mesh.yaml $(if $(FOR),--for $(FOR))
 
 # The script reads its other variables from the environment. examples/shop/README.md describes them.
-demo-kubernetes: $(ready) need-helm  ## Install meshq and the example shop into the cluster of KUBECONFIG: LOAD_IMAGES or IMAGE_REPOSITORY
+demo-kubernetes: $(ready) need-helm  ## Run the example shop on the cluster of KUBECONFIG
 	@PATH="$(CURDIR)/$(bin):$$PATH" BASE_IMAGE="$(BASE_IMAGE)" scripts/demo-kubernetes.sh
 
-check: $(ready)  ## Check lint, formatting, types, layering and the documentation site
+check: $(ready)  ## Check lint, formatting, types, layering and the docs
 	@$(bin)/ruff check .
 	@$(bin)/ruff format --check .
 	@$(bin)/mypy
@@ -79,7 +80,7 @@ test-all:  ## Run the extended suite, or a part: SUITE=faults
 
 # The extended suite runs the pinned server versions from conda-forge if it can. With SERVERS= it uses those on the PATH.
 pinned-version = $(shell sed -n 's/^ *image: $(1):\([0-9.]*\).*/\1/p' broker-config/compose.yaml)
-SERVERS ?= $(if $(shell command -v micromamba),rabbitmq-server=$(call pinned-version,rabbitmq) redis-server=$(call pinned-version,redis))
+SERVERS ?= $(if $(shell command -v micromamba 2>/dev/null),rabbitmq-server=$(call pinned-version,rabbitmq) redis-server=$(call pinned-version,redis))
 servers := $(if $(SERVERS),$(CURDIR)/.venv/servers-$(firstword $(shell echo '$(SERVERS)' | cksum)))
 long-pytest = $(if $(servers),PATH="$(servers)/bin:$$PATH") MESHQ_TEST_LONG=1 $(pytest)
 # $(call run-suite,OPTIONS). pytest exits with 5 if ARGS or a missing server leaves no test.
@@ -125,15 +126,17 @@ soak:  ## Run a soak test: SUITE=chaos SECONDS=600 SEED=7
 		$(long-pytest) -s $(addprefix tests/fault/,$(foreach suite,$(or $(SUITE),chaos),$(soak-tests.$(suite)))) $(ARGS)
 
 # The tests read these variables from the environment. CONTRIBUTING.md describes them.
-test-kubernetes: $(ready)  ## Run the destructive tests on the cluster of KUBECONFIG: LOAD_IMAGES, STOP_NODE, START_NODE, KEEP=1
+test-kubernetes: $(ready)  ## Run the destructive tests on the cluster of KUBECONFIG
 	@$(pytest) tests/cluster $(ARGS)
 
-unit: $(ready)  ## Run the tests that need no servers
+# Run the tests that need no servers.
+unit: $(ready)
 	@$(prepare) node
 	@$(pytest) -m "not rabbitmq and not redis and not docker and not kubernetes" tests/unit tests/property tests/repo $(ARGS)
 
 # uv finds or downloads each Python version.
-test-python-versions: $(ready)  ## Run the SDK tests on other Python versions: VERSIONS="3.12 3.13 3.14"
+# Run the SDK tests on other Python versions: VERSIONS="3.12 3.13 3.14".
+test-python-versions: $(ready)
 	@set -e; for version in $(or $(VERSIONS),3.12 3.13 3.14); do \
 		python=.venv/pythons/$$version; echo "make: Python $$version"; \
 		$(bin)/uv venv --quiet --clear --python $$version $$python; \
@@ -142,13 +145,15 @@ test-python-versions: $(ready)  ## Run the SDK tests on other Python versions: V
 		$$python/bin/python -m pytest -q tests/unit/sdk tests/typing tests/e2e/sdk/test_examples.py $(ARGS); \
 	done
 
-compat: $(ready) need-servers need-node  ## Compare real HTTP clients and servers with and without the mesh
+# Compare real HTTP clients and servers with and without the mesh.
+compat: $(ready) need-servers need-node
 	@$(bin)/python -m tests.compat $(ARGS)
 
-conformance: $(ready) need-kubernetes  ## Run the Gateway API conformance suite (needs Go, and root for port 80)
+conformance: $(ready) need-kubernetes  ## Run the Gateway API conformance suite (Go, root)
 	@$(bin)/python -m tests.conformance $(ARGS)
 
-migration: $(ready) need-servers $(addprefix build/migration/,celery node_modules shop java/shop-1.jar)  ## Migrate apps from five AMQP libraries to sidecars under load (needs Go, Maven and npm)
+# Migrate apps from five AMQP libraries to sidecars under load (needs Go, Maven and npm).
+migration: $(ready) need-servers $(addprefix build/migration/,celery node_modules shop java/shop-1.jar)
 	@$(bin)/python -m tests.migration $(ARGS)
 
 ##@ Benchmark
@@ -190,29 +195,32 @@ bench-kubernetes: $(ready) need-servers need-kubernetes  ## Time the commands th
 bench-webhook: $(ready)  ## Time the admission webhook
 	@$(bin)/python -m benchmarks.webhook $(ARGS)
 
-##@ Generate
+##@ Generate and release
 
-definitions: $(ready)  ## Generate broker-config/definitions.json, and the image names in compose.yaml
+# Generate broker-config/definitions.json, and the image names in compose.yaml.
+definitions: $(ready)
 	@$(bin)/python -m scripts.gen_definitions
 
-screenshots: $(ready) need-node need-browser  ## Capture the dashboard screenshots in docs/images/
+# Capture the dashboard screenshots in docs/images/.
+screenshots: $(ready) need-node need-browser
 	@$(bin)/python -m scripts.docs.screenshots
 
-docs: $(ready)  ## Regenerate the reference pages and build the documentation site in build/site
+docs: $(ready)  ## Regenerate the reference pages and build the site
 	@$(bin)/python -m scripts.docs
 	@$(build-site)
 
-docs-serve: docs  ## Preview the documentation site at http://localhost:8000
+# Preview the documentation site at http://localhost:8000.
+docs-serve: docs
 	@$(bin)/zensical serve $(ARGS)
 
-stats: $(ready)  ## Print size and structure statistics of the source
+# Print size and structure statistics of the source.
+stats: $(ready)
 	@$(bin)/python -m scripts.stats
 
-proto: $(ready)  ## Generate the KEDA protobuf modules in meshq/adapters/keda_proto/
+# Generate the KEDA protobuf modules in meshq/adapters/keda_proto/.
+proto: $(ready)
 	@$(bin)/python -m grpc_tools.protoc -I meshq/adapters/keda_proto --python_out=meshq/adapters/keda_proto \
 		--pyi_out=meshq/adapters/keda_proto externalscaler.proto
-
-##@ Release
 
 # One lock file serves every platform and Python 3.11 or later. It keeps extras, which pip requires with hashes, and omits
 # the index URL, so that pip uses the one configured locally.
@@ -230,7 +238,8 @@ lock: $(ready)  ## Update the dependency lock files
 	@printf 'cyclonedx-bom\n' | $(compile) --constraint requirements.lock - -o sidecar/sbom.lock
 
 pinned := sidecar/base.lock examples/kubernetes/pod.yaml
-pin:  ## Update the pinned digest of the Python base image
+# Update the pinned digest of the Python base image.
+pin:
 	@set -e; for name in $$(grep -hoE '[a-z0-9./:-]+@sha256' $(pinned) | cut -d @ -f 1 | sort -u); do \
 		digest=$$(docker pull "$$name" | sed -n 's/^Digest: //p'); \
 		test -n "$$digest" || { echo "make: could not pull $$name" >&2; exit 1; }; \
@@ -238,15 +247,15 @@ pin:  ## Update the pinned digest of the Python base image
 		rm -f $(addsuffix .old,$(pinned)); echo "$$name@$$digest"; \
 	done
 
-image:  ## Build the container images on BASE_IMAGE (default: sidecar/base.lock)
+image:  ## Build the container images on BASE_IMAGE
 	@version=$$(sed -n 's/^__version__ = "\(.*\)"/\1/p' meshq/__init__.py); \
 	build="docker build $(BUILD) -f sidecar/Dockerfile --build-arg PYTHON=$(BASE_IMAGE)"; \
 	$$build -t meshq-sidecar:$$version . && $$build --build-arg LOCK=meshq.lock --target meshq -t meshq:$$version .
 
-release: $(ready)  ## Build reproducible release artifacts and SBOMs in dist/
+release: $(ready)  ## Build the release artifacts and SBOMs in dist/
 	@$(bin)/python -m scripts.release
 
-##@ Set-up
+# Set-up
 
 # Finds servers and programs. As root on Debian it installs the missing ones; otherwise tests that lack a program are skipped.
 prepare := $(bin)/python -m tests.support.servers
@@ -286,7 +295,8 @@ need-h2spec:
 build/h2spec: tests/h2spec/go.mod tests/h2spec/go.sum
 	@go build -C tests/h2spec -o $(CURDIR)/$@ github.com/summerwind/h2spec/cmd/h2spec && touch $@
 
-need-keda: build/keda/operator  ## Build the KEDA operator for its optional test (needs Go; slow)
+# Build the KEDA operator for its optional test (needs Go; slow).
+need-keda: build/keda/operator
 
 # KEDA's go.mod has replace directives, so it builds only as the main module. To shorten the build, optimization is off
 # and all scalers but the external one are removed, with the 750 packages that only they need.
@@ -301,14 +311,17 @@ build/keda/operator:
 		CGO_ENABLED=0 go build -mod=mod -gcflags='all=-N -l -dwarf=false' -ldflags='-s -w' -o .. ./cmd/operator
 	@rm -rf $(@D)/src
 
-need-kubernetes: $(ready) need-helm  ## Install a Kubernetes API server from conda-forge into .venv (needs micromamba)
+# Install a Kubernetes API server from conda-forge into .venv (needs micromamba).
+need-kubernetes: $(ready) need-helm
 	@$(bin)/python -m tests.support.servers.kubernetes
 
-need-seaweedfs: $(ready)  ## Install the S3 server SeaweedFS from conda-forge into .venv (needs micromamba)
+# Install the S3 server SeaweedFS from conda-forge into .venv (needs micromamba).
+need-seaweedfs: $(ready)
 	@command -v weed >/dev/null || test -x .venv/seaweedfs/bin/weed || \
 		micromamba create --quiet --yes --prefix $(CURDIR)/.venv/seaweedfs --override-channels --channel conda-forge seaweedfs=4.18
 
-need-postgresql: $(ready)  ## Install PostgreSQL from conda-forge into .venv (needs micromamba)
+# Install PostgreSQL from conda-forge into .venv (needs micromamba).
+need-postgresql: $(ready)
 	@command -v postgres >/dev/null || test -x .venv/postgresql/bin/postgres || \
 		micromamba create --quiet --yes --prefix $(CURDIR)/.venv/postgresql --override-channels --channel conda-forge postgresql=18
 

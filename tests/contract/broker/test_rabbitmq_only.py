@@ -251,13 +251,13 @@ def bodies(browsed: BrowseResult) -> list[bytes]:
 async def test_browse_limits_total_size_of_returned_messages(
     rabbit: RabbitVhost, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(browser, "MAX_BROWSE_BYTES", 10_000)
+    monkeypatch.setattr(browser, "MAX_BROWSE_BYTES", 40_000)
     client = await rabbit.connect()
     await client.declare(queue(ORDERS))
     await publish_all(client, *(message(ORDERS, b"%d" % n * 1000, f"m{n}") for n in range(20, 50)))
     browsed = await client.browse(ORDERS, 100)
-    assert bodies(browsed) == [b"%d" % n * 1000 for n in range(20, 25)]
-    assert browsed.remaining == 25
+    assert bodies(browsed) == [b"%d" % n * 1000 for n in range(20, 40)]
+    assert browsed.remaining == 10
     await browsed.release()
     assert [stats.ready for stats in await client.stats([ORDERS])] == [30]
 

@@ -409,6 +409,8 @@ def test_acl_rules_reject_invalid_service_names() -> None:
 
 
 async def test_service_reads_all_queue_depths_but_reports_only_its_own(users: ServiceUsers) -> None:
+    async with users.sidecar(OPERATOR_NAME) as (control, _):
+        await control.snapshot()  # loads the functions
     async with users.sidecar("orders") as (orders, store), users.sidecar("evil") as (evil, _):
         assert await store.acquire_lease("depths:meshq.orders.v1", "orders-1", 600)
         await orders.put_queue_depths("orders.v1", {"meshq.orders.v1.work": 7}, 600)

@@ -20,7 +20,7 @@ from tests.support import ROOT
 from tests.support.servers.management import ManagementClient
 from tests.support.servers.processes import LOOPBACK, ServerUnavailableError, free_port, wait_for
 from tests.support.servers.rabbitmq import START_TIMEOUT, Cluster
-from tests.support.servers.redis import Process, RedisDatabases, RedisServer
+from tests.support.servers.redis import Process, RedisDatabases
 
 RABBITMQ_IMAGE = os.environ.get("MESHQ_TEST_RABBITMQ_IMAGE") or PINNED_IMAGES["rabbitmq"]
 REDIS_IMAGE = os.environ.get("MESHQ_TEST_REDIS_IMAGE") or PINNED_IMAGES["redis"]
@@ -194,16 +194,6 @@ class ContainerRedis(ExitStack):
             idle = create_container(REDIS_IMAGE, self._ports).with_kwargs(entrypoint="sleep").with_command("infinity")
             self._network_owner = self.enter_context(idle)
         return f"container:{self._network_owner.get_container_id()}"
-
-
-@contextmanager
-def redis_container() -> Iterator[RedisServer]:
-    """Run one Redis server in a container."""
-    port = free_port()
-    with ContainerRedis([port]) as host:
-        server = RedisServer(host, port)
-        server.start()
-        yield server
 
 
 class NetworkedServers(NamedTuple):
