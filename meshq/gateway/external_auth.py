@@ -27,6 +27,8 @@ _ALWAYS_SENT_HEADERS = frozenset(
 )
 """User-Agent is not among them, because oauth2-proxy can be configured to return 200 to that of a health check."""
 _JWT = re.compile(rb"(?i:bearer +)?([\w-]+\.[\w-]+\.[\w-]+)")
+_USER_HEADER = re.compile(rb"(.*-)?(user(-?name|-?id)?|uid|email|sub|subject)")
+_PER_REQUEST_HEADER = re.compile(rb".*(request|correlation|trace)-?id|traceparent|tracestate")
 UNAVAILABLE_PROBLEM = Problem(Code.UNAVAILABLE, "the authorization server is unavailable: retry later")
 
 
@@ -46,20 +48,21 @@ class Approval(NamedTuple):
 def get_external_identity(headers: Headers, approval: Approval | None) -> str:
     """Return who the client is according to its certificate and the authorization server, or "" without either.
 
-    If the server does not name the user, only the credentials distinguish one user from another.
+    Unless the server names the user, as opposed to a role, only the credentials distinguish one user from another.
     """
     evidence = select_headers(headers, {b"client-cert"})
     if approval is not None:
-        for name, value in approval.identity_headers or approval.credentials:
+        names_user = any(_USER_HEADER.fullmatch(name) for name, _ in approval.identity_headers)
+        for name, value in approval.identity_headers + ([] if names_user else approval.credentials):
             token = _JWT.fullmatch(value)  # a refreshed token is the same user
             evidence.append((name, (get_jwt_subject(token[1]) if token else None) or value))
     return repr(evidence) if evidence else ""
 
 
 def select_headers(headers: Headers, names: Container[bytes]) -> Headers:
-    """Return the non-empty headers that are among `names`, ordered by their lower-case names."""
+    """Return the non-empty headers that are among `names`, except request IDs, ordered by their lower-case names."""
     selected = [(name.lower(), value) for name, value in headers if value and name.lower() in names]
-    return sorted(selected, key=lambda pair: pair[0])
+    return sorted((pair for pair in selected if not _PER_REQUEST_HEADER.fullmatch(pair[0])), key=lambda pair: pair[0])
 
 
 class ExternalAuthorizer:

@@ -4,6 +4,7 @@ import json
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
 from pathlib import Path
+from uuid import uuid4
 
 import jwt
 import pytest
@@ -35,7 +36,9 @@ def bearer(**claims: str) -> str:
 
 def authorize(exchange: HttpExchange) -> None:
     user = (get_header(exchange.request.headers, b"x-session") or b"").partition(b"-")[0]
-    exchange.respond(HttpResponse(200, [(b"X-User", user)]))
+    exchange.respond(
+        HttpResponse(200, [(b"X-User", user), (b"X-Role", b"member"), (b"X-Request-Id", uuid4().hex.encode())])
+    )
 
 
 @asynccontextmanager
@@ -53,8 +56,14 @@ async def start_gateway(folder: Path, access: str) -> AsyncIterator[RunningGatew
 @pytest.mark.parametrize(
     ("access", "ann", "bob", "refreshed_ann"),
     [
-        pytest.param(FORWARD_AUTH % "X-User", "X-Session: ann", "X-Session: bob", "X-Session: ann-2", id="named user"),
-        pytest.param(FORWARD_AUTH % "", "X-Session: ann", "X-Session: bob", "", id="unnamed user"),
+        pytest.param(
+            FORWARD_AUTH % "X-User, X-Request-Id",
+            "X-Session: ann",
+            "X-Session: bob",
+            "X-Session: ann-2",
+            id="named user",
+        ),
+        pytest.param(FORWARD_AUTH % "X-Role", "X-Session: ann", "X-Session: bob", "", id="unnamed user"),
         pytest.param(FORWARD_AUTH % "", bearer(sub="a"), bearer(sub="b"), bearer(sub="a", jti="2"), id="external JWT"),
         pytest.param("clients: keys", "X-API-Key: a", "X-API-Key: b", "", id="API key"),
         pytest.param(TOKENS, bearer(uid="a"), bearer(uid="b"), bearer(uid="a", jti="2"), id="JWT without sub"),
