@@ -366,7 +366,10 @@ class AsgiRequestCycle:
             if self._stream_timer is not None:
                 self._stream_timer.cancel()
             body = bytes(self._body + data if self._body else data)
-            if self._may_stream and len(body) > self._exchange.max_buffered_body:
+            if self._has_body and len(body) < (self._length or 0):
+                detail = f"the response ended after {len(body)} of its {self._length} bytes"
+                self._exchange.fail(RequestFailure(FailureKind.CONNECTION_BROKEN, detail))
+            elif self._may_stream and len(body) > self._exchange.max_buffered_body:
                 self._respond_with_stream(BodyStream.from_bytes(body))
             else:
                 self._exchange.respond(HttpResponse(self._status, self._headers, body))

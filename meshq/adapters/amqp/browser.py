@@ -53,7 +53,7 @@ class QueueBrowser:
         self._queue = queue
         self._user = user
         self._lock = asyncio.Lock()
-        self._batches: list[_BrowsedBatch] = []
+        self._batches: set[_BrowsedBatch] = set()
         self._browse_channel: _BrowseChannel | None = None
 
     async def browse(self, max_messages: int) -> BrowseResult:
@@ -66,7 +66,7 @@ class QueueBrowser:
                     )
                 batch, remaining_count = await self._browse_channel.fetch(max_messages)
                 if batch.unsettled_tags:
-                    self._batches.append(batch)
+                    self._batches.add(batch)
             except TimeoutError:
                 raise BrokerUnavailableError(
                     f"queue {self._queue} did not respond: check that a majority of its members is running "
@@ -87,8 +87,12 @@ class QueueBrowser:
             if batch in self._batches:
                 self._batches.remove(batch)
                 if self._batches:
-                    asyncio.get_running_loop().call_later(RELEASE_DELAY_SECONDS, batch.requeue_unsettled)
+                    asyncio.get_running_loop().call_later(RELEASE_DELAY_SECONDS, self._requeue, batch)
                 await self._close_if_unused()
+
+    def _requeue(self, batch: "_BrowsedBatch") -> None:
+        if self._browse_channel is not None:  # otherwise the channel is closing, which requeues everything in order
+            batch.requeue_unsettled()
 
     async def _close_if_unused(self) -> None:
         if not self._batches and self._browse_channel is not None:

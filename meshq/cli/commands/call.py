@@ -123,7 +123,7 @@ def call(
         _exit_with_problem(response)
     if output is not None and is_receipt:
         write_output(json.loads(response.body), tables.accepted_call_table, output)
-    if response.status >= 400:
+    if response.status >= 400 or get_header(response.headers, b"meshq-request-status") == b"failed":
         exit_with_error(EXIT_FAILURE, f"the app returned status {response.status}")
 
 

@@ -9,7 +9,7 @@ change, and periodically.
 import asyncio
 import logging
 from collections import Counter
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from contextlib import AsyncExitStack
 from enum import Enum
 from functools import partial
@@ -152,7 +152,7 @@ class StoppedVersionShovel:
                 releases.push_async_callback(batch.release)
                 if not batch.deliveries:
                     break
-                counts.update(await asyncio.gather(*(self._move(item, stopped_topic) for item in batch.deliveries)))
+                counts.update(await self._move_batch(batch.deliveries, stopped_topic))
         self._unmovable_counts_by_queue[queue] = counts[_Outcome.KEPT]
         if moved_count := counts[_Outcome.MOVED]:
             logger.info(
@@ -160,10 +160,21 @@ class StoppedVersionShovel:
             )
         if counts[_Outcome.FAILED]:
             logger.warning(
-                "cannot move messages from queue %s: the matching queue of %s is missing, full or unavailable; will retry",
+                "cannot move messages from queue %s: the matching queue of %s is full, unavailable or missing "
+                "(check MESHQ_ORDERED and MESHQ_DURABLE); will retry",
                 queue,
                 self._current_topic,
             )
+
+    async def _move_batch(self, deliveries: Sequence[Delivery], stopped_topic: str) -> list[_Outcome]:
+        if not topology.is_partition_queue(deliveries[0].queue):
+            return await asyncio.gather(*(self._move(delivery, stopped_topic) for delivery in deliveries))
+        outcomes = []
+        for delivery in deliveries:
+            outcomes.append(await self._move(delivery, stopped_topic))
+            if outcomes[-1] is _Outcome.FAILED:  # later messages with its ordering key must not overtake it
+                break
+        return outcomes
 
     async def _move(self, delivery: Delivery, stopped_topic: str) -> _Outcome:
         """Move the delivery's requests that specify no version to the current version.
@@ -184,14 +195,10 @@ class StoppedVersionShovel:
         if delivery.redelivered and not all(request.durable or is_safe_to_retry(request) for request in requests):
             return _Outcome.KEPT  # an instance may have started one
         shared_delivery = share_delivery(delivery, len(requests))
-        sent_flags = [
-            await self._republish(
-                request, self._current_topic if request.unversioned else stopped_topic, shared_delivery
-            )
-            for request in requests
-        ]
-        if not all(sent_flags):
-            return _Outcome.FAILED
+        for request in requests:
+            target_topic = self._current_topic if request.unversioned else stopped_topic
+            if not await self._republish(request, target_topic, shared_delivery):
+                return _Outcome.FAILED
         return _Outcome.MOVED if any(request.unversioned for request in requests) else _Outcome.KEPT
 
     async def _republish(self, request: Request, target_topic: str, delivery: Delivery) -> bool:
@@ -214,7 +221,7 @@ class StoppedVersionShovel:
             destination.exchange, destination.key, encode_request(request), request.id, "call", delivery.reply_to,
             priority=delivery.priority,
         )  # fmt: skip
-        self._publisher.publish(publication, partial(resolve_future, outcome_future), request.key)
+        self._publisher.publish(publication, partial(resolve_future, outcome_future))
         if await outcome_future is not DurablePublishOutcome.CONFIRMED:
             return False
         delivery.ack()

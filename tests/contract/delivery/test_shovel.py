@@ -73,15 +73,17 @@ async def test_whole_backlog_moves_past_the_messages_that_stay(harness: Harness,
         assert (numbers if headers else sorted(numbers)) == list(range(count))
 
 
-async def test_move_is_retried_after_the_broker_has_rejected_it(harness: Harness) -> None:
+async def test_move_is_retried_in_order_after_the_broker_has_rejected_it(harness: Harness) -> None:
     checkout, old, new = await start_versions(harness)
-    await checkout.send("orders")
+    for number in range(3):
+        await checkout.send("orders", body=b"%d" % number, headers={"Meshq-Key": "k"})
 
     with harness.faults.fail_publishes(PublishOutcome.REJECTED, new):
         await old.terminate()
         await asyncio.sleep(30)
+        assert len({publication.message_id for publication in new.broker.published}) == 1
 
-    assert len(await wait_for_requests(harness, 1, new)) == 1
+    assert await wait_for_numbers(harness, 3, new) == [0, 1, 2]
 
 
 async def test_messages_stay_in_the_old_versions_queue_while_it_is_paused(harness: Harness) -> None:

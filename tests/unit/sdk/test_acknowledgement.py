@@ -103,3 +103,10 @@ async def test_streamed_response_to_a_durable_message_is_not_sent_if_dependency_
     with pytest.raises(ConnectionError):
         await orders({"type": "http", **request}, receive, send)
     assert [message.get("status") for message in sent] == [500, None]
+
+
+@run
+async def test_response_shorter_than_its_content_length_is_a_failed_attempt() -> None:
+    orders = Service("orders")
+    orders.post("/export")(lambda: Response(b"abc", headers={"Content-Length": "100"}))
+    assert await get_dead_letter_statuses(orders, "POST /export") == [None]
