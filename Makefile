@@ -23,7 +23,7 @@ unexport PYTHONDONTWRITEBYTECODE
 .DELETE_ON_ERROR:
 .PHONY: help demo demo-kubernetes check format clean
 .PHONY: test test-all test-kubernetes unit test-python-versions soak compat conformance migration
-.PHONY: bench bench-streams bench-registry bench-signals bench-control bench-jobs bench-dashboard bench-scaling bench-dns bench-idle bench-kubernetes bench-webhook
+.PHONY: bench
 .PHONY: definitions screenshots docs docs-serve stats proto lock pin image release
 .PHONY: need-servers need-test-tools need-all-test-tools need-node need-nginx need-browser need-kubernetes need-seaweedfs need-postgresql need-h2spec need-keda need-helm
 
@@ -158,42 +158,21 @@ migration: $(ready) need-servers $(addprefix build/migration/,celery node_module
 
 ##@ Benchmark
 
-# These two measure the build that the image contains: its Python version, with the compiled modules.
-bench: build/compiled/.installed build/moleculer/node_modules need-servers need-nginx  ## Compare meshq with pika, Moleculer and nginx; ARGS=--help lists the options, PEERS=folder adds systems
-	@build/compiled/bin/python -m benchmarks $(if $(PEERS),--peers $(PEERS)) $(ARGS)
+# Each suite and its prerequisites. docs/reference/benchmarks.md describes them. Those that need build/compiled measure
+# the build that the image contains: its Python version, with the compiled modules.
+bench.messaging := build/compiled/.installed build/moleculer/node_modules need-servers need-nginx
+bench.streams := build/compiled/.installed need-servers
+bench.dashboard := $(ready) need-node need-browser
+bench.kubernetes := need-servers need-kubernetes need-helm
+$(foreach suite,control idle jobs registry signals,$(eval bench.$(suite) := need-servers))
+$(foreach suite,dns scaling webhook,$(eval bench.$(suite) := $(ready)))
+bench-suites := $(sort $(patsubst bench.%,%,$(filter bench.%,$(.VARIABLES))))
+bench-needs := $(bench.$(or $(SUITE),messaging))
 
-bench-streams: build/compiled/.installed need-servers  ## Measure server-sent events, 1 GiB transfers and a slow reader
-	@build/compiled/bin/python -m benchmarks.streams $(ARGS)
-
-bench-registry: $(ready)  ## Measure the registry with 5,000 simulated sidecars on one Redis
-	@$(bin)/python -m benchmarks.registry $(ARGS)
-
-bench-signals: $(ready)  ## Time one `meshq signals` cycle with 1,000 topics; ARGS=--profile profiles it
-	@$(bin)/python -m benchmarks.signals $(ARGS)
-
-bench-control: $(ready)  ## Time the control API with 1,000 topics and 5,000 instances
-	@$(bin)/python -m benchmarks.control $(ARGS)
-
-bench-jobs: $(ready)  ## Time job listings, and measure Redis memory, with 100,000 jobs
-	@$(bin)/python -m benchmarks.jobs $(ARGS)
-
-bench-dashboard: $(ready) need-node need-browser  ## Measure the dashboard's memory in Chromium for 30 minutes
-	@$(bin)/python -m benchmarks.dashboard $(ARGS)
-
-bench-scaling: $(ready)  ## Compare the autoscaler with KEDA, AWS and the HPA on 28 traces; ARGS=--search tunes them
-	@$(bin)/python -m benchmarks.scaling $(ARGS)
-
-bench-dns: $(ready)  ## Compare mesh DNS with a plain UDP echo server
-	@$(bin)/python -m benchmarks.dns $(ARGS)
-
-bench-idle: $(ready)  ## Measure what idle services and instances cost the broker
-	@$(bin)/python -m benchmarks.idle_broker $(ARGS)
-
-bench-kubernetes: $(ready) need-servers need-kubernetes  ## Time the commands that install meshq in a cluster
-	@$(bin)/python -m benchmarks.kubernetes $(ARGS)
-
-bench-webhook: $(ready)  ## Time the admission webhook
-	@$(bin)/python -m benchmarks.webhook $(ARGS)
+bench: $(bench-needs)  ## Run a benchmark: SUITE=name ARGS=--help
+	$(if $(bench-needs),,$(error unknown SUITE "$(SUITE)": choose one of $(bench-suites)))
+	@$(if $(filter build/compiled/%,$^),build/compiled/bin,$(bin))/python \
+		-m benchmarks$(addprefix .,$(filter-out messaging,$(SUITE))) $(if $(PEERS),--peers $(PEERS)) $(ARGS)
 
 ##@ Generate and release
 

@@ -6,6 +6,7 @@ benchmarks/results/. docs/reference/benchmarks.md describes the workloads and th
 
 import argparse
 import json
+import resource
 import signal
 import sys
 import threading
@@ -33,6 +34,8 @@ def main() -> None:
     arguments, workloads = _parse_arguments()
     # Exit normally, to stop child processes and remove temporary directories.
     signal.signal(signal.SIGTERM, lambda *_: sys.exit(143))
+    _, max_files = resource.getrlimit(resource.RLIMIT_NOFILE)
+    resource.setrlimit(resource.RLIMIT_NOFILE, (max_files, max_files))  # for the connections of the stall workload
     with start_environment(arguments.seconds, arguments.count) as bench:
         idle_sidecar, startup_seconds = calls.start_idle_sidecar(bench)
         measurements = {

@@ -11,7 +11,7 @@ from pathlib import Path
 from tempfile import TemporaryDirectory
 from typing import NamedTuple
 
-from benchmarks import baseline, mesh
+from benchmarks import baseline, mesh, stall
 from benchmarks.measure import BODY, Host, Sample, expect_line, python_command, run_client, wait_until
 from benchmarks.mesh import SidecarProcess
 from benchmarks.rounds import (
@@ -21,6 +21,7 @@ from benchmarks.rounds import (
     NGINX,
     PIKA,
     SDK,
+    STALL,
     BenchEnvironment,
     Case,
     Measurement,
@@ -46,9 +47,11 @@ class Load(NamedTuple):
     """Number of calling sidecars, proxies or broker connections."""
     body_bytes: int = len(BODY)
     app: str = ECHO
+    has_stall: bool = False
 
-    def to_arguments(self, bench: BenchEnvironment) -> list[str]:
-        return [f"--concurrency={self.concurrency}", f"--body-bytes={self.body_bytes}", f"--seconds={bench.seconds}"]
+    def to_arguments(self, bench: BenchEnvironment, app_pid: int) -> list[str]:
+        options = [f"--concurrency={self.concurrency}", f"--body-bytes={self.body_bytes}", f"--seconds={bench.seconds}"]
+        return [*options, f"--stall={app_pid}"] if self.has_stall else options
 
 
 class App(NamedTuple):
@@ -64,7 +67,9 @@ def _measure_http(
     pids: Mapping[str, Sequence[int]],
     *options: str,
 ) -> Sample:
-    command = python_command("benchmarks.http_load", path, *map(str, ports), *options, *load.to_arguments(bench))
+    command = python_command(
+        "benchmarks.http_load", path, *map(str, ports), *options, *load.to_arguments(bench, pids["apps"][0])
+    )
     return run_client(command, pids)
 
 
@@ -124,7 +129,7 @@ def _prepare_mesh(load: Load, bench: BenchEnvironment, has_fast_path: bool = Fal
         sample.fast_path_share = (sum(caller.count_fast_path_calls() for caller in callers) - before) / sample.messages
         return sample
 
-    return measure_fast_path if has_fast_path else measure
+    return measure_fast_path if has_fast_path and not load.has_stall else measure
 
 
 @cache
@@ -210,7 +215,7 @@ def _prepare_amqp_client(
 ) -> Measurement:
     url, pid = _start_amqp_server(bench, program)
     wait_for_replicas(bench.cluster, url, queues)
-    command = [*program, "call", url, f"--callers={load.callers}", *load.to_arguments(bench)]
+    command = [*program, "call", url, f"--callers={load.callers}", *load.to_arguments(bench, pid)]
     return partial(run_client, command, {"apps": [pid]})
 
 
@@ -273,6 +278,12 @@ WORKLOADS = (
         "Request-reply, 32 concurrent, eight callers",
         _build_cases(Load(32, callers=8), PIKA, MESH, FAST_PATH, MOLECULER, NGINX),
         {MESH: 0.6, FAST_PATH: 1.1},
+    ),
+    Workload("saturated", "Request-reply, 256 concurrent, 16 slots", _build_cases(Load(256), PIKA, MESH, FAST_PATH)),
+    Workload(
+        STALL,
+        f"Recovery after a {stall.STALL_SECONDS} s stall at {stall.UTILIZATION:.0%} load",
+        _build_cases(Load(stall.MAX_IN_FLIGHT, has_stall=True), PIKA, MESH, FAST_PATH),
     ),
     Workload(
         "large",

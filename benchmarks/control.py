@@ -1,4 +1,4 @@
-"""`make bench-control`: measure control API latency and the CPU usage of `meshq top` in a large mesh.
+"""`make bench SUITE=control`: measure control API latency and the CPU usage of `meshq top` in a large mesh.
 
 The mesh has 1,000 topics and 5,000 instances. The real control API runs on Redis in an otherwise idle process. A small
 HTTP server simulates RabbitMQ's management API.

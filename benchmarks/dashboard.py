@@ -1,4 +1,4 @@
-"""`make bench-dashboard`: print the dashboard's memory usage in Chromium once a minute.
+"""`make bench SUITE=dashboard`: print the dashboard's memory usage in Chromium once a minute.
 
 The dashboard stays open on the example shop under load. The page retains ten minutes of history, so its memory usage
 may grow for that long and must stay flat afterwards.

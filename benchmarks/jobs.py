@@ -1,4 +1,4 @@
-"""`make bench-jobs`: measure job listings and Redis memory with 100,000 jobs in the history.
+"""`make bench SUITE=jobs`: measure job listings and Redis memory with 100,000 jobs in the history.
 
 Each listing is a request to the real control API, which runs on Redis in this process.
 """

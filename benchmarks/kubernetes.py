@@ -1,4 +1,4 @@
-"""`make bench-kubernetes`: time the commands in docs/how-to/install-with-helm.md, starting from an empty cluster.
+"""`make bench SUITE=kubernetes`: time the commands in docs/how-to/install-with-helm.md, starting from an empty cluster.
 
 Uses a real Kubernetes API server, RabbitMQ and Redis. No pods run in the cluster, so the results exclude image pulls
 and pod startup. Each command runs as a separate process, as it would from a shell.

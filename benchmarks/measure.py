@@ -2,18 +2,19 @@
 
 A client is a process that prints `measuring` when the measurement starts, and then its result as one line of JSON with
 the keys `calls` (number of measured messages), `warm_up_calls`, `seconds`, `cpu` (its own CPU seconds), `p50_ms` and
-`p99_ms`. The percentiles are null for a client that measures no latency.
+`p99_ms`. The percentiles are null for a client that measures no latency. The key `recovery` is optional.
 """
 
 import asyncio
 import json
 import os
+import signal
 import subprocess
 import sys
 import time
 from collections.abc import Awaitable, Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager, suppress
-from dataclasses import dataclass
+from dataclasses import asdict, dataclass
 
 from tests.support.servers.processes import wait_for
 
@@ -28,6 +29,19 @@ def build_body(size: int) -> bytes:
 
 
 BODY = build_body(256)
+
+
+@dataclass
+class Recovery:
+    """How a case coped with a stall of its app."""
+
+    arrival_rate: float
+    seconds: float
+    """The time from the end of the stall until the latency was at most twice `before_ms`; infinite if it never was."""
+    before_ms: float
+    after_ms: float
+    """Mean latency before the stall, and at the end of the measurement."""
+    failures: int
 
 
 @dataclass
@@ -47,6 +61,7 @@ class Sample:
     """CPU steal time: the share taken by other guests of the host. A round with a high value is unreliable."""
     fast_path_share: float | None = None
     """The share of the messages that took the fast path, from 0 to 1. None if the fast path is disabled."""
+    recovery: Recovery | None = None
 
 
 def python_command(module: str, *arguments: str) -> tuple[str, ...]:
@@ -67,6 +82,7 @@ class Host:
             yield process
         finally:
             process.terminate()
+            process.send_signal(signal.SIGCONT)  # the run may have been interrupted during a stall
             process.wait(10)
             if process.stdout is not None:
                 process.stdout.close()
@@ -140,6 +156,7 @@ def collect_sample(process: "subprocess.Popen[str]", pids: Mapping[str, Sequence
         result["p99_ms"],
         {role: seconds * 1e6 / result["calls"] for role, seconds in cpu.items() if roles[role] or role == "apps"},
         100 * stolen / (total or 1),
+        recovery=result.get("recovery") and Recovery(**result["recovery"]),
     )
 
 
@@ -166,41 +183,46 @@ class DrainMeter:
         self._received += messages
         if self._received >= self._count and not self.finished.is_set():
             elapsed, cpu = time.perf_counter() - self._started_at, time.process_time() - self._cpu
-            _print_result(self._received, 0, elapsed, cpu, None, None)
+            print_result(self._received, 0, elapsed, cpu, None, None)
             self.finished.set()
 
 
-def _print_result(
-    calls: int, warm_up_calls: int, seconds: float, cpu: float, p50_ms: float | None, p99_ms: float | None
+def print_result(
+    calls: int,
+    warm_up_calls: int,
+    seconds: float,
+    cpu: float,
+    p50_ms: float | None,
+    p99_ms: float | None,
+    recovery: Recovery | None = None,
 ) -> None:
-    counts = {"calls": calls, "warm_up_calls": warm_up_calls}
-    print(json.dumps({**counts, "seconds": seconds, "cpu": cpu, "p50_ms": p50_ms, "p99_ms": p99_ms}), flush=True)
+    result = {"calls": calls, "warm_up_calls": warm_up_calls, "recovery": recovery and asdict(recovery)}
+    print(json.dumps({**result, "seconds": seconds, "cpu": cpu, "p50_ms": p50_ms, "p99_ms": p99_ms}), flush=True)
 
 
-async def run_closed_loop(calls: Sequence[Callable[[], Awaitable[None]]], seconds: float, messages: int = 1) -> None:
-    """Repeat each of `calls` concurrently, starting it again as soon as it has finished.
-
-    Prints `measuring` after the warm-up, and then the result. `messages` is the number of messages per call.
-    """
+async def repeat_for(calls: Sequence[Callable[[], Awaitable[None]]], seconds: float) -> list[float]:
+    """Repeat each of `calls` concurrently, starting it again as soon as it has finished. Return the latencies."""
     clock = time.perf_counter
+    deadline, latencies = clock() + seconds, list[float]()
 
-    async def caller(call: Callable[[], Awaitable[None]], deadline: float, latencies: list[float]) -> None:
+    async def repeat(call: Callable[[], Awaitable[None]]) -> None:
         while (started_at := clock()) < deadline:
             await call()
             latencies.append(clock() - started_at)
 
-    async def run_until(deadline: float) -> list[float]:
-        latencies: list[float] = []
-        await asyncio.gather(*(caller(call, deadline, latencies) for call in calls))
-        return latencies
+    await asyncio.gather(*map(repeat, calls))
+    return latencies
 
-    warm_up = await run_until(clock() + WARM_UP_SECONDS)
+
+async def run_closed_loop(calls: Sequence[Callable[[], Awaitable[None]]], seconds: float, messages: int = 1) -> None:
+    """Warm up, measure `repeat_for`, and print the result. `messages` is the number of messages per call."""
+    warm_up = await repeat_for(calls, WARM_UP_SECONDS)
     print("measuring", flush=True)
-    cpu, started_at = time.process_time(), clock()
-    latencies = sorted(await run_until(started_at + seconds))
-    elapsed, cpu_used = clock() - started_at, time.process_time() - cpu
+    cpu, started_at = time.process_time(), time.perf_counter()
+    latencies = sorted(await repeat_for(calls, seconds))
+    elapsed, cpu_used = time.perf_counter() - started_at, time.process_time() - cpu
     p50_ms, p99_ms = (latencies[int(len(latencies) * quantile)] * 1000 for quantile in (0.5, 0.99))
-    _print_result(len(latencies) * messages, len(warm_up) * messages, elapsed, cpu_used, p50_ms, p99_ms)
+    print_result(len(latencies) * messages, len(warm_up) * messages, elapsed, cpu_used, p50_ms, p99_ms)
 
 
 def wait_until(predicate: Callable[[], bool], description: str) -> float:

@@ -1,4 +1,4 @@
-"""`make bench-registry`: load a dedicated Redis server with simulated sidecars that use the real registry adapter.
+"""`make bench SUITE=registry`: load a dedicated Redis server with simulated sidecars that use the real registry adapter.
 
 All sidecars send a heartbeat with their load every 5 s (+-10 %). There are three phases: heartbeats only; all sidecars
 also watch the registry while nothing changes; and one instance changes state every few seconds. The benchmark measures

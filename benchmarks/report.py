@@ -4,7 +4,8 @@ from collections.abc import Iterable, Sequence
 from statistics import median
 from typing import NamedTuple
 
-from benchmarks.rounds import FAST_PATH, MESH, MOLECULER, NGINX, PIKA, Samples, Workload
+from benchmarks.rounds import FAST_PATH, MESH, MOLECULER, NGINX, PIKA, STALL, Samples, Workload
+from benchmarks.stall import AFTER_SECONDS
 
 IDLE_TARGET_MB = 33
 
@@ -47,8 +48,28 @@ def _compute_ratios(workload: Workload, case: str, samples: Samples) -> list[flo
     return [sample.rate / baselines[index].rate for index, sample in enumerate(samples.get((workload.name, case), ()))]
 
 
+def _format_recovery(workload: Workload, samples: Samples) -> str:
+    rows = []
+    for name, case in workload.cases.items():
+        rounds = [sample.recovery for sample in samples[workload.name, name] if sample.recovery]
+        rows.append(
+            (
+                case.label,
+                _format_median((each.arrival_rate for each in rounds), ",.0f"),
+                format_spread([each.seconds for each in rounds]).replace("inf", f"over {AFTER_SECONDS:g}"),
+                _format_median((each.before_ms for each in rounds), ",.1f"),
+                _format_median((each.after_ms for each in rounds), ",.1f"),
+                f"{sum(each.failures for each in rounds):,}",
+            )
+        )
+    latency = ("Latency before (ms)", "Latency at the end (ms)")
+    return format_table(("Case", "Arrivals/s", "Recovery (s)", *latency, "Failed calls, all rounds"), rows)
+
+
 def format_workload(workload: Workload, samples: Samples, show_targets: bool = False) -> str:
     """Format all cases of one workload."""
+    if workload.name == STALL:
+        return _format_recovery(workload, samples)
     rows = []
     for name, case in workload.cases.items():
         rounds = samples[workload.name, name]
@@ -75,7 +96,7 @@ def format_targets(workloads: Sequence[Workload], samples: Samples, idle: IdleSi
     """Format meshq's ratios to plain pika, without and with the fast path, next to their targets."""
     rows = []
     for workload in workloads:
-        if workload.baseline == PIKA:
+        if workload.baseline == PIKA and workload.name != STALL:
             row = [workload.title]
             for case in (MESH, FAST_PATH):
                 row += [format_spread(_compute_ratios(workload, case, samples)), str(workload.targets.get(case, ""))]
@@ -89,7 +110,7 @@ def format_summary(workloads: Sequence[Workload], samples: Samples) -> str:
     """Format one row per workload, with the rate of each system and meshq's latency."""
     rows = []
     for workload in workloads:
-        if workload.baseline == PIKA:
+        if workload.baseline == PIKA and workload.name != STALL:
             row = [workload.title]
             for case in (PIKA, MESH, FAST_PATH, MOLECULER, NGINX):
                 rate = _format_median((sample.rate for sample in samples.get((workload.name, case), ())), ",.0f")

@@ -15,6 +15,8 @@ from tests.support.servers.redis import RedisServer
 
 PIKA, MESH, FAST_PATH, SDK, MOLECULER, NGINX = "pika", "mesh", "fast-path", "sdk", "moleculer", "nginx"
 """The names of the cases that several workloads have."""
+STALL = "stall"
+"""The name of the workload whose result is a `Recovery` instead of a rate."""
 
 
 @dataclass(frozen=True, eq=False)

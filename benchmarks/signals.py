@@ -1,4 +1,4 @@
-"""`make bench-signals`: measure one evaluation of `meshq signals` in a mesh of 1,000 topics.
+"""`make bench SUITE=signals`: measure one evaluation of `meshq signals` in a mesh of 1,000 topics.
 
 Uses the real sampler, management API adapter and registry. A small HTTP server simulates the management API with 3,000
 queues. Redis holds 1,000 services with three instances each, which send new load reports before each evaluation. Every

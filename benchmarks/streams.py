@@ -1,4 +1,4 @@
-"""`make bench-streams`: server-sent events, bulk transfers and a slow reader, through one pair of sidecars."""
+"""`make bench SUITE=streams`: server-sent events, bulk transfers and a slow reader, through one pair of sidecars."""
 
 import argparse
 import asyncio

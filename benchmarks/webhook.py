@@ -1,4 +1,4 @@
-"""`make bench-webhook`: measure the latency of `meshq webhook` per admission review, over HTTPS.
+"""`make bench SUITE=webhook`: measure the latency of `meshq webhook` per admission review, over HTTPS.
 
 The client reuses one connection, as the Kubernetes API server does. `--new` opens one per pod.
 """

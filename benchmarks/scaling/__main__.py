@@ -1,4 +1,4 @@
-"""`make bench-scaling`: compare meshq's autoscaling rule with KEDA, AWS and the HPA.
+"""`make bench SUITE=scaling`: compare meshq's autoscaling rule with KEDA, AWS and the HPA.
 
 Runs on your own traces (ARGS=monday.csv), or by default on synthetic held-out traces on which no rule was tuned.
 --training uses the training traces instead. --search repeats the grid search for the other rules' parameters. It exits
@@ -21,7 +21,7 @@ OTHER_RULES = ("keda-depth", "aws", "hpa")
 
 
 def main(arguments: Sequence[str]) -> int:
-    parser = argparse.ArgumentParser(prog="make bench-scaling", description=__doc__)
+    parser = argparse.ArgumentParser(prog="make bench SUITE=scaling", description=__doc__)
     parser.add_argument("files", nargs="*", type=Path, help="your own traces, in the format of `meshq scale simulate`")
     parser.add_argument("--training", action="store_true", help="use the training traces")
     parser.add_argument("--seed", type=int, default=0, help="random seed for startup times, failures and poll offsets")

@@ -17,7 +17,7 @@ BEST_PARAMETERS: dict[str, dict[str, float]] = {
     "aws": {"backlog": 1.0, "calm": 1800, "period": 15},
     "hpa": {"used": 0.6, "window": 600},
 }
-"""The best parameters of each competing rule, as found by `make bench-scaling ARGS=--search`."""
+"""The best parameters of each competing rule, as found by `make bench SUITE=scaling ARGS=--search`."""
 
 _RULE_CLASSES: dict[str, Callable[..., ScalingRule]] = {
     "keda-depth": KedaRule,

@@ -1,4 +1,4 @@
-"""`make bench-idle`: measure what idle services cost the broker.
+"""`make bench SUITE=idle`: measure what idle services cost the broker.
 
 The benchmark starts three RabbitMQ nodes with the configuration in broker-config/, and measures them three times: with
 the shared topology only, with one instance of each service, and with two. The differences are the cost of a service and
@@ -116,7 +116,7 @@ def main() -> None:
         for replicas in range(3):
             services = arguments.services if replicas else 0
             if services:
-                command = python_command("benchmarks.idle_broker", "sidecars", broker_url, registry_url, str(services))
+                command = python_command("benchmarks.idle", "sidecars", broker_url, registry_url, str(services))
                 stack.enter_context(Host.start_process(command, ready_line="ready"))
             usage = measure(cluster, arguments.seconds)
             print(
