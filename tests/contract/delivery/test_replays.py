@@ -6,6 +6,7 @@ from typing import Any
 
 import pytest
 
+from meshq.interfaces import PublishOutcome
 from tests.contract.delivery.brokers import all_brokers, all_brokers_in_gate
 from tests.contract.delivery.helpers import (
     EVENT,
@@ -14,6 +15,7 @@ from tests.contract.delivery.helpers import (
     publish_numbers,
     start_subscriber,
     subscription,
+    wait_for_consumers,
     wait_for_numbers,
     wait_for_requests,
 )
@@ -238,3 +240,70 @@ async def test_updated_replay_subscription_starts_at_its_new_offset(harness: Har
     assert (await shop.api(f"PUT {URL}", json=replay_subscription("first"))).status == 200
 
     await harness.until(lambda: set(get_numbers(shop)[2:]) == set(range(5)))
+
+
+@pytest.mark.parametrize("last_outcome", [PublishOutcome.CONFIRMED, PublishOutcome.UNKNOWN])
+async def test_graceful_handover_neither_repeats_nor_skips_events_in_transit(
+    harness: Harness, last_outcome: PublishOutcome
+) -> None:
+    payments = await start_publisher(harness, 2)
+    leader, standby = [await start_subscriber(harness, replay_subscription()) for _ in range(2)]
+    copies = harness.faults.hold_publishes(leader).held
+    await publish_numbers(payments, [2, 3, 4])
+
+    exited = leader.terminate()
+    await wait_for_consumers(harness, f"meshq.log.{EVENT}.v1", 0)
+    for outcome in (PublishOutcome.CONFIRMED, PublishOutcome.CONFIRMED, last_outcome):
+        await asyncio.sleep(0.1)
+        copies.pop(0).complete(outcome)
+    await exited
+    await publish_numbers(payments, [5])
+    await asyncio.sleep(6)
+
+    assert sorted(get_numbers(leader, standby)) == list(range(6))
+
+
+async def test_leader_hands_over_promptly_although_the_broker_confirms_nothing(harness: Harness) -> None:
+    payments = await start_publisher(harness, 2)
+    leader, standby = [await start_subscriber(harness, replay_subscription()) for _ in range(2)]
+    harness.faults.hold_publishes(leader)
+    await publish_numbers(payments, [2, 3])
+
+    leader.terminate()
+    await asyncio.sleep(10)
+
+    assert sorted(get_numbers(leader, standby)) == [0, 1, 2, 3]
+
+
+async def test_former_leader_does_not_rewind_the_stream_replay_when_it_stops(harness: Harness) -> None:
+    payments = await start_publisher(harness)
+    former, leader = [await start_subscriber(harness, replay_subscription()) for _ in range(2)]
+    with harness.faults.hold_confirms(former):
+        await publish_numbers(payments, [0])
+        with harness.faults.latency("store", 30, former):
+            await wait_until_reading_log(harness, leader)
+        await asyncio.sleep(20)
+    await publish_numbers(payments, [1, 2])
+    await asyncio.sleep(1)
+
+    await former.terminate()
+    await leader.kill()
+    successor = await start_subscriber(harness, replay_subscription())
+    await wait_until_reading_log(harness, successor)
+    await asyncio.sleep(1)
+
+    assert sorted(filter(None, get_numbers(former, leader, successor))) == [1, 2]
+
+
+@pytest.mark.parametrize("leaver", ["leader", "standby"])
+async def test_stream_replay_keeps_its_offset_if_one_major_version_unsubscribes(harness: Harness, leaver: str) -> None:
+    payments = await start_publisher(harness, 2)
+    pods = [await start_subscriber(harness, replay_subscription(), version=version) for version in ("1.0.0", "2.0.0")]
+    leaving, staying = pods if leaver == "leader" else reversed(pods)
+
+    assert (await leaving.api(f"DELETE {URL}")).status == 204
+    cut_connection(harness, staying)
+    await publish_numbers(payments, [2])
+    await asyncio.sleep(20)
+
+    assert sorted(get_numbers(*pods)) == [0, 1, 2]

@@ -158,6 +158,14 @@ class FaultInjector:
         """Apply backpressure to unconfirmed publishes: request-reply calls and their replies."""
         return self._add("send", pod)
 
+    def delay_messages(self, pod: "Pod | None" = None) -> InjectedFault:
+        """Keep all that the sidecar publishes in transit until the fault ends, as a frozen broker node does."""
+        return self._add("transit", pod)
+
+    def lose_messages(self, pod: "Pod | None" = None) -> InjectedFault:
+        """Drop all that the sidecar publishes, while its connection appears to work."""
+        return self._add("loss", pod)
+
     def hold_deliveries(self, pod: "Pod | None" = None, *, queue: str | None = None) -> InjectedFault:
         """Keep messages in transit from the broker to the sidecar until the fault ends."""
         return self._add("delivery", pod, queue)
@@ -359,6 +367,11 @@ class BrokerProxy:
             if self._client.notify_state not in blocked.on_end:
                 blocked.on_end.append(self._client.notify_state)
             return False
+        if self._faults.hit("loss", self._pod):
+            return True
+        if transit := self._faults.hit("transit", self._pod):
+            transit.on_end.append(lambda: self.send(publication))
+            return True
         if sent := self._client.send(publication):
             self.published.append(publication)
         return sent
@@ -373,8 +386,11 @@ class BrokerProxy:
         if failure := self._faults.hit("publish", self._pod, publication.exchange):
             on_done(failure.value)
             return
-
-        if self._client.state.can_publish and (hold := self._faults.hit("hold", self._pod, publication.exchange)):
+        if self._faults.hit("loss", self._pod):
+            on_done(PublishOutcome.UNKNOWN)
+        elif transit := self._faults.hit("transit", self._pod):
+            transit.on_end.append(lambda: self.publish(publication, on_done))
+        elif self._client.state.can_publish and (hold := self._faults.hit("hold", self._pod, publication.exchange)):
             now = asyncio.get_running_loop().time()
             hold.held.append(HeldPublish(publication, now, lambda: self._forward(publication, on_done), on_done))
         else:

@@ -8,6 +8,7 @@ from typing import Literal
 
 import pytest
 
+from meshq.interfaces import Publication, PublishOutcome
 from meshq.messaging import blob_sweeper
 from tests.support.harness import Harness
 
@@ -102,3 +103,109 @@ async def test_blob_retention_shortens_the_life_of_objects_unless_a_message_is_d
     assert expired.exists()
     await asyncio.sleep(3 * INTERVAL)
     assert (young.exists(), expired.exists()) == (True, False)
+
+
+async def assert_is_kept(path: Path) -> None:
+    await asyncio.sleep(3.5 * INTERVAL)
+    assert path.exists()  # noqa: ASYNC240 - time is virtual
+
+
+@pytest.mark.parametrize("headers", [{}, {"Meshq-Key": "a"}], ids=["unordered", "ordered"])
+async def test_job_for_any_major_version_keeps_objects_until_two_sweeps_after_it(
+    harness: Harness, add_object: AddObject, headers: dict[str, str]
+) -> None:
+    await harness.start("orders", "1.0.0")
+    await (await harness.start("orders", "2.0.0", MESHQ_ORDERED="1")).terminate()
+    shop, needed = await harness.start_client("shop"), add_object("shop/calls/orders")
+    await asyncio.sleep(1.2 * INTERVAL)  # the first sweep finds the queues empty
+    await shop.send("orders@2", headers=headers)
+    await asyncio.sleep(2 * INTERVAL)
+
+    orders = await harness.start("orders", "2.0.0", MESHQ_ORDERED="1")
+    (await orders.app.next_request()).respond()
+
+    await asyncio.sleep(INTERVAL)
+    assert needed.exists()
+    await asyncio.sleep(INTERVAL)
+    assert not needed.exists()
+
+
+@pytest.mark.parametrize("is_dead_letter", [False, True])
+async def test_undelivered_result_keeps_the_results_for_its_caller(
+    harness: Harness, add_object: AddObject, is_dead_letter: bool
+) -> None:
+    orders, shop = await harness.start("orders"), await harness.start("shop", MESHQ_RETRY="1:1s")
+    shop.app.respond_with(500)
+    await shop.send("orders", headers={"Meshq-Callback": "/done"})
+    if not is_dead_letter:
+        await shop.terminate()
+    (await orders.app.next_request()).respond()
+    call_body = add_object("orders/calls/shop")
+
+    await assert_is_kept(add_object("orders/results/shop"))
+    assert call_body.exists() == is_dead_letter
+
+
+async def test_queued_event_keeps_only_the_objects_of_subscribed_events(
+    harness: Harness, add_object: AddObject
+) -> None:
+    await (await harness.start("orders", MESHQ_SUBSCRIBE="paid:paid@1=/events")).terminate()
+    await (await harness.start_client("shop")).publish("paid@1")
+    unrelated = add_object("shop/events/shipped.v1")
+
+    await assert_is_kept(add_object("shop/events/paid.v1"))
+    assert not unrelated.exists()
+
+
+async def test_writers_dead_letter_keeps_all_its_objects(harness: Harness, add_object: AddObject) -> None:
+    shop = await harness.start("shop", MESHQ_RETRY="1:1s")
+    shop.app.respond_with(500)
+    await shop.send("shop")
+
+    await assert_is_kept(add_object("shop/events/paid.v1"))
+
+
+async def test_unroutable_message_keeps_all_objects(harness: Harness, add_object: AddObject) -> None:
+    await harness.start("shop")
+    await harness.publish_raw(Publication("", "meshq.lost", b"", "m1", "event"), "shop")
+
+    await assert_is_kept(add_object("shop/events/paid.v1"))
+
+
+async def test_spooled_message_keeps_all_objects(harness: Harness, add_object: AddObject, tmp_path: Path) -> None:
+    shop = await harness.start("shop", MESHQ_ACK="spool", MESHQ_SPOOL_DIR=str(tmp_path))
+    shop.app.respond_with()
+    needed = add_object("shop/calls/shop")
+
+    with harness.faults.fail_publishes(PublishOutcome.UNKNOWN, shop):
+        await shop.send("shop")
+        await assert_is_kept(needed)
+    await harness.until(lambda: not needed.exists())
+
+
+async def test_event_log_keeps_objects_for_the_default_retention(harness: Harness, add_object: AddObject) -> None:
+    shop = await harness.start_client("shop", MESHQ_BLOB_RETENTION="2d", MESHQ_LOG_EVENTS="paid@1")
+    await shop.publish("paid@1")
+    expired = add_object("shop/events/paid.v1", 22)
+
+    await assert_is_kept(add_object("shop/events/paid.v1", 20))
+    assert not expired.exists()
+
+
+async def test_nothing_is_deleted_before_the_first_registry_snapshot(harness: Harness, add_object: AddObject) -> None:
+    harness.faults.outage("registry")
+    await harness.create("shop", app=False).start()
+
+    await assert_is_kept(add_object("shop/events/paid.v1"))
+
+
+async def test_event_in_the_queue_of_one_major_version_keeps_objects(harness: Harness, add_object: AddObject) -> None:
+    pods = [
+        await harness.start("orders", version, MESHQ_SUBSCRIBE="paid:paid@1=/events") for version in ("1.0.0", "2.0.0")
+    ]
+    await asyncio.gather(*(pod.terminate() for pod in pods))
+    await harness.start_client("shop")
+    (queue,) = (name for name in harness.hub.queue_names if "paid" in name and name.endswith(".v2"))
+    await harness.publish_raw(Publication("", queue, b"", "m1", "event"), "orders")
+
+    await assert_is_kept(add_object("shop/events/paid.v1"))

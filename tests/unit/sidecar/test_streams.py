@@ -28,17 +28,13 @@ from meshq.messaging.streams import (
 from meshq.testing.memory_transport import InMemoryTransport
 from meshq_sidecar.app import Sidecar
 from tests.support.harness import AppRequest, Harness, Pod
+from tests.support.harness.calls import LAST_CHUNK, chunk, stream_head
 from tests.support.harness.faults import InjectedFault
 
 QUEUE = "meshq.llm.v1.call"
-SSE_HEAD = b"HTTP/1.1 200 OK\r\nContent-Type: text/event-stream\r\nTransfer-Encoding: chunked\r\n\r\n"
-LAST_CHUNK = b"0\r\n\r\n"
+SSE_HEAD = stream_head()
 KEY = {"Idempotency-Key": "k1"}
 MIB = 2**20
-
-
-def chunk(data: bytes) -> bytes:
-    return b"%x\r\n%b\r\n" % (len(data), data)
 
 
 async def start(harness: Harness, **settings: str) -> tuple[Pod, Pod]:
@@ -305,6 +301,23 @@ async def test_reader_that_stops_limits_what_is_sent(harness: Harness) -> None:
 
     assert sent_data_bytes(llm) - len(received) < 4 * MAX_WINDOW_BYTES
     assert received + await client.reader.readexactly(14 * MIB) == body
+
+
+async def test_recording_keeps_the_backpressure_and_trailers_of_a_stream(harness: Harness) -> None:
+    llm, web = await start(harness)
+    client, request = await open_stream(llm, web, "POST", KEY)
+    for _ in range(100):
+        request.transport.write(chunk(bytes(100_000)))
+        await asyncio.sleep(0.01)
+    assert request.transport.get_write_buffer_size() > MIB
+
+    client.disconnect()
+    await asyncio.sleep(1)
+    assert (request.transport.get_write_buffer_size(), request.disconnected) == (0, False)
+
+    client, request = await open_stream(llm, web, "POST", {"Idempotency-Key": "k2"})
+    request.respond_raw(b"0\r\nChecksum: 1\r\n\r\n")
+    await client.expect(b"Checksum: 1")
 
 
 async def test_bulk_transfers_to_one_peer_share_a_limit_that_small_frames_pass(harness: Harness) -> None:

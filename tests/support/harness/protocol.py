@@ -1,0 +1,110 @@
+"""Forges and repeats the records that sidecars exchange about a call, so that tests need not know the protocol."""
+
+from collections.abc import Iterable, Iterator
+from itertools import product
+
+import pytest
+
+from meshq.core.errors import Code
+from meshq.core.protocol import topology
+from meshq.core.protocol.message import (
+    ErrorReply,
+    FrameType,
+    Message,
+    PermitAction,
+    PermitRecord,
+    Request,
+    Response,
+    StreamAddress,
+    StreamFrame,
+)
+from meshq.core.protocol.message_codec import decode, encode
+from meshq.interfaces import Publication
+from tests.support.harness.pod import Pod
+
+_CALLER_ACTIONS = PermitAction.GRANT, PermitAction.INQUIRE, PermitAction.DENY
+
+
+class Forger:
+    """A broker user that knows a call's ID and the addresses of both ends. It must be the instance's first call.
+
+    Args:
+        service: The service that the records name as the instance's, if not the true one.
+    """
+
+    def __init__(self, user: str, call_id: str, caller: Pod, instance: Pod, service: str = "") -> None:
+        self._user, self._id, self._caller, self._instance = user, call_id, caller, instance
+        self._service, self._harness = service or instance.service, caller.harness
+
+    async def respond(self) -> None:
+        """Send the caller a response and an error."""
+        await self._send_to_caller([self._build_response(), ErrorReply(self._id, Code.DENIED, "forged", False, "")])
+
+    async def stream(self) -> None:
+        """Send the caller every type of stream frame."""
+        await self._send_to_caller(self._build_frames(await self._get_inbox(), FrameType, from_caller=False))
+
+    async def claim(self) -> None:
+        """Ask the caller for permission to start the call."""
+        actions = PermitAction.CLAIM, PermitAction.CLAIM_FIRST
+        await self._send_to_caller(self._build_records(await self._get_inbox(), actions))
+
+    async def release(self) -> None:
+        """Report to the caller that the instance has not started the call."""
+        actions = PermitAction.RELEASE, PermitAction.RETURN
+        await self._send_to_caller(self._build_records(await self._get_inbox(), actions))
+
+    async def redirect(self, reply_to: str) -> None:
+        """Ask the instance for the response, as a caller does that has reconnected and has a new address."""
+        await self._send_to_instance([PermitAction.INQUIRE], [FrameType.WAITING], reply_to)
+
+    async def control(self, reply_to: str) -> None:
+        """Send the instance all that a caller can send, which includes starting and cancelling the call."""
+        await self._send_to_instance(_CALLER_ACTIONS, FrameType, reply_to)
+
+    async def _get_inbox(self) -> int:
+        instances = (await self._harness.registry.snapshot()).services[self._instance.service].instances
+        return next(instance.inbox for instance in instances if instance.id == self._instance.instance)
+
+    def _build_response(self) -> Response:
+        return Response(self._id, 200, [], b"forged", "", 1)
+
+    def _build_records(self, inbox: int, actions: Iterable[PermitAction]) -> Iterator[Message]:
+        for action, number in product(actions, (1, 0)):
+            yield PermitRecord(self._id, action, self._service, inbox, number, history_ms=10**6)
+
+    def _build_frames(self, inbox: int, types: Iterable[FrameType], *, from_caller: bool) -> Iterator[Message]:
+        address, payload = StreamAddress(self._service, inbox, 1), encode(self._build_response())
+        for frame_type, sequence in product(types, range(3)):
+            yield StreamFrame(self._id, frame_type, address, from_caller, sequence, payload=payload)
+
+    async def _send_to_caller(self, records: Iterable[Message]) -> None:
+        await self._send(topology.REPLIES_EXCHANGE, self._caller.broker.reply_to, records, "")
+
+    async def _send_to_instance(
+        self, actions: Iterable[PermitAction], types: Iterable[FrameType], reply_to: str
+    ) -> None:
+        inbox = await self._get_inbox()
+        records = *self._build_records(inbox, actions), *self._build_frames(inbox, types, from_caller=True)
+        await self._send(topology.CALLS_EXCHANGE, topology.inbox_routing_key(self._service, inbox), records, reply_to)
+
+    async def _send(self, exchange: str, key: str, records: Iterable[Message], reply_to: str) -> None:
+        for record in records:
+            await self._harness.publish_raw(
+                Publication(exchange, key, encode(record), self._id, "reply", reply_to), self._user
+            )
+        await self._harness.settle()
+
+
+async def repeat_records(*pods: Pod) -> None:
+    """Deliver a late duplicate of all that the pods have published, except requests."""
+    history = [(pod, publication) for pod in pods for publication in pod.broker.published]
+    for pod, publication in history:
+        if not isinstance(decode(publication.body)[0], Request):
+            pod.broker.send(publication)
+            await pod.harness.settle()
+
+
+def limit_call_history(monkeypatch: pytest.MonkeyPatch, count: int) -> None:
+    """Make each instance remember only its last `count` completed calls."""
+    monkeypatch.setattr("meshq_sidecar.inbound.recent_messages.MAX_RECENT_MESSAGES", count)

@@ -1,0 +1,200 @@
+"""A request-reply call is resent only if it is idempotent, or is known not to have started."""
+
+import asyncio
+import random
+from collections import Counter
+
+import pytest
+
+from tests.support.harness import Harness, Pod
+from tests.support.harness.calls import both_paths, start_shop_and_orders
+from tests.support.harness.protocol import limit_call_history, repeat_records
+
+IDEMPOTENT_METHODS = "GET", "HEAD", "PUT", "DELETE", "OPTIONS"
+OTHER_METHODS = "POST", "PATCH", "LOCK"
+
+
+def reconnect(pod: Pod) -> None:
+    pod.harness.faults.outage("broker", pod).end()
+
+
+@both_paths
+async def test_only_idempotent_calls_of_a_lost_instance_are_resent(harness: Harness, fast_path: bool) -> None:
+    shop, orders = await start_shop_and_orders(harness, fast_path)
+    resent = [shop.call("orders", f"{method} /resent") for method in IDEMPOTENT_METHODS]
+    resent.append(shop.call("orders", "POST /resent", headers={"Idempotency-Key": "k", "Meshq-Timeout": "2m"}))
+    failed = [shop.call("orders", f"{method} /") for method in OTHER_METHODS]
+    failed += [shop.call("orders", "POST /", headers={"Meshq-Timeout": timeout}) for timeout in ("2500ms", "1h")]
+    await orders.app.next_requests(len(resent + failed))
+    successor = await harness.start("orders")
+    successor.app.respond_with()
+
+    await orders.kill()
+
+    assert {response.status for response in await asyncio.gather(*resent)} == {200}
+    errors = {(response.error, response.json()["retryable"]) for response in await asyncio.gather(*failed)}
+    assert errors == {("bad-gateway", False)}
+    assert [request.target for request in successor.app.requests] == ["/resent"] * len(resent)
+
+
+@both_paths
+async def test_post_to_a_silent_instance_fails_and_is_not_resent(harness: Harness, fast_path: bool) -> None:
+    shop, orders = await start_shop_and_orders(harness, fast_path)
+    calls = [shop.call("orders", "POST /", headers={"Meshq-Timeout": timeout}) for timeout in ("6s", "5m")]
+    await orders.app.next_requests(2)
+    harness.faults.lose_messages(orders)
+    other, silent_since = await harness.start("orders"), harness.now
+
+    reconnect(shop)
+
+    assert [(await call).error for call in calls] == ["bad-gateway"] * 2
+    assert harness.now - silent_since < 30
+    assert len(orders.app.requests + other.app.requests) == 2
+
+
+@both_paths
+async def test_running_post_is_not_resent_when_its_caller_reconnects(harness: Harness, fast_path: bool) -> None:
+    shop, orders = await start_shop_and_orders(harness, fast_path, MESHQ_ORDERED="1", MESHQ_APP_TIMEOUT="20s")
+    variants = {"Meshq-Timeout": "15s"}, {"Meshq-Timeout": "1h"}, {"Meshq-Key": "a"}
+    calls = [shop.call("orders", "POST /", headers=headers) for headers in variants]
+    requests = await orders.app.next_requests(len(calls))
+
+    reconnect(shop)
+
+    responses = await asyncio.gather(*calls)
+    assert responses[0].error == "deadline"
+    assert not any(response.json()["retryable"] for response in responses)
+    assert orders.app.requests == requests
+
+
+async def test_lost_ordered_post_is_not_resent_after_its_successor(harness: Harness) -> None:
+    shop, orders = await start_shop_and_orders(harness, True, MESHQ_ORDERED="1")
+    orders.app.respond_with()
+    with harness.faults.lose_messages(shop):
+        first = shop.call("orders", "POST /first", headers={"Meshq-Key": "a"})
+        await harness.settle()
+    await shop.call("orders", "POST /second", headers={"Meshq-Key": "a"})
+
+    reconnect(shop)
+
+    assert ((await first).error, [request.target for request in orders.app.requests]) == ("bad-gateway", ["/second"])
+
+
+@both_paths
+async def test_post_is_not_resent_after_its_instance_has_forgotten_completing_it(
+    harness: Harness, monkeypatch: pytest.MonkeyPatch, fast_path: bool
+) -> None:
+    limit_call_history(monkeypatch, 2)
+    shop, orders = await start_shop_and_orders(harness, fast_path)
+    reports = await harness.start_client("reports")
+    call = shop.call("orders", "POST /")
+    request = await orders.app.next_request()
+    orders.app.respond_with()
+
+    with harness.faults.outage("broker", shop):
+        request.respond()
+        await asyncio.sleep(1)
+        for _ in range(3):
+            await reports.call("orders")
+    await call
+
+    assert [request.method for request in orders.app.requests].count("POST") == 1
+
+
+@both_paths
+async def test_idempotent_upload_is_not_resent_once_it_has_begun(harness: Harness, fast_path: bool) -> None:
+    shop, orders = await start_shop_and_orders(harness, fast_path, MESHQ_MAX_BODY="1KiB")
+    call = shop.call("orders", "PUT /", body=bytes(100_000))
+    request = await orders.app.next_request()
+
+    reconnect(shop)
+    await asyncio.sleep(1)
+    with harness.faults.outage("broker", orders):
+        await asyncio.sleep(4)
+    request.respond()
+
+    assert ((await call).status, orders.app.requests) == (200, [request])
+    assert sum(b"PUT" in publication.body for publication in shop.broker.published) == 1
+
+
+@both_paths
+async def test_late_and_duplicate_messages_do_not_start_a_resent_post_again(harness: Harness, fast_path: bool) -> None:
+    shop, orders = await start_shop_and_orders(harness, fast_path)
+    with harness.faults.delay_messages(shop) as original:
+        original.remaining = 1
+        call = shop.call("orders", "POST /")
+        await harness.settle()
+        orders.app.stop()  # so the first resent copy is released too
+        harness.faults.report_lost_sends(shop)
+        await asyncio.sleep(1)
+        await orders.app.start()
+        request = await orders.app.next_request()
+        other = await harness.start("orders")
+    await asyncio.sleep(1)
+
+    await repeat_records(orders, other, shop)
+    await asyncio.sleep(1)
+    request.respond(201)
+
+    assert (await call).status == 201
+    await repeat_records(orders, other, shop)
+    assert orders.app.requests + other.app.requests == [request]
+
+
+@both_paths
+async def test_post_that_an_instance_could_not_start_moves_to_another(harness: Harness, fast_path: bool) -> None:
+    shop, orders = await start_shop_and_orders(harness, fast_path)
+    await orders.api("POST /v1/self/pause")
+    await harness.sync()
+    call = shop.call("orders", "POST /")
+    await harness.settle()
+    with harness.faults.delay_messages(shop):
+        await orders.api("POST /v1/self/resume")
+        await asyncio.sleep(0.1)
+        exited = orders.terminate()
+        await asyncio.sleep(0.1)
+    await exited
+
+    successor = await harness.start("orders")
+    (await successor.app.next_request()).respond(201)
+
+    assert ((await call).status, orders.app.requests, len(successor.app.requests)) == (201, [], 1)
+
+
+@both_paths
+async def test_post_is_not_entrusted_to_an_instance_in_a_stale_snapshot(harness: Harness, fast_path: bool) -> None:
+    shop, orders = await start_shop_and_orders(harness, fast_path)
+    harness.faults.outage("registry", shop)
+    await harness.until(lambda: shop.metric("meshq_registry_stale"))
+    await orders.terminate()
+    (await harness.start("orders")).app.respond_with()
+
+    with harness.faults.lose_messages(shop):
+        calls = [shop.call("orders", f"{method} /") for method in ("GET", "POST")]
+        await harness.settle()
+    reconnect(shop)
+
+    assert [(await call).status for call in calls] == [200, 200]
+
+
+@both_paths
+async def test_post_starts_at_most_once_despite_lost_and_reordered_messages(harness: Harness, fast_path: bool) -> None:
+    shop, orders = await start_shop_and_orders(harness, fast_path, MESHQ_APP_CONCURRENCY="2")
+    instances = [orders, await harness.start("orders", MESHQ_APP_CONCURRENCY="2")]
+    for instance in instances:
+        instance.app.respond_with(after=0.7)
+    rng, faults, calls = random.Random(0), harness.faults, []
+
+    for number in range(40):
+        fault = rng.choice([faults.delay_messages, faults.lose_messages])(rng.choice([shop, *instances]))
+        fault.remaining = rng.randint(1, 3)
+        asyncio.get_running_loop().call_later(rng.uniform(0, 3), fault.end)
+        calls.append(shop.call("orders", f"POST /{number}"))
+        await asyncio.sleep(rng.choice([0.001, 0.1, 0.8]))
+        if rng.random() < 0.4:
+            reconnect(rng.choice([shop, *instances]))
+    await asyncio.sleep(3)
+    reconnect(shop)
+
+    assert {response.status for response in await asyncio.gather(*calls)} == {200}
+    assert set(Counter(request.target for pod in instances for request in pod.app.requests).values()) == {1}
