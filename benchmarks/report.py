@@ -56,7 +56,7 @@ def _format_recovery(workload: Workload, samples: Samples) -> str:
             (
                 case.label,
                 _format_median((each.arrival_rate for each in rounds), ",.0f"),
-                format_spread([each.seconds for each in rounds]).replace("inf", f"over {AFTER_SECONDS:g}"),
+                format_spread([each.seconds for each in rounds]).replace("inf", f">{AFTER_SECONDS:g}"),
                 _format_median((each.before_ms for each in rounds), ",.1f"),
                 _format_median((each.after_ms for each in rounds), ",.1f"),
                 f"{sum(each.failures for each in rounds):,}",

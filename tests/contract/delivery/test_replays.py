@@ -6,7 +6,6 @@ from typing import Any
 
 import pytest
 
-from meshq.interfaces import PublishOutcome
 from tests.contract.delivery.brokers import all_brokers, all_brokers_in_gate
 from tests.contract.delivery.helpers import (
     EVENT,
@@ -242,20 +241,20 @@ async def test_updated_replay_subscription_starts_at_its_new_offset(harness: Har
     await harness.until(lambda: set(get_numbers(shop)[2:]) == set(range(5)))
 
 
-@pytest.mark.parametrize("last_outcome", [PublishOutcome.CONFIRMED, PublishOutcome.UNKNOWN])
-async def test_graceful_handover_neither_repeats_nor_skips_events_in_transit(
-    harness: Harness, last_outcome: PublishOutcome
-) -> None:
+async def test_graceful_handover_neither_repeats_nor_skips_events_in_transit(harness: Harness) -> None:
     payments = await start_publisher(harness, 2)
     leader, standby = [await start_subscriber(harness, replay_subscription()) for _ in range(2)]
-    copies = harness.faults.hold_publishes(leader).held
-    await publish_numbers(payments, [2, 3, 4])
+    confirms = harness.faults.hold_confirms(leader).on_end
+    await publish_numbers(payments, [2, 3])
+    await harness.settle()
+    harness.faults.lose_messages(leader)
+    await publish_numbers(payments, [4])
 
     exited = leader.terminate()
     await wait_for_consumers(harness, f"meshq.log.{EVENT}.v1", 0)
-    for outcome in (PublishOutcome.CONFIRMED, PublishOutcome.CONFIRMED, last_outcome):
-        await asyncio.sleep(0.1)
-        copies.pop(0).complete(outcome)
+    for confirm in confirms:
+        await asyncio.sleep(0.4)
+        confirm()
     await exited
     await publish_numbers(payments, [5])
     await asyncio.sleep(6)
@@ -307,3 +306,26 @@ async def test_stream_replay_keeps_its_offset_if_one_major_version_unsubscribes(
     await asyncio.sleep(20)
 
     assert sorted(get_numbers(*pods)) == [0, 1, 2]
+
+
+async def test_leader_that_dies_before_copying_anything_leaves_the_start_position_unchanged(harness: Harness) -> None:
+    await start_publisher(harness, 3)
+    await asyncio.sleep(2)
+    with harness.faults.lose_messages():
+        await (await start_subscriber(harness, replay_subscription(1))).kill()
+
+    successor = await start_subscriber(harness, replay_subscription(1))
+
+    assert await wait_for_numbers(harness, 2, successor) == [1, 2]
+
+
+async def test_recreated_replay_subscription_starts_promptly_at_its_offset_in_another_instance(
+    harness: Harness,
+) -> None:
+    await start_publisher(harness, 3)
+
+    for pod in [await start_subscriber(harness) for _ in range(2)]:
+        await pod.api(f"PUT {URL}", json=replay_subscription(2))
+        await asyncio.sleep(6)
+        assert get_numbers(pod) == [2]
+        await pod.api(f"DELETE {URL}")

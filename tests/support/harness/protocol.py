@@ -44,6 +44,13 @@ class Forger:
         """Send the caller every type of stream frame."""
         await self._send_to_caller(self._build_frames(await self._get_inbox(), FrameType, from_caller=False))
 
+    async def send_head(self, response_id: str | None, *, is_upgrade: bool) -> None:
+        """Open the call's stream with a response to the call `response_id`, or with an undecodable one."""
+        payload = encode(self._build_response()._replace(id=response_id)) if response_id else b"garbage"
+        address = StreamAddress(self._service, await self._get_inbox(), 1)
+        frame_type = FrameType.UPGRADE if is_upgrade else FrameType.HEAD
+        await self._send_to_caller([StreamFrame(self._id, frame_type, address, False, size=0, payload=payload)])
+
     async def claim(self) -> None:
         """Ask the caller for permission to start the call."""
         actions = PermitAction.CLAIM, PermitAction.CLAIM_FIRST

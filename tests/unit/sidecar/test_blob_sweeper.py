@@ -209,3 +209,12 @@ async def test_event_in_the_queue_of_one_major_version_keeps_objects(harness: Ha
     await harness.publish_raw(Publication("", queue, b"", "m1", "event"), "orders")
 
     await assert_is_kept(add_object("shop/events/paid.v1"))
+
+
+async def test_sweeps_in_quick_succession_delete_nothing(
+    harness: Harness, add_object: AddObject, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(blob_sweeper, "QUIET_SECONDS", 4 * INTERVAL)
+    await harness.start("shop")
+
+    await assert_is_kept(add_object("shop/calls/shop"))

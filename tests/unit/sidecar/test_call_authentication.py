@@ -115,7 +115,7 @@ async def test_other_service_cannot_start_a_redelivered_post(harness: Harness) -
     assert ((await call).status, other.app.requests) == (201, [])
 
 
-@pytest.mark.parametrize(("user", "is_retried"), [("shop", True), ("shared", False)])
+@pytest.mark.parametrize(("user", "is_retried"), [("shop", True), ("shared", False), ("shared", True)])
 async def test_only_its_caller_cancels_a_retried_or_unauthenticated_call(
     harness: Harness, user: str, is_retried: bool
 ) -> None:
@@ -126,7 +126,8 @@ async def test_only_its_caller_cancels_a_retried_or_unauthenticated_call(
     request = await orders.app.next_request()
     await asyncio.sleep(1)
 
-    await Forger("mallory", request.id, shop, orders).control(FOREIGN_ADDRESS)
+    if user == "shop" or not is_retried:  # a retry does not record the broker user of an unauthenticated caller
+        await Forger("mallory", request.id, shop, orders).control(FOREIGN_ADDRESS)
     await Forger(user, "another-call", shop, orders).control(shop.broker.reply_to)
     assert not request.disconnected
 
@@ -150,3 +151,17 @@ async def test_services_that_share_a_broker_user_can_recover_and_stream_calls(
     end_stream(request)
 
     assert (await call).body == b"top secret"
+
+
+@pytest.mark.parametrize("defect", ["other call", "unrequested upgrade", "no response"])
+async def test_invalid_response_head_fails_only_the_call_to_its_sender(harness: Harness, defect: str) -> None:
+    shop, orders = await start_shop_and_orders(harness, False)
+    mallory = await harness.start("mallory")
+    call, call_to_mallory = shop.call("orders"), shop.call("mallory")
+    request, own_id = await orders.app.next_request(), (await mallory.app.next_request()).id
+
+    response_id = {"other call": request.id, "unrequested upgrade": own_id, "no response": None}[defect]
+    await Forger("mallory", own_id, shop, mallory).send_head(response_id, is_upgrade=defect == "unrequested upgrade")
+    request.respond(200, b"genuine")
+
+    assert ((await call).body, (await call_to_mallory).error) == (b"genuine", "bad-gateway")

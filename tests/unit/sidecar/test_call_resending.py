@@ -7,7 +7,7 @@ from collections import Counter
 import pytest
 
 from tests.support.harness import Harness, Pod
-from tests.support.harness.calls import both_paths, start_shop_and_orders
+from tests.support.harness.calls import both_paths, start_shop_and_orders, stream_head
 from tests.support.harness.protocol import limit_call_history, repeat_records
 
 IDEMPOTENT_METHODS = "GET", "HEAD", "PUT", "DELETE", "OPTIONS"
@@ -129,8 +129,12 @@ async def test_late_and_duplicate_messages_do_not_start_a_resent_post_again(harn
         await asyncio.sleep(1)
         await orders.app.start()
         request = await orders.app.next_request()
-        other = await harness.start("orders")
+        loss = harness.faults.lose_messages(orders)  # so the original stays with the instance that runs its copy
+    await asyncio.sleep(0.1)
+    reconnect(shop)
     await asyncio.sleep(1)
+    loss.end()
+    other = await harness.start("orders")
 
     await repeat_records(orders, other, shop)
     await asyncio.sleep(1)
@@ -198,3 +202,66 @@ async def test_post_starts_at_most_once_despite_lost_and_reordered_messages(harn
 
     assert {response.status for response in await asyncio.gather(*calls)} == {200}
     assert set(Counter(request.target for pod in instances for request in pod.app.requests).values()) == {1}
+
+
+@both_paths
+async def test_post_is_not_resent_if_its_whole_streamed_response_was_lost(harness: Harness, fast_path: bool) -> None:
+    shop, orders = await start_shop_and_orders(harness, fast_path)
+    call = shop.call("orders", "POST /")
+    request = await orders.app.next_request()
+
+    with harness.faults.outage("broker", shop):
+        request.transport.write(stream_head())
+        await harness.until(lambda: request.disconnected)
+
+    assert ((await call).error, orders.app.requests) == ("bad-gateway", [request])
+
+
+@both_paths
+async def test_running_post_outlasts_a_long_outage_of_its_caller(harness: Harness, fast_path: bool) -> None:
+    shop, orders = await start_shop_and_orders(harness, fast_path)
+    call = shop.call("orders", "POST /")
+    request = await orders.app.next_request()
+    with harness.faults.outage("broker", shop):
+        await asyncio.sleep(22)
+    await asyncio.sleep(1.1)
+
+    request.respond(201)
+
+    assert (await asyncio.wait_for(call, 0.01)).status == 201
+
+
+async def test_lost_post_is_resent_after_the_instances_have_been_replaced(harness: Harness) -> None:
+    shop, orders = await start_shop_and_orders(harness, False)
+    orders.app.respond_with()
+    await shop.call("orders", "POST /")
+    await orders.terminate()
+    (await harness.start("orders")).app.respond_with(201)
+
+    with harness.faults.lose_messages(shop):
+        call = shop.call("orders", "POST /")
+        await harness.settle()
+    reconnect(shop)
+
+    assert (await call).status == 201
+
+
+async def test_post_that_an_undiscovered_instance_gives_up_starts_only_once(harness: Harness) -> None:
+    shop, known = await start_shop_and_orders(harness, False)
+    known.app.respond_with(after=1)
+    await shop.call("orders", "POST /earlier")
+    harness.faults.latency("registry", 60, shop)
+    undiscovered = harness.create("orders")
+    await undiscovered.app.start()
+    await undiscovered.start()
+    await harness.until(undiscovered.is_ready)
+    await known.api("POST /v1/self/pause")
+
+    with harness.faults.delay_messages(undiscovered):
+        call = shop.call("orders", "POST /")
+        await asyncio.sleep(0.1)
+        await known.api("POST /v1/self/resume")
+        undiscovered.app.stop()
+
+    assert (await call).status == 200
+    assert [request.target for request in known.app.requests] == ["/earlier", "/"]

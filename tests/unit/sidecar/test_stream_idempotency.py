@@ -112,3 +112,30 @@ async def test_drain_waits_for_the_recording_of_a_stream_whose_caller_has_left(h
     await exited
 
     assert ((await post(web)).body, successor.app.requests) == (b"ab", [])
+
+
+async def test_call_that_waited_for_a_slot_is_recorded_after_its_caller_has_left(harness: Harness) -> None:
+    web, llm = await start(harness, MESHQ_APP_CONCURRENCY="1")
+    web.call("llm")
+    earlier = await llm.app.next_request()
+    original = post(web)
+    await asyncio.sleep(1)
+    earlier.respond()
+    await harness.until(lambda: llm.app.in_flight)
+
+    original.cancel()
+    await asyncio.sleep(2)
+    (await stream(llm, b"stored")).respond_raw(LAST_CHUNK)
+
+    assert (await post(web)).body == b"stored"
+
+
+async def test_error_stream_is_cancelled_with_its_caller_because_it_will_not_be_stored(harness: Harness) -> None:
+    web, llm = await start(harness)
+    original = post(web)
+    request = await stream(llm, b"a", status=500)
+
+    original.cancel()
+    await asyncio.sleep(2)
+
+    assert request.disconnected
