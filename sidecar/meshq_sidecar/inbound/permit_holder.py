@@ -87,6 +87,8 @@ class PermitHolder:
         """Maps each call to its highest released permit and the monotonic time of that release, oldest first."""
         self._returned_calls = RecentMessages(self._clock)
         """Maps each fast-path call that was handed back to the crash count in its `RETURN` record."""
+        self._accepted_grants = RecentMessages(self._clock)
+        """Maps each call to the number of its latest grant, so that a duplicate cannot start another copy."""
         self._claims: dict[CallKey, _Claim] = {}
         self._claim_timer: asyncio.TimerHandle | None = None
         self._unroutable_since_ms = RecentMessages(self._clock)
@@ -153,7 +155,9 @@ class PermitHolder:
             claim = self._claims.get((sender.name, record.id))
             if claim is not None and not _may_control(sender, claim.job):
                 continue
-            if record.action is PermitAction.GRANT and claim is not None and record.number:
+            is_new = record.number > (self._accepted_grants.get((sender.name, record.id)) or 0)
+            if record.action is PermitAction.GRANT and claim is not None and is_new:
+                self._accepted_grants.put(_get_key(claim.job), record.number)
                 del self._claims[_get_key(claim.job)]
                 claim.job.permit_number, claim.job.reply_to = record.number, reply_to
                 self._on_granted(claim.job)
