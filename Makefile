@@ -167,11 +167,9 @@ bench.kubernetes := need-servers need-kubernetes need-helm
 $(foreach suite,control idle jobs registry signals,$(eval bench.$(suite) := need-servers))
 $(foreach suite,dns scaling webhook,$(eval bench.$(suite) := $(ready)))
 bench-suites := $(sort $(patsubst bench.%,%,$(filter bench.%,$(.VARIABLES))))
-bench-needs := $(bench.$(or $(SUITE),messaging))
 
-bench: $(bench-needs)  ## Run a benchmark: SUITE=name ARGS=--help
-	$(if $(bench-needs),,$(error unknown SUITE "$(SUITE)": choose one of $(bench-suites)))
-	@$(if $(filter build/compiled/%,$^),build/compiled/bin,$(bin))/python \
+bench: $(bench.$(or $(SUITE),messaging))  ## Run a benchmark: SUITE=name ARGS=--help
+	@$(call check-suite,$(bench-suites)) $(if $(filter build/compiled/%,$^),build/compiled/bin,$(bin))/python \
 		-m benchmarks$(addprefix .,$(filter-out messaging,$(SUITE))) $(if $(PEERS),--peers $(PEERS)) $(ARGS)
 
 ##@ Generate and release
