@@ -164,4 +164,5 @@ async def test_invalid_response_head_fails_only_the_call_to_its_sender(harness: 
     await Forger("mallory", own_id, shop, mallory).send_head(response_id, is_upgrade=defect == "unrequested upgrade")
     request.respond(200, b"genuine")
 
+    assert call_to_mallory.done()
     assert ((await call).body, (await call_to_mallory).error) == (b"genuine", "bad-gateway")

@@ -27,30 +27,35 @@ async def stream(llm: Pod, *chunks: bytes, status: int = 201) -> AppRequest:
     return request
 
 
-async def test_duplicate_waits_for_the_end_of_a_stream_and_gets_all_of_it(harness: Harness) -> None:
+@pytest.mark.parametrize("status", [201, 302])
+async def test_duplicate_waits_for_the_end_of_a_stream_and_gets_all_of_it(harness: Harness, status: int) -> None:
     web, llm = await start(harness, MESHQ_APP_TIMEOUT="2s")
     original = post(web)
-    request = await stream(llm, b"a", b"b")
+    request = await stream(llm, b"a", b"b", status=status)
     duplicate = post(web)
     await asyncio.sleep(3)
 
     request.respond_raw(chunk(b"c") + LAST_CHUNK)
 
     for response in (await original, await duplicate):
-        assert (response.status, response.headers["Content-Type"], response.body) == (201, "text/event-stream", b"abc")
+        assert (response.status, response.headers["Content-Type"], response.body) == (
+            status,
+            "text/event-stream",
+            b"abc",
+        )
     assert llm.app.requests == [request]
 
 
 @pytest.mark.parametrize("size", [1, 2000], ids=["small", "over max body"])
-@pytest.mark.parametrize("ending", ["error status", "truncated", "abandoned"])
+@pytest.mark.parametrize("ending", ["redirect", "truncated", "abandoned"])
 async def test_duplicate_is_processed_after_an_unsuccessful_stream(harness: Harness, ending: str, size: int) -> None:
     web, llm = await start(harness, MESHQ_APP_TIMEOUT="2s", MESHQ_MAX_BODY="1KiB")
     original = post(web)
-    request = await stream(llm, bytes(size), status=500 if ending == "error status" else 200)
+    request = await stream(llm, bytes(size), status=307 if ending == "redirect" else 200)
 
-    if ending == "error status":
+    if ending == "redirect":
         request.respond_raw(LAST_CHUNK)
-        assert (await original).status == 500
+        assert (await original).status == 307
     elif ending == "truncated":
         request.respond_raw(b"")
         with pytest.raises(ConnectionError):

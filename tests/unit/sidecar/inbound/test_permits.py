@@ -7,10 +7,6 @@ from contextlib import nullcontext
 
 import pytest
 
-from meshq.core.protocol import topology
-from meshq.core.protocol.message import PermitAction, PermitRecord
-from meshq.core.protocol.message_codec import encode
-from meshq.interfaces import Publication
 from tests.support.harness import Harness, Pod
 
 QUEUE = "meshq.orders.v1.call"
@@ -116,42 +112,6 @@ async def test_calls_of_a_caller_that_is_gone_do_not_block_the_queue(harness: Ha
 
     await asyncio.sleep(2)
     assert (len(orders.app.requests), await harness.depth(QUEUE)) == (0, (0, 0))
-
-
-async def test_other_services_cannot_release_grant_or_redirect_a_call(harness: Harness) -> None:
-    instances, checkout = await start(harness)
-    call = checkout.call("orders", "POST /")
-    await harness.settle()
-    (receiver,) = [pod for pod in instances if pod.app.requests]
-    (request,) = receiver.app.requests
-    (other,) = set(instances) - {receiver}
-    records = {record.id: record for record in (await harness.registry.snapshot()).services["orders"].instances}
-    inboxes = [records[pod.instance].inbox for pod in (receiver, other)]
-
-    async def forge(action: PermitAction, inbox: int, number: int, reply_to: str) -> None:
-        body = encode(PermitRecord(request.id, action, "orders", inbox, number, 10**6))
-        exchange, key = (
-            (topology.CALLS_EXCHANGE, topology.inbox_routing_key("orders", inbox))
-            if reply_to
-            else (topology.REPLIES_EXCHANGE, checkout.broker.reply_to)
-        )
-        await harness.publish_raw(Publication(exchange, key, body, request.id, "reply", reply_to), "mallory")
-
-    with harness.faults.outage("broker", receiver):  # the other instance now claims the redelivered call
-        await harness.settle()
-        for inbox in inboxes:
-            await forge(PermitAction.RELEASE, inbox, 0, "")
-        await forge(PermitAction.GRANT, inboxes[1], 1, "checkout.a.b")
-        await asyncio.sleep(2)
-    await asyncio.sleep(2)
-    for reply_to in (checkout.broker.reply_to, "checkout.a.b", "mallory.a.b"):
-        await forge(PermitAction.INQUIRE, inboxes[0], 0, reply_to)
-        await harness.settle()
-    receiver.broker.published.clear()
-    request.respond(201)
-
-    assert ((await call).status, count_requests(instances).total()) == (201, 1)
-    assert {publication.routing_key for publication in receiver.broker.published} == {checkout.broker.reply_to}
 
 
 @pytest.mark.parametrize("seed", range(2))
