@@ -55,7 +55,7 @@ clean:  ## Remove .venv, caches and build output
 	rm -rf .venv .meshq .hypothesis .pytest_cache .mypy_cache .ruff_cache .cache build dist
 	find . -name __pycache__ -prune -exec rm -rf {} +
 
-##@ Test
+##@ Test and measure
 
 # $(call workers,N): run test files in parallel, in JOBS or else N processes.
 workers = -n $(or $(JOBS),$(1)) --dist loadfile --no-loadscope-reorder
@@ -155,8 +155,6 @@ conformance: $(ready) need-kubernetes  ## Run the Gateway API conformance suite 
 # Migrate apps from five AMQP libraries to sidecars under load (needs Go, Maven and npm).
 migration: $(ready) need-servers $(addprefix build/migration/,celery node_modules shop java/shop-1.jar)
 	@$(bin)/python -m tests.migration $(ARGS)
-
-##@ Benchmark
 
 # Each suite and its prerequisites. docs/reference/benchmarks.md describes them. Those that need build/compiled measure
 # the build that the image contains: its Python version, with the compiled modules.

@@ -220,8 +220,9 @@ def _to_text(value: object) -> str:
     return value.decode(errors="replace") if isinstance(value, bytes) else value if isinstance(value, str) else ""
 
 
-async def _declare_exchange_passively(channel: Channel, name: str) -> object:
-    return await channel.call(channel.pika_channel.exchange_declare, exchange=name, passive=True)
+async def _declare_exchange_passively(channel: Channel, name: str) -> bool:
+    await channel.call(channel.pika_channel.exchange_declare, exchange=name, passive=True)
+    return True
 
 
 def describe_channel_error(subject: str, error: ChannelClosedError, user: str, permissions: RequiredPermissions) -> str:

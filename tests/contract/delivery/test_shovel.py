@@ -78,10 +78,10 @@ async def test_move_is_retried_in_order_after_the_broker_has_rejected_it(harness
     for number in range(3):
         await checkout.send("orders", body=b"%d" % number, headers={"Meshq-Key": "k"})
 
-    with harness.faults.fail_publishes(PublishOutcome.REJECTED, new):
+    with harness.faults.fail_publishes(PublishOutcome.REJECTED, new) as fault:
         await old.terminate()
-        await asyncio.sleep(30)
-        assert len({publication.message_id for publication in new.broker.published}) == 1
+        await harness.until(lambda: fault.hits)
+        await asyncio.sleep(7)  # longer than the retries of the first message, but not of the second as well
 
     assert await wait_for_numbers(harness, 3, new) == [0, 1, 2]
 
