@@ -154,7 +154,10 @@ async def test_stream_replay_progress_is_reported_to_the_registry_for_autoscalin
 
     await asyncio.sleep(3)
     assert await reported() == [3]
-    await publish_numbers(payments, [3, 4])
+    with harness.faults.hold_publishes(shop):
+        await publish_numbers(payments, [3, 4])
+        await asyncio.sleep(3)
+        assert await reported() == [3]
     await asyncio.sleep(3)
     assert await reported() == [5]
     await shop.api(f"DELETE {URL}")
@@ -294,10 +297,12 @@ async def test_former_leader_does_not_rewind_the_stream_replay_when_it_stops(har
     assert sorted(filter(None, get_numbers(former, leader, successor))) == [1, 2]
 
 
-@pytest.mark.parametrize("leaver", ["leader", "standby"])
-async def test_stream_replay_keeps_its_offset_if_one_major_version_unsubscribes(harness: Harness, leaver: str) -> None:
+@pytest.mark.parametrize(("leaver", "major"), [("leader", 2), ("standby", 2), ("standby", 1)])
+async def test_stream_replay_keeps_its_offset_if_a_standby_or_one_major_version_unsubscribes(
+    harness: Harness, leaver: str, major: int
+) -> None:
     payments = await start_publisher(harness, 2)
-    pods = [await start_subscriber(harness, replay_subscription(), version=version) for version in ("1.0.0", "2.0.0")]
+    pods = [await start_subscriber(harness, replay_subscription(), version=f"{number}.0.0") for number in (1, major)]
     leaving, staying = pods if leaver == "leader" else reversed(pods)
 
     assert (await leaving.api(f"DELETE {URL}")).status == 204

@@ -69,6 +69,10 @@ class Forger:
         """Send the instance all that a caller can send, which includes starting and cancelling the call."""
         await self._send_to_instance(_CALLER_ACTIONS, FrameType, reply_to)
 
+    async def grant_late(self) -> None:
+        """Revoke the instance's permissions to start the call, newest first, and only then deliver them."""
+        await self._send_to_instance([PermitAction.INQUIRE, PermitAction.GRANT], [], self._caller.broker.reply_to)
+
     async def _get_inbox(self) -> int:
         instances = (await self._harness.registry.snapshot()).services[self._instance.service].instances
         return next(instance.inbox for instance in instances if instance.id == self._instance.instance)
@@ -115,3 +119,8 @@ async def repeat_records(*pods: Pod) -> None:
 def limit_call_history(monkeypatch: pytest.MonkeyPatch, count: int) -> None:
     """Make each instance remember only its last `count` completed calls."""
     monkeypatch.setattr("meshq_sidecar.inbound.recent_messages.MAX_RECENT_MESSAGES", count)
+
+
+def limit_released_calls(monkeypatch: pytest.MonkeyPatch, count: int) -> None:
+    """Make each instance remember at most `count` calls that it has reported as not started."""
+    monkeypatch.setattr("meshq_sidecar.inbound.permit_holder.MAX_FENCES", count)

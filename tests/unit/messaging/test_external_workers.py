@@ -141,6 +141,17 @@ async def test_call_buffered_during_a_broker_outage_is_sent_once_and_never_retri
     assert [(sent.body, sent.expiration_ms) for sent in checkout.broker.published] == [(b"7", 29_000)]
 
 
+async def test_late_reply_from_an_external_worker_is_counted_and_dropped(harness: Harness) -> None:
+    checkout = await start_caller(harness)
+    assert (await checkout.call("thumbnails", "POST /", headers={"Meshq-Timeout": "1s"})).error == "deadline"
+
+    await reply(harness, checkout, b"late")
+    call = checkout.call("thumbnails", "POST /")
+    await reply(harness, checkout, b"in time")
+
+    assert ((await call).body, await checkout.metric("meshq_late_replies_total")) == (b"in time", 1)
+
+
 async def test_celery_call_waits_for_the_final_state_of_its_task(harness: Harness) -> None:
     checkout = await start_caller(harness)
     deadline_ms = harness.now_ms + 5000

@@ -166,3 +166,19 @@ async def test_invalid_response_head_fails_only_the_call_to_its_sender(harness: 
 
     assert call_to_mallory.done()
     assert ((await call).body, (await call_to_mallory).error) == (b"genuine", "bad-gateway")
+
+
+@both_paths
+async def test_reconnected_caller_gets_only_its_own_responses_again(harness: Harness, fast_path: bool) -> None:
+    shop, orders = await start_shop_and_orders(harness, fast_path)
+    other_shop = await harness.start_client("shop")
+    other_shop.call("orders", "POST /")
+    (await orders.app.next_request()).respond(200, b"secret")
+    call = shop.call("orders", "POST /")
+    request = await orders.app.next_request()
+
+    with harness.faults.outage("broker", shop):
+        request.respond(201)
+        await harness.settle()
+
+    assert ((await call).status, get_recipients_of_secret(orders)) == (201, {other_shop.broker.reply_to})

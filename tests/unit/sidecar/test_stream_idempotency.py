@@ -1,6 +1,7 @@
 """A streamed response is stored for its idempotency key only if it is successful, complete and small enough."""
 
 import asyncio
+from contextlib import closing, suppress
 
 import pytest
 
@@ -144,3 +145,19 @@ async def test_error_stream_is_cancelled_with_its_caller_because_it_will_not_be_
     await asyncio.sleep(2)
 
     assert request.disconnected
+
+
+async def test_duplicate_gets_the_response_to_an_upload_that_the_app_read_only_partly(harness: Harness) -> None:
+    web, llm = await start(harness, MESHQ_MAX_BODY="1KiB")
+
+    async def respond_early(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+        with closing(writer), suppress(asyncio.IncompleteReadError):  # a health probe has no body
+            await reader.readexactly(2000)
+            writer.write(b"HTTP/1.1 201 Created\r\nContent-Length: 0\r\n\r\n")
+
+    llm.app.stop()
+    with closing(await asyncio.start_server(respond_early, "127.0.0.1", llm.app.port)):
+        assert (await post(web, body=bytes(2 * MIB))).status == 201
+    await llm.app.start()
+
+    assert ((await post(web, body=bytes(2 * MIB))).status, llm.app.requests) == (201, [])

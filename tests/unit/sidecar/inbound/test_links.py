@@ -464,3 +464,18 @@ async def test_sdk_call_fails_immediately_when_its_sidecar_is_killed(harness: Ha
 
     with pytest.raises(Problem, match="bad-gateway"):
         pending.result()
+
+
+async def test_upload_is_not_resent_if_the_app_reports_it_as_unprocessed_after_reading_it(harness: Harness) -> None:
+    shop, orders = [await harness.start_client(name, MESHQ_MAX_BODY="1KiB") for name in ("shop", "orders")]
+    worker = await open_link(harness, orders, max_stream_body=100_000)
+    call = shop.call("orders", "PUT /", body=bytes(100_000))
+    (exchange,) = await harness.until(lambda: worker.requests)
+    body = exchange.request.stream
+    assert body is not None
+    body.start(body.read)
+    await harness.settle()
+
+    exchange.fail(RequestFailure(FailureKind.CONNECTION_REFUSED, "shutting down"))
+
+    assert ((await call).error, worker.requests) == ("bad-gateway", [exchange])
