@@ -93,8 +93,13 @@ class ServiceQueues:
     async def report_depths(self, registry: Registry, store: Store, instance: str, serving: asyncio.Event) -> None:
         """Report the served topics' queue depths, if callers cannot query them (see `meshq.messaging.queue_depths`)."""
         await serving.wait()
+        state_changed = asyncio.Event()
+        self.broker.on_state_change(lambda _: state_changed.set())
+        while not self.broker.restricts_stats:  # a broker upgrade can change it
+            await state_changed.wait()
+            state_changed.clear()
         while True:
-            for topic in self.served_topics if self.broker.restricts_stats and self.broker.state.can_consume else ():
+            for topic in self.served_topics if self.broker.state.can_consume else ():
                 with suppress(RegistryUnavailableError, StoreUnavailableError):  # callers log a missing report
                     if await store.acquire_lease(f"depths:meshq.{topic}", instance, REPORT_TTL_SECONDS / 2):
                         await registry.put_queue_depths(topic, await self._read_depths(topic), REPORT_TTL_SECONDS)
