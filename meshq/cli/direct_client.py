@@ -30,6 +30,14 @@ if TYPE_CHECKING:
 T = TypeVar("T")
 
 
+def _run_interruptibly(runner: asyncio.Runner, coroutine: Coroutine[Any, Any, T]) -> T:
+    try:
+        return runner.run(coroutine)
+    except asyncio.CancelledError:
+        # `run` resets its interrupt count after it has installed its signal handler, and so can forget a Ctrl-C.
+        raise KeyboardInterrupt from None
+
+
 class DirectClient:
     """A `MeshClient` that needs no running control API.
 
@@ -53,7 +61,7 @@ class DirectClient:
         self._closed = False
         self._mesh_name = environment.get("MESHQ_MESH") or "default"
         try:
-            self._mesh = self._runner.run(self._open(broker_url, registry_url, environment))
+            self._mesh = _run_interruptibly(self._runner, self._open(broker_url, registry_url, environment))
         except BaseException:
             self._runner.close()
             logging.disable(logging.NOTSET)
@@ -76,7 +84,9 @@ class DirectClient:
             with self._lock:
                 if self._closed:
                     raise MeshUnreachableError("this connection to the mesh is closed")
-                return check_response(self._runner.run(asyncio.wait_for(self._api.respond(request), timeout)), "")
+                return check_response(
+                    _run_interruptibly(self._runner, asyncio.wait_for(self._api.respond(request), timeout)), ""
+                )
         except TimeoutError as error:
             raise MeshUnreachableError(
                 f"the broker or the registry did not respond within {timeout:g} s: try again"
@@ -148,25 +158,27 @@ class DirectClient:
                 await api.overview.close()
 
         status = {"meshq": __version__, "mesh": self._mesh_name}
-        self._runner.run(run())
+        _run_interruptibly(self._runner, run())
 
     def sleep(self, seconds: float) -> None:
         with self._lock:
             if not self._closed:
-                self._runner.run(asyncio.sleep(seconds))  # running the event loop keeps the connections alive
+                _run_interruptibly(
+                    self._runner, asyncio.sleep(seconds)
+                )  # running the event loop keeps the connections alive
 
     def close(self) -> None:
         with self._lock:
             self._closed = True
             if "_api" in vars(self):
-                self._runner.run(self._api.overview.close())
-            self._runner.run(self._mesh.close())
+                _run_interruptibly(self._runner, self._api.overview.close())
+            _run_interruptibly(self._runner, self._mesh.close())
         self._runner.close()
         logging.disable(logging.NOTSET)
 
     def _run(self, coroutine: Coroutine[Any, Any, T]) -> T:
         try:
-            return self._runner.run(coroutine)
+            return _run_interruptibly(self._runner, coroutine)
         except UnavailableError as error:
             raise MeshUnreachableError(str(error)) from error
 
