@@ -203,9 +203,9 @@ compile = UV_CUSTOM_COMPILE_COMMAND="make lock" $(bin)/uv pip compile --quiet --
 	--no-strip-extras --generate-hashes --no-emit-index-url --no-emit-find-links
 
 lock: $(ready)  ## Update the dependency lock files
-	@$(compile) --upgrade --extra all --group dev pyproject.toml -o requirements.lock
+	@$(compile) --upgrade --extra cli --group dev pyproject.toml -o requirements.lock
 	@$(compile) --constraint requirements.lock --extra tracing pyproject.toml -o sidecar/requirements.lock
-	@$(compile) --constraint requirements.lock --extra signals --extra webhook --extra gateway --extra tracing pyproject.toml -o sidecar/meshq.lock
+	@$(compile) --constraint requirements.lock --extra servers pyproject.toml -o sidecar/meshq.lock
 	@$(compile) --upgrade --group browser -o tests/support/browser.lock
 	@$(compile) --upgrade --group mcp -o tests/support/mcp.lock
 	@$(compile) --upgrade --group celery -o $(shop)/celery.lock

@@ -2,7 +2,7 @@
 
 import sys
 
-from meshq.extras import require_extra
+from meshq.extras import require_cli_extra
 
 
 def main() -> None:
@@ -11,7 +11,7 @@ def main() -> None:
 
         print(f"meshq {__version__}")
         return
-    with require_extra("cli", "meshq"):
+    with require_cli_extra("meshq"):
         from meshq.cli.main import app
 
         app(prog_name="meshq")

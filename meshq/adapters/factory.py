@@ -131,7 +131,7 @@ def create_tracer(
         messaging_system: The value of the `messaging.system` attribute.
 
     Returns:
-        None if no OTLP endpoint is set, tracing is disabled, or the `tracing` extra is not installed.
+        None if no OTLP endpoint is set, tracing is disabled, or OpenTelemetry is not installed.
     """
     if not any(environment.get(f"OTEL_EXPORTER_OTLP_{infix}ENDPOINT") for infix in ("", "TRACES_")):
         return None
@@ -155,7 +155,7 @@ def create_tracer(
     try:
         from meshq.adapters.tracing import OtelTracer
     except ModuleNotFoundError as error:
-        logger.warning("no traces are sent, because %s", describe_missing_package(error, "tracing"))
+        logger.warning("no traces are sent, because %s", describe_missing_package(error))
         return None
     return OtelTracer(resource_attributes, clock, messaging_system)
 

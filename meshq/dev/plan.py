@@ -521,7 +521,7 @@ def _build_settings(
 
 
 def _build_gateway_settings(mesh_file: MeshFile, inherited_settings: dict[str, Any], admin_port: int) -> Settings:
-    from meshq.gateway.app import SIDECAR_ONLY_SETTINGS  # imported lazily: it needs the `gateway` extra
+    from meshq.gateway.app import SIDECAR_ONLY_SETTINGS  # imported lazily: it needs optional packages
 
     return Settings(
         **{name: value for name, value in inherited_settings.items() if name not in SIDECAR_ONLY_SETTINGS},

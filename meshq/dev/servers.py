@@ -106,7 +106,7 @@ def connect(plan: Plan, state_dir: Path, clock: Clock, stack: AsyncExitStack) ->
         return make_instance(Sidecar, spec.settings, spec.label)
 
     def make_gateway(spec: PlannedGateway) -> "Gateway":
-        from meshq.gateway.app import Gateway  # imported lazily: it needs the `gateway` extra
+        from meshq.gateway.app import Gateway  # imported lazily: it needs optional packages
 
         return make_instance(
             partial(Gateway, spec.loaded_config, (GATEWAY_HOST,)), spec.settings, spec.settings.service

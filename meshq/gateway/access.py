@@ -294,7 +294,7 @@ class AccessGuardFactory:
         try:
             from meshq.gateway.jwt_auth import JwksKeySet  # an optional extra
         except ImportError as error:
-            raise ValueError(f"access.tokens: {describe_missing_package(error, 'gateway')}") from error
+            raise ValueError(f"access.tokens: {describe_missing_package(error)}") from error
         key_set = JwksKeySet(tokens.jwks, self._clock)
         if tokens.is_remote:
             return self._key_sets_by_url.setdefault(tokens.jwks, key_set)

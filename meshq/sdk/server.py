@@ -24,7 +24,6 @@ from weakref import WeakSet
 from starlette.types import ASGIApp, Receive, Scope, Send
 
 from meshq.core.http import HttpResponse, not_found_response, problem_response
-from meshq.extras import describe_missing_package
 from meshq.link.connection import LinkExchange
 from meshq.link.frames import UNHANDLED_HEADER
 from meshq.sdk.asgi import AsgiRequestCycle, GeneratorCollector, build_scope, is_wsgi, lifespan
@@ -201,10 +200,10 @@ class LinkServer:
         else:
             try:
                 from meshq.sdk.websocket import WebSocketCycle
-            except ModuleNotFoundError as error:
-                hint = describe_missing_package(error, "websockets")
+            except ModuleNotFoundError:
                 detail = (
-                    f"the app cannot serve WebSockets over its link. {hint}, or set MESHQ_APP_PORT and run a server"
+                    "the app cannot serve WebSockets over its link: "
+                    "run `pip install wsproto`, or set MESHQ_APP_PORT and run a server"
                 )
                 self._refuse_websocket(exchange, problem_response(501, "Not implemented", detail))
             else:

@@ -8,7 +8,7 @@ import os
 import sys
 from collections.abc import Sequence
 
-from meshq.extras import require_extra
+from meshq.extras import require_cli_extra
 from meshq.settings import EXIT_INVALID_SETTINGS, InvalidSettingsError, with_instance_defaults
 from meshq.settings.loader import load_sidecar_settings
 
@@ -16,7 +16,7 @@ from meshq.settings.loader import load_sidecar_settings
 def main(arguments: Sequence[str] | None = None) -> None:
     """Run `meshq-sidecar`. The process exits with 0 after a graceful shutdown, and with 64 if a setting is invalid."""
     args = list(sys.argv[1:] if arguments is None else arguments)
-    with require_extra("sidecar", "meshq-sidecar"):
+    with require_cli_extra("meshq-sidecar"):
         import uvloop  # noqa: F401 - reports a missing extra before any invalid setting
 
         if args not in ([], ["drain"], ["wait"]):

@@ -154,7 +154,7 @@ def webhook(
         with exit_on_invalid_settings():
             webhook.run(listen, port, _build_sidecar_options(sidecar_image, classic), files)
     except ModuleNotFoundError as error:
-        exit_with_error(EXIT_INVALID_SETTINGS, describe_missing_package(error, "webhook"))
+        exit_with_error(EXIT_INVALID_SETTINGS, describe_missing_package(error))
 
 
 def inject(file: FileArgument, image: ImageOption = None, classic: ClassicOption = False) -> None:

@@ -22,7 +22,7 @@ from meshq.cli.options import duration_option, listen_option, port_option, rejec
 from meshq.control import PORT
 from meshq.core.scaling.deployment import KubernetesApiError
 from meshq.core.units import parse_duration_ms
-from meshq.extras import describe_missing_package, require_extra
+from meshq.extras import describe_missing_package, require_cli_extra
 from meshq.gateway import DEFAULT_SERVICE_NAME
 from meshq.kube.controller import HEALTH_PORT
 from meshq.scaling import GRPC_PORT, HTTP_PORT, HTTPS_PORT
@@ -173,7 +173,7 @@ def signals(
         with exit_on_invalid_settings():
             clean_exit = run(listen, SignalsPorts(grpc_port, http_port, https_port))
     except ImportError as error:  # the Kubernetes client is imported only when it is needed
-        exit_with_error(EXIT_INVALID_SETTINGS, describe_missing_package(error, "signals"))
+        exit_with_error(EXIT_INVALID_SETTINGS, describe_missing_package(error))
     if not clean_exit:
         exit_with_error(
             EXIT_FAILURE,
@@ -210,7 +210,7 @@ def controller(
     """
     import uvloop
 
-    with require_extra("webhook", "meshq controller"):
+    with require_cli_extra("meshq controller"):
         from meshq.adapters.kubernetes import SERVICE_ACCOUNT_DIR, load_service_account
         from meshq.kube.controller.app import run
         from meshq.kube.controller.provisioner import ControllerOptions
@@ -246,7 +246,7 @@ def gateway(
     from meshq_sidecar.api.listeners import has_ipv6_loopback
     from meshq_sidecar.runner import run
 
-    with require_extra("gateway", "meshq gateway"):
+    with require_cli_extra("meshq gateway"):
         from meshq.gateway.app import Gateway
 
     loaded_config = _load_gateway_config(config)
@@ -270,7 +270,7 @@ def gateway(
 
 def _load_gateway_config(file: Path) -> "LoadedConfig":
     """Read and validate a gateway configuration and the files that it names. Exit with code 64 if one is invalid."""
-    with require_extra("gateway", "meshq gateway"):
+    with require_cli_extra("meshq gateway"):
         from meshq.gateway.app import load_valid_config
 
     with exit_on_invalid_settings(str(file)):
@@ -282,7 +282,7 @@ def _load_service_account() -> "ServiceAccount":
     try:
         from meshq.adapters.kubernetes import load_service_account
     except ImportError as error:
-        raise KubernetesApiError(describe_missing_package(error, "gateway")) from error
+        raise KubernetesApiError(describe_missing_package(error)) from error
     return load_service_account(os.environ)
 
 

@@ -325,7 +325,7 @@ def test_startup_error_message_names_the_missing_dependency(replicas: SignalsRep
         )
         assert result.returncode == 64
         assert result.stderr.splitlines()[-1].startswith(
-            f"meshq: {missing} is not installed: run `pip install '.[signals]'`"
+            f"meshq: {missing} is not installed: run `pip install '.[cli]'`"
         )
 
 

@@ -84,15 +84,15 @@ SETTINGS = {
 
 
 @pytest.mark.parametrize(
-    ("program", "module", "missing", "extra"),
+    ("program", "module", "missing"),
     [
-        ("meshq", "meshq.__main__", "typer", "cli"),
-        ("meshq", "meshq.__main__", "ruamel", "cli"),  # the app may have installed typer for its own use
-        ("meshq-sidecar", "meshq_sidecar.__main__", "uvloop", "sidecar"),
+        ("meshq", "meshq.__main__", "typer"),
+        ("meshq", "meshq.__main__", "ruamel"),  # the app may have installed typer for its own use
+        ("meshq-sidecar", "meshq_sidecar.__main__", "uvloop"),
     ],
 )
 def test_entry_point_names_the_pip_extra_to_install_when_a_dependency_is_missing(
-    program: str, module: str, missing: str, extra: str
+    program: str, module: str, missing: str
 ) -> None:
     script = f"import sys; sys.modules[{missing!r}] = None; sys.argv = [{program!r}, 'dev']\n"
     script += f"from {module} import main; main()"
@@ -100,4 +100,4 @@ def test_entry_point_names_the_pip_extra_to_install_when_a_dependency_is_missing
         [sys.executable, "-c", script], env=SETTINGS, capture_output=True, text=True, check=False, timeout=60
     )
     assert (done.returncode, done.stdout) == (1, "")
-    assert done.stderr.startswith(f"{program}: {missing} is not installed: run `pip install '.[{extra}]'` in ")
+    assert done.stderr.startswith(f"{program}: {missing} is not installed: run `pip install '.[cli]'` in ")

@@ -229,4 +229,4 @@ async def test_a_websocket_without_wsproto_gets_a_hint(service: Service, monkeyp
     monkeypatch.setitem(sys.modules, "wsproto.connection", None)
     response = await Sidecar(service).get("/", BodyStream(is_tunnel=True), HANDSHAKE)
     assert response.status == 501
-    assert b"wsproto is not installed" in response.body
+    assert b"pip install wsproto" in response.body
