@@ -1,7 +1,13 @@
-"""Follows the local quickstart and the tutorial: edits their files, runs their commands, and checks the output."""
+"""Follows the local quickstart and the tutorial: edits their files, runs their commands, and checks the output.
 
+meshq is installed from its wheel in a clean environment, because the development environment hides missing packages.
+"""
+
+import os
 import re
+import shutil
 import subprocess
+import sys
 import time
 from collections.abc import Iterator
 from contextlib import ExitStack
@@ -11,12 +17,30 @@ import pytest
 
 from tests.support.documents import code_blocks
 from tests.support.processes.dev_mesh import ROOT, WAIT_TIMEOUT_SECONDS, environment, free_port_block, running_dev
-from tests.support.processes.example_mesh import PATH, reassign_ports
+from tests.support.processes.example_mesh import reassign_ports
+from tests.support.servers.requirements import require_program
+
+pytestmark = pytest.mark.long
 
 PAGES = [ROOT / "docs" / "getting-started" / name for name in ("quickstart-local.md", "tutorial.md")]
 READ_ONLY_COMMANDS = ("curl", "meshq services", "meshq dead list", "meshq stat")
 VARIABLE_WORD = re.compile(r"\b[0-9a-f]{12,}\b|\b\d[\d.m]*s\b|(?<![\d.])\d+\.\d(?![\d.%])|\b[1-9]\d\.\d%|\b36\d\d\b")
 """Matches the values that differ between runs: IDs, durations, rates, partial success rates and ports."""
+
+
+@pytest.fixture(scope="module")
+def wheel(tmp_path_factory: pytest.TempPathFactory) -> Path:
+    folder = tmp_path_factory.mktemp("wheel")
+    subprocess.run([sys.executable, "-m", "hatchling", "build", "-t", "wheel", "-d", folder], cwd=ROOT, check=True)
+    return next(folder.glob("*.whl"))
+
+
+def install(requirement: str, venv: Path) -> dict[str, str]:
+    """Install a requirement at the locked versions in a new environment, and return the variables that activate it."""
+    uv = [sys.executable, "-m", "uv", "--quiet"]
+    subprocess.run([*uv, "venv", "--python", sys.executable, venv], check=True)
+    subprocess.run([*uv, "pip", "install", "--python", venv, "-c", ROOT / "requirements.lock", requirement], check=True)
+    return {"PATH": f"{venv / 'bin'}{os.pathsep}{os.defpath}", "VIRTUAL_ENV": str(venv), "PYTHONPATH": ""}
 
 
 def parse_steps(block: str) -> Iterator[tuple[str, list[str]]]:
@@ -39,14 +63,14 @@ def apply_diff(file: Path, diff: str) -> None:
     file.write_text(file.read_text().replace(old, new))
 
 
-def check_command(command: str, expected: list[str], folder: Path) -> None:
+def check_command(command: str, expected: list[str], folder: Path, activated: dict[str, str]) -> None:
     """Run a shell command, and compare its output with the page."""
     deadline = time.monotonic() + WAIT_TIMEOUT_SECONDS
     while True:
         done = subprocess.run(
             ["bash", "-c", command.replace("curl ", "curl --silent ")],  # curl shows no progress meter in a terminal
             cwd=folder,
-            env=environment(PATH=PATH),
+            env=environment(**activated),
             stdout=subprocess.PIPE,
             stderr=subprocess.STDOUT,
             text=True,
@@ -60,9 +84,15 @@ def check_command(command: str, expected: list[str], folder: Path) -> None:
         assert time.monotonic() < deadline, f"$ {command}\n{done.stdout}"
 
 
-@pytest.mark.long
-@pytest.mark.needs_program("curl")
-def test_quickstart_and_tutorial_print_documented_output(tmp_path: Path) -> None:
+@pytest.mark.parametrize(("extra", "command"), [("", "python -c 'import orders, inventory'"), ("[testing]", "pytest")])
+def test_quickstart_project_works_without_the_cli(wheel: Path, tmp_path: Path, extra: str, command: str) -> None:
+    project = shutil.copytree(ROOT / "meshq" / "dev" / "template", tmp_path / "shop")
+    check_command(command, ["..."], project, install(f"{wheel}{extra}", tmp_path / "venv"))
+
+
+def test_quickstart_and_tutorial_print_documented_output(wheel: Path, tmp_path: Path) -> None:
+    activated = install(f"{wheel}[cli]", tmp_path / "venv")
+    (tmp_path / "venv" / "bin" / "curl").symlink_to(require_program("curl"))
     first_port = free_port_block()
     folder = tmp_path
     (tmp_path / "pytest.ini").write_text("[pytest]\n")  # else pytest looks for settings in every folder above
@@ -86,8 +116,8 @@ def test_quickstart_and_tutorial_print_documented_output(tmp_path: Path) -> None
                     first_terminal.close()
                     reassign_ports(folder / "mesh.yaml", first_port)
                     options = [*command.split()[2:], "--control-port", "0"]
-                    dev = first_terminal.enter_context(running_dev(folder, *options, PATH=PATH))
+                    dev = first_terminal.enter_context(running_dev(folder, *options, python="python", **activated))
                     for line in expected:
                         dev.wait_for(output_pattern(line))
                 else:
-                    check_command(command.replace(":3600", f":{first_port}"), expected, folder)
+                    check_command(command.replace(":3600", f":{first_port}"), expected, folder, activated)

@@ -151,12 +151,12 @@ def _is_free(port: int) -> bool:
 class DevProcess:
     """A running `meshq dev` process."""
 
-    def __init__(self, folder: Path, *arguments: str, **env: str) -> None:
+    def __init__(self, folder: Path, *arguments: str, python: str = sys.executable, **env: str) -> None:
         self.folder = folder
         self.lines: list[str] = []
         self._output_changed = threading.Condition()
         self.process = subprocess.Popen(
-            meshq_command("dev", *arguments),
+            [python, "-m", "meshq", "dev", *arguments],
             cwd=folder,
             env=environment(**env),
             stdin=subprocess.DEVNULL,
