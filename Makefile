@@ -212,7 +212,7 @@ lock: $(ready)  ## Update the dependency lock files
 	@printf 'hatchling\nmypy\nsetuptools\n' | $(compile) --constraint requirements.lock - -o sidecar/build.lock
 	@printf 'cyclonedx-bom\n' | $(compile) --constraint requirements.lock - -o sidecar/sbom.lock
 
-pinned := sidecar/base.lock examples/kubernetes/pod.yaml
+pinned := sidecar/base.lock examples/kubernetes/greeter.yaml
 # Update the pinned digest of the Python base image.
 pin:
 	@set -e; for name in $$(grep -hoE '[a-z0-9./:-]+@sha256' $(pinned) | cut -d @ -f 1 | sort -u); do \

@@ -48,7 +48,7 @@ STREAM_BLOCKS = 40
 MAX_BODY_BYTES = 2**19
 """The MESHQ_MAX_BODY of `shop`, which the first half of an upload exceeds."""
 MAX_MEMORY_BYTES = 256 * 2**20
-"""The sidecar's memory limit in examples/kubernetes/pod.yaml."""
+"""The sidecar's memory limit in an injected pod."""
 
 pytestmark = [pytest.mark.rabbitmq, pytest.mark.redis, pytest.mark.timeout(DURATION_SECONDS * 2 + 900)]
 

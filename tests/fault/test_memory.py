@@ -15,7 +15,7 @@ from tests.support.servers.processes import wait_for
 pytestmark = [pytest.mark.rabbitmq, pytest.mark.redis]
 
 MEMORY_LIMIT_BYTES = 256 * 2**20
-"""The sidecar's memory limit in examples/kubernetes/pod.yaml."""
+"""The sidecar's memory limit in an injected pod."""
 BODY = bytes(4 * 2**20)
 REQUESTS_PER_MODE = 24
 CONCURRENCY = 12

@@ -1,4 +1,4 @@
-"""examples/kubernetes/pod.yaml equals the output of `meshq inject` and matches the sidecar's settings and image."""
+"""Injecting the Kubernetes quickstart's manifest yields a pod that matches the sidecar's settings and image."""
 
 import re
 from typing import Any
@@ -12,13 +12,14 @@ from meshq.kube.pod import SidecarDefaults
 from meshq.settings import Settings, load_settings
 from tests.support import ROOT
 
-POD = ROOT / "examples" / "kubernetes" / "pod.yaml"
+MANIFEST = ROOT / "examples" / "kubernetes" / "greeter.yaml"
 SECRET = "brokerUrl: amqp://greeter:secret@rabbitmq:5672/default\nregistryUrl: redis://greeter:secret@redis:6379\n"
 
 
 @pytest.fixture(scope="module")
 def pod() -> dict[str, Any]:
-    found: dict[str, Any] = YAML(typ="safe").load(POD)["spec"]
+    injected = inject(MANIFEST.read_text(), SidecarDefaults()).text
+    found: dict[str, Any] = YAML(typ="safe").load(injected)["spec"]["template"]["spec"]
     return found
 
 
@@ -39,15 +40,9 @@ def found(pod: dict[str, Any], sidecar: dict[str, Any], tmp_path_factory: pytest
     return load_settings(given | {"MESHQ_CONFIG": given["MESHQ_CONFIG"].replace(mount["mountPath"], str(folder))})
 
 
-def test_pod_example_equals_output_of_meshq_inject() -> None:
-    """If this fails, regenerate the file with `meshq inject pod.yaml`."""
-    text = POD.read_text()
-    assert inject(text, SidecarDefaults()).text == text
-
-
 def test_pod_example_has_valid_sidecar_settings(pod: dict[str, Any], found: Settings) -> None:
     assert (found.service, found.app_port, found.instance) == ("greeter", 8000, "greeter")
-    assert found.drain_timeout < pod["terminationGracePeriodSeconds"]
+    assert found.drain_timeout < pod.get("terminationGracePeriodSeconds", 30)
     assert found.broker_url.startswith("amqp://greeter:")
 
 
@@ -56,9 +51,9 @@ def test_pod_example_uses_native_sidecar_of_current_release(sidecar: dict[str, A
     assert sidecar["image"] == f"meshq-sidecar:{__version__}"
 
 
-def test_python_images_are_pinned_by_digest() -> None:
+def test_python_images_are_pinned_by_digest(pod: dict[str, Any]) -> None:
     """A tag can be moved to a different image."""
-    images = [container["image"] for container in YAML(typ="safe").load(POD)["spec"]["containers"]]
+    images = [container["image"] for container in pod["containers"]]
     images += (ROOT / "sidecar" / "base.lock").read_text().split()
     assert [
         image for image in images if not re.fullmatch(r"[a-z0-9./:-]+:[a-z0-9.-]+@sha256:[0-9a-f]{64}", image)

@@ -301,6 +301,19 @@ def test_webhook_injects_same_sidecar_as_inject_command(kube: KubernetesCluster,
     assert pods[0] == pods[1]
 
 
+def test_quickstart_manifest_gets_a_sidecar_in_a_labelled_namespace(
+    kube: KubernetesCluster, account: ServiceAccount
+) -> None:
+    kube.start_controllers()
+    with replica(account, SystemClock(), "meshq-sidecar:1") as webhook:
+        route_webhook_to(kube, webhook.port)
+        make_namespace(kube, "quickstart", "enabled")
+        kube.kubectl("apply", "--namespace=quickstart", "-f", str(ROOT / "examples/kubernetes/greeter.yaml"))
+        (sidecar,) = wait_for_pod(kube, "quickstart", "greeter")["spec"]["initContainers"]
+    env = {each["name"]: each.get("value") for each in sidecar["env"]}
+    assert (env["MESHQ_SERVICE"], env["MESHQ_SERVICE_VERSION"], env["MESHQ_APP_PORT"]) == ("greeter", "1.0.0", "8000")
+
+
 def test_service_names_new_workloads_and_does_not_split_running_ones(
     kube: KubernetesCluster, account: ServiceAccount
 ) -> None:

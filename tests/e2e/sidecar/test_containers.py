@@ -71,7 +71,7 @@ def _pair(service: str, image: str, network: Network) -> Iterator[ContainerPair]
             MESHQ_BROKER_URL="amqp://guest:guest@rabbitmq:5672/%2F",
             MESHQ_REGISTRY_URL="redis://redis:6379",
         )
-        # The same as in examples/kubernetes/pod.yaml.
+        # The same as in an injected pod.
         sidecar.with_kwargs(
             network_mode=f"container:{app.get_container_id()}",
             read_only=True,
