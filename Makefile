@@ -25,7 +25,7 @@ unexport PYTHONDONTWRITEBYTECODE
 .PHONY: test test-all test-kubernetes unit test-python-versions soak compat conformance migration
 .PHONY: bench
 .PHONY: definitions screenshots docs docs-serve stats proto lock pin image release
-.PHONY: need-servers need-test-tools need-all-test-tools need-node need-nginx need-browser need-kubernetes need-seaweedfs need-postgresql need-h2spec need-keda need-helm
+.PHONY: need-servers need-test-tools need-all-test-tools need-node need-nginx need-browser need-kubernetes need-seaweedfs need-postgresql need-h2spec need-keda need-helm need-compose
 
 ##@ Development
 
@@ -105,7 +105,7 @@ test-all-broker-faults:
 test-all-browser: need-browser
 	@$(call run-suite,$(call workers,2) tests/e2e)
 
-test-all-docker:
+test-all-docker: try-compose
 	@$(call run-suite,$(call workers,2))
 
 test-all-kubernetes: try-kubernetes
@@ -172,7 +172,7 @@ bench: $(bench.$(or $(SUITE),messaging))  ## Run a benchmark: SUITE=name ARGS=--
 
 ##@ Generate and release
 
-# Generate broker-config/definitions.json, and the image names in compose.yaml.
+# Generate broker-config/definitions.json, and the image names in the Compose files.
 definitions: $(ready)
 	@$(bin)/python -m scripts.gen_definitions
 
@@ -294,6 +294,12 @@ need-kubernetes: $(ready) need-helm
 need-seaweedfs: $(ready)
 	@command -v weed >/dev/null || test -x .venv/seaweedfs/bin/weed || \
 		micromamba create --quiet --yes --prefix $(CURDIR)/.venv/seaweedfs --override-channels --channel conda-forge seaweedfs=4.18
+
+# Install Docker Compose from conda-forge into .venv, unless Docker has the plugin (needs micromamba).
+need-compose: $(ready)
+	@docker compose version >/dev/null 2>&1 || test -x $(bin)/docker-compose || { \
+		micromamba create --quiet --yes --prefix $(CURDIR)/.venv/compose --override-channels --channel conda-forge docker-compose=5.5 && \
+		ln -f .venv/compose/bin/docker-compose $(bin)/docker-compose; }
 
 # Install PostgreSQL from conda-forge into .venv (needs micromamba).
 need-postgresql: $(ready)

@@ -96,6 +96,7 @@ nav:
       - Deploy:
           - Install with Helm: how-to/install-with-helm.md
           - Inject sidecars: how-to/inject-sidecars.md
+          - Run without Kubernetes: how-to/run-without-kubernetes.md
           - Configure RabbitMQ and Redis: how-to/configure-rabbitmq-and-redis.md
           - Manage services with MeshService: how-to/manage-services.md
           - Assign and release service names: how-to/assign-service-names.md

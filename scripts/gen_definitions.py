@@ -3,7 +3,7 @@
 The file targets the mesh `default`, which is the virtual host of that name. For another mesh, import it with the
 management API's `POST /api/definitions/<virtual host>`, which ignores the virtual host names in the file.
 
-The script also copies the chart's server images to compose.yaml, because Compose cannot read the chart's values.
+The script also copies the chart's server images to the Compose files, because Compose cannot read the chart's values.
 """
 
 import json
@@ -18,7 +18,7 @@ from meshq.kube.install import CHART_DIR
 
 BROKER_CONFIG = Path(__file__).parents[1] / "broker-config"
 DEFINITIONS_FILE = BROKER_CONFIG / "definitions.json"
-COMPOSE_FILE = BROKER_CONFIG / "compose.yaml"
+COMPOSE_FILES = (BROKER_CONFIG / "compose.yaml", BROKER_CONFIG.parent / "examples" / "compose" / "compose.yaml")
 VHOST = "default"
 _chart_values = yaml.safe_load((CHART_DIR / "values.yaml").read_text())
 PINNED_IMAGES: dict[str, str] = {server: _chart_values[server]["image"] for server in ("rabbitmq", "redis")}
@@ -33,12 +33,12 @@ def render_definitions() -> str:
     return "{\n" + ",\n".join(sections) + "\n}\n"
 
 
-def render_compose_file(rabbitmq: str, redis: str) -> str:
-    """Return the content of compose.yaml with these images."""
-    start, middle, end = re.split(r"(?<= image: )\S+", COMPOSE_FILE.read_text())
-    return start + rabbitmq + middle + redis + end
+def render_compose_file(file: Path, **images: str) -> str:
+    """Return the content of a Compose file with the images `rabbitmq` and `redis`."""
+    return re.sub(r"(?<= image: )\S*(rabbitmq|redis):\S+", lambda match: images[match[1]], file.read_text())
 
 
 if __name__ == "__main__":
     DEFINITIONS_FILE.write_text(render_definitions())
-    COMPOSE_FILE.write_text(render_compose_file(**PINNED_IMAGES))
+    for file in COMPOSE_FILES:
+        file.write_text(render_compose_file(file, **PINNED_IMAGES))

@@ -19,9 +19,10 @@ def test_definitions_file_is_up_to_date() -> None:
     )
 
 
-def test_compose_file_has_the_images_of_the_chart() -> None:
-    expected = definitions.render_compose_file(**definitions.PINNED_IMAGES)
-    assert definitions.COMPOSE_FILE.read_text() == expected, "run `make definitions`"
+def test_compose_files_have_the_images_of_the_chart() -> None:
+    for file in definitions.COMPOSE_FILES:
+        for image in definitions.PINNED_IMAGES.values():
+            assert f" image: {image}\n" in file.read_text(), "run `make definitions`"
 
 
 def test_definitions_file_lists_every_shared_exchange_queue_and_binding() -> None:

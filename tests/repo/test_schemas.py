@@ -58,7 +58,9 @@ def schema_errors(name: str, text: str) -> list[str]:
 
 
 def examples() -> Iterator[Any]:
-    texts = [(file, file.read_text()) for file in sorted(ROOT.glob("examples/**/*.yaml"))]
+    texts = [
+        (file, file.read_text()) for file in sorted(ROOT.glob("examples/**/*.yaml")) if file.name != "compose.yaml"
+    ]
     for page in sorted([*ROOT.glob("*.md"), *ROOT.glob("docs/**/*.md"), *ROOT.glob("examples/**/*.md")]):
         texts += [
             (page, block) for block in re.findall(r"^```yaml\n(.*?)^```", page.read_text(), re.DOTALL | re.MULTILINE)

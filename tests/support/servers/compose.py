@@ -30,7 +30,8 @@ VHOST = "default"
 
 
 def load_compose_file() -> dict[str, Any]:
-    compose: dict[str, Any] = YAML(typ="safe").load(render_compose_file(RABBITMQ_IMAGE, REDIS_IMAGE))
+    text = render_compose_file(BROKER_CONFIG / "compose.yaml", rabbitmq=RABBITMQ_IMAGE, redis=REDIS_IMAGE)
+    compose: dict[str, Any] = YAML(typ="safe").load(text)
     return compose
 
 
