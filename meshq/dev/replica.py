@@ -82,7 +82,6 @@ class Replica:
         """Whether the replica is unready because of its app, and not because of the broker or the registry."""
         self._port_hint = ""
         """A hint for the user if the app does not listen on its port."""
-        self.startup_failed = False
         self.terminating = False
         """Whether the replica is being removed. It stops once its app has finished its in-flight messages."""
         self._tasks = BackgroundTasks()
@@ -243,6 +242,7 @@ class Replica:
 
     async def _wait_until_ready(self) -> None:
         started_at = self.clock.monotonic()
+        has_failed = False
         next_port_check = PORT_CHECK_INTERVAL_SECONDS
         while True:
             self.refresh_readiness()
@@ -259,8 +259,8 @@ class Replica:
             attempts_exhausted = self.app.has_finished or (
                 self.app.start_count >= MAX_START_ATTEMPTS and self.app.pid is None
             )
-            if not self.startup_failed and (attempts_exhausted or elapsed >= self.ready_timeout):
-                self.startup_failed = True
+            if not has_failed and (attempts_exhausted or elapsed >= self.ready_timeout):
+                has_failed = True
                 self.on_startup_failed(self)
             await asyncio.sleep(POLL_INTERVAL_SECONDS)
         self.ready, self._ready_at = True, self.clock.monotonic()

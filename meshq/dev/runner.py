@@ -262,8 +262,9 @@ class Runner:
         self._output.write_mesh_line(RUNNER_LABEL, text)
 
     def _on_startup_failed(self, replica: Replica) -> None:
-        """Shut down `meshq dev`, unless another replica of the same app is ready, or an edit can fix the app."""
-        if self._reload or any(other.ready for other in self._replicas.for_app(replica.spec.app_index)):
+        """Shut down `meshq dev` if an app fails its first start, unless an edit can fix the app."""
+        has_ready_replica = any(other.ready for other in self._replicas.for_app(replica.spec.app_index))
+        if self._reload or has_ready_replica or replica not in self._starting_replicas:
             self._output.write_mesh_line(replica.label, f"is not ready: {replica.not_ready_reason}", is_error=True)
         else:
             self._stop_requested.set()
@@ -327,8 +328,7 @@ class Runner:
         for replica in self._replicas.all:
             if replica.terminating:
                 continue
-            should_be_ready = replica.startup_failed or replica in self._starting_replicas
-            if should_be_ready and not replica.ready and replica.not_ready_reason:
+            if replica in self._starting_replicas and not replica.ready and replica.not_ready_reason:
                 subject = replica.label if replica.is_blocked_by_app else f"the sidecar of {replica.label}"
                 self._failure_messages.append(f"{subject} never became ready: {replica.not_ready_reason}")
                 last_lines = self._output.tail(replica.label) if replica.is_blocked_by_app else []

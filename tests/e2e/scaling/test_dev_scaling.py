@@ -204,3 +204,17 @@ def test_dev_run_fails_if_an_app_with_zero_min_replicas_never_becomes_ready(tmp_
     with running_dev(folder, "--control-port", "0", "--ready-within", "1s") as dev:
         assert dev.wait_exit() == 1
         assert "worker never became ready" in dev.output
+
+
+@pytest.mark.long
+def test_failed_start_from_zero_leaves_the_mesh_running_and_the_job_queued(tmp_path: Path) -> None:
+    sidecar = write_scaled_mesh(tmp_path, 0.0, {"max": 1})
+    with running_dev(tmp_path, "--control-port", "0") as dev:
+        dev.wait_for("the app is ready")
+        (tmp_path / "worker.py").write_text("raise SystemExit(3)")
+        assert send(sidecar, 1).status == 202
+        dev.wait_for("^worker +┆ is not ready: it exited with code 3")
+
+        (tmp_path / "worker.py").write_text(WORKER)
+        until(lambda: (tmp_path / "log.txt").exists())
+        assert dev.stop() == 0
