@@ -5,7 +5,8 @@ that logs and databases cannot cause a reload loop. Apps often share a directory
 
 1. The Python and JavaScript apps that import it, directly or indirectly, starting from the files in their commands.
 2. The apps whose directory is the closest one above the file, if their imports are unknown (`npm start`, `go run .`), or
-   if no app is known to import the file, which may be loaded dynamically. Tests are excluded.
+   if no app is known to import the file, which may be loaded dynamically. Tests are excluded, and so are files
+   outside the directory of the app's script (`ocr/` for `python ocr/main.py`).
 """
 
 import ast
@@ -51,7 +52,7 @@ def find_affected_apps(apps: Sequence[PlannedReplica], files: Iterable[Path]) ->
         indexes |= {
             spec.app_index for spec in default_apps if file == spec.directory / parse_executable(spec.app.command)
         }
-        enclosing_apps = [spec for spec in default_apps if _is_watched_under(spec.directory, file)]
+        enclosing_apps = [spec for spec in apps if _is_watched_under(spec.directory, file)]
         if enclosing_apps and file.suffix in SOURCE_SUFFIXES and not file.name.startswith("."):
             if imports_by_app is None:  # read them only when needed, and again for each change
                 imports_by_app = {spec.app_index: _find_imported_files(spec) for spec in apps}
@@ -63,12 +64,22 @@ def find_affected_apps(apps: Sequence[PlannedReplica], files: Iterable[Path]) ->
             ):
                 indexes |= {
                     spec.app_index
-                    for spec in enclosing_apps
-                    if spec.directory == closest and not (importers and imports_by_app[spec.app_index])
+                    for spec in default_apps
+                    if spec.directory == closest
+                    and file.is_relative_to(_find_code_directory(spec))
+                    and not (importers and imports_by_app[spec.app_index])
                 }
         if indexes and not file.is_dir():
             indexes_by_file[file] = indexes
     return indexes_by_file
+
+
+def _find_code_directory(spec: PlannedReplica) -> Path:
+    """Return the subdirectory that contains the app's script, or else the app's directory."""
+    match list(_iter_entry_files(spec)):
+        case [script] if os.path.isfile(script) and script.resolve().is_relative_to(spec.directory):
+            return script.resolve().parent
+    return spec.directory
 
 
 def _iter_watch_patterns(spec: PlannedReplica) -> Iterator[tuple[Path, str]]:

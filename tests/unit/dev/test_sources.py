@@ -11,6 +11,8 @@ apps:
   - {service: orders, version: 1.0.0, command: python3 orders.py --log orders.log}
   - {service: api, version: 1.0.0, command: "uvicorn api.main:app"}
   - {service: billing, version: 1.0.0, command: node billing.mjs}
+  - {service: ocr, version: 1.0.0, command: python3 ocr/main.py}
+  - {service: llm, version: 1.0.0, command: python3 llm/main.py}
   - {service: web, version: 1.0.0, command: ./server, directory: web}
   - {service: pages, version: 1.0.0, command: serve, directory: pages, watch: ["**/*.html", ../assets]}
 """
@@ -20,6 +22,8 @@ FILES = {
     "api/main.py": "from . import views",
     "api/views.py": "from models import Order",
     "billing.mjs": "import { serve } from './serve.mjs'",
+    "ocr/main.py": "",
+    "llm/main.py": "",
     "env/pyvenv.cfg": "",
 }
 
@@ -41,6 +45,8 @@ def apps(tmp_path_factory: pytest.TempPathFactory) -> tuple[PlannedReplica, ...]
         ("api/views.py", "api"),
         ("serve.mjs", "billing"),
         ("plugin.py", "orders api billing"),  # no app is known to import it
+        ("ocr/plugin.py", "orders api billing ocr"),
+        ("pages/render.py", ""),
         ("web/main.go", "web"),
         ("web/server", "web"),
         ("pages/index.html", "pages"),
