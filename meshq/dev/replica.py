@@ -8,7 +8,7 @@ from functools import partial
 from typing import Any
 
 from meshq.adapters.http.probe import probe
-from meshq.dev import checks
+from meshq.dev import checks, sources
 from meshq.dev.output import TerminalOutput, current_label
 from meshq.dev.plan import PlannedReplica
 from meshq.dev.process import ProcessReaper, RestartPolicy, SupervisedProcess
@@ -251,11 +251,7 @@ class Replica:
                 break
             if elapsed >= next_port_check:
                 next_port_check += PORT_CHECK_INTERVAL_SECONDS
-                previous_hint, self._port_hint = self._port_hint, await self._get_port_hint()
-                if self._port_hint and self._port_hint != previous_hint:
-                    self.output.write_mesh_line(
-                        self.label, f"not ready after {elapsed:.0f} s: {self._port_hint}", is_error=True
-                    )
+                await self._check_port(elapsed)
             attempts_exhausted = self.app.has_finished or (
                 self.app.start_count >= MAX_START_ATTEMPTS and self.app.pid is None
             )
@@ -287,25 +283,31 @@ class Replica:
             (f"{name}: {error}" for name, error in errors.items()), app_error and (self._port_hint or app_error)
         )
 
-    async def _get_port_hint(self) -> str:
-        """Return a hint if the app is not listening on its port, otherwise an empty string."""
+    async def _check_port(self, elapsed: float) -> None:
+        """Update `_port_hint`. Warn only about a wrong port, because an app that uses the SDK needs none."""
         port, pid = self.spec.port, self.app.pid
         if port is None or pid is None or not self.is_blocked_by_app:
-            return ""
-        ports = await asyncio.to_thread(checks.get_listening_ports, pid)
-        if ports is None:
-            return (
-                f"port {port} accepts no connections: make the app read its port from $PORT, "
-                "or set its port in mesh.yaml (port: 8080)"
-            )
+            self._port_hint = ""
+            return
+        ports = await asyncio.to_thread(checks.get_listening_ports, pid) or []
+        is_wrong_port = False
         if port in ports:
-            return ""
-        if not ports:
-            return f"nothing listens on port {port} ($PORT) yet; for a client-only app, set port: 0 in mesh.yaml"
-        return (
-            f"it listens on port {', '.join(map(str, ports))}, not on {port}: "
-            f"make the app read its port from $PORT, or set port: {ports[0]} in mesh.yaml"
-        )
+            hint = ""
+        elif ports:
+            is_wrong_port = not await asyncio.to_thread(sources.imports_sdk, self.spec)
+            hint = (
+                f"it listens on port {', '.join(map(str, ports))}, not on {port}: "
+                f"make the app read its port from $PORT, or set port: {ports[0]} in mesh.yaml"
+            )
+        else:
+            hint = (
+                f"nothing listens on port {port} ($PORT), and no SDK service has connected; "
+                "for a client-only app, set port: 0 in mesh.yaml"
+            )
+        if hint and hint != self._port_hint:
+            line = f"not ready after {elapsed:.0f} s" + (f": {hint}" if is_wrong_port else "")
+            self.output.write_mesh_line(self.label, line, is_error=is_wrong_port)
+        self._port_hint = hint
 
     async def _wait_until_healthy(self, port: int, health_path: str) -> None:
         """Wait until a restarted app passes its health probe or, if it uses the SDK, has reconnected to its sidecar."""

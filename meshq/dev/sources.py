@@ -74,6 +74,11 @@ def find_affected_apps(apps: Sequence[PlannedReplica], files: Iterable[Path]) ->
     return indexes_by_file
 
 
+def imports_sdk(spec: PlannedReplica) -> bool:
+    """Return whether the app is known to import meshq."""
+    return spec.directory / "meshq.py" in _find_imported_files(spec)
+
+
 def _find_code_directory(spec: PlannedReplica) -> Path:
     """Return the subdirectory that contains the app's script, or else the app's directory."""
     match list(_iter_entry_files(spec)):

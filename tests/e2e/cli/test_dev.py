@@ -1,6 +1,7 @@
 """`meshq dev` as users run it, with real apps and real signals, on ports reserved for each test."""
 
 import json
+import os
 import re
 import signal
 import sys
@@ -39,7 +40,7 @@ def test_app_that_never_becomes_ready_is_reported_with_its_last_output(tmp_path:
     assert "bad never became ready: it exited with code 3" in dev.output
     assert "bad output: no database" in dev.output
     assert re.search(
-        "deaf never became ready: (port .* accepts no connection|nothing listens on port|cannot connect to port)",
+        "deaf never became ready: (nothing listens on port|cannot connect to port)",
         dev.output,
     )
     assert "good never" not in dev.output
@@ -62,6 +63,25 @@ def test_app_listening_on_the_wrong_port_is_reported_with_the_expected_port(tmp_
         dev.wait_for(f"deaf +┆ not ready after .* it listens on port {first + 50}, not on {first + 5}: .*[$]PORT")
         assert dev.stop() == 1
     assert f"deaf never became ready: it listens on port {first + 50}" in dev.output
+
+
+@pytest.mark.long  # waits several seconds for the port check
+def test_sdk_worker_that_starts_slowly_or_crashes_gets_no_warning_about_a_port(tmp_path: Path) -> None:
+    write_mesh(tmp_path, echo_app("ocr", free_port_block()))
+    (tmp_path / "app.py").write_text(
+        "import os, socket, time, meshq\n"
+        "metrics = socket.create_server(('127.0.0.1', 0))\n"
+        "while not os.path.exists('loaded'): time.sleep(0.05)\n"
+        "os.remove('loaded')\n"
+        "meshq.Service('ocr').run()\n"
+    )
+    with running_dev(tmp_path, "--control-port", "0") as dev:
+        dev.wait_for("not ready after")
+        (tmp_path / "loaded").touch()
+        dev.wait_for("the app is ready")
+        os.kill(dev.pids()["ocr"], signal.SIGKILL)
+        dev.wait_for("the app is not ready")
+    assert not re.search("┆.* port", dev.output)
 
 
 def test_unavailable_broker_is_reported_as_a_sidecar_error_not_an_app_error(tmp_path: Path) -> None:
