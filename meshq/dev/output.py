@@ -13,6 +13,7 @@ import contextvars
 import logging
 import os
 import queue
+import re
 import sys
 import threading
 from collections import defaultdict, deque
@@ -21,6 +22,7 @@ from typing import TextIO
 
 from meshq.logs import JsonLinesFormatter
 from meshq.settings import Settings
+from meshq.tasks import BackgroundTasks
 from meshq_sidecar.api import access_log
 
 MAX_QUEUED_LINES = 10_000
@@ -30,8 +32,11 @@ MAX_RECENT_LINES = 12
 MAX_LINE_BYTES = 64 * 1024
 """Output lines longer than this many bytes are split."""
 FLUSH_TIMEOUT_SECONDS = 2.0
+SUMMARY_INTERVAL_SECONDS = 10.0
+"""Interval at which repeated warnings are summarised."""
 RUNNER_LABEL = "meshq"
 
+_NUMBER_OR_ID = re.compile(r"\b[0-9a-f-]{16,}\b|(?<!status )(?<![\w@])\d+(\.\d+)?")
 _COLOURS = ("36", "33", "35", "32", "34", "96", "93", "95", "92", "94")
 _DIM, _RED, _BOLD, _RESET = "\033[2m", "\033[31m", "\033[1m", "\033[0m"
 
@@ -115,6 +120,8 @@ class TerminalOutput:
 class TerminalLogHandler(logging.Handler):
     """Writes the log records of the in-process sidecars to the terminal, under the label of their app.
 
+    A warning that differs from a recent one only in numbers and IDs is counted, and summarised by `flush`.
+
     Args:
         output: The terminal.
         settings_by_label: The settings of each sidecar by label, for its log level and format.
@@ -131,6 +138,24 @@ class TerminalLogHandler(logging.Handler):
             label: logging.getLevelNamesMapping()[name.upper()] for label, name in level_names.items()
         }
         self._json_labels = {label for label, settings in settings_by_label.items() if settings.log_format == "json"}
+        self._repeats: dict[tuple[str, str], tuple[int, str]] = {}
+        """The number of unwritten repeats and the last of them, by label and warning without its numbers."""
+
+    def flush(self) -> None:
+        """Write one line for each repeated warning, and forget those that were not repeated."""
+        assert self.lock is not None
+        with self.lock:
+            for (label, _), (count, message) in self._repeats.items():
+                if count:
+                    self._output.write_mesh_line(
+                        label, f"{count} more in the last {SUMMARY_INTERVAL_SECONDS:g} s like: {message}", is_error=True
+                    )
+            self._repeats = {key: (0, "") for key, (count, _) in self._repeats.items() if count}
+
+    async def flush_periodically(self) -> None:
+        while True:
+            await asyncio.sleep(SUMMARY_INTERVAL_SECONDS)
+            self.flush()
 
     def emit(self, record: logging.LogRecord) -> None:
         label = current_label.get()
@@ -145,6 +170,11 @@ class TerminalLogHandler(logging.Handler):
         message = record.getMessage()
         if is_error := record.levelno >= logging.WARNING:
             message = f"{record.levelname.lower()}: {message}"
+            key = label, _NUMBER_OR_ID.sub("", message)
+            if key in self._repeats and not record.exc_info:
+                self._repeats[key] = self._repeats[key][0] + 1, message
+                return
+            self._repeats.setdefault(key, (0, ""))
         self._output.write_mesh_line(label, message, is_error)
         if record.exc_info:
             for line in logging.Formatter().formatException(record.exc_info).splitlines():
@@ -165,9 +195,13 @@ async def open_terminal(
     root_logger.setLevel(min(handler.levels_by_label.values()))
     logging.getLogger("pika").setLevel(logging.CRITICAL)
     logging.getLogger("asyncio").setLevel(logging.WARNING)
+    tasks = BackgroundTasks()
+    tasks.start(handler.flush_periodically(), "summarise repeated warnings")
     try:
         yield output
     finally:
+        await tasks.close()
+        handler.flush()
         root_logger.handlers, root_logger.level = saved_logging_state
         await asyncio.to_thread(output.close)
 

@@ -162,6 +162,24 @@ def sidecar_settings(**values: str) -> Settings:
     )
 
 
+def test_repeated_warnings_are_summarised_until_they_stop() -> None:
+    stream = io.StringIO()
+    output = TerminalOutput(stream, [], False, lambda: None)
+    handler = TerminalLogHandler(output, {}, "warning")
+
+    for interval in ([f"job {'c0ffee' * 8} failed", "job 2 failed", "disk full", "job 3 failed"], [], ["job 4 failed"]):
+        for message in interval:
+            handler.handle(logging.LogRecord("meshq", logging.WARNING, "", 0, message, None, None))
+        handler.flush()
+    output.close()
+
+    assert [line.split(maxsplit=2)[2] for line in stream.getvalue().splitlines()][1:] == [
+        "warning: disk full",
+        "2 more in the last 10 s like: warning: job 3 failed",
+        "warning: job 4 failed",
+    ]
+
+
 def test_each_sidecar_has_its_own_log_level_and_format() -> None:
     stream = io.StringIO()
     output = TerminalOutput(stream, ["a", "b"], False, lambda: None)
