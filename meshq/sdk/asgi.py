@@ -20,6 +20,7 @@ from meshq.core.streams import STREAM_DELAY_SECONDS, BodyStream, StreamOutcome
 from meshq.link.connection import LinkExchange
 from meshq.link.frames import UNHANDLED_HEADER
 from meshq.sdk.bodies import MAX_BODY_BYTES
+from meshq.sdk.cause import trim_traceback
 from meshq.sdk.errors import build_handler_failure
 
 logger = logging.getLogger(__name__)
@@ -284,7 +285,8 @@ class AsgiRequestCycle:
                 self._fail(RequestFailure(FailureKind.CONNECTION_BROKEN, "the handler was cancelled"))
                 raise
             request = self._exchange.request
-            logger.exception("the handler of %s failed", (request.method + b" " + request.target).decode("latin-1"))
+            operation = (request.method + b" " + request.target).decode("latin-1")
+            logger.error("the handler of %s failed", operation, exc_info=trim_traceback(error))
             self._exchange.respond(build_handler_failure(error).as_response())
             self._fail(RequestFailure(FailureKind.CONNECTION_BROKEN, "the handler failed after its response had begun"))
         finally:

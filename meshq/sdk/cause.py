@@ -1,4 +1,4 @@
-"""Describes a handler's exception as the `Cause` that the sidecar stores with the dead letter."""
+"""Describes a handler's exception for the log, and as the `Cause` that the sidecar stores with the dead letter."""
 
 import os
 import site
@@ -41,6 +41,11 @@ def describe_exception(error: BaseException) -> Cause:
     return Cause(name, message, location, _format_traceback(error))
 
 
+def trim_traceback(error: BaseException) -> tuple[type[BaseException], BaseException, TracebackType | None]:
+    """Return the `exc_info` of `error` without the framework's frames that led to the app's code."""
+    return type(error), error, next(iter(_find_app_frames(error)), error.__traceback__)
+
+
 def _find_app_frames(error: BaseException) -> list[TracebackType]:
     """Return the frames of the app's own code, outermost first.
 
@@ -58,10 +63,9 @@ def _find_app_frames(error: BaseException) -> list[TracebackType]:
 
 
 def _format_traceback(error: BaseException) -> str:
-    """Format the traceback with its chained exceptions, without the framework's frames that led to the app's code."""
-    first_frame = next(iter(_find_app_frames(error)), error.__traceback__)
+    """Format the trimmed traceback with its chained exceptions."""
     for limit in _FRAME_LIMITS:
-        entries = TracebackException(type(error), error, first_frame, limit=-limit, compact=True).format()
+        entries = TracebackException(*trim_traceback(error), limit=-limit, compact=True).format()
         text = "" if limit == _FRAME_LIMITS[0] else f"(at most {limit} innermost frames of each exception)\n"
         text += "".join(truncate_middle(entry, _MAX_ENTRY_BYTES) for entry in entries)
         if len(text.encode()) <= MAX_TRACEBACK_BYTES:

@@ -15,6 +15,7 @@ from meshq.core.streams import BodyStream
 from meshq.link.connection import LinkExchange
 from meshq.sdk.asgi import CallerDisconnectedError, is_caused_by_disconnect, must_propagate
 from meshq.sdk.bodies import MAX_BODY_BYTES
+from meshq.sdk.cause import trim_traceback
 from meshq.sdk.errors import build_handler_failure
 from meshq.stream_io import StreamAbortedError, iterate_stream
 
@@ -76,7 +77,7 @@ class WebSocketCycle:
             if must_propagate(error):
                 raise
             if self._disconnect_message is None or not is_caused_by_disconnect(error):
-                logger.exception("the handler of WebSocket %s failed", self._scope["path"])
+                logger.error("the handler of WebSocket %s failed", self._scope["path"], exc_info=trim_traceback(error))
                 self._denial = build_handler_failure(error).as_response()
                 self._close(CloseReason.INTERNAL_ERROR)
         self._close(CloseReason.NORMAL_CLOSURE)

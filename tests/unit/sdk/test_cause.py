@@ -60,6 +60,14 @@ async def test_cause_names_the_innermost_line_of_the_app(handler: Callable[..., 
 
 
 @run
+async def test_logged_traceback_starts_at_the_handler(caplog: pytest.LogCaptureFixture) -> None:
+    await get_cause(parse_page)
+
+    assert f'Traceback (most recent call last):\n  File "{__file__}"' in caplog.text
+    assert "starlette" not in caplog.text
+
+
+@run
 async def test_long_traceback_keeps_the_innermost_frames_of_every_chained_exception() -> None:
     def descend(depth: int) -> None:
         return descend_again(depth) if depth else parse_page()
