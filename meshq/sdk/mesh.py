@@ -65,7 +65,8 @@ class Mesh:
 
     A Mesh connects on first use, over the link (a single multiplexed connection), and waits for the sidecar if it has
     not started yet. It is safe to share between tasks. Each event loop and each forked process gets its own connection,
-    which is closed by `close`, at the end of the last `async with` block, or when the event loop shuts down.
+    which is closed by `close`, at the end of the last `async with` block, when the event loop shuts down, or when the
+    Mesh is garbage-collected.
 
     Durations are given in seconds or as a `timedelta`.
 

@@ -250,6 +250,9 @@ class RelayConnection:
     def descriptors(self) -> list[int]:
         return []
 
+    def close_soon(self) -> None:
+        """Do nothing: there is no socket."""
+
     async def close(self) -> None:
         """Do nothing: the connection on the test's event loop stays open."""
 

@@ -156,6 +156,19 @@ def test_mesh_leaks_no_connection_across_successive_event_loops(sidecars: Sideca
     wait_for_no_links(sidecars)
 
 
+def test_unreferenced_mesh_closes_its_link_without_a_task_that_a_stopping_loop_would_leave_pending(
+    sidecars: SidecarPair,
+) -> None:
+    async def drop_mesh() -> None:
+        await fetch_item(Mesh(get_caller_url(sidecars)), 1)
+        gc.collect()
+        await asyncio.sleep(0)
+        assert asyncio.all_tasks() == {asyncio.current_task()}
+        await asyncio.to_thread(wait_for_no_links, sidecars)
+
+    asyncio.run(drop_mesh())
+
+
 # --- forked workers -----------------------------------------------------------------------------------------------------------
 
 

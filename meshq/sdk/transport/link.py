@@ -4,7 +4,8 @@ The frame format is defined in `meshq.link.frames`.
 """
 
 import asyncio
-from collections.abc import Callable
+from collections.abc import AsyncGenerator, Callable
+from contextlib import suppress
 from functools import partial
 from typing import cast
 
@@ -51,6 +52,7 @@ class LinkConnection(asyncio.Protocol):
         self._upgrade_response_buffer = b""
         self._handshake_future: asyncio.Future[None] = asyncio.get_running_loop().create_future()
         self._link: Link | None = None
+        self._shutdown_hook: AsyncGenerator[None, None] | None = None
 
     async def open(self) -> None:
         """Connect, and wait for the sidecar's HELLO frame.
@@ -114,10 +116,15 @@ class LinkConnection(asyncio.Protocol):
             not self._handshake_future.done()
         ):  # otherwise `open` has timed out or was cancelled, and aborts the connection
             self._link = link
+            self._shutdown_hook = self._close_on_loop_shutdown()
+            _step(self._shutdown_hook)
             self._handshake_future.set_result(None)
 
     def _on_link_closed(self, link: Link) -> None:
         if link is self._link:
+            hook, self._shutdown_hook = self._shutdown_hook, None
+            if hook is not None:
+                _step(hook)
             self._on_closed()
         else:
             self._fail_handshake(OSError("the connection was closed before the sidecar sent HELLO"))
@@ -167,6 +174,28 @@ class LinkConnection(asyncio.Protocol):
         except TimeoutError:
             self._link.abort()
             await self._link.closed.wait()
+
+    def close_soon(self) -> None:
+        with suppress(RuntimeError):  # the loop is closed
+            self._handshake_future.get_loop().call_soon_threadsafe(self.stop_accepting)
+
+    async def _close_on_loop_shutdown(self) -> AsyncGenerator[None, None]:
+        """Close the link when the event loop shuts down, which is when `asyncio.run` closes all async generators.
+
+        The generator must live as long as the socket, and finish with it. If it were garbage-collected earlier, asyncio
+        would close it in a new task, which a stopping loop leaves pending.
+        """
+        try:
+            yield
+        except GeneratorExit:
+            self._shutdown_hook = None
+            await self.close()
+
+
+def _step(generator: AsyncGenerator[None, None]) -> None:
+    """Run a generator to its next `yield` or its end. It must not await anything on the way."""
+    with suppress(StopIteration, StopAsyncIteration):
+        generator.asend(None).send(None)
 
 
 def _build_upgrade_error(url: str, status: str) -> Exception:

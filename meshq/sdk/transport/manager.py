@@ -9,8 +9,9 @@ import logging
 import math
 import os
 import random
+import sys
 import types
-from collections.abc import AsyncGenerator, Callable, Coroutine, Generator, Mapping
+from collections.abc import Callable, Coroutine, Generator, Mapping
 from contextlib import suppress
 from contextvars import Context
 from dataclasses import dataclass
@@ -136,6 +137,9 @@ class SidecarConnection(Protocol):
     async def close(self) -> None:
         """Close the connection, after a short wait for outstanding responses."""
 
+    def close_soon(self) -> None:
+        """Close the connection once it is idle. Safe in any thread, and while the event loop is shutting down."""
+
 
 @types.coroutine
 def without_context(coroutine: Coroutine[Any, Any, T]) -> Generator[Any, Any, T]:
@@ -185,11 +189,14 @@ class Transport:
         """
         self._connect_lock = asyncio.Lock()
         self._closing_event = asyncio.Event()
-        self._loop_finalizer: AsyncGenerator[None, None] | None = None
         self._should_warn_on_slow_connect = True
         """Whether to log a warning if connecting takes long. False after the first connection or the first warning."""
         self._last_error = "still connecting"
         """Why the last attempt to connect failed."""
+
+    def __del__(self) -> None:
+        if not sys.is_finalizing() and (connection := self.connection) is not None:
+            connection.close_soon()
 
     @property
     def connection(self) -> SidecarConnection | None:
@@ -244,9 +251,6 @@ class Transport:
             async with asyncio.timeout(effective_timeout), self._connect_lock:
                 if self.connection is None:
                     await self._reconnect()
-                if self._loop_finalizer is None:
-                    self._loop_finalizer = self._close_on_loop_shutdown()
-                    await anext(self._loop_finalizer)
                 assert self._connection is not None
                 return self._connection
         except TimeoutError:
@@ -288,18 +292,3 @@ class Transport:
         for connection in connections:
             if connection is not None:
                 await connection.close()
-        finalizer, self._loop_finalizer = self._loop_finalizer, None
-        if finalizer is not None:
-            await finalizer.aclose()
-
-    async def _close_on_loop_shutdown(self) -> AsyncGenerator[None, None]:
-        """Close the connection when the event loop shuts down.
-
-        This is an async generator because `asyncio.run` finalises all open generators at shutdown. The app therefore
-        need not close its Mesh, and can use it again in the next `asyncio.run`.
-        """
-        try:
-            yield
-        finally:
-            self._loop_finalizer = None
-            await self.close()
