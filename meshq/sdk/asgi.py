@@ -22,6 +22,7 @@ from meshq.link.frames import UNHANDLED_HEADER
 from meshq.sdk.bodies import MAX_BODY_BYTES
 from meshq.sdk.cause import trim_traceback
 from meshq.sdk.errors import build_handler_failure
+from meshq.tasks import TimeLimit
 
 logger = logging.getLogger(__name__)
 
@@ -213,7 +214,7 @@ async def cancel_on_disconnect(app: ASGIApp, scope: Scope, receive: Receive, sen
         await send(message)
 
     try:
-        async with asyncio.timeout(None) as cancel_scope:
+        async with TimeLimit(None) as cancel_scope:
             watcher = asyncio.get_running_loop().create_task(watch(), name="watch for a disconnect")
             try:
                 await app(scope, messages.get, send_response)

@@ -15,6 +15,7 @@ from meshq.sdk.errors import MeshError, mesh_error
 from meshq.sdk.reply import decode_headers
 from meshq.sdk.transport.upload import Upload
 from meshq.stream_io import StreamAbortedError, iterate_stream
+from meshq.tasks import TimeLimit
 
 T = TypeVar("T")
 Decoder = Callable[[bytes], list[T]]
@@ -44,7 +45,7 @@ async def buffer_response(response: HttpResponse, timeout: float | None) -> Http
 
     async def read(max_bytes: int, max_seconds: float | None) -> None:
         try:
-            async with asyncio.timeout(max_seconds):
+            async with TimeLimit(max_seconds):
                 async for chunk in iterate_stream(stream):
                     body.write(chunk)
                     if max(body.tell(), stream.length or 0) > max_bytes:

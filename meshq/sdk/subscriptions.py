@@ -23,6 +23,7 @@ from meshq.core.subscriptions.parser import default_subscription_name
 from meshq.core.subscriptions.records import EVENTS_PATH
 from meshq.sdk.errors import INVALID_CODE, CallError, Problem
 from meshq.sdk.mesh import Mesh
+from meshq.tasks import TimeLimit
 
 logger = logging.getLogger(__name__)
 
@@ -268,7 +269,7 @@ async def subscribe(mesh: Mesh, subscriptions: Mapping[str, Subscription]) -> No
     for subscription in subscriptions.values():
         await _create_subscription(mesh, subscription)
     try:
-        async with asyncio.timeout(None if subscriptions else CLEANUP_TIMEOUT_SECONDS):
+        async with TimeLimit(None if subscriptions else CLEANUP_TIMEOUT_SECONDS):
             # The sidecar outlives the application, and keeps the subscriptions of its earlier runs.
             for entry in await mesh.api_request("GET", "/v1/subscriptions"):
                 if (name := entry["name"]) not in subscriptions and entry["path"] == EVENTS_PATH + name:

@@ -15,6 +15,7 @@ from meshq.sdk.reply import Body, decode_response
 from meshq.sdk.streaming import StreamedResponse, buffer_response
 from meshq.sdk.times import Seconds, to_seconds
 from meshq.sdk.transport.manager import Transport
+from meshq.tasks import TimeLimit
 
 INITIAL_POLL_INTERVAL_SECONDS, MAX_POLL_INTERVAL_SECONDS = 0.02, 1.0
 """Bounds of the interval between polls for a result. The interval grows by a factor of 1.5 after each poll."""
@@ -173,7 +174,7 @@ class Ticket(Generic[Body]):
     async def _wait(self, timeout: Seconds | None, *, buffers: bool) -> HttpResponse:
         response = None
         try:
-            async with asyncio.timeout(None if timeout is None else to_seconds(timeout)) as timeout_scope:
+            async with TimeLimit(None if timeout is None else to_seconds(timeout)) as timeout_scope:
                 response = await self._poll_until_finished()
                 if buffers or _get_result_error(response) is not None:
                     response = await buffer_response(response, None)

@@ -16,6 +16,7 @@ from meshq.link.frames import PATH, PROTOCOL
 from meshq.sdk.errors import MeshError, mesh_error
 from meshq.sdk.transport.manager import RequestNotSentError, SidecarAddress, without_context
 from meshq.sdk.transport.upload import Upload
+from meshq.tasks import TimeLimit
 
 CONNECT_TIMEOUT_SECONDS = 5.0
 """Time allowed for the TCP connection, the 101 Switching Protocols response and the HELLO frame."""
@@ -63,7 +64,7 @@ class LinkConnection(asyncio.Protocol):
         """
         loop = asyncio.get_running_loop()
         try:
-            async with asyncio.timeout(CONNECT_TIMEOUT_SECONDS):
+            async with TimeLimit(CONNECT_TIMEOUT_SECONDS):
                 await without_context(loop.create_connection(lambda: self, self._address.host, self._address.port))
                 try:
                     await self._handshake_future
@@ -169,7 +170,7 @@ class LinkConnection(asyncio.Protocol):
             return
         self._link.send_goodbye()
         try:
-            async with asyncio.timeout(CLOSE_TIMEOUT_SECONDS):
+            async with TimeLimit(CLOSE_TIMEOUT_SECONDS):
                 await self._link.closed.wait()
         except TimeoutError:
             self._link.abort()

@@ -26,6 +26,7 @@ from meshq.core.units import parse_duration_ms
 from meshq.sdk.errors import mesh_closed_error, mesh_error, no_sidecar_error
 from meshq.sdk.times import Seconds, to_seconds
 from meshq.sdk.transport.upload import Upload
+from meshq.tasks import TimeLimit
 
 T = TypeVar("T")
 
@@ -248,7 +249,7 @@ class Transport:
         """
         effective_timeout = min(timeout, self._address.health_timeout)
         try:
-            async with asyncio.timeout(effective_timeout), self._connect_lock:
+            async with TimeLimit(effective_timeout), self._connect_lock:
                 if self.connection is None:
                     await self._reconnect()
                 assert self._connection is not None

@@ -12,6 +12,7 @@ from typing import Any
 from meshq.core.http import HttpRequest, HttpResponse
 from meshq.core.streams import BodyStream
 from meshq.stream_io import fill_stream
+from meshq.tasks import TimeLimit
 
 CHUNK_BYTES = 256 * 1024
 """How much is read from a file at a time. It is large enough that handing each read to a thread costs little."""
@@ -91,7 +92,7 @@ class Upload:
 
         task = self._fill_task = asyncio.create_task(fill(), name="upload")
         try:
-            async with asyncio.timeout(None) as waiting:
+            async with TimeLimit(None) as waiting:
                 response = await send(request._replace(stream=stream))
         except BaseException as error:
             stop()

@@ -158,7 +158,9 @@ async def test_waiting_for_a_timer_without_advancing_the_clock_raises_a_stall_er
     async def body() -> None:
         async with TestMesh(stall_timeout=0.05) as mesh:
             await mesh.serve(waiting_service())
-            await mesh.client("web").call("orders", "POST /wait?seconds=9")
+            # The job outlasts the drain, whose timeout then expires in a cancelled task. See `TimeLimit`.
+            job = await mesh.client("web").send("orders", "POST /wait?seconds=50")
+            await job.result()
 
     with pytest.raises(MeshStalledError, match=r"clock is at \+\d+\.\d+ s, and the next timer is due in \d+\.\d+ s"):
         await body()
