@@ -5,7 +5,6 @@ three times the memory. lightkube 1.0 does not detect a dead watch connection, r
 and cannot be configured to accept the CA certificates that Python 3.13 rejects.
 """
 
-import asyncio
 import ssl
 from base64 import b64decode, b64encode
 from collections.abc import AsyncIterator, Callable, Container, Iterator, Mapping, Sequence
@@ -20,6 +19,7 @@ import httpx2
 
 from meshq.core.nested_json import parse_json
 from meshq.core.scaling.deployment import DeploymentScale, KubernetesApiError, Pod, ScaleTarget, get_workloads_path
+from meshq.tasks import TimeLimit
 
 SERVICE_ACCOUNT_DIR = Path("/var/run/secrets/kubernetes.io/serviceaccount")
 HOST_ENV_VAR, PORT_ENV_VAR = "KUBERNETES_SERVICE_HOST", "KUBERNETES_SERVICE_PORT"
@@ -285,7 +285,7 @@ class KubernetesClient:
         `timeout` is in seconds. It covers the whole request, whereas the HTTP client's timeouts apply to each read or
         write.
         """
-        async with asyncio.timeout(timeout):
+        async with TimeLimit(timeout):
             response = await self._client.request(
                 method, path, json=body, headers={"Content-Type": media_type, "Accept": accept}
             )

@@ -56,7 +56,7 @@ from meshq.interfaces import (
     QueueStats,
     ReplyHandler,
 )
-from meshq.tasks import BackgroundTasks, call_logging_errors, resolve_future, wait_for_event
+from meshq.tasks import BackgroundTasks, TimeLimit, call_logging_errors, resolve_future, wait_for_event
 
 logger = logging.getLogger(__name__)
 
@@ -119,7 +119,7 @@ class ReplyQueue:
         queue = topology.reply_queue_from_key(self.routing_key)
         bindings = tuple(Binding(topology.CALLS_EXCHANGE, queue, key) for key in self._call_keys)
         with suppress(ChannelClosedError, TimeoutError):
-            async with asyncio.timeout(UNBIND_TIMEOUT_SECONDS):
+            async with TimeLimit(UNBIND_TIMEOUT_SECONDS):
                 await TopologyDeclarer(connection, user).unbind_all(Topology(bindings=bindings))
             await asyncio.sleep(IN_TRANSIT_SECONDS)
 

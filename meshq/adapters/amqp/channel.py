@@ -15,7 +15,7 @@ from pika.channel import Channel as PikaChannel
 from meshq.adapters.amqp import frames
 from meshq.adapters.amqp.connection import FastConnection, forget_consumers
 from meshq.interfaces import Publication, PublishOutcome
-from meshq.tasks import noop, resolve_future
+from meshq.tasks import TimeLimit, noop, resolve_future
 
 T = TypeVar("T")
 
@@ -89,7 +89,7 @@ class Channel:
             self.pika_channel.close()
 
     async def _wait(self, future: "asyncio.Future[T]") -> T:
-        async with asyncio.timeout(OPERATION_TIMEOUT_SECONDS):
+        async with TimeLimit(OPERATION_TIMEOUT_SECONDS):
             await asyncio.wait((future, self.closed), return_when=asyncio.FIRST_COMPLETED)
         if future.done():
             return future.result()

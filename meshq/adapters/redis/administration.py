@@ -1,6 +1,5 @@
 """Manages Redis users and their ACL rules. Redis does not replicate users, so every change goes to every server."""
 
-import asyncio
 from collections.abc import AsyncIterator, Mapping
 from contextlib import asynccontextmanager
 from dataclasses import replace
@@ -14,6 +13,7 @@ from meshq.adapters.redis.errors import REDIS_ERRORS, describe_error
 from meshq.adapters.redis.url import Address, RedisKind, parse_redis_url
 from meshq.core.acl.definitions import CLAIM_MARKER_PREFIX
 from meshq.core.names import format_host_port
+from meshq.tasks import TimeLimit
 
 OPERATION_TIMEOUT_SECONDS = 10.0
 """Timeout for a whole operation, across all servers."""
@@ -120,7 +120,7 @@ class RedisUserAdmin:
     @asynccontextmanager
     async def _operation_timeout(self) -> AsyncIterator[None]:
         try:
-            async with asyncio.timeout(OPERATION_TIMEOUT_SECONDS):
+            async with TimeLimit(OPERATION_TIMEOUT_SECONDS):
                 yield
         except REDIS_ERRORS as error:
             # Managed servers hide the ACL command altogether.

@@ -5,7 +5,6 @@ affected. Each key is deleted in the round trip that writes it. If meshq's funct
 loads and deletes a copy under another name, because a sidecar could start using the real one at any time.
 """
 
-import asyncio
 import secrets
 from collections.abc import Sequence
 from contextlib import suppress
@@ -19,6 +18,7 @@ from meshq.adapters.redis.errors import REDIS_ERRORS, describe_error, is_generic
 from meshq.adapters.redis.scripts import build_library, function_name, library_name
 from meshq.adapters.redis.url import RedisUrl
 from meshq.core.diagnostics.findings import CheckStatus, Finding, abbreviate_list, ok_finding
+from meshq.tasks import TimeLimit
 
 TIMEOUT_SECONDS = 10.0
 LARGE_VALUE_BYTES = 4 * 2**20
@@ -145,7 +145,7 @@ class _RedisChecker:
         return {command.args[0]: reply for command, reply in replies if isinstance(reply, ResponseError)}
 
     async def _execute(self, commands: Sequence[RedisCommand]) -> list[Any]:
-        async with asyncio.timeout(TIMEOUT_SECONDS):
+        async with TimeLimit(TIMEOUT_SECONDS):
             return await self._connection.execute(commands)
 
     def _build_finding(self, operation: str, errors: dict[str, RedisError]) -> Finding:

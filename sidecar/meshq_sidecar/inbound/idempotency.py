@@ -39,7 +39,7 @@ from meshq.core.http import HttpResponse, RequestFailure
 from meshq.core.protocol.message import Request
 from meshq.core.protocol.message_codec import DecodeError
 from meshq.interfaces import ClaimState, Clock, IdempotencyClaim, Metrics, Store, StoreUnavailableError
-from meshq.tasks import BackgroundTasks, call_logging_errors
+from meshq.tasks import BackgroundTasks, TimeLimit, call_logging_errors
 
 logger = logging.getLogger(__name__)
 
@@ -133,7 +133,7 @@ class IdempotencyGuard:
     async def close(self) -> None:
         """Wait briefly for pending responses to be stored, then cancel all tasks. No callback runs afterwards."""
         with suppress(TimeoutError):
-            async with asyncio.timeout(CLOSE_TIMEOUT_SECONDS):
+            async with TimeLimit(CLOSE_TIMEOUT_SECONDS):
                 while self._pending_write_count:
                     self._write_finished_event.clear()
                     await self._write_finished_event.wait()

@@ -47,6 +47,7 @@ from meshq.interfaces import (
     SpoolRecord,
 )
 from meshq.messaging.durable_publisher import DEADLINE_PASSED_DETAIL, with_expiration
+from meshq.tasks import TimeLimit
 from meshq_sidecar.outbound.spool_counts import SpoolCounts
 
 logger = logging.getLogger(__name__)
@@ -181,7 +182,7 @@ class SpoolForwarder:
         Remaining messages, including unconfirmed ones, stay on disk for the next process.
         """
         with suppress(TimeoutError):
-            async with asyncio.timeout(timeout):
+            async with TimeLimit(timeout):
                 while not self.is_idle:
                     self._spool_emptied_event.clear()
                     await self._spool_emptied_event.wait()
