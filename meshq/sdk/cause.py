@@ -16,7 +16,7 @@ _MAX_ENTRY_BYTES = 1000
 """The size limit of one frame or exception message in a traceback, so that a huge message cannot displace the frames."""
 _FRAMEWORK_PREFIXES = tuple(
     os.path.dirname(spec.origin) + os.sep
-    for spec in map(find_spec, ("meshq", "starlette", "fastapi"))
+    for spec in map(find_spec, ("meshq", "starlette", "fastapi", "anyio"))
     if spec is not None and spec.origin is not None
 )
 _LIBRARY_PREFIXES = (
