@@ -184,6 +184,8 @@ def must_propagate(error: BaseException) -> bool:
 
     If the task is not being cancelled, a CancelledError came from a task that the handler awaited, and is a failure.
     """
+    if isinstance(error, Exception):  # a failed TaskGroup can leave its task marked as cancelling
+        return False
     task = asyncio.current_task()
     return (task is not None and task.cancelling() > 0) or isinstance(error, KeyboardInterrupt | GeneratorExit)
 

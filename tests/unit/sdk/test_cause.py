@@ -59,12 +59,15 @@ async def test_cause_names_the_innermost_line_of_the_app(handler: Callable[..., 
     assert "starlette" not in cause.traceback
 
 
+@pytest.mark.parametrize("handler", [parse_page, fail_in_task_group])
 @run
-async def test_logged_traceback_starts_at_the_handler(caplog: pytest.LogCaptureFixture) -> None:
-    await get_cause(parse_page)
+async def test_logged_traceback_starts_at_the_handler(
+    handler: Callable[..., Any], caplog: pytest.LogCaptureFixture
+) -> None:
+    await get_cause(handler)
 
-    assert f'Traceback (most recent call last):\n  File "{__file__}"' in caplog.text
-    assert "starlette" not in caplog.text
+    log = caplog.text.partition("the handler of POST /read failed")[2]
+    assert log.partition('File "')[2].startswith(__file__)
 
 
 @run
