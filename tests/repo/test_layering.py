@@ -110,7 +110,7 @@ ALLOWED_IMPORTS = {
     "meshq.adapters.spool": (*BASE_LAYER, "meshq.adapters.lock", "meshq.adapters.sqlite"),
     "meshq.adapters.sqlite": (*BASE_LAYER, "meshq.adapters.lock"),
     "meshq.adapters": BASE_LAYER,
-    "meshq.sdk": ("meshq.core", "meshq.link", "meshq.stream_io"),
+    "meshq.sdk": ("meshq.core", "meshq.link", "meshq.stream_io", "meshq.tasks"),
     "meshq.web": ("meshq.core", "meshq.stream_io"),
     "meshq.scaling": (*SHARED_LAYER, "meshq.formats", "meshq.kube", "meshq.web"),
     "meshq.control": (*SHARED_LAYER, "meshq.formats", "meshq.scaling", "meshq.web"),
