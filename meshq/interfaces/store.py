@@ -5,7 +5,7 @@ from enum import Enum
 from typing import NamedTuple, Protocol
 
 from meshq.core.delivery.idempotency import IdempotencyKey
-from meshq.core.jobs import JobListing, JobQuery, JobRecord, JobUpdate
+from meshq.core.jobs import JobListing, JobQuery, JobRecord, JobState, JobUpdate
 
 
 class StoreUnavailableError(Exception):
@@ -142,6 +142,9 @@ class Store(Protocol):
 
     async def list_jobs(self, query: JobQuery, now_ms: int) -> JobListing:
         """Search the job history at the mesh time `now_ms`. Only components that manage the whole mesh may do this."""
+
+    async def count_jobs(self, query: JobQuery, now_ms: int) -> dict[JobState, int]:
+        """Count the jobs in every state, like `list_jobs`. `query.states` must be empty, and there is no limit."""
 
     async def acquire_lease(self, name: str, owner: str, ttl_seconds: float) -> bool:
         """Acquire or renew the leader lease `name` for `ttl_seconds`.

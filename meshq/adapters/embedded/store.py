@@ -342,6 +342,11 @@ class EmbeddedStore:
         gaps = (gaps for service, gaps in self._job_index.gaps.items() if query.service in ("", service))
         return build_listing(query, jobs, gaps)
 
+    async def count_jobs(self, query: JobQuery, now_ms: int) -> dict[JobState, int]:
+        self._delete_expired_entries()
+        states = [job.record.get_state(now_ms) for job in self._job_index.jobs if query.matches(job, now_ms)]
+        return {state: states.count(state) for state in JobState}
+
     async def acquire_lease(self, name: str, owner: str, ttl_seconds: float) -> bool:
         if self._get(f"leader:{name}", str) not in (None, owner):
             return False

@@ -14,7 +14,7 @@ the number of jobs bounds the cost of a scan.
 """
 
 import time
-from collections.abc import Awaitable, Callable, Iterator, Mapping, Sequence
+from collections.abc import AsyncIterator, Awaitable, Callable, Iterator, Mapping, Sequence
 from contextlib import suppress
 from typing import Any
 
@@ -121,6 +121,17 @@ class RedisJobHistory:
                         remaining_query = query._replace(since_ms=page[-1].record.created_ms)
         return build_listing(query, jobs.values(), gaps)
 
+    async def count(self, query: JobQuery, now_ms: int) -> dict[JobState, int]:
+        counts = dict.fromkeys(JobState, 0)
+        for name in await self._list_histories():
+            if query.service in ("", name.partition("/")[0]):
+                for kind in ("unfinished", "finished"):
+                    async for pairs, _ in self._scan_pages(name, kind, query._replace(limit=0), now_ms):
+                        page_counts = dict(zip(pairs[::2], pairs[1::2], strict=True))
+                        for state in counts:
+                            counts[state] += page_counts.get(state.encode(), 0)
+        return counts
+
     async def _list_histories(self) -> list[str]:
         (names,) = await self._call_for_scan("list_histories", QUOTA_HASH_TAG, [self._sizes_key], ())
         return [name.decode(errors="replace") for name in names]
@@ -128,18 +139,27 @@ class RedisJobHistory:
     async def _scan(self, name: str, kind: str, query: JobQuery, now_ms: int) -> tuple[list[Job], HistoryGaps]:
         """Return at least `query.limit` of the newest matching jobs in one index, if it has that many."""
         service, _, caller = name.partition("/")
+        jobs: list[Job] = []
+        async for matches, gap_times in self._scan_pages(name, kind, query, now_ms):
+            candidates = (Job(job_id, service, caller, record) for job_id, record in _decode_records(matches))
+            jobs += (job for job in candidates if query.matches(job, now_ms))
+            gaps = HistoryGaps(*map(int, gap_times))
+            if len(jobs) >= query.limit:
+                break
+        return jobs, gaps
+
+    async def _scan_pages(self, name: str, kind: str, query: JobQuery, now_ms: int) -> AsyncIterator[tuple[Any, Any]]:
+        """Yield the matches and the gap times that scan_jobs.lua returns for each page of one index."""
         keys = [self._index_key(name, kind), self._index_key(name, "gaps")]
         filters = (query.id_prefix, dict.fromkeys(query.states, True), now_ms, query.label_patterns)
-        jobs: list[Job] = []
         before = query.before
         while True:
             bounds = (f"({before}" if before else "+", f"[{query.since_ms:013d}")
             args = (self._record_prefix(name), *bounds, SCAN_PAGE_SIZE, query.limit, *filters)
             ((last_cursor, matches, gap_times),) = await self._call_for_scan("scan_jobs", name, keys, args)
-            candidates = (Job(job_id, service, caller, record) for job_id, record in _decode_records(matches))
-            jobs += (job for job in candidates if query.matches(job, now_ms))
-            if not last_cursor or len(jobs) >= query.limit:
-                return jobs, HistoryGaps(*(int(time_ms) for time_ms in gap_times))
+            yield matches, gap_times
+            if not last_cursor:
+                return
             before = last_cursor.decode()
 
     def _record_prefix(self, name: str) -> str:

@@ -44,7 +44,7 @@ from meshq.core.delivery.idempotency import (
     is_storable,
     response_quota,
 )
-from meshq.core.jobs import JobListing, JobQuery, JobRecord, JobUpdate
+from meshq.core.jobs import JobListing, JobQuery, JobRecord, JobState, JobUpdate
 from meshq.interfaces import ClaimState, IdempotencyClaim, RequestRecord, StoreUnavailableError
 
 logger = logging.getLogger(__name__)
@@ -231,6 +231,9 @@ class RedisStore:
 
     async def list_jobs(self, query: JobQuery, now_ms: int) -> JobListing:
         return await self._jobs.search(query, now_ms)
+
+    async def count_jobs(self, query: JobQuery, now_ms: int) -> dict[JobState, int]:
+        return await self._jobs.count(query, now_ms)
 
     async def acquire_lease(self, name: str, owner: str, ttl_seconds: float) -> bool:
         (is_acquired,) = await self._batcher.call(

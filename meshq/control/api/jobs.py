@@ -25,16 +25,21 @@ from meshq.formats.model import StrictModel
 
 
 class JobFilters(StrictModel):
-    """Filters and paging for listing jobs. A job must pass every filter."""
+    """Filters for jobs. A job must pass every filter."""
 
     service: Annotated[str | None, string_param(SERVICE_PATTERN, check_service_name, examples=["orders"])] = None
     """Only jobs sent to this service."""
-    state: list[JobState] = Field(default_factory=list)
-    """Only jobs in this state. If the parameter is repeated, any of the states matches."""
     label: list[Annotated[str, string_param("[^,=]+=[^,]+", examples=["order=7"])]] = Field(default_factory=list)
     """Only jobs with this label. If the parameter is repeated, a job needs all of the labels."""
     since: SinceParam | None = None
     """Only jobs created since this time."""
+
+
+class JobPageFilters(JobFilters):
+    """Filters and paging for listing jobs."""
+
+    state: list[JobState] = Field(default_factory=list)
+    """Only jobs in this state. If the parameter is repeated, any of the states matches."""
     before: Annotated[str, Field(max_length=100)] = ""
     """The `next` field of the previous page."""
     limit: Annotated[int, integer_param(1, MAX_JOBS_PER_PAGE)] = 50
@@ -42,14 +47,26 @@ class JobFilters(StrictModel):
 
 
 @operator_router.get("/v1/jobs", response_model=models.JobPage)
-async def list_jobs(filters: Annotated[JobFilters, Query()], mesh: Mesh) -> Any:
+async def list_jobs(filters: Annotated[JobPageFilters, Query()], mesh: Mesh) -> Any:
     """List durable calls from the job history, newest first."""
+    query = _build_query(filters, mesh)
+    return await mesh.job_admin.list_page(
+        query._replace(states=frozenset(filters.state), before=filters.before, limit=filters.limit)
+    )
+
+
+@operator_router.get("/v1/job-counts")
+async def count_jobs(filters: Annotated[JobFilters, Query()], mesh: Mesh) -> dict[str, int]:
+    """Return the number of jobs in each state. This scans the job history."""
+    counts = await mesh.job_admin.get_store().count_jobs(_build_query(filters, mesh), mesh.clock.mesh_ms())
+    return {state.value: count for state, count in counts.items()}
+
+
+def _build_query(filters: JobFilters, mesh: Mesh) -> JobQuery:
     with as_problem_error(Code.BAD_REQUEST, "label"):
         labels = parse_label_filter(filters.label)
     since_ms = max(0, parse_since_ms(filters.since, mesh.clock) or 0)
-    return await mesh.job_admin.list_page(
-        JobQuery(filters.service or "", frozenset(filters.state), labels, since_ms, filters.before, limit=filters.limit)
-    )
+    return JobQuery(filters.service or "", labels=labels, since_ms=since_ms)
 
 
 @operator_router.get("/v1/jobs/{job}", response_model=models.Job, responses=error_responses(404))

@@ -197,3 +197,18 @@ async def test_late_update_does_not_keep_an_evicted_job_beyond_the_limit(stores:
         await store.update_jobs("ocr", "front", dict.fromkeys(ids, update))
     await stores.advance(SHORT_TTL_SECONDS * 2)
     assert len([job_id for job_id in ids if await store.get_job("ocr", "front", job_id)]) == 3
+
+
+async def test_matching_jobs_are_counted_by_their_current_state(stores: StoreBackend) -> None:
+    store = await stores.connect()
+    await store.update_jobs("mail", "front", {f"m{number}": accepted() for number in range(1001)})  # two scan pages
+    await apply(store, "due", accepted(state=JobState.SCHEDULED, due_ms=5, path="/,order=7,"))
+    await apply(store, "failed", accepted(9, labels=",order=7,"), released(JobState.FAILED, created_ms=9))
+
+    for query, counts in (
+        (JobQuery(), {"queued": 1002, "failed": 1}),
+        (JobQuery("ocr"), {"queued": 1, "failed": 1}),
+        (JobQuery(labels={"order": "7"}), {"failed": 1}),
+        (JobQuery(since_ms=2), {"failed": 1}),
+    ):
+        assert await store.count_jobs(query, NOW_MS) == {state: counts.get(state, 0) for state in JobState}

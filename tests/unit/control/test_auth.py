@@ -27,6 +27,7 @@ OPERATOR_REQUESTS = [
     ("GET", "/v1/call/orders/x"),
     ("POST", "/v1/publish/payments.settled"),
     ("GET", "/v1/jobs"),
+    ("GET", "/v1/job-counts"),
     ("GET", "/v1/jobs/0123abcd"),
     ("DELETE", "/v1/jobs/0123abcd"),
     ("GET", "/v1/dead"),

@@ -4,6 +4,7 @@
 -- ARGS: key prefix of the records, the newest and the oldest cursor (ZRANGE BYLEX bounds), page size, maximum number of
 --   matches, ID prefix, set of states (empty for all), the mesh time, substrings of which a record needs all.
 -- Returns: {the last cursor examined or false at the end, a flat list of ID and record, the two times of the gaps}.
+--   If the maximum is 0, the matches are only counted, and the flat list has each state and its count.
 local ARRAY_HEADER_BYTES = 3 -- for 16 or more fields
 local ID_START = 14 -- the position of the ID in a cursor
 local MAX_RECORD_BYTES = 4096 -- meshq writes none that is larger
@@ -12,11 +13,11 @@ local find, sub = string.find, string.sub
 -- Follows `JobRecord.get_state` in core/jobs.py.
 local function get_state(value, now)
   -- Reading the fields one by one takes half as long as building a table.
-  local _, state, _, lease, _, _, _, _, _, _, _, _, due = cmsgpack.unpack_limit(value, 12, ARRAY_HEADER_BYTES)
+  local _, state, _, lease, _, _, _, _, labels, _, _, _, due = cmsgpack.unpack_limit(value, 12, ARRAY_HEADER_BYTES)
   if (state == 'scheduled' and due <= now) or (state == 'running' and 0 < lease and lease < now) then
-    return 'queued'
+    return 'queued', labels
   end
-  return state
+  return state, labels
 end
 
 local function has_state(value, stored_states, states, now)
@@ -38,6 +39,23 @@ local function has_all(value, substrings)
   return true
 end
 
+local function count_states(values, now, labels)
+  local counts, result = {}, {}
+  for i = 1, #values do
+    if values[i] and #values[i] <= MAX_RECORD_BYTES then
+      local is_valid, state, job_labels = pcall(get_state, values[i], now)
+      if is_valid and type(state) == 'string' and has_all(tostring(job_labels), labels) then
+        counts[state] = (counts[state] or 0) + 1
+      end
+    end
+  end
+  for state, count in pairs(counts) do
+    result[#result + 1] = state
+    result[#result + 1] = count
+  end
+  return result
+end
+
 return for_each_item(2, 9, function(key_offset, arg_offset)
   local prefix, newest, oldest, page_size, limit, id_prefix, states, now, labels = unpack(ARGS, arg_offset + 1, arg_offset + 9)
   local stored_states = states.queued and {'scheduled', 'running'} or {}
@@ -57,6 +75,9 @@ return for_each_item(2, 9, function(key_offset, arg_offset)
   end
   local values = #keys > 0 and redis.call('MGET', unpack(keys)) or {}
   local matches, last_cursor, any_state, any_labels = {}, page[page_size] or false, #stored_states == 0, #labels == 0
+  if limit == 0 then
+    return {last_cursor, count_states(values, now, labels), {}}
+  end
   for i = 1, #values do
     local value = values[i]
     if value and #value <= MAX_RECORD_BYTES and (any_labels or has_all(value, labels)) and (any_state or has_state(value, stored_states, states, now)) then
