@@ -399,11 +399,9 @@ def dead_letters_table(body: list[dict[str, Any]], now: datetime | None = None) 
 
 
 def _summarize_cause(cause: dict[str, Any] | None) -> str:
-    """Return the exception's type and its file and line, such as `KeyError at ocr.py:6`."""
-    if cause is None:
-        return format_path(None)
-    line = (cause["location"] or "").partition(" in ")[0].rpartition("/")[2]
-    return format_path(cause["type"].rpartition(".")[2] + (line and f" at {line}"))
+    from meshq.core.protocol.cause import Cause
+
+    return format_path(Cause(cause["type"], location=cause["location"] or "").summary if cause else None)
 
 
 def outcomes_table(body: list[dict[str, Any]], dry_run: bool) -> Table:

@@ -9,7 +9,7 @@ import json
 import re
 from typing import NamedTuple
 
-from meshq.core.http import Headers, get_header
+from meshq.core.http import Headers, HttpResponse, RequestFailure, get_header
 
 MAX_TRACEBACK_BYTES = 8000
 MAX_FIELD_BYTES = (200, 1000, 300, MAX_TRACEBACK_BYTES)
@@ -32,6 +32,12 @@ class Cause(NamedTuple):
         """Return the cause within `MAX_FIELD_BYTES`, without control characters other than tabs and line feeds."""
         return Cause(*map(truncate_middle, (_UNPRINTABLE.sub("", text) for text in self), MAX_FIELD_BYTES))
 
+    @property
+    def summary(self) -> str:
+        """The type and the failing line, such as `KeyError at ocr.py:6`."""
+        line = self.location.partition(" in ")[0].rpartition("/")[2]
+        return self.type.rpartition(".")[2] + (line and f" at {line}")
+
     def as_header(self) -> tuple[bytes, bytes]:
         """Return the `Meshq-Cause` header: a JSON object in Base64."""
         return b"meshq-cause", base64.b64encode(json.dumps(self.truncated()._asdict(), ensure_ascii=False).encode())
@@ -52,6 +58,17 @@ def parse_cause(headers: Headers) -> Cause | None:
         "invalid Meshq-Cause header",
         "send a JSON object in Base64, with the string `type`, and optionally `message`, `location` and `traceback`",
     )
+
+
+def describe_failure(outcome: HttpResponse | RequestFailure) -> str:
+    """Describe a failed attempt for the load report: `timeout`, `503` or `500 (KeyError at ocr.py:6)`.
+
+    The exception's message is left out: it may hold user data, and reading load reports needs no operator token.
+    """
+    if not isinstance(outcome, HttpResponse):
+        return outcome.kind.label
+    cause = parse_cause(outcome.headers)
+    return f"{outcome.status} ({truncate_middle(cause.summary, 100)})" if cause else str(outcome.status)
 
 
 def truncate_middle(text: str, max_bytes: int) -> str:

@@ -51,7 +51,7 @@ class InboundStats(NamedTuple):
     The broker counts each as one consumed and one newly published message.
     """
     last_failure: str = ""
-    """The most recent failure: the app's HTTP status, or the reason for a missing response, such as `timeout`."""
+    """The most recent failure (see `meshq.core.protocol.cause.describe_failure`)."""
     handled_at_last_failure: int = 0
     """The value of `handled` after the most recent failure. If the two are equal, the most recent message failed."""
     stream_seconds: float = 0.0

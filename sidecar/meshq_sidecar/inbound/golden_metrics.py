@@ -15,6 +15,7 @@ from meshq.core.delivery.decisions import (
 from meshq.core.diagnostics.journal import get_sent_ms
 from meshq.core.errors import Problem
 from meshq.core.http import HttpResponse, RequestFailure
+from meshq.core.protocol.cause import describe_failure
 from meshq.core.registry.request_stats import StatsRecorder, add_sample
 from meshq.core.streams import BodyStream, StreamOutcome
 from meshq.interfaces import Clock
@@ -45,7 +46,7 @@ def record_request(
     if has_timed_out and outcome is not None:
         failure = ""  # only the processing time is recorded
     elif isinstance(result, HttpResponse):
-        failure = str(result.status) if result.status >= _SERVER_ERROR else ""
+        failure = describe_failure(result) if result.status >= _SERVER_ERROR else ""
         if result.stream is not None and not (failure or job.request.durable):
             stream = result.stream  # whether the call succeeds is known only when its stream ends
     elif (
@@ -98,7 +99,7 @@ def _has_broken_upload(job: Job) -> bool:
 
 def _describe_failure(outcome: HttpResponse | RequestFailure | None, decision: object) -> str:
     if outcome is not None:
-        return str(outcome.status) if isinstance(outcome, HttpResponse) else outcome.kind.label
+        return describe_failure(outcome)
     if isinstance(decision, Problem):
         return decision.code.value
     return decision.reason if isinstance(decision, SendToDeadLetters) else "not started"

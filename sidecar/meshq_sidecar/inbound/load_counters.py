@@ -7,6 +7,7 @@ from meshq.core.http import (
     HttpResponse,
     RequestFailure,
 )
+from meshq.core.protocol.cause import describe_failure
 from meshq.core.registry.load_reports import InboundStats
 
 
@@ -56,7 +57,7 @@ class InboundCounters:
         if (counters := self._counters_by_topic.get(topic)) is not None:
             counters.failed_count += 1
             counters.handled_at_last_failure = counters.handled_count
-            counters.last_failure = str(outcome.status) if isinstance(outcome, HttpResponse) else outcome.kind.label
+            counters.last_failure = describe_failure(outcome)
 
     def record_requeue(self, topic: str) -> None:
         """Count a request-reply call that was returned to its queue."""
