@@ -22,7 +22,7 @@ import typer
 from meshq.cli import client
 from meshq.cli.connect import build_request, open_client, parse_json_body
 from meshq.cli.tables import COLUMN_GAP, Cell, Column, Table, sanitize_line
-from meshq.cli.targets import Target, check_registered
+from meshq.cli.targets import Target, check_registered, describe_absent
 from meshq.core.http import get_header
 
 if TYPE_CHECKING:
@@ -101,7 +101,8 @@ def show_resource(
     """
     with open_client(control) as mesh_client:
         bodies = map(select, _watch_resource(mesh_client, path, query))
-        show_matching(bodies, target, partial(check_registered, mesh_client), table_builder, output, watch)
+        describe = describe_absent if path in ("/v1/instances", "/v1/stats") else check_registered
+        show_matching(bodies, target, partial(describe, mesh_client), table_builder, output, watch)
 
 
 def show_matching(

@@ -108,7 +108,7 @@ def services_table(body: list[dict[str, Any]], major: int | None = None) -> Tabl
         "SERVICE": lambda row: row["service"]["name"],
         "VERSION": "version",
         "TOPIC": "topic",
-        ">READY": lambda row: ready_cell(row["ready"], row["instances"]),
+        ">READY": lambda row: ready_cell(row["ready"], row["instances"], row.get("scaledToZero", False)),
         ">WEIGHT": lambda row: _get_traffic_shares(row["service"]).get(row["topic"]),
         "STATES": lambda row: _states_cell(row["states"]),
         "NOTE": _format_version_note,
@@ -116,8 +116,10 @@ def services_table(body: list[dict[str, Any]], major: int | None = None) -> Tabl
     return build_table(versions, "no services", columns, drop_order=("TOPIC", "STATES"))
 
 
-def ready_cell(ready_count: int | None, instance_count: int | None) -> Cell:
+def ready_cell(ready_count: int | None, instance_count: int | None, is_scaled_to_zero: bool) -> Cell:
     """Return the READY cell, such as `2/3`. It is red if there are instances, but none is ready."""
+    if is_scaled_to_zero:
+        return Cell("scaled to zero")
     if ready_count is None or instance_count is None:
         return Cell(UNKNOWN_PLACEHOLDER)
     return Cell(f"{ready_count}/{instance_count}", "red" if instance_count and not ready_count else "")
@@ -237,7 +239,8 @@ def topics_table(body: list[dict[str, Any]]) -> Table:
         ">RETRYING": lambda row: Cell(format_value(row["retrying"]), "yellow" if row["retrying"] else ""),
         ">DEAD": lambda row: error_count_cell(row["dead"]),
         ">CONSUMERS": lambda row: Cell(
-            format_value(row["consumers"]), "red" if row["consumers"] == 0 and row["waiting"] else ""
+            format_value(row["consumers"]),
+            "red" if row["consumers"] == 0 and row["waiting"] and not row["inFlight"] else "",
         ),
         **_TRAFFIC_COLUMNS,
         "NOTE": lambda row: Cell("; ".join(notes_by_topic[row["topic"]]), "red"),
@@ -283,7 +286,7 @@ def error_count_cell(count: int | None) -> Cell:
 
 
 def _get_consumed_topics(queues: list[dict[str, Any]]) -> set[str]:
-    return {queue["topic"] for queue in queues if queue["consumers"] and queue["kind"] in ("call", "work")}
+    return {queue["topic"] for queue in queues if queue["consumers"] and queue["kind"] == "work"}
 
 
 def _format_queue_note(queue: dict[str, Any], consumed_topics: Collection[str]) -> str:
@@ -378,6 +381,8 @@ def format_latency(seconds: float) -> str:
 
 def _has_unconsumed_backlog(queue: dict[str, Any]) -> bool:
     """Return whether the queue has messages but no consumer. Dead-letter and delay queues are exempt."""
+    if queue["inFlight"]:  # an instance cancels its consumers while it is at capacity
+        return False
     return queue["consumers"] == 0 and bool(queue["ready"]) and queue["kind"] not in ("dead", "lost", "delay")
 
 

@@ -2,7 +2,7 @@
 
 import re
 from collections.abc import Callable, Collection, Iterator, Mapping
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from dataclasses import dataclass
 from typing import Annotated, Any
 
@@ -98,6 +98,17 @@ def check_registered(mesh_client: MeshClient, target: Target) -> str:
         return describe_unknown(target, fetch_majors(mesh_client))
     except (ApiError, MeshUnreachableError):
         return ""
+
+
+def describe_absent(mesh_client: MeshClient, target: Target) -> str:
+    """Like `check_registered`, but also return a message if the target is scaled to zero."""
+    with suppress(ApiError, MeshUnreachableError):
+        service = request_json(mesh_client, build_request("GET", f"/v1/services/{target.service}"))
+        prefix = "" if target.major is None else f"{target.major}."
+        versions = [row for row in service["versions"] if row["version"].startswith(prefix)]
+        if any(row.get("scaledToZero") for row in versions) and not any(row["instances"] for row in versions):
+            return f"{target} is scaled to zero"
+    return check_registered(mesh_client, target)
 
 
 def resolve_versions(mesh_client: MeshClient, target: Target) -> list[Target]:

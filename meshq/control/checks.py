@@ -92,7 +92,12 @@ def check_broker(info: BrokerInfo, vhost: str, mesh_size: MeshSize) -> Iterator[
     elif not has_message_stats(info.overview):
         hint = "rates are missing or estimated: set management.rates_mode = basic and enable the metrics collector"
         yield Finding(CheckStatus.WARNING, "the management API reports no message rates", hint)
-    yield from _check_nodes(info.nodes)
+    queues_without_quorum = [
+        queue["name"]
+        for queue in info.queues
+        if queue.get("members") and "online" in queue and 2 * len(queue["online"] or ()) <= len(queue["members"])
+    ]
+    yield from _check_nodes(info.nodes, queues_without_quorum)
     if vhost not in {entry["name"] for entry in info.vhosts}:
         hint = "`meshq policy apply` or `rabbitmqctl add_vhost` creates it"
         yield Finding(CheckStatus.FAILED, f"virtual host {vhost} does not exist", hint)
@@ -104,28 +109,23 @@ def check_broker(info: BrokerInfo, vhost: str, mesh_size: MeshSize) -> Iterator[
     if info.overview.get("disable_stats") and not any("online" in queue for queue in info.queues):
         yield _unchecked("whether every queue has a quorum", _NO_STATISTICS_HINT)
         return
-    queues_without_quorum = [
-        queue["name"]
-        for queue in info.queues
-        if queue.get("members") and "online" in queue and 2 * len(queue["online"] or ()) <= len(queue["members"])
-    ]
-    hint = f"start the nodes that are down; affected queues: {abbreviate_list(queues_without_quorum)}"
-    yield finding_for_problem(
-        queues_without_quorum,
-        "every queue has a quorum",
-        Finding(CheckStatus.FAILED, f"{pluralize(len(queues_without_quorum), 'queue')} without a quorum", hint),
-    )
+    if not queues_without_quorum:
+        yield ok_finding("every queue has a quorum")
+    elif all(node.get("running") for node in info.nodes):  # otherwise the stopped nodes are reported as the cause
+        hint = f"fewer than a majority of the replicas are online for {abbreviate_list(queues_without_quorum)}"
+        yield Finding(CheckStatus.FAILED, f"{pluralize(len(queues_without_quorum), 'queue')} without a quorum", hint)
 
 
-def _check_nodes(nodes: list[dict[str, Any]]) -> Iterator[Finding]:
+def _check_nodes(nodes: list[dict[str, Any]], queues_without_quorum: list[str]) -> Iterator[Finding]:
     down_nodes = [node["name"] for node in nodes if not node.get("running")]
+    effect = f"; queues without a quorum: {abbreviate_list(queues_without_quorum)}" if queues_without_quorum else ""
     yield finding_for_problem(
         down_nodes,
         f"{len(nodes)} of {len(nodes)} nodes are running",
         Finding(
             CheckStatus.FAILED,
             f"{len(nodes) - len(down_nodes)} of {len(nodes)} nodes are running",
-            f"start {abbreviate_list(down_nodes)}",
+            f"start {abbreviate_list(down_nodes)}{effect}",
         ),
     )
     if len(nodes) < 3:
@@ -319,10 +319,11 @@ def _check_info_field(
 
 
 def check_mesh(overview: Overview) -> Iterator[Finding]:
-    """Yield the problems that the dashboard shows, as findings."""
+    """Yield the problems that the dashboard shows, as findings. One that is in its grace period is a warning."""
     mesh_problems = sorted(problems.find_problems(overview), key=lambda problem: problem.severity)
     for problem in mesh_problems:
-        status = CheckStatus.FAILED if problem.severity == problems.CRITICAL else CheckStatus.WARNING
+        is_critical = problem.severity == problems.CRITICAL and problem.name in overview["problems"]
+        status = CheckStatus.FAILED if is_critical else CheckStatus.WARNING
         yield Finding(status, problem.summary.removesuffix("."), f"{problem.detail} {problem.remedy}".strip())
     missing_data = problems.find_missing_data(overview)
     for value in missing_data:

@@ -35,7 +35,7 @@ def check(
 ) -> None:
     """Check the mesh and its infrastructure.
 
-    Prints the result of each check, with a suggested fix for each problem.
+    Prints the result of each check, and one problem for each cause.
 
     Kubernetes is checked if kubectl has a current context, unless `meshq dev` is running this directory's mesh.
     RabbitMQ and Redis are checked if MESHQ_BROKER_URL and MESHQ_REGISTRY_URL are set, and the object store if
@@ -159,7 +159,7 @@ def _collect_findings(run_checks: Callable[[], Iterable[Finding]]) -> list[Findi
 
 
 def print_findings(group: str, findings: Iterable[Finding]) -> None:
-    """Print findings under the heading `group`. Each warning or failure is followed by its suggested fix."""
+    """Print findings under the heading `group`. Each warning or failure is followed by its details."""
     typer.echo(f"{group}\n{'-' * len(group)}")
     for finding in findings:
         typer.echo(fit_text(sanitize_text(finding.message), f"{finding.status.value} "))

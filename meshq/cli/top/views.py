@@ -175,7 +175,7 @@ SERVICES_VIEW = View(
         "SERVICE": text_column("of"),
         "VERSION": text_column("version"),
         "READY": Column(
-            lambda row: None if row["ready"] is None else (row["ready"], row["instances"]),
+            lambda row: None if row["ready"] is None else (row["ready"], row["instances"], bool(row["scaledToZero"])),
             lambda counts: counts and tables.ready_cell(*counts),
         ),
         "QUEUED": number_column("waiting"),

@@ -85,6 +85,8 @@ class ServiceVersion(_Model):
     instances: int
     ready: int
     states: dict[str, int]
+    scaled_to_zero: bool | None = optional_field()
+    """Present if this is the current version, and the autoscaler has stopped all its instances."""
 
 
 class Service(_Model):

@@ -1,13 +1,14 @@
-"""Derives the mesh's current problems from an overview, each with a description and a remedy.
+"""Derives the mesh's current problems from an overview: one for each cause, with its effects as details.
 
 A problem keeps the same name while it lasts, so that its start time can be tracked. Some problems are reported only
 after a grace period: a starting instance is normal, but one that is still starting after 30 s is not.
 """
 
-from collections.abc import Iterable, Iterator, Mapping, Sequence
+from collections import Counter
+from collections.abc import Iterator, Mapping, Sequence
 from typing import Any, NamedTuple
 
-from meshq.control.overview.state import WORK_QUEUE_KINDS, Overview
+from meshq.control.overview.state import WORK_QUEUE_KINDS, Overview, summarize_backlog
 from meshq.core.diagnostics.findings import abbreviate_list
 from meshq.core.names import InvalidNameError, parse_topic
 from meshq.core.protocol.topology import LOST_QUEUE, parse_subscription_name
@@ -16,62 +17,98 @@ from meshq.core.units import pluralize
 CRITICAL, WARNING = "bad", "warning"
 """The severity levels of a problem. Critical means that messages are stuck, are failing, or cannot be sent."""
 
+STARTUP_GRACE_SECONDS = 30.0
+"""How long a version may take to start, or to scale from zero."""
 MAX_BACKLOG_AGE_SECONDS = 30.0
-"""A service is reported as falling behind if it has consumers and its oldest queued message is older than this."""
+"""A service is reported as falling behind if it has a ready instance and its oldest queued message is older than this."""
 CRITICAL_FAILURE_RATIO, WARNING_FAILURE_RATIO = 0.1, 0.01
 """The fractions of failed or timed-out messages from which a critical problem and a warning are reported."""
 SLOW_VERSION_FACTOR = 5.0
-"""A version is reported as slow if its mean service time is at least this many times that of the fastest version."""
+"""A version is reported as slow if its median service time is at least this many times that of the fastest version."""
 SLOW_VERSION_MIN_SECONDS = 0.1
-"""A version with a lower mean service time than this is never reported as slow."""
+"""A version with a lower median service time than this is never reported as slow."""
+
+_EFFECTS = {
+    "registry": ("heartbeats",),
+    "paused": ("unavailable", "not-consuming", "backlog", "timeouts"),
+    "unavailable": ("heartbeats", "failures", "retrying", "timeouts"),
+    "failures": ("retrying", "dead", "not-consuming", "backlog", "timeouts"),
+    "retrying": ("dead",),
+    "not-consuming": ("timeouts",),
+    "slow": ("backlog", "timeouts"),
+    "backlog": ("timeouts",),
+}
+"""Maps a kind of problem to the kinds that it explains on the same topic. A cause is listed before its effects."""
+
+Record = Mapping[str, Any]
 
 
 class MeshProblem(NamedTuple):
     """A problem that the dashboard, `meshq top` and `meshq check` report."""
 
     name: str
-    """An identifier that stays the same while the problem lasts."""
+    """An identifier, `kind:subject`, that stays the same while the problem lasts."""
     severity: str
     summary: str
-    detail: str
-    remedy: str
-    """The suggested action. Commands are enclosed in backticks."""
+    detail: str = ""
+    remedy: str = ""
+    """The command, in backticks, that fixes or investigates this specific problem. Empty if there is none."""
     service: str | None = None
     """The service whose dashboard page has the details, or None if they are on the page of `topic`."""
     topic: str | None = None
     after: float = 0.0
     """The grace period: how long the problem must last before it is reported, in seconds."""
 
+    @property
+    def kind(self) -> str:
+        return self.name.partition(":")[0]
+
 
 def find_problems(overview: Overview) -> list[MeshProblem]:
-    problems = [
-        problem
-        for finder in (_find_server_problems, _find_topic_problems, _find_service_problems, _find_call_problems)
-        for problem in finder(overview)
-    ]
-    kinds = [(problem.name.partition(":")[0], problem.topic) for problem in problems]
-    superseded_kinds = {(_SUPERSEDES.get(kind), topic) for kind, topic in kinds}
-    # The backlog and the missing consumers of a paused version are intended, and its pause is reported instead.
-    for name, service in overview["services"].items():
-        for pause in service.get("pauses", ()):
-            topics = _get_paused_topics(name, pause, overview)
-            superseded_kinds |= {(kind, topic) for kind in ("no-consumers", "not-ready", "backlog") for topic in topics}
-    return [problem for problem, kind in zip(problems, kinds, strict=True) if kind not in superseded_kinds]
+    finders = (_find_server_problems, _find_topic_problems, _find_service_problems, _find_call_problems)
+    ranks = {kind: rank for rank, kind in enumerate(_EFFECTS)}
+    found = [problem for finder in finders for problem in finder(overview)]
+    causes: list[MeshProblem] = []
+    for problem in sorted(found, key=lambda problem: (ranks.get(problem.kind, len(ranks)), problem.severity)):
+        for index, cause in enumerate(causes):
+            if _explains(cause, problem):
+                causes[index] = _add_effect(cause, problem)
+                break
+        else:
+            causes.append(problem)
+    return causes
 
 
-_SUPERSEDES = {"no-consumers": "not-ready", "failures": "retrying"}
-"""Maps a kind of problem to a less informative kind, which is then not reported for the same topic."""
+def _explains(cause: MeshProblem, effect: MeshProblem) -> bool:
+    if effect.kind not in _EFFECTS.get(cause.kind, ()):
+        return False
+    if cause.kind == "failures" and cause.severity != CRITICAL and effect.kind not in ("retrying", "dead"):
+        return False  # a few failures do not hold up a queue
+    if cause.kind == "paused":
+        return _is_paused(effect.topic or "", cause.name.removeprefix("paused:"))
+    return cause.kind == "registry" or cause.topic == effect.topic
+
+
+def _add_effect(cause: MeshProblem, effect: MeshProblem) -> MeshProblem:
+    if cause.kind == "paused" and effect.kind != "timeouts":
+        return cause  # the operator intends messages to wait
+    return cause._replace(
+        severity=CRITICAL if effect.severity == CRITICAL else cause.severity,
+        detail=_join_sentences(cause.detail, effect.summary, effect.detail if effect.kind == "failures" else ""),
+        remedy=effect.remedy if effect.kind == "dead" else cause.remedy or effect.remedy,
+        after=min(cause.after, effect.after),
+    )
 
 
 def find_missing_data(overview: Overview) -> list[str]:
-    """Return the values that `find_problems` needs but that are unknown, such as `the failure rate of orders 1.0.0`.
+    """Return the values that `find_problems` needs but that are unknown, such as `the failure rate of orders@1`.
 
     The absence of problems means that the mesh is healthy only if this list is empty.
     """
     names_by_value = {
         "the failure rate": [
-            f"{name} {version['version']}"
-            for name, service in overview["services"].items()
+            _format_version(service, version)
+            for service in overview["services"].values()
             for version in service["versions"]
             if version["topic"] and version["states"].get("ready") and version["rate"] is None
         ],
@@ -93,55 +130,123 @@ def _find_server_problems(overview: Overview) -> Iterator[MeshProblem]:
             CRITICAL,
             "The broker is unreachable from the control API.",
             _as_sentence(broker["error"]),
-            "Check that RabbitMQ is running: `rabbitmqctl cluster_status`. "
-            "If only the control API is disconnected, the mesh keeps working.",
         )
     if registry["stale"]:
         yield MeshProblem(
             "registry",
             CRITICAL,
             "The registry is unavailable.",
-            _as_sentence(registry["error"]),
-            "Check that Redis is running. Calls continue with the sidecars' cached snapshots, "
-            "but instances that start or stop now are not detected.",
+            _join_sentences(
+                registry["error"], "Sidecars that cannot reach it keep routing calls from their last registry snapshot"
+            ),
         )
     if mesh["queueStats"] != "ok" and broker["publishing"]:
         yield MeshProblem(
             "queue-stats",
             WARNING,
             "The broker's queue statistics are unavailable.",
-            _as_sentence(mesh["queueStats"]),
-            "Messages are still delivered, but backlogs may go undetected, and autoscaling may lack its input.",
+            _join_sentences(mesh["queueStats"], "Backlogs may go undetected, and autoscaling may lack its input"),
         )
 
 
 def _find_topic_problems(overview: Overview) -> Iterator[MeshProblem]:
     for name, topic in overview["topics"].items():
-        unconsumed_queues: dict[object, list[Mapping[str, Any]]] = {}
-        for queue in topic["queues"]:
-            if queue["kind"] in WORK_QUEUE_KINDS and queue["ready"] and queue["consumers"] == 0:
-                unconsumed_queues.setdefault(parse_subscription_name(queue["queue"]) or queue["queue"], []).append(
-                    queue
-                )
-        for queues in unconsumed_queues.values():
-            yield _no_consumer_problem(name, queues, overview)
-        if topic["consumers"] and topic["waiting"]:
-            yield from _find_backlog(name, topic)
+        versions = [
+            version
+            for version in overview["services"].get(topic["service"], {}).get("versions", ())
+            # Only the statistics show the additional major versions that an instance serves (MESHQ_SERVES).
+            if version["topic"] == name or f"{name} {version['version']}" in overview["stats"]
+        ]
+        unconsumed = [
+            queue
+            for queue in topic["queues"]
+            if queue["kind"] in WORK_QUEUE_KINDS and queue["ready"] and queue["consumers"] == 0
+        ]
+        if not versions and parse_subscription_name(name):  # its service is not registered
+            yield from _find_unused_subscriptions(name, unconsumed)
+        elif any("ready" in version["states"] for version in versions):
+            yield from _find_delivery_problems(name, topic, unconsumed)
+        else:
+            yield from _find_unavailable(name, topic, versions, bool(unconsumed))
         if topic["retrying"] and topic["service"]:
-            yield MeshProblem(
-                f"retrying:{name}",
-                WARNING,
-                f"{_format_waiting(topic['retrying'], 'message')} for a retry at {_format_topic(name)}.",
-                _describe_failures(topic["failures"]),
-                _failure_remedy(topic["service"]),
-                topic=name,
-            )
+            summary = f"{_format_waiting(topic['retrying'], 'message')} for a retry at {_format_topic(name)}."
+            yield MeshProblem(f"retrying:{name}", WARNING, summary, _describe_failures(topic["failures"]), topic=name)
         if topic["dead"]:
-            yield _dead_letter_problem(name, topic["dead"])
+            yield _dead_letter_problem(name, topic["dead"], versions)
 
 
-def _find_backlog(name: str, topic: Mapping[str, Any]) -> Iterator[MeshProblem]:
-    """Yield a problem if messages wait too long in the queues of a topic that has consumers."""
+def _find_unavailable(
+    name: str, topic: Record, versions: Sequence[Record], has_unconsumed: bool
+) -> Iterator[MeshProblem]:
+    """Yield the problem of a topic without a ready instance, unless it has stopped and nothing waits for it."""
+    states = sum((Counter(version["states"]) for version in versions), Counter[str]())
+    if not (has_unconsumed or states.keys() & {"starting", "unhealthy", "paused"}):
+        return
+    is_at_zero = any(version.get("scaledToZero") for version in versions)
+    status = "has no ready instance" if states else "has not scaled up from zero" if is_at_zero else "has no instances"
+    grace_seconds = STARTUP_GRACE_SECONDS if is_at_zero or set(states) == {"starting"} else 0.0
+    age = topic["oldestAgeSeconds"]
+    known_seconds = max([age or 0, *(version.get("notReadySeconds", 0) for version in versions)])
+    label, remedy = _format_topic(name), ""
+    if is_at_zero:
+        remedy = f"`meshq scale explain {label}` shows the autoscaler's decision."
+    elif "paused" in states:
+        remedy = f"`meshq instances {label}` shows who paused each instance."
+    yield MeshProblem(
+        f"unavailable:{name}",
+        CRITICAL,
+        f"{label} {status}.",
+        _join_sentences(
+            ", ".join(f"{count} {state}" for state, count in states.items()),
+            _describe_not_ready(versions),
+            _format_waiting(topic["waiting"], "message") if topic["waiting"] else "",
+            f"The oldest has waited for about {_format_duration(age)}" if age else "",
+        ),
+        remedy,
+        topic["service"],
+        name,
+        after=grace_seconds if known_seconds < grace_seconds else 0.0,
+    )
+
+
+def _find_delivery_problems(name: str, topic: Record, unconsumed: Sequence[Record]) -> Iterator[MeshProblem]:
+    """Yield the problems with the queued messages of a topic that has a ready instance.
+
+    A queue without consumers is not a problem in itself: an instance cancels its consumers while it is at capacity.
+    """
+    has_stopped = any(queue["kind"] == "work" and queue["consumers"] == 0 for queue in topic["queues"])
+    unused = [queue for queue in unconsumed if queue["kind"] == "event" and not (has_stopped or queue["inFlight"])]
+    yield from _find_unused_subscriptions(name, unused)
+    stuck_count = sum(queue["ready"] for queue in unconsumed if queue not in unused)
+    if stuck_count and not topic["inFlight"]:
+        yield MeshProblem(
+            f"not-consuming:{name}",
+            WARNING if topic["inFlight"] is None else CRITICAL,
+            f"{_format_topic(name)} is ready, but is not consuming {pluralize(stuck_count, 'queued message')}.",
+            topic=name,
+        )
+    else:
+        yield from _find_backlog(name, summarize_backlog([queue for queue in topic["queues"] if queue not in unused]))
+
+
+def _find_unused_subscriptions(topic_name: str, queues: Sequence[Record]) -> Iterator[MeshProblem]:
+    counts = Counter[tuple[str, str]]()
+    for queue in queues:
+        if subscription := parse_subscription_name(queue["queue"]):
+            counts[subscription] += queue["ready"]
+    for (service, name), count in counts.items():
+        yield MeshProblem(
+            f"subscription:{topic_name}:{name}",
+            WARNING,
+            f"{_format_waiting(count, 'event')} for the subscription {name} of {service}, which has no consumer.",
+            remedy=f"If no version subscribes any more, `meshq subscriptions remove {service} {name}` deletes them.",
+            topic=topic_name,
+        )
+
+
+def _find_backlog(name: str, topic: Record) -> Iterator[MeshProblem]:
+    if not topic["waiting"]:
+        return
     if topic["oldestAgeSeconds"] is not None:
         wait_seconds, grace_seconds = topic["oldestAgeSeconds"], 0.0
         verb, wait_text = "is", "the oldest for about"
@@ -158,128 +263,53 @@ def _find_backlog(name: str, topic: Mapping[str, Any]) -> Iterator[MeshProblem]:
             f"{_format_topic(name)} {verb} falling behind.",
             f"{_format_waiting(topic['waiting'], 'message')}, {wait_text} {_format_duration(wait_seconds)}. "
             f"Messages per second: {_format_rate(topic['inRate'])} in, {_format_rate(topic['outRate'])} out.",
-            f"Start more instances, or find out why messages are slow: `meshq scale explain {topic['service']}`.",
+            f"`meshq scale explain {_format_topic(name)}` shows how many replicas it needs.",
             topic=name,
             after=grace_seconds,
         )
 
 
 def _describe_failures(failures: Sequence[str]) -> str:
-    latest_failure = f"The latest failure was {', '.join(failures)}. " if failures else ""
-    return f"{latest_failure}Durable calls are dead-lettered if the app rejects them or every attempt fails."
+    return f"Latest failure: {', '.join(failures)}." if failures else ""
 
 
-def _failure_remedy(service: str) -> str:
-    return f"Run `meshq tap {service} --failed --payload` to see the failing requests, and check the app's log."
-
-
-def _no_consumer_problem(topic_name: str, queues: list[Mapping[str, Any]], overview: Overview) -> MeshProblem:
-    """Return the problem for queued messages that have no consumer.
-
-    `queues` holds either a single queue or all queues of one subscription.
-    """
-    message_count, problem_name = sum(item["ready"] for item in queues), f"no-consumers:{queues[0]['queue']}"
-    ages = [item["oldestAgeSeconds"] for item in queues]
-    subscription = parse_subscription_name(queues[0]["queue"])
-    # A subscription's queue has no topic if its service is not registered.
-    service = parse_topic(topic_name)[0] if subscription is None else subscription[0]
-    record = overview["services"].get(service)
-    versions = [] if record is None else [version for version in record["versions"] if version["topic"] == topic_name]
-    oldest_age_text = "" if None in ages else f"The oldest has been waiting for about {_format_duration(max(ages))}."
-    detail = f"{oldest_age_text} {_describe_not_ready(versions)}".strip()
-    if subscription is not None:
-        default_remedy = (
-            "Start an instance with this subscription, or remove it: "
-            f"`meshq subscriptions remove {service} {subscription[1]}`."
-        )
-        if record is not None and any(item["topic"] != topic_name and item["states"] for item in record["versions"]):
-            default_remedy = (
-                f"If another version subscribes, route the events to it with `meshq route set {service}`. "
-                f"{default_remedy}"
-            )
-        remedy = _choose_remedy(versions, default_remedy)
-        return MeshProblem(
-            problem_name,
-            WARNING if remedy is default_remedy else CRITICAL,
-            f"{_format_waiting(message_count, 'event')} for the subscription {subscription[1]} of "
-            f"{_format_topic(topic_name) if versions else service}, which no instance "
-            f"{'uses' if remedy is default_remedy else 'can consume now'}.",
-            detail,
-            remedy,
-            topic=topic_name,
-        )
-    return MeshProblem(
-        problem_name,
-        CRITICAL,
-        f"{_format_waiting(message_count, 'message')} for {_format_topic(topic_name)}, which has no consumer.",
-        detail,
-        _choose_remedy(versions, f"Start an instance of {service} {parse_topic(topic_name)[1]}.x."),
-        topic=topic_name,
-    )
-
-
-def _describe_not_ready(versions: Iterable[Mapping[str, Any]]) -> str:
+def _describe_not_ready(versions: Sequence[Record]) -> str:
     """Return the reasons that the sidecars of these versions report for not being ready, as a sentence."""
     reasons = dict.fromkeys(reason for version in versions for reason in version.get("notReadyReasons", ()))
     return _as_sentence(f"Not ready: {'; '.join(reasons)}") if reasons else ""
 
 
-def _choose_remedy(versions: Iterable[Mapping[str, Any]], default_remedy: str) -> str:
-    states = {state for version in versions for state in version["states"]}
-    return next((remedy for state, remedy in _REMEDIES.items() if state in states), default_remedy)
-
-
-_REMEDIES = {
-    "unhealthy": "The app is failing its health check: see the app's log.",
-    "paused": "The instances are paused: resume an operator's pause on the service's page or with `meshq resume ID`.",
-    "starting": "The app has not passed a health check yet, or is waiting for another service: see the app's log.",
-    "draining": "The instances are draining: start a new one.",
-}
-"""The suggested action for each state of a not-ready instance. If several states apply, the first is used."""
-
-
-def _dead_letter_problem(topic_name: str, count: int) -> MeshProblem:
-    if topic_name == LOST_QUEUE:
-        return MeshProblem(
-            f"dead:{topic_name}",
-            WARNING,
-            f"{pluralize(count, 'message')} could not be routed.",
-            "No queue existed for their destination, for example because it was deleted while they were in transit.",
-            "Inspect their intended destination, then replay them to another address, or drop them.",
-            topic=topic_name,
-        )
-    return MeshProblem(
-        f"dead:{topic_name}",
-        WARNING,
-        f"{_format_topic(topic_name)} has {pluralize(count, 'dead letter')}.",
-        "Typical causes are a rejection by the app and too many failed attempts.",
-        f"Inspect the app's responses (`meshq dead show {topic_name}`), fix the cause, and replay them.",
-        topic=topic_name,
-    )
+def _dead_letter_problem(topic: str, count: int, versions: Sequence[Record]) -> MeshProblem:
+    if topic == LOST_QUEUE:
+        summary = f"{pluralize(count, 'message')} could not be routed."
+        detail, remedy = "The destination had no queue.", "`meshq dead show lost` shows each destination."
+    else:
+        summary = f"{_format_topic(topic)} has {pluralize(count, 'dead letter')}."
+        detail = _describe_failures(sorted({text for version in versions for text in version.get("failures", ())}))
+        remedy = f"`meshq dead show {_format_topic(topic)}` shows why each one failed."
+    return MeshProblem(f"dead:{topic}", WARNING, summary, detail, remedy, topic=topic)
 
 
 def _find_service_problems(overview: Overview) -> Iterator[MeshProblem]:
     for name, service in overview["services"].items():
         for version in service["versions"]:
-            yield from _find_version_problems(name, version)
-            yield from _find_slow_failures(name, version, overview["topics"].get(version["topic"], {}))
+            yield from _find_instance_problems(service, version)
+            yield from _find_failures(service, version, overview["topics"].get(version["topic"], {}))
         yield from (_pause_problem(name, pause, overview) for pause in service.get("pauses", ()))
-        yield from _find_reported_errors(name, service)
-        yield from _find_missed_heartbeats(name, service)
-        yield from _find_slow_version(name, service)
+        yield from _find_slow_version(service)
+        # A gateway reports errors in its configuration and its ports. An app can report its own with `PATCH /v1/self`.
+        if errors := service.get("errors"):
+            summary = f"{name} reports an error."
+            yield MeshProblem(f"error:{name}", WARNING, summary, _join_sentences(*errors), service=name, after=10.0)
 
 
-def _get_paused_topics(service: str, pause: Mapping[str, Any], overview: Overview) -> list[str]:
-    return [
-        name
-        for name, topic in overview["topics"].items()
-        if topic["service"] == service and pause["address"] in (service, name.replace(".v", "@"))
-    ]
+def _is_paused(topic: str, pause_address: str) -> bool:
+    return pause_address in (topic.rpartition(".v")[0], _format_topic(topic))
 
 
-def _pause_problem(service: str, pause: Mapping[str, Any], overview: Overview) -> MeshProblem:
+def _pause_problem(service: str, pause: Record, overview: Overview) -> MeshProblem:
     address = pause["address"]
-    counts = [overview["topics"][topic]["waiting"] for topic in _get_paused_topics(service, pause, overview)]
+    counts = [topic["waiting"] for name, topic in overview["topics"].items() if _is_paused(name, address)]
     sentences = (
         pause["reason"] and f"Reason: {pause['reason']}",
         f"The pause ends at {pause['until']}" if pause["until"] else "The pause has no time limit",
@@ -289,121 +319,71 @@ def _pause_problem(service: str, pause: Mapping[str, Any], overview: Overview) -
         f"paused:{address}",
         WARNING,
         f"{address} is paused by an operator.",
-        " ".join(map(_as_sentence, filter(None, sentences))),
-        f"Resume it on the service's page or with `meshq resume {address}`.",
+        _join_sentences(*sentences),
+        f"`meshq resume {address}` ends the pause.",
         service,
     )
 
 
-def _find_version_problems(service_name: str, version: Mapping[str, Any]) -> Iterator[MeshProblem]:
-    label = f"{service_name} {version['version']}"
-    states = {state: count for state, count in version["states"].items() if state not in ("suspect", "down")}
-    blocking_state = next((state for state in _REMEDIES if state in states), "")
-    if version["topic"] and blocking_state not in ("", "draining") and "ready" not in states:
-        state_counts = f"{', '.join(f'{count} {state}' for state, count in states.items())}."
-        detail = f"{state_counts} {_describe_not_ready([version])}".rstrip()
-        grace_seconds = 30.0 if blocking_state == "starting" else 5.0
-        summary = f"No instance of {label} is ready."
+def _find_instance_problems(service: Record, version: Record) -> Iterator[MeshProblem]:
+    name, topic, states = service["name"], version["topic"], Counter[str](version["states"])
+    subject, label = f"{name}@{version['version']}", _format_version(service, version)
+    if count := states["suspect"] + states["down"]:
+        summary = f"{pluralize(count, 'instance')} of {label} stopped sending heartbeats."
+        detail = "The registry removes an instance after 10 min without a heartbeat."
+        yield MeshProblem(f"heartbeats:{subject}", WARNING, summary, detail, service=name, topic=topic)
+    if topic and not any(other["topic"] == topic and "ready" in other["states"] for other in service["versions"]):
+        return  # `_find_unavailable` reports it
+    is_stuck = topic and version.get("notReadySeconds", 0) >= STARTUP_GRACE_SECONDS
+    state = "starting" if is_stuck and not states["unhealthy"] else "unhealthy"
+    if count := states[state]:
         yield MeshProblem(
-            f"not-ready:{label}",
-            CRITICAL,
-            summary,
-            detail,
-            _REMEDIES[blocking_state],
-            service_name,
-            version["topic"],
-            grace_seconds,
-        )
-    elif unhealthy_count := states.get("unhealthy"):
-        summary = (
-            f"{pluralize(unhealthy_count, 'instance')} of {label} {'is' if unhealthy_count == 1 else 'are'} unhealthy."
-        )
-        remedy = _REMEDIES["unhealthy"]
-        yield MeshProblem(
-            f"unhealthy:{label}",
-            WARNING,
-            summary,
+            f"not-ready:{subject}",
+            CRITICAL if topic and not states["ready"] else WARNING,
+            f"{pluralize(count, 'instance')} of {label} {'is' if count == 1 else 'are'} {state}.",
             _describe_not_ready([version]),
-            remedy,
-            service_name,
-            version["topic"],
-            5.0,
-        )
-    failure_ratio = _ratio(version["failedRate"], version["rate"])
-    if failure_ratio >= WARNING_FAILURE_RATIO:
-        yield MeshProblem(
-            f"failures:{label}",
-            CRITICAL if failure_ratio >= CRITICAL_FAILURE_RATIO else WARNING,
-            f"{label} is failing {_format_percent(failure_ratio)} of its messages.",
-            _describe_failures(version.get("failures", ())),
-            _failure_remedy(service_name),
-            topic=version["topic"],
-        )
-
-
-def _find_slow_failures(
-    service_name: str, version: Mapping[str, Any], topic: Mapping[str, Any]
-) -> Iterator[MeshProblem]:
-    """Yield a problem for a busy version whose jobs are too slow to have a failure rate, if its last one failed."""
-    if version.get("lastAttemptFailures") and not version["rate"] and (topic.get("inFlight") or topic.get("waiting")):
-        label = f"{service_name} {version['version']}"
-        yield MeshProblem(
-            f"failures:{label}",
-            WARNING,
-            f"The last attempt on an instance of {label} failed, and none has finished in the past minute.",
-            _describe_failures(version["lastAttemptFailures"]),
-            _failure_remedy(service_name),
-            topic=version["topic"],
-        )
-
-
-def _find_reported_errors(name: str, service: Mapping[str, Any]) -> Iterator[MeshProblem]:
-    """Yield a problem for the errors that the service's instances report in their metadata.
-
-    A gateway reports errors in its configuration file and its ports. An app can report its own with `PATCH /v1/self`.
-    """
-    if errors := service.get("errors"):
-        summary, detail = f"{name} reports an error.", " ".join(map(_as_sentence, errors))
-        yield MeshProblem(f"error:{name}", WARNING, summary, detail, "See its log.", service=name, after=10.0)
-
-
-def _find_missed_heartbeats(name: str, service: Mapping[str, Any]) -> Iterator[MeshProblem]:
-    unresponsive_count = sum(
-        version["states"].get(state, 0) for version in service["versions"] for state in ("suspect", "down")
-    )
-    if unresponsive_count:
-        yield MeshProblem(
-            f"heartbeats:{name}",
-            WARNING,
-            f"{pluralize(unresponsive_count, 'instance')} of {name} stopped sending heartbeats.",
-            "The registry has received no heartbeat for more than 15 s.",
-            "If you stopped the instance, its entry expires after 10 min. Otherwise check its log and its node.",
             service=name,
+            topic=topic,
         )
 
 
-def _find_slow_version(name: str, service: Mapping[str, Any]) -> Iterator[MeshProblem]:
-    """Yield a problem if the service's slowest version is much slower than its fastest."""
-    measured_versions = [version for version in service["versions"] if version["seconds"] and version["rate"]]
-    if len(measured_versions) < 2:
+def _find_failures(service: Record, version: Record, topic: Record) -> Iterator[MeshProblem]:
+    label, ratio = _format_version(service, version), _ratio(version["failedRate"], version["rate"])
+    if ratio >= WARNING_FAILURE_RATIO:
+        summary = f"{label} failed {_format_percent(ratio)} of its attempts in the last minute."
+    elif version.get("lastAttemptFailed") and not version["rate"] and (topic.get("inFlight") or topic.get("waiting")):
+        summary = f"The last attempt on an instance of {label} failed, and none has finished in the past minute."
+    else:
         return
-    slowest_version, fastest_version = (
-        max(measured_versions, key=lambda v: v["seconds"]),
-        min(measured_versions, key=lambda v: v["seconds"]),
+    yield MeshProblem(
+        f"failures:{service['name']}@{version['version']}",
+        CRITICAL if ratio >= CRITICAL_FAILURE_RATIO else WARNING,
+        summary,
+        _describe_failures(version.get("failures", ())),
+        f"`meshq tap {_format_topic(version['topic'])} --failed --payload` shows new failures.",
+        topic=version["topic"],
     )
-    if (
-        slowest_version["seconds"] >= SLOW_VERSION_MIN_SECONDS
-        and slowest_version["seconds"] >= SLOW_VERSION_FACTOR * fastest_version["seconds"]
-    ):
+
+
+def _find_slow_version(service: Record) -> Iterator[MeshProblem]:
+    """Compare the slowest version with the fastest. Failing versions are left out, because an error is often quick."""
+    versions = [
+        version
+        for version in service["versions"]
+        if version["seconds"] and version["rate"] and version["failedRate"] < WARNING_FAILURE_RATIO * version["rate"]
+    ]
+    if len(versions) < 2:
+        return
+    fastest, *_, slowest = sorted(versions, key=lambda version: version["seconds"])
+    if slowest["seconds"] >= max(SLOW_VERSION_MIN_SECONDS, SLOW_VERSION_FACTOR * fastest["seconds"]):
         yield MeshProblem(
-            f"slow:{name}",
+            f"slow:{service['name']}",
             WARNING,
-            f"{name} {slowest_version['version']} is much slower than {fastest_version['version']}.",
-            f"A message takes about {_format_duration(slowest_version['seconds'])}, "
-            f"compared with {_format_duration(fastest_version['seconds'])} on {fastest_version['version']}.",
-            f"Investigate the app, or send fewer calls to it: `meshq route set {name} --weight …`.",
-            service=name,
-            topic=slowest_version["topic"],
+            f"{_format_version(service, slowest)} is much slower than {_format_version(service, fastest)}.",
+            f"Its median processing time is {_format_duration(slowest['seconds'])}, "
+            f"compared with {_format_duration(fastest['seconds'])}.",
+            service=service["name"],
+            topic=slowest["topic"],
         )
 
 
@@ -415,9 +395,8 @@ def _find_call_problems(overview: Overview) -> Iterator[MeshProblem]:
                 f"timeouts:{name}",
                 CRITICAL if timeout_ratio >= CRITICAL_FAILURE_RATIO else WARNING,
                 f"{_format_percent(timeout_ratio)} of the calls from {call['from']} to "
-                f"{_format_topic(call['to'])} time out.",
-                f"There are {_format_rate(call['rate'])} calls per second.",
-                f"Check the backlog of {_format_topic(call['to'])} and its app's response time.",
+                f"{_format_topic(call['to'])} timed out in the last minute.",
+                remedy=f"`meshq stat {_format_topic(call['to'])}` shows the queue wait and the processing time.",
                 topic=call["to"],
             )
 
@@ -428,12 +407,23 @@ def _ratio(part: float | None, total: float | None) -> float:
 
 
 def _format_topic(topic: str) -> str:
-    """Format a topic for display: `orders.v2` becomes `orders v2`."""
+    """Format a topic for display: `orders.v2` becomes `orders@2`."""
     try:
         name, major = parse_topic(topic)
     except InvalidNameError:
         return topic
-    return f"{name} v{major}"
+    return f"{name}@{major}"
+
+
+def _format_version(service: Record, version: Record) -> str:
+    """Return `ocr@1`, or `ocr@1.4.3` if the service has several versions with that major version."""
+    major = version["version"].partition(".")[0]
+    is_ambiguous = sum(other["version"].startswith(f"{major}.") for other in service["versions"]) > 1
+    return f"{service['name']}@{version['version'] if is_ambiguous else major}"
+
+
+def _join_sentences(*texts: str) -> str:
+    return " ".join(map(_as_sentence, filter(None, texts)))
 
 
 def _as_sentence(text: str) -> str:

@@ -5,7 +5,7 @@ It consists of named records, so that a client can be sent only the records that
 """
 
 from collections import defaultdict
-from collections.abc import Iterable, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 from typing import Any
 
 from meshq.control.overview.stats import GoldenMetrics, Traffic, VersionKey
@@ -68,16 +68,18 @@ def diff_overviews(old_overview: Overview, new_overview: Overview) -> dict[str, 
 def _service_record(service: ServiceRecord, snapshot: Snapshot, stats: GoldenMetrics) -> dict[str, Any]:
     service_json = views.service_as_json(service, snapshot)
     for version in service_json["versions"]:
-        attempts = stats.attempts_by_version.get(VersionKey(version["topic"] or "", version["version"]), Traffic())
-        version["rate"] = round_finite(attempts.rate, 2)
-        version["failedRate"] = None if attempts.rate is None else round_finite(attempts.failed_rate, 2)
+        key = VersionKey(version["topic"] or "", version["version"])
+        attempts = stats.attempts_by_version.get(key, Traffic())
+        version["rate"] = round_finite(attempts.rate, 5)
+        version["failedRate"] = None if attempts.rate is None else round_finite(attempts.failed_rate, 5)
         version["seconds"] = round_finite(estimate_percentile(attempts.stats.processing, 50), 4)
-        if attempts.last_failures:
-            version["failures"] = sorted(attempts.last_failures)[:MAX_ERRORS_PER_VERSION]
-        if failures := stats.last_attempt_failures.get(VersionKey(version["topic"] or "", version["version"])):
-            version["lastAttemptFailures"] = sorted(failures)[:MAX_ERRORS_PER_VERSION]
-        if reasons := stats.not_ready_reasons.get((service.name, version["version"])):
-            version["notReadyReasons"] = sorted(reasons)[:MAX_ERRORS_PER_VERSION]
+        if failures := attempts.last_failures or stats.last_failures.get(key):
+            version["failures"] = sorted(failures)[:MAX_ERRORS_PER_VERSION]
+        if key in stats.last_attempt_failed:
+            version["lastAttemptFailed"] = True
+        if statuses := stats.not_ready.get((service.name, version["version"])):
+            version["notReadyReasons"] = sorted({status.reason_line for status in statuses})[:MAX_ERRORS_PER_VERSION]
+            version["notReadySeconds"] = round(max(status.seconds for status in statuses), 0)
     if reported_errors := sorted(
         {instance.metadata["error"] for instance in service.instances if instance.metadata.get("error")}
     ):
@@ -96,18 +98,24 @@ def build_topic_records(snapshot: Snapshot, rows: Iterable[dict[str, Any]]) -> R
     return {name: _topic_record(name, queues, snapshot) for name, queues in sorted(queues_by_topic.items())}
 
 
-def _topic_record(name: str, queues: Sequence[dict[str, Any]], snapshot: Snapshot) -> dict[str, Any]:
+def summarize_backlog(queues: Sequence[Mapping[str, Any]]) -> dict[str, Any]:
     backlog_queues = [row for row in queues if row["kind"] in _BACKLOG_QUEUE_KINDS]
     ages = [row["oldestAgeSeconds"] for row in backlog_queues if row["ready"] != 0]
-    service = name.rpartition(".v")[0]
     return {
-        "service": service if service in snapshot.services else None,
         "waiting": sum_if_all_known(backlog_queues, "ready") if backlog_queues or not queues else 0,
         "inFlight": sum_if_all_known(backlog_queues, "inFlight"),
         "consumers": max((row["consumers"] for row in backlog_queues if row["consumers"] is not None), default=None),
         "oldestAgeSeconds": None if None in ages else max(ages, default=None),
         "inRate": sum_known(backlog_queues, "inRate"),
         "outRate": sum_known(backlog_queues, "outRate"),
+    }
+
+
+def _topic_record(name: str, queues: Sequence[Mapping[str, Any]], snapshot: Snapshot) -> dict[str, Any]:
+    service = name.rpartition(".v")[0]
+    return {
+        "service": service if service in snapshot.services else None,
+        **summarize_backlog(queues),
         "retrying": sum(row["ready"] or 0 for row in queues if row["kind"] == "delay"),
         "failures": [failure for row in queues for failure in row.get("failures", ())],
         "dead": _count_dead_letters(queues),
@@ -118,20 +126,20 @@ def _topic_record(name: str, queues: Sequence[dict[str, Any]], snapshot: Snapsho
 _QUEUE_FIELDS = ("queue", "kind", "ready", "inFlight", "consumers", "oldestAgeSeconds", "inRate", "outRate")
 
 
-def sum_if_all_known(rows: Sequence[dict[str, Any]], field: str) -> int | None:
+def sum_if_all_known(rows: Sequence[Mapping[str, Any]], field: str) -> int | None:
     """Return the sum of `field`, or None if there are no rows or any value is unknown."""
     values = [row[field] for row in rows]
     return None if not values or None in values else sum(values)
 
 
-def _count_dead_letters(rows: Sequence[dict[str, Any]]) -> int | None:
+def _count_dead_letters(rows: Sequence[Mapping[str, Any]]) -> int | None:
     """Count the dead letters, including those in flight because an operator is reading them."""
     dead_letter_queues = [row for row in rows if row["kind"] in ("dead", "lost")]
     ready_count = sum_if_all_known(dead_letter_queues, "ready")
     return None if ready_count is None else ready_count + sum(row["inFlight"] or 0 for row in dead_letter_queues)
 
 
-def sum_known(rows: Sequence[dict[str, Any]], field: str) -> float | None:
+def sum_known(rows: Sequence[Mapping[str, Any]], field: str) -> float | None:
     """Return the sum of the known values. The broker has no rate for a queue that has never been used."""
     values = [row[field] for row in rows if row[field] is not None]
     return round(sum(values), 3) if values else None
@@ -152,7 +160,7 @@ def _call_record(name: str, stats: GoldenMetrics) -> dict[str, Any]:
     return {
         "from": caller,
         "to": topic,
-        "rate": round_finite(traffic.rate, 2),
-        "timeoutRate": None if traffic.rate is None else round_finite(traffic.timeout_rate, 2),
+        "rate": round_finite(traffic.rate, 5),
+        "timeoutRate": None if traffic.rate is None else round_finite(traffic.timeout_rate, 5),
         "inFlight": stats.pending_calls.get((caller, topic), 0),
     }

@@ -11,7 +11,7 @@ from typing import Any, NamedTuple
 from meshq.control import SERVICE
 from meshq.core import names
 from meshq.core.registry.instances import Instance, Snapshot
-from meshq.core.registry.load_reports import InstanceReport
+from meshq.core.registry.load_reports import InstanceReport, NotReadyStatus
 from meshq.core.registry.request_stats import Histogram, RequestStats, StatsWindow, decode_window, estimate_percentile
 from meshq.core.registry.views import NOT_READY_STATES
 from meshq.core.units import round_finite
@@ -85,8 +85,9 @@ class GoldenMetrics:
         attempts_by_version: The requests that reached an instance of each version.
         calls: The calls from each service to each topic, keyed by (caller, topic). Events are not included.
         pending_calls: The number of request-reply calls that are waiting for a reply, keyed like `calls`.
-        not_ready_reasons: Why instances are not ready, keyed by (service, version).
-        last_attempt_failures: The failure of each instance whose most recent attempt failed, however long ago.
+        not_ready: Why instances are not ready, keyed by (service, version).
+        last_failures: The latest failure of each instance, however long ago.
+        last_attempt_failed: The versions with an instance whose most recent attempt failed.
     """
 
     def __init__(
@@ -96,8 +97,9 @@ class GoldenMetrics:
         self.attempts_by_version: defaultdict[VersionKey, Traffic] = defaultdict(Traffic)
         self.calls: defaultdict[tuple[str, str], Traffic] = defaultdict(Traffic)
         self.pending_calls: defaultdict[tuple[str, str], int] = defaultdict(int)
-        self.not_ready_reasons: defaultdict[tuple[str, str], set[str]] = defaultdict(set)
-        self.last_attempt_failures: defaultdict[VersionKey, set[str]] = defaultdict(set)
+        self.not_ready: defaultdict[tuple[str, str], set[NotReadyStatus]] = defaultdict(set)
+        self.last_attempt_failed: set[VersionKey] = set()
+        self.last_failures: defaultdict[VersionKey, set[str]] = defaultdict(set)
         self._by_caller: defaultdict[VersionKey, defaultdict[tuple[str, str], Traffic]] = defaultdict(
             lambda: defaultdict(Traffic)
         )
@@ -124,12 +126,15 @@ class GoldenMetrics:
     def _add_report(self, instance: Instance, instance_report: InstanceReport) -> None:
         report = instance_report.report
         if report.not_ready_status is not None and instance.state in NOT_READY_STATES:
-            self.not_ready_reasons[instance.service, str(instance.version)].add(report.not_ready_status.reason_line)
+            self.not_ready[instance.service, str(instance.version)].add(report.not_ready_status)
         for topic, outbound_stats in report.outbound_stats.items():
             self.pending_calls[instance.service, topic] += outbound_stats.pending_calls
         for topic, inbound_stats in report.inbound_stats.items():
-            if inbound_stats.last_failure and inbound_stats.handled_at_last_failure == inbound_stats.handled:
-                self.last_attempt_failures[VersionKey(topic, str(instance.version))].add(inbound_stats.last_failure)
+            if inbound_stats.last_failure:
+                key = VersionKey(topic, str(instance.version))
+                self.last_failures[key].add(inbound_stats.last_failure)
+                if inbound_stats.handled_at_last_failure == inbound_stats.handled:
+                    self.last_attempt_failed.add(key)
         try:
             window = decode_window(report.request_stats)
         except ValueError:  # also for an instance that reports no statistics; its rates remain unknown

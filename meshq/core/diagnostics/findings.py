@@ -36,7 +36,7 @@ class Finding(NamedTuple):
     status: CheckStatus
     message: str
     hint: str = ""
-    """How to fix the problem."""
+    """The details of the problem, and its fix if one is known."""
 
 
 def ok_finding(message: str) -> Finding:
@@ -60,7 +60,7 @@ def check_expiry(message_prefix: str, certificate_name: str, not_after: datetime
     """
     expiry_finding = Finding(
         CheckStatus.FAILED if not_after < now else CheckStatus.WARNING,
-        f"{certificate_name} expires on {not_after:%Y-%m-%d}",
+        f"{certificate_name} {'expired' if not_after < now else 'expires'} on {not_after:%Y-%m-%d}",
         hint,
     )
     return finding_for_problem(

@@ -102,11 +102,12 @@ def versions_as_json(service: ServiceRecord) -> list[dict[str, Any]]:
         for version, instances in instances_by_version.items()
     ]
     served_majors = {major for instance in service.instances for major in instance.majors}
-    rows += [
-        (last_known_version.sort_key(), _make_row(service.name, str(last_known_version), major, []))
-        for major, last_known_version in service.majors.items()
-        if major not in served_majors
-    ]
+    for major, last_known_version in service.majors.items():
+        if major not in served_majors:
+            row = _make_row(service.name, str(last_known_version), major, [])
+            if service.current is not None and service.current.major == major and service.current.scaled_to_zero:
+                row["scaledToZero"] = True
+            rows.append((last_known_version.sort_key(), row))
     return [row for _, row in sorted(rows, key=lambda pair: pair[0])]
 
 

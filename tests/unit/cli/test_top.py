@@ -140,7 +140,7 @@ def test_errors_and_warnings_are_distinguishable_without_colour(monkeypatch: pyt
         await servers.client.declare(service_topology("mailer.v1"))
         servers.publish("mailer.v1.work")
         await pilot.press("4")
-        await until(pilot, lambda: "× 1 message is waiting for mailer v1, which has no consumer." in screen_text(pilot))
+        await until(pilot, lambda: "× mailer@1 has no instances." in screen_text(pilot))
         rows = pilot.app.query_one(RowsWidget)
         styles = [part.style for line in rows.render_lines(rows.size.region) for part in line if part.style]
         assert any(style.reverse for style in styles)

@@ -17,8 +17,9 @@ from meshq.control.checks import (
     get_mesh_size,
 )
 from meshq.core.diagnostics.findings import CheckStatus, Finding, is_renewal_overdue
+from meshq.core.protocol.cause import Cause
 from meshq.core.protocol.declarations import service_topology, shared_topology
-from meshq.core.registry.instances import InstanceLoad, InstanceState
+from meshq.core.registry.instances import CurrentVersionRecord, InstanceLoad, InstanceState
 from meshq.core.registry.load_reports import LoadReport
 from meshq.core.registry.request_stats import StatsWindow, encode_window
 from tests.support.control import (
@@ -99,7 +100,10 @@ def policy(definition: dict[str, Any], **overrides: Any) -> dict[str, Any]:
         ({"nodes": [{**NODE, "name": "a", "net_ticktime": 60}] * 3}, CheckStatus.WARNING, "net_ticktime is 60 s"),
         ({"nodes": HEALTHY_BROKER.nodes[:1]}, CheckStatus.WARNING, "there are fewer than three nodes"),
         (
-            {"nodes": [*HEALTHY_BROKER.nodes[:2], {**NODE, "name": "c", "running": False}]},
+            {
+                "nodes": [*HEALTHY_BROKER.nodes[:2], {**NODE, "name": "c", "running": False}],
+                "queues": [{"name": "q", "members": ["a", "c"], "online": ["a"]}],
+            },
             CheckStatus.FAILED,
             "2 of 3 nodes are running",
         ),
@@ -212,10 +216,10 @@ async def test_mesh_check_warns_until_the_failure_rate_of_a_service_is_known(har
         return list(check_mesh((await harness.control("GET /v1/overview")).json()["overview"]))
 
     (warning,) = await get_findings()
-    message = "cannot check the failure rate of billing 1.0.0"
+    message = "cannot check the failure rate of billing@1"
     assert (warning.status, warning.message) == (CheckStatus.WARNING, message)
     mesh_record = (await harness.control("GET /v1/overview")).json()["overview"]["mesh"]["mesh"]
-    assert mesh_record["missingData"] == ["the failure rate of billing 1.0.0"], "for `meshq top` and the dashboard"
+    assert mesh_record["missingData"] == ["the failure rate of billing@1"], "for `meshq top` and the dashboard"
     report = LoadReport(request_stats=encode_window(StatsWindow(5.0, {})))
     while await get_findings() == [warning]:
         await harness.registry.heartbeat("billing", "host-a", generation, InstanceLoad(), report)
@@ -231,13 +235,13 @@ async def test_mesh_check_reports_queued_messages_that_have_no_consumer(harness:
     (finding,) = check_mesh(overview)
     assert (finding.status, finding.message) == (
         CheckStatus.FAILED,
-        "1 message is waiting for orders v1, which has no consumer",
+        "orders@1 has no ready instance",
     )
-    assert "`meshq resume ID`" in finding.hint
+    assert "1 paused. 1 message is waiting." in finding.hint
     assert get_mesh_size(overview) == MeshSize(1, 1)
     result = await harness.cli("check")
     assert (result.code, result.err) == (1, "")
-    assert "× 1 message is waiting for orders v1, which has no consumer" in result.out.splitlines()
+    assert "× orders@1 has no ready instance" in result.out.splitlines()
 
 
 async def test_mesh_check_reports_failures_that_are_too_rare_for_a_rate_until_an_attempt_succeeds(
@@ -254,7 +258,35 @@ async def test_mesh_check_reports_failures_that_are_too_rare_for_a_rate_until_an
     (await ocr.app.next_request()).respond(500)
     retry = await ocr.app.next_request()
     assert await get_messages_after_two_minutes() == [
-        "The last attempt on an instance of ocr 1.0.0 failed, and none has finished in the past minute"
+        "The last attempt on an instance of ocr@1 failed, and none has finished in the past minute"
     ]
     retry.respond(200)
     assert await get_messages_after_two_minutes() == []
+
+
+async def test_mesh_check_names_the_exception_but_not_its_message(harness: Harness) -> None:
+    ocr = await harness.start("ocr", MESHQ_RETRY="1")
+    await (await harness.start_client("shop")).send("ocr", "POST /scan")
+    name, value = Cause("KeyError", "secret", "/app/ocr.py:6 in read", "secret").as_header()
+    (await ocr.app.next_request()).respond(500, headers={name.decode(): value.decode()})
+
+    for seconds in (10, 120):  # with a failure rate, and with only the dead letter
+        await asyncio.sleep(seconds)
+        overview = (await harness.control("GET /v1/overview")).json()["overview"]
+        (finding,) = check_mesh(overview)
+        assert "500 (KeyError at ocr.py:6)" in finding.hint
+        assert "secret" not in str(overview)
+
+
+async def test_mesh_check_fails_for_a_service_at_zero_only_if_it_does_not_scale_up(harness: Harness) -> None:
+    generation = await register(harness, "orders", "host-a")
+    await harness.registry.deregister("orders", "host-a", generation)
+    await harness.registry.put_current_version("orders", CurrentVersionRecord(1, 1, scaled_to_zero=True))
+    await declare(harness, shared_topology() + service_topology("orders.v1"))
+    await publish(harness, "orders.v1.work")
+
+    assert "scaled to zero" in (await harness.cli("services")).out
+    assert "orders is scaled to zero" in (await harness.cli("instances", "orders")).err
+    assert (await harness.cli("check")).code == 0
+    await asyncio.sleep(40)
+    assert "× orders@1 has not scaled up from zero" in (await harness.cli("check")).out

@@ -72,75 +72,59 @@ def _overview(rows: list[dict[str, Any]], **version: Any) -> Any:
         "services": {"shop": {"name": "shop", "versions": [{**usual, "seconds": 0.01, **version}]}},
         "topics": build_topic_records(_shop_snapshot(), rows),
         "calls": {},
+        "stats": {},
     }
 
 
+UNCONSUMED = _queue("meshq.shop.v1.work", "work", 2, consumers=0)
+EVENTS = _queue(topology.subscription_queue("shop", "placed", "placed.v1"), "event", 1, consumers=0)
+RETRYING, DEAD = _queue("meshq.delay", "delay", 2), _queue("meshq.shop.v1.dead", "dead", 3)
+
+
 @pytest.mark.parametrize(
-    ("rows", "version", "summary", "remedy"),
+    ("rows", "version", "text"),
     [
-        ([], {}, None, ""),
+        ([], {}, None),
+        ([], {"states": {}, "scaledToZero": True}, None),
+        ([UNCONSUMED | {"inFlight": 1}, EVENTS], {}, None),
+        ([UNCONSUMED, EVENTS], {}, "shop@1 is ready, but is not consuming 3 queued messages."),
+        ([UNCONSUMED, EVENTS], {"states": {}}, "shop@1 has no instances. 3 messages are waiting."),
+        ([UNCONSUMED], {"states": {}, "scaledToZero": True}, "shop@1 has not scaled up from zero."),
+        ([UNCONSUMED], {"states": {"down": 1}}, "shop@1 has no ready instance. 1 down."),
         (
-            [_queue("meshq.shop.v1.work", "work", 1204, consumers=0)],
-            {"states": {"unhealthy": 2}},
-            "1,204 messages are waiting for shop v1, which has no consumer.",
-            "see the app's log",
+            [UNCONSUMED, EVENTS],
+            {"states": {"unhealthy": 2}, "notReadyReasons": ["status 503"]},
+            "shop@1 has no ready instance. 2 unhealthy. Not ready: status 503. 3 messages are waiting.",
         ),
         (
-            [_queue(topology.subscription_queue("shop", "placed", "placed.v1"), "event", 1, consumers=0)],
+            [EVENTS | {"queue": EVENTS["queue"] + key, "oldestAgeSeconds": 200.0} for key in (".k0", ".k1")],
             {},
-            "1 event is waiting for the subscription placed of shop v1, which no instance uses.",
-            "`meshq subscriptions remove shop placed`",
+            "2 events are waiting for the subscription placed of shop, which has no consumer.",
         ),
+        ([UNCONSUMED | {"inFlight": 1, "oldestAgeSeconds": 200.0}], {}, "shop@1 is falling behind."),
+        ([_queue("meshq.shop.v1.work", "work", 90, outRate=1.0)], {}, "shop@1 may be falling behind."),
+        ([DEAD], {"failures": ["404"]}, "shop@1 has 3 dead letters. Latest failure: 404."),
+        ([RETRYING, DEAD], {}, "2 messages are waiting for a retry at shop@1. shop@1 has 3 dead letters."),
         (
-            [
-                _queue(topology.subscription_queue("shop", "placed", "placed.v1") + partition, "event", 1, consumers=0)
-                for partition in (".k0", ".k1")
-            ],
-            {"states": {"unhealthy": 1}},
-            "2 events are waiting for the subscription placed of shop v1, which no instance can consume now.",
-            "see the app's log",
+            [UNCONSUMED, RETRYING, DEAD],
+            {"failedRate": 1.4, "failures": ["503", "timeout"]},
+            "shop@1 failed 14 % of its attempts in the last minute. Latest failure: 503, timeout.",
         ),
-        (
-            [_queue("meshq.shop.v1.call", "call", 9, oldestAgeSeconds=200.0)],
-            {},
-            "shop v1 is falling behind.",
-            "`meshq scale explain shop`",
-        ),
-        ([_queue("meshq.shop.v1.dead", "dead", 3)], {}, "shop v1 has 3 dead letters.", "replay them"),
-        ([], {"states": {"paused": 1}}, "No instance of shop 1.0.0 is ready.", "`meshq resume ID`"),
-        (
-            [],
-            {"states": {"ready": 2, "unhealthy": 1}},
-            "1 instance of shop 1.0.0 is unhealthy.",
-            "see the app's log",
-        ),
-        ([_queue("meshq.shop.v1.work", "work", 90, outRate=1.0)], {}, "shop v1 may be falling behind.", "explain"),
-        ([_queue("meshq.delay", "delay", 2)], {}, "2 messages are waiting for a retry at shop v1.", "--failed"),
-        (
-            [_queue("meshq.delay", "delay", 2)],
-            {"failedRate": 1.4},
-            "shop 1.0.0 is failing 14 % of its messages.",
-            "`meshq tap shop --failed --payload`",
-        ),
-        ([], {"states": {"ready": 1, "suspect": 2}}, "2 instances of shop stopped sending heartbeats.", "node"),
+        ([], {"states": {"ready": 1, "starting": 1}, "notReadySeconds": 40}, "1 instance of shop@1 is starting."),
+        ([], {"states": {"ready": 1, "suspect": 2}}, "2 instances of shop@1 stopped sending heartbeats."),
     ],
 )
-def test_each_problem_has_a_summary_and_a_remedy(
-    rows: list[dict[str, Any]], version: dict[str, Any], summary: str | None, remedy: str
-) -> None:
+def test_each_cause_is_one_problem(rows: list[dict[str, Any]], version: dict[str, Any], text: str | None) -> None:
     found = problems.find_problems(_overview(rows, **version))
-    assert [each.summary for each in found] == ([] if summary is None else [summary])
-    assert all(remedy in each.remedy for each in found)
+    assert [f"{each.summary} {each.detail}"[: len(text or "")] for each in found] == ([text] if text else [])
 
 
-def test_remedy_for_unconsumed_events_suggests_a_route_policy_if_another_version_runs() -> None:
-    mesh_overview = _overview(
-        [_queue(topology.subscription_queue("shop", "placed", "placed.v1"), "event", 1, consumers=0)]
-    )
-    versions = mesh_overview["services"]["shop"]["versions"]
-    versions.append({**versions[0], "version": "2.0.0", "topic": "shop.v2"})
-    (found,) = problems.find_problems(mesh_overview)
-    assert "`meshq route set shop`" in found.remedy
+def test_cause_takes_the_severity_of_its_worst_effect() -> None:
+    overview = _overview([_queue("meshq.shop.v1.call", "call", 9, oldestAgeSeconds=200.0)])
+    overview["calls"]["web>shop.v1"] = {"from": "web", "to": "shop.v1", "rate": 2.0, "timeoutRate": 1.0}
+    (found,) = problems.find_problems(overview)
+    assert (found.summary, found.severity) == ("shop@1 is falling behind.", problems.CRITICAL)
+    assert "50 % of the calls from web to shop@1 timed out" in found.detail
 
 
 def test_error_reported_by_a_gateway_is_listed_as_a_problem() -> None:
@@ -158,32 +142,15 @@ def test_error_reported_by_a_gateway_is_listed_as_a_problem() -> None:
     assert [(each.summary, each.detail) for each in found] == [("gateway reports an error.", "port 443 is taken.")]
 
 
-def test_problem_reported_for_a_slow_version_includes_its_topic() -> None:
-    mesh_overview = _overview([])
-    versions = mesh_overview["services"]["shop"]["versions"]
-    versions.append({**versions[0], "version": "2.0.0", "topic": "shop.v2", "seconds": 1.0})
-    (found,) = problems.find_problems(mesh_overview)
-    assert (found.summary, found.topic) == ("shop 2.0.0 is much slower than 1.0.0.", "shop.v2")
-
-
-def test_problem_reported_for_a_failing_version_lists_its_latest_failures() -> None:
-    (found,) = problems.find_problems(_overview([], failedRate=1.4, failures=["503", "timeout"]))
-    assert found.detail.startswith("The latest failure was 503, timeout. ")
-
-
-def test_problem_details_include_the_not_ready_reason() -> None:
-    waiting = [_queue("meshq.shop.v1.work", "work", 2, consumers=0, oldestAgeSeconds=12.0)]
-    for rows, states, detail in (
-        (
-            waiting,
-            {"unhealthy": 2},
-            "The oldest has been waiting for about 12 s. Not ready: GET /healthz answered 503.",
-        ),
-        ([], {"unhealthy": 2}, "2 unhealthy. Not ready: GET /healthz answered 503."),
-        ([], {"ready": 1, "unhealthy": 1}, "Not ready: GET /healthz answered 503."),
-    ):
-        (found,) = problems.find_problems(_overview(rows, states=states, notReadyReasons=["GET /healthz answered 503"]))
-        assert found.detail == detail
+@pytest.mark.parametrize(
+    ("failed_rate", "summary"), [(0.0, "shop@1.1.0 is much slower than shop@1.0.0."), (10.0, "shop@1.0.0 failed 100 %")]
+)
+def test_version_is_slow_only_compared_with_one_that_succeeds(failed_rate: float, summary: str) -> None:
+    overview = _overview([], failedRate=failed_rate)
+    versions = overview["services"]["shop"]["versions"]
+    versions.append({**versions[0], "version": "1.1.0", "seconds": 1.0, "failedRate": 0.0})
+    (found,) = problems.find_problems(overview)
+    assert found.summary.startswith(summary)
 
 
 async def test_api_and_cli_show_why_an_instance_is_not_ready(harness: Harness) -> None:
@@ -212,8 +179,8 @@ async def test_api_and_cli_show_why_an_instance_is_not_ready(harness: Harness) -
     shown = (await harness.cli("instances")).out.splitlines()
     assert [line.endswith(": GET /healthz answered 503") for line in shown] == [False, True, False, False]
     checked = (await harness.cli("check")).out.splitlines()
-    place = checked.index("‼ 1 instance of orders 1.0.0 is unhealthy")
-    assert checked[place + 1].startswith("    Not ready: GET /healthz answered 503. ")
+    place = checked.index("‼ 1 instance of orders@1 is unhealthy")
+    assert checked[place + 1].startswith("    Not ready: GET /healthz answered 503.")
 
 
 # --- the stream -----------------------------------------------------------------------------------------------------------

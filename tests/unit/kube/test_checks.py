@@ -74,7 +74,7 @@ def test_healthy_cluster_passes_every_check() -> None:
         (
             {"ca_expires_at": NOW - timedelta(days=1)},
             CheckStatus.FAILED,
-            " expires on 2026-05-31",
+            " expired on 2026-05-31",
             "kubectl -n mesh logs",
         ),
         (
