@@ -51,6 +51,14 @@ export const pluralize = (count, singular, plural = `${singular}s`) =>
 
 export const sumField = (rows, field) => rows.reduce((total, row) => total + row[field], 0);
 
+export const isScaledToZero = (versions) =>
+  versions.some(({ scaledToZero }) => scaledToZero) && sumField(versions, "instances") === 0;
+
+export const formatReady = (versions, suffix) =>
+  isScaledToZero(versions)
+    ? "scaled to zero"
+    : [`${sumField(versions, "ready")}/${sumField(versions, "instances")}`, suffix];
+
 // Returns a <time> element for an RFC 3339 timestamp. The date is omitted if it is today's.
 export function formatTimestamp(timestamp) {
   if (!timestamp) return unknownValue();

@@ -8,7 +8,7 @@ import { h } from "./dom.js";
 import { CARD_WIDTH, computeLayout } from "./layout.js";
 import { getRecords, live } from "./live.js";
 import { getHealth, healthIcon } from "./problems.js";
-import { formatCount, formatOrUnknown, formatRate, formatTopic, sumField } from "./format.js";
+import { formatCount, formatOrUnknown, formatRate, formatReady, formatTopic, isScaledToZero } from "./format.js";
 
 // In pixels.
 const HEADER_HEIGHT = 34;
@@ -163,12 +163,8 @@ const drawService = ({ name, service: { versions }, rows }, incomingEdges) => [
     { href: `#/service/${name}`, title: name },
     healthIcon(getHealth(name)),
     h("span.name", null, name),
-    h(
-      "span.muted",
-      null,
-      `${sumField(versions, "ready")}/${sumField(versions, "instances")}`,
-      h("span.visually-hidden", null, " instances ready"),
-    ),
+    !isScaledToZero(versions) &&
+      h("span.muted", null, formatReady(versions, h("span.visually-hidden", null, " instances ready"))),
   ),
   rows.map((row) =>
     h(
@@ -195,7 +191,9 @@ function drawRowLabel({ topic, subscription, waiting }, versions) {
     waiting === 0
       ? h("span.visually-hidden", null, "no messages queued")
       : [formatOrUnknown(waiting, formatCount), h("span.visually-hidden", null, " queued")];
-  const topicVersions = versions.filter((record) => record.topic === topic).map(({ version }) => version);
+  const topicVersions = versions
+    .filter((record) => record.topic === topic)
+    .map(({ version, scaledToZero }) => (scaledToZero ? "scaled to zero" : version));
   const label = subscription
     ? [h("span.muted", null, "on "), subscription]
     : [`v${topic.split(".v").at(-1)} `, h("span.muted", null, topicVersions.join(", "))];

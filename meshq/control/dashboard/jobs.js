@@ -3,13 +3,15 @@ import { getJson, request } from "./api.js";
 import { REASON_LABELS } from "./dead_letters.js";
 import { openDialog } from "./dialog.js";
 import { h } from "./dom.js";
-import { formatDuration, formatInlineCode, formatTimestamp, notApplicable } from "./format.js";
+import { formatCount, formatDuration, formatInlineCode, formatOrUnknown, formatTimestamp, notApplicable } from "./format.js";
 import { live } from "./live.js";
 import { healthIcon } from "./problems.js";
 import { createTable } from "./table.js";
 
 const PAGE_SIZE = 50;
 const MIN_POLL_INTERVAL_MS = 1000;
+const MAX_POLL_INTERVAL_MS = 20000;
+const POLL_PAUSE_FACTOR = 10; // a request may scan the whole history in Redis, so a slow one is repeated less often
 const FILTER_NAMES = ["service", "state", "since", "label"];
 const PENDING_STATES = ["scheduled", "queued", "running", "retrying"];
 const STATES = [...PENDING_STATES, "succeeded", "failed", "cancelled"];
@@ -28,6 +30,7 @@ function createPoller(render) {
 
   async function reload() {
     const number = ++latestRequest;
+    const startedAt = performance.now();
     nextPollAt = Infinity;
     const outcome = await getJson(path).then(
       (body) => ({ body }),
@@ -35,8 +38,9 @@ function createPoller(render) {
     );
     if (number !== latestRequest) return;
     result = outcome;
+    const pauseMs = Math.min(MAX_POLL_INTERVAL_MS, POLL_PAUSE_FACTOR * (performance.now() - startedAt));
     // After a 403, each poll would prompt for a token again.
-    nextPollAt = result.error?.status === 403 ? Infinity : performance.now() + MIN_POLL_INTERVAL_MS;
+    nextPollAt = result.error?.status === 403 ? Infinity : performance.now() + Math.max(MIN_POLL_INTERVAL_MS, pauseMs);
     render();
   }
 
@@ -54,9 +58,10 @@ export function jobsPage(render) {
   const query = new URLSearchParams(location.hash.split("?")[1]);
   const formId = `job-filters-${++listCount}`; // a new id replaces the form, which would keep the user's earlier input
   const poller = createPoller(render);
+  const countPoller = createPoller(render);
   const getFilters = () => [...query].filter(([name, value]) => FILTER_NAMES.includes(name) && value);
 
-  function setFilter({ target: { name, value } }) {
+  function setFilter({ name, value }) {
     query.delete("before");
     query.delete(name);
     if (value.trim()) query.set(name, value.trim());
@@ -82,9 +87,13 @@ export function jobsPage(render) {
   const drawFilters = () =>
     h(
       "form.filters",
-      { id: formId, "aria-label": "Filters", onchange: setFilter, onsubmit: (event) => event.preventDefault() },
+      {
+        id: formId,
+        "aria-label": "Filters",
+        onchange: ({ target }) => setFilter(target),
+        onsubmit: (event) => event.preventDefault(),
+      },
       drawSelect("service", "Service", "All services", asOptions(Object.keys(live.state.services).sort())),
-      drawSelect("state", "State", "All states", asOptions(STATES)),
       drawSelect("since", "Created", "At any time", Object.entries(PERIODS)),
       h(
         "p",
@@ -118,10 +127,32 @@ export function jobsPage(render) {
     { name: "Run time", numeric: true, wideOnly: true, cell: (job) => formatRunTime(job) ?? notApplicable() },
   ]);
 
-  function buildPath() {
-    const parameters = getFilters().flatMap(([name, value]) =>
+  const getParameters = () =>
+    getFilters().flatMap(([name, value]) =>
       (name === "label" ? value.split(",") : [value]).filter((item) => item.trim()).map((item) => [name, item.trim()]),
     );
+
+  // The counts are also the filter by state.
+  function drawCounts() {
+    const parameters = new URLSearchParams(getParameters().filter(([name]) => name !== "state"));
+    const { body, error } = countPoller.poll(`/v1/job-counts?${parameters}`);
+    const counts = body && !error ? { ...body, "": Object.values(body).reduce((sum, count) => sum + count) } : {};
+    const drawCount = (value) =>
+      h(
+        "button",
+        {
+          type: "button",
+          "aria-pressed": String(value === (query.get("state") ?? "")),
+          onclick: () => setFilter({ name: "state", value }),
+        },
+        h("b.job-state", { "data-state": counts[value] ? value : null }, formatOrUnknown(counts[value], formatCount)),
+        ` ${value || "total"}`,
+      );
+    return h("div.job-counts", { role: "group", "aria-label": "Jobs by state" }, ["", ...STATES].map(drawCount));
+  }
+
+  function buildPath() {
+    const parameters = getParameters();
     if (query.get("before")) parameters.push(["before", query.get("before")]);
     return `/v1/jobs?${new URLSearchParams([...parameters, ["limit", PAGE_SIZE]])}`;
   }
@@ -149,6 +180,7 @@ export function jobsPage(render) {
         h("h1", null, "Jobs"),
         h("p.subtitle", null, "Durable calls, newest first."),
         drawFilters(),
+        drawCounts(),
         drawNotices([
           error && ["bad", body ? "This list is out of date" : "Cannot list the jobs", error.message],
           body?.incomplete.length > 0 && ["warning", "This list is incomplete", ...body.incomplete],

@@ -54,7 +54,7 @@ function drawProblem([name, { severity, summary, detail, remedy, service, topic,
       "div",
       null,
       h("p.summary", null, href && location.hash !== href ? h("a", { href }, summary) : summary),
-      h("p", null, detail && [formatInlineCode(detail), " "], formatInlineCode(remedy)),
+      (detail || remedy) && h("p", null, detail && [formatInlineCode(detail), " "], formatInlineCode(remedy)),
     ),
     h("span.muted", { title: new Date(since).toLocaleString() }, formatAge(since, live.at)),
   );

@@ -16,8 +16,10 @@ import {
   formatEstimate,
   formatOrUnknown,
   formatRate,
+  formatReady,
   formatTimestamp,
   formatTopic,
+  isScaledToZero,
   notApplicable,
 } from "./format.js";
 
@@ -37,7 +39,7 @@ const READY_COLUMN = {
   name: "Ready",
   numeric: true,
   sortKey: ({ ready }) => ready,
-  cell: ({ version, ready, instances }) => (version ? `${ready}/${instances}` : notApplicable()),
+  cell: (row) => (row.version ? formatReady([row]) : notApplicable()),
 };
 
 export function servicesPage(render) {
@@ -114,7 +116,7 @@ export function servicePage(render, name) {
         drawVersions(versions),
         h("h2", null, "Callers"),
         callers.length ? drawCallers(callers) : h("p.empty", null, "No requests were reported in the last minute."),
-        instances.draw(),
+        instances.draw(isScaledToZero(record.versions) ? "The service is scaled to zero." : "No instances are registered."),
         policy.draw(record),
         scaling.draw(),
       ];
@@ -264,11 +266,11 @@ function instancesSection(render, name) {
   );
   return {
     refresh: poller.refresh,
-    draw: () => [
+    draw: (emptyText) => [
       h("h2", null, "Instances"),
       h("p.result", { id: "command-status", role: "status" }, status),
       poller.error && h("p.error", null, poller.error),
-      poller.body?.length ? drawTable(poller.body) : poller.body && h("p.empty", null, "No instances are registered."),
+      poller.body?.length ? drawTable(poller.body) : poller.body && h("p.empty", null, emptyText),
     ],
   };
 }

@@ -12,11 +12,11 @@ import {
   formatCount,
   formatOrUnknown,
   formatRate,
+  formatReady,
   formatTimestamp,
   formatTopic,
   notApplicable,
   pluralize,
-  sumField,
 } from "./format.js";
 
 const QUEUE_KIND_LABELS = {
@@ -76,8 +76,8 @@ export function topicPage(render, name) {
 
 function drawSummary(name, { service, waiting, retrying, failures }) {
   const versions = (live.state.services[service]?.versions ?? []).filter(({ topic }) => topic === name);
-  const readiness = `${sumField(versions, "ready")} of ${pluralize(sumField(versions, "instances"), "instance")} ready`;
-  const handledBy = service && ["Handled by ", serviceLink(service), `, ${readiness}. `];
+  const readiness = formatReady(versions, " instances ready");
+  const handledBy = service && ["Handled by ", serviceLink(service), versions.length > 0 && [", ", readiness], ". "];
   const lastFailure = failures.length > 0 && ` (latest failure: ${failures.join(", ")})`;
   return [handledBy, formatBacklog(waiting), retrying > 0 && [`, ${formatCount(retrying)} retrying`, lastFailure], "."];
 }

@@ -79,9 +79,10 @@ def busy_mesh(tmp_path_factory: pytest.TempPathFactory) -> Iterator[tuple[DevPro
         echo_app("web", port),
         echo_app("orders", port + 10, subscribe=subscriptions),
         echo_app("mail", port + 20),
+        echo_app("thumbnails", port + 30, scale={"min": 0, "max": 1}),
     )
     with running_dev(folder, "--control-port", "0") as dev:
-        dev.wait_for("all 3 apps are ready")
+        dev.wait_for("apps are ready")
         web_url = f"http://{LOOPBACK}:{port}"
         assert http_request(web_url, "POST", "/v1/call/orders/missing", "{}", Prefer="respond-async").status == 202
         yield dev, web_url
@@ -141,6 +142,12 @@ def test_graph_connects_publishers_and_subscribers(page: "Page", busy_mesh: tupl
     assert "from web" in page.locator(".card.event", has_text="payments.*").inner_text()
 
 
+def test_service_at_zero_reads_scaled_to_zero(page: "Page", busy_mesh: tuple[DevProcess, str]) -> None:
+    for address, selector in {"": ".card", "services": "td", "topic/thumbnails.v1": ".subtitle"}.items():
+        page.goto(f"{busy_mesh[0].control_url}/#/{address}")
+        page.wait_for_selector(f"{selector}:has-text('scaled to zero')")
+
+
 def test_chart_shows_the_values_under_the_pointer(page: "Page", busy_mesh: tuple[DevProcess, str]) -> None:
     page.goto(f"{busy_mesh[0].control_url}/#/topic/orders.v1")
     chart = page.get_by_role("group", name="Backlog")
@@ -193,7 +200,7 @@ def test_dead_letter_can_be_replayed_from_the_overview_by_keyboard(page: "Page",
         )
         assert accepted.status == 202
         page.goto(dev.control_url)
-        page.wait_for_selector("text=orders v2 has 1 dead letter.")
+        page.wait_for_selector("text=orders@2 has 1 dead letter.")
 
         tab_to(page, '.card a[href="#/topic/orders.v2"]')
         page.keyboard.press("Enter")
@@ -230,7 +237,7 @@ def test_dead_letters_are_grouped_by_cause_and_a_group_can_be_dropped(page: "Pag
         for path in ("read/a", "read/b", "missing"):
             assert http_request(dev.control_url, "POST", f"/v1/call/ocr/{path}", Prefer="respond-async").status == 202
         page.goto(dev.control_url)
-        page.click("text=ocr v1 has 3 dead letters.")
+        page.click(".problems li:has-text('ocr@1 has 3 dead letters.') a")
 
         group = page.locator(".causes li").first
         group.locator("summary").click()
@@ -279,7 +286,7 @@ def test_jobs_are_filtered_and_paged_through_the_url(page: "Page", tmp_path: Pat
         page.wait_for_selector("text=Newest jobs", state="detached")
         assert page.get_by_label("Labels").input_value() == "note=<img src=x>&a"
 
-        page.get_by_label("State").select_option("scheduled")
+        page.get_by_role("button", name="0 scheduled", exact=True).click()
         page.wait_for_selector("text=No job matches these filters")
         page.get_by_label("Created").select_option("1h")
         page.get_by_label("Labels").fill("tenant=acme, order=7")
@@ -290,7 +297,8 @@ def test_jobs_are_filtered_and_paged_through_the_url(page: "Page", tmp_path: Pat
 
         page.click("nav >> text=Jobs")
         page.wait_for_selector("text=Older jobs")
-        page.get_by_label("State").select_option("failed")
+        page.get_by_role("button", name="51 total").wait_for()
+        page.get_by_role("button", name="1 failed").click()
         page.click("a:text-is('/missing')")
         page.click("text=Dead letter and trace")
         page.wait_for_selector("[aria-label='Dead letter']")
