@@ -3,7 +3,7 @@
 PYTHON ?= python3
 # Extra arguments for pytest or a benchmark: make test ARGS="-k delay"
 ARGS ?=
-# Duration of the demo: make demo FOR=20s. By default it runs until Ctrl-C.
+# Time limit of the demo: make demo FOR=20s. Scenes that do not fit are skipped.
 FOR ?=
 # Base image of the container images: make image BASE_IMAGE=python:3.13-slim
 BASE_IMAGE ?= $(shell cat sidecar/base.lock)
@@ -21,11 +21,11 @@ unexport PYTHONDONTWRITEBYTECODE
 
 .DEFAULT_GOAL := help
 .DELETE_ON_ERROR:
-.PHONY: help demo demo-kubernetes check format clean
+.PHONY: help setup demo demo-kubernetes check format clean
 .PHONY: test test-all test-kubernetes unit test-python-versions soak compat conformance migration
 .PHONY: bench
 .PHONY: definitions screenshots docs docs-serve stats proto lock pin image release
-.PHONY: need-servers need-test-tools need-all-test-tools need-node need-nginx need-browser need-kubernetes need-seaweedfs need-postgresql need-h2spec need-keda need-helm need-compose
+.PHONY: need-python need-servers need-test-tools need-all-test-tools need-node need-nginx need-browser need-kubernetes need-seaweedfs need-postgresql need-h2spec need-keda need-helm need-compose
 
 ##@ Development
 
@@ -33,12 +33,14 @@ help:
 	@awk -F ':.*## ' '/^##@ / { printf "%s\n", substr($$0, 5) } /^[a-z0-9-]+:.*## / { printf "  make %-16s %s\n", $$1, $$2 }' Makefile
 	@echo "docs/internals/contributing.md lists the suites and the less common targets."
 
-demo: $(ready) need-node  ## Run the example shop, until Ctrl-C or for FOR=20s
-	@exec $(bin)/meshq dev examples/shop/mesh.yaml $(if $(FOR),--for $(FOR))
+demo: build/demo/bin/meshq  ## Show what meshq does, in four scenes: FOR=20s
+	@exec build/demo/bin/python examples/demo/demo.py $(if $(FOR),--for $(FOR))
 
 # The script reads its other variables from the environment. examples/shop/README.md describes them.
 demo-kubernetes: $(ready) need-helm  ## Run the example shop on the cluster of KUBECONFIG
 	@PATH="$(CURDIR)/$(bin):$$PATH" BASE_IMAGE="$(BASE_IMAGE)" scripts/demo-kubernetes.sh
+
+setup: $(ready) try-helm  ## Create the development environment in .venv
 
 check: $(ready)  ## Check lint, formatting, types, layering and the docs
 	@$(bin)/ruff check .
@@ -176,9 +178,10 @@ bench: $(bench.$(or $(SUITE),messaging))  ## Run a benchmark: SUITE=name ARGS=--
 definitions: $(ready)
 	@$(bin)/python -m scripts.gen_definitions
 
-# Capture the dashboard screenshots in docs/images/.
+# Capture the screenshots of the dashboard and the demo in docs/images/.
 screenshots: $(ready) need-node need-browser
 	@$(bin)/python -m scripts.docs.screenshots
+	@PYTHONPATH=examples/demo $(bin)/python -m scripts.docs.demo_screenshot
 
 docs: $(ready)  ## Regenerate the reference pages and build the site
 	@$(bin)/python -m scripts.docs
@@ -206,6 +209,7 @@ lock: $(ready)  ## Update the dependency lock files
 	@$(compile) --upgrade --extra cli --group dev pyproject.toml -o requirements.lock
 	@$(compile) --constraint requirements.lock --extra tracing pyproject.toml -o sidecar/requirements.lock
 	@$(compile) --constraint requirements.lock --extra servers pyproject.toml -o sidecar/meshq.lock
+	@$(compile) --constraint requirements.lock --extra console pyproject.toml -o examples/demo/requirements.lock
 	@$(compile) --upgrade --group browser -o tests/support/browser.lock
 	@$(compile) --upgrade --group mcp -o tests/support/mcp.lock
 	@$(compile) --upgrade --group celery -o $(shop)/celery.lock
@@ -316,11 +320,24 @@ else \
 fi
 endef
 
-# Recreate the virtual environment, so that it contains only the locked packages.
-.venv/.locked: requirements.lock
+need-python:
 	@$(PYTHON) -c 'import sys; sys.exit(sys.version_info < (3, 11))' || \
 		{ echo "make: meshq needs Python 3.11 or later; name one: make PYTHON=python3.13" >&2; exit 1; }
 	@$(PYTHON) -c 'import ensurepip, venv' 2>/dev/null || { $(call debian-package,python3-venv,Python lacks its module venv); }
+
+# The demo's environment has only the packages that `meshq dev` needs. It links to the source, so that it needs no build
+# backend, and Python compiles only the modules that it imports.
+build/demo/bin/meshq: examples/demo/requirements.lock | need-python
+	@echo "make: installing meshq's dependencies into build/demo"
+	@$(PYTHON) -m venv --clear build/demo
+	@{ $(@D)/pip install --disable-pip-version-check --no-compile --no-deps --require-hashes -r $< && touch $(@D)/.locked; } | \
+		while read -r step name rest; do case $$step in Collecting) echo "  $$name";; Installing) echo "make: unpacking";; esac; done
+	@test -f $(@D)/.locked
+	@printf '%s\n' "$(CURDIR)" "$(CURDIR)/sidecar" > "$$(echo build/demo/lib/python*/site-packages)/meshq.pth"
+	@printf '#!/bin/sh\nexec "%s" -P -m meshq "$$@"\n' "$(CURDIR)/$(@D)/python" > $@ && chmod +x $@
+
+# Recreate the virtual environment, so that it contains only the locked packages.
+.venv/.locked: requirements.lock | need-python
 	@echo "make: installing into .venv (about half a minute)"
 	@$(PYTHON) -m venv --clear .venv
 	@$(bin)/python -m pip install --quiet --disable-pip-version-check --require-hashes -r requirements.lock

@@ -102,7 +102,7 @@ def publish(workloads: Sequence[Workload], samples: Samples, idle: report.IdleSi
     caption = (
         f"Default settings, {describe_build(idle.is_compiled)}, on {describe_hardware()} shared with three RabbitMQ nodes. "
         f"An idle sidecar has {idle.private_mb:.0f} MB of private memory, or {idle.scraped_private_mb:.0f} MB with metrics "
-        "scraping. Moleculer and nginx do not replicate calls. "
+        "scraping. "
         "See [Benchmarks](docs/reference/benchmarks.md) for the method and the full results."
     )
-    replace_blocks(ROOT / "README.md", {"benchmarks": f"{summary}\n\n{caption}"})
+    replace_blocks(ROOT / "README.md", {"benchmarks": f"{report.format_overview(samples)}\n\n{caption}"})

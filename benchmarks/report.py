@@ -56,7 +56,9 @@ def _format_recovery(workload: Workload, samples: Samples) -> str:
             (
                 case.label,
                 _format_median((each.arrival_rate for each in rounds), ",.0f"),
-                format_spread([each.seconds for each in rounds]).replace("inf", f">{AFTER_SECONDS:g}"),
+                format_spread([each.seconds for each in rounds])
+                .replace(" (inf-inf)", "")
+                .replace("inf", f"over {AFTER_SECONDS:g}"),
                 _format_median((each.before_ms for each in rounds), ",.1f"),
                 _format_median((each.after_ms for each in rounds), ",.1f"),
                 f"{sum(each.failures for each in rounds):,}",
@@ -131,3 +133,19 @@ def format_summary(workloads: Sequence[Workload], samples: Samples) -> str:
         "meshq p50, p99 (ms)",
     )
     return format_table(heading, rows)
+
+
+def format_overview(samples: Samples) -> str:
+    """Format the README's table: what meshq costs, compared with a pair of conventional proxies."""
+    labels = {NGINX: "nginx sidecars, no queue", MESH: "meshq", FAST_PATH: "meshq with `fastPath`"}
+    latency = {case: median(sample.p50_ms for sample in samples["sequential", case]) for case in labels}
+    rows = [
+        (
+            label,
+            f"{latency[case]:.1f} ms",
+            "" if case == NGINX else f"{latency[case] - latency[NGINX]:.1f} ms",
+            _format_median((sample.rate for sample in samples["concurrent", case]), ",.0f"),
+        )
+        for case, label in labels.items()
+    ]
+    return format_table(("Path", "Median latency", "Added latency", "Calls/s, 32 concurrent"), rows)

@@ -25,7 +25,7 @@ jobs:
     strategy:
       fail-fast: false
       matrix:
-        target: [check, test, demo FOR=20s]
+        target: [check, test, demo]
     steps:
       - uses: actions/checkout@v5
         with:

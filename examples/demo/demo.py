@@ -1,0 +1,200 @@
+"""`make demo`: four scenes that show what a queue between services does. Every figure is measured in the run."""
+
+import argparse
+import asyncio
+import math
+import os
+import resource
+import signal
+import sys
+import time
+from contextlib import suppress
+from statistics import median
+
+from rich.console import Console
+from rich.live import Live
+from stage import Call, DemoError, DevMesh, DirectService, Load, running_mesh
+
+from meshq.core.units import parse_duration_ms
+
+console = Console(width=80, highlight=False)
+say = console.print
+
+FAST, WAITED, FAILED = "[green]▪[/]", "[yellow]o[/]", "[red]x[/]"
+
+
+def require(condition: object, claim: str) -> None:
+    if not condition:
+        raise DemoError(f"meshq was expected to {claim}, but did not")
+
+
+def draw_call(call: Call) -> str:
+    if call.seconds is None:
+        return "[dim]·[/]"
+    return FAILED if not call.response else WAITED if call.seconds > 0.4 else FAST
+
+
+def draw_bar(count: int, total: int, width: int = 20) -> str:
+    return f"[yellow]{'█' * math.ceil(width * count / total):<{width}}[/]"
+
+
+async def restart(mesh: DevMesh) -> str:
+    """A service restarts under load
+
+    Its only replica restarts gracefully while it gets 8 calls a second.
+    """
+    say(
+        f"[dim]One mark per call:[/] {FAST} [dim]served[/]  {WAITED} [dim]served after a wait[/]  {FAILED} [dim]failed[/]\n"
+    )
+    async with DirectService() as service:
+        await service.add_replica()
+        direct, meshed = Load(service.call), mesh.load("orders@1")
+
+        def draw() -> str:
+            return "\n".join(
+                f"  {name:<12}{''.join(map(draw_call, load.calls))}  [bold]{load.failed:2} failed[/]"
+                for name, load in (("direct HTTP", direct), ("meshq", meshed))
+            )
+
+        async def restart_both() -> None:
+            await asyncio.sleep(2)
+            await asyncio.gather(service.restart(), mesh.control("POST /v1/apps/orders@1/restart"))
+
+        with Live(get_renderable=draw, console=console, refresh_per_second=10, transient=True):
+            await asyncio.gather(direct.run(52, 8), meshed.run(52, 8), restart_both())
+        say(draw())
+    require(not meshed.failed, "serve every call during a restart")
+    added_ms = 1000 * median(
+        ours.seconds - theirs.seconds for ours, theirs in zip(meshed.calls[:12], direct.calls[:12], strict=True)
+    )
+    say(f"\nWith meshq, the calls waited in the queue, and the slowest took {meshed.slowest:.1f} s.")
+    say(f"The price: {added_ms:.1f} ms more per call before the restart, and more on RabbitMQ.")
+    return f"Restart    {meshed.failed} of {len(meshed.calls)} calls failed; over direct HTTP, {direct.failed} did"
+
+
+async def burst(mesh: DevMesh) -> str:
+    """A burst arrives
+
+    240 calls in one second, for a replica that serves 20 a second. meshq adds
+    replicas as its queue grows. Direct HTTP gets as many at the same moments,
+    behind a least-connections load balancer.
+    """
+    count, replicas = 240, 1
+    say(f"\n[dim]  time  replicas  {'direct HTTP: unfinished':<28}meshq: unfinished[/]")
+    async with DirectService() as service:
+        await service.add_replica()
+        direct, meshed = Load(service.call), mesh.load("images")
+        async with asyncio.TaskGroup() as tasks:
+            runs = [tasks.create_task(load.run(count, count)) for load in (direct, meshed)]
+            started_at, next_row = time.monotonic(), 1
+            while not all(run.done() for run in runs):
+                await asyncio.sleep(0.05)
+                for _ in range(await mesh.count_replicas("images") - replicas):
+                    replicas += 1
+                    tasks.create_task(service.add_replica())
+                if time.monotonic() - started_at >= next_row:
+                    bars = (f"{load.pending:3} {draw_bar(load.pending, count)}" for load in (direct, meshed))
+                    say(f"  {next_row:2} s  {replicas:8}  {'    '.join(bars)}")
+                    next_row += 1 if meshed.pending else 2
+    require(not meshed.failed, "serve every call of a burst")
+    require(replicas > 1 and meshed.slowest < direct.slowest, "drain the queue sooner with more replicas")
+    say("\nNew replicas take calls from a queue, but not calls that were already sent")
+    say("to another replica.")
+    return f"Burst      the slowest call took {meshed.slowest:.1f} s; over direct HTTP, {direct.slowest:.1f} s"
+
+
+async def wake(mesh: DevMesh) -> str:
+    """A call wakes a service from zero
+
+    No replica of `reports` is running. The call waits while meshq starts one.
+    """
+    require(await mesh.count_replicas("reports") == 0, "keep an idle service at zero replicas")
+    load = mesh.load("reports")
+    say()
+    for name in ("first call", "second call"):
+        say(f"  {name:<13}replicas: {await mesh.count_replicas('reports')}   ", end="")
+        await load.run(1, 1)
+        require(not load.failed, "serve a call to a service without replicas")
+        say(f"[green]served[/] in {load.calls[-1].seconds:.1f} s")
+    return f"From zero  the first call was served in {load.calls[0].seconds:.1f} s"
+
+
+async def shift(mesh: DevMesh) -> str:
+    """Traffic moves from v1 to v2
+
+    The caller keeps calling `orders` while a route policy changes the weights.
+    """
+    count, weights = 40, (0, 50, 100)
+    say()
+    for weight in weights:
+        await mesh.control("PUT /v1/routes/orders", {"service": "orders", "weights": {"1": 100 - weight, "2": weight}})
+        load = mesh.load("orders")
+        await load.run(8, 16)  # while the sidecars receive the policy
+        await load.run(count, 16)
+        require(not load.failed, "serve every call while the weights change")
+        versions = [call.response for call in load.calls[-count:]]
+        marks = "".join("[cyan]1[/]" if version == "v1" else "[bold magenta]2[/]" for version in versions)
+        say(f"  {weight:3} % to v2  {marks}  {versions.count('v2'):2} of {count} on v2")
+        require(set(versions) == {0: {"v1"}, 50: {"v1", "v2"}, 100: {"v2"}}[weight], f"send {weight} % to v2")
+    return f"Release    traffic moved to v2, and none of {len(weights) * len(load.calls)} calls failed"
+
+
+SCENES = ((restart, 10), (burst, 16), (wake, 5), (shift, 13))
+"""Each scene, and the seconds that it needs. Its docstring is its title and introduction."""
+
+
+async def play(mesh: DevMesh, deadline: float) -> None:
+    say("[dim]Set-up: one plain HTTP app (4 workers, 0.2 s a call, 1 s to start), directly and")
+    say("[dim]on meshq's embedded broker. The same client sends both loads, without retries.")
+    results = []
+    for number, (scene, seconds) in enumerate(SCENES, 1):
+        title, _, *introduction = map(str.strip, scene.__doc__.strip().splitlines())
+        if time.monotonic() + seconds > deadline:
+            say(f"\n[dim]{number}. {title}: skipped, because it needs {seconds} s")
+            continue
+        say(f"\n[bold cyan]{number}. {title}[/]", *introduction, sep="\n")
+        results.append(await scene(mesh))
+        await asyncio.sleep(1.5 if console.is_terminal else 0)  # time to read
+    if results:
+        say("\n[bold cyan]Summary[/]", *(f"  [green]√[/] {result}" for result in results), sep="\n")
+
+
+async def stay(mesh: DevMesh, deadline: float) -> None:
+    """Keep the mesh up under a light load, so that the dashboard has something to show."""
+    meshq = os.path.relpath(os.path.join(sys.prefix, "bin", "meshq"))
+    say(f"\nThe mesh is still running. Its dashboard is at http://127.0.0.1:{mesh.control_port}")
+    say("Try these in a second terminal, and press Ctrl-C here to stop:\n")
+    for command in ("stat", "call reports /", "route set orders --weight 1=90 --weight 2=10"):
+        say(f"  [bold]{meshq} {command}", soft_wrap=True)
+    while time.monotonic() < deadline:
+        await asyncio.gather(mesh.load("orders").run(5, 5), mesh.load("images").run(2, 2))
+
+
+async def main(seconds: float) -> None:
+    for stop_signal in (signal.SIGINT, signal.SIGTERM, signal.SIGHUP):
+        asyncio.get_running_loop().add_signal_handler(stop_signal, asyncio.current_task().cancel)
+    soft_limit, hard_limit = resource.getrlimit(resource.RLIMIT_NOFILE)
+    with suppress(ValueError):  # the burst needs more sockets than macOS allows by default
+        resource.setrlimit(resource.RLIMIT_NOFILE, (max(soft_limit, 2048), hard_limit))
+    say("[bold]meshq[/] carries HTTP calls over queues. Starting a local mesh...")
+    async with running_mesh() as mesh:
+        deadline = time.monotonic() + seconds
+        await play(mesh, deadline)
+        if sys.stdout.isatty():
+            with suppress(asyncio.CancelledError):  # Ctrl-C is the normal way to end
+                await stay(mesh, deadline)
+
+
+def duration(text: str) -> float:
+    return parse_duration_ms(text) / 1000
+
+
+if __name__ == "__main__":
+    parser = argparse.ArgumentParser(description=__doc__)
+    parser.add_argument("--for", dest="seconds", type=duration, default=math.inf, metavar="20s", help="the time limit")
+    try:
+        asyncio.run(main(parser.parse_args().seconds))
+    except (DemoError, OSError) as error:
+        sys.exit(f"\ndemo failed: {error}")
+    except asyncio.CancelledError:
+        sys.exit(130)
