@@ -26,6 +26,8 @@ theme:
       toggle: {icon: lucide/moon, name: Switch to light mode}
 
 extra_css: [site.css]
+# Without a local copy, the theme loads Mermaid from a CDN.
+extra_javascript: [vendor/mermaid.tiny.js]
 
 markdown_extensions:
   - attr_list
@@ -70,7 +72,6 @@ nav:
   - Concepts:
       - Architecture: concepts/architecture.md
       - Request-reply: concepts/request-reply.md
-      - Durable calls: concepts/durable-calls.md
       - Jobs: concepts/jobs.md
       - Publish-subscribe: concepts/publish-subscribe.md
       - Delivery guarantees: concepts/delivery-guarantees.md
@@ -101,7 +102,7 @@ nav:
           - Manage services with MeshService: how-to/manage-services.md
           - Assign and release service names: how-to/assign-service-names.md
           - Restrict access: how-to/restrict-access.md
-          - Send large durable messages: how-to/send-large-messages.md
+          - Send large jobs and events: how-to/send-large-messages.md
           - Production checklist: how-to/production-checklist.md
       - Expose:
           - Run the gateway: how-to/run-the-gateway.md

@@ -204,7 +204,7 @@ WORKLOADS = (
     ),
     Workload(
         "durable",
-        "Accepting durable calls",
+        "Accepting jobs",
         {
             PIKA: _build_case("Plain pika", partial(_publish_with_pika, (WORK_QUEUE, f"--concurrency={CONCURRENCY}"))),
             MESH: _build_case("meshq", partial(_publish_over_http, CALL_LOAD)),
@@ -225,7 +225,7 @@ WORKLOADS = (
     ),
     Workload(
         "results",
-        "Draining durable calls, with a result for each",
+        "Draining jobs, with a result for each",
         {
             PIKA: _build_case("Plain pika", partial(_drain_with_pika, WORK_QUEUE, ("--results", RESULTS_QUEUE))),
             MESH: _build_case("meshq", partial(_drain_mesh_queue, WORK_QUEUE, CALL_LOAD)),

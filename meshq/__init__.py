@@ -19,6 +19,8 @@ if TYPE_CHECKING:
     from meshq.sdk.errors import MeshError as MeshError
     from meshq.sdk.errors import Problem as Problem
     from meshq.sdk.events import Published as Published
+    from meshq.sdk.job import Job as Job
+    from meshq.sdk.job import JobStatus as JobStatus
     from meshq.sdk.mesh import Mesh as Mesh
     from meshq.sdk.reply import Reply as Reply
     from meshq.sdk.retry import Retry as Retry
@@ -28,11 +30,9 @@ if TYPE_CHECKING:
     from meshq.sdk.service import SyncContext as SyncContext
     from meshq.sdk.streaming import ServerSentEvent as ServerSentEvent
     from meshq.sdk.streaming import StreamedResponse as StreamedResponse
+    from meshq.sdk.sync import SyncJob as SyncJob
     from meshq.sdk.sync import SyncMesh as SyncMesh
     from meshq.sdk.sync import SyncStreamedResponse as SyncStreamedResponse
-    from meshq.sdk.sync import SyncTicket as SyncTicket
-    from meshq.sdk.ticket import JobStatus as JobStatus
-    from meshq.sdk.ticket import Ticket as Ticket
     from meshq.sdk.views import ServiceView as ServiceView
     from meshq.sdk.views import VersionView as VersionView
 
@@ -41,7 +41,7 @@ _EXPORT_MODULES = {
     "CallError": "meshq.sdk.errors",
     "Code": "meshq.core.errors",
     "Context": "meshq.sdk.service",
-    "JobStatus": "meshq.sdk.ticket",
+    "JobStatus": "meshq.sdk.job",
     "Mesh": "meshq.sdk.mesh",
     "MeshError": "meshq.sdk.errors",
     "Problem": "meshq.sdk.errors",
@@ -55,8 +55,8 @@ _EXPORT_MODULES = {
     "SyncContext": "meshq.sdk.service",
     "SyncMesh": "meshq.sdk.sync",
     "SyncStreamedResponse": "meshq.sdk.sync",
-    "SyncTicket": "meshq.sdk.sync",
-    "Ticket": "meshq.sdk.ticket",
+    "SyncJob": "meshq.sdk.sync",
+    "Job": "meshq.sdk.job",
     "VersionView": "meshq.sdk.views",
     "run": "meshq.sdk.server",
 }

@@ -65,7 +65,7 @@ groups:
         for: 5m
         labels: {severity: warning}
         annotations:
-          summary: "The app of {{ $labels.instance }} is failing, so the circuit breaker has paused its durable messages"
+          summary: "The app of {{ $labels.instance }} is failing, so the circuit breaker has paused its jobs and events"
           description: "The messages stay queued until the app recovers. Check the app's log for the cause."
 
   - name: servers

@@ -21,7 +21,7 @@ spec:
       template:
         metadata:
           annotations:
-            # Do not add meshq.io/spool-dir: a spooled call would be lost with the pod.
+            # Do not add meshq.io/spool-dir: a spooled job would be lost with the pod.
             meshq.io/service: scheduler
         spec:
           restartPolicy: Never

@@ -2,12 +2,12 @@
 
 import time
 
-from meshq import SyncMesh, SyncTicket
+from meshq import SyncJob, SyncMesh
 
 mesh = SyncMesh()
 
 
-def convert(name: str, pages: int) -> SyncTicket:
+def convert(name: str, pages: int) -> SyncJob:
     labels = {"document": name, "tenant": "acme"}
     return mesh.send("documents", "POST /convert/{name}", params={"name": name, "pages": pages}, labels=labels)
 

@@ -1,4 +1,4 @@
-"""relay: sends each row of the outbox as a durable call, and then deletes it. Several relays can run concurrently."""
+"""relay: sends each row of the outbox as a job, and then deletes it. Several relays can run concurrently."""
 
 import os
 import time

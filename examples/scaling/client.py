@@ -1,4 +1,4 @@
-"""Sends bursts of durable calls without waiting for their results. Uses only the standard library."""
+"""Sends bursts of jobs without waiting for their results. Uses only the standard library."""
 
 import http.client
 import os
@@ -18,7 +18,7 @@ local = threading.local()
 
 
 def send(number: int) -> None:
-    """Send one durable call over this thread's connection."""
+    """Send one job over this thread's connection."""
     if not hasattr(local, "mesh"):
         local.mesh = http.client.HTTPConnection(HOST, timeout=30)
     local.mesh.request("POST", "/v1/call/worker/work", str(number), {"Prefer": "respond-async"})

@@ -47,11 +47,11 @@ ORDER_LINE = {"customer": "ada", "item": "tea", "quantity": 2}
 CALLS = [
     Call("storefront", "GET", STORE_URL, "/", 200),
     Call("storefront", "POST", STORE_URL, "/buy", 201, ORDER_LINE),
-    Call("orders v1", "GET", ORDERS_V1_URL, "/orders?limit=3", 200),
-    Call("orders v2", "POST", ORDERS_V2_URL, "/orders", 201, {**ORDER_LINE, "unit_cents": 450, "charge": "cash"}),
-    Call("orders v1", "GET", ORDERS_V1_URL, "/orders/1-none", 404),
+    Call("orders@1", "GET", ORDERS_V1_URL, "/orders?limit=3", 200),
+    Call("orders@2", "POST", ORDERS_V2_URL, "/orders", 201, {**ORDER_LINE, "unit_cents": 450, "charge": "cash"}),
+    Call("orders@1", "GET", ORDERS_V1_URL, "/orders/1-none", 404),
     Call("storefront", "POST", STORE_URL, "/buy", 402, {**ORDER_LINE, "item": "samovar"}),
-    Call("orders v2", "GET", ORDERS_V2_URL, "/orders?limit=3", 200),
+    Call("orders@2", "GET", ORDERS_V2_URL, "/orders?limit=3", 200),
     Call("storefront", "POST", STORE_URL, "/buy", 400, {**ORDER_LINE, "quantity": 0}),
 ]
 

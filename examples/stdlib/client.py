@@ -21,7 +21,7 @@ with send(
 ) as response:
     print("bought:", json.load(response)["order"]["id"], "from", response.headers["Meshq-Served-By"])
 
-# A durable call: it is accepted with 202, and its result is available later.
+# A job: it is accepted with 202, and its result is available later.
 line = {"customer": "bob", "item": "tea", "quantity": 3, "unit_cents": 450, "charge": "cash"}
 with send("/v1/call/orders@1/orders", line, Prefer="respond-async") as accepted:
     status_url = accepted.headers["Location"]

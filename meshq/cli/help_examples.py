@@ -1,4 +1,4 @@
-"""The examples at the end of each command's `--help`."""
+"""The sections of `meshq --help`, and the examples at the end of each command's help."""
 
 from typing import Any
 
@@ -27,11 +27,11 @@ EXAMPLES = {
     "jobs list": ("jobs list", "jobs list ocr --state failed --since 2h", "jobs list --label order=7 -o json"),
     "jobs show": ("jobs show 383e312cd222",),
     "jobs cancel": ("jobs cancel 383e312cd222",),
-    "dead list": ("dead list", "dead list orders.v2 --reason attempts --since 2h"),
-    "dead show": ("dead show orders.v2 383e312cd222",),
-    "dead replay": ("dead replay orders.v2 --since 2h --dry-run", "dead replay orders.v2 383e312cd222 --to orders@3"),
-    "dead return": ("dead return thumbnails.v1 --reason undecodable --dry-run",),
-    "dead drop": ("dead drop orders.v2 --reason rejected --dry-run",),
+    "dead list": ("dead list", "dead list orders@2 --reason attempts --since 2h"),
+    "dead show": ("dead show orders@2 383e312cd222",),
+    "dead replay": ("dead replay orders@2 --since 2h --dry-run", "dead replay orders@2 383e312cd222 --to orders@3"),
+    "dead return": ("dead return thumbnails@1 --reason undecodable --dry-run",),
+    "dead drop": ("dead drop orders@2 --reason rejected --dry-run",),
     "route show": ("route show orders",),
     "route set": ("route set orders --current 2", "route set orders --weight 1=90 --weight 2=10"),
     "route clear": ("route clear orders --dry-run",),
@@ -68,16 +68,36 @@ EXAMPLES = {
     "gateway": ("gateway --config gateway.yaml", "gateway --check"),
     "sidecar": ("sidecar",),
 }
-"""Example arguments for each command. The help lists the commands in this order. A group without an entry shows the
-first example of each of its commands.
-"""
+"""Example arguments for each command. A group without an entry shows the first example of each of its commands."""
+
+SECTIONS = {
+    "Develop": ("init", "dev", "call", "publish", "contracts"),
+    "Observe": ("check", "dashboard", "top", "services", "instances", "stat", "queues", "tap", "trace"),
+    "Manage jobs and events": ("jobs", "dead", "subscriptions"),
+    "Operate services": ("route", "scale", "pause", "resume", "drain", "retire", "gc"),
+    "Deploy": ("install", "uninstall", "inject", "uninject", "policy", "migrate", "generate-secrets"),
+    "Run a server": ("sidecar", "gateway", "control", "signals", "controller", "webhook"),
+}
+"""The headings of `meshq --help`, each with its commands."""
 
 
-class OrderedCommandGroup(TyperGroup):
-    """Lists commands in the order of EXAMPLES. Typer would put groups such as `dead` after all other commands."""
+class SectionedCommandGroup(TyperGroup):
+    """Lists commands under the headings of SECTIONS. Typer's own help panels need rich, which is slow to import."""
 
     def list_commands(self, ctx: Any) -> list[str]:
-        return sorted(self.commands, key=[name.partition(" ")[0] for name in EXAMPLES].index)
+        return sorted(self.commands, key=[name for names in SECTIONS.values() for name in names].index)
+
+    def format_commands(self, ctx: Any, formatter: Any) -> None:
+        commands = {name: self.commands[name] for name in self.list_commands(ctx) if not self.commands[name].hidden}
+        name_width = max(map(len, commands))
+        for heading, names in SECTIONS.items():
+            rows = [
+                (name.ljust(name_width), command.get_short_help_str(formatter.width - name_width - 4))
+                for name, command in commands.items()
+                if name in names
+            ]
+            with formatter.section(heading):
+                formatter.write_dl(rows)
 
 
 def add_examples(app: typer.Typer, group: str = "") -> None:

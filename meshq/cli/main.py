@@ -30,7 +30,7 @@ from meshq.cli.commands import (
 )
 
 app = typer.Typer(
-    cls=help_examples.OrderedCommandGroup,
+    cls=help_examples.SectionedCommandGroup,
     help="meshq is a service mesh that carries HTTP requests over message queues. "
     "Use this command to run a mesh locally, install it in Kubernetes, and inspect and operate it.",
     epilog=f"{help_examples.format_examples('')}\n\n"

@@ -6,6 +6,7 @@ from typing import Any
 
 from meshq.cli import tables
 from meshq.cli.tables import Cell, Table
+from meshq.core.names import format_topic
 
 Row = Mapping[str, Any]
 
@@ -55,9 +56,9 @@ def _build_table(rows: Iterable[Row], key_columns: tables.Columns) -> Table:
 
 def _format_note(row: Row) -> str:
     if row.get("event"):
-        return f"event {tables.sanitize_line(row['event'])}"
+        return f"event {tables.sanitize_line(format_topic(row['event']))}"
     if row["version"] is None:
-        return f"calls to {row['topic']} that got no reply"
+        return f"calls to {format_topic(row['topic'])} that got no reply"
     return "no recent report from its instances" if row["requestsPerSecond"] is None else ""
 
 

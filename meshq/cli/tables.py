@@ -7,6 +7,8 @@ from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from datetime import UTC, datetime
 from typing import Any, NamedTuple
 
+from meshq.core.names import format_topic
+
 UNKNOWN_PLACEHOLDER = "-"
 COLUMN_GAP = "  "
 MAX_PATH_CHARS = 48
@@ -107,13 +109,17 @@ def services_table(body: list[dict[str, Any]], major: int | None = None) -> Tabl
     columns: Columns = {
         "SERVICE": lambda row: row["service"]["name"],
         "VERSION": "version",
-        "TOPIC": "topic",
+        "TOPIC": topic_cell,
         ">READY": lambda row: ready_cell(row["ready"], row["instances"], row.get("scaledToZero", False)),
         ">WEIGHT": lambda row: _get_traffic_shares(row["service"]).get(row["topic"]),
         "STATES": lambda row: _states_cell(row["states"]),
         "NOTE": _format_version_note,
     }
     return build_table(versions, "no services", columns, drop_order=("TOPIC", "STATES"))
+
+
+def topic_cell(row: Mapping[str, Any]) -> Cell:
+    return Cell(format_value(row["topic"] and format_topic(row["topic"])))
 
 
 def ready_cell(ready_count: int | None, instance_count: int | None, is_scaled_to_zero: bool) -> Cell:
@@ -143,7 +149,10 @@ def _format_version_note(row: dict[str, Any]) -> str:
     service = row["service"]
     is_current = "weights" not in service and row["topic"] == f"{service['name']}.v{service.get('current')}"
     shares_topic = row["topic"] and sum(other["topic"] == row["topic"] for other in service["versions"]) > 1
-    notes = ("current" if is_current else "", f"the weight is for all of {row['topic']}" if shares_topic else "")
+    notes = (
+        "current" if is_current else "",
+        f"the weight is for all of {format_topic(row['topic'])}" if shares_topic else "",
+    )
     addresses = (service["name"], f"{service['name']}@{row['version'].partition('.')[0]}")
     pauses = [_format_pause(pause, None) for pause in service.get("pauses", ()) if pause["address"] in addresses]
     return "; ".join(filter(None, (*pauses, *notes)))
@@ -233,7 +242,7 @@ def topics_table(body: list[dict[str, Any]]) -> Table:
         if not is_idle_internal_topic(record["queues"])
     ]
     columns: Columns = {
-        "TOPIC": "topic",
+        "TOPIC": topic_cell,
         ">QUEUED": "waiting",
         ">IN FLIGHT": "inFlight",
         ">RETRYING": lambda row: Cell(format_value(row["retrying"]), "yellow" if row["retrying"] else ""),
@@ -260,7 +269,7 @@ def is_idle_internal_topic(queues: Sequence[Mapping[str, Any]]) -> bool:
 def queues_table(body: list[dict[str, Any]]) -> Table:
     consumed_topics = _get_consumed_topics(body)
     columns: Columns = {
-        "TOPIC": "topic",
+        "TOPIC": topic_cell,
         "QUEUE": "queue",
         "KIND": "kind",
         ">QUEUED": "ready",
@@ -298,14 +307,14 @@ def _format_queue_note(queue: dict[str, Any], consumed_topics: Collection[str]) 
 
 
 def accepted_call_table(body: dict[str, Any]) -> Table:
-    return build_table([body], "", {"ID": "id", "STATUS": "status", "TOPIC": "topic"})
+    return build_table([body], "", {"ID": "id", "STATUS": "status", "TOPIC": topic_cell})
 
 
 def published_events_table(body: dict[str, Any] | list[dict[str, Any]]) -> Table:
     columns: Columns = {
         "ID": "id",
         "STATUS": lambda row: Cell(row["status"], "red" if row["status"] == "refused" else ""),
-        "TOPIC": "topic",
+        "TOPIC": topic_cell,
         "NOTE": lambda row: "no subscribers" if row.get("subscribers") == 0 else row.get("detail", ""),
     }
     return build_table(body if isinstance(body, list) else [body], "no events: the batch is empty", columns)

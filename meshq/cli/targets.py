@@ -1,6 +1,5 @@
 """Parses the service versions that commands take (`ocr`, `ocr@1` or `ocr.v1`), and reports names that match nothing."""
 
-import re
 from collections.abc import Callable, Collection, Iterator, Mapping
 from contextlib import contextmanager, suppress
 from dataclasses import dataclass
@@ -12,7 +11,7 @@ from meshq.cli.client import ApiError, MeshClient, MeshUnreachableError
 from meshq.cli.connect import build_request, open_client, request_json
 from meshq.cli.options import make_validator
 from meshq.core.diagnostics.findings import suggest_name
-from meshq.core.names import InvalidNameError, parse_major, topic_name, validate_service_name
+from meshq.core.names import InvalidNameError, format_topic, parse_major, validate_service_name
 
 MajorsByService = Mapping[str, Collection[int]]
 
@@ -25,10 +24,6 @@ class Target:
     major: int | None = None
 
     def __str__(self) -> str:
-        return self.service if self.major is None else topic_name(self.service, self.major)
-
-    @property
-    def address(self) -> str:
         return self.service if self.major is None else f"{self.service}@{self.major}"
 
     def matches(self, row: Mapping[str, Any]) -> bool:
@@ -47,34 +42,27 @@ def get_majors(row: Mapping[str, Any]) -> set[int]:
     return {int(major)} if major.isdecimal() else set()
 
 
-def normalize_address(text: str) -> str:
-    """Convert a topic such as `ocr.v1` to the address `ocr@1`. Return any other text unchanged."""
-    return text if "@" in text else re.sub(r"\.v(?=[0-9]+$)", "@", text)
-
-
 def parse_target(text: str) -> Target:
     """Parse `ocr`, `ocr@1` or `ocr.v1`. Raise `typer.BadParameter` for anything else."""
-    service, at_sign, major = normalize_address(text).partition("@")
+    service, at_sign, major = format_topic(text).partition("@")
     try:
         return Target(validate_service_name(service), parse_major(major) if at_sign else None)
     except InvalidNameError as error:
-        raise typer.BadParameter(f"{error}; expected a form such as orders, orders@2 or orders.v2") from error
+        raise typer.BadParameter(f"{error}; expected a form such as orders or orders@2") from error
 
 
 def address_callback(validate: Callable[[str], object]) -> Callable[[str | None], str | None]:
     """Return a typer callback for an address that may have a version selector, and may be written as a topic."""
     check = make_validator(validate)
-    return lambda text: check(text and normalize_address(text))
+    return lambda text: check(text and format_topic(text))
 
 
 def target_argument(help: str) -> Any:
     return typer.Argument(metavar="SERVICE", help=help, parser=parse_target, show_default=False)
 
 
-TargetArgument = Annotated[Target, target_argument("Service or major version: orders, orders@2 or orders.v2.")]
-TargetFilter = Annotated[
-    Target | None, target_argument("Only this service or major version: orders, orders@2 or orders.v2.")
-]
+TargetArgument = Annotated[Target, target_argument("Service or major version: orders or orders@2.")]
+TargetFilter = Annotated[Target | None, target_argument("Only this service or major version: orders or orders@2.")]
 
 
 def fetch_majors(mesh_client: MeshClient) -> MajorsByService:

@@ -58,7 +58,7 @@ class JobAdmin:
             raise NotFoundError(f"job {id_or_prefix} not found{format_short_id_hint([id_or_prefix])}")
         jobs, gaps = await self.get_store().list_jobs(JobQuery(id_prefix=id_or_prefix, limit=2), self.clock.mesh_ms())
         if not jobs:
-            message = f"job {id_or_prefix} is not in the job history, which holds durable calls but no events."
+            message = f"job {id_or_prefix} is not in the job history, which holds no calls or events."
             raise NotFoundError(" ".join([message, *_describe_gaps(gaps)]))
         if len(jobs) > 1:
             raise problem_error(

@@ -72,7 +72,7 @@ class ControlledMesh:
         list_queues: Lists the broker's queues with their statistics, or None if that is not possible.
         scaler: Computes scaling decisions. None without a registry or queue statistics.
         send_request: Sends a request to a sidecar's admin port.
-        blob_store: Holds the bodies of large durable messages, or None if none is configured. `close` closes it.
+        blob_store: Holds the bodies of large jobs and events, or None if none is configured. `close` closes it.
         store: Holds the job history, or None if none is configured. `close` closes it. It is not opened, because it
             connects on first use, so an outage does not delay the start.
     """
@@ -136,7 +136,7 @@ class ControlledMesh:
                 claim_check=self._claim_check,
             )
             durable_publisher = DurablePublisher(broker, clock, sender.denials)
-            # The control API has no result store, so a durable call returns its receipt but never its result.
+            # The control API has no result store, so a job returns its receipt but never its result.
             self._sender = sender
             on_accepted = (lambda *_: None) if self._job_writer is None else self._job_writer.put_accepted
             self._caller = Caller(
@@ -284,7 +284,7 @@ class ControlledMesh:
     async def call(self, request: HttpRequest, address: Address, target: bytes, prefix: bytes = b"") -> HttpResponse:
         """Send a call to a service and return the response, as a sidecar would.
 
-        The result of a durable call (`Prefer: respond-async`) is not stored. With `request.accepts_stream`, the
+        The result of a job (`Prefer: respond-async`) is not stored. With `request.accepts_stream`, the
         response may have a stream. Cancelling this coroutine cancels the call.
         """
         await self.registry_cache.fetch()
@@ -391,7 +391,7 @@ class ControlledMesh:
 
 
 def _remove_location_header(response: HttpResponse) -> HttpResponse:
-    """Remove the Location header from a durable call's 202 response.
+    """Remove the Location header from a job's 202 response.
 
     The header would point to the call's result, which the control API does not store.
     """

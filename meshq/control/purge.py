@@ -55,7 +55,7 @@ class Purge:
     """One purge of one service's queues.
 
     Attributes:
-        started_ms: The mesh time at which the purge began. Durable messages that were sent later stay.
+        started_ms: The mesh time at which the purge began. Jobs and events that were sent later stay.
     """
 
     service: str

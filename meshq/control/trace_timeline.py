@@ -8,6 +8,7 @@ from meshq.control.sidecar_client import (
     has_fields,
 )
 from meshq.core.jobs import Job, JobState
+from meshq.core.names import format_topic
 from meshq.core.protocol.dead_letters import LOST_TOPIC
 from meshq.core.registry.views import format_unix_ms
 
@@ -193,7 +194,7 @@ _NEXT_ACTION_SUFFIXES = {
     "dead": "; no further attempts",
     "requeued": "; requeued without counting against the retry limit",
     "rejected": "; an error was returned to the caller",
-    "cancelled": "; the call had been cancelled",
+    "cancelled": "; it had been cancelled",
 }
 _NOT_STARTED_TEXTS = {
     "retry": "not started here: the requested version runs on another instance",
@@ -294,12 +295,12 @@ def _outcome_from_interruption(data: _TraceData) -> _Outcome | None:
     if any(step.get("outcome") == "cancelled" or step.get("decision") == "cancelled" for step in history):
         if sent_step is not None and not (sent_step["code"].isdigit() or sent_step["code"] == "client-closed"):
             return _Outcome("failed", _describe_send(sent_step))  # a timeout cancels the call too
-        return _Outcome("cancelled", "the call was cancelled before its response was complete")
+        return _Outcome("cancelled", "it was cancelled before its response was complete")
     return None
 
 
 def _outcome_from_dead_letter(message_id: str, dead_letter: Mapping[str, Any]) -> _Outcome:
-    cli_arguments = f"{dead_letter['topic'] or LOST_TOPIC} {shorten_id(message_id)}"
+    cli_arguments = f"{format_topic(dead_letter['topic'] or LOST_TOPIC)} {shorten_id(message_id)}"
     return _Outcome(
         "dead",
         f"dead-lettered ({dead_letter['reason']}); `meshq dead show {cli_arguments}` shows it, "
@@ -322,15 +323,15 @@ def _outcome_from_last_step(step: Step, data: _TraceData) -> _Outcome:
     if step["step"] == "dead" or decision == "dead":
         return _Outcome(
             "unknown",
-            f"dead-lettered at {step['topic']}, but not found among its dead letters: it may have been replayed or dropped",
+            f"dead-lettered at {format_topic(step['topic'])}, but not found among its dead letters: it may have been replayed or dropped",
         )
     if step["step"] == "repeated" or decision in ("done", "responded"):
         return _Outcome("done", f"{step['by']} has handled it")
     if decision == "retry" and (step["retryAt"] or 0) > data.now_ms:
-        return _Outcome("retrying", f"{step['topic']} will retry it at {format_unix_ms(step['retryAt'])}")
+        return _Outcome("retrying", f"{format_topic(step['topic'])} will retry it at {format_unix_ms(step['retryAt'])}")
     if decision in ("retry", "requeued"):
         return _outcome_without_record(step["topic"], data)
-    return _Outcome("failed", f"{step['topic']} did not handle it")
+    return _Outcome("failed", f"{format_topic(step['topic'])} did not handle it")
 
 
 def _outcome_from_job(job: Job, now_ms: int) -> _Outcome:
@@ -365,7 +366,7 @@ def _outcome_without_delivery(data: _TraceData) -> _Outcome:
     sent_step = data.sent_step
     if sent_step is None:
         if topic := next((step["topic"] for step in data.steps if step["step"] == "waited-for"), ""):
-            return _Outcome("waiting", f"the caller is waiting for a reply from {topic}")
+            return _Outcome("waiting", f"the caller is waiting for a reply from {format_topic(topic)}")
         return _Outcome("unknown", "accepted; no delivery is recorded")
     if not sent_step["durable"] and sent_step["code"] == "client-closed":
         return _Outcome("cancelled", _describe_send(sent_step))
@@ -392,7 +393,7 @@ def _outcome_without_record(topic: str, data: _TraceData) -> _Outcome:
     queue_note = f" ({'; '.join(summaries)})" if summaries else ""
     return _Outcome(
         "unknown",
-        f"no running instance has a record of its outcome: it may be queued for {topic}{queue_note}, "
+        f"no running instance has a record of its outcome: it may be queued for {format_topic(topic)}{queue_note}, "
         "or have been handled by an instance that has since stopped",
     )
 

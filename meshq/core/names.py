@@ -132,6 +132,12 @@ def topic_name(service: str, major: int) -> str:
     return f"{service}.v{major}"
 
 
+def format_topic(topic: str) -> str:
+    """Return a topic as users read and type it: `orders.v2` gives `orders@2`. Other text is returned unchanged."""
+    is_queue_or_address = topic.startswith("meshq.") or "@" in topic
+    return topic if is_queue_or_address else re.sub(r"\.v(?=[0-9]+$)", "@", topic)
+
+
 def parse_topic(text: str) -> tuple[str, int]:
     """Split a service or event topic into name and major version: `orders.v2` gives ("orders", 2)."""
     name, dot, major = text.rpartition(".v")

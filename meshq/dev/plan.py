@@ -14,7 +14,7 @@ from typing import TYPE_CHECKING, Any, NamedTuple
 
 from meshq import __version__
 from meshq.core import names
-from meshq.core.names import EventAddress
+from meshq.core.names import EventAddress, format_topic
 from meshq.core.registry.instances import CurrentVersionRecord
 from meshq.core.scaling.model import ScalingPolicy
 from meshq.core.selectors import Address
@@ -434,7 +434,7 @@ def _check_scaling(apps: tuple[App, ...]) -> Iterable[SettingError]:
         elif other_index is not None:
             yield SettingError(
                 location,
-                f"{format_location(apps[other_index], other_index, 'version')} also serves {topics[index]}: "
+                f"{format_location(apps[other_index], other_index, 'version')} also serves {format_topic(topics[index])}: "
                 "only a topic with a single app can be scaled",
             )
         elif not app.scale.min and any(subscription.mode is SubscriptionMode.REPLAY for subscription in app.subscribe):

@@ -177,7 +177,7 @@ class AccessPolicy(StrictModel):
     registry: Annotated[str, _server_url_validator("redis")] = ""
     """The URL at which pods reach Redis, without credentials: `redis://redis.infra`."""
     blobs: Annotated[str, AfterValidator(_check_bucket_url)] = ""
-    """The object store for large durable messages, which becomes `MESHQ_BLOB_URL`: `s3://bucket/prefix`."""
+    """The object store for large jobs and events, which becomes `MESHQ_BLOB_URL`: `s3://bucket/prefix`."""
     services: dict[
         Annotated[ServiceName, AfterValidator(_check_not_operator)],
         Annotated[ServiceAccess, BeforeValidator(lambda entry: {} if entry is None else entry, ServiceAccess | None)],

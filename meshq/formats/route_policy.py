@@ -157,7 +157,7 @@ class Deprecation(StrictModel):
 
 
 class Retry(StrictModel):
-    """The retry policy for durable calls."""
+    """The retry policy for jobs."""
 
     attempts: AttemptCount = core.RetryPolicy().attempts
     """The total number of attempts."""
@@ -212,7 +212,7 @@ class RoutePolicy(StrictModel):
         ]
         | None
     ) = None
-    """Retries of durable calls: `{attempts: 5, delays: [1s, 5s]}`, or the short form `5:1s,5s`."""
+    """Retries of jobs: `{attempts: 5, delays: [1s, 5s]}`, or the short form `5:1s,5s`."""
     backlog_limit: Annotated[int, integer(0, MAX_BACKLOG_LIMIT)] | None = None
     """The maximum number of queued messages. Further calls are rejected with `overloaded`."""
     fast_path: Annotated[bool, Field(strict=True)] | None = None

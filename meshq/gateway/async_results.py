@@ -43,7 +43,7 @@ from meshq.tasks import BackgroundTasks
 logger = logging.getLogger(__name__)
 
 SIGNATURE_BYTES, PRINCIPAL_HASH_BYTES = 16, 8
-UNKNOWN_REQUEST_MESSAGE = "the request is unknown or its result has expired"
+UNKNOWN_REQUEST_MESSAGE = "the job is unknown or its result has expired"
 MAX_EVENT_STREAMS_PER_CLIENT = 50
 """Keeps one client address from taking all the status streams that the gateway's sidecar allows."""
 

@@ -558,15 +558,14 @@ STREAMED_BODY_UNSUPPORTED_PROBLEM = Problem(
 )
 WORKER_RESULT_UNSUPPORTED_PROBLEM = Problem(
     Code.BAD_HEADER,
-    "this service is an external AMQP client (MESHQ_CALL), so a durable call to it has no result: "
-    "omit wait and Meshq-Callback",
+    "this service is an external AMQP client (MESHQ_CALL), so a job for it has no result: omit wait and Meshq-Callback",
 )
 WORKER_DELAY_UNSUPPORTED_PROBLEM = Problem(
     Code.BAD_HEADER,
     "Meshq-Delay: the called service is an external AMQP client (MESHQ_CALL), which does not support delays: omit the header",
 )
 DURABLE_CALLS_DISABLED_PROBLEM = Problem(
-    Code.BAD_HEADER, "durable calls are disabled for this service: set MESHQ_DURABLE=1, or omit Prefer and Meshq-Async"
+    Code.BAD_HEADER, "jobs are disabled for this service: set MESHQ_DURABLE=1, or omit Prefer and Meshq-Async"
 )
 DEADLINE_PASSED_PROBLEM = Problem(Code.DEADLINE, "the deadline had passed before the call was sent", retryable=False)
 

@@ -25,7 +25,7 @@ CLOSE_TIMEOUT_SECONDS = 1.0
 
 NO_STORE_PROBLEM = Problem(
     Code.TOO_LARGE,
-    "the body of a durable call or an event exceeds MESHQ_MAX_BODY: "
+    "the body of a job or an event exceeds MESHQ_MAX_BODY: "
     "set MESHQ_BLOB_URL, so that larger bodies go to an object store",
 )
 EXTERNAL_DESTINATION_PROBLEM = Problem(
@@ -135,7 +135,7 @@ class ClaimCheck:
         """
         size = len(body) if isinstance(body, bytes) else 0 if body is None else body.buffered_bytes
         if self._pending_count >= MAX_PENDING_MESSAGES or self._pending_bytes + size > MAX_PENDING_BYTES:
-            reject(Problem(Code.OVERLOADED, f"{self._pending_count} durable messages are waiting for the object store"))
+            reject(Problem(Code.OVERLOADED, f"{self._pending_count} jobs and events are waiting for the object store"))
             return
         previous_task = self.last_tasks.get(scope)
 

@@ -153,7 +153,7 @@ class DurablePublisher:
             on_outcome(
                 Problem(
                     Code.OVERLOADED,
-                    f"{len(self._pending_messages)} durable messages are already waiting for a publisher confirm",
+                    f"{len(self._pending_messages)} jobs and events are already waiting for a publisher confirm",
                 )
             )
             return

@@ -234,7 +234,7 @@ class EventPublisher:
                 "Meshq-Callback: an event has no result, because subscribers' responses are discarded: omit the header",
             )
         if b"meshq-label" in control_headers:
-            raise problem_error(Code.BAD_HEADER, "Meshq-Label: only durable calls have labels: omit the header")
+            raise problem_error(Code.BAD_HEADER, "Meshq-Label: only jobs have labels: omit the header")
         deadline_ms = parse_deadline_header(control_headers)
         if deadline_ms is not None and deadline_ms <= now_ms:
             detail = "the deadline had passed before the event was published"

@@ -18,6 +18,7 @@ from meshq.core.errors import Code, Problem
 from meshq.core.http import HttpResponse, get_error_code
 from meshq.core.interop import celery
 from meshq.core.interop.amqp_mapping import MissingFieldError, to_http_response
+from meshq.core.names import format_topic
 from meshq.core.protocol.call import as_response
 from meshq.core.protocol.message import ErrorReply, Message, PermitAction, PermitRecord, Request, Response, StreamFrame
 from meshq.core.protocol.message_codec import CONTENT_TYPE, DecodeError, decode
@@ -448,7 +449,7 @@ class RequestReplyClient:
 
     def _describe_timeout(self, pending_call: PendingCall) -> str:
         service_name = pending_call.call.address.service
-        summary = f"no reply from {pending_call.route.topic} within {pending_call.timeout_ms / 1000:g} s"
+        summary = f"no reply from {format_topic(pending_call.route.topic)} within {pending_call.timeout_ms / 1000:g} s"
         reason = self._broker.state.error
         if reason:
             return f"{summary}: {reason}"

@@ -6,7 +6,7 @@ once they have finished their messages (see `meshq.core.scaling.deployment`). A 
 the next pass, without affecting other workloads.
 
 The targets come from MeshServices (see `meshq.scaling.mesh_services`) and from MESHQ_SIGNALS_DIRECT, which lists
-Deployments and their topics: `shop/orders-v2=orders.v2,shop/billing=billing.v1`.
+Deployments and their topics: `shop/orders-v2=orders@2,shop/billing=billing@1`.
 """
 
 import asyncio
@@ -16,7 +16,7 @@ from collections.abc import Sequence
 from enum import StrEnum
 from typing import NamedTuple, Protocol
 
-from meshq.core.names import InvalidNameError, parse_topic, validate_service_name
+from meshq.core.names import InvalidNameError, format_topic, parse_major, topic_name, validate_service_name
 from meshq.core.scaling.deployment import (
     DeploymentScale,
     KubernetesApiError,
@@ -35,8 +35,8 @@ from meshq.scaling.signals import SignalSource
 from meshq.tasks import wait_for_event
 
 logger = logging.getLogger(__name__)
-TARGET_FORMAT = "<namespace>/<deployment>=<service>.v<major>"
-_TARGET_PATTERN = re.compile(r"([^/=\s]+)/([^/=\s]+)=([^/=:\s]+)(:.*)?", re.ASCII)
+TARGET_FORMAT = "<namespace>/<deployment>=<service>@<major>"
+_TARGET_PATTERN = re.compile(r"([^/=\s]+)/([^/=\s]+)=([^/=:@\s]+)@([^/=:\s]+)(:.*)?", re.ASCII)
 _NAME_PATTERN = re.compile(r"[a-z0-9]([a-z0-9.-]*[a-z0-9])?", re.ASCII)
 
 
@@ -57,7 +57,7 @@ class Outcome(NamedTuple):
 
 
 def parse_target(text: str) -> ScaleTarget:
-    """Parse one `namespace/deployment=topic` entry of MESHQ_SIGNALS_DIRECT.
+    """Parse one `namespace/deployment=service@major` entry of MESHQ_SIGNALS_DIRECT.
 
     Raises:
         ValueError: The entry is malformed.
@@ -65,12 +65,12 @@ def parse_target(text: str) -> ScaleTarget:
     match = _TARGET_PATTERN.fullmatch(text.strip())
     if match is None:
         raise ValueError(f"{text[:120]!r} is not a valid scaling target: expected {TARGET_FORMAT}")
-    namespace, deployment, topic, bounds_suffix = match.groups()
+    namespace, deployment, service, major, bounds_suffix = match.groups()
     for name in (namespace, deployment):
         if len(name) > 253 or _NAME_PATTERN.fullmatch(name) is None:
             raise ValueError(f"{name[:80]!r} is not a valid namespace or Deployment name")
     try:
-        validate_service_name(parse_topic(topic)[0])
+        topic = topic_name(validate_service_name(service), parse_major(major))
     except InvalidNameError as error:
         raise ValueError(f"{text[:120]!r}: {error}") from error
     if bounds_suffix:
@@ -212,9 +212,11 @@ class DirectScaler:
         if not stale or desired_replicas > scale.replicas:
             await self._scale_to(target, scale, desired_replicas)
         if signal is None:
-            message = f"{target.description} keeps at least one replica until an instance registers as {target.topic}"
+            message = f"{target.description} keeps at least one replica until an instance registers as {format_topic(target.topic)}"
             return Outcome(ScalingState.PENDING, message)
-        return Outcome(ScalingState.ACTIVE, f"meshq scales {target.description} by the load of {target.topic}")
+        return Outcome(
+            ScalingState.ACTIVE, f"meshq scales {target.description} by the load of {format_topic(target.topic)}"
+        )
 
     async def _scale_to(self, target: ScaleTarget, scale: DeploymentScale, desired_replicas: int) -> None:
         plan = await self._plan_scaling_steps(target, scale, desired_replicas)
@@ -229,7 +231,7 @@ class DirectScaler:
                 target.description,
                 plan.replicas,
                 scale.replicas,
-                target.topic,
+                format_topic(target.topic),
             )
         self._last_replicas[target.description] = plan.replicas
 

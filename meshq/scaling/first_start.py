@@ -9,6 +9,7 @@ restarting `meshq signals` does not repeat the first start.
 import logging
 from functools import lru_cache
 
+from meshq.core.names import format_topic
 from meshq.core.registry.recovery import REREGISTRATION_WINDOW_SECONDS
 from meshq.scaling.signals import SignalSource
 
@@ -39,5 +40,5 @@ def _log_first_start_once(topic: str) -> None:
     logger.warning(
         "%s is not in the registry; requesting one replica so that it can register and subscribe. "
         "If it is already running, correct the service name and version in its autoscaler",
-        topic,
+        format_topic(topic),
     )

@@ -167,7 +167,7 @@ def _render_direct_scaling_rbac(options: ManifestOptions) -> str:
         f"Permissions for `meshq signals` to scale {options.workload_description} directly.",
         "A service whose MeshService has a `scale` block is scaled directly without these manifests.",
         "Otherwise, also add this variable to the chart value signals.env (separate Deployments with commas): "
-        f"MESHQ_SIGNALS_DIRECT={options.namespace}/{options.deployment}={topic_name(options.service, options.major)}",
+        f"MESHQ_SIGNALS_DIRECT={options.namespace}/{options.deployment}={options.service}@{options.major}",
         _policy_hint(options),
         "To scale down, it drains the least busy instances and marks their pods for deletion when they are idle.",
         "It does not scale a Deployment that an HPA or a ScaledObject also targets.",

@@ -10,7 +10,7 @@ from collections import defaultdict
 from collections.abc import Container, Mapping, Sequence
 from typing import Any, Protocol
 
-from meshq.core.names import topic_name
+from meshq.core.names import format_topic, topic_name
 from meshq.core.scaling.deployment import SCALABLE_KINDS, KubernetesApiError, ScaleTarget, get_workloads_path
 from meshq.kube.detect import Workload
 from meshq.kube.pod import identify_service, is_injected
@@ -109,7 +109,7 @@ class MeshServiceScaling:
             rivals = [other.description for other in workloads if other.topic == target.topic]
             if len(rivals) > 1:
                 message = (
-                    f"{' and '.join(rivals)} run {target.topic}, but meshq computes one replica count for each "
+                    f"{' and '.join(rivals)} run {format_topic(target.topic)}, but meshq computes one replica count for each "
                     "major version: remove all but one of them"
                 )
                 outcomes.append(Outcome(ScalingState.FAILED, message))

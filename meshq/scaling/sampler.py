@@ -256,7 +256,7 @@ class Sampler:
                     topic, self.clock.monotonic(), self.clock.mesh_ms()
                 )
                 if activated_workload_name is not None:
-                    logger.info("scaling %s from zero because a message arrived", topic)
+                    logger.info("scaling %s from zero because a message arrived", names.format_topic(topic))
                     self._notify(activated_workload_name)
                     await self._replicator.publish(self._decision_table.get_fresh_decisions())
 

@@ -8,7 +8,7 @@ from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from typing import NamedTuple, Protocol
 
-from meshq.core.names import topic_name
+from meshq.core.names import format_topic
 from meshq.core.scaling.model import Decision, Sample, ScalingPolicy
 
 
@@ -136,12 +136,14 @@ def get_desired_replicas(signal: ScalingSignal) -> int | None:
 
 
 def describe_unknown_value(signals: SignalSource, signal: ScalingSignal) -> str:
-    return ". ".join(part for part in (f"{signal.topic}: {signal.decision.reason}", signals.error) if part)
+    return ". ".join(
+        part for part in (f"{format_topic(signal.topic)}: {signal.decision.reason}", signals.error) if part
+    )
 
 
 def describe_missing_signal(signals: SignalSource, service: str, major: int | None) -> str:
     """Return why there is no signal for a service, or for one of its major versions."""
-    name = service if major is None else topic_name(service, major)
+    name = service if major is None else f"{service}@{major}"
     if signals.error:
         return f"{name}: {signals.error}"
     known_majors = ", ".join(str(signal.major) for signal in signals.list_service_signals(service))

@@ -184,13 +184,13 @@ class Context:
 
     @property
     def is_job(self) -> bool:
-        """Whether the message is a durable call."""
+        """Whether the message is a job."""
         return "meshq-durable" in self.headers and "meshq-event" not in self.headers
 
     def retry(self, after: Seconds | None = None, reason: str = "") -> NoReturn:
         """End the handler and request another attempt.
 
-        A durable message is redelivered if it has attempts left. In the next attempt, the handler's most recent call is
+        A job or event is redelivered if it has attempts left. In the next attempt, the handler's most recent call is
         executed again, while its other calls return their stored responses. A request-reply caller receives a retryable
         503 error.
 
@@ -210,7 +210,7 @@ class Context:
     def reject(self, reason: str) -> NoReturn:
         """End the handler and reject the message permanently.
 
-        A durable message is dead-lettered. A request-reply caller receives a non-retryable 422 error.
+        A job or event is dead-lettered. A request-reply caller receives a non-retryable 422 error.
 
         Args:
             reason: The `detail` of the error response and of the dead letter.

@@ -33,7 +33,7 @@ _PROBLEM_CONTENT_TYPE_HEADER = (b"Content-Type", b"application/problem+json")
 class Problem(Exception):
     """An error response (RFC 9457). Raise it in a handler.
 
-    A durable message is then retried if the problem is `retryable`, and dead-lettered immediately otherwise.
+    A job or event is then retried if the problem is `retryable`, and dead-lettered immediately otherwise.
 
     Args:
         code: A machine-readable error code: your own, or a member of `Code`.

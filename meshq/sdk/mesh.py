@@ -16,6 +16,7 @@ from meshq.core.url_rewriting import strip_mount_prefix
 from meshq.sdk.bodies import decode
 from meshq.sdk.errors import CallError, MeshError, mesh_error, parse_call_error
 from meshq.sdk.events import Published, iter_batches, parse_batch_outcomes
+from meshq.sdk.job import Job
 from meshq.sdk.propagation import get_current_context, must_be_awaited
 from meshq.sdk.reply import decode_response
 from meshq.sdk.requests import (
@@ -32,7 +33,6 @@ from meshq.sdk.requests import (
 )
 from meshq.sdk.retry import Retry, call_with_retry
 from meshq.sdk.streaming import StreamedResponse, buffer_response
-from meshq.sdk.ticket import Ticket
 from meshq.sdk.times import Seconds, to_seconds
 from meshq.sdk.transport import manager
 from meshq.sdk.transport.loop_thread import retain_inherited_objects
@@ -355,7 +355,7 @@ class Mesh:
     def _submit(
         self, request: HttpRequest, body: bytes | Upload | None, retry: Retry | None
     ) -> Awaitable[HttpResponse]:
-        """Submit a durable call or an event to the sidecar, with retries."""
+        """Submit a job or an event to the sidecar, with retries."""
         upload = body if isinstance(body, Upload) else None
         # Storing a large body takes longer.
         limit = SIDECAR_API_TIMEOUT_SECONDS if upload is None else MAX_CALL_SECONDS
@@ -365,16 +365,16 @@ class Mesh:
             upload,
         )
 
-    # --- Durable calls ---
+    # --- Jobs ---
 
     @overload
     async def send(
         self, address: str, operation: str, body: Any = None, *, returns: type[T], **options: Unpack[SendOptions]
-    ) -> Ticket[T]: ...
+    ) -> Job[T]: ...
     @overload
     async def send(
         self, address: str, operation: str, body: Any = None, *, returns: Any = Any, **options: Unpack[SendOptions]
-    ) -> Ticket[Any]: ...
+    ) -> Job[Any]: ...
 
     @must_be_awaited
     async def send(
@@ -391,38 +391,38 @@ class Mesh:
         idempotency_key: str | None = None,
         retry: Retry | None = None,
         **options: Unpack[Options],
-    ) -> Ticket[Any]:
-        """Make an asynchronous, durable call to a service, without waiting for the response.
+    ) -> Job[Any]:
+        """Send a job to a service, without waiting for its result.
 
-        When this returns, the call is stored in the broker or in the sidecar's on-disk spool. It is retried until it
+        When this returns, the job is stored in the broker or in the sidecar's on-disk spool. It is retried until it
         succeeds or is dead-lettered. If the target is a native AMQP worker (the sidecar's MESHQ_CALL), the mesh only
-        delivers the message, and stores no result for the ticket.
+        delivers the message, and stores no result.
 
         Args:
             address: The service name with an optional version selector, as for `call`.
             operation: The method and path, as for `call`.
             body: The request body, as for `call`. Above MESHQ_MAX_BODY, the sidecar needs MESHQ_BLOB_URL.
-            returns: The type that `Ticket.result` decodes the response body as.
+            returns: The type that `Job.result` decodes the response body as.
             params: Path and query parameters, as for `call`.
             delay: How long to delay delivery, up to 12 days.
-            callback: A path of this app. The result is posted to it as a durable message.
+            callback: A path of this app. The result is posted to it, with retries.
             labels: Names and values by which operators search for the job, such as `{"order": 7}`. Values are
                 converted with `str`, and must be printable ASCII without commas. At most 8 labels and 256 characters.
-            idempotency_key: Deduplicates the call, as for `call`.
-            retry: The client-side retry policy for submitting the call to the sidecar.
+            idempotency_key: Deduplicates the job, as for `call`.
+            retry: The client-side retry policy for submitting the job to the sidecar.
             **options: `key`, `deadline`, `priority`, `headers` and `content_type`; see `Options`.
 
         Returns:
-            A ticket with which to await the result, follow the progress or cancel the call.
+            The job, with methods to await its result, follow its progress or cancel it.
 
         Raises:
-            MeshError: The call was not accepted. With `bad-gateway`, it may have been accepted.
+            MeshError: The job was not accepted. With `bad-gateway`, it may have been accepted.
             TypeError: An argument has the wrong type, or the body cannot be encoded in its content type.
             ValueError: An argument is malformed.
 
         Examples:
             ```python
-            ticket = await mesh.send("orders", "POST /create", order, idempotency_key="o-1", returns=Receipt)
+            job = await mesh.send("orders", "POST /create", order, idempotency_key="o-1", returns=Receipt)
             ```
         """
         headers, encoded_body = build_headers_and_body(body, **options)
@@ -445,21 +445,21 @@ class Mesh:
             request_reply=False,
         )
         response = await self._submit(request, encoded_body, retry)
-        call_id = get_header(response.headers, b"meshq-message-id") or b""
-        return Ticket(call_id.decode(), self, returns)
+        job_id = get_header(response.headers, b"meshq-message-id") or b""
+        return Job(job_id.decode(), self, returns)
 
     @overload
-    def ticket(self, call_id: str, returns: type[T]) -> Ticket[T]: ...
+    def job(self, job_id: str, returns: type[T]) -> Job[T]: ...
     @overload
-    def ticket(self, call_id: str, returns: Any = Any) -> Ticket[Any]: ...
-    def ticket(self, call_id: str, returns: Any = Any) -> Ticket[Any]:
-        """Return the ticket of an earlier `send`. Any instance of the sending service can use it.
+    def job(self, job_id: str, returns: Any = Any) -> Job[Any]: ...
+    def job(self, job_id: str, returns: Any = Any) -> Job[Any]:
+        """Return the job of an earlier `send`. Any instance of the sending service can use it.
 
         Args:
-            call_id: The `Ticket.id` of the call.
-            returns: The type that `Ticket.result` decodes the response body as.
+            job_id: The `Job.id` that `send` returned.
+            returns: The type that `Job.result` decodes the response body as.
         """
-        return Ticket(call_id, self, returns)
+        return Job(job_id, self, returns)
 
     async def progress(self, message_id: str, percent: float | None = None, message: str = "") -> bool:
         """Report the progress of a job from an app that has no `Context`, such as a Flask or Django app.

@@ -35,10 +35,10 @@ async def call_in_context(
 
     - If the handler forgot to await a call, or caught the exception from `Context.retry` or `Context.reject`, sending
       the response raises an exception. Dependencies with `yield` receive that exception, and can roll back.
-    - The response to a durable message is buffered until `app` returns. FastAPI runs dependency cleanup and background
+    - The response to a job or event is buffered until `app` returns. FastAPI runs dependency cleanup and background
       tasks after it sends the response, and a failure in them must cause a retry.
 
-    An error response to a durable message gets the `Meshq-Cause` header, but only if `is_from_sidecar` is set. The
+    An error response to a job or event gets the `Meshq-Cause` header, but only if `is_from_sidecar` is set. The
     sidecar removes that header, whereas any other client would see the traceback.
     """
     if CONTEXT_SCOPE_KEY in scope:  # a Service mounted in another application on the link

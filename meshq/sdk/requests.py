@@ -224,7 +224,7 @@ class SidecarRequestBuilder:
         *,
         request_reply: bool,
     ) -> tuple[HttpRequest, str]:
-        """Build the request for a request-reply or durable call. See `Mesh.call` for the arguments.
+        """Build the request for a call or a job. See `Mesh.call` for the arguments.
 
         Returns:
             The request, and the idempotency key derived from the running handler's message (empty if there is none).

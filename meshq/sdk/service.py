@@ -17,7 +17,7 @@ from starlette.types import Message, Receive, Scope, Send
 
 from meshq.core.delivery.timeouts import parse_app_timeout
 from meshq.core.http import get_header
-from meshq.core.names import parse_event, parse_version, validate_service_name
+from meshq.core.names import format_topic, parse_event, parse_version, validate_service_name
 from meshq.core.subscriptions.model import SubscriptionMode
 from meshq.core.subscriptions.parser import parse_pattern, parse_replay_start, validate_subscription_name
 from meshq.core.subscriptions.records import EVENTS_PATH
@@ -299,7 +299,7 @@ class Service(FastAPI):
             elif name in self.subscriptions:
                 logger.info(
                     "skipping an event of topic %s: this app no longer has a handler for that topic",
-                    message_context.topic,
+                    format_topic(message_context.topic),
                 )
                 return await Response(status_code=204)(scope, receive, send)
             else:  # a catch-all route must not acknowledge the event
@@ -379,7 +379,7 @@ async def _infer_json_content_type(scope: Scope, receive: Receive) -> Receive:
     """Set the content type to JSON if the body starts like JSON.
 
     This is used for requests with no content type, or with the form content type that `curl -d` sets. Otherwise a
-    durable call would be accepted and then dead-lettered. FastAPI is strict about the content type to prevent
+    job would be accepted and then dead-lettered. FastAPI is strict about the content type to prevent
     cross-site requests, so this applies only to messages from the mesh.
 
     Returns:

@@ -25,7 +25,7 @@ MAX_BUFFERED_BYTES = 256 * 2**20
 """Maximum size of a response body, body parameter, line or event that the SDK holds in memory, in bytes."""
 MAX_ERROR_BYTES, MAX_ERROR_SECONDS = 2**20, 5.0
 """How much of a streamed error response is read for the exception's message, and for how long."""
-_STREAM_HINT = "read it incrementally with mesh.stream(...) or ticket.stream()"
+_STREAM_HINT = "read it incrementally with mesh.stream(...) or job.stream()"
 
 
 async def buffer_response(response: HttpResponse, timeout: float | None) -> HttpResponse:
@@ -140,7 +140,7 @@ def create_event_decoder() -> Decoder[ServerSentEvent]:
 
 
 class StreamedResponse:
-    """A response whose body is read as it arrives. Returned by `Mesh.stream` and `Ticket.stream`.
+    """A response whose body is read as it arrives. Returned by `Mesh.stream` and `Job.stream`.
 
     The request is sent when the `async with` block is entered, or else when iteration begins. Leaving the block, or
     the loop, before the end of the body cancels the call. The body can be read once. Iterating over this object is the

@@ -7,10 +7,10 @@ from typing import Any, Concatenate, Generic, ParamSpec, Protocol, Self, TypeVar
 
 from meshq.sdk import streaming
 from meshq.sdk.errors import MeshError
+from meshq.sdk.job import Job, JobStatus
 from meshq.sdk.mesh import Mesh
 from meshq.sdk.reply import Body
 from meshq.sdk.streaming import Decoder, ServerSentEvent, StreamedResponse
-from meshq.sdk.ticket import JobStatus, Ticket
 from meshq.sdk.times import Seconds
 from meshq.sdk.transport.loop_thread import LoopThread
 from meshq.sdk.views import ServiceView
@@ -59,7 +59,7 @@ def _iterate_blocking(
 
 
 class SyncStreamedResponse:
-    """The blocking counterpart of `StreamedResponse`. Returned by `SyncMesh.stream` and `SyncTicket.stream`.
+    """The blocking counterpart of `StreamedResponse`. Returned by `SyncMesh.stream` and `SyncJob.stream`.
 
     Examples:
         ```python
@@ -127,50 +127,50 @@ class SyncStreamedResponse:
                 self.close()
 
 
-class SyncTicket(Generic[Body]):
-    """The blocking counterpart of `Ticket`. Returned by `SyncMesh.send` and `SyncMesh.ticket`."""
+class SyncJob(Generic[Body]):
+    """The blocking counterpart of `Job`. Returned by `SyncMesh.send` and `SyncMesh.job`."""
 
-    def __init__(self, ticket: Ticket[Body], run: Callable[[Callable[[], Coroutine[Any, Any, Any]]], Any]) -> None:
-        self.id = ticket.id
-        self._ticket = ticket
+    def __init__(self, job: Job[Body], run: Callable[[Callable[[], Coroutine[Any, Any, Any]]], Any]) -> None:
+        self.id = job.id
+        self._job = job
         self._run = run
 
     def __repr__(self) -> str:
-        return repr(self._ticket)
+        return repr(self._job)
 
     def done(self) -> bool:
-        """Return whether the call has finished. See `Ticket.done`."""
-        return bool(self._run(self._ticket.done))
+        """Return whether the job has finished. See `Job.done`."""
+        return bool(self._run(self._job.done))
 
     def status(self) -> JobStatus:
-        """Return the call's current state, attempt and progress. See `Ticket.status`."""
-        status: JobStatus = self._run(self._ticket.status)
+        """Return the job's current state, attempt and progress. See `Job.status`."""
+        status: JobStatus = self._run(self._job.status)
         return status
 
     def watch(self) -> Iterator[JobStatus]:
-        """Yield the call's current status, and then block until each change. See `Ticket.watch`."""
-        return _iterate_blocking(self._ticket.watch(), self._run)
+        """Yield the job's current status, and then block until each change. See `Job.watch`."""
+        return _iterate_blocking(self._job.watch(), self._run)
 
     def result(self, timeout: Seconds | None = None) -> Body:
-        """Block until the call completes, and return the decoded response body. See `Ticket.result`."""
-        body: Body = self._run(lambda: self._ticket.result(timeout))
+        """Block until the job completes, and return the decoded response body. See `Job.result`."""
+        body: Body = self._run(lambda: self._job.result(timeout))
         return body
 
     def stream(self, timeout: Seconds | None = None) -> SyncStreamedResponse:
-        """Wait for the call to complete, and read its result incrementally. See `Ticket.stream`."""
-        return SyncStreamedResponse(self._ticket.stream(timeout), self._run)
+        """Wait for the job to complete, and read its result incrementally. See `Job.stream`."""
+        return SyncStreamedResponse(self._job.stream(timeout), self._run)
 
     def cancel(self) -> bool:
-        """Cancel the call, and return False if it has already succeeded or failed. See `Ticket.cancel`."""
-        return bool(self._run(self._ticket.cancel))
+        """Cancel the job, and return False if it has already succeeded or failed. See `Job.cancel`."""
+        return bool(self._run(self._job.cancel))
 
 
 def _make_blocking_send(
-    method: Callable[Concatenate[Mesh, P], Coroutine[Any, Any, Ticket[Body]]],
-) -> Callable[Concatenate[BlockingWrapper[Mesh], P], SyncTicket[Body]]:
+    method: Callable[Concatenate[Mesh, P], Coroutine[Any, Any, Job[Body]]],
+) -> Callable[Concatenate[BlockingWrapper[Mesh], P], SyncJob[Body]]:
     @wraps(method)
-    def blocking_send(wrapper: BlockingWrapper[Mesh], /, *args: P.args, **kwargs: P.kwargs) -> SyncTicket[Body]:
-        return SyncTicket(wrapper._run(lambda: method(wrapper.mesh, *args, **kwargs)), wrapper._run)
+    def blocking_send(wrapper: BlockingWrapper[Mesh], /, *args: P.args, **kwargs: P.kwargs) -> SyncJob[Body]:
+        return SyncJob(wrapper._run(lambda: method(wrapper.mesh, *args, **kwargs)), wrapper._run)
 
     return blocking_send
 
@@ -260,12 +260,12 @@ class SyncMesh:
     send = _make_blocking_send(Mesh.send)
 
     @overload
-    def ticket(self, call_id: str, returns: type[T]) -> SyncTicket[T]: ...
+    def job(self, job_id: str, returns: type[T]) -> SyncJob[T]: ...
     @overload
-    def ticket(self, call_id: str, returns: Any = Any) -> SyncTicket[Any]: ...
-    def ticket(self, call_id: str, returns: Any = Any) -> SyncTicket[Any]:
-        """Return the ticket of an earlier `send`. See `Mesh.ticket`."""
-        return SyncTicket(self.mesh.ticket(call_id, returns), self._run)
+    def job(self, job_id: str, returns: Any = Any) -> SyncJob[Any]: ...
+    def job(self, job_id: str, returns: Any = Any) -> SyncJob[Any]:
+        """Return the job of an earlier `send`. See `Mesh.job`."""
+        return SyncJob(self.mesh.job(job_id, returns), self._run)
 
     progress = make_blocking(Mesh.progress)
     publish = make_blocking(Mesh.publish)

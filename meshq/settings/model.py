@@ -111,7 +111,7 @@ class Settings:
     timeout by 10 minutes. Otherwise the sidecar does not consume the queue and is not ready.
     """
     result_ttl: float = 3600.0
-    """How long the results of this service's durable calls can be read at their status URLs, up to `7d`. Set it on the
+    """How long the results of this service's jobs can be read at their status URLs, up to `7d`. Set it on the
     calling service or the gateway.
     """
     mesh: str = "default"
@@ -163,7 +163,7 @@ class Settings:
     single active consumer.
     """
     durable: bool = True
-    """Whether the service can receive and make durable calls, and subscribe to events. With `0`, it needs only a
+    """Whether the service can receive and send jobs, and subscribe to events. With `0`, it needs only a
     request-reply queue and one reply queue per instance, instead of five queues.
     """
     max_body: int = 4 * 2**20
@@ -173,7 +173,7 @@ class Settings:
     max_stream_body: int = 10 * 2**30
     """The maximum size of a request body that is streamed, and of a body that is stored at `MESHQ_BLOB_URL`."""
     blob_url: str = ""
-    """The object store for durable calls, results and events that exceed `MESHQ_MAX_BODY`: `s3://bucket/prefix` or
+    """The object store for jobs, results and events that exceed `MESHQ_MAX_BODY`: `s3://bucket/prefix` or
     `file:///path`. All services of a mesh need the same store. S3 credentials come from the `AWS_*` variables, and so
     do the endpoint and region unless the URL has `?endpoint=` or `?region=`. Without a store, such messages are
     rejected.
@@ -194,7 +194,7 @@ class Settings:
     requests from the app.
     """
     retry: RetryPolicy = RetryPolicy()  # noqa: RUF009 - a NamedTuple: immutable
-    """The number of attempts for a durable message, and the delay before each retry. `retry` in the service's route
+    """The number of attempts for a job or event, and the delay before each retry. `retry` in the service's route
     policy overrides it.
     """
     instance: str = ""
@@ -227,11 +227,11 @@ class Settings:
     tls_key: Path | None = None
     """The private key of the client certificate."""
     ack: str = "confirm"
-    """When a durable message counts as accepted: with `confirm`, once a majority of the broker's nodes has stored it;
+    """When a job or event counts as accepted: with `confirm`, once a majority of the broker's nodes has stored it;
     with `spool`, once it is in the local spool.
     """
     spool_dir: Path | None = None
-    """The directory of the spool, which buffers durable messages while the broker is unavailable. Use a persistent
+    """The directory of the spool, which buffers jobs and events while the broker is unavailable. Use a persistent
     volume if the messages must outlive the pod. If unset, there is no spool.
     """
     spool_limit: int = 256 * 2**20

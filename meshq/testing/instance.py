@@ -86,7 +86,7 @@ class SharedInfrastructure:
         self.registry = EmbeddedRegistry(clock, ttl_ms=LEASE_MS)
         self.store = EmbeddedStore(clock)
         self.blob_directory = TemporaryDirectory(prefix="meshq-testing-")
-        """The default object store, for large durable messages."""
+        """The default object store, for large jobs and events."""
         self.recorder = MessageRecorder(lambda: time.elapsed)
         self.injected_failures: defaultdict[str, list[InjectedFailure]] = defaultdict(list)
         """The injected faults by service name. The first fault that matches a request applies."""

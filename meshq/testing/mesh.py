@@ -48,7 +48,7 @@ class TestMesh:
     `stop_service` and `start_service` may advance the clock by a few seconds. Synchronous handlers run in threads, and
     the clock does not advance until they finish.
 
-    Large durable messages are stored in a temporary directory, unless a service's settings contain MESHQ_BLOB_URL.
+    Large jobs and events are stored in a temporary directory, unless a service's settings contain MESHQ_BLOB_URL.
 
     While it is open, the mesh replaces the clock of the event loop. This requires asyncio's built-in loop; uvloop is
     not supported.
@@ -403,7 +403,7 @@ class TestMesh:
         await self.settle()
 
     def sent(self, service: str, operation: str | None = None) -> list[Message]:
-        """Return the request-reply and durable calls to a service that the broker accepted, in order.
+        """Return the calls and jobs to a service that the broker accepted, in order.
 
         A retried call is listed once.
 

@@ -54,7 +54,7 @@ class Message:
     idempotency_key: str
     """The sender's idempotency key. Empty if there is none."""
     durable: bool
-    """True for a durable call (`send`) or an event (`publish`), False for a request-reply call."""
+    """True for a job (`send`) or an event (`publish`), False for a request-reply call."""
     attempts: int
     """The number of delivery attempts so far. For an event, the maximum over its subscribers."""
     at: float

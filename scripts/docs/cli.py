@@ -13,6 +13,8 @@ from scripts.docs.markdown import escape, format_names, format_table, join_block
 
 NO_WRAP_MARKER = "\b\n"
 """Starts a paragraph of a help text that keeps its line breaks."""
+COMMON_OPTIONS = ("Output format. `table`", "Control API URL", "Keep updating the output", "Show what would happen")
+"""How the descriptions start of the options that many commands share. The page describes each of them once."""
 
 
 def render_parts() -> dict[str, str]:
@@ -26,8 +28,10 @@ def render_parts() -> dict[str, str]:
         for context in contexts
         if context.parent.command is root
     ]
+    common_options = {tuple(row) for context in contexts for row in _build_rows(context, "option") if _is_common(row)}
     return {
         "summary": format_table(["Command", "Description"], summaries),
+        "options": format_table(["Option", "Description"], sorted(common_options)),
         "commands": join_blocks(block for context in contexts for block in _render_command(context)),
     }
 
@@ -53,11 +57,22 @@ def _render_command(context: Any) -> Iterator[str]:
         else:
             yield escape(" ".join(paragraph.split()))
     for kind in ("argument", "option"):
-        parameters = [parameter for parameter in command.params if parameter.param_type_name == kind]
-        if records := [record for parameter in parameters if (record := parameter.get_help_record(context))]:
-            yield format_table([kind.capitalize(), "Description"], [_format_parameter(*record) for record in records])
+        rows = _build_rows(context, kind)
+        if own_rows := [row for row in rows if not _is_common(row)]:
+            yield format_table([kind.capitalize(), "Description"], own_rows)
+        if names := [name for row in rows if _is_common(row) for name in re.findall(r"--[\w-]+", row[0])]:
+            yield f"[Common options](#common-options): {format_names(names)}."
     if examples := re.findall(r"^ +(meshq .*)", command.epilog or "", re.MULTILINE):
         yield "\n".join(["```sh", *examples, "```"])
+
+
+def _build_rows(context: Any, kind: str) -> list[list[str]]:
+    parameters = [parameter for parameter in context.command.params if parameter.param_type_name == kind]
+    return [_format_parameter(*record) for parameter in parameters if (record := parameter.get_help_record(context))]
+
+
+def _is_common(row: list[str]) -> bool:
+    return row[1].startswith(COMMON_OPTIONS)
 
 
 def _format_parameter(usage: str, description: str) -> list[str]:

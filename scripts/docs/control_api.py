@@ -10,6 +10,10 @@ from scripts.docs.markdown import escape, format_names, format_table, join_block
 from scripts.docs.schema_reference import Schema, SchemaReference
 
 ERROR_MEDIA_TYPE = "application/problem+json"
+COMMON_ERRORS = ("400", "403", "413", "421", "500", "503")
+"""The statuses that every endpoint can return, which the page lists once."""
+CONVENTIONS = {"pagination": {"limit", "after"}, "blocking queries": {"index", "wait"}}
+"""The query parameters that the page describes once, under "Conventions"."""
 
 
 def render_parts() -> dict[str, str]:
@@ -26,9 +30,9 @@ def render_parts() -> dict[str, str]:
     return {
         "errors": format_table(["Status", "Meaning"], sorted(errors.items())),
         "summary": format_table(
-            ["Request", "Purpose", "Token"],
+            ["Request", "Purpose"],
             [
-                [link_to_heading(name, f"`{name}`"), operation["summary"].capitalize(), _format_token(operation)]
+                [link_to_heading(name, f"`{name}`"), operation["summary"].capitalize()]
                 for name, operation in operations.items()
             ],
         ),
@@ -54,6 +58,9 @@ def _format_token(operation: Schema) -> str:
 def _render_operation(name: str, operation: Schema, types: SchemaReference) -> Iterator[str]:
     yield f"### `{name}`"
     yield escape(operation.get("description") or f"{operation['summary'].capitalize()}.")
+    names = {parameter["name"] for parameter in operation.get("parameters", ())}
+    conventions = [convention for convention, parameters in CONVENTIONS.items() if parameters <= names]
+    own_names = names.difference(*(CONVENTIONS[convention] for convention in conventions))
     rows = [
         types.format_row(
             parameter["name"],
@@ -61,11 +68,13 @@ def _render_operation(name: str, operation: Schema, types: SchemaReference) -> I
             required=parameter["required"],
         )
         for parameter in operation.get("parameters", ())
-        if parameter["in"] == "query"
+        if parameter["in"] == "query" and parameter["name"] in own_names
     ]
     if rows:
         yield format_table(["Query parameter", "Type", "Default", "Description"], rows)
     facts = {"Token": _format_token(operation)}
+    if conventions:
+        facts["Supports"] = ", ".join(f"[{convention}](#conventions)" for convention in conventions)
     if body := operation.get("requestBody"):
         facts["Request body"] = _describe_content(body, types)
     errors = []
@@ -76,8 +85,8 @@ def _render_operation(name: str, operation: Schema, types: SchemaReference) -> I
             facts[f"Response {status}"] = _describe_content(response, types)
         elif status == "default":  # it replaces the empty 200 response that FastAPI always adds
             facts["Response"] = _describe_content(response, types)
-    facts["Errors"] = ", ".join(errors)
-    yield "\n".join(f"- **{label}:** {text}" for label, text in facts.items())
+    facts["Errors"] = ", ".join(status for status in errors if status not in COMMON_ERRORS)
+    yield "\n".join(f"- **{label}:** {text}" for label, text in facts.items() if text)
 
 
 def _describe_content(message: Schema, types: SchemaReference) -> str:

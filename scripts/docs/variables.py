@@ -55,7 +55,7 @@ NON_SIDECAR_VARIABLES = {
     "MESHQ_SIGNALS_DIRECT": Variable(
         "list",
         "",
-        "Deployments that `meshq signals` scales directly: `namespace/deployment=service.vN`.",
+        "Deployments that `meshq signals` scales directly: `namespace/deployment=service@major`.",
     ),
     "MESHQ_SIGNALS_MESH_SERVICES": Variable(
         "`0` or `1`", "`0`", "Whether `meshq signals` directly scales the workloads of MeshServices that have `scale`."

@@ -694,7 +694,10 @@ class Sidecar:
             if not self._drain_controller.is_draining:  # during a drain the sidecar closes the links itself
                 self.health_monitor.on_connection_refused()
             return
-        logger.info("the app is receiving messages over its link (topics: %s)", ", ".join(self._served_topics))
+        logger.info(
+            "the app is receiving messages over its link (topics: %s)",
+            ", ".join(map(names.format_topic, self._served_topics)),
+        )
         self.caller.has_app = self._subscriptions_api.receives_events = True
         self._serving_event.set()
         self.health_monitor.request_probe()

@@ -16,6 +16,7 @@ from pathlib import Path
 
 import pytest
 
+from meshq.core.names import format_topic
 from tests.fault.management_proxy import management_proxy
 from tests.support.fakes.http_node import ScriptedResponse
 from tests.support.fakes.kube_api import FakeKubeApi, running_kube_api
@@ -155,7 +156,9 @@ def test_every_call_succeeds_during_rollouts_and_outages_with_real_processes(
             "MESHQ_BROKER_URL": broker_url,
             "MESHQ_REGISTRY_URL": fault_redis.url,
             "MESHQ_MANAGEMENT_URL": management_url,
-            "MESHQ_SIGNALS_DIRECT": ",".join(f"shop/{name}={topic}" for name, topic in shop.deployments.items()),
+            "MESHQ_SIGNALS_DIRECT": ",".join(
+                f"shop/{name}={format_topic(topic)}" for name, topic in shop.deployments.items()
+            ),
         }
         signals = stack.enter_context(ExitStack())
         signals.enter_context(signals_in_thread(environment, access))

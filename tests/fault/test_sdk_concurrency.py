@@ -229,8 +229,8 @@ async def _call(mesh: Mesh, run: str) -> None:
 
 
 async def _result(mesh: Mesh, run: str) -> None:
-    ticket = await mesh.send("orders", f"POST /count/{run}", {})
-    await ticket.result(timeout=TIMEOUT_SECONDS)
+    job = await mesh.send("orders", f"POST /count/{run}", {})
+    await job.result(timeout=TIMEOUT_SECONDS)
 
 
 async def _publish(mesh: Mesh, run: str) -> None:

@@ -105,7 +105,7 @@ async def fetch_results(sidecar: pods.SidecarProcess, message_ids: dict[str, str
     async with Mesh(f"http://127.0.0.1:{sidecar.port}") as mesh:
         return list(
             await asyncio.gather(
-                *(mesh.ticket(message_id).result(timeout=TIMEOUT_SECONDS) for message_id in message_ids.values())
+                *(mesh.job(message_id).result(timeout=TIMEOUT_SECONDS) for message_id in message_ids.values())
             )
         )
 

@@ -370,7 +370,7 @@ def test_shopper_prints_each_call_and_summary(billing: str) -> None:
         code, rest = shopper.stop()
     for line in lines:
         assert re.fullmatch(
-            r"\d\d:\d\d:\d\d  (GET |POST)  \w+( v[12])? +/\S* +\d{3} +[0-9.]+ ms  \w+/\d\.\d\.\d", line
+            r"\d\d:\d\d:\d\d  (GET |POST)  \w+(@[12])? +/\S* +\d{3} +[0-9.]+ ms  \w+/\d\.\d\.\d", line
         ), line
     assert {line.split(" ms  ")[1] for line in lines} == {"storefront/1.0.0", "orders/1.4.2", "orders/2.0.0"}
     *more, summary = rest.splitlines()

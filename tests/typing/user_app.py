@@ -14,6 +14,7 @@ from meshq import (
     CallError,
     Code,
     Context,
+    Job,
     Mesh,
     MeshError,
     Problem,
@@ -25,10 +26,9 @@ from meshq import (
     ServiceView,
     StreamedResponse,
     SyncContext,
+    SyncJob,
     SyncMesh,
     SyncStreamedResponse,
-    SyncTicket,
-    Ticket,
     VersionView,
 )
 
@@ -71,15 +71,15 @@ async def calls(mesh: Mesh, order: Order) -> None:
         assert_type([event async for event in response.aiter_sse()], list[ServerSentEvent])
     assert_type([chunk async for chunk in mesh.stream("llm", "/raw")], list[bytes])
 
-    ticket = await mesh.send("orders", "POST /create", order, key="customer-7", idempotency_key="o-1", delay=1.5)
-    assert_type(ticket, Ticket[Any])
-    assert_type(ticket.id, str)
-    assert_type(await ticket.result(timeout=60), Any)
-    assert_type(await ticket.done(), bool)
-    assert_type(await ticket.cancel(), bool)
-    assert_type(mesh.ticket("7f"), Ticket[Any])
+    job = await mesh.send("orders", "POST /create", order, key="customer-7", idempotency_key="o-1", delay=1.5)
+    assert_type(job, Job[Any])
+    assert_type(job.id, str)
+    assert_type(await job.result(timeout=60), Any)
+    assert_type(await job.done(), bool)
+    assert_type(await job.cancel(), bool)
+    assert_type(mesh.job("7f"), Job[Any])
     typed = await mesh.send("orders", "POST /create", order, returns=Receipt, delay=MINUTE, deadline=datetime.now(UTC))
-    assert_type(typed, Ticket[Receipt])
+    assert_type(typed, Job[Receipt])
     assert_type(await typed.result(MINUTE), Receipt)
 
     assert_type(await mesh.publish("payments.settled@1", order, key="customer-7", headers={"X-A": "b"}), Published)
@@ -106,10 +106,10 @@ def calls_that_block(mesh: SyncMesh, order: Order) -> None:
     with mesh.stream("llm", "POST /generate", order, timeout=2) as response:
         assert_type(response, SyncStreamedResponse)
         assert_type(list(response.iter_lines()), list[str])
-    ticket = mesh.send("orders", "POST /create", order)
-    assert_type(ticket, SyncTicket[Any])
+    job = mesh.send("orders", "POST /create", order)
+    assert_type(job, SyncJob[Any])
     assert_type(mesh.send("orders", "POST /create", order, returns=Receipt).result(), Receipt)
-    assert_type(ticket.result(timeout=60), Any)
+    assert_type(job.result(timeout=60), Any)
     assert_type(mesh.publish("payments.settled@1", order), Published)
     assert_type(mesh.publish_many("payments.settled@1", iter([order])), list[Published])
     assert_type(mesh.watch("orders"), Iterator[ServiceView])

@@ -200,7 +200,7 @@ def test_signals_server_rejects_incomplete_settings(setting: str, value: str, pl
 @pytest.mark.parametrize(
     ("setting", "value"),
     [
-        ("MESHQ_SIGNALS_DIRECT", "shop/orders=orders.v1"),
+        ("MESHQ_SIGNALS_DIRECT", "shop/orders=orders@1"),
         ("MESHQ_SIGNALS_MESH_SERVICES", "1"),
         ("MESHQ_SIGNALS_SERVICE", "meshq/signals"),
     ],

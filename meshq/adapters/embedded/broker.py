@@ -343,7 +343,7 @@ class EmbeddedHub:
         if error:
             self._store_error = (
                 f"the queues in {path.parent} cannot be written ({error}): free some disk space; "
-                "durable messages are rejected until writing succeeds again"
+                "jobs and events are rejected until writing succeeds again"
             )
             log.error("%s", self._store_error)
         for client in list(self._clients):

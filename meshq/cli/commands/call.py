@@ -35,7 +35,7 @@ AddressArgument = Annotated[
     str,
     typer.Argument(
         metavar="ADDRESS",
-        help="Service name with an optional version: orders, orders@2, orders.v2, orders@^2.1 or orders@latest.",
+        help="Service name with an optional version: orders, orders@2, orders@^2.1 or orders@latest.",
         callback=address_callback(parse_address),
     ),
 ]
@@ -53,7 +53,7 @@ TimeoutOption = Annotated[
 ]
 AsyncOption = Annotated[
     bool,
-    typer.Option("--async", help="Make a durable call and print its ID and topic, without waiting for the response."),
+    typer.Option("--async", help="Send a job and print its ID, without waiting for the response."),
 ]
 LabelOptions = Annotated[
     list[str] | None,
@@ -182,7 +182,7 @@ def publish(
     output: Annotated[OutputFormat | None, format_option("Output format. Default: the raw JSON response.")] = None,
     control: ControlOption = None,
 ) -> None:
-    """Publish an event and print its ID and topic.
+    """Publish an event and print its ID.
 
     Succeeds once the event is stored durably, even if it has no subscribers.
 

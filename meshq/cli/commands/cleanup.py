@@ -22,6 +22,7 @@ from meshq.cli.output import (
 )
 from meshq.cli.tables import Cell, Columns, Table, build_table, sanitize_line
 from meshq.cli.targets import Target, open_client_for, resolve_version, target_argument
+from meshq.core.names import format_topic
 from meshq.core.units import pluralize
 
 RETIRE_TIMEOUT_SECONDS = 60.0
@@ -29,9 +30,7 @@ RETIRE_TIMEOUT_SECONDS = 60.0
 
 
 def retire(
-    service: Annotated[
-        Target, target_argument("Major version to retire: orders@1 or orders.v1, or orders if it has only one.")
-    ],
+    service: Annotated[Target, target_argument("Major version to retire: orders@1, or orders if it has only one.")],
     dry_run: Annotated[
         bool, typer.Option("--dry-run", help="Only report whether the version can be retired, and what blocks it.")
     ] = False,
@@ -54,7 +53,7 @@ def retire(
     nothing, and exits with 1.
     """
     with open_client_for(control, service) as mesh_client:
-        path = f"/v1/retire/{service.service}@{resolve_version(mesh_client, service).major}"
+        path = f"/v1/retire/{resolve_version(mesh_client, service)}"
         if dry_run:
             result = request_json(mesh_client, build_request("GET", path, idleFor=idle_for))
         else:
@@ -72,7 +71,9 @@ def retire(
     blockers = [reason for reason in result["reasons"] if not (dry_run and force and reason["forcible"])]
     if blockers and not result["retired"]:
         verb = "would not be" if dry_run else "was not"
-        exit_with_error(EXIT_FAILURE, f"{result['topic']} {verb} retired: {pluralize(len(blockers), 'blocker')} found")
+        exit_with_error(
+            EXIT_FAILURE, f"{format_topic(result['topic'])} {verb} retired: {pluralize(len(blockers), 'blocker')} found"
+        )
 
 
 _PROBLEM_FIELDS = ("type", "title", "status", "detail")
@@ -84,7 +85,7 @@ def _print_retire_result(result: dict[str, Any], output: OutputFormat) -> None:
     if output.is_table and (result["retired"] or not result["reasons"]):
         verb = "was" if result["retired"] else "can be"
         queues_note = f"its queues: {', '.join(result['queues'])}" if result["queues"] else "it has no queues"
-        typer.echo(fit_text(f"{result['topic']} {verb} retired; {queues_note}"))
+        typer.echo(fit_text(f"{format_topic(result['topic'])} {verb} retired; {queues_note}"))
     if result["warning"]:
         typer.echo(f"meshq: {result['warning']}", err=True)
 

@@ -35,11 +35,12 @@ from meshq.cli.tables import (
     format_time_ago,
     sanitize_line,
     sanitize_text,
+    topic_cell,
 )
-from meshq.cli.targets import address_callback, normalize_address, parse_target, resolve_version, resolve_versions
+from meshq.cli.targets import Target, address_callback, parse_target, resolve_version, resolve_versions
 from meshq.core.diagnostics.findings import suggest_name
 from meshq.core.http import HttpRequest, HttpResponse, get_header
-from meshq.core.names import InvalidNameError, parse_event
+from meshq.core.names import InvalidNameError, format_topic, parse_event, topic_name
 from meshq.core.selectors import parse_address
 from meshq.core.units import pluralize
 
@@ -59,11 +60,15 @@ def _normalize_topic(text: str | None) -> str | None:
 
     if text is None or text == LOST_TOPIC:
         return text
-    address = normalize_address(text)
+    address = format_topic(text)
     with suppress(InvalidNameError):
         if "." in address:  # events that could not be published are dead-lettered under their own topic
             return parse_event(address).topic
-    return str(parse_target(text))
+    return _to_topic(parse_target(text))
+
+
+def _to_topic(target: Target) -> str:
+    return target.service if target.major is None else topic_name(target.service, target.major)
 
 
 def _is_service_name(topic: str) -> bool:
@@ -75,8 +80,8 @@ def _is_service_name(topic: str) -> bool:
 TopicArgument = Annotated[
     str,
     typer.Argument(
-        metavar="TOPIC",
-        help="Service or major version: orders, orders@2 or orders.v2. Use `lost` for unroutable delayed messages.",
+        metavar="SERVICE",
+        help="Service or major version: orders or orders@2. Use `lost` for unroutable delayed messages.",
         callback=_normalize_topic,
     ),
 ]
@@ -102,8 +107,8 @@ def list_dead_letters(
     topic: Annotated[
         str | None,
         typer.Argument(
-            metavar="TOPIC",
-            help="Only this service or major version: orders, orders@2 or orders.v2.",
+            metavar="SERVICE",
+            help="Only this service or major version: orders or orders@2.",
             callback=_normalize_topic,
         ),
     ] = None,
@@ -251,8 +256,8 @@ def _fetch_dead_letters(
     rows, remaining_count = [], 0
     with connect.open_client(control) as client:
         is_service = topic is not None and _is_service_name(topic)
-        for each in resolve_versions(client, parse_target(str(topic))) if is_service else [topic]:
-            request = connect.build_request("GET", "/v1/dead", topic=each and str(each), limit=limit, **query)
+        for each in map(_to_topic, resolve_versions(client, parse_target(str(topic)))) if is_service else [topic]:
+            request = connect.build_request("GET", "/v1/dead", topic=each, limit=limit, **query)
             response = client.request(request, LIST_TIMEOUT_SECONDS)
             rows += json.loads(response.body)
             remaining_count += int(get_header(response.headers, b"meshq-remaining") or 0)
@@ -265,7 +270,9 @@ def _print_no_match(topic: str | None, reason: str | None, since: str | None) ->
     from meshq.core.protocol.dead_letters import REASONS
 
     filters = "".join(
-        f" {label} {value}" for label, value in (("in", topic), ("since", since), ("with reason", reason)) if value
+        f" {label} {value}"
+        for label, value in (("in", format_topic(topic or "")), ("since", since), ("with reason", reason))
+        if value
     )
     suggestion = suggest_name(reason, REASONS) if reason and reason not in REASONS else ""
     typer.echo(f"no dead letters{filters}{suggestion}", err=True)
@@ -282,7 +289,7 @@ def _format_not_found(topic: str, ids: list[str], remaining_count: int) -> str:
     unread_note = (
         f"; {remaining_count:,} more were not read, because one command reads at most 10,000" if remaining_count else ""
     )
-    return f"{topic} has no dead letter {' or '.join(ids)}{format_short_id_hint(ids)}{unread_note}"
+    return f"{format_topic(topic)} has no dead letter {' or '.join(ids)}{format_short_id_hint(ids)}{unread_note}"
 
 
 def _run_action(
@@ -307,13 +314,13 @@ def _run_action(
     }
     with connect.open_client(control) as client:
         if _is_service_name(topic):
-            topic = str(resolve_version(client, parse_target(topic)))
+            topic = _to_topic(resolve_version(client, parse_target(topic)))
         request = connect.build_request("POST", f"/v1/dead/{connect.quote_segment(topic)}/{action}", body)
         if not (has_filter or select_all or dry_run):
             require_terminal(f"the {action} of all dead letters", "add IDs, --reason, --since or --all")
             limit_prefix = f"the {options['limit']} oldest of " if options["limit"] else ""
             count_text = pluralize(_count_dead_letters(client, topic), "dead letter")
-            typer.confirm(f"{action} {limit_prefix}{count_text} of {topic}?", abort=True, err=True)
+            typer.confirm(f"{action} {limit_prefix}{count_text} of {format_topic(topic)}?", abort=True, err=True)
         result = json.loads(_send_with_progress(client, request, topic, action).body)
     if output.is_table:
         _print_action_result(result, action, output)
@@ -340,7 +347,7 @@ def _send_with_progress(client: MeshClient, request: HttpRequest, topic: str, ac
     from concurrent.futures import ThreadPoolExecutor, wait
 
     total = _count_dead_letters(client, topic) or 0
-    with ThreadPoolExecutor(1) as pool, progress_bar(f"{action} {topic}", total) as on_progress:
+    with ThreadPoolExecutor(1) as pool, progress_bar(f"{action} {format_topic(topic)}", total) as on_progress:
         future = pool.submit(client.request, request, ACTION_TIMEOUT_SECONDS)
         while not wait([future], PROGRESS_INTERVAL_SECONDS).done:
             with suppress(MeshUnreachableError, ApiError):  # a failed progress poll does not affect the action itself
@@ -379,19 +386,23 @@ def _collect_errors(result: dict[str, Any], topic: str) -> list[str]:
     return errors
 
 
+def _format_path_or_event(path: str | None) -> object:
+    return format_path(format_topic(path) if path and not path.startswith("/") else path)
+
+
 def dead_letters_table(body: list[dict[str, Any]], now: datetime | None = None) -> Table:
     from meshq.control.dead_letters.views import shorten_id
 
     current_time = now or datetime.now(UTC)
     columns: Columns = {
         "ID": lambda row: shorten_id(row["id"]),
-        "TOPIC": "topic",
+        "TOPIC": topic_cell,
         "REASON": lambda row: sanitize_line(row["reason"]),
         ">STATUS": "status",
         ">ATTEMPTS": "attempts",
         ">AGE": lambda row: format_time_ago(row["at"], current_time).removesuffix(" ago"),
         ">SIZE": lambda row: _format_size(row["size"]),
-        "PATH": lambda row: format_path(row["path"]),
+        "PATH": lambda row: _format_path_or_event(row["path"]),
     }
     if any(row.get("cause") for row in body):
         columns = {**columns, "CAUSE": lambda row: _summarize_cause(row["cause"])}
@@ -442,7 +453,7 @@ def _list_properties(body: dict[str, Any], now: datetime) -> list[tuple[str, str
     cause = get_field("cause")
     return [
         ("id", body["id"]),
-        ("topic", body["topic"]),
+        ("topic", body["topic"] and format_topic(body["topic"])),
         ("reason", reason),
         ("detail", body["detail"]),
         ("cause", cause and ": ".join(filter(None, (cause["type"], cause["message"])))),
@@ -453,7 +464,10 @@ def _list_properties(body: dict[str, Any], now: datetime) -> list[tuple[str, str
         ("instance", body["servedBy"]),
         ("queue", body["queue"]),
         ("external queue", get_field("externalQueue")),
-        ("event" if get_field("event") else "request", get_field("event") or request or body["path"]),
+        (
+            "event" if get_field("event") else "request",
+            format_topic(get_field("event") or "") or request or body["path"],
+        ),
         (
             "sender",
             body["sender"] or (f"{get_field('claimedCaller')} (claimed)" if get_field("claimedCaller") else None),

@@ -35,6 +35,7 @@ from meshq.cli.targets import Target, address_callback, describe_unknown, fetch_
 from meshq.core.diagnostics.findings import abbreviate_list, suggest_name
 from meshq.core.errors import Code
 from meshq.core.http import FailureKind
+from meshq.core.names import format_topic
 
 TAP_POLL_INTERVAL_SECONDS = 1.0
 TAP_TIMEOUT_SECONDS = 20.0
@@ -52,7 +53,7 @@ def tap(
         str | None,
         typer.Argument(
             metavar="ADDRESS|EVENT",
-            help="Only messages for this service or event, such as orders, orders@2, orders.v2 or payments.settled.",
+            help="Only messages for this service or event, such as orders, orders@2 or payments.settled.",
             callback=address_callback(_check_tap_target),
             show_default=False,
         ),
@@ -149,7 +150,7 @@ def _print_messages(messages: list[dict[str, Any]], output: OutputFormat) -> Non
 def format_message_row(message: dict[str, Any]) -> list[Cell]:
     """Return the cells of one line of `meshq tap`."""
     code, next_action = str(message["code"] or message["decision"]), message["decision"]
-    label = message["event"] or message["request"] or UNKNOWN_PLACEHOLDER
+    label = format_topic(message["event"] or "") or message["request"] or UNKNOWN_PLACEHOLDER
     notes = [f"attempt {message['attempt']}"] if (message["attempt"] or 1) > 1 else []
     notes += [f"waited {format_latency(message['waitedSeconds'])}"] if message["waitedSeconds"] else []
     notes += (
@@ -159,7 +160,7 @@ def format_message_row(message: dict[str, Any]) -> list[Cell]:
         Cell(format_local_time(message["at"])),
         Cell(sanitize_line(code).rjust(3), "green" if code < "4" else "red"),
         Cell(format_latency(message["seconds"]).rjust(7)),
-        Cell(f"{sanitize_line(message['from'])} → {sanitize_line(message['to'] or '(none)')}"),
+        Cell(f"{sanitize_line(message['from'])} → {sanitize_line(format_topic(message['to'] or '(none)'))}"),
         Cell(sanitize_line(label), "bold"),
         Cell(", ".join(notes)),
         Cell(sanitize_line(f"{message['by'].rpartition('/')[2]} {message['id']}"), "dim"),
@@ -206,7 +207,7 @@ def trace(
 
     Shows the sender, the time spent in each queue, each delivery attempt with the app's response, and a suggested
     action. Every sidecar keeps a record of its last few thousand messages, and keeps failed ones longer. For a
-    durable call, the job history adds the state after those sidecars have stopped. Distributed tracing is not required.
+    job, the history adds the state after those sidecars have stopped. Distributed tracing is not required.
     """
     with open_client(control) as client:
         result = request_json(
@@ -215,7 +216,7 @@ def trace(
     if not output.is_table:
         write_output(result, steps_table, output)
         return
-    label = " ".join(filter(None, (result["request"], result["topic"] and f"to {result['topic']}")))
+    label = " ".join(filter(None, (result["request"], result["topic"] and f"to {format_topic(result['topic'])}")))
     typer.echo(sanitize_line(f"{result['id']}  {label}") + "\n")
     write_output(result, steps_table, output)
     typer.echo()
@@ -231,7 +232,7 @@ def steps_table(body: dict[str, Any]) -> Table:
     columns: Columns = {
         "TIME": lambda step: format_local_time(step["at"]),
         ">DURATION": lambda step: "" if step["seconds"] is None else format_latency(step["seconds"]),
-        "SOURCE": lambda step: sanitize_line(step["by"] or step.get("topic") or "") or None,
+        "SOURCE": lambda step: sanitize_line(step["by"] or format_topic(step.get("topic") or "")) or None,
         "STEP": lambda step: sanitize_line(step["text"]),
     }
     return build_table(body["steps"], "no sidecar has a record of this message", columns)

@@ -10,8 +10,9 @@ from meshq.cli.connect import build_request, open_client, quote_segment, request
 from meshq.cli.exit_codes import EXIT_FAILURE, exit_with_error
 from meshq.cli.options import check_positive_duration, duration_option, make_validator, reject_ineffective_options
 from meshq.cli.output import REFRESH_INTERVAL_SECONDS, ControlOption, FormatOption, OutputFormat, write_summary
-from meshq.cli.targets import Target, fetch_majors, normalize_address, parse_target
+from meshq.cli.targets import Target, fetch_majors, parse_target
 from meshq.core.diagnostics.findings import suggest_name
+from meshq.core.names import format_topic
 from meshq.core.units import parse_duration_ms, pluralize
 
 if TYPE_CHECKING:
@@ -38,7 +39,7 @@ InstancesArgument = Annotated[
     str,
     typer.Argument(
         metavar="INSTANCE|SERVICE",
-        help="Instance ID, as shown by `meshq instances`, or a service or major version: orders, orders@2 or orders.v2.",
+        help="Instance ID, as shown by `meshq instances`, or a service or major version: orders or orders@2.",
         callback=make_validator(_validate_instance_id),
     ),
 ]
@@ -129,13 +130,11 @@ def _send_pause_command(
         instances = [] if service else request_json(mesh_client, build_request("GET", "/v1/instances"))
         if service or any(row["id"] == name for row in instances):
             return _send_command(mesh_client, name, command, service.service if service else None, body)
-        address, majors_by_service = normalize_address(name), fetch_majors(mesh_client)
+        address, majors_by_service = format_topic(name), fetch_majors(mesh_client)
         if address.partition("@")[0] not in majors_by_service:
             suggestion = suggest_name(name, [*majors_by_service, *(row["id"] for row in instances)])
             exit_with_error(EXIT_FAILURE, f"there is no instance or service {name!r}{suggestion}")
-        return request_json(
-            mesh_client, build_request("POST", f"/v1/services/{parse_target(name).address}/{command}", body)
-        )
+        return request_json(mesh_client, build_request("POST", f"/v1/services/{parse_target(name)}/{command}", body))
 
 
 def _send_command(

@@ -1,4 +1,4 @@
-"""`meshq jobs`: lists, shows and cancels durable calls.
+"""`meshq jobs`: lists, shows and cancels jobs.
 
 Services write the job records, so all text from a record passes through `sanitize_line`.
 """
@@ -29,14 +29,14 @@ from meshq.cli.tables import (
     format_time_ago,
     sanitize_line,
 )
-from meshq.cli.targets import Target, check_registered, normalize_address
+from meshq.cli.targets import Target, check_registered
 from meshq.core.jobs import MAX_JOBS_PER_PAGE, JobState
 from meshq.core.labels import parse_label_filter
-from meshq.core.names import InvalidNameError, validate_service_name
+from meshq.core.names import InvalidNameError, format_topic, validate_service_name
 
 _STATE_STYLES = {"running": "cyan", "retrying": "yellow", "succeeded": "green", "failed": "red", "cancelled": "dim"}
 
-app = typer.Typer(help="List, inspect and cancel jobs (durable calls).", no_args_is_help=True)
+app = typer.Typer(help="List, inspect and cancel jobs.", no_args_is_help=True)
 
 JobIdArgument = Annotated[str, typer.Argument(metavar="ID", help="Job ID, or a unique prefix as shown by `list`.")]
 
@@ -44,7 +44,7 @@ JobIdArgument = Annotated[str, typer.Argument(metavar="ID", help="Job ID, or a u
 def _validate_service(text: str | None) -> str | None:
     if text is None:
         return None
-    service, at_sign, _ = normalize_address(text).partition("@")
+    service, at_sign, _ = format_topic(text).partition("@")
     if at_sign:
         raise typer.BadParameter(f"a job has no version until an instance receives it, so specify only {service}")
     try:

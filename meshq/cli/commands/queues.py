@@ -29,7 +29,7 @@ def queues(
         list[str] | None,
         typer.Argument(
             metavar="SERVICE | purge SERVICE",
-            help="Only this service or major version (orders, orders@2 or orders.v2), or `purge` followed by one.",
+            help="Only this service or major version (orders or orders@2), or `purge` followed by one.",
             show_default=False,
         ),
     ] = None,
@@ -68,7 +68,7 @@ def queues(
 def _purge(control: str | None, target: Target, output: OutputFormat, *, dry_run: bool, is_confirmed: bool) -> None:
     if not (dry_run or is_confirmed):
         require_terminal("the purge", "add --yes")
-    path = f"/v1/purge/{target.address}"
+    path = f"/v1/purge/{target}"
     with open_client(control) as client:
         if dry_run or not is_confirmed:
             result = request_json(client, build_request("GET", path))

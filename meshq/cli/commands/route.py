@@ -138,7 +138,7 @@ DeprecateOption = Annotated[
 TimeoutOption = Annotated[str | None, typer.Option(metavar="DURATION", help="Default timeout for calls, such as 10s.")]
 RetryOption = Annotated[
     str | None,
-    typer.Option(metavar="N:DELAYS", help="Maximum attempts of a durable call, and the retry delays: 5:1s,5s,30s,2m."),
+    typer.Option(metavar="N:DELAYS", help="Maximum attempts of a job, and the retry delays: 5:1s,5s,30s,2m."),
 ]
 BacklogLimitOption = Annotated[
     int | None,

@@ -38,10 +38,11 @@ from meshq.cli.tables import (
     format_rate,
     format_value,
     sanitize_line,
+    topic_cell,
 )
 from meshq.cli.targets import Target, TargetArgument, TargetFilter, describe_unknown, get_majors
 from meshq.core.diagnostics.findings import suggest_name
-from meshq.core.names import InvalidNameError, parse_major
+from meshq.core.names import InvalidNameError, format_topic, parse_major
 from meshq.core.scaling.model import DEFAULT_MAX_REPLICAS
 
 if TYPE_CHECKING:
@@ -156,7 +157,7 @@ _TIMESTAMP_DESCRIPTIONS = {
 
 def status_table(body: list[dict[str, Any]]) -> Table:
     columns: Columns = {
-        "TOPIC": "topic",
+        "TOPIC": topic_cell,
         "VERSION": "version",
         ">REPLICAS": "replicas",
         ">DESIRED": lambda row: Cell(
@@ -181,7 +182,7 @@ def explanation_table(body: list[dict[str, Any]]) -> Table:
 
 
 def _build_explanation_rows(row: dict[str, Any]) -> Iterable[tuple[Cell, ...]]:
-    yield Cell("topic"), Cell(row["topic"], "bold"), Cell(f"version {row['version']}")
+    yield Cell("topic"), Cell(format_topic(row["topic"]), "bold"), Cell(f"version {row['version']}")
     yield Cell("desired"), Cell(format_value(row["desired"]), "bold"), Cell(sanitize_line(row["reason"]))
     if row["limitedBy"]:
         yield Cell("limitedBy"), Cell(row["limitedBy"], "yellow"), Cell("the rule that limited the replica count")

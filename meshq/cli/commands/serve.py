@@ -43,7 +43,7 @@ def dev(
     reload: Annotated[bool, typer.Option("--reload", help="Restart an app when its source files change.")] = False,
     restart: Annotated[
         str | None,
-        typer.Option(metavar="APP", help="Restart an app of the running dev mesh: orders, orders@2 or orders.v2."),
+        typer.Option(metavar="APP", help="Restart an app of the running dev mesh: orders or orders@2."),
     ] = None,
     duration: Annotated[
         str | None, duration_option("--for", help="Stop after this time, such as 20s.", metavar="DURATION")
@@ -165,7 +165,7 @@ def signals(
     External Metrics API itself.
 
     With MESHQ_SIGNALS_MESH_SERVICES=1, it directly scales the workloads of every MeshService that has a `scale`
-    block. MESHQ_SIGNALS_DIRECT lists other Deployments to scale directly, such as shop/orders-v2=orders.v2.
+    block. MESHQ_SIGNALS_DIRECT lists other Deployments to scale directly, such as shop/orders-v2=orders@2.
     """
     try:
         from meshq.scaling.app import SignalsPorts, run

@@ -43,7 +43,7 @@ def stat(
 
     The table has one row per service version and covers the last minute. With SERVICE, it also has a row per caller.
 
-    A request-reply call fails if it times out or gets a 5xx status. A durable call or an event fails once for each
+    A request-reply call fails if it times out or gets a 5xx status. A job or an event fails once for each
     attempt that is retried or dead-lettered.
 
     P50, P95 and P99 are the latency from sending a request to the app's response. WAIT is the part spent in the queue,

@@ -27,7 +27,7 @@ def subscriptions(
         list[str] | None,
         typer.Argument(
             metavar="SERVICE | remove SERVICE NAME",
-            help="Only this service or major version (orders, orders@2 or orders.v2), or `remove` followed by a service "
+            help="Only this service or major version (orders or orders@2), or `remove` followed by a service "
             "and a subscription name.",
             show_default=False,
         ),

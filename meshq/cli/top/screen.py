@@ -33,6 +33,7 @@ from meshq.cli.top.views import (
     ViewOptions,
 )
 from meshq.core.http import HttpRequest
+from meshq.core.names import format_topic
 from meshq.core.protocol.dead_letters import LOST_TOPIC
 from meshq.core.protocol.topology import LOST_QUEUE
 from meshq.core.units import pluralize
@@ -218,7 +219,7 @@ class TopApp(App[None]):
         for number, view in enumerate(VIEWS, 1):
             header.append(f"{number} {view.name}", "bold reverse" if view is self._view else "")
             header.append("  ")
-        scope_note = f" of {self._view_options.scope}" if self._view_options.scope else ""
+        scope_note = f" of {format_topic(self._view_options.scope)}" if self._view_options.scope else ""
         filter_note = f" matching {self._view_options.filter!r}" if self._view_options.filter else ""
         header.append(f"{pluralize(row_count, 'row')}{scope_note}{filter_note}", "dim")
         return header
@@ -354,7 +355,7 @@ class TopApp(App[None]):
         topic = LOST_TOPIC if row["key"] == LOST_QUEUE else row["key"]
         command_request = build_request("POST", f"/v1/dead/{quote_segment(topic)}/replay", {"all": True})
         self._confirm_and_send(
-            f"replay {row['dead']:,} dead letters of {topic}?\nEach is republished to its queue and retried.",
+            f"replay {row['dead']:,} dead letters of {format_topic(topic)}?\nEach is republished to its queue and retried.",
             command_request,
             lambda result: f"{result['done']:,} replayed, {result['skipped']:,} skipped",
         )

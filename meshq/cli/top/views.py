@@ -9,6 +9,7 @@ from meshq.cli import stats_table, tables
 from meshq.cli.tables import Cell, Table, format_duration, format_rate, format_value
 from meshq.cli.top.feed import Overview, Record, to_records
 from meshq.core.diagnostics.findings import CheckStatus, suggest_name
+from meshq.core.names import format_topic
 
 SPARKLINE_BARS = "▁▂▃▄▅▆▇█"
 SPARKLINE_WIDTH = 10
@@ -102,6 +103,14 @@ def text_column(name: str) -> Column:
     return Column(lambda row: row[name], lambda value: tables.sanitize_line(format_value(value)), align_right=False)
 
 
+def topic_column(name: str) -> Column:
+    return Column(
+        lambda row: row[name] and format_topic(row[name]),
+        lambda value: tables.sanitize_line(format_value(value)),
+        align_right=False,
+    )
+
+
 def number_column(name: str, formatter: Callable[[Any], object] = format_value) -> Column:
     return Column(lambda row: row[name], formatter)
 
@@ -191,7 +200,7 @@ CALLERS_VIEW = View(
         "SERVICE": text_column("of"),
         "VERSION": text_column("version"),
         "CALLER": text_column("caller"),
-        "EVENT": text_column("event"),
+        "EVENT": topic_column("event"),
         **_METRIC_COLUMNS,
     },
     "no requests in the last minute",
@@ -201,7 +210,7 @@ TOPICS_VIEW = View(
     "queues",
     _topic_rows,
     {
-        "TOPIC": text_column("key"),
+        "TOPIC": topic_column("key"),
         "QUEUED": number_column("waiting"),
         "TREND": Column(lambda row: row["spark"], align_right=False),
         "IN FLIGHT": number_column("inFlight"),

@@ -174,7 +174,7 @@ async def get_dead_letter(
     listing = await mesh.dead_letters.list_details(topic, DeadLetterFilter(frozenset([letter])), full_body)
     if not listing.rows:
         unread_note = f"; {listing.remaining} more dead letters were not searched" if listing.remaining else ""
-        detail = f"{topic} has no dead letter {letter[:80]!r}{format_short_id_hint([letter])}{unread_note}"
+        detail = f"{names.format_topic(topic)} has no dead letter {letter[:80]!r}{format_short_id_hint([letter])}{unread_note}"
         return to_response(problem_response(404, "No such dead letter", detail))
     return {**listing.rows[0], "copies": len(listing.rows)}
 

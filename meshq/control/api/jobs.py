@@ -48,7 +48,7 @@ class JobPageFilters(JobFilters):
 
 @operator_router.get("/v1/jobs", response_model=models.JobPage)
 async def list_jobs(filters: Annotated[JobPageFilters, Query()], mesh: Mesh) -> Any:
-    """List durable calls from the job history, newest first."""
+    """List the jobs in the history, newest first."""
     query = _build_query(filters, mesh)
     return await mesh.job_admin.list_page(
         query._replace(states=frozenset(filters.state), before=filters.before, limit=filters.limit)

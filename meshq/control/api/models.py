@@ -348,7 +348,7 @@ class JobProgress(_Model):
 
 
 class Job(_Model):
-    """A durable call in the job history."""
+    """An entry in the job history."""
 
     id: str
     service: str

@@ -28,7 +28,7 @@ from meshq.control.mesh import ControlledMesh
 from meshq.control.retire import DEFAULT_IDLE_MS, Retirement, ServiceMajor
 from meshq.core.errors import Code, as_problem_error, problem_error
 from meshq.core.http import problem_response
-from meshq.core.names import parse_event
+from meshq.core.names import format_topic, parse_event
 from meshq.core.protocol.call import parse_call_address
 from meshq.formats.model import StrictModel
 from meshq.web import to_response
@@ -180,7 +180,7 @@ async def retire_version(address: MajorVersion, mesh: Mesh, options: RetireOptio
     outcome = await mesh.retirer.retire(_parse_major_version(address), idle_ms, force=bool(options.force))
     if outcome.retired:
         return _retirement_as_json(outcome)
-    detail = f"{outcome.version.topic} is not retired: {'; '.join(reason.detail for reason in outcome.reasons)}"
+    detail = f"{format_topic(outcome.version.topic)} is not retired: {'; '.join(reason.detail for reason in outcome.reasons)}"
     return to_response(problem_response(409, "Still in use", detail, **_retirement_as_json(outcome)))
 
 

@@ -10,7 +10,7 @@ import { overviewPage } from "./overview.js";
 import { queuesPage } from "./queues.js";
 import { servicePage, servicesPage } from "./services.js";
 import { topicPage } from "./topic.js";
-import { formatDuration } from "./format.js";
+import { formatDuration, formatTopic } from "./format.js";
 
 const PAGES = {
   "": overviewPage,
@@ -51,7 +51,7 @@ function render() {
     renderInto(main, page.draw());
     document.title = `${page.title()} · meshq ${live.state.mesh.mesh.name ?? ""}`.trim();
     byId("mesh").textContent = live.state.mesh.mesh.name ?? "";
-    const names = [...Object.keys(live.state.services), ...Object.keys(live.state.topics)];
+    const names = [...Object.keys(live.state.services), ...Object.keys(live.state.topics).map(formatTopic)];
     renderInto(
       byId("search-suggestions"),
       names.map((name) => h("option", { value: name })),
@@ -101,9 +101,10 @@ byId("search").addEventListener("submit", (event) => {
   event.preventDefault();
   const query = event.target.elements.name.value.trim();
   if (!query) return;
-  const kind = live.state?.services[query] ? "service" : live.state?.topics[query] ? "topic" : "message";
+  const topic = Object.keys(live.state?.topics ?? {}).find((name) => [name, formatTopic(name)].includes(query));
+  const kind = live.state?.services[query] ? "service" : topic ? "topic" : "message";
   event.target.reset();
-  location.hash = `#/${kind}/${encodeURIComponent(query)}`;
+  location.hash = `#/${kind}/${encodeURIComponent(topic ?? query)}`;
 });
 
 openPage();

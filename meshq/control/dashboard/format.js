@@ -73,9 +73,12 @@ export function formatTimestamp(timestamp) {
 export const formatAge = (timestamp, nowMs) =>
   formatDuration(Math.max(1, Math.round((nowMs - Date.parse(timestamp)) / 1000)));
 
-// "orders.v2" becomes "orders v2".
+// "orders.v2" becomes "orders@2".
 export const formatTopic = (topic) =>
-  topic === "meshq.lost" ? "Unroutable messages" : topic.replace(/\.v(\d+)$/, " v$1");
+  topic === "meshq.lost" ? "Unroutable messages" : topic.replace(/\.v(\d+)$/, "@$1");
+
+// The path of a dead-lettered event is its topic.
+export const formatPath = (path) => (path && !path.startsWith("/") ? formatTopic(path) : path);
 
 // Converts the parts of `text` that are enclosed in backticks to <code> elements.
 export const formatInlineCode = (text) =>

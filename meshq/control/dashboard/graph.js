@@ -169,7 +169,10 @@ const drawService = ({ name, service: { versions }, rows }, incomingEdges) => [
   rows.map((row) =>
     h(
       "a.row",
-      { href: `#/topic/${row.topic}`, title: row.subscription ? `Subscription ${row.subscription}` : row.topic },
+      {
+        href: `#/topic/${row.topic}`,
+        title: row.subscription ? `Subscription ${row.subscription}` : formatTopic(row.topic),
+      },
       drawBacklogGauge(row),
       drawRowLabel(row, versions),
       drawOrigins(incomingEdges.filter(({ rowKey }) => rowKey === row.key)),

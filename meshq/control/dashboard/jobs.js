@@ -178,7 +178,7 @@ export function jobsPage(render) {
       const { body, error } = poller.poll(buildPath());
       return [
         h("h1", null, "Jobs"),
-        h("p.subtitle", null, "Durable calls, newest first."),
+        h("p.subtitle", null, "Newest first."),
         drawFilters(),
         drawCounts(),
         drawNotices([

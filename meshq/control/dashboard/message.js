@@ -7,6 +7,7 @@ import {
   formatInlineCode,
   formatOrUnknown,
   formatTimestamp,
+  formatPath,
   formatTopic,
   pluralize,
 } from "./format.js";
@@ -74,13 +75,16 @@ const drawTrace = (trace, isDeadLettered) =>
         h(
           "dd",
           null,
-          [step.by ?? step.topic, step.text, step.seconds && formatDuration(step.seconds)].filter(Boolean).join(" · "),
+          [step.by ?? formatTopic(step.topic ?? ""), step.text, step.seconds && formatDuration(step.seconds)]
+            .filter(Boolean)
+            .join(" · "),
         ),
       ]),
     ),
   );
 
-const formatTitle = ({ method, path, event }) => [method, path ?? event ?? "undecodable"].filter(Boolean).join(" ");
+const formatTitle = ({ method, path, event }) =>
+  [method, formatPath(path ?? event) ?? "undecodable"].filter(Boolean).join(" ");
 
 // Pretty-prints JSON, and returns any other text unchanged. It edits only white space, because parsing and serialising
 // again would round large numbers.
@@ -163,7 +167,7 @@ function drawDeadLetter(deadLetter, runAction) {
         "p.muted",
         null,
         "The body is truncated. ",
-        h("code", null, `meshq dead show --all ${deadLetter.topic ?? "lost"} ${deadLetter.id}`),
+        h("code", null, `meshq dead show --all ${formatTopic(deadLetter.topic ?? "lost")} ${deadLetter.id}`),
         " shows all of it.",
       ),
     deadLetter.headers?.length > 0 &&

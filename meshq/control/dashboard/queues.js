@@ -46,7 +46,7 @@ export function queuesPage(render) {
       const topics = getRecords("topics")
         .map(([name, topic]) => ({ ...topic, name, id: `topic-${name}` }))
         .filter(shouldList);
-      const matches = topics.filter(({ name }) => name.includes(filter));
+      const matches = topics.filter(({ name }) => formatTopic(name).includes(filter));
       return [
         h("h1", null, "Queues"),
         h(

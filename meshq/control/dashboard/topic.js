@@ -14,17 +14,18 @@ import {
   formatRate,
   formatReady,
   formatTimestamp,
+  formatPath,
   formatTopic,
   notApplicable,
   pluralize,
 } from "./format.js";
 
 const QUEUE_KIND_LABELS = {
-  call: "request-reply calls",
-  work: "durable calls",
-  key: "calls ordered by key",
+  call: "calls",
+  work: "jobs",
+  key: "calls and jobs ordered by key",
   event: "subscribed events",
-  results: "results of durable calls",
+  results: "results of jobs",
   delay: "retrying",
   dead: "dead letters",
   lost: "unroutable messages",
@@ -144,7 +145,10 @@ function deadLettersSection(render, name) {
     render();
   };
   const drawTable = createTable(render, "Dead letters", [
-    { name: "Message", cell: ({ id, path }) => h("a", { href: `#/message/${encodeURIComponent(id)}` }, path ?? id) },
+    {
+      name: "Message",
+      cell: ({ id, path }) => h("a", { href: `#/message/${encodeURIComponent(id)}` }, formatPath(path) ?? id),
+    },
     { name: "Reason", sortKey: ({ reason }) => reason, cell: ({ reason }) => REASON_LABELS[reason] ?? reason },
     {
       name: "Cause",
@@ -168,7 +172,7 @@ function deadLettersSection(render, name) {
           type: "checkbox",
           checked: selectedIds.has(id),
           onchange: toggleSelection(id),
-          "aria-label": `Select ${path ?? id}`,
+          "aria-label": `Select ${formatPath(path) ?? id}`,
         }),
     },
   ]);

@@ -19,7 +19,7 @@ from meshq.control.errors import UnavailableError, broker_not_ready_error
 from meshq.core import names
 from meshq.core.diagnostics.findings import suggest_name
 from meshq.core.errors import Code, Problem, ProblemError, problem_error
-from meshq.core.names import InvalidNameError
+from meshq.core.names import InvalidNameError, format_topic
 from meshq.core.protocol import topology
 from meshq.core.protocol.dead_letters import LOST_TOPIC, DeadLetterEntry
 from meshq.core.protocol.topology import parse_queue_name
@@ -299,11 +299,14 @@ class DeadLetterManager:
 
     async def _unknown_topic_error(self, topic: str) -> ProblemError:
         topics = [
-            name.topic
+            format_topic(name.topic)
             for queue in await self._list_dead_letter_queues()
             if (name := parse_queue_name(queue)) and name.topic
         ]
-        return problem_error(Code.UNKNOWN_SERVICE, f"{topic} has no dead-letter queue{suggest_name(topic, topics)}")
+        return problem_error(
+            Code.UNKNOWN_SERVICE,
+            f"{format_topic(topic)} has no dead-letter queue{suggest_name(format_topic(topic), topics)}",
+        )
 
     async def _list_dead_letter_queues(self) -> list[str]:
         listed_queues = {

@@ -21,6 +21,7 @@ from typing import NamedTuple
 
 from meshq.core.delivery.results import get_serving_service
 from meshq.core.interop.amqp_properties import DELIVERY_HEADERS, ROUTING_HEADERS, AmqpProperties
+from meshq.core.names import format_topic
 from meshq.core.protocol import topology
 from meshq.core.protocol.dead_letters import MAX_REPLAYS, REPLAY_LOOP, UNDECODABLE, UNSENDABLE, DeadLetterEntry
 from meshq.core.protocol.message import ErrorReply, Request, Response
@@ -168,7 +169,7 @@ def _has_same_owner(dead_letter_queue: str, queue: str) -> bool:
 def _reset_request(request: Request, target_route: Route | None, now_ms: int, sender: str) -> Request:
     """Return the request as it was when first accepted, with its replay count incremented.
 
-    The caller is no longer waiting, so a request-reply call becomes a durable call, and an expired deadline is removed.
+    The caller is no longer waiting, so a request-reply call becomes a job, and an expired deadline is removed.
     """
     deadline_ms = request.deadline_ms
     if deadline_ms is not None and deadline_ms <= now_ms:
@@ -248,7 +249,7 @@ def _find_destination(dead_letter: DeadLetterEntry, force: bool) -> _Destination
 
 def _skip_foreign_queue(dead_letter: DeadLetterEntry) -> ReplaySkipped:
     return ReplaySkipped(
-        f"it names the queue {dead_letter.queue}, which does not belong to {dead_letter.topic}: "
+        f"it names the queue {dead_letter.queue}, which does not belong to {format_topic(str(dead_letter.topic))}: "
         "use --force to send it there with your permissions, or --to for another address"
     )
 

@@ -78,7 +78,7 @@ def _trace_headers(request: Request) -> tuple[str, str, str]:
 
 CANCELLED_REASON = "cancelled"
 """The failure reason of a cancelled call. Other reasons are in `protocol.dead_letters`."""
-CANCELLED_PROBLEM = Problem(Code.UNAVAILABLE, "the call was cancelled", retryable=False)
+CANCELLED_PROBLEM = Problem(Code.UNAVAILABLE, "the job was cancelled", retryable=False)
 
 
 def make_cancelled_result(call_id: str) -> ErrorReply:

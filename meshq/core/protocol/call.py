@@ -240,9 +240,7 @@ def _parse_durable_options(
     for name in (b"meshq-delay", b"meshq-callback", b"meshq-label"):
         if name in control_headers:
             header_name = name.decode().title()
-            raise problem_error(
-                Code.BAD_HEADER, f"{header_name} needs Meshq-Async: 1, because it applies only to durable calls"
-            )
+            raise problem_error(Code.BAD_HEADER, f"{header_name} needs Meshq-Async: 1, because it applies only to jobs")
     return None
 
 

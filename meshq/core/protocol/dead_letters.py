@@ -14,6 +14,7 @@ from datetime import UTC, datetime
 from hashlib import sha256
 from typing import Any, NamedTuple
 
+from meshq.core.names import format_topic
 from meshq.core.protocol import topology
 from meshq.core.protocol.cause import Cause
 from meshq.core.protocol.message import DeadLetter, Message, NativeMessage, Request, is_valid_message_id
@@ -225,7 +226,7 @@ def _complete_unroutable_entry(entry: DeadLetterEntry, headers: Mapping[str, Any
     queue = _find_delay_destination(x_death_entries)
     event = delayed_event_topic(queue)
     if event is not None:
-        detail = f"{event} had no subscription when the event's delay ended"
+        detail = f"{format_topic(event)} had no subscription when the event's delay ended"
     elif queue:
         detail = f"the queue {queue} no longer existed when the next attempt was due"
     else:

@@ -206,7 +206,7 @@ def explain_unroutable(address: Address, snapshot: Snapshot, key: str = "", *, d
         )
     if service is None or not service.majors:
         return _explain_unknown_service(address, snapshot)
-    queue = "queue for durable calls (MESHQ_DURABLE)" if durable else "queue"
+    queue = "queue for jobs (MESHQ_DURABLE)" if durable else "queue"
     return Problem(Code.NO_SUCH_VERSION, f"{address} has no {queue}; {_describe_versions(service)}")
 
 
@@ -327,7 +327,7 @@ def _route_to_major(service: ServiceRecord, policy: Policy, major: int, selector
     if policy.when_absent is WhenAbsent.FAIL and major in service.majors:
         return NoInstanceProblem(
             Code.NO_INSTANCE,
-            f"no instance of {topic_name(service.name, major)} is ready ({_describe_states(service, major)}), "
+            f"no instance of {service.name}@{major} is ready ({_describe_states(service, major)}), "
             "and its route policy sets whenAbsent: fail",
             topic_to_activate=_get_topic_to_activate(service, major),
         )

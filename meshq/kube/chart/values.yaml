@@ -28,7 +28,7 @@ secret: ""
 # The name of a Secret whose ca.crt is the private CA of the RabbitMQ and Redis certificates. Not needed with a public
 # CA. The controller copies it to the services' Secrets. With `meshq policy`, set MESHQ_TLS_CA for the sidecars.
 caSecret: ""
-# The object store for large durable messages: `s3://bucket/prefix`. The controller copies it to the services' Secrets.
+# The object store for large jobs and events: `s3://bucket/prefix`. The controller copies it to the services' Secrets.
 # If empty, MESHQ_BLOB_URL in `secret` is used. For credentials, see docs/how-to/send-large-messages.md.
 blobUrl: ""
 
@@ -194,7 +194,7 @@ rabbitmq:
   podSecurityContext: {runAsNonRoot: true, runAsUser: 999, runAsGroup: 999, fsGroup: 999, seccompProfile: {type: RuntimeDefault}}
 
 # A single Redis instance with persistent storage, used instead of `registryUrl`. While it is down, calls with an
-# idempotency key and the results of durable calls are unavailable. In production, use Sentinel or a managed Redis.
+# idempotency key and the results of jobs are unavailable. In production, use Sentinel or a managed Redis.
 redis:
   # Whether to deploy this server. `auto` deploys it unless `registryUrl` or `secret` is set. With `true` or `false`, the
   # installation fails if those values contradict it.

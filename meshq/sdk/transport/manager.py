@@ -92,7 +92,7 @@ INITIAL_BACKOFF_SECONDS, MAX_BACKOFF_SECONDS = 0.05, 2.0
 """Bounds of the delay between connection attempts. The delay doubles after each attempt, with 50 % jitter."""
 
 MAX_CONCURRENT_POLLS = 100
-"""Maximum number of long-running durable calls whose results are polled concurrently, each once per second."""
+"""Maximum number of long-running jobs whose results are polled concurrently, each once per second."""
 
 CONNECT_WARNING_DELAY_SECONDS = 3.0
 """Delay before logging that the app is waiting for its sidecar. Otherwise a manually started app would hang silently
@@ -180,7 +180,7 @@ class Transport:
         self.ref_count = 0
         """The number of open `async with mesh` blocks that use this transport."""
         self.result_poll_semaphore = asyncio.Semaphore(MAX_CONCURRENT_POLLS)
-        """Limits concurrent polls for durable call results, so that many awaited tickets cannot overload the sidecar.
+        """Limits concurrent polls for results, so that many awaited jobs cannot overload the sidecar.
         """
         self._address = address
         self._connection_factory = connection_factory

@@ -3,6 +3,7 @@
 import logging
 
 from meshq.core.diagnostics.journal import DECISION_NAMES, AttemptEntry, SendEntry
+from meshq.core.names import format_topic
 
 logger = logging.getLogger("meshq.access")
 logger.setLevel(logging.INFO)  # once enabled, the access log is independent of MESHQ_LOG_LEVEL
@@ -25,7 +26,7 @@ def log_entry(entry: SendEntry | AttemptEntry, *_: object) -> None:
             "decision": DECISION_NAMES[entry.decision],
         }
     line = (
-        f"{fields['direction']} {entry.topic or '-'} {description} {entry.code or '-'} "
+        f"{fields['direction']} {format_topic(entry.topic or '-')} {description} {entry.code or '-'} "
         f"{duration_seconds * 1000:.1f}ms {entry.id}"
     )
     logger.info("%s", line, extra={"fields": fields})

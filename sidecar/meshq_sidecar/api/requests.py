@@ -153,7 +153,7 @@ class RequestsApi:
         try:
             response = await pending_response
         except StoreUnavailableError as store_error:
-            detail = f"the registry server, which stores request outcomes, is unavailable: {store_error}"
+            detail = f"the registry server, which stores job results, is unavailable: {store_error}"
             response = Problem(Code.UNAVAILABLE, detail).as_response()
         except DecodeError as error:
             response = Problem(Code.BAD_GATEWAY, f"the stored result cannot be decoded: {error}").as_response()
@@ -261,7 +261,7 @@ class RequestsApi:
             return problem_response(
                 410,
                 "Gone",
-                "the call's result is no longer stored: it is older than MESHQ_RESULT_TTL",
+                "the job's result is no longer stored: it is older than MESHQ_RESULT_TTL",
                 Code.RESPONSE_NOT_STORED,
             )
         if record.status is not None:
@@ -276,12 +276,12 @@ class RequestsApi:
         try:
             stream = await self._claim_check.open_result(blob, callee, message.id)
         except BlobMissingError:
-            detail = "the call's result is missing from the object store: check MESHQ_BLOB_URL of both services"
+            detail = "the job's result is missing from the object store: check MESHQ_BLOB_URL of both services"
             return problem_response(410, "Gone", detail, Code.RESPONSE_NOT_STORED)
         except BlobError as error:
             is_temporary = isinstance(error, BlobUnavailableError)
             code = Code.UNAVAILABLE if is_temporary else Code.BAD_GATEWAY
-            return Problem(code, f"cannot read the call's result: {error}").as_response()
+            return Problem(code, f"cannot read the job's result: {error}").as_response()
         return _result_response(message)._replace(stream=stream)
 
     async def _cancel(self, call_id: str) -> HttpResponse:
@@ -295,7 +295,7 @@ class RequestsApi:
         else:
             outcome = await cancel_job(self._store, callee, self._service, call_id, CANCELLED_BY_CALLER)
         if outcome is CancelOutcome.FINISHED:
-            return conflict_response("the request is finished and cannot be cancelled")
+            return conflict_response("the job has finished and cannot be cancelled")
         if outcome is CancelOutcome.REQUESTED:
             return json_response({"id": call_id, "status": "pending", "cancelRequested": True}, 202)
         if self._claim_check.is_enabled:  # the call may have a stored body
@@ -384,5 +384,5 @@ def _not_found_response(call_id: str) -> HttpResponse:
     return problem_response(
         404,
         "No such request",
-        f"this service has made no durable call with the id {call_id[:64]!r}, or its record has expired",
+        f"this service has sent no job with the id {call_id[:64]!r}, or its record has expired",
     )

@@ -117,7 +117,7 @@ class SidecarStatus:
         )
         register_gauge(
             "outbound_unconfirmed",
-            "Durable messages that the broker has not confirmed",
+            "Jobs and events that the broker has not confirmed",
             lambda: len(self.durable_publisher),
         )
         register_gauge(
@@ -138,7 +138,7 @@ class SidecarStatus:
         register_gauge("links", "Open links (multiplexed SDK connections) from the app", self.get_link_count)
         register_gauge(
             "circuit_open",
-            "Whether the circuit breaker for durable messages is open or half-open",
+            "Whether the circuit breaker for jobs and events is open or half-open",
             lambda: durable_consumers.circuit_breaker.state is not CircuitState.CLOSED,
         )
         register_gauge(

@@ -16,7 +16,7 @@ from functools import partial
 
 from meshq.core.delivery.decisions import get_remaining_ms, is_safe_to_retry
 from meshq.core.errors import Problem
-from meshq.core.names import topic_name
+from meshq.core.names import format_topic, topic_name
 from meshq.core.protocol import topology
 from meshq.core.protocol.declarations import DELIVERY_LIMIT
 from meshq.core.protocol.message import Request
@@ -119,7 +119,7 @@ class StoppedVersionShovel:
             except BrokerUnavailableError as error:
                 logger.info(
                     "cannot move messages from stopped versions %s: %s; will retry",
-                    ", ".join(self._stopped_topics),
+                    ", ".join(map(format_topic, self._stopped_topics)),
                     error,
                 )
             if not self._stopped_topics:
@@ -156,14 +156,17 @@ class StoppedVersionShovel:
         self._unmovable_counts_by_queue[queue] = counts[_Outcome.KEPT]
         if moved_count := counts[_Outcome.MOVED]:
             logger.info(
-                "moved %d messages that specify no version from queue %s to %s", moved_count, queue, self._current_topic
+                "moved %d messages that specify no version from queue %s to %s",
+                moved_count,
+                queue,
+                format_topic(self._current_topic),
             )
         if counts[_Outcome.FAILED]:
             logger.warning(
                 "cannot move messages from queue %s: the matching queue of %s is full, unavailable or missing "
                 "(check MESHQ_ORDERED and MESHQ_DURABLE); will retry",
                 queue,
-                self._current_topic,
+                format_topic(self._current_topic),
             )
 
     async def _move_batch(self, deliveries: Sequence[Delivery], stopped_topic: str) -> list[_Outcome]:

@@ -351,8 +351,8 @@ class SubscriptionManager:
             return ""
         return (
             f"subscription {own_declaration.name} is {other_declaration.mode.value} in "
-            f"{names.topic_name(self.service, other_declaration.major)}, so it cannot be {own_declaration.mode.value} in "
-            f"{self.topic}: use the same mode or another name, or first run `meshq retire {self.service}@{other_declaration.major}`"
+            f"{self.service}@{other_declaration.major}, so it cannot be {own_declaration.mode.value} in "
+            f"{names.format_topic(self.topic)}: use the same mode or another name, or first run `meshq retire {self.service}@{other_declaration.major}`"
         )
 
     def _get_other_version_declarations(
@@ -575,7 +575,7 @@ class SubscriptionManager:
             logger.warning(
                 "no instance of %s has started to handle its queued events; "
                 "other versions will consume them where the route policy allows",
-                names.topic_name(self.service, major),
+                f"{self.service}@{major}",
             )
             self._reconcile_needed.set()
         return bool(absent_majors_by_queue)

@@ -17,6 +17,7 @@ from collections.abc import Callable, Mapping
 from contextlib import suppress
 from dataclasses import dataclass
 
+from meshq.core.names import format_topic
 from meshq.core.protocol.declarations import Topology
 from meshq.core.subscriptions.model import build_subscription_topology
 from meshq.core.subscriptions.records import ORPHANED_AFTER_MS, REPORT_INTERVAL_SECONDS, SubscriptionRecord
@@ -216,7 +217,7 @@ class OrphanCleaner:
             return
         logger.warning(
             "removed orphaned subscription %s (%s): no instance of %s declares it, and its queue was empty",
-            record.subscription.name, record.subscription.events, self._topic,
+            record.subscription.name, record.subscription.events, format_topic(self._topic),
         )  # fmt: skip
 
     def _log_orphan(self, record: SubscriptionRecord, backlog_count: int) -> None:
@@ -228,5 +229,5 @@ class OrphanCleaner:
         logger.error(
             "subscription %s (%s) is orphaned: no instance of %s declares it, and events are accumulating in its queue "
             "(%d so far). Subscribe with this name again, or drop them with `meshq subscriptions remove %s %s`",
-            name, record.subscription.events, self._topic, backlog_count, self._service, name,
+            name, record.subscription.events, format_topic(self._topic), backlog_count, self._service, name,
         )  # fmt: skip

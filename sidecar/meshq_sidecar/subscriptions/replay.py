@@ -18,6 +18,7 @@ from contextlib import suppress
 from datetime import UTC, datetime
 from zlib import crc32
 
+from meshq.core.names import format_topic
 from meshq.core.subscriptions.model import ReplayStart
 from meshq.core.units import format_timestamp
 from meshq.interfaces import (
@@ -197,7 +198,7 @@ class ReplayCopier:
         if not log_stats:
             if self._broker.state.can_consume:
                 status = (
-                    f"waiting for a log: add {self._replay_spec.event_topic} to MESHQ_LOG_EVENTS of any sidecar to create it"
+                    f"waiting for a log: add {format_topic(self._replay_spec.event_topic)} to MESHQ_LOG_EVENTS of any sidecar to create it"
                     if self._replay_spec.event_topic
                     else f"waiting for the stream {self._replay_spec.log_stream}, which does not exist"
                 )

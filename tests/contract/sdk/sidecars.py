@@ -12,7 +12,7 @@ from typing import Any, NamedTuple, TypeVar
 
 import uvloop
 
-from meshq import Mesh, ServiceView, SyncMesh, SyncTicket
+from meshq import Mesh, ServiceView, SyncJob, SyncMesh
 from meshq.adapters import factory
 from meshq.adapters.clock import SystemClock
 from meshq.adapters.embedded.broker import EmbeddedHub
@@ -197,7 +197,7 @@ class SdkClients:
 class ThreadedSyncMesh:
     """An async wrapper that runs each method of a SyncMesh, or of an object that it returns, in a thread."""
 
-    def __init__(self, inner: SyncMesh | SyncTicket) -> None:
+    def __init__(self, inner: SyncMesh | SyncJob) -> None:
         self._inner = inner
 
     def __getattr__(self, name: str) -> Any:
@@ -207,13 +207,13 @@ class ThreadedSyncMesh:
 
         async def call(*arguments: Any, **kwargs: Any) -> Any:
             result = await asyncio.to_thread(attribute, *arguments, **kwargs)
-            return ThreadedSyncMesh(result) if isinstance(result, SyncTicket) else result
+            return ThreadedSyncMesh(result) if isinstance(result, SyncJob) else result
 
         return call
 
-    def ticket(self, call_id: str, returns: Any = Any) -> "ThreadedSyncMesh":
+    def job(self, call_id: str, returns: Any = Any) -> "ThreadedSyncMesh":
         assert isinstance(self._inner, SyncMesh)
-        return ThreadedSyncMesh(self._inner.ticket(call_id, returns))
+        return ThreadedSyncMesh(self._inner.job(call_id, returns))
 
     async def watch(self, service: str) -> AsyncIterator[ServiceView]:
         assert isinstance(self._inner, SyncMesh)

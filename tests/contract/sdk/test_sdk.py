@@ -246,55 +246,55 @@ async def test_calls_with_same_idempotency_key_are_handled_once(sdk: SdkClients,
 # --- durable calls ------------------------------------------------------------------------------------------------------------
 
 
-async def test_durable_call_result_is_available_through_ticket(sdk: SdkClients) -> None:
+async def test_job_result_is_available_to_its_sender(sdk: SdkClients) -> None:
     async with sdk.mesh() as mesh:
-        ticket = await mesh.send("orders", "POST /order", Order(id="d", amount=5), returns=Receipt)
-        assert await ticket.result(timeout=60) == Receipt(order="d", total=10)
-        assert await ticket.done() is True
-        again = mesh.ticket(ticket.id)
+        job = await mesh.send("orders", "POST /order", Order(id="d", amount=5), returns=Receipt)
+        assert await job.result(timeout=60) == Receipt(order="d", total=10)
+        assert await job.done() is True
+        again = mesh.job(job.id)
         assert await again.result(timeout=60) == {"order": "d", "total": 10}
-        typed = mesh.ticket(ticket.id, returns=Receipt)
+        typed = mesh.job(job.id, returns=Receipt)
         assert await typed.result(timeout=60) == Receipt(order="d", total=10)
-        assert await ticket.cancel() is False
-        problem = await expect_call_error(mesh.ticket("0" * 32).result(timeout=60))
+        assert await job.cancel() is False
+        problem = await expect_call_error(mesh.job("0" * 32).result(timeout=60))
         assert problem.status == 404
 
 
 async def test_durable_calls_with_same_idempotency_key_are_handled_once(sdk: SdkClients, run: str) -> None:
     async with sdk.mesh() as mesh:
-        tickets = [await mesh.send("orders", f"POST /count/{run}", {}, idempotency_key=run) for _ in range(2)]
-        assert [await each.result(timeout=60) for each in tickets] == [{"times": 1}, {"times": 1}]
+        jobs = [await mesh.send("orders", f"POST /count/{run}", {}, idempotency_key=run) for _ in range(2)]
+        assert [await each.result(timeout=60) for each in jobs] == [{"times": 1}, {"times": 1}]
 
 
-async def test_ticket_result_times_out_while_call_keeps_running(sdk: SdkClients, run: str) -> None:
+async def test_result_times_out_while_job_keeps_running(sdk: SdkClients, run: str) -> None:
     async with sdk.mesh() as mesh:
-        ticket = await mesh.send("orders", f"POST /held/{run}")
+        job = await mesh.send("orders", f"POST /held/{run}")
         await sdk.seen.wait_for_count(run, 1)
         with pytest.raises(TimeoutError) as late:
-            await ticket.result(timeout=0.1)
+            await job.result(timeout=0.1)
         assert isinstance(late.value, CallError)
-        assert await ticket.done() is False
+        assert await job.done() is False
         sdk.pair.gates.gate(run).set()
-        assert await ticket.result(timeout=60) == "released"
+        assert await job.result(timeout=60) == "released"
 
 
 async def test_cancelling_a_running_durable_call_cancels_its_handler(sdk: SdkClients, run: str) -> None:
     async with sdk.mesh() as mesh:
-        ticket = await mesh.send("orders", f"POST /held/{run}")
+        job = await mesh.send("orders", f"POST /held/{run}")
         await sdk.seen.wait_for_count(run, 1)
-        assert await ticket.cancel() is True
+        assert await job.cancel() is True
         await sdk.seen.wait_for_count(run, 2)
         sdk.pair.gates.gate(run).set()
-        assert sdk.seen.get(run) == [ticket.id, "cancelled"]
-        assert (await expect_call_error(ticket.result(timeout=60))).status == 410
-        assert (await ticket.status()).state == "cancelled"
+        assert sdk.seen.get(run) == [job.id, "cancelled"]
+        assert (await expect_call_error(job.result(timeout=60))).status == 410
+        assert (await job.status()).state == "cancelled"
 
 
 async def test_durable_call_can_be_cancelled_before_it_starts(sdk: SdkClients, run: str) -> None:
     async with sdk.mesh() as mesh:
-        ticket = await mesh.send("orders", f"POST /count/{run}", delay=1)
-        assert await ticket.cancel() is True
-        assert (await expect_call_error(ticket.result(timeout=60))).status == 410
+        job = await mesh.send("orders", f"POST /count/{run}", delay=1)
+        assert await job.cancel() is True
+        assert (await expect_call_error(job.result(timeout=60))).status == 410
         after = await mesh.send("orders", f"POST /count/{run}-after", delay=1)
         await after.result(timeout=60)
         assert sdk.seen.get(run) == []
@@ -302,23 +302,23 @@ async def test_durable_call_can_be_cancelled_before_it_starts(sdk: SdkClients, r
 
 async def test_invalid_durable_call_is_dead_lettered_with_validation_errors(sdk: SdkClients) -> None:
     async with sdk.mesh() as mesh:
-        ticket = await mesh.send("orders", "POST /order", {"id": "a", "amount": 0})
-        problem = await expect_call_error(ticket.result(timeout=60))
+        job = await mesh.send("orders", "POST /order", {"id": "a", "amount": 0})
+        problem = await expect_call_error(job.result(timeout=60))
         assert (problem.code, problem.status, problem.fields["errors"][0]["loc"]) == (
             "invalid",
             422,
             ["body", "amount"],
         )
-        dead_letter = await sdk.dead_letter(ticket.id)
+        dead_letter = await sdk.dead_letter(job.id)
         assert (dead_letter["reason"], dead_letter["status"], dead_letter["attempts"]) == ("rejected", 422, 1)
 
 
 async def test_durable_call_rejected_by_its_handler_is_dead_lettered_without_retry(sdk: SdkClients, run: str) -> None:
     async with sdk.mesh() as mesh:
-        ticket = await mesh.send("orders", f"POST /wrong/{run}")
-        problem = await expect_call_error(ticket.result(timeout=60))
+        job = await mesh.send("orders", f"POST /wrong/{run}")
+        problem = await expect_call_error(job.result(timeout=60))
         assert (problem.code, problem.detail, problem.status) == ("rejected", "no such customer", 422)
-        assert (await sdk.dead_letter(ticket.id))["reason"] == "rejected"
+        assert (await sdk.dead_letter(job.id))["reason"] == "rejected"
         assert sdk.seen.get(run) == [1]
         problem = await expect_call_error(mesh.call("orders", f"POST /wrong/{run}"))
         assert (problem.code, problem.detail, problem.by_mesh) == ("rejected", "no such customer", False)

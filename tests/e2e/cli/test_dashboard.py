@@ -204,7 +204,7 @@ def test_dead_letter_can_be_replayed_from_the_overview_by_keyboard(page: "Page",
 
         tab_to(page, '.card a[href="#/topic/orders.v2"]')
         page.keyboard.press("Enter")
-        page.wait_for_selector("h1:text('orders v2')")
+        page.wait_for_selector("h1:text('orders@2')")
         tab_to(page, 'a[href^="#/message/"]')
         page.keyboard.press("Enter")
         assert page.wait_for_selector("pre").inner_text() == "<b>ink</b>"

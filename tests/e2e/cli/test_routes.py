@@ -171,7 +171,7 @@ def check_retire_succeeds(shop: Shop) -> None:
     until(lambda: "deadLetters" not in shop.retire_obstacles())
     cli.run_ok("route", "set", "orders", "--weight", "1=0", "--weight", "2=100")
     assert shop.retire_obstacles() <= {"subscriptions", "callers"}
-    assert "orders.v1 was retired" in cli.run_ok("retire", "orders@1", "--force")
+    assert "orders@1 was retired" in cli.run_ok("retire", "orders@1", "--force")
     assert [item["topic"] for item in shop.get_json("/v1/services/orders")["versions"]] == ["orders.v2"]
     until(lambda: not any(row["topic"] == "orders.v1" for row in shop.get_json("/v1/queues?all=true")))
     assert cli.run("retire", "orders@1").stderr == "meshq: orders has no v1; it has v2\n"

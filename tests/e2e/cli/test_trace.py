@@ -78,7 +78,7 @@ def check_trace(dev: DevProcess, shop: str) -> None:
     trace = wait_for_trace(dead_letter_id[:12], lambda body: body["state"] == "dead" and len(body["steps"]) == 5)
     assert {step["step"] for step in trace["steps"]} == {"sent", "waited", "tried", "dead", "result"}
     assert trace["id"] == dead_letter_id
-    assert f"`meshq dead replay orders.v2 {dead_letter_id[:12]}`" in trace["summary"]
+    assert f"`meshq dead replay orders@2 {dead_letter_id[:12]}`" in trace["summary"]
     replayed = http_request(
         control, "POST", "/v1/dead/orders.v2/replay", json.dumps({"ids": [dead_letter_id]}), Meshq_Api="1"
     )

@@ -182,7 +182,7 @@ def test_status_says_why_a_service_is_not_scaled(shop: Installation) -> None:
     shop.run("autoscale deployment taken --max=2")
     expected = {
         "absent": ("Pending", "no Deployment, StatefulSet or Rollout in this namespace runs absent"),
-        "twins": ("Failed", "Deployment shop/blue and Deployment shop/green run twins.v1"),
+        "twins": ("Failed", "Deployment shop/blue and Deployment shop/green run twins@1"),
         "taken": ("Delegated", "is scaled by HorizontalPodAutoscaler taken"),
     }
     for name in expected:

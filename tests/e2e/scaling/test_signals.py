@@ -94,7 +94,7 @@ def replicas(
         for number in range(PARKED_MESSAGES):
             assert caller.call("parked", f"/{number}", "POST", ASYNC).status == 202
         ssl_context, files = issue_certificate(folder)
-        direct = {"MESHQ_SIGNALS_DIRECT": "shop/sleeper=sleeper.v1", **files}
+        direct = {"MESHQ_SIGNALS_DIRECT": "shop/sleeper=sleeper@1", **files}
         ports = stack.enter_context(signals_in_thread(to_environment(settings) | direct, access))
         leader = SignalsHttpClient(ports.http)
         wait_for(lambda: leader.is_leader, WAIT_TIMEOUT_SECONDS, "a leader")
@@ -319,7 +319,7 @@ def test_startup_error_message_names_the_port_that_is_in_use(replicas: SignalsRe
 
 @pytest.mark.long  # starts a process for one error message
 def test_startup_error_message_names_the_missing_dependency(replicas: SignalsReplicas, tmp_path: Path) -> None:
-    for missing, settings in (("grpc", {}), ("httpx2", {"MESHQ_SIGNALS_DIRECT": "shop/sleeper=sleeper.v1"})):
+    for missing, settings in (("grpc", {}), ("httpx2", {"MESHQ_SIGNALS_DIRECT": "shop/sleeper=sleeper@1"})):
         result = run_signals(
             replicas, tmp_path, "--grpc-port=0", "--http-port=0", prelude=hide_module_script(missing), **settings
         )

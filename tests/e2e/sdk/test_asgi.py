@@ -55,9 +55,9 @@ def test_service_under_uvicorn_reports_progress_and_is_cancelled_with_its_job(tm
     write_mesh(tmp_path, echo_app("orders", first, command=UVICORN, port=first + 90))
     with running_dev(tmp_path, "--control-port", "0") as dev, SyncMesh(f"http://127.0.0.1:{first}") as mesh:
         dev.wait_for("the app is ready")
-        ticket = mesh.send("orders", "POST /convert", {"name": "a.pdf"})
-        assert next(status for status in ticket.watch() if status.percent).message == "a.pdf"
-        assert ticket.cancel()
+        job = mesh.send("orders", "POST /convert", {"name": "a.pdf"})
+        assert next(status for status in job.watch() if status.percent).message == "a.pdf"
+        assert job.cancel()
         dev.wait_for("the conversion has stopped")
         assert dev.stop() == 0, dev.output
     assert "Traceback" not in dev.output

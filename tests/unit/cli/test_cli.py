@@ -2,6 +2,7 @@
 
 import io
 import json
+import re
 import shlex
 import subprocess
 import sys
@@ -134,11 +135,9 @@ def test_command_without_mesh_exits_with_69_and_prints_hint(arguments: list[str]
     assert "MESHQ_CONTROL_URL" in result.stderr
 
 
-def test_help_lists_everyday_commands_first() -> None:
-    commands = run(app, ["--help"]).stdout.partition("Commands:\n")[2].partition("\n\n")[0]
-    names = [line.split()[0] for line in commands.splitlines()]
-    assert names[:5] == ["init", "dev", "call", "publish", "check"]
-    assert names.index("dead") < names.index("retire") < names.index("install")
+def test_help_groups_commands_by_purpose_with_servers_last() -> None:
+    sections = re.findall(r"^(\w.*):\n  (\w+)", run(app, ["--help"]).stdout, re.MULTILINE)
+    assert (sections[0], sections[-1]) == (("Develop", "init"), ("Run a server", "sidecar"))
 
 
 def test_unreachable_control_api_exits_with_69(free_port: int) -> None:
@@ -329,9 +328,9 @@ def test_narrow_table_drops_optional_columns_and_wraps_the_rest(width: int | Non
 
 def test_services_table_has_expected_layout() -> None:
     assert render_lines(tables.services_table(SERVICES)) == [
-        "SERVICE  VERSION  TOPIC      READY  WEIGHT  STATES",
-        "orders   1.4.2    orders.v1    1/2    100%  1 ready, 1 down",
-        "orders   2.0.0    -            0/0       -  -",
+        "SERVICE  VERSION  TOPIC     READY  WEIGHT  STATES",
+        "orders   1.4.2    orders@1    1/2    100%  1 ready, 1 down",
+        "orders   2.0.0    -           0/0       -  -",
     ]
 
 
@@ -357,9 +356,9 @@ def test_instances_table_shows_why_instance_is_not_ready() -> None:
 
 def test_queues_table_shows_unknown_values_as_dash() -> None:
     assert render_lines(tables.queues_table(QUEUES)) == [
-        "TOPIC      QUEUE                 KIND  QUEUED  IN FLIGHT  DEAD  CONSUMERS  OLDEST  IN/S  OUT/S",
-        "orders.v1  meshq.orders.v1.call  call      12          0     0          0  ~1h02m   0.2    0.0",
-        "-          meshq.lost            lost       1          -     -          -       -     -      -",
+        "TOPIC     QUEUE                 KIND  QUEUED  IN FLIGHT  DEAD  CONSUMERS  OLDEST  IN/S  OUT/S",
+        "orders@1  meshq.orders.v1.call  call      12          0     0          0  ~1h02m   0.2    0.0",
+        "-         meshq.lost            lost       1          -     -          -       -     -      -",
     ]
 
 
@@ -367,8 +366,8 @@ def test_topics_table_adds_up_the_queues_of_a_topic_and_keeps_their_notes() -> N
     call = QUEUES[0]
     more_queues = [{"kind": "work"}, {"kind": "dead", "ready": 3}, {"kind": "delay", "ready": 2, "failures": ["503"]}]
     assert render_lines(tables.topics_table([call, *(call | queue for queue in more_queues)]), 80) == [
-        "TOPIC      QUEUED  IN FLIGHT  RETRYING  DEAD  CONSUMERS  OLDEST  IN/S  OUT/S",
-        "orders.v1      24          0         2     3          0  ~1h02m   0.5    0.0",
+        "TOPIC     QUEUED  IN FLIGHT  RETRYING  DEAD  CONSUMERS  OLDEST  IN/S  OUT/S",
+        "orders@1      24          0         2     3          0  ~1h02m   0.5    0.0",
         "  └ messages await a retry; the last attempt failed with 503",
     ]
 

@@ -43,9 +43,9 @@ def test_dead_letters_table_has_expected_layout() -> None:
         for line in str(render_table(cli_dead.dead_letters_table([DEAD_LETTER, SPARSE_DEAD_LETTER], NOW))).splitlines()
     ]
     assert lines == [
-        "ID            TOPIC      REASON      STATUS  ATTEMPTS    AGE     SIZE  PATH",
-        "0123456789ab  orders.v2  rejected       422         1  5m00s  2.0 KiB  /list?x=1",
-        f"order-17      -          queue-gone       -         -      -  3.0 MiB  /{'x' * 46}…",
+        "ID            TOPIC     REASON      STATUS  ATTEMPTS    AGE     SIZE  PATH",
+        "0123456789ab  orders@2  rejected       422         1  5m00s  2.0 KiB  /list?x=1",
+        f"order-17      -         queue-gone       -         -      -  3.0 MiB  /{'x' * 46}…",
     ]
 
 
@@ -110,7 +110,7 @@ async def test_dead_show_prints_properties_headers_and_body(harness: Harness) ->
     assert "request        POST /orders/1\n" in head
     assert (headers, body) == ("X-Number: 1\nContent-Type: text/plain", "first\nsecond\n")
     result = await harness.cli("dead", "show", "orders.v2", "nobody")
-    assert (result.code, result.err) == (1, "meshq: orders.v2 has no dead letter nobody\n")
+    assert (result.code, result.err) == (1, "meshq: orders@2 has no dead letter nobody\n")
 
 
 # --- replay and drop ----------------------------------------------------------------------------------------------------------
@@ -152,7 +152,7 @@ async def test_dead_drop_deletes_matching_dead_letters(harness: Harness) -> None
     result = await harness.cli("dead", "drop", "orders.v2", "--reason", "attempts")
     assert (result.code, result.out) == (0, "1 dropped\n")
     result = await harness.cli("dead", "drop", "orders.v2", f"{3:032x}", "nobody")
-    assert (result.code, result.out, result.err) == (1, "1 dropped\n", "meshq: orders.v2 has no dead letter nobody\n")
+    assert (result.code, result.out, result.err) == (1, "1 dropped\n", "meshq: orders@2 has no dead letter nobody\n")
     result = await harness.cli("dead", "drop", "orders.v2", "--since", "90s", "-o", "json")
     assert (result.code, [dead_letter["path"] for dead_letter in result.json()["deadLetters"]]) == (0, ["/orders/1"])
     result = await harness.cli("dead", "drop", "orders.v2", "--all")
@@ -183,7 +183,7 @@ async def test_unfiltered_drop_or_replay_requires_confirmation_on_terminal(
     await add_dead_letter(harness, 1)
     result = await harness.cli("dead", action, "orders.v2")
     assert (result.code, (await harness.depth(topology.dead_letter_queue(ORDERS))).ready) == (1, 1)
-    assert f"{action} 1 dead letter of orders.v2? [y/N]" in result.err
+    assert f"{action} 1 dead letter of orders@2? [y/N]" in result.err
     result = await harness.cli("dead", action, "orders.v2", "--all")
     assert (result.code, (await harness.depth(topology.dead_letter_queue(ORDERS))).ready) == (0, 0)
 
@@ -221,7 +221,7 @@ async def test_unknown_topic_exits_with_1(harness: Harness) -> None:
         ["drop", "order.v2", "--all"],
     ):
         result = await harness.cli("dead", *arguments)
-        expected = "meshq: order.v2 has no dead-letter queue; did you mean orders.v2?\n"
+        expected = "meshq: order@2 has no dead-letter queue; did you mean orders@2?\n"
         assert (result.code, result.out, result.err) == (1, "", expected)
 
 
@@ -275,7 +275,7 @@ async def test_call_async_enqueues_call_and_prints_its_id(harness: Harness) -> N
     assert (list(result.json()), result.json()["topic"]) == (["id", "status", "topic"], ORDERS)
     result = await harness.cli("call", "orders@2", "/list", "--async", "-o", "table")
     assert result.out.splitlines()[0].split() == ["ID", "STATUS", "TOPIC"]
-    assert result.out.splitlines()[1].split()[1:] == ["accepted", ORDERS]
+    assert result.out.splitlines()[1].split()[1:] == ["accepted", "orders@2"]
     assert (await harness.depth(topology.work_queue(ORDERS))).ready == 2
     result = await harness.cli("call", "nobody", "/", "--async")
     assert (result.code, result.err.endswith("(unknown-service)\n")) == (1, True)

@@ -48,12 +48,12 @@ async def test_commands_accept_a_service_an_address_and_a_topic(harness: Harness
     assert [len(await run_json(harness, "subscriptions", name)) for name in ("orders.v1", "orders@2")] == [1, 0]
     for command in ("retire", "dead drop"):
         ambiguous = await harness.cli(*command.split(), "orders")
-        assert (ambiguous.code, "specify orders.v1 or orders.v2" in ambiguous.err) == (2, True)
+        assert (ambiguous.code, "specify orders@1 or orders@2" in ambiguous.err) == (2, True)
 
 
 async def test_name_that_matches_nothing_is_reported_with_the_closest_name(harness: Harness) -> None:
     await start_orders(harness)
-    filters = ("services ordres", "instances ordres -o json", "queues ordres.v2", "subscriptions ordres")
+    filters = ("services ordres", "instances ordres -o json", "queues ordres@2", "subscriptions ordres")
     failures = ("call ordres", "dead list ordres", "pause ordres", "retire ordres@2", "route show ordres")
     for command in (*filters, *failures):
         result = await harness.cli(*command.split())
@@ -87,7 +87,7 @@ async def test_route_set_and_clear_change_the_version_that_serves_calls(harness:
     assert await serving_majors(shop, "orders@2") == {"2"}
     await run(harness, "route set orders --weight 1=50 --weight 2=50")
     assert await serving_majors(shop, calls=20) == {"1", "2"}
-    assert (await run(harness, "services orders.v2")).splitlines()[1].split()[3:5] == ["1/1", "50%"]
+    assert (await run(harness, "services orders@2")).splitlines()[1].split()[3:5] == ["1/1", "50%"]
 
 
 async def test_route_show_prints_a_file_that_route_set_accepts(harness: Harness) -> None:
@@ -149,7 +149,7 @@ async def test_resume_ends_only_the_named_pause_and_lists_those_that_remain(harn
     async def states() -> list[str]:
         return [(await pod.status())["state"] for pod in pods]
 
-    await run(harness, "pause orders.v2")
+    await run(harness, "pause orders@2")
     assert await states() == ["ready", "paused"]
     await run(harness, "pause orders")
     await run(harness, "pause orders-1")
@@ -218,10 +218,10 @@ async def test_retire_removes_a_version_only_after_its_blockers_are_resolved(har
     await old.terminate()
     await run(harness, "route set orders --weight 1=0 --weight 2=100")
     assert (await harness.cli("retire", "orders@1", "--force")).code == 1, "--force never discards dead letters"
-    assert (await run_json(harness, "dead drop orders.v1 --all"))["done"] == 2
+    assert (await run_json(harness, "dead drop orders@1 --all"))["done"] == 2
     await asyncio.sleep(10)
 
-    assert "orders.v1 was retired" in await run(harness, "retire orders@1 --force")
+    assert "orders@1 was retired" in await run(harness, "retire orders@1 --force")
     assert [name for name in harness.hub.queue_names if name.startswith("meshq.orders.v1.")] == []
     assert (await harness.cli("retire", "orders@1")).err == "meshq: orders has no v1; it has v2\n"
     assert await serving_majors(shop) == {"2"}
@@ -235,23 +235,23 @@ async def test_rejected_durable_call_can_be_shown_replayed_and_dropped_as_a_dead
     accepted = await run_json(harness, "call orders /missing --async", "-d", '{"a": 1}', "-H", "X-Extra: yes")
     assert (accepted["status"], accepted["topic"]) == ("accepted", "orders.v2")
 
-    (dead_letter,) = await run_json(harness, "dead show orders.v2")
+    (dead_letter,) = await run_json(harness, "dead show orders@2")
     expected = {"id": accepted["id"], "reason": "rejected", "status": 404, "attempts": 1, "instance": "orders-1"}
     expected |= {"method": "POST", "path": "/missing", "body": '{"a": 1}', "size": 8, "excerpt": "from orders"}
     assert dead_letter.items() >= {**expected, "replays": 0}.items()
     assert ["X-Extra", "yes"] in dead_letter["headers"]
-    (row,) = await run_json(harness, "dead list orders.v2")
+    (row,) = await run_json(harness, "dead list orders@2")
     assert row.items() <= dead_letter.items()
 
     await asyncio.sleep(10)
-    replayed = await run_json(harness, "dead replay orders.v2", dead_letter["id"])
+    replayed = await run_json(harness, "dead replay orders@2", dead_letter["id"])
     assert (replayed["done"], replayed["skipped"]) == (1, 0)
-    (again,) = await run_json(harness, "dead show orders.v2")
+    (again,) = await run_json(harness, "dead show orders@2")
     assert (again["replays"], again["at"] > dead_letter["at"]) == (1, True)
     assert {row["dead"] for row in await run_json(harness, "queues") if row["topic"] == "orders.v2"} == {1}
 
-    assert (await run_json(harness, "dead drop orders.v2 --reason rejected"))["done"] == 1
-    assert await run_json(harness, "dead list orders.v2") == []
+    assert (await run_json(harness, "dead drop orders@2 --reason rejected"))["done"] == 1
+    assert await run_json(harness, "dead list orders@2") == []
 
 
 async def test_dead_list_prints_a_short_id_that_dead_drop_accepts(harness: Harness) -> None:
@@ -260,8 +260,8 @@ async def test_dead_list_prints_a_short_id_that_dead_drop_accepts(harness: Harne
 
     heading, row = (line.split() for line in (await run(harness, "dead list")).splitlines())
     assert heading == ["ID", "TOPIC", "REASON", "STATUS", "ATTEMPTS", "AGE", "SIZE", "PATH"]
-    assert row[1:5] == ["orders.v2", "rejected", "404", "1"]
-    assert await run(harness, "dead drop orders.v2", row[0]) == "1 dropped\n"
+    assert row[1:5] == ["orders@2", "rejected", "404", "1"]
+    assert await run(harness, "dead drop orders@2", row[0]) == "1 dropped\n"
 
 
 # --- trace and tap ----------------------------------------------------------------------------------------------------
@@ -278,7 +278,7 @@ async def test_trace_shows_the_steps_of_a_call(harness: Harness) -> None:
     assert steps == [("shop", "sent"), ("", "waited"), ("orders", "tried")]
 
     title, _, heading, *_, last = (await run(harness, "trace", message_id)).splitlines()
-    assert title.endswith("  POST /a to orders.v2")
+    assert title.endswith("  POST /a to orders@2")
     assert heading.split() == ["TIME", "DURATION", "SOURCE", "STEP"]
     assert last.startswith("done: orders/2.1.0/")
 
@@ -291,9 +291,9 @@ async def test_trace_follows_a_durable_call_through_dead_lettering_and_replay(ha
     trace = await run_json(harness, "trace", call_id[:12])
     assert (trace["id"], trace["state"]) == (call_id, "dead")
     assert sorted(step["step"] for step in trace["steps"]) == ["dead", "result", "sent", "tried", "waited"]
-    assert f"`meshq dead replay orders.v2 {call_id[:12]}`" in trace["summary"]
+    assert f"`meshq dead replay orders@2 {call_id[:12]}`" in trace["summary"]
 
-    await run(harness, "dead replay orders.v2", call_id)
+    await run(harness, "dead replay orders@2", call_id)
     trace = await run_json(harness, "trace", call_id)
     assert (trace["state"], len(trace["steps"])) == ("dead", 10)
 
@@ -341,7 +341,7 @@ async def test_tap_prints_matching_messages_up_to_its_limit(harness: Harness) ->
 
     harness.spawn(traffic())
     (line,) = (await run(harness, "tap orders --status 200 --limit 1")).splitlines()
-    assert "shop → orders.v2  POST /200" in line
+    assert "shop → orders@2  POST /200" in line
 
 
 # --- call and publish -------------------------------------------------------------------------------------------------

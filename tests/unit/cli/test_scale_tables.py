@@ -24,10 +24,10 @@ def test_status_table_has_one_row_per_topic() -> None:
             ]
         )
     ) == [
-        "TOPIC       VERSION  REPLICAS  DESIRED  QUEUED  IN FLIGHT   IN/S  SERVICE TIME  OLDEST  NOTE",
-        "billing.v1  1.1.0           4        4       7          3      -        ~1m35s       -  12.5 messages a second come",
-        "orders.v2   2.1.0           2        3       7          3  ~12.5         ~50ms   ~1.5s  12.5 messages a second come",
-        f"shop.v3     3.1.0           2        -       -          -      -             -       -  stale: {NO_STATISTICS_REASON}",
+        "TOPIC      VERSION  REPLICAS  DESIRED  QUEUED  IN FLIGHT   IN/S  SERVICE TIME  OLDEST  NOTE",
+        "billing@1  1.1.0           4        4       7          3      -        ~1m35s       -  12.5 messages a second come",
+        "orders@2   2.1.0           2        3       7          3  ~12.5         ~50ms   ~1.5s  12.5 messages a second come",
+        f"shop@3     3.1.0           2        -       -          -      -             -       -  stale: {NO_STATISTICS_REASON}",
     ]
 
 
@@ -49,7 +49,7 @@ def test_explain_table_has_one_row_per_scaling_formula_term() -> None:
     limited = replace(decided, decision=replace(decided.decision, limited_by="stabilization"))
     assert lines(explanation_table([models.build_explanation(limited).model_dump()])) == [
         "TERM                                   VALUE  DESCRIPTION",
-        "topic                              orders.v2  version 2.1.0",
+        "topic                               orders@2  version 2.1.0",
         "desired                                    3  12.5 messages a second come",
         "limitedBy                      stabilization  the rule that limited the replica count",
         "ratePerReplica                        ~16000  messages per second that one replica can handle",
@@ -69,7 +69,7 @@ def test_explain_table_has_one_row_per_scaling_formula_term() -> None:
 def test_explain_table_covers_all_versions_of_service() -> None:
     body = [models.build_explanation(each).model_dump() for each in (make_signal(major=1), make_stale_signal())]
     output = lines(explanation_table(body))
-    assert [line.split()[1] for line in output if line.startswith("topic ")] == ["orders.v1", "orders.v2"]
+    assert [line.split()[1] for line in output if line.startswith("topic ")] == ["orders@1", "orders@2"]
     assert [line.split()[1] for line in output if line.startswith("stale ")] == ["yes"]
 
 

@@ -66,7 +66,7 @@ async def assert_retire_blocked(harness: Harness, *expected: tuple[str, str, boo
             expected
         )
         assert (response.json()["retired"], response.json()["retirable"]) == (False, False)
-    assert response.json()["detail"].startswith("orders.v1 is not retired: ")
+    assert response.json()["detail"].startswith("orders@1 is not retired: ")
     for reason in response.json()["reasons"]:
         assert reason["detail"] in response.json()["detail"]
     assert (await harness.registry.snapshot()).services == before.services
@@ -74,7 +74,7 @@ async def assert_retire_blocked(harness: Harness, *expected: tuple[str, str, boo
     result = await harness.cli("retire", "orders@1")
     assert result.code == 1
     assert all(reason["detail"] in result.out for reason in response.json()["reasons"])
-    assert "orders.v1 was not retired: " in result.err
+    assert "orders@1 was not retired: " in result.err
     assert (await harness.cli("retire", "orders@1", "--dry-run")).code == 1
 
 
@@ -174,11 +174,11 @@ async def test_retire_reports_all_obstacles_together(harness: Harness) -> None:
 
 async def test_retire_deletes_the_unused_version_and_its_queues(harness: Harness) -> None:
     await set_up_stopped_version(harness)
-    assert "orders.v1 can be retired" in (await harness.cli("retire", "orders@1", "--dry-run")).out
+    assert "orders@1 can be retired" in (await harness.cli("retire", "orders@1", "--dry-run")).out
     assert set((await get_service(harness, "orders")).majors) == {1, 2}
     result = await harness.cli("retire", "orders@1")
     assert (result.code, result.err) == (0, "")
-    assert result.out == "orders.v1 was retired; its queues: " + ", ".join(sorted(QUEUES)) + "\n"
+    assert result.out == "orders@1 was retired; its queues: " + ", ".join(sorted(QUEUES)) + "\n"
     assert set((await get_service(harness, "orders")).majors) == {2}
     assert await existing_queues(harness, *QUEUES) == []
     assert len(await existing_queues(harness, topology.call_queue(NEW), topology.work_queue(NEW))) == 2

@@ -125,14 +125,14 @@ OTHER_SUBSCRIBER = {"topic": "billing.v1", "by": "billing/1.0.0/b-1", "code": 20
 @pytest.mark.parametrize(
     ("entries", "dead_letters", "state", "now"),
     [
-        ([sent_step()], [], "unknown", "no running instance has a record of its outcome: it may be queued for orders.v2 (meshq.orders.v2.work: 7 queued, 0 consumers), or"),
+        ([sent_step()], [], "unknown", "no running instance has a record of its outcome: it may be queued for orders@2 (meshq.orders.v2.work: 7 queued, 0 consumers), or"),
         ([sent_step(topic="ocr.v1")], [], "unknown", "no running instance has a record of its outcome"),
         ([sent_step(dueAt=3_600_000)], [], "waiting", "delayed until 1970-01-01T01:00:00.000Z, as requested by the sender"),
         ([sent_step(code="overloaded")], [], "failed", "POST /a was rejected: overloaded"),
         ([sent_step(durable=False, code="deadline")], [], "failed", "POST /a returned deadline"),
-        ([sent_step(), attempt_step()], [DEAD_LETTER], "dead", "dead-lettered (rejected); `meshq dead show orders.v2 0123456789ab`"),
+        ([sent_step(), attempt_step()], [DEAD_LETTER], "dead", "dead-lettered (rejected); `meshq dead show orders@2 0123456789ab`"),
         ([], [DEAD_LETTER], "dead", "dead-lettered (rejected)"),
-        ([sent_step(), attempt_step()], [], "unknown", "dead-lettered at orders.v2, but not found among its dead letters"),
+        ([sent_step(), attempt_step()], [], "unknown", "dead-lettered at orders@2, but not found among its dead letters"),
         ([sent_step(), FORWARDED_STEP | {"at": 1002}], [], "done", "left the mesh: forwarded to the queue images"),
         ([attempt_step(), FORWARDED_STEP], [], "done", "left the mesh"),
         ([attempt_step(), FORWARDED_STEP], [DEAD_LETTER], "dead", "dead-lettered (rejected)"),

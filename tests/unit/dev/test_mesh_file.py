@@ -681,7 +681,7 @@ def test_autoscaled_app_gives_its_fixed_port_only_to_the_first_replica() -> None
 
 def test_autoscaling_is_rejected_when_two_apps_serve_the_same_major_version() -> None:
     (found,) = plan_errors(f"apps:\n{APP}, scale: {{}}}}\n  - {{service: orders, version: 1.2.0, command: run}}\n")
-    assert found.startswith("apps[0] (orders).scale: apps[1] (orders).version also serves orders.v1")
+    assert found.startswith("apps[0] (orders).scale: apps[1] (orders).version also serves orders@1")
     assert build_plan(
         f"apps:\n{APP}, scale: {{}}}}\n  - {{service: orders, version: 2.0.0, command: run}}\n"
     ).autoscaled_apps

@@ -85,7 +85,7 @@ class DirectScalerFixture:
         self.cluster = cluster
         self.signals = FakeSignals()
         self.instances: dict[str, Instance] = {}
-        """The registered instances of orders.v2, by pod name."""
+        """The registered instances of orders@2, by pod name."""
         self.drain_requests: list[str] = []
         """Pods whose instances received a drain request."""
         self.registry_unavailable = False
@@ -476,7 +476,7 @@ def test_missing_rbac_permission_is_logged_once_and_scaling_resumes(
             shop.api.forbidden.clear()
             await shop.reconcile(2)
             assert shop.replicas == 2
-            assert "meshq scales Deployment shop/orders by the load of orders.v2" in caplog.messages
+            assert "meshq scales Deployment shop/orders by the load of orders@2" in caplog.messages
 
     asyncio.run(scenario())
 
@@ -813,7 +813,7 @@ def test_instance_is_matched_to_pod_by_id_prefix(pod: str) -> None:
 
 
 def test_comma_separated_targets_are_parsed() -> None:
-    assert parse_targets("shop/orders=orders.v2, shop/billing-v1=billing.v1,") == (
+    assert parse_targets("shop/orders=orders@2, shop/billing-v1=billing@1,") == (
         ORDERS,
         ScaleTarget("shop", "billing-v1", "billing.v1"),
     )
@@ -822,11 +822,11 @@ def test_comma_separated_targets_are_parsed() -> None:
 @pytest.mark.parametrize(
     ("text", "message"),
     [
-        ("orders=orders.v2", "is not a valid scaling target: expected <namespace>/<deployment>="),
-        ("shop/orders=orders", "is not a topic"),
-        ("shop/Orders=orders.v2", "is not a valid namespace or Deployment name"),
-        ("shop/orders=lost.v2", "reserved word"),
-        ("shop/orders=orders.v2:1-5", "set scale.min and scale.max in the service's route policy"),
+        ("orders=orders@2", "is not a valid scaling target: expected <namespace>/<deployment>="),
+        ("shop/orders=orders", "<service>@<major>"),
+        ("shop/Orders=orders@2", "is not a valid namespace or Deployment name"),
+        ("shop/orders=lost@2", "reserved word"),
+        ("shop/orders=orders@2:1-5", "set scale.min and scale.max in the service's route policy"),
     ],
 )
 def test_invalid_target_is_rejected(text: str, message: str) -> None:
@@ -836,4 +836,4 @@ def test_invalid_target_is_rejected(text: str, message: str) -> None:
 
 def test_duplicate_deployment_target_is_rejected() -> None:
     with pytest.raises(ValueError, match="shop/orders is listed twice"):
-        parse_targets("shop/orders=orders.v2,shop/orders=orders.v1")
+        parse_targets("shop/orders=orders@2,shop/orders=orders@1")

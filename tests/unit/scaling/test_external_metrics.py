@@ -214,7 +214,7 @@ def test_whole_response_is_503_if_one_topic_has_stale_statistics(
     status, body = request_json(signals, f"{BASE}/namespaces/shop/{metric}?labelSelector={selector}")
     assert (status, body) == (
         503,
-        failure(503, "ServiceUnavailable", f"{metric} is unknown for orders.v2: {NO_STATISTICS_REASON}"),
+        failure(503, "ServiceUnavailable", f"{metric} is unknown for orders@2: {NO_STATISTICS_REASON}"),
     )
     assert request_json(signals, f"{BASE}/namespaces/shop/{metric}?labelSelector=version=1")[0] == 200
 

@@ -172,7 +172,7 @@ def test_scaler_returns_unavailable_instead_of_zero_when_statistics_are_missing(
             signals.update(make_stale_signal(desired=desired))
             for call in (client.desired(ORDERS), client.is_active()):
                 code, details = await rpc_error(call)
-                assert (code, details) == (UNAVAILABLE, f"orders.v2: {NO_STATISTICS_REASON}")
+                assert (code, details) == (UNAVAILABLE, f"orders@2: {NO_STATISTICS_REASON}")
 
     run(scenario)
 
@@ -181,14 +181,14 @@ def test_unknown_decision_returns_unavailable_with_reason(run: Run, signals: Fak
     async def scenario(client: Client) -> None:
         signals.update(make_signal(desired=None))
         code, details = await rpc_error(client.is_active())
-        assert (code, details) == (UNAVAILABLE, "orders.v2: 12.5 messages a second come")
+        assert (code, details) == (UNAVAILABLE, "orders@2: 12.5 messages a second come")
         code, details = await rpc_error(client.is_active({"service": "orders", "version": "7"}))
         assert code is UNAVAILABLE
-        assert details.startswith("orders.v7 is unknown")
+        assert details.startswith("orders@7 is unknown")
         assert details.endswith("orders has major versions 1, 2")
         signals.clear()
         signals.error = "the registry is away"
-        for metadata, name in ((ORDERS, "orders.v2"), ({"service": "orders"}, "orders")):
+        for metadata, name in ((ORDERS, "orders@2"), ({"service": "orders"}, "orders")):
             assert await rpc_error(client.is_active(metadata)) == (UNAVAILABLE, f"{name}: the registry is away")
 
     run(scenario)

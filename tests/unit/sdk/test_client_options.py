@@ -53,10 +53,10 @@ async def test_headers_of_a_received_request_can_be_forwarded(harness: Harness) 
     }
 
     reply = await mesh.call("orders", "POST /", b"tea", headers=headers, returns=Reply)
-    ticket = await mesh.send("orders", "POST /", b"tea", headers=headers, returns=Reply)
+    job = await mesh.send("orders", "POST /", b"tea", headers=headers, returns=Reply)
 
     assert reply.headers["Location"] == "https://shop.example/orders/7"
-    assert (await ticket.result()).status == 201
+    assert (await job.result()).status == 201
     assert [
         (request.headers.get_list("Host"), request.headers.get_list("Prefer"), request.body)
         for request in orders.app.requests

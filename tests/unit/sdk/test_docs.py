@@ -38,7 +38,7 @@ def test_every_public_name_has_docstring(name: str) -> None:
     assert without == []
 
 
-@pytest.mark.parametrize("name", ["Mesh", "Service", "Context", "Ticket"])
+@pytest.mark.parametrize("name", ["Mesh", "Service", "Context", "Job"])
 def test_methods_that_raise_document_their_exceptions(name: str) -> None:
     """A method that raises exceptions itself must list them in its docstring."""
     undocumented = [

@@ -81,9 +81,9 @@ async def test_ctx_retry_repeats_the_last_nested_call_but_deduplicates_earlier_o
     async with TestMesh() as mesh:
         await mesh.serve(billing.service)
         await mesh.serve(orders)
-        ticket = await mesh.client("shop").send("orders", "POST /create", ORDER, returns=int)
+        job = await mesh.client("shop").send("orders", "POST /create", ORDER, returns=int)
         await mesh.advance(60)
-        assert await ticket.result() == 4
+        assert await job.result() == 4
     assert billing.call_counts == {"charge": 1, "pack": 3}
 
 
@@ -131,11 +131,11 @@ async def test_uncaught_error_of_a_nested_call_reaches_the_caller_as_handler_fai
         shop = mesh.client("shop")
         with pytest.raises(AppError, match=r"handler-failed \(500\)"):
             await shop.call("orders", "POST /create", ORDER)
-        ticket = await shop.send("orders", "POST /create", ORDER)
+        job = await shop.send("orders", "POST /create", ORDER)
         await mesh.settle()
         await mesh.serve(Billing().service)  # deployed a minute late
         await mesh.advance(10)
-        assert await ticket.result() == {"time": 1}
+        assert await job.result() == {"time": 1}
         with pytest.raises(AppError, match=r"no-receipt \(404\)"):
             await shop.call("orders", "POST /known", ORDER)
 
@@ -225,9 +225,9 @@ async def test_ctx_retry_takes_effect_even_if_the_handler_catches_its_exception(
 
     async with TestMesh() as mesh:
         await mesh.serve(orders)
-        ticket = await mesh.client("shop").send("orders", "POST /create")
+        job = await mesh.client("shop").send("orders", "POST /create")
         await mesh.advance(10)
-        assert await ticket.done()
+        assert await job.done()
     assert tries == [1, 2, 3]
 
 

@@ -1,4 +1,4 @@
-"""Progress, status, labels and cancellation of jobs, from the handler to the caller's ticket."""
+"""Progress, status, labels and cancellation of jobs, from the handler to the caller."""
 
 import asyncio
 import threading
@@ -40,9 +40,9 @@ async def test_watch_yields_each_state_and_progress_report_until_the_job_finishe
 
     async with TestMesh() as mesh, asyncio.TaskGroup() as tasks:
         await mesh.serve(documents)
-        ticket = await mesh.client("shop").send("documents", "POST /", delay=5)
+        job = await mesh.client("shop").send("documents", "POST /", delay=5)
         tasks.create_task(mesh.advance(30))
-        statuses = [status async for status in ticket.watch()]
+        statuses = [status async for status in job.watch()]
     expected = [
         JobStatus("scheduled", 0),
         JobStatus("running", 1, 40, "page 8"),
@@ -87,9 +87,9 @@ async def test_failed_reports_are_logged_once_and_do_not_fail_the_job(caplog: py
 
     async with TestMesh() as mesh:
         await mesh.serve(documents)
-        ticket = await mesh.client("shop").send("documents", "POST /")
+        job = await mesh.client("shop").send("documents", "POST /")
         await mesh.advance(5)
-        assert await ticket.result() == "text"
+        assert await job.result() == "text"
     assert caplog.text.count("failed to report the progress of a job") == 1
 
 
@@ -109,16 +109,16 @@ async def test_cancellation_stops_an_async_handler_without_retry_or_dead_letter(
 
     async with TestMesh() as mesh:
         await mesh.serve(app, name="documents")
-        ticket = await mesh.client("shop").send("documents", "POST /")
+        job = await mesh.client("shop").send("documents", "POST /")
         await mesh.advance(2)
-        assert await ticket.cancel() is True
+        assert await job.cancel() is True
         await mesh.advance(5)
         assert stopped_attempts == [1]
         await mesh.advance(600)
-        assert (await ticket.status(), stopped_attempts) == (JobStatus("cancelled"), [1])
+        assert (await job.status(), stopped_attempts) == (JobStatus("cancelled"), [1])
         assert mesh.dead_letters("documents") == []
         with pytest.raises(MeshError, match="cancelled"):
-            await ticket.result()
+            await job.result()
 
 
 @run
@@ -141,9 +141,9 @@ async def test_progress_stops_a_cancelled_sync_handler_and_its_dependency_can_ro
     async with TestMesh() as mesh:
         await mesh.serve(documents)
         await mesh.serve(build_slow_ocr())
-        ticket = await mesh.client("shop").send("documents", "POST /")
+        job = await mesh.client("shop").send("documents", "POST /")
         await mesh.advance(2)
-        await ticket.cancel()
+        await job.cancel()
         await mesh.advance(5)
         assert errors == ["cancelled"]
 
@@ -172,10 +172,10 @@ def test_flask_app_reports_progress_until_its_job_is_cancelled() -> None:
         mesh.serve(build_slow_ocr())
         mesh.serve(app, name="documents")
         mesh.client("documents", mesh=own_mesh)
-        ticket = mesh.client("shop").send("documents", "POST /")
+        job = mesh.client("shop").send("documents", "POST /")
         mesh.advance(2)
-        assert ticket.status() == JobStatus("running", 1, 40, "page 8")
-        ticket.cancel()
+        assert job.status() == JobStatus("running", 1, 40, "page 8")
+        job.cancel()
         mesh.advance(5)
         assert stopped.is_set()
 

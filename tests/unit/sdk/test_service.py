@@ -118,9 +118,9 @@ async def test_durable_call_is_retried_if_background_task_or_dependency_cleanup_
 
     async with TestMesh() as mesh:
         await mesh.serve(orders)
-        ticket = await mesh.client("shop").send("orders", "POST /create")
+        job = await mesh.client("shop").send("orders", "POST /create")
         await mesh.advance(10)
-        assert await ticket.result() == 2
+        assert await job.result() == 2
 
 
 @run

@@ -182,11 +182,11 @@ async def test_small_file_or_iterator_is_sent_durably_as_an_ordinary_body(mesh: 
 
 async def test_large_durable_call_and_result_use_the_default_object_store(mesh: TestMesh) -> None:
     shop, _ = await start(mesh)
-    ticket = await shop.send("llm", "POST /echo", async_chunks())
+    job = await shop.send("llm", "POST /echo", async_chunks())
     await mesh.advance(1)
-    assert await ticket.done()
-    assert await ticket.result() == LARGE
-    assert b"".join([chunk async for chunk in ticket.stream()]) == LARGE
+    assert await job.done()
+    assert await job.result() == LARGE
+    assert b"".join([chunk async for chunk in job.stream()]) == LARGE
     with pytest.raises(MeshError, match="set MESHQ_BLOB_URL"):
         await mesh.client("plain", settings={**SETTINGS, "MESHQ_BLOB_URL": ""}).send("llm", "POST /echo", LARGE)
 

@@ -340,9 +340,9 @@ async def test_sdk_sends_and_receives_stored_bodies(harness: Harness, store: Pat
 
     await orders.serve(service)
 
-    ticket = await shop.sdk().send("orders", "POST /reverse", BODY, returns=bytes)
+    job = await shop.sdk().send("orders", "POST /reverse", BODY, returns=bytes)
 
-    assert await ticket.result() == BODY[::-1]
+    assert await job.result() == BODY[::-1]
 
 
 @pytest.mark.parametrize(

@@ -101,7 +101,7 @@ async def test_durable_call_is_retried_exactly_after_each_delay() -> None:
     async with TestMesh() as mesh:
         await mesh.serve(shop.orders)
         mesh.fail("orders", "POST /fast", times=4)
-        ticket = await mesh.client("web").send("orders", "POST /fast", Order("tea"), returns=Receipt)
+        job = await mesh.client("web").send("orders", "POST /fast", Order("tea"), returns=Receipt)
         await mesh.settle()
         for attempts, delay in enumerate((1, 5, 30, 120), start=1):
             await mesh.advance(delay - 0.05)
@@ -109,7 +109,7 @@ async def test_durable_call_is_retried_exactly_after_each_delay() -> None:
             await mesh.advance(0.05)
             assert mesh.sent("orders")[0].attempts == attempts + 1
         assert shop.handled == [("tea", 5)]
-        assert await ticket.result() == Receipt("tea", 1)
+        assert await job.result() == Receipt("tea", 1)
 
 
 @run
@@ -118,7 +118,7 @@ async def test_durable_call_is_dead_lettered_after_last_attempt() -> None:
     async with TestMesh() as mesh:
         await mesh.serve(shop.orders, settings={"MESHQ_RETRY": "3:2s,10s"})
         mesh.fail("orders", times=None, status=500)
-        ticket = await mesh.client("web").send("orders", "POST /fast", Order("tea"))
+        job = await mesh.client("web").send("orders", "POST /fast", Order("tea"))
         await mesh.advance(11.9)
         assert mesh.dead_letters("orders") == []
         await mesh.advance(0.1)
@@ -131,7 +131,7 @@ async def test_durable_call_is_dead_lettered_after_last_attempt() -> None:
         )
         mesh.assert_dead_lettered("orders", "POST /fast", Order("tea"), reason=dead_letter.reason, times=1)
         with pytest.raises(Problem) as caught:
-            await ticket.result()
+            await job.result()
         assert caught.value.status == 500
         mesh.heal("orders")
         assert await mesh.client("web").call("orders", "POST /fast", Order("milk"), returns=Receipt) == Receipt(

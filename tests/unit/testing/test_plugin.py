@@ -51,9 +51,9 @@ def test_async_test_runs_without_other_async_plugin(project: pytest.Pytester) ->
 @pytest.mark.parametrize("delay", [1, 3600])
 async def test_create(mesh, delay, tmp_path):
     await mesh.serve(orders())
-    ticket = await mesh.client("web").send("orders", "POST /create", {"item": "tea"}, delay=delay)
+    job = await mesh.client("web").send("orders", "POST /create", {"item": "tea"}, delay=delay)
     await mesh.advance(delay)
-    assert await ticket.result() == {"item": "tea"}
+    assert await job.result() == {"item": "tea"}
 
 class TestOrders:
     async def test_create(self, mesh):

@@ -37,14 +37,14 @@ def test_sync_test_mesh_supports_same_operations_as_async() -> None:
         assert isinstance(web, SyncMesh)
         assert web.call("orders", "POST /create", {"item": "tea"}) == [{"item": "tea"}]
         mesh.fail("orders", status=500)
-        ticket = web.send("orders", "POST /create", {"item": "milk"}, delay=60)
+        job = web.send("orders", "POST /create", {"item": "milk"}, delay=60)
         started_at = mesh.now
         mesh.advance(60)
         mesh.assert_sent("orders", "POST /create", {"item": "milk"}, times=1)
         assert mesh.sent("orders")[1].attempts == 1
-        assert ticket.done() is False
+        assert job.done() is False
         mesh.advance(1)
-        assert ticket.result() == [{"item": "milk"}]
+        assert job.result() == [{"item": "milk"}]
         assert mesh.now - started_at == pytest.approx(61, abs=0.1)
         mesh.stop_service("orders")
         web.send("orders", "POST /create", {"item": "bread"})
@@ -87,9 +87,9 @@ def test_clock_advances_while_a_sync_handler_waits_for_a_nested_call() -> None:
         mesh.serve(shop)
         client = mesh.client("shop")
         mesh.slow("billing", seconds=9)
-        ticket = mesh.client("web").send("shop", "POST /buy")
+        job = mesh.client("web").send("shop", "POST /buy")
         mesh.advance(20)
-        assert ticket.result() == "too late"
+        assert job.result() == "too late"
 
 
 def test_call_errors_propagate_to_test() -> None:

@@ -196,8 +196,8 @@ spec:
                   retry:
                     x-kubernetes-preserve-unknown-fields: true
                     nullable: true
-                    description: 'Retries of durable calls: `{attempts: 5, delays:
-                      [1s, 5s]}`, or the short form `5:1s,5s`.'
+                    description: 'Retries of jobs: `{attempts: 5, delays: [1s, 5s]}`,
+                      or the short form `5:1s,5s`.'
                   backlogLimit:
                     type: integer
                     minimum: 0

@@ -52,7 +52,7 @@ class AttemptRecorder:
             description = (
                 f"exceeded its timeout of {job.timeout:g} s (MESHQ_APP_TIMEOUT, unless its path or subscription has one) "
                 "and will be retried, although the app may still complete it; "
-                f"the concurrency limit for durable messages is now {concurrency_limit}"
+                f"the concurrency limit for jobs and events is now {concurrency_limit}"
             )
         logger.warning(
             "%s (%s) %s; attempt %d follows in %d s",

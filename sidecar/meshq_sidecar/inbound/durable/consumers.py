@@ -221,7 +221,7 @@ class DurableConsumers:
         if (error := self.timeout_error) != self._logged_timeout_error:
             self._logged_timeout_error = error
             if error:
-                logger.error("durable messages stay in their queue: %s", error)
+                logger.error("jobs and events stay in their queue: %s", error)
         return has_changed
 
     @property
@@ -333,13 +333,13 @@ class DurableConsumers:
     def on_job_outcome(self, outcome: HttpResponse | RequestFailure) -> None:
         if not is_breaker_failure(outcome):
             if self.circuit_breaker.record_success():
-                logger.info("circuit breaker closed: the app has recovered; consuming durable messages again")
+                logger.info("circuit breaker closed: the app has recovered; consuming jobs and events again")
                 self._restore_prefetch()
             return
         pause_seconds = self.circuit_breaker.record_failure()
         if pause_seconds is not None:
             logger.warning(
-                "circuit breaker opened: the app failed repeatedly; pausing durable messages for %g s", pause_seconds
+                "circuit breaker opened: the app failed repeatedly; pausing jobs and events for %g s", pause_seconds
             )
             self._metrics.count("circuit_opened")
             self._stop_consumers_except_results()

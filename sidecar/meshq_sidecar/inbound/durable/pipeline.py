@@ -312,7 +312,7 @@ class DurablePipeline(InboundPipeline[DurableJob, SettlementDecision]):
 
     def _check_cancellations(self) -> None:
         jobs, self._jobs_awaiting_cancel_check = self._jobs_awaiting_cancel_check, []
-        self._tasks.start(self._enqueue_uncancelled_jobs(jobs), "check durable calls for cancellation")
+        self._tasks.start(self._enqueue_uncancelled_jobs(jobs), "check jobs for cancellation")
 
     async def _enqueue_uncancelled_jobs(self, jobs: list[DurableJob]) -> None:
         await self.job_tracker.hold([job for job in jobs if not job.requeued])

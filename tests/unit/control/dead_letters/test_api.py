@@ -56,7 +56,7 @@ async def test_dead_letter_body_is_truncated_unless_the_all_parameter_is_set(har
     (listed,) = (await harness.control("GET /v1/dead/orders.v2?full=true")).json()
     assert {**listed, "copies": 1} == shown
     missing = await harness.control("GET /v1/dead/orders.v2/nobody")
-    assert (missing.status, missing.json()["detail"]) == (404, "orders.v2 has no dead letter 'nobody'")
+    assert (missing.status, missing.json()["detail"]) == (404, "orders@2 has no dead letter 'nobody'")
 
 
 async def test_replay_and_drop_apply_to_the_selected_dead_letters(harness: Harness) -> None:

@@ -138,7 +138,7 @@ def test_delayed_event_without_subscriber_has_reason_queue_gone() -> None:
     ]
     entry = make_entry(encode_request(REQUEST), topology.LOST_QUEUE, {"x-death": deaths})
     assert (entry.topic, entry.reason, entry.queue) == ("payments.settled.v1", "queue-gone", f"event.{event}")
-    assert "payments.settled.v1 had no subscription" in entry.detail
+    assert "payments.settled@1 had no subscription" in entry.detail
 
 
 def test_unroutable_message_without_x_death_has_no_topic_or_queue() -> None:

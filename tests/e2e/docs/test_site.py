@@ -1,4 +1,4 @@
-"""The documentation site in a real browser: a search for a feature's standard name leads to its page."""
+"""The documentation site in a real browser that can reach no other site: its search and its diagrams."""
 
 import subprocess
 import sys
@@ -54,3 +54,16 @@ def test_first_search_result_is_the_page_about_the_term(page: "Page", term: str,
     page.get_by_role("combobox", name="Search").fill(term)
     link = page.get_by_role("listbox", name="Search results").get_by_role("option").first.get_attribute("href")
     assert urlsplit(link or "").path.strip("/") in pages
+
+
+def test_every_diagram_is_drawn_offline(page: "Page") -> None:
+    # The theme draws into closed shadow roots, which a locator cannot enter.
+    page.add_init_script("""
+        const attachShadow = Element.prototype.attachShadow;
+        Element.prototype.attachShadow = function () { return attachShadow.call(this, {mode: "open"}); };
+    """)
+    for source in sorted(ROOT.glob("docs/**/*.md")):
+        if count := source.read_text().count("```mermaid\n"):
+            path = f"{source.relative_to(ROOT / 'docs').with_suffix('')}/".removesuffix("index/")
+            page.goto(SITE_URL + path)
+            page.locator(".mermaid svg[aria-roledescription]").nth(count - 1).wait_for()

@@ -1,4 +1,4 @@
-"""`Ticket`: the handle that `Mesh.send` returns, for awaiting, following or cancelling a durable call."""
+"""`Job`: the handle that `Mesh.send` returns, for awaiting, following or cancelling a job."""
 
 import asyncio
 from collections.abc import AsyncGenerator
@@ -21,13 +21,13 @@ INITIAL_POLL_INTERVAL_SECONDS, MAX_POLL_INTERVAL_SECONDS = 0.02, 1.0
 """Bounds of the interval between polls for a result. The interval grows by a factor of 1.5 after each poll."""
 WATCH_INTERVAL_SECONDS = 0.5
 REQUEST_STATUS_HEADER = b"meshq-request-status"
-"""The header with a durable call's status: `pending`, `done` or `failed`. Absent if the call ID is unknown."""
+"""The header with a job's status: `pending`, `done` or `failed`. Absent if the job ID is unknown."""
 
 JobState = Literal["scheduled", "queued", "running", "retrying", "succeeded", "failed", "cancelled"]
 
 
 class SidecarApi(Protocol):
-    """The members of `Mesh` that a `Ticket` uses to query the sidecar."""
+    """The members of `Mesh` that a `Job` uses to query the sidecar."""
 
     @property
     def transport(self) -> Transport:
@@ -42,15 +42,15 @@ class SidecarApi(Protocol):
 
 @dataclass(frozen=True, slots=True)
 class JobStatus:
-    """The state and progress of a durable call. Returned by `Ticket.status` and `Ticket.watch`.
+    """The state and progress of a job. Returned by `Job.status` and `Job.watch`.
 
-    A finished call has only its `state`.
+    A finished job has only its `state`.
     """
 
     state: JobState
     """`scheduled`, `queued`, `running` or `retrying`, and finally `succeeded`, `failed` or `cancelled`."""
     attempt: int | None = None
-    """The number of the latest attempt that has started; 0 before the first, and None once the call has finished."""
+    """The number of the latest attempt that has started; 0 before the first, and None once the job has finished."""
     percent: float | None = None
     """The percentage that the latest attempt last reported; None if it is unknown."""
     message: str = ""
@@ -62,33 +62,33 @@ class JobStatus:
         return self.state in ("succeeded", "failed", "cancelled")
 
 
-class Ticket(Generic[Body]):
-    """A handle on a durable call. Returned by `Mesh.send` and `Mesh.ticket`.
+class Job(Generic[Body]):
+    """A job that this service has sent. Returned by `Mesh.send` and `Mesh.job`.
 
     The type argument is the type of the result.
 
     Examples:
         ```python
-        ticket = await mesh.send("orders", "POST /create", order, returns=Receipt)
-        receipt = await ticket.result(timeout=60)
+        job = await mesh.send("orders", "POST /create", order, returns=Receipt)
+        receipt = await job.result(timeout=60)
         ```
     """
 
     def __init__(self, id: str, mesh: SidecarApi, returns: Any = Any) -> None:
         self.id = id
-        """The hexadecimal ID of the call. Only the service that sent the call can fetch its result."""
+        """The hexadecimal ID of the job. Only the service that sent the job can fetch its result."""
         self._path = f"/v1/requests/{quote(id, safe='')}"
         self._mesh = mesh
         self._result_type = returns
 
     def __repr__(self) -> str:
-        return f"<Ticket {self.id}>"
+        return f"<Job {self.id}>"
 
     async def done(self) -> bool:
-        """Return whether the call has succeeded, failed permanently or been cancelled.
+        """Return whether the job has succeeded, failed permanently or been cancelled.
 
         Raises:
-            CallError: The sidecar could not determine the status of the call.
+            CallError: The sidecar could not determine the status of the job.
         """
         response = await self._fetch_status()
         if response.stream is not None:
@@ -96,10 +96,10 @@ class Ticket(Generic[Body]):
         return not _is_pending(response)
 
     async def status(self) -> JobStatus:
-        """Return the call's current state, attempt and progress.
+        """Return the job's current state, attempt and progress.
 
         Raises:
-            CallError: The call is unknown (status 404), or the sidecar could not determine its status.
+            CallError: The job is unknown (status 404), or the sidecar could not determine its status.
         """
         response = await self._fetch_status()
         if response.stream is not None:
@@ -108,22 +108,22 @@ class Ticket(Generic[Body]):
             return JobStatus(cast(JobState, final_state.decode()))
         body = decode_response(response, dict)
         if "state" not in body:
-            raise mesh_error(Code.UNAVAILABLE, "the call is pending, but its state is unavailable", retry_after=1)
+            raise mesh_error(Code.UNAVAILABLE, "the job is pending, but its state is unavailable", retry_after=1)
         progress = body["progress"] or {}
         return JobStatus(body["state"], body["attempt"], progress.get("percent"), progress.get("message", ""))
 
     async def watch(self) -> AsyncGenerator[JobStatus, None]:
-        """Yield the call's current status, and then each change, until the call has finished.
+        """Yield the job's current status, and then each change, until the job has finished.
 
-        The client polls its sidecar twice per second, or less often if it awaits more than 100 calls, so it can miss a
-        brief state. It continues after a sidecar restart or a store outage. Leaving the loop does not cancel the call.
+        The client polls its sidecar twice per second, or less often if it awaits more than 100 jobs, so it can miss a
+        brief state. It continues after a sidecar restart or a store outage. Leaving the loop does not cancel the job.
 
         Raises:
-            CallError: The call is unknown (status 404), or the sidecar is unreachable.
+            CallError: The job is unknown (status 404), or the sidecar is unreachable.
 
         Examples:
             ```python
-            async for status in ticket.watch():
+            async for status in job.watch():
                 print(status.state, status.percent, status.message)
             ```
         """
@@ -143,31 +143,31 @@ class Ticket(Generic[Body]):
                 yield status
 
     async def result(self, timeout: Seconds | None = None) -> Body:
-        """Wait for the call to complete, and return its result.
+        """Wait for the job to complete, and return its result.
 
-        The client polls its sidecar, backing off to once per second. At most 100 long-running calls are polled per
+        The client polls its sidecar, backing off to once per second. At most 100 long-running jobs are polled per
         second, so with 500 awaited concurrently a result may be noticed up to 5 s late.
 
         Args:
             timeout: How long to wait, in seconds or as a timedelta. Default: no limit.
 
         Returns:
-            The response body, decoded as the `returns` type of the ticket. It is stored for MESHQ_RESULT_TTL.
+            The response body, decoded as the `returns` type. It is stored for MESHQ_RESULT_TTL.
 
         Raises:
-            AppError: The call was dead-lettered; the error is the app's last response. Also raised if the result does
+            AppError: The job was dead-lettered; the error is the app's last response. Also raised if the result does
                 not match `returns` (`invalid`).
-            MeshError: The mesh abandoned the call, the call was cancelled or its result is no longer stored (status
+            MeshError: The mesh abandoned the job, the job was cancelled or its result is no longer stored (status
                 410), or the result is incomplete (`bad-gateway`) or exceeds 256 MiB (`too-large`; use `stream`).
-            CallTimeout: The timeout expired. The call itself is not cancelled.
+            CallTimeout: The timeout expired. The job itself is not cancelled.
         """
         return cast(Body, decode_response(await self._wait(timeout, buffers=True), self._result_type, "the result"))
 
     def stream(self, timeout: Seconds | None = None) -> StreamedResponse:
-        """Wait for the call to complete, and read a large result incrementally, as with `Mesh.stream`.
+        """Wait for the job to complete, and read a large result incrementally, as with `Mesh.stream`.
 
         Args:
-            timeout: How long to wait for the call to complete, as for `result`.
+            timeout: How long to wait for the job to complete, as for `result`.
         """
         return StreamedResponse(partial(self._wait, timeout, buffers=False))
 
@@ -181,20 +181,20 @@ class Ticket(Generic[Body]):
         except TimeoutError as timeout_error:
             if not timeout_scope.expired():
                 raise
-            state = "the call is still pending" if response is None else "it was still being downloaded"
+            state = "the job is still pending" if response is None else "it was still being downloaded"
             raise mesh_error(Code.DEADLINE, f"timed out waiting for the result; {state}") from timeout_error
         if (error := _get_result_error(response)) is not None:
             raise error
         return response
 
     async def cancel(self) -> bool:
-        """Cancel the call. It is neither retried nor dead-lettered.
+        """Cancel the job. It is neither retried nor dead-lettered.
 
-        A waiting call never starts. The handler of a running call is cancelled shortly after this returns, so it may
+        A waiting job never starts. The handler of a running job is cancelled shortly after this returns, so it may
         still succeed in between: `watch` and `result` report the outcome.
 
         Returns:
-            True if the call is cancelled or being cancelled. False if it has already succeeded or failed.
+            True if the job is cancelled or being cancelled. False if it has already succeeded or failed.
 
         Raises:
             CallError: The sidecar could not process the cancellation.
@@ -210,7 +210,7 @@ class Ticket(Generic[Body]):
     async def _poll_until_finished(self) -> HttpResponse:
         interval = INITIAL_POLL_INTERVAL_SECONDS
         while True:
-            # The semaphore is held during the sleep only if the call is still pending, so finished calls release it
+            # The semaphore is held during the sleep only if the job is still pending, so finished jobs release it
             # quickly.
             async with (
                 self._mesh.transport.result_poll_semaphore if interval == MAX_POLL_INTERVAL_SECONDS else nullcontext()
@@ -250,5 +250,5 @@ def _is_transient(error: CallError) -> bool:
 def _get_result_error(response: HttpResponse) -> CallError | None:
     error = parse_call_error(response)
     if error is None and get_header(response.headers, REQUEST_STATUS_HEADER) == b"failed":
-        return AppError(APP_ERROR_CODE, "the call was dead-lettered", retryable=False)
+        return AppError(APP_ERROR_CODE, "the job was dead-lettered", retryable=False)
     return error

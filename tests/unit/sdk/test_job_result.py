@@ -21,8 +21,8 @@ async def test_result_polling_is_rate_limited_without_delaying_finished_calls(
         return await api_get(path)
 
     monkeypatch.setattr(mesh, "api_get", record)
-    tickets = [await mesh.send("orders", "POST /") for _ in range(10)]
-    results = asyncio.gather(*(ticket.result() for ticket in tickets))
+    jobs = [await mesh.send("orders", "POST /") for _ in range(10)]
+    results = asyncio.gather(*(job.result() for job in jobs))
     await asyncio.sleep(3.5)
 
     polls.clear()
