@@ -34,7 +34,7 @@ help:
 	@echo "docs/internals/contributing.md lists the suites and the less common targets."
 
 demo: build/demo/bin/meshq  ## Show what meshq does, in four scenes: FOR=20s
-	@exec build/demo/bin/python examples/demo/demo.py $(if $(FOR),--for $(FOR))
+	@exec build/demo/bin/python examples/demo/demo.py $(if $(FOR),--for "$(FOR)")
 
 # The script reads its other variables from the environment. examples/shop/README.md describes them.
 demo-kubernetes: $(ready) need-helm  ## Run the example shop on the cluster of KUBECONFIG

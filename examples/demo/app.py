@@ -7,6 +7,7 @@ import os
 import signal
 import threading
 import time
+from contextlib import suppress
 from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 
 workers = threading.Semaphore(4)
@@ -20,8 +21,9 @@ class Handler(BaseHTTPRequestHandler):
         body = f"{os.environ.get('VERSION', 'v1')}\n".encode()
         self.send_response(200)
         self.send_header("Content-Length", str(len(body)))
-        self.end_headers()
-        self.wfile.write(body)
+        with suppress(ConnectionError):  # the client has disconnected
+            self.end_headers()
+            self.wfile.write(body)
 
     do_GET = do_POST
 

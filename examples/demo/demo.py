@@ -76,8 +76,8 @@ async def burst(mesh: DevMesh) -> str:
     """A burst arrives
 
     240 calls in one second, for a replica that serves 20 a second. meshq adds
-    replicas as its queue grows. Direct HTTP gets as many at the same moments,
-    behind a least-connections load balancer.
+    replicas as its queue grows. Direct HTTP gets as many replicas at the same
+    moments, behind a least-connections load balancer. They take 1 s to start.
     """
     count, replicas = 240, 1
     say(f"\n[dim]  time  replicas  {'direct HTTP: unfinished':<28}meshq: unfinished[/]")
@@ -150,13 +150,15 @@ async def play(mesh: DevMesh, deadline: float) -> None:
     for number, (scene, seconds) in enumerate(SCENES, 1):
         title, _, *introduction = map(str.strip, scene.__doc__.strip().splitlines())
         if time.monotonic() + seconds > deadline:
-            say(f"\n[dim]{number}. {title}: skipped, because it needs {seconds} s")
+            say(f"\n[dim]{number}. {title}: skipped, because under {seconds} s are left")
             continue
         say(f"\n[bold cyan]{number}. {title}[/]", *introduction, sep="\n")
         results.append(await scene(mesh))
         await asyncio.sleep(1.5 if console.is_terminal else 0)  # time to read
     if results:
         say("\n[bold cyan]Summary[/]", *(f"  [green]√[/] {result}" for result in results), sep="\n")
+        say("[dim]Retries, spare replicas or a queueing proxy would also help direct HTTP.")
+        say("[dim]examples/demo/README.md explains the comparison.")
 
 
 async def stay(mesh: DevMesh, deadline: float) -> None:
@@ -166,6 +168,8 @@ async def stay(mesh: DevMesh, deadline: float) -> None:
     say("Try these in a second terminal, and press Ctrl-C here to stop:\n")
     for command in ("stat", "call reports /", "route set orders --weight 1=90 --weight 2=10"):
         say(f"  [bold]{meshq} {command}", soft_wrap=True)
+    if deadline < math.inf:
+        say(f"\n[dim]The time limit stops it in {max(0, deadline - time.monotonic()):.0f} s.")
     while time.monotonic() < deadline:
         await asyncio.gather(mesh.load("orders").run(5, 5), mesh.load("images").run(2, 2))
 
@@ -186,10 +190,14 @@ async def main(seconds: float) -> None:
 
 
 def duration(text: str) -> float:
-    return parse_duration_ms(text) / 1000
+    try:
+        return parse_duration_ms(text) / 1000
+    except ValueError as error:
+        raise argparse.ArgumentTypeError(str(error)) from error
 
 
 if __name__ == "__main__":
+    sys.stdout.reconfigure(errors="replace")
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("--for", dest="seconds", type=duration, default=math.inf, metavar="20s", help="the time limit")
     try:

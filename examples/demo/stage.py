@@ -4,6 +4,7 @@ import asyncio
 import json
 import os
 import shutil
+import signal
 import socket
 import sys
 import tempfile
@@ -82,14 +83,20 @@ class Load:
 
 
 @asynccontextmanager
-async def _running(*arguments: str, **options: Any) -> AsyncIterator[asyncio.subprocess.Process]:
+async def _running(
+    *arguments: str, abort_signal: int = signal.SIGTERM, **options: Any
+) -> AsyncIterator[asyncio.subprocess.Process]:
     # In a session of its own, so that Ctrl-C reaches only the demo, which then stops everything in order.
     process = await asyncio.create_subprocess_exec(sys.executable, *arguments, start_new_session=True, **options)
+    stop_signal = signal.SIGTERM
     try:
         yield process
+    except BaseException:
+        stop_signal = abort_signal
+        raise
     finally:
         with suppress(ProcessLookupError):
-            process.terminate()
+            process.send_signal(stop_signal)
         await process.wait()
 
 
@@ -104,7 +111,9 @@ class DirectService(AsyncExitStack):
         if not port:
             with socket.create_server(("127.0.0.1", 0)) as unused:
                 port = unused.getsockname()[1]
-        app = await self.enter_async_context(_running(str(HERE / "app.py"), env=os.environ | {"PORT": str(port)}))
+        app = await self.enter_async_context(
+            _running(str(HERE / "app.py"), abort_signal=signal.SIGKILL, env=os.environ | {"PORT": str(port)})
+        )
         while app.returncode is None:
             with suppress(OSError):
                 (await asyncio.open_connection("127.0.0.1", port))[1].close()
@@ -156,6 +165,8 @@ async def running_mesh() -> AsyncIterator[DevMesh]:
             async with _running("-m", "meshq", "dev", cwd=folder, env=env, stdout=output, stderr=output) as process:
                 while "apps are ready" not in log.read_text():
                     if process.returncode is not None:
-                        raise DemoError(f"meshq dev did not start:\n{log.read_text()}")
+                        raise DemoError(
+                            f"the mesh did not start. It needs its default ports, so stop any other.\n{log.read_text()}"
+                        )
                     await asyncio.sleep(0.05)
                 yield DevMesh()
