@@ -223,7 +223,7 @@ def _format_event_shares(row: dict[str, Any]) -> str:
 def _subscription_note_cell(row: dict[str, Any]) -> Cell:
     if row["state"] == "abandoned":
         return Cell(f"no consumers; remove it with: meshq subscriptions remove {row['service']} {row['name']}", "red")
-    return Cell("" if row["state"] == "active" else "waiting for a ready instance", "yellow")
+    return Cell("" if row["state"] == "active" else "no instance is consuming now", "yellow")
 
 
 def topics_table(body: list[dict[str, Any]]) -> Table:

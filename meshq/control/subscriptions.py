@@ -243,8 +243,8 @@ def _classify_state(
     if consumers is None or service is None:  # an unknown count must not be treated as 0
         return WAITING
     states = {item.state for item in service.instances if item.version.major in majors} - {InstanceState.DOWN}
-    # An instance that is not ready consumes nothing, but may still declare the subscription.
-    if states == {InstanceState.READY} or (InstanceState.READY in states and all(item.is_orphaned for item in records)):
+    # An instance that is not ready, or whose slots are full, consumes nothing but may still declare the subscription.
+    if InstanceState.READY in states and all(item.is_orphaned for item in records):
         return ABANDONED
     return WAITING
 

@@ -10,6 +10,7 @@ from meshq.core.protocol.declarations import shared_topology
 from meshq.core.registry.instances import InstanceState
 from meshq.core.subscriptions.model import Subscription, SubscriptionMode
 from meshq.core.subscriptions.parser import parse_short_form
+from meshq.core.subscriptions.records import ORPHANED_AFTER_MS
 from tests.support.control import (
     declare,
     publish,
@@ -26,9 +27,10 @@ EVENT = "payments.settled.v1"
 
 async def set_up_renamed_subscription(harness: Harness) -> None:
     """Rename the subscription `settled` to `paid`, and then publish two events."""
+    await subscribe(harness, "orders", SETTLED, 1)
+    await asyncio.sleep(ORPHANED_AFTER_MS / 1000 + 1)
     await register(harness, "orders", "a")
-    for each in (SETTLED, PAID):
-        await subscribe(harness, "orders", each, 1)
+    await subscribe(harness, "orders", PAID, 1)
     (await harness.broker_client()).subscribe(
         topology.subscription_queue("orders", "paid", EVENT), 9, lambda delivery: delivery.ack()
     )
@@ -64,8 +66,11 @@ async def test_subscription_without_consumers_is_marked_abandoned_and_can_be_rem
     assert (await harness.control("GET /v1/subscriptions?service=orders")).json() == [paid_row]
 
 
-async def test_subscription_of_an_unhealthy_instance_has_state_waiting_and_cannot_be_removed(harness: Harness) -> None:
-    await register(harness, "orders", "a", state=InstanceState.UNHEALTHY)
+@pytest.mark.parametrize("state", [InstanceState.UNHEALTHY, InstanceState.READY], ids=["unhealthy", "busy"])
+async def test_declared_subscription_without_consumers_cannot_be_removed(
+    harness: Harness, state: InstanceState
+) -> None:
+    await register(harness, "orders", "a", state=state)
     await subscribe(harness, "orders", SETTLED, 1)
     await declare(harness, subscription_topology("billing", "old", EVENT))
     rows = (await harness.control("GET /v1/subscriptions")).json()
