@@ -42,8 +42,11 @@ def describe_exception(error: BaseException) -> Cause:
 
 
 def trim_traceback(error: BaseException) -> tuple[type[BaseException], BaseException, TracebackType | None]:
-    """Return the `exc_info` of `error` without the framework's frames that led to the app's code."""
-    return type(error), error, next(iter(_find_app_frames(error)), error.__traceback__)
+    """Return the `exc_info` of `error` without the framework's frames that led to the app's code.
+
+    If the framework itself raised it, as for an invalid return value, no frame remains.
+    """
+    return type(error), error, next(iter(_find_app_frames(error)), None)
 
 
 def _find_app_frames(error: BaseException) -> list[TracebackType]:

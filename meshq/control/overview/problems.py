@@ -10,7 +10,7 @@ from typing import Any, NamedTuple
 
 from meshq.control.overview.state import WORK_QUEUE_KINDS, Overview, summarize_backlog
 from meshq.core.diagnostics.findings import abbreviate_list
-from meshq.core.names import InvalidNameError, parse_topic
+from meshq.core.names import format_topic
 from meshq.core.protocol.topology import LOST_QUEUE, parse_subscription_name
 from meshq.core.units import pluralize
 
@@ -95,7 +95,9 @@ def _add_effect(cause: MeshProblem, effect: MeshProblem) -> MeshProblem:
     return cause._replace(
         severity=CRITICAL if effect.severity == CRITICAL else cause.severity,
         detail=_join_sentences(cause.detail, effect.summary, effect.detail if effect.kind == "failures" else ""),
-        remedy=effect.remedy if effect.kind == "dead" else cause.remedy or effect.remedy,
+        remedy=effect.remedy
+        if effect.kind == "dead" or not (cause.remedy or cause.kind == "unavailable")
+        else cause.remedy,
         after=min(cause.after, effect.after),
     )
 
@@ -113,7 +115,7 @@ def find_missing_data(overview: Overview) -> list[str]:
             if version["topic"] and version["states"].get("ready") and version["rate"] is None
         ],
         "the queue depth": [
-            _format_topic(name)
+            format_topic(name)
             for name, topic in overview["topics"].items()
             if any(queue["ready"] is None for queue in topic["queues"])
         ],
@@ -169,7 +171,7 @@ def _find_topic_problems(overview: Overview) -> Iterator[MeshProblem]:
         else:
             yield from _find_unavailable(name, topic, versions, bool(unconsumed))
         if topic["retrying"] and topic["service"]:
-            summary = f"{_format_waiting(topic['retrying'], 'message')} for a retry at {_format_topic(name)}."
+            summary = f"{_format_waiting(topic['retrying'], 'message')} for a retry at {format_topic(name)}."
             yield MeshProblem(f"retrying:{name}", WARNING, summary, _describe_failures(topic["failures"]), topic=name)
         if topic["dead"]:
             yield _dead_letter_problem(name, topic["dead"], versions)
@@ -187,7 +189,7 @@ def _find_unavailable(
     grace_seconds = STARTUP_GRACE_SECONDS if is_at_zero or set(states) == {"starting"} else 0.0
     age = topic["oldestAgeSeconds"]
     known_seconds = max([age or 0, *(version.get("notReadySeconds", 0) for version in versions)])
-    label, remedy = _format_topic(name), ""
+    label, remedy = format_topic(name), ""
     if is_at_zero:
         remedy = f"`meshq scale explain {label}` shows the autoscaler's decision."
     elif "paused" in states:
@@ -222,7 +224,7 @@ def _find_delivery_problems(name: str, topic: Record, unconsumed: Sequence[Recor
         yield MeshProblem(
             f"not-consuming:{name}",
             WARNING if topic["inFlight"] is None else CRITICAL,
-            f"{_format_topic(name)} is ready, but is not consuming {pluralize(stuck_count, 'queued message')}.",
+            f"{format_topic(name)} is ready, but is not consuming {pluralize(stuck_count, 'queued message')}.",
             topic=name,
         )
     else:
@@ -260,10 +262,10 @@ def _find_backlog(name: str, topic: Record) -> Iterator[MeshProblem]:
         yield MeshProblem(
             f"backlog:{name}",
             WARNING,
-            f"{_format_topic(name)} {verb} falling behind.",
+            f"{format_topic(name)} {verb} falling behind.",
             f"{_format_waiting(topic['waiting'], 'message')}, {wait_text} {_format_duration(wait_seconds)}. "
             f"Messages per second: {_format_rate(topic['inRate'])} in, {_format_rate(topic['outRate'])} out.",
-            f"`meshq scale explain {_format_topic(name)}` shows how many replicas it needs.",
+            f"`meshq scale explain {format_topic(name)}` shows how many replicas it needs.",
             topic=name,
             after=grace_seconds,
         )
@@ -284,9 +286,9 @@ def _dead_letter_problem(topic: str, count: int, versions: Sequence[Record]) -> 
         summary = f"{pluralize(count, 'message')} could not be routed."
         detail, remedy = "The destination had no queue.", "`meshq dead show lost` shows each destination."
     else:
-        summary = f"{_format_topic(topic)} has {pluralize(count, 'dead letter')}."
+        summary = f"{format_topic(topic)} has {pluralize(count, 'dead letter')}."
         detail = _describe_failures(sorted({text for version in versions for text in version.get("failures", ())}))
-        remedy = f"`meshq dead show {_format_topic(topic)}` shows why each one failed."
+        remedy = f"`meshq dead show {format_topic(topic)}` shows why each one failed."
     return MeshProblem(f"dead:{topic}", WARNING, summary, detail, remedy, topic=topic)
 
 
@@ -304,7 +306,7 @@ def _find_service_problems(overview: Overview) -> Iterator[MeshProblem]:
 
 
 def _is_paused(topic: str, pause_address: str) -> bool:
-    return pause_address in (topic.rpartition(".v")[0], _format_topic(topic))
+    return pause_address in (topic.rpartition(".v")[0], format_topic(topic))
 
 
 def _pause_problem(service: str, pause: Record, overview: Overview) -> MeshProblem:
@@ -360,7 +362,7 @@ def _find_failures(service: Record, version: Record, topic: Record) -> Iterator[
         CRITICAL if ratio >= CRITICAL_FAILURE_RATIO else WARNING,
         summary,
         _describe_failures(version.get("failures", ())),
-        f"`meshq tap {_format_topic(version['topic'])} --failed --payload` shows new failures.",
+        f"`meshq tap {format_topic(version['topic'])} --failed --payload` shows new failures.",
         topic=version["topic"],
     )
 
@@ -395,8 +397,8 @@ def _find_call_problems(overview: Overview) -> Iterator[MeshProblem]:
                 f"timeouts:{name}",
                 CRITICAL if timeout_ratio >= CRITICAL_FAILURE_RATIO else WARNING,
                 f"{_format_percent(timeout_ratio)} of the calls from {call['from']} to "
-                f"{_format_topic(call['to'])} timed out in the last minute.",
-                remedy=f"`meshq stat {_format_topic(call['to'])}` shows the queue wait and the processing time.",
+                f"{format_topic(call['to'])} timed out in the last minute.",
+                remedy=f"`meshq stat {format_topic(call['to'])}` shows the queue wait and the processing time.",
                 topic=call["to"],
             )
 
@@ -404,15 +406,6 @@ def _find_call_problems(overview: Overview) -> Iterator[MeshProblem]:
 def _ratio(part: float | None, total: float | None) -> float:
     """Return `part / total`, at most 1. An unknown `part` gives 0, and `find_missing_data` reports it."""
     return part / max(part, total or 0.0) if part else 0.0
-
-
-def _format_topic(topic: str) -> str:
-    """Format a topic for display: `orders.v2` becomes `orders@2`."""
-    try:
-        name, major = parse_topic(topic)
-    except InvalidNameError:
-        return topic
-    return f"{name}@{major}"
 
 
 def _format_version(service: Record, version: Record) -> str:

@@ -153,7 +153,10 @@ class LinkPool:
             port_expected: See `evaluate_port_probe`.
         """
         if probe_port is not None and not self.is_serving:
-            return await probe_port()
+            result = await probe_port()
+            if result.error and not port_expected:  # the app may be an SDK worker, which needs no port
+                return result._replace(error=f"{result.error}, and no SDK service has connected")
+            return result
         link_result = await self.ping_links(timeout)
         if link_result.error or probe_port is None or not self.has_http_fallback:
             return link_result

@@ -3,6 +3,7 @@
 import asyncio
 from dataclasses import replace
 from pathlib import Path
+from unittest.mock import ANY
 
 import msgpack
 import pytest
@@ -218,9 +219,11 @@ async def test_load_reports_count_inbound_messages_at_callee_and_outbound_calls_
     await asyncio.sleep(3)
 
     work = InboundStats(
-        pytest.approx(9.0), pytest.approx(17.0), handled=7, failed=1, last_failure="422", handled_at_last_failure=5
+        pytest.approx(9.0), pytest.approx(17.0), handled=7, failed=1, last_failure=ANY, handled_at_last_failure=5
     )
-    assert (await next_report(harness, orders)).inbound_stats == {"orders.v2": work}
+    stats = (await next_report(harness, orders)).inbound_stats
+    assert stats == {"orders.v2": work}
+    assert stats["orders.v2"].last_failure.startswith("422 (Problem at ")
     assert await next_report(harness, web) == LoadReport(outbound_stats={"orders.v2": OutboundStats(sent=4)})
 
 
