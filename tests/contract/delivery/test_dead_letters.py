@@ -149,7 +149,7 @@ async def test_list_of_large_dead_letters_accounts_for_omitted_ones_in_the_remai
 async def test_unknown_topic_is_rejected_with_list_of_known_topics(harness: Harness) -> None:
     await start_orders(harness)
 
-    for topic, status, named in (("order.v1", 404, "orders.v1"), ("orders", 400, "'orders'")):
+    for topic, status, named in (("order.v1", 404, "orders@1"), ("orders", 400, "'orders'")):
         response = await harness.control(f"GET /v1/dead/{topic}")
         assert (response.status, named in response.json()["detail"]) == (status, True)
 
