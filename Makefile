@@ -84,11 +84,12 @@ test-all:  ## Run the extended suite, or a part: SUITE=faults
 pinned-version = $(shell sed -n 's/^ *image: $(1):\([0-9.]*\).*/\1/p' broker-config/compose.yaml)
 SERVERS ?= $(if $(shell command -v micromamba 2>/dev/null),rabbitmq-server=$(call pinned-version,rabbitmq) redis-server=$(call pinned-version,redis))
 servers := $(if $(SERVERS),$(CURDIR)/.venv/servers-$(firstword $(shell echo '$(SERVERS)' | cksum)))
-long-pytest = $(if $(servers),PATH="$(servers)/bin:$$PATH") MESHQ_TEST_LONG=1 $(pytest)
+long-environment = $(if $(servers),PATH="$(servers)/bin:$$PATH") MESHQ_TEST_LONG=1
+long-pytest = $(long-environment) $(pytest)
 # $(call run-suite,OPTIONS). pytest exits with 5 if ARGS or a missing server leaves no test.
 run-suite = $(long-pytest) --suite $(@:test-all-%=%) $(durations) $(1) $(ARGS) || test $$? = 5
 
-$(addprefix test-all-,$(filter-out compiled,$(test-suites))) soak: $(ready) need-all-test-tools $(servers)
+$(addprefix test-all-,$(filter-out compiled,$(test-suites))) soak: $(ready) need-all-test-tools
 
 test-all-contract: try-seaweedfs
 	@$(call run-suite,$(call workers,4) --one-rabbitmq tests/contract)
@@ -246,8 +247,8 @@ need-servers: $(ready)
 need-test-tools: $(ready) try-helm
 	@$(prepare) servers $(test-tools)
 
-need-all-test-tools: $(ready) try-helm
-	@$(prepare) servers $(test-tools) curl iptables libfaketime nginx prometheus promtool
+need-all-test-tools: $(ready) try-helm $(servers)
+	@$(long-environment) $(prepare) servers $(test-tools) curl iptables libfaketime nginx prometheus promtool
 
 # Installs an optional program. If that fails, the tests that need it are skipped.
 try-%: $(ready)
