@@ -177,6 +177,8 @@ class SentinelDeployment:
 
         def is_replicated() -> bool:
             with self.master.client() as client:
+                # WAIT covers only the writes up to this connection's last one. PUBLISH is replicated and stores nothing.
+                client.publish("replicated", "")
                 return bool(client.wait(1, 100))
 
         wait_for(is_replicated, START_TIMEOUT, "the replica to have everything", poll=0.05)
