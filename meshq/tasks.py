@@ -51,6 +51,39 @@ class TimeLimit:
             raise TimeoutError from error
 
 
+class SharedTimeLimit:
+    """The same time limit for many tasks, on one timer: `with limit:` raises TimeoutError after `seconds`.
+
+    `asyncio.timeout` for each message would cost about a tenth of the sidecar's CPU time.
+    """
+
+    def __init__(self, seconds: float) -> None:
+        self._seconds = seconds
+        self._deadlines: dict[Any, float] = {}
+        """Maps each task in the block to its deadline, earliest first."""
+        self._timer: asyncio.TimerHandle | None = None
+
+    def __enter__(self) -> None:
+        loop = asyncio.get_running_loop()
+        deadline = self._deadlines[asyncio.current_task(loop)] = loop.time() + self._seconds
+        if self._timer is None:
+            self._timer = loop.call_at(deadline, self._expire, deadline)
+
+    def __exit__(self, exc_type: type[BaseException] | None, *_: object) -> None:
+        task: Any = asyncio.current_task()
+        if self._deadlines.pop(task, None) is None and task.uncancel() == 0 and exc_type is asyncio.CancelledError:
+            raise TimeoutError
+
+    def _expire(self, due_at: float) -> None:
+        loop, self._timer = asyncio.get_running_loop(), None
+        for task, deadline in list(self._deadlines.items()):
+            if deadline > max(due_at, loop.time()):
+                self._timer = loop.call_at(deadline, self._expire, deadline)
+                return
+            del self._deadlines[task]
+            task.cancel()
+
+
 def _count_cancellations() -> int:
     task = asyncio.current_task()
     return 0 if task is None else task.cancelling()

@@ -52,6 +52,8 @@ class PublishOutcome(Enum):
     UNAVAILABLE = "away"  # not sent: there is no connection, or the broker is blocking publishers
     FULL = "full"  # not sent: too many messages are in flight
     TOO_LARGE = "too large"  # not sent, and not retryable: it exceeds `Broker.max_message_bytes`
+    DENIED = "denied"  # not sent by `Publisher`: the broker has recently denied permission for the destination
+    EXPIRED = "expired"  # not sent by `Publisher`: the message's deadline has passed
 
 
 class Delivery(Protocol):

@@ -19,6 +19,7 @@ from meshq.core.traffic.routing import is_starting
 from meshq.interfaces import Broker, Clock, Metrics, Tracer
 from meshq.messaging.claim_check import ClaimCheck
 from meshq.messaging.denial_cache import DenialCache
+from meshq.messaging.publisher import Publisher
 from meshq.messaging.topic_usage import TopicUsage
 
 
@@ -61,12 +62,14 @@ class Sender:
     """The topics whose calls this instance receives."""
     claim_check: ClaimCheck = field(default_factory=ClaimCheck)
     """Stores the bodies of large durable messages. The default has no object store."""
+    publisher: Publisher = field(init=False)
     denials: DenialCache = field(init=False)
     random_bytes: "BufferedRandom" = field(init=False)
     stats_recorder: StatsRecorder = field(init=False)
 
     def __post_init__(self) -> None:
-        self.denials = DenialCache(self.clock)
+        self.publisher = Publisher(self.broker, self.clock)
+        self.denials = self.publisher.denials
         self.random_bytes = BufferedRandom()
         self.stats_recorder = StatsRecorder(self.clock.monotonic())
 

@@ -277,6 +277,7 @@ class Sidecar:
         self._settler.has_dead_letter_queue = settings.durable
         context = InboundContext(
             broker,
+            self._sender.publisher,
             clock,
             metrics,
             self._identity,

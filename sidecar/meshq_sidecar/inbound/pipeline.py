@@ -22,6 +22,7 @@ from meshq.core.registry.request_stats import StatsRecorder
 from meshq.core.selectors import Selector
 from meshq.interfaces import Broker, Clock, Delivery, Metrics, Tracer
 from meshq.messaging.denial_cache import UNVERIFIED_CALLER_KEY
+from meshq.messaging.publisher import Publisher
 from meshq.messaging.sender import SnapshotSource
 from meshq.tasks import noop
 from meshq_sidecar.inbound.app_client import AppClient
@@ -41,6 +42,7 @@ class InboundContext(NamedTuple):
     """The dependencies that both inbound pipelines share."""
 
     broker: Broker
+    publisher: Publisher
     clock: Clock
     metrics: Metrics
     identity: InstanceIdentity

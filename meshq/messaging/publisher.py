@@ -1,0 +1,130 @@
+"""Publishes messages with publisher confirms. All code that needs a confirm uses `Publisher`."""
+
+import asyncio
+from collections.abc import Callable, Mapping
+from functools import partial
+from typing import NamedTuple
+
+from meshq.core.backoff import backoff_seconds
+from meshq.interfaces import Broker, BrokerState, Clock, Publication, PublishOutcome
+from meshq.messaging.denial_cache import DenialCache
+from meshq.tasks import noop, resolve_future
+
+MIN_FULL_BACKOFF_SECONDS, MAX_FULL_BACKOFF_SECONDS = 0.05, 1.0
+"""Bounds of the backoff while too many messages are in flight. Each confirm also ends one such wait."""
+
+
+class RetryWindow(NamedTuple):
+    """Which outcomes of publishing are retried, for how long, and with which exponential backoff."""
+
+    seconds: Mapping[PublishOutcome, float]
+    """The time from the first attempt, or for UNAVAILABLE from the start of the outage. Other outcomes are final."""
+    min_backoff_seconds: float = 0.1
+    max_backoff_seconds: float = 1.0
+
+
+def with_expiration(publication: Publication, clock: Clock) -> Publication | None:
+    """Return the message with its AMQP expiration set to the time until its deadline, or None if that has passed."""
+    if publication.deadline_ms is None:
+        return publication
+    remaining_ms = publication.deadline_ms - clock.mesh_ms()
+    return publication._replace(expiration_ms=remaining_ms) if remaining_ms > 0 else None
+
+
+class Publisher:
+    """Awaits confirms, retries with backoff, and keeps messages away from destinations that the broker has denied.
+
+    A message whose outcome is unknown may be published again, so delivery is at-least-once.
+    """
+
+    def __init__(self, broker: Broker, clock: Clock) -> None:
+        self.broker = broker
+        self.denials = DenialCache(clock)
+        self._clock = clock
+        self._unavailable_since = None if broker.state.can_publish else clock.monotonic()
+        self._waiting_for_capacity: dict[asyncio.Future[None], None] = {}
+        self._waiting_for_retry: dict[asyncio.Future[None], None] = {}
+        broker.on_state_change(self._on_broker_state)
+
+    def publish_once(
+        self, publication: Publication, on_confirm: Callable[[], None] = noop
+    ) -> asyncio.Future[PublishOutcome]:
+        """Send a message now, and return its future outcome, which is already set if the message was not sent.
+
+        Args:
+            publication: The message.
+            on_confirm: Called when the broker confirms the message, even if the future was cancelled.
+
+        Raises:
+            ValueError, OverflowError: AMQP cannot encode one of the message's properties.
+        """
+        outcome: asyncio.Future[PublishOutcome] = asyncio.get_running_loop().create_future()
+        if self.denials.find(publication.exchange, publication.routing_key) is not None:
+            outcome.set_result(PublishOutcome.DENIED)
+        elif (outgoing := with_expiration(publication, self._clock)) is None:
+            outcome.set_result(PublishOutcome.EXPIRED)
+        else:
+            self.broker.publish(outgoing, partial(self._on_outcome, outcome, on_confirm))
+        return outcome
+
+    async def publish(
+        self, publication: Publication, retry: RetryWindow, on_confirm: Callable[[], None] = noop
+    ) -> list[PublishOutcome]:
+        """Like `publish_once`, but retry until an outcome is final or its window has ended.
+
+        Returns:
+            The distinct outcomes of the attempts, with the latest one last.
+        """
+        started_at = retry_until = self._clock.monotonic()
+        outcomes, retry_count = [await self.publish_once(publication, on_confirm)], 0
+        while outcomes[-1] is not PublishOutcome.CONFIRMED and (outcome := outcomes[-1]) in retry.seconds:
+            since = self._unavailable_since if outcome is PublishOutcome.UNAVAILABLE else None
+            retry_until = max(retry_until, (started_at if since is None else since) + retry.seconds[outcome])
+            if not await self._back_off(outcome, retry, retry_count, retry_until - self._clock.monotonic()):
+                break
+            retry_count += 1
+            latest = await self.publish_once(publication, on_confirm)
+            outcomes = [*[earlier for earlier in outcomes if earlier is not latest], latest]
+        return outcomes
+
+    async def _back_off(
+        self, outcome: PublishOutcome, retry: RetryWindow, retry_count: int, max_seconds: float
+    ) -> bool:
+        """Wait until another attempt is due. Return False if `max_seconds` pass first."""
+        if max_seconds <= 0:
+            return False
+        if outcome is PublishOutcome.FULL:
+            line = self._waiting_for_capacity
+            seconds = backoff_seconds(retry_count, MIN_FULL_BACKOFF_SECONDS, MAX_FULL_BACKOFF_SECONDS)
+        else:
+            line = self._waiting_for_retry
+            seconds = backoff_seconds(retry_count, retry.min_backoff_seconds, retry.max_backoff_seconds)
+        if self._unavailable_since is not None:  # the reconnection wakes the messages, in order
+            seconds = 3600.0
+        woken: asyncio.Future[None] = asyncio.get_running_loop().create_future()
+        line[woken] = None
+        try:
+            await asyncio.wait([woken], timeout=min(seconds, max_seconds))
+        finally:
+            line.pop(woken, None)
+        return woken.done() or seconds < max_seconds
+
+    def _on_outcome(
+        self, future: asyncio.Future[PublishOutcome], on_confirm: Callable[[], None], outcome: PublishOutcome
+    ) -> None:
+        resolve_future(future, outcome)
+        if outcome is PublishOutcome.CONFIRMED:
+            on_confirm()
+        if self._waiting_for_capacity and outcome is not PublishOutcome.FULL:
+            woken = next(iter(self._waiting_for_capacity))
+            del self._waiting_for_capacity[woken]
+            resolve_future(woken, None)
+
+    def _on_broker_state(self, state: BrokerState) -> None:
+        if not state.can_publish:
+            if self._unavailable_since is None:
+                self._unavailable_since = self._clock.monotonic()
+        elif self._unavailable_since is not None:
+            self._unavailable_since = None
+            for woken in [*self._waiting_for_retry, *self._waiting_for_capacity]:
+                resolve_future(woken, None)
