@@ -8,7 +8,6 @@ import logging
 import secrets
 import socket
 from collections.abc import Awaitable, Callable, Mapping, Sequence
-from functools import partial
 from math import inf
 from typing import Any
 
@@ -24,6 +23,7 @@ from meshq.control.subscriptions import SubscriptionAdmin, get_subscription_queu
 from meshq.control.tap import TapCollector
 from meshq.core import names
 from meshq.core.diagnostics.journal import Journal
+from meshq.core.errors import ProblemError
 from meshq.core.http import HttpRequest, HttpResponse, get_header, split_headers
 from meshq.core.names import EventAddress
 from meshq.core.protocol import topology
@@ -38,15 +38,18 @@ from meshq.core.selectors import Address
 from meshq.interfaces import BlobStore, Broker, Clock, Metrics, Publication, QueueStats, Registry, Store, Tracer
 from meshq.messaging.activator import Activator
 from meshq.messaging.blob_sweeper import BlobSweeper
-from meshq.messaging.caller import Caller
-from meshq.messaging.claim_check import ClaimCheck
-from meshq.messaging.durable_publisher import DurablePublisher, OutcomeCallback
-from meshq.messaging.events import EventPublisher
+from meshq.messaging.durable.claim_check import ClaimCheck
+from meshq.messaging.durable.events import EventPublisher
+from meshq.messaging.durable.send import DurableSender
 from meshq.messaging.jobs import JobWriter
+from meshq.messaging.message import Acceptance
+from meshq.messaging.outbound import Caller
 from meshq.messaging.queue_depths import report_all_queues
+from meshq.messaging.request_reply import RequestReplyClient
 from meshq.messaging.sender import Sender
+from meshq.messaging.stacks import build_call_stack, build_event_stack
 from meshq.scaling.on_demand import OnDemandSampler
-from meshq.tasks import BackgroundTasks, noop, resolve_future
+from meshq.tasks import BackgroundTasks, noop
 
 logger = logging.getLogger(__name__)
 
@@ -134,17 +137,17 @@ class ControlledMesh:
                 metrics,
                 journal=journal,
                 claim_check=self._claim_check,
+                activate=activate,
             )
-            durable_publisher = DurablePublisher(broker, clock, sender.denials)
+            durable_sender, client = DurableSender(sender.publisher), RequestReplyClient(sender)
             # The control API has no result store, so a job returns its receipt but never its result.
             self._sender = sender
-            on_accepted = (lambda *_: None) if self._job_writer is None else self._job_writer.put_accepted
-            self._caller = Caller(
-                sender, durable_publisher, self._tasks, broker.stats, on_accepted=on_accepted, activate=activate
-            )
-            self._event_publisher = EventPublisher(sender, durable_publisher, activate)
+            record_job = None if self._job_writer is None else self._job_writer.put_accepted
+            send_call = build_call_stack(sender, client, durable_sender, self._tasks, broker.stats, record_job)
+            self._caller = Caller(sender, client, send_call, self._tasks)
+            self._event_publisher = EventPublisher(sender, build_event_stack(sender, durable_sender), self._tasks)
 
-            def replay(publication: Publication, on_done: OutcomeCallback) -> None:
+            async def replay(publication: Publication) -> Acceptance:
                 # A dead letter returned to an external queue leaves the mesh, so it is neither journaled nor traced.
                 if publication.native_properties is None:
                     journal.record_event(publication.message_id, clock.monotonic(), "replayed", "", "")
@@ -152,7 +155,7 @@ class ControlledMesh:
                         for record in decode(publication.body):
                             if isinstance(record, Request):
                                 sender.tracer.record_event(record.headers, "replay", "", record.id)
-                durable_publisher.publish(publication, on_done)
+                return await durable_sender.send(publication)
 
             self._dead_letter_manager = DeadLetterManager(
                 broker, clock, replay, self.registry_cache.fetch, self._list_queues_or_empty, self._claim_check
@@ -313,11 +316,10 @@ class ControlledMesh:
         self._require_broker()
         await self.declare_shared_topology()
         assert self._event_publisher is not None
-        response: asyncio.Future[HttpResponse] = asyncio.get_running_loop().create_future()
-        self._event_publisher.publish(
-            request, split_headers(request.headers), request.target, partial(resolve_future, response)
-        )
-        return await response
+        try:
+            return await self._event_publisher.publish(request, split_headers(request.headers), request.target)
+        except ProblemError as error:
+            return error.problem.as_response()
 
     async def create_event_log(self, event: EventAddress) -> tuple[str, bool]:
         """Declare the stream that retains `event` from now on.

@@ -18,7 +18,7 @@ from meshq.core.protocol.message_codec import DecodeError, decode
 from meshq.core.registry.instances import ServiceRecord
 from meshq.core.subscriptions.model import SubscriptionMode
 from meshq.interfaces import Broker, BrokerUnavailableError, Clock, Delivery, QueueStats, Store, StoreUnavailableError
-from meshq.messaging.claim_check import ClaimCheck
+from meshq.messaging.durable.claim_check import ClaimCheck
 from meshq.messaging.jobs import record_purged
 
 logger = logging.getLogger(__name__)

@@ -13,7 +13,7 @@ from meshq.core.registry.instances import EMPTY_SNAPSHOT
 from meshq.core.selectors import Address
 from meshq.core.url_rewriting import PathMount, add_mount_prefix
 from meshq.gateway.config.fields import ServicePort
-from meshq.messaging.caller import Caller
+from meshq.messaging.outbound import Caller
 from meshq.messaging.sender import Sender
 from meshq.tasks import noop
 

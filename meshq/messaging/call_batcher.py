@@ -76,7 +76,7 @@ class CallBatcher:
         """
         is_batchable = (
             has_full_timeout
-            and pending_call.native_properties is None
+            and pending_call.external is None
             and not pending_call.call.key
             and pending_call.call.priority is None
         )
@@ -153,7 +153,7 @@ class CallBatcher:
         reply_to = self._broker.reply_to
         if not reply_to:
             return False
-        if first_call.native_properties is not None:
+        if first_call.external is not None:
             reply_to = reply_queue_from_key(reply_to)
         destination, priority = first_call.destination, first_call.call.priority
         return self._broker.send(
@@ -166,7 +166,7 @@ class CallBatcher:
                 reply_to,
                 max(1, remaining_ms),
                 priority,
-                first_call.native_properties,
+                None if first_call.external is None else first_call.external.properties,
             )
         )
 
@@ -190,7 +190,7 @@ class CallBatcher:
         remaining_ms = pending_call.deadline_ms - self._clock.mesh_ms()
         if remaining_ms <= 0:
             return
-        if pending_call.native_properties is None:
+        if pending_call.external is None:
             request = pending_call.request._replace(remaining_ms=remaining_ms, crash_count=crash_count)
             if request.permit is None:
                 request = request._replace(attempt=request.attempt + previous_attempts)
@@ -261,7 +261,9 @@ class CallBatcher:
             self._send_in_batches(topic, batch, remaining_ms)
 
     def _send_in_batches(self, topic: str, calls: list[PendingCall], remaining_ms: int) -> None:
-        still_pending_calls = [call for call in calls if self._pending_calls.get(call.id) is call]
+        still_pending_calls = [
+            call for call in calls if self._pending_calls.get(call.id) is call and not call.response.done()
+        ]
         for batch_calls in split_into_batches(
             still_pending_calls, lambda call: len(call.encoded_message), self._get_batch_size(topic)
         ):
@@ -295,7 +297,7 @@ class CallBatcher:
 
 def _with_streamed_body(pending_call: PendingCall) -> PendingCall | None:
     """Return the call with its buffered body turned into a stream, or None if it has none or cannot be streamed."""
-    if pending_call.native_properties is not None or not pending_call.call.accepts_stream:
+    if pending_call.external is not None or not pending_call.call.accepts_stream:
         return None
     request = pending_call.request
     if not request.body:

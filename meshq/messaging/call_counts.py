@@ -25,7 +25,7 @@ class CallCounts:
         self._counts_by_topic: dict[str, _TopicCounts] = {}
 
     def record_sent(self, pending_call: PendingCall) -> None:
-        if pending_call.call.key or pending_call.native_properties is not None:
+        if pending_call.call.key or pending_call.external is not None:
             return
         topic = pending_call.route.topic
         topic_counts = self._counts_by_topic.get(topic)

@@ -11,7 +11,6 @@ from itertools import islice
 from meshq.core.delivery.results import make_cancelled_result
 from meshq.core.jobs import JobRecord, JobState, JobUpdate, get_job_path
 from meshq.core.names import SERVICE_PATTERN
-from meshq.core.protocol.call import DurableOptions
 from meshq.core.protocol.message import Request
 from meshq.core.protocol.message_codec import encode_error_reply
 from meshq.interfaces import Store, StoreUnavailableError
@@ -56,13 +55,13 @@ class JobWriter:
             self._lost_until_ms[history] = max(self._lost_until_ms.get(history, 0), update.created_ms or 0)
         self._flush_loop.wake()
 
-    def put_accepted(self, request: Request, callee: str, options: DurableOptions) -> None:
+    def put_accepted(self, request: Request, callee: str, labels: str) -> None:
         """Queue the caller's record of a durable call that the broker or the spool has accepted."""
-        created_ms, delay_ms = request.accepted_ms or 0, options.delay_seconds * 1000
+        created_ms, delay_ms = request.accepted_ms or 0, request.delay_seconds * 1000
         acceptance = JobUpdate(
             JobState.SCHEDULED if delay_ms else JobState.QUEUED,
             created_ms=created_ms,
-            labels=options.labels,
+            labels=labels,
             path=get_job_path(request.target),
             due_ms=created_ms + delay_ms if delay_ms else None,
         )

@@ -5,80 +5,88 @@ dropped and counted. It therefore never delays the original call and never uses 
 mirrored after it is sent, with the same deadline. A durable call is mirrored once it is accepted.
 """
 
-from functools import partial
+import asyncio
+from collections.abc import Awaitable
 
+from meshq.core.http import HttpResponse
 from meshq.core.protocol.message import Request
 from meshq.core.protocol.message_codec import encode_request
-from meshq.core.protocol.topology import Destination, call_destination, work_destination
+from meshq.core.protocol.topology import call_destination, work_destination
 from meshq.interfaces import Publication, PublishOutcome
-from meshq.messaging.queue_lookup import DurableQueueLookup
+from meshq.messaging.durable.queue_lookup import RequireQueue
+from meshq.messaging.message import (
+    Acceptance,
+    DurableMessage,
+    OutboundCall,
+    SendCall,
+    SendDurable,
+    build_request,
+    get_timeout_ms,
+)
 from meshq.messaging.sender import Sender
+from meshq.tasks import BackgroundTasks
 
 
-class TrafficMirror:
-    """Sends best-effort copies of calls to a mirror topic."""
+def mirror_call(sender: Sender, inner: SendCall, message: OutboundCall) -> Awaitable[HttpResponse]:
+    response = inner(message)
+    if message.mirror_topic:
+        send_copy(sender, message)
+    return response
 
-    def __init__(self, sender: Sender, queue_lookup: DurableQueueLookup) -> None:
+
+def send_copy(sender: Sender, message: OutboundCall) -> None:
+    """Send a copy of a request-reply call to its `mirror_topic`, after the batch that contains the original."""
+    call, now_ms = message.call, sender.clock.mesh_ms()
+    exchange, routing_key, _ = destination = call_destination(message.mirror_topic, call.key)
+    is_expired = call.deadline_ms is not None and call.deadline_ms <= now_ms
+    # A stream can be read only once.
+    if call.stream is not None or is_expired or sender.check_destination(call.address.service, destination):
+        _count(sender, False)
+        return
+    timeout_ms = get_timeout_ms(message, now_ms)
+    copy = build_mirror_request(
+        build_request(message, sender.service, now_ms, timeout_ms), sender.random_bytes(16).hex()
+    )
+    publication = Publication(
+        exchange, routing_key, encode_request(copy), copy.id, "call", "", timeout_ms, call.priority
+    )
+    asyncio.get_running_loop().call_soon(lambda: _count(sender, sender.broker.send(publication)))
+
+
+class MirrorJob:
+    """A layer that sends a copy of an accepted job to its `mirror_topic`, with the same delay."""
+
+    def __init__(self, sender: Sender, queues: RequireQueue, tasks: BackgroundTasks) -> None:
         self._sender = sender
-        self._broker = sender.broker
-        self._queue_lookup = queue_lookup
+        self._queues = queues
+        self._tasks = tasks
 
-    def mirror_request_reply(self, topic: str, service: str, request: Request, priority: int | None) -> None:
-        """Send a copy of a request-reply call to `topic`.
+    def __call__(self, inner: SendDurable, message: DurableMessage) -> Awaitable[Acceptance]:
+        return self._send_and_copy(inner, message) if message.mirror_topic else inner(message)
 
-        Call this method only after the event-loop iteration in which the original call is sent.
-        """
-        destination = call_destination(topic, request.key)
-        if self._sender.check_destination(service, destination) is not None:
-            self._count_mirror_outcome(sent=False)
+    async def _send_and_copy(self, inner: SendDurable, message: DurableMessage) -> Acceptance:
+        acceptance = await inner(message)
+        if acceptance is not Acceptance.UNROUTABLE:
+            self._tasks.start(self._copy(message), "mirror a job")
+        return acceptance
+
+    async def _copy(self, message: DurableMessage) -> None:
+        sender, topic, delay = self._sender, message.mirror_topic, message.request.delay_seconds
+        copy = build_mirror_request(message.request, sender.random_bytes(16).hex(), delay)
+        exchange, routing_key, _ = destination = work_destination(topic, copy.key, delay)
+        if sender.check_destination(message.service, destination) or (
+            delay and not await self._queues.exists(topic, copy.key)
+        ):
+            _count(sender, False)
             return
-        mirror_request = build_mirror_request(request, self._sender.random_bytes(16).hex())
         publication = Publication(
-            destination.exchange,
-            destination.key,
-            encode_request(mirror_request),
-            mirror_request.id,
-            "call",
-            "",
-            mirror_request.remaining_ms,
-            priority,
+            exchange, routing_key, encode_request(copy), copy.id, "call", priority=message.priority
         )
-        self._count_mirror_outcome(self._broker.send(publication))
+        _count(sender, await sender.publisher.publish_once(publication) is PublishOutcome.CONFIRMED)
 
-    def mirror_durable(self, topic: str, service: str, request: Request, delay: int, priority: int | None) -> None:
-        """Mirror a durable `request` to `topic`, with the same `delay` in seconds."""
-        destination = work_destination(topic, request.key, delay)
-        mirror_request = build_mirror_request(request, self._sender.random_bytes(16).hex(), delay)
-        if self._sender.check_destination(service, destination) is not None:
-            self._count_mirror_outcome(sent=False)
-        elif delay:
-            self._queue_lookup.check_exists(
-                topic, request.key, partial(self._publish, destination, mirror_request, priority)
-            )
-        else:
-            self._publish(destination, mirror_request, priority)
 
-    def _publish(
-        self, destination: Destination, mirror_request: Request, priority: int | None, queue_exists: bool = True
-    ) -> None:
-        if queue_exists:
-            publication = Publication(
-                destination.exchange,
-                destination.key,
-                encode_request(mirror_request),
-                mirror_request.id,
-                "call",
-                priority=priority,
-            )
-            self._broker.publish(publication, self._on_published)
-        else:
-            self._count_mirror_outcome(sent=False)
-
-    def _on_published(self, outcome: PublishOutcome) -> None:
-        self._count_mirror_outcome(outcome is PublishOutcome.CONFIRMED)
-
-    def _count_mirror_outcome(self, sent: bool) -> None:
-        self._sender.metrics.count("mirrored" if sent else "mirror_dropped")
+def _count(sender: Sender, is_sent: bool) -> None:
+    sender.metrics.count("mirrored" if is_sent else "mirror_dropped")
 
 
 DURABLE_MIRROR_TTL_MS = 60_000
@@ -99,7 +107,7 @@ def build_mirror_request(request: Request, message_id: str, delay: int = 0) -> R
         deadline_ms = request.accepted_ms + remaining_ms
     return request._replace(
         id=message_id, selector="", attempt=1, selector_misses=0, crash_count=0, verified_caller="", callback=b"",
-        reply_copy_to="", mirrored=True, unversioned=False,
+        reply_copy_to="", mirrored=True, unversioned=False, sent_ms=None,
         deadline_ms=deadline_ms, remaining_ms=remaining_ms,
         key_generated=False,  # the response is discarded, so a copy is never reprocessed to obtain it
     )  # fmt: skip

@@ -2,8 +2,11 @@
 
 import asyncio
 from collections.abc import Hashable
+from contextlib import AbstractAsyncContextManager, nullcontext
 
 from meshq.tasks import resolve_future
+
+_NO_LOCK = nullcontext()
 
 
 class KeyLocks:
@@ -12,9 +15,9 @@ class KeyLocks:
     def __init__(self) -> None:
         self._lines: dict[Hashable, dict[asyncio.Future[None], None]] = {}
 
-    def hold(self, key: Hashable) -> "_KeyLock":
-        """Return the key's lock, for one `async with` block."""
-        return _KeyLock(self._lines, key)
+    def hold(self, key: Hashable) -> AbstractAsyncContextManager[None]:
+        """Return the key's lock, for one `async with` block. The key None needs no lock."""
+        return _NO_LOCK if key is None else _KeyLock(self._lines, key)
 
 
 class _KeyLock:

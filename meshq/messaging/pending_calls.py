@@ -14,11 +14,18 @@ from meshq.core.protocol.message import Request
 from meshq.core.protocol.message_codec import decode
 from meshq.core.protocol.topology import Destination
 from meshq.core.traffic.routing import Route
-from meshq.interfaces import Clock
+from meshq.interfaces import Clock, Delivery
 
 T = TypeVar("T")
 
-ResponseCallback = Callable[[HttpResponse], None]
+
+class ExternalCall(NamedTuple):
+    """How a call to an external AMQP client differs from a call within the mesh."""
+
+    properties: dict[str, Any]
+    decode_reply: Callable[[Delivery], HttpResponse | None]
+    """Returns None for an intermediate reply, after which the final one is still to come."""
+    unroutable_problem: Problem
 
 
 class PendingCall(NamedTuple):
@@ -37,10 +44,10 @@ class PendingCall(NamedTuple):
     """The deadline in mesh time."""
     timeout_ms: int
     """How long the caller waits for the reply."""
-    on_response: ResponseCallback
+    response: asyncio.Future[HttpResponse]
     started_at: float
-    native_properties: dict[str, Any] | None = None
-    """AMQP properties, if the target is an external AMQP client. `encoded_message` is then the raw body."""
+    external: ExternalCall | None = None
+    """Set if the target is an external AMQP client. `encoded_message` is then the raw body."""
     permit: InitialPermit | None = None
     """The start permit with which the call was first sent; None if it uses no permits."""
     is_timeout_extensible: bool = False
@@ -50,7 +57,7 @@ class PendingCall(NamedTuple):
 
     @property
     def request(self) -> Request:
-        """The request decoded from `encoded_message`. Not available for calls with `native_properties`."""
+        """The request decoded from `encoded_message`. Not available for an external call."""
         (request,) = decode(self.encoded_message)
         assert isinstance(request, Request)
         return request
@@ -61,7 +68,7 @@ class PendingCall(NamedTuple):
 
         Always False for an external AMQP client, which might process the call twice.
         """
-        return self.native_properties is None and is_safe_to_retry(self.request)
+        return self.external is None and is_safe_to_retry(self.request)
 
 
 def unknown_outcome(pending_call: PendingCall) -> Problem:

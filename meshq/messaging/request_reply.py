@@ -9,30 +9,39 @@ broker drops expired calls without counting them.
 
 import asyncio
 import logging
-from collections.abc import Callable
+from collections.abc import Awaitable, Callable, Coroutine
 from contextlib import suppress
-from typing import NamedTuple
+from functools import partial
+from typing import Any, NamedTuple
 
+from meshq.core.delivery.decisions import is_idempotent_call
 from meshq.core.diagnostics.journal import matches_id
-from meshq.core.errors import Code, Problem
-from meshq.core.http import HttpResponse, get_error_code
-from meshq.core.interop import celery
-from meshq.core.interop.amqp_mapping import MissingFieldError, to_http_response
+from meshq.core.errors import Code, Problem, ProblemError, problem_error
+from meshq.core.http import HttpResponse
 from meshq.core.names import format_topic
-from meshq.core.protocol.call import as_response
-from meshq.core.protocol.message import ErrorReply, Message, PermitAction, PermitRecord, Request, Response, StreamFrame
-from meshq.core.protocol.message_codec import CONTENT_TYPE, DecodeError, decode
-from meshq.core.protocol.topology import fast_path_routing_key, inbox_routing_key
+from meshq.core.protocol.call import as_response, without_headers_and_body
+from meshq.core.protocol.message import (
+    ErrorReply,
+    Message,
+    PermitAction,
+    PermitRecord,
+    Request,
+    Response,
+    StreamedBody,
+    StreamFrame,
+)
+from meshq.core.protocol.message_codec import CONTENT_TYPE, DecodeError, decode, encode_request
+from meshq.core.protocol.topology import call_destination, fast_path_routing_key, inbox_routing_key
 from meshq.core.registry.instances import InstanceState, is_in_panic_mode
 from meshq.core.registry.load_reports import OutboundStats
 from meshq.core.registry.request_stats import add_sample
 from meshq.core.streams import BodyStream
 from meshq.core.traffic.load_shedding import LoadShedder
-from meshq.core.traffic.routing import add_deprecation_headers, explain_unroutable
-from meshq.core.traffic.sinks import explain_unroutable_worker_call
+from meshq.core.traffic.routing import explain_unroutable
 from meshq.interfaces import Delivery
 from meshq.messaging.call_batcher import CallBatcher
 from meshq.messaging.call_counts import CallCounts
+from meshq.messaging.message import OutboundCall, build_request, get_timeout_ms
 from meshq.messaging.outbound_streams import OutboundStreams
 from meshq.messaging.pending_calls import CallTableFullError, DeadlineTimer, PendingCall, PendingCalls, unknown_outcome
 from meshq.messaging.permit_issuer import PermitIssuer
@@ -49,33 +58,29 @@ MAX_SHARE_PER_SERVICE = 0.5
 
 This prevents one slow service from blocking calls to all other services.
 """
-MAX_REPLY_BYTES = 4 * 2**20
-"""Maximum size of a reply from an external AMQP client. Within the mesh, the replying sidecar limits the size."""
 MAX_EXPECTED_REPLIES = 10_000
 """Maximum number of durable calls whose callers are waiting for the reply (`wait=N`)."""
 
 _CALLER_ACTIONS = PermitAction.GRANT, PermitAction.DENY, PermitAction.INQUIRE
 
-ReplyCallback = Callable[[Response | ErrorReply | None], None]
-"""Callback that receives the reply to a durable call, or None if the wait for the reply times out."""
+STREAMED_BODY_UNSUPPORTED_PROBLEM = Problem(
+    Code.TOO_LARGE,
+    "a body above MESHQ_MAX_BODY or a WebSocket must be streamed, which an external AMQP client (MESHQ_CALL) and "
+    "a caller that accepts no streamed response do not support",
+)
 
 
-class ExpectedReply(NamedTuple):
-    """A durable call whose caller waits for the reply for a limited time. The call is delivered regardless."""
+class ExpectedReplies(NamedTuple):
+    """The authenticated replies to a job or a route lookup. They are collected until `close` is called."""
 
-    service: str
-    on_reply: ReplyCallback
+    get: Callable[[], Coroutine[Any, Any, Response | ErrorReply]]
+    close: Callable[[], object]
 
 
 class RequestReplyClient:
-    """Sends request-reply calls and matches replies to them. Implements `interfaces.ReplyHandler`.
+    """Sends request-reply calls and matches replies to them. Implements `interfaces.ReplyHandler`."""
 
-    Args:
-        sender: The identity and connections of this instance.
-        max_reply_bytes: Maximum size of a reply from an external AMQP client.
-    """
-
-    def __init__(self, sender: Sender, max_reply_bytes: int = MAX_REPLY_BYTES) -> None:
+    def __init__(self, sender: Sender) -> None:
         self._sender = sender
         self._broker = sender.broker
         self._clock = sender.clock
@@ -84,12 +89,8 @@ class RequestReplyClient:
         self._pending_count_by_service: dict[str, int] = {}
         self._load_shedders: dict[str, LoadShedder] | None = None
         self._max_pending_calls = MAX_PENDING_CALLS
-        self._max_reply_bytes = max_reply_bytes
         self._deadline_timer = DeadlineTimer(sender.clock, self._pending_calls, self._on_call_timeout)
-        self._expected_replies: PendingCalls[ExpectedReply] = PendingCalls(MAX_EXPECTED_REPLIES, 0)
-        self._expected_reply_timer = DeadlineTimer(
-            sender.clock, self._expected_replies, lambda expected_reply: expected_reply.on_reply(None)
-        )
+        self._expected_replies: dict[str, tuple[str, asyncio.Queue[Response | ErrorReply]]] = {}
         self._call_counts = CallCounts()
         # If each service has a broker user named after it, a reply's validated user-id authenticates the sender.
         self._verifies_sender = sender.broker.user == sender.service
@@ -135,21 +136,54 @@ class RequestReplyClient:
             (pending_call for _, pending_call in self._pending_calls.entries()), self._clock.monotonic()
         )
 
-    def send(self, pending_call: PendingCall, *, has_full_timeout: bool) -> Problem | None:
-        """Send a call and track it until its reply arrives or it times out.
+    def call(self, message: OutboundCall) -> Awaitable[HttpResponse]:
+        """Encode a call to a service in the mesh, and `send` it."""
+        sender, call, route, stream = self._sender, message.call, message.route, message.call.stream
+        if stream is not None and not call.accepts_stream:
+            raise ProblemError(STREAMED_BODY_UNSUPPORTED_PROBLEM)
+        destination = call_destination(route.topic, call.key)
+        if problem := sender.check_destination(call.address.service, destination):
+            raise ProblemError(problem)
+        now_ms = self._clock.mesh_ms()
+        timeout_ms = get_timeout_ms(message, now_ms)
+        permit, may_use_fast_path = None, route.fast_path and not call.key
+        # A recovered call could be overtaken by the next call with its ordering key.
+        if not call.key and not is_idempotent_call(call.method, call.headers):
+            permit = self.permit_issuer.get_initial_permit(route.topic, timeout_ms, message.started_at)
+            # An instance in a stale snapshot may be gone. On the shared queue, it gets the call only by claiming it.
+            may_use_fast_path = may_use_fast_path and permit is not None and not sender.snapshots.snapshot.stale
+        request = build_request(message, sender.service, now_ms, timeout_ms, None if permit is None else permit.digest)
+        is_timeout_extensible = False
+        if stream is not None:
+            # The default timeout suits a body that is already there. Nobody has chosen it for an upload of any size.
+            is_timeout_extensible = not (stream.is_tunnel or call.timeout_ms or route.timeout_ms or call.deadline_ms)
+            request = request._replace(
+                body=None,
+                streamed_body=StreamedBody(stream.length, stream.is_tunnel, stream.expects_continue),
+                deadline_ms=None if is_timeout_extensible else request.deadline_ms,
+            )
+        pending_call = PendingCall(
+            message.id, without_headers_and_body(call), route, destination, encode_request(request),
+            now_ms + timeout_ms, timeout_ms, asyncio.get_running_loop().create_future(), message.started_at, None,
+            permit, is_timeout_extensible, may_use_fast_path,
+        )  # fmt: skip
+        return self.send(pending_call, has_full_timeout=call.deadline_ms != now_ms + timeout_ms)
+
+    def send(self, pending_call: PendingCall, *, has_full_timeout: bool) -> Awaitable[HttpResponse]:
+        """Send a call now, and return its future response. Cancelling the future cancels the call.
 
         Args:
-            pending_call: The call, including its response callback.
+            pending_call: The call.
             has_full_timeout: True if no deadline shortens the call's timeout.
 
-        Returns:
-            None on success, or the problem if the call cannot be sent. In that case `pending.on_response` is not
-            called.
+        Raises:
+            ProblemError: The call cannot be sent.
         """
-        problem = self._try_send(pending_call, has_full_timeout=has_full_timeout)
-        if problem is not None:
+        if problem := self._try_send(pending_call, has_full_timeout=has_full_timeout):
             self._record_failure(pending_call, problem.code)
-        return problem
+            raise ProblemError(problem)
+        pending_call.response.add_done_callback(partial(self._abandon, pending_call.id))
+        return pending_call.response
 
     def _try_send(self, pending_call: PendingCall, *, has_full_timeout: bool) -> Problem | None:
         call_id, timeout = pending_call.id, pending_call.timeout_ms / 1000
@@ -178,38 +212,22 @@ class RequestReplyClient:
             self._pop_call(call_id)
         return problem
 
-    def abandon(self, call_id: str) -> None:
-        """Cancel a call because its client disconnected before the response head."""
-        pending_call = self._pending_calls.pop(call_id)
-        if pending_call is not None:
+    def _abandon(self, call_id: str, response: asyncio.Future[HttpResponse]) -> None:
+        if response.cancelled() and (pending_call := self._pending_calls.pop(call_id)) is not None:
             self.streams.cancel(pending_call)
             self._untrack_call(pending_call)
-            self._sender.record_call_finished(
-                pending_call.call, call_id, pending_call.route.topic, "client-closed", pending_call.started_at
-            )
 
-    def expect_reply(self, call_id: str, service: str, timeout: float, on_reply: ReplyCallback) -> None:
-        """Register a callback for the reply to a durable call.
-
-        Args:
-            call_id: The ID of the durable call.
-            service: The service that is expected to reply.
-            timeout: How long to wait, in seconds.
-            on_reply: Called once, unless `cancel_expected_reply` is called first.
-
-        Raises:
-            CallTableFullError: `MAX_EXPECTED_REPLIES` callers are already waiting.
-        """
-        deadline = self._clock.monotonic() + timeout
-        self._expected_replies.add(call_id, deadline, 0, ExpectedReply(service, on_reply))
-        self._expected_reply_timer.schedule(deadline)
-
-    def cancel_expected_reply(self, call_id: str) -> None:
-        self._expected_replies.pop(call_id)
+    def expect_replies(self, message_id: str, service: str) -> ExpectedReplies:
+        """Collect the replies of `service` to a message. Raise `ProblemError` if too many are expected already."""
+        if len(self._expected_replies) >= MAX_EXPECTED_REPLIES:
+            raise problem_error(Code.OVERLOADED, "too many calls are already waiting for a reply")
+        replies: asyncio.Queue[Response | ErrorReply] = asyncio.Queue()
+        self._expected_replies[message_id] = service, replies
+        return ExpectedReplies(replies.get, partial(self._expected_replies.pop, message_id))
 
     def on_reply(self, correlation_id: str, delivery: Delivery) -> None:
         if delivery.content_type != CONTENT_TYPE:
-            self._on_native_reply(correlation_id, delivery)
+            self._on_external_reply(correlation_id, delivery)
             return
         try:
             messages = decode(delivery.body)
@@ -233,37 +251,19 @@ class RequestReplyClient:
             else:
                 self.streams.on_frame(message)
 
-    def _on_native_reply(self, call_id: str, delivery: Delivery) -> None:
+    def _on_external_reply(self, call_id: str, delivery: Delivery) -> None:
         """Handle a reply from an external AMQP client.
 
         The reply's sender is not authenticated, because only a client that received the call can know its random ID.
         """
         pending_call = self._pending_calls.get(call_id)
-        if pending_call is None or pending_call.native_properties is None:
+        if pending_call is None or pending_call.external is None:
             self._metrics.count("late_reply")
             return
-        response = self._decode_native_reply(pending_call, delivery)
+        response = pending_call.external.decode_reply(delivery)
         if response is not None:
             self._pop_call(call_id)
             self._respond(pending_call, response)
-
-    def _decode_native_reply(self, pending_call: PendingCall, delivery: Delivery) -> HttpResponse | None:
-        """Convert an external AMQP client's reply to an HTTP response.
-
-        Returns None for an intermediate Celery task state, after which the final result is still to come.
-        """
-        worker, size = pending_call.route.worker, len(delivery.body)
-        if size <= self._max_reply_bytes:
-            try:
-                if worker is not None and worker.celery:
-                    return celery.decode_task_result(delivery.body)
-                return to_http_response(delivery.properties(), delivery.body)
-            except (DecodeError, MissingFieldError) as error:
-                reason = str(error)
-        else:
-            reason = f"the reply has {size} bytes, and the limit is {self._max_reply_bytes} (MESHQ_MAX_BODY)"
-        detail = f"{pending_call.call.address.service} replied, but {reason}"
-        return Problem(Code.BAD_GATEWAY, detail, retryable=False).as_response()
 
     def on_unroutable(self, message_id: str) -> None:
         if self._fast_path.on_unroutable(message_id):
@@ -273,11 +273,9 @@ class RequestReplyClient:
             if pending_call is None:
                 continue
             call, topic = pending_call.call, pending_call.route.topic
-            if pending_call.native_properties is not None:
-                problem = explain_unroutable_worker_call(
-                    call.address.service, pending_call.destination.exchange, pending_call.destination.key
-                )
-            elif delay := self._sender.get_resend_delay(call, topic, pending_call.started_at):
+            if pending_call.external is not None:
+                problem = pending_call.external.unroutable_problem
+            elif delay := self._sender.get_resend_delay(call.key, topic, pending_call.started_at):
                 self._metrics.count("outbound_resent")
                 asyncio.get_running_loop().call_later(delay, self._batcher.resend, call_id, 0)
                 continue
@@ -343,7 +341,7 @@ class RequestReplyClient:
         if (pending_call := self._pending_calls.get(message.id)) is not None:
             service = pending_call.call.address.service
         elif (expected_reply := self._expected_replies.get(message.id)) is not None:
-            service, on_reply = expected_reply
+            service, replies = expected_reply
         else:
             self._metrics.count("late_reply")
             return
@@ -354,8 +352,7 @@ class RequestReplyClient:
             self._metrics.count("forged_reply")
             return
         if pending_call is None:
-            self._expected_replies.pop(message.id)
-            on_reply(message)
+            replies.put_nowait(message)
             return
         if self.streams.get(message.id) is not None:  # it is about a copy: the instance that has the stream uses that
             self._metrics.count("late_reply")
@@ -408,7 +405,7 @@ class RequestReplyClient:
 
     def _record_failure(self, pending_call: PendingCall, code: Code) -> None:
         """Count a call that got no reply in the golden metrics, because no receiver counts it."""
-        if pending_call.native_properties is not None:
+        if pending_call.external is not None:
             return
         now = self._clock.monotonic()
         stats = self._sender.stats_recorder.get_series((pending_call.route.topic, "", "", True), now)
@@ -420,14 +417,10 @@ class RequestReplyClient:
             add_sample(stats.latency, now - pending_call.started_at)
 
     def _respond(self, pending_call: PendingCall, response: HttpResponse) -> None:
-        add_deprecation_headers(response.headers, pending_call.route.deprecation_headers)
-        response.headers.append((b"Meshq-Message-Id", pending_call.id.encode()))
-        code = get_error_code(response) or str(response.status)
-        has_stream = response.stream is not None
-        self._sender.record_call_finished(
-            pending_call.call, pending_call.id, pending_call.route.topic, code, pending_call.started_at, has_stream
-        )
-        pending_call.on_response(response)
+        if not pending_call.response.cancelled():
+            pending_call.response.set_result(response)
+        elif response.stream is not None:
+            response.stream.cancel()
 
     def _on_call_timeout(self, pending_call: PendingCall) -> None:
         stream = self.streams.get(pending_call.id)
@@ -453,7 +446,7 @@ class RequestReplyClient:
         reason = self._broker.state.error
         if reason:
             return f"{summary}: {reason}"
-        if pending_call.native_properties is not None or self._sender.snapshots.snapshot.stale:
+        if pending_call.external is not None or self._sender.snapshots.snapshot.stale:
             return summary
         service = self._sender.snapshots.snapshot.services.get(service_name)
         if service is not None and is_in_panic_mode(service):

@@ -4,23 +4,26 @@ A message is rejected early if the broker denies permission for its destination,
 """
 
 import os
-from collections.abc import Callable
+from collections.abc import Awaitable, Callable
 from dataclasses import dataclass, field
 from io import BytesIO
 from typing import Protocol
 
 from meshq.core.diagnostics.journal import Journal
 from meshq.core.errors import Problem
+from meshq.core.http import HttpResponse
 from meshq.core.protocol.call import Call
 from meshq.core.protocol.topology import Destination
 from meshq.core.registry.instances import Snapshot
 from meshq.core.registry.request_stats import StatsRecorder
 from meshq.core.traffic.routing import is_starting
 from meshq.interfaces import Broker, Clock, Metrics, Tracer
-from meshq.messaging.claim_check import ClaimCheck
 from meshq.messaging.denial_cache import DenialCache
+from meshq.messaging.durable.claim_check import ClaimCheck
+from meshq.messaging.message import OutboundCall, SendCall
 from meshq.messaging.publisher import Publisher
 from meshq.messaging.topic_usage import TopicUsage
+from meshq.tasks import noop
 
 
 class SnapshotSource(Protocol):
@@ -62,6 +65,11 @@ class Sender:
     """The topics whose calls this instance receives."""
     claim_check: ClaimCheck = field(default_factory=ClaimCheck)
     """Stores the bodies of large durable messages. The default has no object store."""
+    activate: Callable[[str], None] = noop
+    """Triggers scale from zero for a topic or a subscription's queue."""
+    has_app: Callable[[], bool] = lambda: False
+    """Returns whether an app is connected that can receive callbacks."""
+    has_results_queue: Callable[[], bool] = lambda: True
     publisher: Publisher = field(init=False)
     denials: DenialCache = field(init=False)
     random_bytes: "BufferedRandom" = field(init=False)
@@ -78,13 +86,23 @@ class Sender:
         denial = self.denials.find(destination.exchange, destination.key)
         return self.check_backlog(service, destination.queue) if denial is None and destination.queue else denial
 
-    def get_resend_delay(self, call: Call, topic: str, started_at: float) -> float | None:
+    def record_demand(self, inner: SendCall, message: OutboundCall) -> Awaitable[HttpResponse]:
+        """A layer that records the use of a topic, and triggers scale from zero if the topic has no instance."""
+        response, route, job = inner(message), message.route, message.call.durable
+        self.usage.record(route.topic, message.started_at)
+        if route.topic_to_activate and not (job and job.delay_seconds):
+            self.activate(route.topic_to_activate)
+        if route.metric_event:
+            self.metrics.count(route.metric_event)
+        return response
+
+    def get_resend_delay(self, key: str, topic: str, started_at: float) -> float | None:
         """Return the delay before resending an unroutable call, whose queue may not be declared yet.
 
         A call with an ordering key is never resent, because the next message with that key would overtake it.
 
         Args:
-            call: The call that the broker returned as unroutable.
+            key: The call's ordering key.
             topic: The topic that it was sent to.
             started_at: Monotonic time at which the call arrived.
 
@@ -92,7 +110,7 @@ class Sender:
             The delay in seconds, or None if the call should fail instead.
         """
         elapsed_seconds = self.clock.monotonic() - started_at
-        if call.key or elapsed_seconds >= RESEND_WINDOW_SECONDS or not is_starting(topic, self.snapshots.snapshot):
+        if key or elapsed_seconds >= RESEND_WINDOW_SECONDS or not is_starting(topic, self.snapshots.snapshot):
             return None
         # Each pending call is resent individually, so back off.
         return max(MIN_RESEND_DELAY_SECONDS, min(elapsed_seconds / 3, RESEND_WINDOW_SECONDS - elapsed_seconds))

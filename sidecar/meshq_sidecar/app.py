@@ -30,15 +30,18 @@ from meshq.core.traffic.routing import get_awaited_topics
 from meshq.dns.resolv import DNS_PORT, filter_upstream_servers
 from meshq.dns.server import DnsServer, read_system_resolv_conf
 from meshq.interfaces import Broker, BrokerState, Clock, Registry, Store, Tracer
+from meshq.interop.workers import DivertToSinks, DivertToWorkers
 from meshq.messaging.activator import Activator
 from meshq.messaging.backlog_limiter import BacklogLimiter
 from meshq.messaging.blob_sweeper import BlobSweeper
-from meshq.messaging.caller import Caller
-from meshq.messaging.claim_check import ClaimCheck
-from meshq.messaging.durable_publisher import DurablePublisher
-from meshq.messaging.events import EventPublisher
+from meshq.messaging.durable.claim_check import ClaimCheck
+from meshq.messaging.durable.events import EventPublisher
+from meshq.messaging.durable.send import DurableSender
+from meshq.messaging.outbound import Caller
 from meshq.messaging.queue_depths import QueueDepths
+from meshq.messaging.request_reply import RequestReplyClient
 from meshq.messaging.sender import Sender
+from meshq.messaging.stacks import build_call_stack, build_event_stack
 from meshq.settings import Settings
 from meshq.settings.model import DEFAULT_APP_CONCURRENCY
 from meshq.tasks import BackgroundTasks, run_with_timeout
@@ -210,25 +213,24 @@ class Sidecar:
             inbox=self._membership.inbox,
             served_topics=self._served_topics,
             claim_check=self._claim_check,
+            activate=activate_topic,
+            has_app=self._serving_event.is_set,
+            has_results_queue=lambda: self._service_queues.has_durable_queues,
         )
         sender.tracer = self._tracer
         if settings.access_log:
             sender.journal.listeners.append(access_log.log_entry)
-        self._durable_publisher = DurablePublisher(
-            broker, clock, sender.denials, self._spool_forwarder, always_spool=settings.ack == "spool"
+        self._durable_publisher = DurableSender(
+            sender.publisher, self._spool_forwarder, always_spool=settings.ack == "spool"
         )
-        self.caller = Caller(
-            sender,
-            self._durable_publisher,
-            self._tasks,
-            self._queue_depths.get,
-            on_accepted=self.requests_api.on_accepted,
-            activate=activate_topic,
-            has_app=settings.app_port is not None,
-            workers=settings.call,
-            max_reply_bytes=settings.max_body,
-            durable_enabled=settings.durable,
+        client, durable_sender = RequestReplyClient(sender), self._durable_publisher
+        workers = DivertToWorkers(sender, client, durable_sender, settings.max_body) if settings.call else None
+        sinks = DivertToSinks(durable_sender, settings.publish) if settings.publish else None
+        send_call = build_call_stack(
+            sender, client, durable_sender, self._tasks, self._queue_depths.get, self.requests_api.on_accepted, workers
         )
+        self._send_event = build_event_stack(sender, durable_sender, sinks)
+        self.caller = Caller(sender, client, send_call, self._tasks, settings.call)
 
     def _init_app_client(self) -> None:
         settings, max_concurrency, port = self.settings, self.settings.app_concurrency, self.settings.app_port
@@ -385,7 +387,7 @@ class Sidecar:
             self._subscription_manager,
             lambda: self._membership.state_machine.status.state is InstanceState.READY,
         )
-        self._shovel = StoppedVersionShovel(broker, clock, self._identity)
+        self._shovel = StoppedVersionShovel(self._sender.publisher, clock, self._identity)
         self.watcher.on_change(self._shovel.on_snapshot)
 
     def _init_status(self) -> None:
@@ -444,9 +446,7 @@ class Sidecar:
             progress_handler=ProgressApi(
                 (self.durable_pipeline, self.request_reply_pipeline), self.durable_pipeline.job_tracker.on_progress
             ).handle,
-            publish_handler=EventPublisher(
-                self._sender, self._durable_publisher, self._activate_topic, has_received_key, settings.publish
-            ).handle,
+            publish_handler=EventPublisher(self._sender, self._send_event, self._tasks, has_received_key).handle,
             subscriptions_handler=self._subscriptions_api.handle,
             services_handler=self._services_api.handle,
             self_handler=self_api.handle,
@@ -571,9 +571,7 @@ class Sidecar:
             "ORDERED" if self._service_queues.has_durable_queues else "DURABLE",
             ", ".join(f"{queue[:-1]}*" if is_partition_queue(queue) else queue for queue in existing_queues),
         )
-        self._service_queues.has_durable_queues = self.caller.durable_enabled = self._settler.has_dead_letter_queue = (
-            True
-        )
+        self._service_queues.has_durable_queues = self._settler.has_dead_letter_queue = True
         await self._service_queues.open()
         if self._serving_event.is_set():
             await self._service_queues.serve()
@@ -699,7 +697,7 @@ class Sidecar:
             "the app is receiving messages over its link (topics: %s)",
             ", ".join(map(names.format_topic, self._served_topics)),
         )
-        self.caller.has_app = self._subscriptions_api.receives_events = True
+        self._subscriptions_api.receives_events = True
         self._serving_event.set()
         self.health_monitor.request_probe()
 

@@ -27,8 +27,9 @@ from meshq.core.registry.instances import EMPTY_SNAPSHOT, Snapshot
 from meshq.core.selectors import Address
 from meshq.core.traffic.routing import Route, resolve_route
 from meshq.interfaces import Broker, BrokerUnavailableError, Clock, Delivery, Publication, QueueStats
-from meshq.messaging.claim_check import ClaimCheck
-from meshq.messaging.durable_publisher import OutcomeCallback
+from meshq.messaging.durable.claim_check import ClaimCheck
+from meshq.messaging.handler import Handler
+from meshq.messaging.message import Acceptance
 
 READ_TIMEOUT_SECONDS = 30.0
 """The timeout for listing dead letters, including the time spent waiting for earlier requests to finish."""
@@ -88,7 +89,7 @@ class DeadLetterManager:
     Args:
         broker: The broker that holds the dead-letter queues.
         clock: The time source.
-        publish: Publishes a message with a confirm, like `DurablePublisher.publish`.
+        publish: Publishes a message with a confirm, like `DurableSender.send`.
         get_snapshot: Returns the registry snapshot, or raises `UnavailableError`.
         list_queues: Returns all queues of the broker.
         claim_check: Provides the stored bodies of dead letters; None if there is no object store.
@@ -98,7 +99,7 @@ class DeadLetterManager:
         self,
         broker: Broker,
         clock: Clock,
-        publish: Callable[[Publication, OutcomeCallback], None],
+        publish: Handler[Publication, Acceptance],
         get_snapshot: Callable[[], Awaitable[Snapshot]],
         list_queues: Callable[[], Awaitable[list[QueueStats]]],
         claim_check: ClaimCheck | None = None,

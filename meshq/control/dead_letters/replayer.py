@@ -8,19 +8,18 @@ import asyncio
 from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
 from contextlib import asynccontextmanager
 from dataclasses import dataclass
-from functools import partial
 from typing import Any, NamedTuple
 
 from meshq.control.dead_letters.replay_plan import KIND_RETURN, ReplayMessage, ReplaySkipped
 from meshq.control.dead_letters.stored_bodies import DeadLetterBodies
 from meshq.control.dead_letters.views import decode_delivery, summary_row
-from meshq.core.errors import Problem
+from meshq.core.errors import Problem, ProblemError
 from meshq.core.protocol import topology
 from meshq.core.protocol.dead_letters import DeadLetterEntry
 from meshq.core.protocol.declarations import Binding, ExchangeSpec, Topology
 from meshq.interfaces import Broker, Clock, Delivery, Publication, QueueStats
-from meshq.messaging.durable_publisher import DurablePublishOutcome, OutcomeCallback
-from meshq.tasks import resolve_future
+from meshq.messaging.handler import Handler
+from meshq.messaging.message import Acceptance
 
 MAX_UNCONFIRMED_REPLAYS = 200
 """The maximum number of replayed messages that may be waiting for a publisher confirm at one time."""
@@ -39,7 +38,7 @@ class DeadLetterReplayer:
     """Executes one request to replay or return dead letters.
 
     Attributes:
-        publish: Publishes a message with a confirm, like `DurablePublisher.publish`.
+        publish: Publishes a message with a confirm, like `DurableSender.send`.
         list_queues: Returns all queues of the broker.
         plan_action: `plan_replay` or `plan_return`, bound to the request's options.
         bodies: Copies the stored bodies that a receiver may not read.
@@ -49,7 +48,7 @@ class DeadLetterReplayer:
 
     broker: Broker
     clock: Clock
-    publish: Callable[[Publication, OutcomeCallback], None]
+    publish: Handler[Publication, Acceptance]
     list_queues: Callable[[], Awaitable[list[QueueStats]]]
     plan_action: Callable[[DeadLetterEntry], ReplayMessage | ReplaySkipped]
     bodies: DeadLetterBodies
@@ -74,9 +73,8 @@ class DeadLetterReplayer:
                 continue
             plans = [await self._prepare_body(plan, deadline) for plan in await self._build_plans(delivery_batch)]
             async with self._bind_fanout_exchanges(plans):
-                confirms = [self._publish(plan) for plan in plans]
-                for plan, confirm in zip(plans, confirms, strict=True):
-                    publish_outcome = None if confirm is None else await confirm
+                outcomes = await asyncio.gather(*map(self._publish, plans))
+                for plan, publish_outcome in zip(plans, outcomes, strict=True):
                     if isinstance(publish_outcome, Problem):
                         stop_reason = publish_outcome.detail
                     rows.append(_settle_replay(plan, publish_outcome))
@@ -151,19 +149,20 @@ class DeadLetterReplayer:
         """
         return {stats.queue for stats in [*await self.broker.stats(sorted(queues)), *await self.list_queues()]}
 
-    def _publish(self, plan: _ReplayPlan) -> "asyncio.Future[DurablePublishOutcome | Problem] | None":
-        """Publish the planned message and return a future for its confirm, or None if nothing is published."""
+    async def _publish(self, plan: _ReplayPlan) -> Acceptance | Problem | None:
+        """Publish the planned message and return the outcome, or None if nothing is published."""
         action = plan.action
         if self.dry_run or isinstance(action, ReplaySkipped):
             return None
-        confirm: asyncio.Future[DurablePublishOutcome | Problem] = asyncio.get_running_loop().create_future()
         publication = Publication(
             action.exchange, action.routing_key, action.body, plan.dead_letter.id, action.kind, action.reply_to
         )
         if action.encoded_properties is not None:
             publication = publication._replace(native_properties={}, encoded_properties=action.encoded_properties)
-        self.publish(publication, partial(resolve_future, confirm))
-        return confirm
+        try:
+            return await self.publish(publication)
+        except ProblemError as error:
+            return error.problem
 
 
 def outcome_row(
@@ -180,7 +179,7 @@ def outcome_row(
     return {**summary_row(dead_letter), "outcome": outcome, "queue": queue, "detail": detail}
 
 
-def _settle_replay(plan: _ReplayPlan, publish_outcome: DurablePublishOutcome | Problem | None) -> dict[str, Any]:
+def _settle_replay(plan: _ReplayPlan, publish_outcome: Acceptance | Problem | None) -> dict[str, Any]:
     """Acknowledge the dead letter if its replay was confirmed, and return its outcome row.
 
     `publish_outcome` is None if nothing was published.
@@ -194,7 +193,7 @@ def _settle_replay(plan: _ReplayPlan, publish_outcome: DurablePublishOutcome | P
     match publish_outcome:
         case Problem():
             return outcome_row(dead_letter, "skipped", publish_outcome.detail, action.queue)
-        case DurablePublishOutcome.UNROUTABLE:
+        case Acceptance.UNROUTABLE:
             return outcome_row(dead_letter, "skipped", f"its queue {action.queue} does not exist", action.queue)
         case None:
             return outcome_row(dead_letter, outcome, action.note, action.queue)

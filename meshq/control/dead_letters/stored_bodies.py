@@ -10,7 +10,7 @@ from meshq.core.protocol.dead_letters import BODY_DENIED, DeadLetterEntry
 from meshq.core.protocol.message import Request
 from meshq.core.protocol.message_codec import decode, encode_request
 from meshq.interfaces import BlobError
-from meshq.messaging.claim_check import ClaimCheck
+from meshq.messaging.durable.claim_check import ClaimCheck
 from meshq.stream_io import StreamAbortedError
 
 

@@ -29,7 +29,6 @@ from meshq.core.http import (
     problem_response,
 )
 from meshq.core.jobs import CANCELLED_BY_CALLER, JobRecord, JobState, merge_update
-from meshq.core.protocol.call import DurableOptions
 from meshq.core.protocol.message import ErrorReply, Request, Response, is_valid_message_id
 from meshq.core.protocol.message_codec import DecodeError, decode
 from meshq.core.streams import BodyStream
@@ -43,7 +42,7 @@ from meshq.interfaces import (
     Store,
     StoreUnavailableError,
 )
-from meshq.messaging.claim_check import ClaimCheck
+from meshq.messaging.durable.claim_check import ClaimCheck
 from meshq.messaging.flush_loop import FlushLoop
 from meshq.messaging.jobs import CancelOutcome, JobWriter, cancel_job
 from meshq.stream_io import wait_writable
@@ -123,9 +122,9 @@ class RequestsApi:
         for stream in list(self._event_streams):
             stream.abort("the sidecar is stopping")
 
-    def on_accepted(self, request: Request, callee: str, options: DurableOptions) -> None:
+    def on_accepted(self, request: Request, callee: str, labels: str) -> None:
         """Record a durable call that the broker or the spool has accepted."""
-        self._job_writer.put_accepted(request, callee, options)
+        self._job_writer.put_accepted(request, callee, labels)
         self._unrecorded_calls[request.id] = callee
         if len(self._unrecorded_calls) > MAX_UNRECORDED_CALLS:
             self._unrecorded_calls.popitem(last=False)

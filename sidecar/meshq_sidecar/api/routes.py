@@ -18,7 +18,7 @@ from meshq.core.http import (
 )
 from meshq.interfaces import HttpExchange, HttpHandler
 from meshq.link.frames import PATH as LINK_PATH
-from meshq.messaging.events import PATH_PREFIX as PUBLISH_PREFIX
+from meshq.messaging.durable.events import PATH_PREFIX as PUBLISH_PREFIX
 from meshq_sidecar.api.debug import TAP_PATH, TRACE_PATH
 from meshq_sidecar.api.probes import Checks
 from meshq_sidecar.api.progress import MESSAGES_PATH_PREFIX as MESSAGES_PATH

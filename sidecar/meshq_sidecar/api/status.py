@@ -14,7 +14,7 @@ from meshq.core.http import SplitHeaders, json_response
 from meshq.core.registry.instance_updates import merge_metadata, parse_patch, parse_pause
 from meshq.core.registry.instances import InstanceLoad
 from meshq.interfaces import BlobStore, Broker, HttpExchange, Metrics, Spool
-from meshq.messaging.durable_publisher import DurablePublisher
+from meshq.messaging.durable.send import DurableSender
 from meshq.messaging.request_reply import RequestReplyClient
 from meshq.settings import Settings
 from meshq_sidecar.api.services import ServicesApi
@@ -39,7 +39,7 @@ class SidecarStatus:
     get_link_count: Callable[[], int]
     broker: Broker
     request_reply_client: RequestReplyClient
-    durable_publisher: DurablePublisher
+    durable_publisher: DurableSender
     drain_controller: DrainController
     health_monitor: AppHealthMonitor
     intake_budget: IntakeBudget

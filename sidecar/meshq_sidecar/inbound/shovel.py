@@ -10,12 +10,11 @@ import asyncio
 import logging
 from collections import Counter
 from collections.abc import Iterator, Sequence
-from contextlib import AsyncExitStack
+from contextlib import AsyncExitStack, suppress
 from enum import Enum
-from functools import partial
 
 from meshq.core.delivery.decisions import get_remaining_ms, is_safe_to_retry
-from meshq.core.errors import Problem
+from meshq.core.errors import ProblemError
 from meshq.core.names import format_topic, topic_name
 from meshq.core.protocol import topology
 from meshq.core.protocol.declarations import DELIVERY_LIMIT
@@ -24,11 +23,12 @@ from meshq.core.protocol.message_codec import DecodeError, encode_request
 from meshq.core.protocol.topology import work_destination
 from meshq.core.registry.current_version import UNAVAILABLE_STATES, current_major, get_default_weights
 from meshq.core.registry.instances import Snapshot
-from meshq.interfaces import Broker, BrokerUnavailableError, Clock, Delivery, Publication
+from meshq.interfaces import BrokerUnavailableError, Clock, Delivery, Publication
 from meshq.interfaces.broker import SMALL_BROWSE_SIZE
-from meshq.messaging.denial_cache import DenialCache
-from meshq.messaging.durable_publisher import DurablePublisher, DurablePublishOutcome
-from meshq.tasks import resolve_future, wait_for_event
+from meshq.messaging.durable.send import DurableSender
+from meshq.messaging.message import Acceptance
+from meshq.messaging.publisher import Publisher
+from meshq.tasks import wait_for_event
 from meshq_sidecar.inbound.batch_delivery import share_delivery
 from meshq_sidecar.inbound.identity import InstanceIdentity, identify_sender
 from meshq_sidecar.inbound.message_parser import decode_delivery, parse_request
@@ -61,9 +61,9 @@ class StoppedVersionShovel:
     Pass every new registry snapshot to `on_snapshot`. `run` moves messages until it is cancelled.
     """
 
-    def __init__(self, broker: Broker, clock: Clock, identity: InstanceIdentity) -> None:
-        self._broker = broker
-        self._publisher = DurablePublisher(broker, clock, DenialCache(clock))  # no spool: the old queue is safer
+    def __init__(self, publisher: Publisher, clock: Clock, identity: InstanceIdentity) -> None:
+        self._broker = publisher.broker
+        self._durable_sender = DurableSender(publisher)  # no spool: the old queue is safer
         self._clock = clock
         self._identity = identity
         self._stopped_topics: tuple[str, ...] = ()
@@ -219,13 +219,12 @@ class StoppedVersionShovel:
         Returns whether the broker confirmed it.
         """
         destination = work_destination(target_topic, request.key)
-        outcome_future: asyncio.Future[DurablePublishOutcome | Problem] = asyncio.get_running_loop().create_future()
         publication = Publication(
             destination.exchange, destination.key, encode_request(request), request.id, "call", delivery.reply_to,
             priority=delivery.priority,
         )  # fmt: skip
-        self._publisher.publish(publication, partial(resolve_future, outcome_future))
-        if await outcome_future is not DurablePublishOutcome.CONFIRMED:
-            return False
-        delivery.ack()
-        return True
+        with suppress(ProblemError):
+            if await self._durable_sender.send(publication) is Acceptance.CONFIRMED:
+                delivery.ack()
+                return True
+        return False

@@ -25,8 +25,8 @@ from meshq.core.protocol.call import PATH_PREFIX, parse_call, parse_deadline_hea
 from meshq.core.protocol.message import Request
 from meshq.core.selectors import Address
 from meshq.interfaces import HttpExchange
-from meshq.messaging.caller import Caller
-from meshq.messaging.events import PATH_PREFIX as PUBLISH_PREFIX
+from meshq.messaging.durable.events import PATH_PREFIX as PUBLISH_PREFIX
+from meshq.messaging.outbound import Caller
 from meshq.settings import Settings
 from meshq_sidecar.outbound.passthrough import PassthroughProxy
 from meshq_sidecar.outbound.resolver import HostResolver

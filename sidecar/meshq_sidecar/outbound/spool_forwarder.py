@@ -46,7 +46,8 @@ from meshq.interfaces import (
     SpoolOutcome,
     SpoolRecord,
 )
-from meshq.messaging.durable_publisher import DEADLINE_PASSED_DETAIL, with_expiration
+from meshq.messaging.durable.send import DEADLINE_PASSED_DETAIL
+from meshq.messaging.publisher import with_expiration
 from meshq.tasks import TimeLimit
 from meshq_sidecar.outbound.spool_counts import SpoolCounts
 

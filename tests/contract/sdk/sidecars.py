@@ -22,8 +22,8 @@ from meshq.control.dead_letters.views import DeadLetterFilter
 from meshq.core.protocol.declarations import dead_letter_topology, shared_topology
 from meshq.core.registry.instances import Snapshot
 from meshq.interfaces import Broker, Clock, QueueStats, Registry, Store
-from meshq.messaging.denial_cache import DenialCache
-from meshq.messaging.durable_publisher import DurablePublisher
+from meshq.messaging.durable.send import DurableSender
+from meshq.messaging.publisher import Publisher
 from meshq.settings import load_settings, with_instance_defaults
 from meshq_sidecar.app import Sidecar
 from tests.contract.sdk.app import HandlerGates, Observations, build_orders_service
@@ -140,8 +140,8 @@ async def _dead_letters(client: Broker, clock: Clock) -> DeadLetterManager:
     async def list_queues() -> list[QueueStats]:
         return []
 
-    publisher = DurablePublisher(client, clock, DenialCache(clock))
-    return DeadLetterManager(client, clock, publisher.publish, get_snapshot, list_queues)
+    publisher = DurableSender(Publisher(client, clock))
+    return DeadLetterManager(client, clock, publisher.send, get_snapshot, list_queues)
 
 
 @contextmanager

@@ -12,7 +12,8 @@ from meshq.adapters.clock import ManualClock
 from meshq.adapters.spool.storage import SpoolFile
 from meshq.core.protocol.topology import get_partition
 from meshq.interfaces import Publication, PublishOutcome
-from meshq.messaging import durable_publisher
+from meshq.messaging.durable import send
+from meshq.messaging.publisher import with_expiration
 from tests.support.harness import Harness, Pod
 
 SINK = json.dumps([{"event": "orders.placed", "to": {"exchange": "shop", "key": "placed"}}])
@@ -232,7 +233,7 @@ async def test_message_is_not_sent_while_an_earlier_one_with_its_ordering_key_is
 async def test_number_and_size_of_unconfirmed_messages_are_limited(
     harness: Harness, monkeypatch: pytest.MonkeyPatch, limit: str, value: int
 ) -> None:
-    monkeypatch.setattr(durable_publisher, limit, value)
+    monkeypatch.setattr(send, limit, value)
     _, checkout = await start_pods(harness)
 
     for _ in range(2):
@@ -273,7 +274,7 @@ def test_native_amqp_message_is_not_sent_once_its_deadline_is_reached(
         "", "paid", b"", "m1", "event", native_properties={}, deadline_ms=clock.mesh_ms() + remaining_ms
     )
 
-    sent = durable_publisher.with_expiration(publication, clock)
+    sent = with_expiration(publication, clock)
 
     assert (sent and sent.expiration_ms) == expiration_ms
 

@@ -20,7 +20,7 @@ from meshq.core.names import OPERATOR_NAME
 from meshq.core.protocol.message import ErrorReply, Request, Response
 from meshq.core.protocol.message_codec import encode
 from meshq.interfaces import Clock, Metrics, Store, StoreUnavailableError
-from meshq.messaging.claim_check import ClaimCheck
+from meshq.messaging.durable.claim_check import ClaimCheck
 from meshq.tasks import BackgroundTasks
 
 logger = logging.getLogger(__name__)

@@ -16,7 +16,7 @@ from meshq.core.protocol import dead_letters
 from meshq.core.protocol.message import Request
 from meshq.core.streams import BodyStream
 from meshq.interfaces import BlobError, BlobUnavailableError, Store, StoreUnavailableError
-from meshq.messaging.claim_check import BlobDeniedError, ClaimCheck, read_paced
+from meshq.messaging.durable.claim_check import BlobDeniedError, ClaimCheck, read_paced
 from meshq.stream_io import StreamAbortedError
 from meshq.tasks import BackgroundTasks
 from meshq_sidecar.inbound.app_client import AppOutcomeCallback

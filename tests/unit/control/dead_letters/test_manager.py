@@ -14,14 +14,14 @@ from meshq.control.dead_letters import replayer
 from meshq.control.dead_letters.manager import DeadLetterManager
 from meshq.control.dead_letters.views import DeadLetterFilter
 from meshq.control.errors import UnavailableError
-from meshq.core.errors import Code, Problem
+from meshq.core.errors import Code, Problem, ProblemError
 from meshq.core.protocol import dead_letters, topology
 from meshq.core.protocol.declarations import service_topology
 from meshq.core.protocol.message import DeadLetter, Request
 from meshq.core.protocol.message_codec import encode_dead_letter, encode_request
 from meshq.core.registry.instances import EMPTY_SNAPSHOT, Snapshot
 from meshq.interfaces import BrokerUnavailableError, BrowseResult, Publication, QueueStats
-from meshq.messaging.durable_publisher import DurablePublishOutcome, OutcomeCallback
+from meshq.messaging.message import Acceptance
 from tests.support.fakes.doubles import until
 
 ORDERS = "orders.v2"
@@ -31,13 +31,15 @@ ALL = DeadLetterFilter()
 class ManagerHarness:
     """A manager with five dead letters of orders.v2, and a `publish` function that the test controls."""
 
-    def __init__(self, client: EmbeddedBroker, publish: Callable[[Publication, OutcomeCallback], None]) -> None:
+    def __init__(self, client: EmbeddedBroker, publish: Callable[[], Acceptance | Problem]) -> None:
         self.client = client
         self.published: list[Publication] = []
 
-        def record_publish(publication: Publication, on_done: OutcomeCallback) -> None:
+        async def record_publish(publication: Publication) -> Acceptance:
             self.published.append(publication)
-            publish(publication, on_done)
+            if isinstance(outcome := publish(), Problem):
+                raise ProblemError(outcome)
+            return outcome
 
         async def get_snapshot() -> Snapshot:
             return EMPTY_SNAPSHOT
@@ -52,7 +54,7 @@ class ManagerHarness:
 
 
 def run_scenario(
-    scenario: Callable[[ManagerHarness], Awaitable[None]], publish: Callable[[Publication, OutcomeCallback], None]
+    scenario: Callable[[ManagerHarness], Awaitable[None]], publish: Callable[[], Acceptance | Problem]
 ) -> None:
     async def run() -> None:
         hub = EmbeddedHub(None, SystemClock())
@@ -83,8 +85,8 @@ def run_scenario(
     asyncio.run(run())
 
 
-def confirm(_: Publication, on_done: OutcomeCallback) -> None:
-    on_done(DurablePublishOutcome.CONFIRMED)
+def confirm() -> Acceptance:
+    return Acceptance.CONFIRMED
 
 
 def outcomes(result: control.ChangeResult) -> list[tuple[str, str]]:
@@ -93,8 +95,8 @@ def outcomes(result: control.ChangeResult) -> list[tuple[str, str]]:
 
 def test_replay_stops_after_the_first_failed_publish(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(replayer, "MAX_UNCONFIRMED_REPLAYS", 2)
-    publish_outcomes: list[DurablePublishOutcome | Problem] = [
-        DurablePublishOutcome.CONFIRMED,
+    publish_outcomes: list[Acceptance | Problem] = [
+        Acceptance.CONFIRMED,
         Problem(Code.UNAVAILABLE, "it is away"),
     ]
 
@@ -107,7 +109,7 @@ def test_replay_stops_after_the_first_failed_publish(monkeypatch: pytest.MonkeyP
         assert len(harness.published) == 2
         assert await harness.remaining_numbers() == [1, 2, 3, 4]
 
-    run_scenario(scenario, lambda _, on_done: on_done(publish_outcomes.pop(0)))
+    run_scenario(scenario, lambda: publish_outcomes.pop(0))
 
 
 def test_replay_stops_when_its_time_budget_is_used_up(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -135,9 +137,9 @@ def test_dead_letter_is_kept_and_reported_if_connection_is_lost_before_ack() -> 
 
     clients: list[EmbeddedBroker] = []
 
-    def cut(_: Publication, on_done: OutcomeCallback) -> None:
+    def cut() -> Acceptance:
         clients[0].disconnect("cut by the test")
-        on_done(DurablePublishOutcome.CONFIRMED)
+        return Acceptance.CONFIRMED
 
     async def with_client(harness: ManagerHarness) -> None:
         clients.append(harness.client)

@@ -3,18 +3,16 @@
 import asyncio
 import logging
 import os
-from collections.abc import AsyncGenerator, AsyncIterable, Callable, Coroutine
+from collections.abc import AsyncGenerator, AsyncIterable, Coroutine
 from contextlib import aclosing
 from typing import Any
 
 from meshq.core.blobs import BlobRef
 from meshq.core.delivery.claim_check import BlobKey, BlobKind
 from meshq.core.delivery.idempotency import RetentionLimits
-from meshq.core.errors import Code, Problem
+from meshq.core.errors import Code, Problem, ProblemError, problem_error
 from meshq.core.streams import BodyStream
-from meshq.core.traffic.limits import fits_broker_limit
 from meshq.interfaces import BlobError, BlobStore, BlobUnavailableError
-from meshq.messaging.durable_publisher import MAX_PENDING_BYTES, MAX_PENDING_MESSAGES, DurablePublishOutcome
 from meshq.stream_io import StreamAbortedError, fill_stream, iterate_stream
 from meshq.tasks import BackgroundTasks, TimerGroup
 
@@ -23,16 +21,6 @@ logger = logging.getLogger(__name__)
 CLOSE_TIMEOUT_SECONDS = 1.0
 """Time allowed at shutdown for the deletions that have begun. The sweep deletes the rest."""
 
-NO_STORE_PROBLEM = Problem(
-    Code.TOO_LARGE,
-    "the body of a job or an event exceeds MESHQ_MAX_BODY: "
-    "set MESHQ_BLOB_URL, so that larger bodies go to an object store",
-)
-EXTERNAL_DESTINATION_PROBLEM = Problem(
-    Code.TOO_LARGE,
-    "the body exceeds MESHQ_MAX_BODY, and its destination is an external AMQP client, which cannot read the object "
-    "store: send a smaller body",
-)
 WEBSOCKET_PROBLEM = Problem(
     Code.BAD_HEADER, "Upgrade: a WebSocket cannot be durable: omit Prefer: respond-async and Meshq-Async"
 )
@@ -72,9 +60,6 @@ class ClaimCheck:
         self._idle_timeout = idle_timeout
         self.min_upload_rate = 0.0
         """The `min_rate` of `BlobStore.put`. Only the gateway sets it, because a trusted app may pause."""
-        self.last_tasks: dict[tuple[str, str], asyncio.Task[None]] = {}
-        """By topic and ordering key: the last message that is being uploaded, or waits behind one that is."""
-        self._pending_count = self._pending_bytes = 0
         self._cleanups: set[asyncio.Task[None]] = set()
         self._tasks = BackgroundTasks()
         self._timers = TimerGroup()
@@ -102,76 +87,19 @@ class ClaimCheck:
 
     # --- sending ------------------------------------------------------------------------------------------------------
 
-    def check_stream(self, stream: BodyStream, *, is_external: bool) -> Problem | None:
-        """Return the error for a durable message whose streamed body cannot be stored, or None."""
-        if stream.is_tunnel:
-            return WEBSOCKET_PROBLEM
-        if is_external:
-            return EXTERNAL_DESTINATION_PROBLEM
-        return None if self.is_enabled else NO_STORE_PROBLEM
-
-    def should_store(self, body: bytes | None, max_message_bytes: int | None) -> bool:
-        """Return whether a body within MESHQ_MAX_BODY must be stored, because the broker's limit is lower."""
-        return self.is_enabled and not fits_broker_limit(len(body or b""), max_message_bytes)
-
-    def upload_in_order(
-        self,
-        scope: tuple[str, str],
-        key: BlobKey,
-        body: BodyStream | bytes | None,
-        publish: Callable[[BlobRef | None], None],
-        reject: Callable[[Problem], None],
-    ) -> None:
-        """Wait for earlier messages with the same ordering key, store a streamed body, and have the message published.
-
-        Every message whose `scope` is in `last_tasks` must take this path, or it would overtake an upload.
-
-        Args:
-            scope: The message's topic and ordering key.
-            key: The key for a streamed body.
-            body: A stream to store, or the body that stays in the message.
-            publish: Receives the reference, or None if `body` is not a stream.
-            reject: Called instead of `publish` after a failure.
-        """
-        size = len(body) if isinstance(body, bytes) else 0 if body is None else body.buffered_bytes
-        if self._pending_count >= MAX_PENDING_MESSAGES or self._pending_bytes + size > MAX_PENDING_BYTES:
-            reject(Problem(Code.OVERLOADED, f"{self._pending_count} jobs and events are waiting for the object store"))
-            return
-        previous_task = self.last_tasks.get(scope)
-
-        async def run() -> None:
-            try:
-                if previous_task is not None:
-                    await asyncio.wait([previous_task])
-                result = await self._upload(key, body) if isinstance(body, BodyStream) else None
-            finally:
-                self._pending_count -= 1
-                self._pending_bytes -= size
-                if self.last_tasks.get(scope) is asyncio.current_task():
-                    del self.last_tasks[scope]
-            if isinstance(result, Problem):
-                reject(result)
-            else:
-                publish(result)
-
-        self._pending_count += 1
-        self._pending_bytes += size
-        task = self._tasks.start(run(), "store a body")
-        if scope[1]:
-            self.last_tasks[scope] = task
-
-    async def _upload(self, key: BlobKey, stream: BodyStream) -> BlobRef | Problem:
+    async def upload(self, key: BlobKey, stream: BodyStream) -> BlobRef:
+        """Store a request body. Raises `ProblemError`."""
         try:
             async with aclosing(read_paced(stream, self._idle_timeout)) as chunks:
                 return await self.put(key, chunks, stream.length)
         except StreamAbortedError as error:
-            return Problem(Code.BAD_REQUEST, f"the request body is incomplete: {error}")
+            raise problem_error(Code.BAD_REQUEST, f"the request body is incomplete: {error}") from None
         except TimeoutError:
             detail = f"no part of the request body arrived for {self._idle_timeout:g} s (MESHQ_STREAM_IDLE_TIMEOUT)"
-            return Problem(Code.DEADLINE, detail, retryable=True)
+            raise ProblemError(Problem(Code.DEADLINE, detail, retryable=True)) from None
         except BlobError as error:
             logger.warning("cannot store the body of message %s: %s", key.message_id, error)
-            return Problem(Code.UNAVAILABLE, f"cannot store the body: {error}")
+            raise problem_error(Code.UNAVAILABLE, f"cannot store the body: {error}") from None
 
     async def put(self, key: BlobKey, chunks: AsyncIterable[bytes], length: int | None) -> BlobRef:
         """Store `chunks`. Raises `BlobError`, or the error of `chunks`."""
@@ -183,13 +111,6 @@ class ClaimCheck:
         finally:
             storing.cancel()
             await asyncio.gather(storing, return_exceptions=True)
-
-    def on_published(self, ref: BlobRef, outcome: DurablePublishOutcome | Problem) -> None:
-        """Delete the body of a message that has definitely reached no queue."""
-        if outcome is DurablePublishOutcome.UNROUTABLE or (
-            isinstance(outcome, Problem) and not outcome.may_be_delivered
-        ):
-            self.delete_soon(ref.key)
 
     # --- results ------------------------------------------------------------------------------------------------------
 

@@ -1,0 +1,1 @@
+"""Exchanges messages with external AMQP clients, including Celery."""

@@ -1,0 +1,50 @@
+"""The sender's side of the claim check (docs/internals/claim-check.md)."""
+
+from meshq.core.delivery.claim_check import MIRRORED_SUFFIX, BlobKey, BlobKind, make_call_key
+from meshq.core.errors import ProblemError
+from meshq.core.streams import BodyStream
+from meshq.core.traffic.limits import fits_broker_limit
+from meshq.messaging.durable.send import PendingLimit
+from meshq.messaging.message import Acceptance, DurableMessage, SendDurable
+from meshq.messaging.ordering import KeyLocks
+from meshq.messaging.sender import Sender
+
+
+class StoreLargeBody:
+    """A layer that moves a body to the object store if it exceeds MESHQ_MAX_BODY or the broker's limit."""
+
+    def __init__(self, sender: Sender) -> None:
+        self._sender = sender
+        self._claim_check = sender.claim_check
+        self._pending = PendingLimit("the object store")
+        self._key_locks = KeyLocks()
+
+    async def __call__(self, inner: SendDurable, message: DurableMessage) -> Acceptance:
+        request, stream, blob = message.request, message.stream, None
+        body = request.body or b""
+        if not fits_broker_limit(len(body), self._sender.broker.max_message_bytes):
+            stream = BodyStream.from_bytes(body)
+        if stream is not None or request.key:  # a small message must not overtake an upload with its ordering key
+            with self._pending.reserve(len(body) if stream is None else stream.buffered_bytes):
+                async with self._key_locks.hold((message.topic, request.key) if request.key else None):
+                    if stream is not None:
+                        blob = await self._claim_check.upload(self._make_key(message), stream)
+        if blob is None:
+            return await inner(message)
+        # The upload does not count as queue wait.
+        request = request._replace(body=None, blob=blob, accepted_ms=self._sender.clock.mesh_ms())
+        try:
+            acceptance = await inner(message._replace(request=request, stream=None))
+        except ProblemError as error:
+            if not error.problem.may_be_delivered:
+                self._claim_check.delete_soon(blob.key)
+            raise
+        if acceptance is Acceptance.UNROUTABLE:
+            self._claim_check.delete_soon(blob.key)
+        return acceptance
+
+    def _make_key(self, message: DurableMessage) -> BlobKey:
+        if message.request.event:
+            return self._claim_check.make_key(BlobKind.EVENT, message.topic, message.request.id)
+        key = make_call_key(self._sender.service, self._sender.broker.secret, message.service, message.request.id)
+        return key._replace(token=key.token + MIRRORED_SUFFIX) if message.mirror_topic else key

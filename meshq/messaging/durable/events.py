@@ -1,0 +1,311 @@
+"""Implements `POST /v1/publish/<event>[@<major>]` for the sidecar and the control API.
+
+A single event gets a 202 response once it is stored durably. A batch gets its response once every event has an outcome:
+202 if any event was accepted, otherwise the status of the first rejection. Either response lists all outcomes. The path
+determines the topic, even for an event in a batch that has a different type.
+"""
+
+import asyncio
+import json
+from collections.abc import Awaitable, Callable
+from datetime import UTC, datetime
+from functools import lru_cache
+from typing import Any, NamedTuple
+from urllib.parse import unquote
+
+from meshq.core.errors import Code, Problem, ProblemError, problem_error
+from meshq.core.http import (
+    Headers,
+    HttpRequest,
+    HttpResponse,
+    SplitHeaders,
+    get_header,
+    method_not_allowed_response,
+)
+from meshq.core.names import EventAddress, InvalidNameError, parse_event
+from meshq.core.protocol import topology
+from meshq.core.protocol.call import parse_deadline_header, parse_delay_header, parse_key_header, parse_priority_header
+from meshq.core.protocol.cloudevents import (
+    AttributeDefaults,
+    ContentMode,
+    EncodedEvent,
+    detect_content_mode,
+    parse_batch,
+    parse_binary_event,
+    parse_json,
+    parse_structured_event,
+)
+from meshq.core.protocol.message import Request
+from meshq.core.streams import BodyStream
+from meshq.interfaces import HttpExchange
+from meshq.messaging.durable.claim_check import WEBSOCKET_PROBLEM
+from meshq.messaging.message import Acceptance, DurableMessage, SendDurable, accepted_response
+from meshq.messaging.sender import Sender
+from meshq.tasks import BackgroundTasks
+
+PATH_PREFIX = b"/v1/publish/"
+
+MAX_BATCH_HEADER_BYTES = 8 * 1024
+"""Maximum size of the request headers that are copied to every event of a batch.
+
+Without this limit, a request could be amplified a thousandfold.
+"""
+
+
+_JSON_CONTENT_TYPE = (b"Content-Type", b"application/json")
+
+
+class _PublishContext(NamedTuple):
+    """The values that all events of one publish request share, such as the topic and the deadline."""
+
+    topic: str
+    attribute_defaults: AttributeDefaults
+    started_at: float
+    """Monotonic time at which the request arrived."""
+    now_ms: int
+    """Mesh time at which the request arrived."""
+    ordering_key: str
+    delay_seconds: int
+    deadline_ms: int | None
+    priority: int | None
+    idempotency_key_propagated: bool
+    """Whether the publishing app received the idempotency key from another service."""
+
+
+class EventPublisher:
+    """Parses the CloudEvents in publish requests, and passes each to the stack `send` in a task of its own.
+
+    `is_received_key` returns whether the app received an idempotency key from another service.
+    """
+
+    def __init__(
+        self,
+        sender: Sender,
+        send: SendDurable,
+        tasks: BackgroundTasks,
+        is_received_key: Callable[[bytes], bool] = lambda key: False,
+    ) -> None:
+        self._sender = sender
+        self._clock = sender.clock
+        self._send = send
+        self._tasks = tasks
+        self._is_received_idempotency_key = is_received_key
+        self._event_source = f"/{sender.service}".encode()
+
+    def handle(self, exchange: HttpExchange, request_headers: SplitHeaders, target: bytes) -> None:
+        """Serve a publish request. Its events are published even if the client disconnects."""
+        self._tasks.start(
+            _respond(exchange, self.publish(exchange.request, request_headers, target)), "publish an event"
+        )
+
+    def publish(self, request: HttpRequest, request_headers: SplitHeaders, target: bytes) -> Awaitable[HttpResponse]:
+        """Parse an event or a batch, and return the future response. Raise `ProblemError` if the request is invalid."""
+        address = _parse_event_address(target.partition(b"?")[0])
+        if request.method != b"POST":
+            return asyncio.sleep(0, method_not_allowed_response(b"POST", "publish events with POST"))
+        content_mode = detect_content_mode(get_header(request_headers.headers, b"content-type"))
+        context = self._build_context(address, request_headers)
+        # `Host` addressed this sidecar, not the subscribers.
+        headers = [(b"Host", b"localhost"), *[pair for pair in request_headers.headers if pair[0].lower() != b"host"]]
+        if request.stream is not None and content_mode is not ContentMode.BINARY:
+            raise problem_error(
+                Code.TOO_LARGE,
+                "a structured event or a batch is parsed in memory, so it may not exceed MESHQ_MAX_BODY: send smaller "
+                "batches, and send a large event in binary mode, which can use MESHQ_BLOB_URL",
+            )
+        if request.stream is not None and request.stream.is_tunnel:
+            raise ProblemError(WEBSOCKET_PROBLEM)
+        if content_mode is ContentMode.BATCHED:
+            return self._publish_batch(request.body, _filter_structured_headers(headers), context)
+        event_id, defaults = self._sender.random_bytes(16).hex(), context.attribute_defaults
+        if content_mode is ContentMode.STRUCTURED:
+            event = parse_structured_event(
+                parse_json(request.body), _filter_structured_headers(headers), event_id, defaults
+            )
+        else:
+            event = parse_binary_event(headers, request.body, event_id, defaults)
+        return self._publish_single(
+            self._build_message(event, event_id, context.ordering_key or event.key, context, request.stream), context
+        )
+
+    async def _publish_single(self, message: DurableMessage, context: _PublishContext) -> HttpResponse:
+        event_id = message.request.id
+        outcome: Acceptance | Problem
+        try:
+            outcome = await self._send(message)
+            response = accepted_response(event_id, context.topic)
+        except ProblemError as error:
+            outcome, response = error.problem, error.problem.as_response()
+        _record_outcome(self._sender, context, event_id, outcome)
+        response.headers.append((b"Meshq-Message-Id", event_id.encode()))
+        if outcome is Acceptance.UNROUTABLE:
+            response.headers.append((b"Meshq-Subscribers", b"0"))
+        return response
+
+    def _publish_batch(self, body: bytes | None, headers: Headers, context: _PublishContext) -> Awaitable[HttpResponse]:
+        if sum(len(name) + len(value) for name, value in headers) > MAX_BATCH_HEADER_BYTES:
+            raise problem_error(
+                Code.BAD_HEADER,
+                "the headers of a batch are copied to each of its events: "
+                f"send at most {MAX_BATCH_HEADER_BYTES} bytes of headers",
+            )
+        key = get_header(headers, b"idempotency-key")
+        headers = [header for header in headers if header[0].lower() != b"idempotency-key"]
+        tasks = []
+        for index, raw_event in enumerate(parse_batch(body)):
+            # Each event gets its own idempotency key, which stays the same when the batch is retried.
+            own_headers = headers if key is None else [*headers, (b"Idempotency-Key", b"%b.%d" % (key, index))]
+            tasks.append(self._tasks.start(self._publish_item(raw_event, own_headers, context), "publish an event"))
+        return _build_batch_response(context.topic, tasks)
+
+    async def _publish_item(
+        self, raw_event: Any, headers: Headers, context: _PublishContext
+    ) -> tuple[str, Acceptance | Problem]:
+        event_id = self._sender.random_bytes(16).hex()
+        outcome: Acceptance | Problem
+        try:
+            event = parse_structured_event(raw_event, headers, event_id, context.attribute_defaults)
+            outcome = await self._send(self._build_message(event, event_id, event.key or context.ordering_key, context))
+        except ProblemError as error:
+            outcome = error.problem
+        _record_outcome(self._sender, context, event_id, outcome)
+        return event_id, outcome
+
+    def _build_context(self, address: EventAddress, request_headers: SplitHeaders) -> _PublishContext:
+        """Parse the Meshq-* headers. Raise `ProblemError` if one is invalid or the deadline has passed."""
+        control_headers, started_at, now_ms = (
+            request_headers.control_headers,
+            self._clock.monotonic(),
+            self._clock.mesh_ms(),
+        )
+        if b"meshq-callback" in control_headers:
+            raise problem_error(
+                Code.BAD_HEADER,
+                "Meshq-Callback: an event has no result, because subscribers' responses are discarded: omit the header",
+            )
+        if b"meshq-label" in control_headers:
+            raise problem_error(Code.BAD_HEADER, "Meshq-Label: only jobs have labels: omit the header")
+        deadline_ms = parse_deadline_header(control_headers)
+        if deadline_ms is not None and deadline_ms <= now_ms:
+            detail = "the deadline had passed before the event was published"
+            raise ProblemError(Problem(Code.DEADLINE, detail, retryable=False))
+        ordering_key, delay, priority = (
+            parse_key_header(control_headers),
+            parse_delay_header(control_headers),
+            parse_priority_header(control_headers),
+        )
+        idempotency_key = request_headers.inspected_headers.get(b"idempotency-key")
+        idempotency_key_propagated = idempotency_key is not None and self._is_received_idempotency_key(idempotency_key)
+        timestamp = b"%b.%03dZ" % (_format_utc_timestamp(now_ms // 1000), now_ms % 1000)
+        attribute_defaults = AttributeDefaults(self._event_source, address.name.encode(), timestamp)
+        return _PublishContext(
+            address.topic,
+            attribute_defaults,
+            started_at,
+            now_ms,
+            ordering_key,
+            delay,
+            deadline_ms,
+            priority,
+            idempotency_key_propagated,
+        )
+
+    def _build_message(
+        self,
+        event: EncodedEvent,
+        event_id: str,
+        ordering_key: str,
+        context: _PublishContext,
+        stream: BodyStream | None = None,
+    ) -> DurableMessage:
+        tracer = self._sender.tracer
+        request = Request(
+            event_id,
+            "POST",
+            b"/",
+            event.headers if tracer is None else tracer.start_publish(event.headers, event_id, context.topic),
+            event.body,
+            self._sender.service,
+            deadline_ms=context.deadline_ms,
+            accepted_ms=context.now_ms,
+            key=ordering_key,
+            event=context.topic,
+            key_forwarded=context.idempotency_key_propagated,
+            delay_seconds=context.delay_seconds,
+        )
+        partition = topology.get_partition(ordering_key)
+        exchange, routing_key = topology.EVENTS_EXCHANGE, topology.event_routing_key(context.topic, partition)
+        if context.delay_seconds:
+            exchange = topology.DELAY_EXCHANGE
+            routing_key = topology.delay_routing_key(
+                context.delay_seconds, topology.delayed_event_destination(routing_key)
+            )
+        return DurableMessage(
+            request, context.topic, topology.Destination(exchange, routing_key, ""), context.priority, stream
+        )
+
+
+async def _respond(exchange: HttpExchange, response: Awaitable[HttpResponse]) -> None:
+    exchange.respond(await response)
+
+
+async def _build_batch_response(
+    topic: str, tasks: list[asyncio.Task[tuple[str, Acceptance | Problem]]]
+) -> HttpResponse:
+    rows, problems = [], []
+    for task in tasks:
+        event_id, outcome = await task
+        row: dict[str, object] = {"id": event_id, "status": "accepted"}
+        if isinstance(outcome, Problem):
+            problems.append(outcome)
+            row.update(status="refused", code=outcome.code.value, detail=outcome.detail)
+        elif outcome is Acceptance.UNROUTABLE:
+            row["subscribers"] = 0
+        rows.append(row)
+    body = json.dumps({"topic": topic, "events": rows}, ensure_ascii=False).encode() + b"\n"
+    if problems and len(problems) == len(rows):
+        rejection = problems[0].as_response()
+        return rejection._replace(body=rejection.body.removesuffix(b"}") + b", " + body[1:])
+    return HttpResponse(202, [_JSON_CONTENT_TYPE], body)
+
+
+def _record_outcome(sender: Sender, context: _PublishContext, event_id: str, outcome: Acceptance | Problem) -> None:
+    """Record the outcome of an event in the metrics, the journal and the trace."""
+    code = "202"
+    if isinstance(outcome, Problem):
+        code = outcome.code.value
+    elif outcome is Acceptance.UNROUTABLE:
+        sender.metrics.count("event_unrouted")
+        code = "no-subscriber"
+    elif outcome is Acceptance.SPOOLED:
+        sender.record_spooled(event_id, context.topic)
+    sender.journal.record_send(
+        event_id, context.started_at, sender.clock.monotonic(), context.topic, code, "", b"", context.delay_seconds
+    )
+    if sender.tracer is not None:
+        sender.tracer.end_send(event_id, context.topic, code)
+
+
+@lru_cache(maxsize=4096)  # an app publishes the same few event types repeatedly
+def _parse_event_address(path: bytes) -> EventAddress:
+    text = unquote(path[len(PATH_PREFIX) :].decode("latin-1"))
+    try:
+        return parse_event(text)
+    except InvalidNameError as error:
+        raise problem_error(Code.BAD_ADDRESS, str(error)) from error
+
+
+@lru_cache(maxsize=16)
+def _format_utc_timestamp(unix_seconds: int) -> bytes:
+    return datetime.fromtimestamp(unix_seconds, UTC).strftime("%Y-%m-%dT%H:%M:%S").encode()
+
+
+def _filter_structured_headers(common_headers: Headers) -> Headers:
+    """Return the request headers that apply to every event in CloudEvents structured mode."""
+    if get_header(common_headers, b"content-encoding") is not None:
+        raise problem_error(
+            Code.BAD_HEADER, "Content-Encoding: the sidecar must parse JSON events, so send them uncompressed"
+        )
+    return [
+        header for header in common_headers if header[0].lower() != b"content-type" and header[0][:3].lower() != b"ce-"
+    ]

@@ -1,0 +1,73 @@
+"""The small layers of the stacks that send jobs and events, and the handler below them."""
+
+import asyncio
+from collections.abc import Awaitable, Callable
+
+from meshq.core.errors import Code, problem_error
+from meshq.core.protocol.message import Request
+from meshq.core.protocol.message_codec import encode_request
+from meshq.core.protocol.topology import get_partition, results_routing_key
+from meshq.core.subscriptions.routing import queues_to_activate
+from meshq.core.traffic.routing import MAX_CACHED_ROUTES
+from meshq.interfaces import Publication
+from meshq.messaging.durable.send import DurableSender
+from meshq.messaging.message import Acceptance, DurableMessage, SendDurable
+from meshq.messaging.sender import Sender
+
+RecordJob = Callable[[Request, str, str], None]
+"""Records an accepted job, given its request, the called service and its labels."""
+
+
+async def record_job(record: RecordJob, inner: SendDurable, message: DurableMessage) -> Acceptance:
+    acceptance = await inner(message)
+    if acceptance is not Acceptance.UNROUTABLE:
+        record(message.request, message.service, message.labels)
+    return acceptance
+
+
+async def resend_unroutable(sender: Sender, inner: SendDurable, message: DurableMessage) -> Acceptance:
+    """Resend a job while the first instance of its version is starting, and may not have declared its queues."""
+    started_at = sender.clock.monotonic()
+    while (acceptance := await inner(message)) is Acceptance.UNROUTABLE:
+        if (delay := sender.get_resend_delay(message.request.key, message.topic, started_at)) is None:
+            sender.metrics.count("unroutable")
+            break
+        sender.metrics.count("outbound_resent")
+        await asyncio.sleep(delay)
+    return acceptance
+
+
+class ActivateSubscribers:
+    """A layer that triggers scale from zero for each subscriber of an event that has no instance."""
+
+    def __init__(self, sender: Sender) -> None:
+        self._sender = sender
+        self._snapshot = sender.snapshots.snapshot
+        self._queues_by_routing_key: dict[str, list[str]] = {}
+
+    def __call__(self, inner: SendDurable, message: DurableMessage) -> Awaitable[Acceptance]:
+        if message.request.delay_seconds:
+            return inner(message)
+        snapshot, routing_key = self._sender.snapshots.snapshot, message.destination.key
+        if snapshot is not self._snapshot or len(self._queues_by_routing_key) >= MAX_CACHED_ROUTES:
+            self._snapshot, self._queues_by_routing_key = snapshot, {}
+        if routing_key not in self._queues_by_routing_key:
+            queues = queues_to_activate(snapshot, message.topic, get_partition(message.request.key))
+            self._queues_by_routing_key[routing_key] = list(queues)
+        for queue in self._queues_by_routing_key[routing_key]:
+            self._sender.activate(queue)
+        return inner(message)
+
+
+def publish(durable_sender: DurableSender, message: DurableMessage) -> Awaitable[Acceptance]:
+    if message.stream is not None:
+        raise problem_error(
+            Code.TOO_LARGE,
+            "the body of a job or an event exceeds MESHQ_MAX_BODY: "
+            "set MESHQ_BLOB_URL, so that larger bodies go to an object store",
+        )
+    request, (exchange, routing_key, _) = message.request, message.destination
+    kind, reply_to = ("event", "") if request.event else ("call", results_routing_key(request.caller))
+    body = encode_request(request)
+    publication = Publication(exchange, routing_key, body, request.id, kind, reply_to, None, message.priority)
+    return durable_sender.send(publication, request.key)

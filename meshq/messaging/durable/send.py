@@ -1,0 +1,173 @@
+"""Hands a durable message to the broker or, if the broker does not accept it in time, to the spool."""
+
+import asyncio
+from collections.abc import Callable
+from dataclasses import replace
+from functools import partial
+from typing import Protocol
+
+from meshq.core.errors import Code, Problem, ProblemError, problem_error
+from meshq.core.traffic.limits import fits_broker_limit, request_too_large
+from meshq.interfaces import Publication, PublishOutcome, SpoolOutcome
+from meshq.messaging.message import Acceptance
+from meshq.messaging.ordering import KeyLocks
+from meshq.messaging.publisher import Publisher, RetryWindow
+from meshq.tasks import SharedTimeLimit, noop, resolve_future
+
+MAX_PENDING_MESSAGES = 10_000
+MAX_PENDING_BYTES = 128 * 2**20
+
+SPOOL_AFTER_SECONDS = 10.0
+RETRY_BEFORE_SPOOLING = RetryWindow({PublishOutcome.REJECTED: 5.0, PublishOutcome.UNKNOWN: SPOOL_AFTER_SECONDS})
+RETRY_WITHOUT_SPOOL = RetryWindow(
+    {**RETRY_BEFORE_SPOOLING.seconds, PublishOutcome.UNAVAILABLE: 5.0, PublishOutcome.FULL: 2.0}
+)
+"""Reconnecting and a queue leader election each take under 5 s, and detecting a dead node plus both under 10 s."""
+
+MAX_PENDING_SECONDS = 30.0
+"""Maximum time that a message can wait for a publisher confirm or for the spool, before it fails.
+
+A missing confirm is usually reported much earlier, as `PublishOutcome.UNKNOWN`. This limit is for messages written just
+as the broker began to block publishers.
+"""
+
+DEADLINE_PASSED_DETAIL = "the deadline passed before the broker accepted the message"
+_OVERLOADED_PROBLEM = Problem(Code.OVERLOADED, "messages are being sent faster than the broker accepts them")
+_ACCEPTANCES = {PublishOutcome.CONFIRMED: Acceptance.CONFIRMED, PublishOutcome.UNROUTABLE: Acceptance.UNROUTABLE}
+
+
+class StoreAndForward(Protocol):
+    """The spool, together with the forwarder that drains it to the broker."""
+
+    def should_spool(self, publication: Publication) -> bool:
+        """Return whether the message must be spooled behind earlier messages to preserve their order."""
+
+    def accept(self, publication: Publication, on_done: Callable[[SpoolOutcome], None]) -> None:
+        """Write the message to the spool. `on_done` is called exactly once, possibly before this method returns."""
+
+
+class PendingLimit:
+    """Bounds the number and total size of the messages that wait for `resource`."""
+
+    def __init__(self, resource: str) -> None:
+        self._resource = resource
+        self.count = self.size_bytes = 0
+
+    def reserve(self, size_bytes: int) -> "_Reservation":
+        """Count a message for one `with` block. Raise an `overloaded` ProblemError if it does not fit."""
+        if self.count >= MAX_PENDING_MESSAGES or self.size_bytes + size_bytes > MAX_PENDING_BYTES:
+            detail = f"{self.count} jobs and events are already waiting for {self._resource}"
+            raise problem_error(Code.OVERLOADED, detail)
+        return _Reservation(self, size_bytes)
+
+
+class _Reservation:
+    def __init__(self, limit: PendingLimit, size_bytes: int) -> None:
+        self._limit, self._size_bytes = limit, size_bytes
+
+    def __enter__(self) -> None:
+        self._limit.count += 1
+        self._limit.size_bytes += self._size_bytes
+
+    def __exit__(self, *_: object) -> None:
+        self._limit.count -= 1
+        self._limit.size_bytes -= self._size_bytes
+
+
+class DurableSender:
+    """Sends durable messages for a client that is waiting for the outcome.
+
+    Args:
+        publisher: Publishes the messages.
+        spool: Stores messages that the broker does not accept; None to fail them instead.
+        always_spool: Write every message to the spool first, not only during outages (MESHQ_ACK=spool).
+    """
+
+    def __init__(
+        self, publisher: Publisher, spool: StoreAndForward | None = None, *, always_spool: bool = False
+    ) -> None:
+        self._publisher = publisher
+        self._broker = publisher.broker
+        self._spool = spool
+        self._always_spool = always_spool
+        self._pending = PendingLimit("a publisher confirm")
+        self._key_locks = KeyLocks()
+        self._retry = RETRY_WITHOUT_SPOOL if spool is None else RETRY_BEFORE_SPOOLING
+        self._broker_time_limit = SharedTimeLimit(MAX_PENDING_SECONDS if spool is None else SPOOL_AFTER_SECONDS)
+        self._spool_time_limit = SharedTimeLimit(MAX_PENDING_SECONDS)
+
+    def __len__(self) -> int:
+        return self._pending.count
+
+    async def send(self, publication: Publication, key: str = "") -> Acceptance:
+        """Send a message. Messages with the same ordering key reach their queue in order.
+
+        Raises:
+            ProblemError: Neither the broker nor the spool has accepted the message.
+        """
+        size, max_size = len(publication.body), self._broker.max_message_bytes
+        # A message that returns to an external queue needs no headroom for the metadata of retries.
+        if max_size is not None and publication.encoded_properties is None and not fits_broker_limit(size, max_size):
+            raise ProblemError(request_too_large(size, max_size))
+        with self._pending.reserve(size):
+            if self._spool is None:
+                result = await self._publish(publication, key, noop)
+            else:
+                result = await self._publish_or_spool(publication, key, self._spool)
+        if isinstance(result, Problem):
+            raise ProblemError(result)
+        return result
+
+    async def _publish_or_spool(
+        self, publication: Publication, key: str, spool: StoreAndForward
+    ) -> Acceptance | Problem:
+        stored: asyncio.Future[object] = asyncio.get_running_loop().create_future()
+        result = await self._publish(publication, key, partial(resolve_future, stored, Acceptance.CONFIRMED))
+        if isinstance(result, Acceptance) or result.code not in (Code.UNAVAILABLE, Code.OVERLOADED):
+            return result
+        spool.accept(publication, partial(resolve_future, stored))
+        try:
+            with self._spool_time_limit:
+                outcome = await stored  # a late confirm may still arrive first
+        except TimeoutError:
+            return self._unavailable("writing to the spool timed out; the outcome of the message is unknown", True)
+        if outcome is SpoolOutcome.FULL:
+            return self._unavailable("the spool has reached MESHQ_SPOOL_LIMIT", result.may_be_delivered)
+        if outcome is SpoolOutcome.FAILED:
+            return replace(result, code=Code.DISK_FULL, detail="cannot write to the spool; see the sidecar's log")
+        return Acceptance.SPOOLED if outcome is SpoolOutcome.WRITTEN else Acceptance.CONFIRMED
+
+    async def _publish(
+        self, publication: Publication, key: str, on_confirm: Callable[[], None]
+    ) -> Acceptance | Problem:
+        outcomes = [PublishOutcome.FULL]  # until it is this message's turn
+        try:
+            with self._broker_time_limit:
+                async with self._key_locks.hold((publication.routing_key, key) if key else None):
+                    if self._spool is not None and (self._always_spool or self._spool.should_spool(publication)):
+                        return _OVERLOADED_PROBLEM
+                    outcomes = [PublishOutcome.UNKNOWN]
+                    outcomes = await self._publisher.publish(publication, self._retry, on_confirm)
+        except TimeoutError:
+            pass
+        return _ACCEPTANCES.get(outcomes[-1]) or self._explain_failure(publication, outcomes)
+
+    def _explain_failure(self, publication: Publication, outcomes: list[PublishOutcome]) -> Problem:
+        outcome, may_be_delivered = outcomes[-1], PublishOutcome.UNKNOWN in outcomes
+        if denial := self._publisher.denials.find(publication.exchange, publication.routing_key):
+            return replace(denial, may_be_delivered=may_be_delivered)
+        if outcome is PublishOutcome.TOO_LARGE:
+            return request_too_large(len(publication.body), self._broker.max_message_bytes or 0)
+        if may_be_delivered:
+            return self._unavailable("the broker did not confirm the message in time; its outcome is unknown", True)
+        if outcome is PublishOutcome.EXPIRED:
+            return Problem(Code.DEADLINE, DEADLINE_PASSED_DETAIL, retryable=False)
+        if outcome is PublishOutcome.REJECTED:
+            return self._unavailable("the broker rejected the message several times", False)
+        if self._broker.state.can_publish:
+            return _OVERLOADED_PROBLEM
+        return Problem(Code.UNAVAILABLE, self._broker.state.error or "the connection to the broker is not ready")
+
+    def _unavailable(self, detail: str, may_be_delivered: bool) -> Problem:
+        error = self._broker.state.error
+        return Problem(Code.UNAVAILABLE, f"{detail} ({error})" if error else detail, may_be_delivered=may_be_delivered)

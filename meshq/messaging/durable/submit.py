@@ -1,0 +1,140 @@
+"""Submits jobs.
+
+A job gets 202 once the broker or the spool has stored it. Its result is delivered later, to any instance of the calling
+service. With `wait=N`, the caller also receives a copy of the result if it arrives in time.
+"""
+
+import asyncio
+from collections.abc import Awaitable
+from contextlib import suppress
+
+from meshq.core.delivery.results import as_result_response, get_result_blob
+from meshq.core.errors import Code, Problem, ProblemError, problem_error
+from meshq.core.http import HttpResponse
+from meshq.core.protocol.call import without_headers_and_body
+from meshq.core.protocol.topology import work_destination
+from meshq.core.traffic.routing import check_destination_known, explain_unroutable
+from meshq.interfaces import BlobError
+from meshq.messaging.durable.claim_check import WEBSOCKET_PROBLEM
+from meshq.messaging.message import (
+    DEADLINE_PASSED_PROBLEM,
+    Acceptance,
+    DurableMessage,
+    OutboundCall,
+    SendCall,
+    SendDurable,
+    accepted_response,
+    build_request,
+)
+from meshq.messaging.request_reply import ExpectedReplies, RequestReplyClient
+from meshq.messaging.sender import Sender
+from meshq.tasks import BackgroundTasks
+
+REQUESTS_PATH = "/v1/requests/"
+ASYNC_APPLIED_HEADER = (b"Preference-Applied", b"respond-async")
+
+
+def check_job(sender: Sender, inner: SendCall, message: OutboundCall) -> Awaitable[HttpResponse]:
+    """Reject a job that no destination could accept."""
+    call = message.call
+    if call.stream is not None and call.stream.is_tunnel:
+        raise ProblemError(WEBSOCKET_PROBLEM)
+    if not sender.has_results_queue():
+        detail = "jobs are disabled for this service: set MESHQ_DURABLE=1, or omit Prefer and Meshq-Async"
+        raise problem_error(Code.BAD_HEADER, detail)
+    if call.deadline_ms is not None and call.deadline_ms <= sender.clock.mesh_ms():
+        raise ProblemError(DEADLINE_PASSED_PROBLEM)
+    return inner(message)
+
+
+class JobSubmitter:
+    """Passes a job to the stack `send`, and builds the response for the client."""
+
+    def __init__(self, sender: Sender, send: SendDurable, client: RequestReplyClient, tasks: BackgroundTasks) -> None:
+        self._sender = sender
+        self._send = send
+        self._client = client
+        self._tasks = tasks
+
+    def submit(self, message: OutboundCall) -> Awaitable[HttpResponse]:
+        sender, call, topic = self._sender, message.call, message.route.topic
+        options, service = call.durable, call.address.service
+        assert options is not None
+        if options.callback and not sender.has_app():
+            raise problem_error(
+                Code.BAD_HEADER,
+                "Meshq-Callback: no application is connected to receive the callback. "
+                "Set MESHQ_APP_PORT, or run a Service with the SDK",
+            )
+        if options.delay_seconds and (problem := check_destination_known(call.address, sender.snapshots.snapshot)):
+            raise ProblemError(problem)
+        destination = work_destination(topic, call.key, options.delay_seconds)
+        if problem := sender.check_backlog(service, destination.queue):
+            raise ProblemError(problem)
+        request = build_request(message, sender.service, sender.clock.mesh_ms())
+        job = DurableMessage(
+            request, topic, destination, call.priority, call.stream, service, message.mirror_topic, options.labels
+        )
+        if not options.wait_seconds:
+            return self._respond_when_accepted(message, job)
+        replies = self._client.expect_replies(message.id, service)
+        job = job._replace(request=request._replace(reply_copy_to=sender.broker.reply_to))
+        # The client can cancel its wait, but not the job, which therefore gets a task of its own.
+        sending = self._tasks.start(self._accept(message, job), "send a job")
+        message = message._replace(call=without_headers_and_body(call))
+        seconds = options.wait_seconds if sender.broker.reply_to else 0
+        waiting = self._tasks.start(self._wait_for_result(message, sending, replies, seconds), "wait for a result")
+        waiting.add_done_callback(lambda _: replies.close())
+        return waiting
+
+    async def _respond_when_accepted(self, message: OutboundCall, job: DurableMessage) -> HttpResponse:
+        return _build_receipt(message, await self._accept(message, job))
+
+    async def _accept(self, message: OutboundCall, job: DurableMessage) -> Acceptance | Problem:
+        try:
+            acceptance = await self._send(job)
+        except ProblemError as error:
+            return error.problem
+        if acceptance is Acceptance.UNROUTABLE:
+            self._sender.usage.forget(job.topic)
+            return explain_unroutable(
+                message.call.address, self._sender.snapshots.snapshot, job.request.key, durable=True
+            )
+        if acceptance is Acceptance.SPOOLED:
+            self._sender.record_spooled(message.id, job.topic)
+        return acceptance
+
+    async def _wait_for_result(
+        self,
+        message: OutboundCall,
+        sending: asyncio.Future[Acceptance | Problem],
+        replies: ExpectedReplies,
+        seconds: int,
+    ) -> HttpResponse:
+        reply = self._tasks.start(replies.get(), "wait for a result")
+        try:
+            await asyncio.wait([sending, reply], return_when=asyncio.FIRST_COMPLETED)
+            # A spooled job is forwarded later, when the reply queue may be gone.
+            if not reply.done() and sending.result() is Acceptance.CONFIRMED:
+                elapsed = 0.0 if message.call.stream else self._sender.clock.monotonic() - message.started_at
+                await asyncio.wait([reply], timeout=seconds - elapsed)
+            if not reply.done():
+                return _build_receipt(message, sending.result())
+        finally:
+            reply.cancel()
+        response = as_result_response(reply.result(), message.call.method)
+        response.headers.append((b"Preference-Applied", b"respond-async, wait=%d" % seconds))
+        if (blob := get_result_blob(reply.result())) is None:
+            return response
+        if message.call.accepts_stream:
+            with suppress(BlobError):
+                stream = await self._sender.claim_check.open_result(blob, message.call.address.service, message.id)
+                return response._replace(stream=stream)
+        return _build_receipt(message, Acceptance.CONFIRMED)  # the result's URL still works
+
+
+def _build_receipt(message: OutboundCall, acceptance: Acceptance | Problem) -> HttpResponse:
+    if isinstance(acceptance, Problem):
+        return acceptance.as_response()
+    location = (b"Location", (REQUESTS_PATH + message.id).encode())
+    return accepted_response(message.id, message.route.topic, location, ASYNC_APPLIED_HEADER)

@@ -1,0 +1,98 @@
+"""The immutable messages that pass through the outbound stacks."""
+
+from enum import Enum
+from typing import NamedTuple
+
+from meshq.core.errors import Code, Problem, ProblemError
+from meshq.core.http import HttpResponse
+from meshq.core.protocol.call import DEFAULT_TIMEOUT_MS, Call
+from meshq.core.protocol.message import Request
+from meshq.core.protocol.topology import Destination
+from meshq.core.streams import BodyStream
+from meshq.core.traffic.routing import Route
+from meshq.messaging.handler import Handler
+
+DEADLINE_PASSED_PROBLEM = Problem(Code.DEADLINE, "the deadline had passed before the call was sent", retryable=False)
+
+
+class OutboundCall(NamedTuple):
+    """A request-reply call or a job that has been routed."""
+
+    id: str
+    call: Call
+    route: Route
+    started_at: float
+    """Monotonic time at which the call arrived, in seconds."""
+    mirror_topic: str = ""
+    """The topic that receives a copy, if any."""
+
+
+def get_timeout_ms(message: OutboundCall, now_ms: int) -> int:
+    """Return how long a request-reply call may take. Raise `ProblemError` if its deadline has passed."""
+    call = message.call
+    timeout_ms = call.timeout_ms or message.route.timeout_ms or DEFAULT_TIMEOUT_MS
+    if call.deadline_ms is None:
+        return timeout_ms
+    if call.deadline_ms <= now_ms:
+        raise ProblemError(DEADLINE_PASSED_PROBLEM)
+    return min(timeout_ms, call.deadline_ms - now_ms)
+
+
+def build_request(
+    message: OutboundCall, caller: str, now_ms: int, timeout_ms: int = 0, permit: bytes | None = None
+) -> Request:
+    """Return the record that crosses the mesh. `timeout_ms` and `permit` apply only to a request-reply call."""
+    call, job = message.call, message.call.durable
+    return Request(
+        message.id,
+        call.method,
+        call.target,
+        call.headers,
+        call.body,
+        caller,
+        message.route.selector,
+        now_ms + timeout_ms if job is None else call.deadline_ms,
+        timeout_ms if job is None else None,
+        accepted_ms=None if job is None else now_ms,
+        key=call.key,
+        callback=b"" if job is None else job.callback,
+        prefix=call.prefix,
+        key_forwarded=call.key_forwarded,
+        key_generated=call.key_generated,
+        unversioned=call.address.selector is None,
+        delay_seconds=0 if job is None else job.delay_seconds,
+        permit=permit,
+        sent_ms=now_ms if job is None and call.accepts_stream else None,
+    )
+
+
+class DurableMessage(NamedTuple):
+    """A job or an event on its way to the broker."""
+
+    request: Request
+    topic: str
+    destination: Destination
+    priority: int | None
+    stream: BodyStream | None
+    """The body, if it exceeds MESHQ_MAX_BODY."""
+    service: str = ""
+    """The called service; "" for an event."""
+    mirror_topic: str = ""
+    labels: str = ""
+
+
+class Acceptance(Enum):
+    """The outcomes of sending a durable message, other than errors."""
+
+    CONFIRMED = "confirmed"  # confirmed by the broker
+    SPOOLED = "spooled"  # stored on this pod's disk, to be forwarded to the broker later
+    UNROUTABLE = "unroutable"  # routed to no queue
+
+
+SendCall = Handler[OutboundCall, HttpResponse]
+SendDurable = Handler[DurableMessage, Acceptance]
+
+
+def accepted_response(message_id: str, topic: str, *headers: tuple[bytes, bytes]) -> HttpResponse:
+    body = b'{"id": "%b", "status": "accepted", "topic": "%b"}\n' % (message_id.encode(), topic.encode())
+    return HttpResponse(202, [(b"Content-Type", b"application/json"), *headers], body)

@@ -1,0 +1,134 @@
+"""The entry point for every call and job from an app, the gateway, the control API or `meshq call`."""
+
+import asyncio
+from collections.abc import Awaitable, Callable, Coroutine, Iterable
+from typing import Any
+
+from meshq.core.delivery.results import make_call_id
+from meshq.core.errors import Problem, ProblemError
+from meshq.core.http import HttpResponse, get_error_code
+from meshq.core.protocol.call import Call, without_headers_and_body
+from meshq.core.registry.instances import EMPTY_SNAPSHOT
+from meshq.core.traffic.routing import NoInstanceProblem, Route, RouteTable, add_deprecation_headers
+from meshq.core.traffic.sinks import ExternalWorker
+from meshq.messaging.message import OutboundCall, SendCall
+from meshq.messaging.mirror import send_copy
+from meshq.messaging.request_reply import RequestReplyClient
+from meshq.messaging.route_lookup import RouteLookup
+from meshq.messaging.sender import Sender
+from meshq.tasks import BackgroundTasks
+
+
+class _Client:
+    """Connects the callbacks of an HTTP server to the task of one call."""
+
+    def __init__(self, on_response: Callable[[HttpResponse], None]) -> None:
+        self.on_response = on_response
+        self.is_connected = True
+        self.pending: Awaitable[HttpResponse] | None = None
+
+    def disconnect(self) -> None:
+        self.is_connected = False
+        if isinstance(self.pending, asyncio.Future):  # a job's acceptance is a plain coroutine, which continues
+            self.pending.cancel()
+
+
+class Caller:
+    """Routes each call, passes it to the stack `send`, and records its outcome.
+
+    The stack is entered at once, before the call's task starts. Calls therefore keep their order, and the task does not
+    hold the body of a call that has been encoded.
+    """
+
+    def __init__(
+        self,
+        sender: Sender,
+        client: RequestReplyClient,
+        send: SendCall,
+        tasks: BackgroundTasks,
+        workers: Iterable[ExternalWorker] = (),
+    ) -> None:
+        self.sender = sender
+        self.request_reply_client = client
+        self._send = send
+        self._tasks = tasks
+        self._routes = RouteTable(sender.service, workers)
+        self._route_lookup = RouteLookup(sender, client, tasks, self._routes)
+
+    def call(self, call: Call, on_response: Callable[[HttpResponse], None]) -> Callable[[], None]:
+        """Send a call, and pass its response to `on_response` later.
+
+        Returns:
+            A function to call if the client disconnects. `on_response` is then not called. A job is still delivered,
+            and a request-reply call that accepts a stream is cancelled.
+        """
+        client = _Client(on_response)
+        if self.sender.snapshots.snapshot is EMPTY_SNAPSHOT and self._routes.needs_lookup(call.address):
+            self._tasks.start(self._start_after_lookup(call, client), "send a call")
+        else:
+            self._tasks.start(self._start(call, client), "send a call")
+        return client.disconnect
+
+    def mirror(self, call: Call) -> None:
+        """Send a mirrored request to `call.address`, like a route policy's `mirror`."""
+        route = self._routes.find(call, self.sender.snapshots.snapshot, self.sender.random_bytes(16))
+        if isinstance(route, Problem):
+            self.sender.metrics.count("mirror_dropped")
+        else:
+            send_copy(
+                self.sender, OutboundCall("", call._replace(durable=None, deadline_ms=None), route, 0.0, route.topic)
+            )
+
+    async def _start_after_lookup(self, call: Call, client: _Client) -> None:
+        problem = await self._route_lookup.look_up(call.address.service)
+        if client.is_connected:
+            await self._start(call, client, problem if self.sender.snapshots.snapshot is EMPTY_SNAPSHOT else None)
+
+    def _start(self, call: Call, client: _Client, lookup_problem: Problem | None = None) -> Coroutine[Any, Any, None]:
+        sender = self.sender
+        random_bytes, now = sender.random_bytes(16), sender.clock.monotonic()
+        if call.durable is None:
+            call_id = random_bytes.hex()
+        else:
+            call_id = make_call_id(sender.broker.secret, random_bytes, call.address.service, call.durable.callback)
+        if sender.tracer is not None:
+            call = sender.tracer.start_call(call, call_id)
+        route = lookup_problem or self._routes.find(call, sender.snapshots.snapshot, random_bytes)
+        if isinstance(route, Problem):
+            if isinstance(route, NoInstanceProblem) and route.topic_to_activate:
+                sender.activate(route.topic_to_activate)
+            return self._finish(call, call_id, None, now, route, client)
+        mirror_topic = route.mirror.topic if route.mirror and route.mirror.should_mirror(random_bytes) else ""
+        try:
+            pending = client.pending = self._send(OutboundCall(call_id, call, route, now, mirror_topic))
+        except ProblemError as error:
+            return self._finish(call, call_id, None, now, error.problem, client)
+        return self._finish(without_headers_and_body(call), call_id, route, now, pending, client)
+
+    async def _finish(
+        self,
+        call: Call,
+        call_id: str,
+        route: Route | None,
+        started_at: float,
+        pending: Awaitable[HttpResponse] | Problem,
+        client: _Client,
+    ) -> None:
+        try:
+            response = pending.as_response() if isinstance(pending, Problem) else await pending
+        except ProblemError as error:
+            response = error.problem.as_response()
+        except asyncio.CancelledError:
+            response = None
+        client.pending, topic = None, "" if route is None else route.topic
+        if response is None or not client.is_connected:
+            self.sender.record_call_finished(call, call_id, topic, "client-closed", started_at)
+            if response is not None and response.stream is not None:
+                response.stream.cancel()
+            return
+        if route is not None:
+            add_deprecation_headers(response.headers, route.deprecation_headers)
+        response.headers.append((b"Meshq-Message-Id", call_id.encode()))
+        code, has_stream = get_error_code(response) or str(response.status), response.stream is not None
+        self.sender.record_call_finished(call, call_id, topic, code, started_at, has_stream and call.durable is None)
+        client.on_response(response)
