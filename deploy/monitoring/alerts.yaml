@@ -23,7 +23,7 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: "The oldest message for {{ $labels.topic }} has been queued for about {{ $value | humanizeDuration }}"
-          description: "`meshq queues` shows the backlog, and `meshq scale explain` shows what limits the replica count."
+          description: "`meshq queues` shows the backlog, `meshq instances` what limits each instance, and `meshq scale explain` what limits the replica count."
       - alert: MeshqNoConsumers
         expr: max by (topic) (meshq_scale_ready_messages) > 0 and max by (topic) (meshq_scale_replicas) == 0
         for: 5m

@@ -8,6 +8,7 @@ from datetime import UTC, datetime
 from typing import Any, NamedTuple
 
 from meshq.core.names import format_topic
+from meshq.core.traffic.admission import ORDINARY_REASONS, describe_reasons
 
 UNKNOWN_PLACEHOLDER = "-"
 COLUMN_GAP = "  "
@@ -223,7 +224,10 @@ def _format_event_shares(row: dict[str, Any]) -> str:
 def _subscription_note_cell(row: dict[str, Any]) -> Cell:
     if row["state"] == "abandoned":
         return Cell(f"no consumers; remove it with: meshq subscriptions remove {row['service']} {row['name']}", "red")
-    return Cell("" if row["state"] == "active" else "no instance is consuming now", "yellow")
+    return Cell(
+        "" if row["state"] == "active" else f"no instance is consuming now: see meshq instances {row['service']}",
+        "yellow",
+    )
 
 
 def topics_table(body: list[dict[str, Any]]) -> Table:
@@ -302,6 +306,8 @@ def _format_queue_note(queue: dict[str, Any], consumed_topics: Collection[str]) 
     """Return the NOTE cell text of a queue. `consumed_topics` are the topics that have consumers."""
     if failures := queue.get("failures"):
         return f"messages await a retry; the last attempt failed with {sanitize_line(', '.join(failures))}"
+    if reasons := queue.get("limitedBy"):
+        return sanitize_line(describe_reasons({*reasons} - ORDINARY_REASONS))
     is_orphaned = queue["kind"] == "event" and queue["consumers"] == 0 and queue["topic"] in consumed_topics
     return "a subscription has no consumers: see meshq subscriptions" if is_orphaned else ""
 
@@ -339,13 +345,16 @@ def format_pause_duration(pause: dict[str, Any], now: datetime | None = None) ->
 
 
 def format_instance_note(instance: dict[str, Any], now: datetime) -> str:
-    """Return the NOTE text of an instance: its pause or health error if it has one, else its metadata's `error`."""
+    """Return the NOTE text of an instance: its pause or health error, else its admission limit and reported error."""
     if pause := instance.get("pause"):
         return _format_pause(pause, now)
     if error := instance.get("error"):
         duration_text = f" for {_format_age(error['since'], now)}" if error["since"] else ""
         return f"{instance['state']}{duration_text}: {sanitize_line(error['reason'])}"
-    return sanitize_line((instance.get("metadata") or {}).get("error", ""))
+    notes = [(instance.get("metadata") or {}).get("error", "")]
+    if instance["state"] == "ready" and (admission := instance.get("admission")):
+        notes.insert(0, f"limit {admission['limit']}, because {admission['detail']}")
+    return sanitize_line("; ".join(filter(None, notes)))
 
 
 def _format_pause(pause: dict[str, Any], now: datetime | None) -> str:

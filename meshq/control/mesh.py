@@ -7,7 +7,7 @@ import asyncio
 import logging
 import secrets
 import socket
-from collections.abc import Awaitable, Callable, Mapping, Sequence
+from collections.abc import Awaitable, Callable, Sequence
 from math import inf
 from typing import Any
 
@@ -234,19 +234,22 @@ class ControlledMesh:
         broker = self._require_broker()
         snapshot = EMPTY_SNAPSHOT
         expected_queue_names: list[str] = []
-        pending_retries: Mapping[str, queues.PendingRetries] = {}
+        reports: Sequence[InstanceReport] = ()
         listed_stats = await self._list_queues_or_empty()
         try:
             snapshot = await self.registry_cache.fetch()
             expected_queue_names = queues.get_expected_queues(snapshot)
             if self._queue_listing_error:
                 expected_queue_names += get_subscription_queues(snapshot)
-            pending_retries = queues.count_pending_retries(await self.get_reports(REPORT_CACHE_SECONDS))
+            reports = await self.get_reports(REPORT_CACHE_SECONDS)
         except UnavailableError as error:
             logger.warning("cannot read the registry: %s; showing only the queues that the broker lists", error)
         listed_names = {stats.queue for stats in listed_stats}
         queried_stats = await broker.stats([queue for queue in expected_queue_names if queue not in listed_names])
-        return queues.build_rows([*listed_stats, *queried_stats], include_all, pending_retries, snapshot)
+        pending_retries = queues.count_pending_retries(reports)
+        rows = queues.build_rows([*listed_stats, *queried_stats], include_all, pending_retries, snapshot)
+        queues.add_admission_reasons(rows, snapshot, reports)
+        return rows
 
     async def purge(self, service: str, major: int | None, *, dry_run: bool) -> dict[str, Any]:
         """Remove the waiting messages of a service or a major version (see `Purge.run`).

@@ -3,16 +3,20 @@
 Unknown values are None, never 0.
 """
 
+from collections import defaultdict
 from collections.abc import Iterable, Mapping
 from types import MappingProxyType
 from typing import Any, NamedTuple
 
+from meshq.control.overview.state import WORK_QUEUE_KINDS
 from meshq.core import names
 from meshq.core.protocol import topology
 from meshq.core.protocol.topology import QueueName, parse_queue_name
-from meshq.core.registry.instances import EMPTY_SNAPSHOT, Snapshot
+from meshq.core.registry.instances import EMPTY_SNAPSHOT, InstanceState, Snapshot
 from meshq.core.registry.load_reports import InboundStats, InstanceReport
+from meshq.core.registry.views import get_admission_limit
 from meshq.core.subscriptions.routing import get_queue_consumers, primary_major
+from meshq.core.traffic.admission import AdmissionStatus
 from meshq.core.units import round_finite
 from meshq.interfaces import QueueStats
 
@@ -89,6 +93,25 @@ def build_rows(
         if row["kind"] == "delay" and (failures := pending_retries.get(row["topic"], PendingRetries()).failures):
             row["failures"] = sorted(failures)[:MAX_FAILURES_PER_TOPIC]
     return result
+
+
+def add_admission_reasons(
+    rows: Iterable[dict[str, Any]], snapshot: Snapshot, reports: Iterable[InstanceReport]
+) -> None:
+    """Add `limitedBy` to each queue whose backlog or missing consumer is due to the admission status of instances."""
+    reports_by_instance = {(entry.service, entry.instance): entry.report for entry in reports}
+    statuses_by_topic = defaultdict[str, set[AdmissionStatus | None]](set)
+    for service in snapshot.services.values():
+        for instance in service.instances:
+            status = get_admission_limit(instance.state, reports_by_instance.get((service.name, instance.id)))
+            for major in instance.majors if instance.state is InstanceState.READY else ():
+                statuses_by_topic[names.topic_name(service.name, major)].add(status)
+    for row in rows:
+        statuses = statuses_by_topic[row["topic"]]
+        limits = {status for status in statuses if status and (row["kind"] != "call" or status.affects_calls)}
+        have_all_stopped = limits == statuses and all(status.can_stop_consumers for status in limits)
+        if limits and row["kind"] in WORK_QUEUE_KINDS and (have_all_stopped if row["consumers"] == 0 else row["ready"]):
+            row["limitedBy"] = sorted({status.reason for status in limits})
 
 
 def _classify_queue(queue: str, snapshot: Snapshot) -> QueueName | None:

@@ -1,9 +1,10 @@
 """Merges a message's journal steps, job record, dead letters and queue statistics into a timeline, without I/O."""
 
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Collection, Iterable, Mapping, Sequence
 from typing import Any, NamedTuple
 
 from meshq.control.dead_letters.views import shorten_id
+from meshq.control.overview.state import collect_admission_reasons
 from meshq.control.sidecar_client import (
     has_fields,
 )
@@ -11,6 +12,7 @@ from meshq.core.jobs import Job, JobState
 from meshq.core.names import format_topic
 from meshq.core.protocol.dead_letters import LOST_TOPIC
 from meshq.core.registry.views import format_unix_ms
+from meshq.core.traffic.admission import describe_reasons
 
 Step = dict[str, Any]
 Rows = Sequence[Mapping[str, Any]]
@@ -34,6 +36,7 @@ _HISTORY_STEPS = (
 
 Steps with the same timestamp are sorted in this order.
 """
+_DURABLE_QUEUE_KINDS = ("work", "key", "event")
 _STATES_BY_URGENCY = ("dead", "failed", "running", "fetched", "retrying", "waiting", "unknown", "cancelled", "done")
 """The states of a traced message, from the one that most needs attention to the one that least does.
 
@@ -273,7 +276,7 @@ def _derive_outcomes(data: _TraceData) -> list[_Outcome]:
             step.get("decision") == "done" or step["step"] in ("repeated", "left") for step in last_steps.values()
         )
         if not has_later_step:
-            return [_outcome_from_job(data.job, data.now_ms)]
+            return [_outcome_from_job(data.job, data)]
     if not in_flight_steps and (interruption := _outcome_from_interruption(data)):
         return [interruption]
     dead_lettered_topics = {dead_letter["topic"] for dead_letter in data.dead_letters}
@@ -334,7 +337,8 @@ def _outcome_from_last_step(step: Step, data: _TraceData) -> _Outcome:
     return _Outcome("failed", f"{format_topic(step['topic'])} did not handle it")
 
 
-def _outcome_from_job(job: Job, now_ms: int) -> _Outcome:
+def _outcome_from_job(job: Job, data: _TraceData) -> _Outcome:
+    now_ms = data.now_ms
     record, state = job.record, job.record.get_state(now_ms)
     if state is JobState.FAILED:
         return _Outcome(
@@ -351,14 +355,16 @@ def _outcome_from_job(job: Job, now_ms: int) -> _Outcome:
         )
     if state is JobState.RUNNING:
         return _Outcome("running", f"in flight at {record.instance}, attempt {record.attempt}")
+    topics = {step["topic"] for step in data.steps if step["id"] == data.id and step.get("topic")}
+    admission_note = _describe_admission(data, topics, _DURABLE_QUEUE_KINDS)
     due_at = format_unix_ms(record.due_ms)
     if state is JobState.RETRYING:
         return _Outcome(
-            "retrying", f"{job.service} will retry it" + (f" at {due_at}" if record.due_ms > now_ms else "")
+            "retrying", f"{job.service} will retry it" + (f" at {due_at}" if record.due_ms > now_ms else admission_note)
         )
     if state is JobState.SCHEDULED:
         return _Outcome("waiting", f"delayed until {due_at}, as requested by the sender")
-    return _Outcome("waiting", f"queued for {job.service}; the job history has no later state")
+    return _Outcome("waiting", f"queued for {job.service}; the job history has no later state{admission_note}")
 
 
 def _outcome_without_delivery(data: _TraceData) -> _Outcome:
@@ -366,7 +372,8 @@ def _outcome_without_delivery(data: _TraceData) -> _Outcome:
     sent_step = data.sent_step
     if sent_step is None:
         if topic := next((step["topic"] for step in data.steps if step["step"] == "waited-for"), ""):
-            return _Outcome("waiting", f"the caller is waiting for a reply from {format_topic(topic)}")
+            admission_note = _describe_admission(data, [topic], ["call"])
+            return _Outcome("waiting", f"the caller is waiting for a reply from {format_topic(topic)}{admission_note}")
         return _Outcome("unknown", "accepted; no delivery is recorded")
     if not sent_step["durable"] and sent_step["code"] == "client-closed":
         return _Outcome("cancelled", _describe_send(sent_step))
@@ -384,7 +391,7 @@ def _outcome_without_record(topic: str, data: _TraceData) -> _Outcome:
     An instance's journal ends with its process, so a missing record does not prove that the message is still queued.
     """
     durable = data.sent_step is None or data.sent_step["durable"]
-    kinds = ("work", "key", "event") if durable else ("call",)
+    kinds = _DURABLE_QUEUE_KINDS if durable else ("call",)
     summaries = [
         f"{row['queue']}: {row['ready']} queued, {_format_count(row['consumers'])} consumers"
         for row in data.queues
@@ -394,8 +401,14 @@ def _outcome_without_record(topic: str, data: _TraceData) -> _Outcome:
     return _Outcome(
         "unknown",
         f"no running instance has a record of its outcome: it may be queued for {format_topic(topic)}{queue_note}, "
-        "or have been handled by an instance that has since stopped",
+        f"or have been handled by an instance that has since stopped{_describe_admission(data, [topic], kinds)}",
     )
+
+
+def _describe_admission(data: _TraceData, topics: Collection[str], kinds: Collection[str]) -> str:
+    """Return a suffix that explains why running instances leave messages in these queues, or "" if they do not."""
+    reasons = collect_admission_reasons(row for row in data.queues if row["topic"] in topics and row["kind"] in kinds)
+    return f"; {describe_reasons(reasons)}" if reasons else ""
 
 
 def _format_count(count: int | None) -> str:

@@ -7,6 +7,7 @@ from typing import NamedTuple
 
 from meshq.core.registry.instances import EMPTY_SNAPSHOT, LIVE_STATES, InstanceState, Snapshot
 from meshq.core.registry.load_reports import InboundStats, InstanceReport, LoadReport, OutboundStats
+from meshq.core.registry.views import get_admission_limit
 from meshq.core.scaling.counters import CounterSum, DequeueCounter, QueueDistribution
 from meshq.core.scaling.model import Sample
 from meshq.interfaces import QueueStats
@@ -187,6 +188,9 @@ class SampleBuilder:
             unacked_streams=sum(stats.unacked_streams for stats in inbound_stats),
             stream_seconds=None if instance_reports is None else totals.stream_seconds.total,
             max_open=_mean([report.max_open for report in reports]),
+            admission_reasons=frozenset(
+                status.reason for report in reports if (status := get_admission_limit(InstanceState.READY, report))
+            ),
         )
 
     def _update_counted_queues(

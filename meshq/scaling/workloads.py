@@ -202,6 +202,7 @@ def _merge_samples(version_samples: Sequence[Sample], counters: Mapping[str, Any
         open_streams=sum(sample.open_streams for sample in version_samples),
         unacked_streams=sum(sample.unacked_streams for sample in version_samples),
         max_open=min((sample.max_open for sample in version_samples if sample.max_open), default=None),
+        admission_reasons=frozenset(reason for sample in version_samples for reason in sample.admission_reasons),
     )
 
 

@@ -31,6 +31,7 @@ class LoadReporter:
                 unacked_streams=min(stats.open_streams, pipeline.count_unacked_streams(topic)),
                 fast_path_in_flight=pipeline.count_fast_path_calls(topic),
             )
+        admission = status.get_admission()
         report = LoadReport(
             inbound_stats={topic: stats for topic, stats in inbound_stats.items() if any(stats)},
             outbound_stats=status.request_reply_client.get_stats_by_topic(),
@@ -46,6 +47,7 @@ class LoadReporter:
             not_ready_status=self._get_unready_reason(),
             request_stats=encode_window(self.stats_recorder.get_window(self.clock.monotonic())),
             max_open=status.settings.app_max_open if slots else 0,
+            admission=admission if admission.reason and status.is_serving() else None,
         )
         return truncate_report(report)
 

@@ -247,11 +247,12 @@ INSTANCES_VIEW = View(
         "LAST SEEN": Column(lambda row: _age_seconds(row["lastSeen"]), format_duration),
         "IN FLIGHT": number_column("inFlight"),
         "CAPACITY": number_column("capacity"),
+        "LIMITED BY": Column(lambda row: row.get("admission", {}).get("reason"), align_right=False),
         "VERSION": text_column("version"),
         "SERVICE": text_column("service"),
     },
     "no instances",
-    ("CAPACITY", "LAST SEEN", "IN FLIGHT", "SERVICE"),
+    ("CAPACITY", "LAST SEEN", "LIMITED BY", "IN FLIGHT", "SERVICE"),
 )
 PROBLEMS_VIEW = View(
     "problems",

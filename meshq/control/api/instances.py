@@ -33,7 +33,7 @@ from meshq.core.registry.instances import Instance, InstanceState, ServiceRecord
 from meshq.formats.model import StrictModel
 
 MAX_REPORT_AGE_SECONDS = 1.0
-"""The maximum age of the cached instance reports from which the not-ready reasons are read.
+"""The maximum age of the cached instance reports from which the not-ready and admission reasons are read.
 
 It is short so that the reason appears soon after an instance stops being ready.
 """
@@ -68,7 +68,7 @@ async def list_services(snapshot: WatchedSnapshot, paging: Paging) -> Any:
 )
 async def get_service(service: str, snapshot: WatchedSnapshot, mesh: Mesh) -> Any:
     service_json = views.service_detail_as_json(snapshot, service)
-    await _add_not_ready_reasons(mesh, service_json["instances"])
+    await _add_reported_status(mesh, service_json["instances"])
     return service_json
 
 
@@ -89,13 +89,13 @@ async def get_service_instance(service: str, instance: str, mesh: Mesh) -> Any:
 @read_router.get("/v1/instances", response_model=list[models.Instance], responses=error_responses(429))
 async def list_instances(snapshot: WatchedSnapshot, paging: Paging, mesh: Mesh, service: ServiceFilter = None) -> Any:
     return paging.paginate(
-        await _add_not_ready_reasons(mesh, views.instances_as_json(snapshot, service)), "service", "id"
+        await _add_reported_status(mesh, views.instances_as_json(snapshot, service)), "service", "id"
     )
 
 
 @read_router.get("/v1/instances/{instance}", response_model=models.Instance, responses=error_responses(404))
 async def get_instance(instance: str, mesh: Mesh, service: ServiceFilter = None) -> Any:
-    return (await _add_not_ready_reasons(mesh, [await _fetch_instance_json(mesh, instance, service)]))[0]
+    return (await _add_reported_status(mesh, [await _fetch_instance_json(mesh, instance, service)]))[0]
 
 
 @change_router.post("/v1/services/{address}/pause", response_model=models.PauseStatus, responses=error_responses(404))
@@ -175,11 +175,10 @@ async def _fetch_instance_json(mesh: ControlledMesh, instance_id: str, service: 
     return views.instance_as_json(instance, mesh.registry_cache.snapshot.pauses.get(instance.service, ()))
 
 
-async def _add_not_ready_reasons(mesh: ControlledMesh, instances: list[dict[str, Any]]) -> list[dict[str, Any]]:
-    """Add the field `error`, with the reason, to each instance that is not ready."""
-    if any(InstanceState(instance["state"]) in views.NOT_READY_STATES for instance in instances):
+async def _add_reported_status(mesh: ControlledMesh, instances: list[dict[str, Any]]) -> list[dict[str, Any]]:
+    if not mesh.registry_cache.snapshot.stale:
         with suppress(UnavailableError):
-            views.add_not_ready_reasons(instances, await mesh.get_reports(MAX_REPORT_AGE_SECONDS))
+            views.add_reported_status(instances, await mesh.get_reports(MAX_REPORT_AGE_SECONDS))
     return instances
 
 

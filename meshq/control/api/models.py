@@ -7,6 +7,7 @@ from pydantic.alias_generators import to_camel
 
 from meshq.core.jobs import JobState
 from meshq.core.registry.instances import InstanceState
+from meshq.core.traffic.admission import AdmissionReason
 
 Timestamp = Annotated[str, Field(json_schema_extra={"format": "date-time"})]
 Number = int | float
@@ -60,6 +61,16 @@ class NotReadyReason(_Model):
     since: Timestamp | None
 
 
+class Admission(_Model):
+    """Why an instance takes fewer messages than it is configured to, as of its last heartbeat."""
+
+    reason: AdmissionReason
+    limit: int
+    """How many jobs and events may run concurrently; 0 if none is taken."""
+    detail: str
+    """The reason as text, with its fix if it needs one."""
+
+
 class Instance(_Model):
     """A registered instance of a service."""
 
@@ -75,6 +86,8 @@ class Instance(_Model):
     endpoints: dict[str, str] | None = optional_field()
     pause: Pause | None = optional_field()
     error: NotReadyReason | None = optional_field()
+    admission: Admission | None = optional_field()
+    """Present only while the instance reports a limit."""
 
 
 class ServiceVersion(_Model):
@@ -175,6 +188,8 @@ class Queue(_Model):
     dead: int | None
     failures: list[str] | None = optional_field()
     """The most recent delivery failures. Present only in a row that counts the messages waiting for a retry."""
+    limited_by: list[AdmissionReason] | None = optional_field()
+    """The admission reasons of ready instances that explain the queue's backlog, or why it has no consumer."""
 
 
 class Percentiles(_Model):

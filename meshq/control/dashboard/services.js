@@ -275,7 +275,7 @@ function instancesSection(render, name) {
   };
 }
 
-const drawInstanceState = ({ state, pause, error }) => [
+const drawInstanceState = ({ state, pause, error, admission }) => [
   state === "unhealthy" && healthIcon("bad"),
   state,
   pause &&
@@ -287,6 +287,7 @@ const drawInstanceState = ({ state, pause, error }) => [
       pause.until && [" until ", formatTimestamp(pause.until)],
     ),
   error && h("span.muted", null, error.since && ` for ${formatAge(error.since, live.at)}`, `: ${error.reason}`),
+  state === "ready" && admission && h("span.muted", null, ` with limit ${admission.limit}, because ${admission.detail}`),
 ];
 
 // Resolves to the body of the pause request, or to null if the user cancels.

@@ -5,13 +5,14 @@ after a grace period: a starting instance is normal, but one that is still start
 """
 
 from collections import Counter
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from typing import Any, NamedTuple
 
-from meshq.control.overview.state import WORK_QUEUE_KINDS, Overview, summarize_backlog
+from meshq.control.overview.state import WORK_QUEUE_KINDS, Overview, collect_admission_reasons, summarize_backlog
 from meshq.core.diagnostics.findings import abbreviate_list
 from meshq.core.names import format_topic
 from meshq.core.protocol.topology import LOST_QUEUE, parse_subscription_name
+from meshq.core.traffic.admission import ORDINARY_REASONS, AdmissionReason, describe_reasons
 from meshq.core.units import pluralize
 
 CRITICAL, WARNING = "bad", "warning"
@@ -32,7 +33,9 @@ _EFFECTS = {
     "registry": ("heartbeats",),
     "paused": ("unavailable", "not-consuming", "backlog", "timeouts"),
     "unavailable": ("heartbeats", "failures", "retrying", "timeouts"),
-    "failures": ("retrying", "dead", "not-consuming", "backlog", "timeouts"),
+    "failures": ("circuit", "retrying", "dead", "not-consuming", "backlog", "timeouts"),
+    "circuit": ("not-consuming", "backlog"),
+    "consumer-timeout": ("not-consuming", "backlog"),
     "retrying": ("dead",),
     "not-consuming": ("timeouts",),
     "slow": ("backlog", "timeouts"),
@@ -217,18 +220,25 @@ def _find_delivery_problems(name: str, topic: Record, unconsumed: Sequence[Recor
     A queue without consumers is not a problem in itself: an instance cancels its consumers while it is at capacity.
     """
     has_stopped = any(queue["kind"] == "work" and queue["consumers"] == 0 for queue in topic["queues"])
-    unused = [queue for queue in unconsumed if queue["kind"] == "event" and not (has_stopped or queue["inFlight"])]
+    unused = [
+        queue
+        for queue in unconsumed
+        if queue["kind"] == "event" and not (has_stopped or queue["inFlight"] or "limitedBy" in queue)
+    ]
     yield from _find_unused_subscriptions(name, unused)
     stuck_count = sum(queue["ready"] for queue in unconsumed if queue not in unused)
-    if stuck_count and not topic["inFlight"]:
+    reasons = collect_admission_reasons(unconsumed)
+    is_busy = topic["inFlight"] or reasons & ORDINARY_REASONS
+    if stuck_count and not is_busy:
         yield MeshProblem(
             f"not-consuming:{name}",
             WARNING if topic["inFlight"] is None else CRITICAL,
             f"{format_topic(name)} is ready, but is not consuming {pluralize(stuck_count, 'queued message')}.",
+            _describe_admission(reasons),
             topic=name,
         )
     else:
-        yield from _find_backlog(name, summarize_backlog([queue for queue in topic["queues"] if queue not in unused]))
+        yield from _find_backlog(name, [queue for queue in topic["queues"] if queue not in unused])
 
 
 def _find_unused_subscriptions(topic_name: str, queues: Sequence[Record]) -> Iterator[MeshProblem]:
@@ -246,7 +256,8 @@ def _find_unused_subscriptions(topic_name: str, queues: Sequence[Record]) -> Ite
         )
 
 
-def _find_backlog(name: str, topic: Record) -> Iterator[MeshProblem]:
+def _find_backlog(name: str, queues: Sequence[Record]) -> Iterator[MeshProblem]:
+    topic = summarize_backlog(queues)
     if not topic["waiting"]:
         return
     if topic["oldestAgeSeconds"] is not None:
@@ -263,12 +274,20 @@ def _find_backlog(name: str, topic: Record) -> Iterator[MeshProblem]:
             f"backlog:{name}",
             WARNING,
             f"{format_topic(name)} {verb} falling behind.",
-            f"{_format_waiting(topic['waiting'], 'message')}, {wait_text} {_format_duration(wait_seconds)}. "
-            f"Messages per second: {_format_rate(topic['inRate'])} in, {_format_rate(topic['outRate'])} out.",
+            _join_sentences(
+                f"{_format_waiting(topic['waiting'], 'message')}, {wait_text} {_format_duration(wait_seconds)}",
+                f"Messages per second: {_format_rate(topic['inRate'])} in, {_format_rate(topic['outRate'])} out",
+                _describe_admission(collect_admission_reasons(queues)),
+            ),
             f"`meshq scale explain {format_topic(name)}` shows how many replicas it needs.",
             topic=name,
             after=grace_seconds,
         )
+
+
+def _describe_admission(reasons: Iterable[str]) -> str:
+    text = describe_reasons(reasons)
+    return _as_sentence(text[:1].upper() + text[1:])
 
 
 def _describe_failures(failures: Sequence[str]) -> str:
@@ -296,7 +315,9 @@ def _find_service_problems(overview: Overview) -> Iterator[MeshProblem]:
     for name, service in overview["services"].items():
         for version in service["versions"]:
             yield from _find_instance_problems(service, version)
-            yield from _find_failures(service, version, overview["topics"].get(version["topic"], {}))
+            topic = overview["topics"].get(version["topic"], {})
+            yield from _find_failures(service, version, topic)
+            yield from _find_admission_problems(service, version, topic)
         yield from (_pause_problem(name, pause, overview) for pause in service.get("pauses", ()))
         yield from _find_slow_version(service)
         # A gateway reports errors in its configuration and its ports. An app can report its own with `PATCH /v1/self`.
@@ -346,6 +367,33 @@ def _find_instance_problems(service: Record, version: Record) -> Iterator[MeshPr
             _describe_not_ready([version]),
             service=name,
             topic=topic,
+        )
+
+
+def _find_admission_problems(service: Record, version: Record, topic: Record) -> Iterator[MeshProblem]:
+    """Yield the admission reasons that are problems in themselves. The others only explain a backlog."""
+    counts = Counter[str](version.get("admissionReasons", {}))
+    subject, label = f"{service['name']}@{version['version']}", _format_version(service, version)
+    # Without messages, a circuit stays half-open even after the app has recovered.
+    half_open_count = counts[AdmissionReason.CIRCUIT_HALF_OPEN] if topic.get("waiting") else 0
+    if count := counts[AdmissionReason.CIRCUIT_OPEN] + half_open_count:
+        yield MeshProblem(
+            f"circuit:{subject}",
+            WARNING,
+            f"The circuit breaker has paused jobs and events on {pluralize(count, 'instance')} of {label}.",
+            _describe_failures(version.get("failures", ())),
+            f"Fix the app or its dependency. `meshq instances {service['name']}` shows the affected instances.",
+            service["name"],
+            version["topic"],
+        )
+    if count := counts[AdmissionReason.CONSUMER_TIMEOUT]:
+        yield MeshProblem(
+            f"consumer-timeout:{subject}",
+            CRITICAL,
+            f"{pluralize(count, 'instance')} of {label} cannot consume a queue with long jobs.",
+            _describe_admission([AdmissionReason.CONSUMER_TIMEOUT]),
+            service=service["name"],
+            topic=version["topic"],
         )
 
 

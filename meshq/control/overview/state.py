@@ -77,6 +77,8 @@ def _service_record(service: ServiceRecord, snapshot: Snapshot, stats: GoldenMet
             version["failures"] = sorted(failures)[:MAX_ERRORS_PER_VERSION]
         if key in stats.last_attempt_failed:
             version["lastAttemptFailed"] = True
+        if reasons := stats.admission_reasons.get((service.name, version["version"])):
+            version["admissionReasons"] = dict(reasons)
         if statuses := stats.not_ready.get((service.name, version["version"])):
             version["notReadyReasons"] = sorted({status.reason_line for status in statuses})[:MAX_ERRORS_PER_VERSION]
             version["notReadySeconds"] = round(max(status.seconds for status in statuses), 0)
@@ -96,6 +98,11 @@ def build_topic_records(snapshot: Snapshot, rows: Iterable[dict[str, Any]]) -> R
     for row in rows:
         queues_by_topic[row["topic"] or row["queue"]].append(row)
     return {name: _topic_record(name, queues, snapshot) for name, queues in sorted(queues_by_topic.items())}
+
+
+def collect_admission_reasons(queues: Iterable[Mapping[str, Any]]) -> set[str]:
+    """Return the admission reasons for which messages are waiting in these queues."""
+    return {reason for queue in queues if queue["ready"] for reason in queue.get("limitedBy", ())}
 
 
 def summarize_backlog(queues: Sequence[Mapping[str, Any]]) -> dict[str, Any]:
@@ -119,7 +126,7 @@ def _topic_record(name: str, queues: Sequence[Mapping[str, Any]], snapshot: Snap
         "retrying": sum(row["ready"] or 0 for row in queues if row["kind"] == "delay"),
         "failures": [failure for row in queues for failure in row.get("failures", ())],
         "dead": _count_dead_letters(queues),
-        "queues": [{key: row[key] for key in _QUEUE_FIELDS} for row in queues],
+        "queues": [{key: row[key] for key in (*_QUEUE_FIELDS, "limitedBy") if key in row} for row in queues],
     }
 
 

@@ -3,7 +3,7 @@
 The metrics cover about the last minute (see core/registry/request_stats.py). An unknown value is None, never 0.
 """
 
-from collections import defaultdict
+from collections import Counter, defaultdict
 from collections.abc import Iterable, Iterator
 from dataclasses import dataclass, field
 from typing import Any, NamedTuple
@@ -13,7 +13,7 @@ from meshq.core import names
 from meshq.core.registry.instances import Instance, Snapshot
 from meshq.core.registry.load_reports import InstanceReport, NotReadyStatus
 from meshq.core.registry.request_stats import Histogram, RequestStats, StatsWindow, decode_window, estimate_percentile
-from meshq.core.registry.views import NOT_READY_STATES
+from meshq.core.registry.views import NOT_READY_STATES, get_admission_limit
 from meshq.core.units import round_finite
 
 MAX_REPORT_AGE_MS = 20_000
@@ -86,6 +86,7 @@ class GoldenMetrics:
         calls: The calls from each service to each topic, keyed by (caller, topic). Events are not included.
         pending_calls: The number of request-reply calls that are waiting for a reply, keyed like `calls`.
         not_ready: Why instances are not ready, keyed by (service, version).
+        admission_reasons: The number of instances that each reason limits, keyed like `not_ready`.
         last_failures: The latest failure of each instance, however long ago.
         last_attempt_failed: The versions with an instance whose most recent attempt failed.
     """
@@ -98,6 +99,7 @@ class GoldenMetrics:
         self.calls: defaultdict[tuple[str, str], Traffic] = defaultdict(Traffic)
         self.pending_calls: defaultdict[tuple[str, str], int] = defaultdict(int)
         self.not_ready: defaultdict[tuple[str, str], set[NotReadyStatus]] = defaultdict(set)
+        self.admission_reasons: defaultdict[tuple[str, str], Counter[str]] = defaultdict(Counter)
         self.last_attempt_failed: set[VersionKey] = set()
         self.last_failures: defaultdict[VersionKey, set[str]] = defaultdict(set)
         self._by_caller: defaultdict[VersionKey, defaultdict[tuple[str, str], Traffic]] = defaultdict(
@@ -127,6 +129,8 @@ class GoldenMetrics:
         report = instance_report.report
         if report.not_ready_status is not None and instance.state in NOT_READY_STATES:
             self.not_ready[instance.service, str(instance.version)].add(report.not_ready_status)
+        if admission := get_admission_limit(instance.state, report):
+            self.admission_reasons[instance.service, str(instance.version)][admission.reason.value] += 1
         for topic, outbound_stats in report.outbound_stats.items():
             self.pending_calls[instance.service, topic] += outbound_stats.pending_calls
         for topic, inbound_stats in report.inbound_stats.items():

@@ -12,6 +12,7 @@ The encoding is a msgpack map:
     l   map   event log that a replay subscription copies -> its length when fully copied; -1 while the copy lags
     e   array external queues from which the app receives messages
     u   array why the app is not ready, and for how many seconds its instance has been in that state
+    d   array the admission status: its reason and its limit; absent if nothing limits the instance
     g   bin   request counts and latency histograms of the last minute (see request_stats.py)
 
 A reader ignores unknown keys and extra array elements. A missing key means an empty value. Counters start at 0 when the
@@ -26,6 +27,8 @@ from types import MappingProxyType
 from typing import Any, NamedTuple, TypeVar
 
 import msgpack
+
+from meshq.core.traffic.admission import AdmissionReason, AdmissionStatus
 
 MAX_TOPICS = 200
 """The maximum number of topics in each section of a load report, so that heartbeats stay small."""
@@ -120,6 +123,8 @@ class LoadReport:
     """The result of `request_stats.encode_window`. It stays encoded here, because the autoscaler does not need it."""
     max_open: int = 0
     """The limit of open requests, including streams (MESHQ_APP_MAX_OPEN); 0 if it is unknown."""
+    admission: AdmissionStatus | None = None
+    """None if nothing limits the instance, or if the reason is from a newer version of meshq."""
 
 
 class InstanceReport(NamedTuple):
@@ -178,6 +183,8 @@ def encode_report(report: LoadReport) -> bytes:
         content["l"] = report.replay_progress
     if report.not_ready_status is not None:
         content["u"] = report.not_ready_status
+    if report.admission is not None:
+        content["d"] = report.admission
     if report.request_stats:
         content["g"] = report.request_stats
     packed_report: bytes = msgpack.packb(content, default=dict)
@@ -225,7 +232,16 @@ def decode_report(packed_report: bytes) -> LoadReport:
         NotReadyStatus(*_decode_row(content["u"], _decode_text, _decode_seconds)) if "u" in content else None,
         content["g"] if isinstance(content.get("g"), bytes) else b"",
         _decode_count(content.get("o", 0)),
+        _decode_admission(content["d"]) if "d" in content else None,
     )
+
+
+def _decode_admission(row: Any) -> AdmissionStatus | None:
+    reason, limit = _decode_row(row, _decode_text, _decode_count)
+    try:
+        return AdmissionStatus(AdmissionReason(reason), limit)
+    except ValueError:
+        return None
 
 
 def _decode_topic_map(content: dict[Any, Any], key: str, decode: Callable[[Any], T]) -> Mapping[str, T]:

@@ -23,7 +23,8 @@ from meshq.core.registry.instances import (
     is_in_panic_mode,
     select_pauses,
 )
-from meshq.core.registry.load_reports import InstanceReport
+from meshq.core.registry.load_reports import InstanceReport, LoadReport
+from meshq.core.traffic.admission import AdmissionReason, AdmissionStatus, describe_reasons
 from meshq.core.units import parse_duration_ms
 
 MAX_BLOCKING_WAIT_SECONDS = 600.0
@@ -33,6 +34,12 @@ MAX_TIMESTAMP_MS = int(datetime(9999, 12, 31, tzinfo=UTC).timestamp() * 1000)
 
 NOT_READY_STATES = frozenset({InstanceState.STARTING, InstanceState.UNHEALTHY})
 """The instance states for which the sidecar reports why its app is not ready."""
+
+_STATES_BY_ADMISSION_REASON: Mapping[AdmissionReason, Collection[InstanceState]] = {
+    AdmissionReason.DRAINING: (InstanceState.DRAINING,),
+    AdmissionReason.PAUSED: (InstanceState.PAUSED,),
+    AdmissionReason.NOT_READY: NOT_READY_STATES,
+}
 
 
 def services_response(snapshot: Snapshot, body: object) -> HttpResponse:
@@ -140,14 +147,24 @@ def instance_as_json(instance: Instance, service_pauses: Iterable[ServicePause] 
     return result
 
 
-def add_not_ready_reasons(instances: Iterable[dict[str, Any]], reports: Iterable[InstanceReport]) -> None:
-    """Add an `error` field to each starting or unhealthy instance: why it is not ready, and since when."""
-    unready_rows = {
-        (row["service"], row["id"]): row for row in instances if InstanceState(row["state"]) in NOT_READY_STATES
-    }
+def get_admission_limit(state: InstanceState, report: LoadReport | None) -> AdmissionStatus | None:
+    """Return the reported admission status, or None if there is no limit or the instance's state has changed since."""
+    status = None if report is None else report.admission
+    if status is None:
+        return None
+    return status if state in _STATES_BY_ADMISSION_REASON.get(status.reason, (InstanceState.READY,)) else None
+
+
+def add_reported_status(instances: Iterable[dict[str, Any]], reports: Iterable[InstanceReport]) -> None:
+    """Add the field `admission` to each limited instance, and `error` to each starting or unhealthy one."""
+    rows = {(row["service"], row["id"]): row for row in instances}
     for service, instance_id, at_ms, report in reports:
-        row, status = unready_rows.get((service, instance_id)), report.not_ready_status
-        if row is not None and status is not None:
+        if (row := rows.get((service, instance_id))) is None:
+            continue
+        state, status = InstanceState(row["state"]), report.not_ready_status
+        if admission := get_admission_limit(state, report):
+            row["admission"] = {**admission._asdict(), "detail": describe_reasons([admission.reason])}
+        if state in NOT_READY_STATES and status is not None:
             # The reported duration is untrusted, so bound it.
             since_ms = at_ms - round(1000 * min(status.seconds, at_ms / 1000))
             row["error"] = {"reason": status.reason_line, "since": format_unix_ms(since_ms)}

@@ -7,6 +7,7 @@ from types import MappingProxyType
 
 from meshq.core.scaling.model import Decision, Sample, ScalingPolicy
 from meshq.core.scaling.queueing_model import ConsumerGroupLoad, ReplicaEstimates
+from meshq.core.traffic.admission import ORDINARY_REASONS, describe_reasons
 
 INITIAL_DECISION = Decision(None, "no statistics have been collected yet", stale=True)
 
@@ -84,6 +85,8 @@ def build_decision(
     reason = _describe_demand(estimates, load, sample)
     if limited_by:
         reason = f"{reason}; {_LIMIT_DESCRIPTIONS[limited_by]}"
+    if sample.waiting and (admission_reasons := sample.admission_reasons - ORDINARY_REASONS):
+        reason = f"{reason}; {describe_reasons(admission_reasons)}"
     return Decision(replicas, reason, limited_by, stale, MappingProxyType(terms))
 
 

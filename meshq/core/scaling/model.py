@@ -121,6 +121,8 @@ class Sample:
     """Cumulative time for which streamed responses have been open, including those that still are."""
     max_open: float | None = None
     """Number of requests and streams that one instance can have open."""
+    admission_reasons: frozenset[str] = frozenset()
+    """Why ready instances take fewer messages than configured. It only explains a decision, and does not affect it."""
 
     @property
     def in_flight_without_streams(self) -> int:

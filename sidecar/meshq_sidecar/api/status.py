@@ -12,7 +12,8 @@ from meshq.core.delivery.circuit_breaker import CircuitState
 from meshq.core.errors import Code, as_problem_error, problem_error
 from meshq.core.http import SplitHeaders, json_response
 from meshq.core.registry.instance_updates import merge_metadata, parse_patch, parse_pause
-from meshq.core.registry.instances import InstanceLoad
+from meshq.core.registry.instances import InstanceLoad, InstanceState
+from meshq.core.traffic.admission import AdmissionReason, AdmissionStatus
 from meshq.interfaces import BlobStore, Broker, HttpExchange, Metrics, Spool
 from meshq.messaging.durable.send import DurableSender
 from meshq.messaging.request_reply import RequestReplyClient
@@ -72,6 +73,24 @@ class SidecarStatus:
             checks["drain"] = "draining"
         return checks
 
+    def get_admission(self) -> AdmissionStatus:
+        readiness, consumers = self.membership.state_machine.status, self.drain_controller.durable_pipeline.consumers
+        capacity, circuit = self.get_load().capacity, consumers.circuit_breaker.state
+        configured = min(self.settings.app_concurrency, self.settings.app_max_open)
+        for applies, reason, limit in (
+            (self.drain_controller.is_draining, AdmissionReason.DRAINING, 0),
+            (readiness.state is InstanceState.PAUSED, AdmissionReason.PAUSED, 0),
+            (not readiness.should_consume, AdmissionReason.NOT_READY, 0),
+            (not capacity, AdmissionReason.APP_CAPACITY, 0),
+            (circuit is CircuitState.OPEN, AdmissionReason.CIRCUIT_OPEN, 0),
+            (circuit is CircuitState.HALF_OPEN, AdmissionReason.CIRCUIT_HALF_OPEN, 1),
+            (bool(consumers.timeout_error), AdmissionReason.CONSUMER_TIMEOUT, capacity),
+            (capacity < configured, AdmissionReason.APP_CAPACITY, capacity),
+        ):
+            if applies:
+                return AdmissionStatus(reason, limit)
+        return AdmissionStatus(AdmissionReason.NONE, configured)
+
     def as_json(self) -> dict[str, Any]:
         priority_support, spool, forwarder = self.broker.priority_support, self.spool, self.spool_forwarder
         return {
@@ -83,6 +102,7 @@ class SidecarStatus:
             "capacity": self.get_load().capacity,
             "maxCapacity": self.settings.app_concurrency if self.is_serving() else 0,
             "capacityLearned": self.get_learned_capacity(),
+            "admission": self.get_admission()._asdict() if self.is_serving() else None,
             "pending": len(self.request_reply_client) + len(self.durable_publisher),
             "checks": {name: error or "ok" for name, error in self.run_readiness_checks().items()},
             "identity": "authenticated"

@@ -103,6 +103,18 @@ RETRYING, DEAD = _queue("meshq.delay", "delay", 2), _queue("meshq.shop.v1.dead",
         ),
         ([UNCONSUMED | {"inFlight": 1, "oldestAgeSeconds": 200.0}], {}, "shop@1 is falling behind."),
         ([_queue("meshq.shop.v1.work", "work", 90, outRate=1.0)], {}, "shop@1 may be falling behind."),
+        ([UNCONSUMED | {"limitedBy": ["long-jobs"]}], {"admissionReasons": {"long-jobs": 1}}, None),
+        ([], {"admissionReasons": {"adaptive-limit": 1, "circuit-half-open": 1}}, None),
+        (
+            [EVENTS | {"limitedBy": ["circuit-half-open"]}],
+            {"admissionReasons": {"circuit-half-open": 1}},
+            "The circuit breaker has paused jobs and events on 1 instance of shop@1.",
+        ),
+        (
+            [EVENTS | {"limitedBy": ["consumer-timeout"]}],
+            {"admissionReasons": {"consumer-timeout": 1}},
+            "1 instance of shop@1 cannot consume a queue with long jobs. The broker's consumer timeout is too short: ",
+        ),
         ([DEAD], {"failures": ["404"]}, "shop@1 has 3 dead letters. Latest failure: 404."),
         ([RETRYING, DEAD], {}, "2 messages are waiting for a retry at shop@1. shop@1 has 3 dead letters."),
         (

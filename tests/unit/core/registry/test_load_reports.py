@@ -24,6 +24,7 @@ from meshq.core.registry.load_reports import (
     encode_report,
     truncate_report,
 )
+from meshq.core.traffic.admission import AdmissionStatus
 from meshq.interfaces import BroadcastChannel
 from meshq_sidecar.inbound.load_counters import InboundCounters
 from tests.support.harness import Harness, Pod
@@ -50,6 +51,7 @@ reports = st.builds(
     st.lists(st.text(max_size=5), max_size=3).map(tuple),
     not_ready_status=st.none() | st.builds(NotReadyStatus, st.text(max_size=5), seconds),
     max_open=counts,
+    admission=st.none() | st.builds(AdmissionStatus, limit=counts),
 ).map(truncate_report)
 ARBITRARY_VALUES = st.recursive(
     st.none() | st.booleans() | st.integers(-5, 2**63) | st.floats() | st.text(max_size=5) | st.binary(max_size=5),
@@ -295,3 +297,7 @@ async def test_sidecar_waiting_for_a_dependency_requests_its_scale_from_zero_and
     )
     await harness.start("billing")
     assert await next_report(harness, web) == LoadReport()
+
+
+def test_unknown_admission_reason_does_not_invalidate_the_report() -> None:
+    assert decode_report(msgpack.packb({"n": 4, "d": ["from-the-future", 1]})) == LoadReport(slots=4)

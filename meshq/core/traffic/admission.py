@@ -1,0 +1,82 @@
+"""The admission status: why an instance takes fewer messages than it is configured to, and its current limit."""
+
+from collections.abc import Iterable
+from enum import StrEnum
+from typing import NamedTuple
+
+
+class AdmissionReason(StrEnum):
+    """The condition that limits how many messages an instance takes."""
+
+    NONE = ""
+    DRAINING = "draining"
+    PAUSED = "paused"
+    NOT_READY = "not-ready"
+    CIRCUIT_OPEN = "circuit-open"
+    CIRCUIT_HALF_OPEN = "circuit-half-open"
+    CONSUMER_TIMEOUT = "consumer-timeout"
+    MEMORY = "memory"
+    APP_CAPACITY = "app-capacity"
+    APP_CONNECTIONS = "app-connections"
+    OPEN_STREAMS = "open-streams"
+    ADAPTIVE_LIMIT = "adaptive-limit"
+    LONG_JOBS = "long-jobs"
+
+
+class AdmissionStatus(NamedTuple):
+    """The binding reason, and the limit that results from it."""
+
+    reason: AdmissionReason
+    limit: int
+    """How many jobs and events may run concurrently: 0 if none is taken, the configured concurrency with `NONE`."""
+
+    @property
+    def affects_calls(self) -> bool:
+        return self.reason not in (
+            AdmissionReason.NONE,
+            AdmissionReason.CIRCUIT_OPEN,
+            AdmissionReason.CIRCUIT_HALF_OPEN,
+            AdmissionReason.CONSUMER_TIMEOUT,
+            AdmissionReason.ADAPTIVE_LIMIT,
+        )
+
+    @property
+    def can_stop_consumers(self) -> bool:
+        """Whether this status can leave a queue without a consumer, instead of only slowing its delivery."""
+        return not self.limit or self.reason not in (
+            AdmissionReason.NONE,
+            AdmissionReason.APP_CAPACITY,
+            AdmissionReason.APP_CONNECTIONS,
+            AdmissionReason.ADAPTIVE_LIMIT,
+        )
+
+
+ORDINARY_REASONS = frozenset({AdmissionReason.ADAPTIVE_LIMIT, AdmissionReason.LONG_JOBS})
+"""The reasons of an instance that is merely busy. They need no fix."""
+
+_FIX_APP = "fix the app or its dependency"
+_CAUSES_AND_FIXES: dict[str, tuple[str, str]] = {
+    AdmissionReason.DRAINING: ("the instance is draining", ""),
+    AdmissionReason.PAUSED: ("the instance is paused", ""),
+    AdmissionReason.NOT_READY: ("the instance is not ready", ""),
+    AdmissionReason.CIRCUIT_OPEN: ("the circuit breaker is open", _FIX_APP),
+    AdmissionReason.CIRCUIT_HALF_OPEN: ("the circuit breaker is half-open", _FIX_APP),
+    AdmissionReason.CONSUMER_TIMEOUT: (
+        "the broker's consumer timeout is too short",
+        "raise consumer_timeout in rabbitmq.conf, and MESHQ_BROKER_CONSUMER_TIMEOUT to match",
+    ),
+    AdmissionReason.MEMORY: ("the sidecar is at its memory limit", "raise MESHQ_MAX_MEMORY"),
+    AdmissionReason.APP_CAPACITY: (
+        "the app has lowered its capacity",
+        "check why it sent PATCH /v1/self, or why its health check returns 429",
+    ),
+    AdmissionReason.APP_CONNECTIONS: ("the app accepts no more connections", "give it more threads or workers"),
+    AdmissionReason.OPEN_STREAMS: ("too many streams are open", "raise MESHQ_APP_MAX_OPEN, or add instances"),
+    AdmissionReason.ADAPTIVE_LIMIT: ("the adaptive concurrency limit applies", ""),
+    AdmissionReason.LONG_JOBS: ("long jobs occupy every slot", ""),
+}
+
+
+def describe_reasons(reasons: Iterable[str]) -> str:
+    """Return `cause: fix` for each reason, as one line. A reason from a newer version of meshq is shown by name."""
+    return "; ".join(": ".join(filter(None, _CAUSES_AND_FIXES.get(reason, (reason,)))) for reason in sorted({*reasons}))
