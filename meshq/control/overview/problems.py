@@ -95,9 +95,10 @@ def _explains(cause: MeshProblem, effect: MeshProblem) -> bool:
 def _add_effect(cause: MeshProblem, effect: MeshProblem) -> MeshProblem:
     if cause.kind == "paused" and effect.kind != "timeouts":
         return cause  # the operator intends messages to wait
+    has_new_detail = effect.kind == "failures" or (cause.kind, effect.kind) == ("failures", "not-consuming")
     return cause._replace(
         severity=CRITICAL if effect.severity == CRITICAL else cause.severity,
-        detail=_join_sentences(cause.detail, effect.summary, effect.detail if effect.kind == "failures" else ""),
+        detail=_join_sentences(cause.detail, effect.summary, effect.detail if has_new_detail else ""),
         remedy=effect.remedy
         if effect.kind == "dead" or not (cause.remedy or cause.kind == "unavailable")
         else cause.remedy,

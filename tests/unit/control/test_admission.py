@@ -34,8 +34,8 @@ async def test_commands_name_the_open_circuit_breaker(harness: Harness) -> None:
     assert (await checkout.status())["admission"] is None
     assert await get_limited_queue_kinds(harness) & {"call", "work"} == {"work"}
     assert "circuit breaker has paused jobs and events on 1 instance of orders@1" in (await harness.cli("check")).out
-    for command in ("instances", "queues", f"trace {job_id}", "scale explain orders"):
-        assert "the circuit breaker is open: fix the app" in (await harness.cli(*command.split())).out, command
+    for command in ("check", "instances", "queues", f"trace {job_id}", "scale explain orders"):
+        assert "circuit breaker is open: fix the app" in (await harness.cli(*command.split())).out, command
 
 
 async def test_lowered_capacity_is_a_problem_only_when_messages_wait(harness: Harness) -> None:
