@@ -19,6 +19,7 @@ from dataclasses import dataclass
 
 from meshq.core.names import format_topic
 from meshq.core.protocol.declarations import Topology
+from meshq.core.subscriptions.declarations import get_queues, is_declared_by_other_version
 from meshq.core.subscriptions.model import build_subscription_topology
 from meshq.core.subscriptions.records import ORPHANED_AFTER_MS, REPORT_INTERVAL_SECONDS, SubscriptionRecord
 from meshq.interfaces import Broker, BrokerUnavailableError, Clock, Registry, RegistryUnavailableError
@@ -119,7 +120,7 @@ class OrphanCleaner:
 
     def _may_resubscribe(self, record: SubscriptionRecord) -> bool:
         """Return whether the app may still resubscribe, and would miss events if the subscription were removed."""
-        is_still_declared = self.subscription_manager.is_declared_by_other_version(record.declaration)
+        is_still_declared = is_declared_by_other_version(self.subscription_manager.service_record, record.declaration)
         return record.created_by_app and record.idle_ms < RESUBSCRIBE_GRACE_MS and not is_still_declared
 
     @property
@@ -171,15 +172,11 @@ class OrphanCleaner:
 
         Queues are shared when a subscription's mode changes between `shared` and `replay`.
         """
-        subscription_manager = self.subscription_manager
-        if subscription_manager.is_declared_by_other_version(record.declaration):
+        service, active_records = self.subscription_manager.service_record, self.subscription_manager.list_records()
+        if is_declared_by_other_version(service, record.declaration):
             return [], set()
-        record_queues = set(subscription_manager.get_queues(record.declaration))
-        active_queues = {
-            queue
-            for active_record in subscription_manager.list_records()
-            for queue in subscription_manager.get_queues(active_record.declaration)
-        }
+        record_queues = set(get_queues(service, record.declaration))
+        active_queues = {queue for active in active_records for queue in get_queues(service, active.declaration)}
         return sorted(record_queues - active_queues), record_queues & active_queues
 
     async def _count_backlog(self, record: SubscriptionRecord) -> int | None:
@@ -203,7 +200,7 @@ class OrphanCleaner:
         if not await self.registry.remove_subscription(self._service, record):
             return  # another instance is removing it
         own_queues, shared_queues = self._split_own_and_shared_queues(record)
-        if self.subscription_manager.is_declared_by_other_version(record.declaration):
+        if is_declared_by_other_version(self.subscription_manager.service_record, record.declaration):
             return
         bindings = build_subscription_topology(record.subscription, self._service, self._major).bindings
         try:

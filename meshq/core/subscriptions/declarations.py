@@ -1,0 +1,53 @@
+"""Compares a subscription's declaration with those of the service's other major versions."""
+
+from collections.abc import Iterator
+from math import inf
+
+from meshq.core.registry.instances import ServiceRecord
+from meshq.core.subscriptions.model import SubscriptionDeclaration
+from meshq.core.subscriptions.routing import majors_with_instances
+
+
+def get_queues(service: ServiceRecord, declaration: SubscriptionDeclaration) -> list[str]:
+    """Return all durable queues that may hold events for the subscription."""
+    return declaration.queues(service.name) + declaration.version_queues(service.name, service.majors)
+
+
+def is_declared_by_other_version(service: ServiceRecord, declaration: SubscriptionDeclaration) -> bool:
+    """Return whether another major version declares a subscription with the same queues."""
+    queues = declaration.queues(service.name)
+    return any(other.queues(service.name) == queues for other in _find_in_other_versions(service, declaration))
+
+
+def find_mode_conflict(service: ServiceRecord, declaration: SubscriptionDeclaration, below_major: float = inf) -> str:
+    """Return an error message if another major version declares another mode for the subscription, otherwise "".
+
+    Each subscription mode has its own queues, so a subscription with two modes would receive every event twice.
+    """
+    for other in _find_in_other_versions(service, declaration):
+        if other.mode is not declaration.mode and other.major < below_major:
+            return (
+                f"subscription {declaration.name} is {other.mode.value} in {service.name}@{other.major}, "
+                f"so it cannot be {declaration.mode.value} in {service.name}@{declaration.major}: "
+                f"use the same mode or another name, or first run `meshq retire {service.name}@{other.major}`"
+            )
+    return ""
+
+
+def find_blocking_conflict(service: ServiceRecord, declaration: SubscriptionDeclaration) -> str:
+    """Like `find_mode_conflict`, but accept a declaration that is already registered."""
+    return "" if declaration in service.subscriptions else find_mode_conflict(service, declaration)
+
+
+def is_up_to_date(service: ServiceRecord, registered: set[SubscriptionDeclaration], own_major: int) -> bool:
+    """Return whether a snapshot's `service` agrees with the registry on the other major versions' declarations."""
+    known = set(service.subscriptions)
+    # After a loss of registry data, only snapshots still have the declarations of versions without instances.
+    removed = {declaration for declaration in known - registered if declaration.major in majors_with_instances(service)}
+    return all(declaration.major == own_major for declaration in removed | (registered - known))
+
+
+def _find_in_other_versions(service: ServiceRecord, own: SubscriptionDeclaration) -> Iterator[SubscriptionDeclaration]:
+    for other in service.subscriptions:
+        if other.major != own.major and other.major in service.majors and other.is_same_subscription(own):
+            yield other

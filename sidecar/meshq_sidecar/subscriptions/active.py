@@ -1,0 +1,139 @@
+"""One subscription of this instance: its queues on the broker, its consumers and its stream replay."""
+
+import asyncio
+from collections.abc import Callable, Iterable, Sequence
+from contextlib import AsyncExitStack
+from dataclasses import dataclass
+
+from meshq.core.interop.amqp_mapping import PathTemplate
+from meshq.core.names import topic_name
+from meshq.core.protocol.declarations import Topology, subscription_topology
+from meshq.core.protocol.topology import parse_subscription_queue, subscription_queue
+from meshq.core.registry.instances import ServiceRecord
+from meshq.core.subscriptions.declarations import is_declared_by_other_version
+from meshq.core.subscriptions.model import (
+    ExternalSource,
+    Subscription,
+    SubscriptionMode,
+    build_subscription_topology,
+    compile_filter,
+    get_deduplication_scope,
+)
+from meshq.core.subscriptions.records import SubscriptionRecord
+from meshq.core.subscriptions.routing import EventRoutes, EventSplitter
+from meshq.interfaces import Broker
+from meshq.tasks import BackgroundTasks, run_with_timeout
+from meshq_sidecar.inbound.durable.consumers import DurableConsumers
+from meshq_sidecar.inbound.identity import InstanceIdentity
+from meshq_sidecar.inbound.queue_source import QueueSource
+from meshq_sidecar.subscriptions.replay import ReplayCopier
+from meshq_sidecar.subscriptions.replay_spec import ReplaySpec, build_replay_spec
+
+BROKER_TIMEOUT_SECONDS = 10.0
+"""Time to wait for the broker to declare or remove a subscription. After that, the work continues in the background."""
+
+
+@dataclass(eq=False)
+class ActiveSubscription:
+    """A subscription that this instance declares.
+
+    Its consumers and stream replay last from `start` to `stop`. Its queues outlive the instance, until `undeclare`.
+    """
+
+    record: SubscriptionRecord
+    identity: InstanceIdentity
+    broker: Broker
+    consumers: DurableConsumers
+    rng: Callable[[], float]
+
+    def __post_init__(self) -> None:
+        self.subscription, self.declaration = self.record.subscription, self.record.declaration
+        identity, major = self.identity, self.record.major
+        self.topology = build_subscription_topology(self.subscription, identity.service, major, identity.instance)
+        self.queues = tuple(queue.name for queue in self.topology.queues)
+        """The mesh queues that receive the subscription's new events."""
+        self.version_queues: tuple[str, ...] = ()
+        """The declared queues that hold one major version's share of the events."""
+        self.consumed_queues: frozenset[str] = frozenset()
+        self.replay_copier: ReplayCopier | None = None
+        self._splitter = EventSplitter(self.queues[0], major, self.rng) if self.declaration.has_traffic_split else None
+        self._exit_stack = AsyncExitStack()
+
+    def start(self, create_copier: Callable[[ReplaySpec], ReplayCopier]) -> None:
+        self._exit_stack.callback(self._consume_only, ())
+        if self.subscription.mode is SubscriptionMode.REPLAY:
+            self.replay_copier = create_copier(build_replay_spec(self.subscription, self.queues[0], self.record.major))
+            self._exit_stack.push_async_callback(self.replay_copier.release_lease)
+            tasks = BackgroundTasks()
+            self._exit_stack.push_async_callback(tasks.close)
+            tasks.start(self.replay_copier.run(), f"copy the event log for {self.subscription.name}")
+
+    async def stop(self) -> None:
+        await self._exit_stack.aclose()
+
+    async def undeclare(self, get_service: Callable[[], ServiceRecord]) -> None:
+        """Remove the queues, bindings and replay position, unless another major version uses them."""
+        if self.replay_copier is not None and not is_declared_by_other_version(get_service(), self.declaration):
+            await self.replay_copier.clear_position()
+        topologies = [self.topology, *map(subscription_topology, self.version_queues)]
+        if is_declared_by_other_version(get_service(), self.declaration):  # the snapshot may have changed meanwhile
+            for topology in topologies:
+                self.broker.forget_topology(topology)
+        else:
+            await undeclare_all(self.broker, topologies)
+
+    def consume_assigned_queues(self, routes: EventRoutes, sticky_header: str) -> None:
+        if self._splitter is not None:
+            self._splitter.set_weights(routes.consumers(self.queues[0]), sticky_header)
+        queues = [
+            queue
+            for queue in self.queues + self.version_queues
+            if self.subscription.mode is SubscriptionMode.BROADCAST or self.record.major in routes.consumers(queue)
+        ]
+        if self.subscription.external_queue and self.queues[0] in queues:
+            queues.append(self.subscription.external_queue)
+        self._consume_only(queues)
+
+    def _consume_only(self, queues: Sequence[str]) -> None:
+        for queue in self.consumed_queues.difference(queues):
+            self.consumers.remove(queue)
+        for queue in queues:
+            if queue not in self.consumed_queues:
+                self.consumers.add(build_queue_source(self.subscription, self.identity, queue, self._splitter))
+        self.consumed_queues = frozenset(queues)
+
+
+async def undeclare_all(broker: Broker, topologies: Iterable[Topology]) -> bool:
+    """Undeclare the topologies concurrently, and return whether the broker responded in time."""
+    return await run_with_timeout(asyncio.gather(*map(broker.undeclare, topologies)), BROKER_TIMEOUT_SECONDS)
+
+
+def build_queue_source(
+    subscription: Subscription, identity: InstanceIdentity, queue: str, event_splitter: EventSplitter | None = None
+) -> QueueSource:
+    source = QueueSource(
+        queue,
+        topic_name(identity.service, identity.version.major),
+        path=subscription.path.encode(),
+        message_filter=compile_filter(subscription),
+        ordered=subscription.mode is SubscriptionMode.ORDERED,
+        exclusive=subscription.mode is SubscriptionMode.EXCLUSIVE,
+        subscriber=get_deduplication_scope(subscription, identity.instance),
+        event_splitter=event_splitter,
+        timeout=subscription.timeout,
+    )
+    if isinstance(subscription.events, ExternalSource):
+        source = source._replace(
+            path=None,
+            path_template=PathTemplate(subscription.path),
+            method=subscription.method,
+            sends_replies=subscription.sends_replies,
+            holds_celery_tasks=subscription.celery,
+            dead_letter_destination=subscription.dead_letters,
+        )
+    main_queue = subscription_queue(identity.service, subscription.name, subscription.source)
+    if queue == subscription.external_queue:
+        return source._replace(retry_queue=main_queue)
+    if (parsed_name := parse_subscription_queue(queue)) is not None and parsed_name.major is not None:
+        return source._replace(event_splitter=None, forwarded_from_queue=main_queue)
+    return source

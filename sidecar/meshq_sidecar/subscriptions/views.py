@@ -1,0 +1,30 @@
+"""The state of a subscription, as the API reports it."""
+
+import re
+from typing import Any
+
+from meshq.interfaces import BrokerState
+from meshq_sidecar.subscriptions.active import ActiveSubscription
+
+
+def as_json(active: ActiveSubscription, state: BrokerState, *, confirmed: bool = True) -> dict[str, Any]:
+    """Return the subscription as JSON. If it is pending, the `detail` field gives the reason."""
+    detail = describe_outage(state) or describe_rejection(active, state)
+    if not (detail or confirmed):
+        detail = "the broker has not responded yet"
+    body = active.subscription.as_json() | ({"state": "pending", "detail": detail} if detail else {"state": "active"})
+    if active.replay_copier is not None:
+        body["replay"] = active.replay_copier.status
+    return body
+
+
+def describe_outage(state: BrokerState) -> str:
+    """Return why the broker is unavailable, or "" if it is available."""
+    return "" if state.can_consume else state.error or "the connection to the broker is not ready"
+
+
+def describe_rejection(active: ActiveSubscription, state: BrokerState) -> str:
+    """Return the broker's error if it mentions one of the subscription's queues, otherwise ""."""
+    queues = filter(None, [*active.queues, active.subscription.external_queue])
+    mentions_queue = any(re.search(rf"(?<![\w.-]){re.escape(queue)}(?!\.?[\w-])", state.error) for queue in queues)
+    return state.error if state.can_consume and mentions_queue else ""
