@@ -4,7 +4,6 @@ import ipaddress
 import logging
 import os
 from collections.abc import Callable, Mapping, Sequence
-from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any
 
 from meshq import __version__, logs
@@ -16,7 +15,7 @@ from meshq.adapters.tls import SYSTEM_TLS_FILES, ClientTlsFiles
 from meshq.control import DOMAIN, SERVICE
 from meshq.control.authorization import ApiAccessRules
 from meshq.control.mesh import ControlledMesh, ListQueues
-from meshq.control.tokens import RegistrationTokens, parse_secrets
+from meshq.control.tokens import RegistrationTokens
 from meshq.core.http import HttpRequest, HttpResponse, RequestFailure
 from meshq.core.names import format_host_port
 from meshq.core.scaling.model import SAMPLE_INTERVAL_SECONDS
@@ -24,7 +23,8 @@ from meshq.interfaces import BlobStore, Broker, Clock, Registry, Store
 from meshq.scaling.on_demand import OnDemandSampler
 from meshq.scaling.sampler import Sampler
 from meshq.settings import InvalidSettingsError, SettingError, collect_errors, servers
-from meshq.settings.servers import ServerSettings, tls_files
+from meshq.settings.control import ControlSettings
+from meshq.settings.servers import tls_files
 from meshq.tasks import create_shutdown_event
 
 if TYPE_CHECKING:
@@ -187,38 +187,11 @@ class ControlServer:
         await self._mesh.close()
 
 
-@dataclass(frozen=True, slots=True)
-class ControlSettings:
-    """The settings of `meshq control`."""
-
-    server: ServerSettings
-    secrets: tuple[str, ...]
-    """The secrets from which registration tokens are derived. If empty, containers without a sidecar cannot register.
-    """
-    read_token: str
-    """The read-only token. If empty, reading needs no token."""
-
-
-def load_settings(environment: Mapping[str, str]) -> ControlSettings:
-    """Parse the control API's settings from environment variables.
-
-    Raises:
-        InvalidSettingsError: Lists every invalid setting.
-    """
-    errors: list[SettingError] = []
-    secrets: tuple[str, ...] = ()
-    with collect_errors(errors, "MESHQ_CONTROL_SECRET"):
-        secrets = parse_secrets(environment.get("MESHQ_CONTROL_SECRET", ""))
-    return ControlSettings(
-        servers.load_server_settings(environment, errors), secrets, environment.get("MESHQ_API_READ_TOKEN", "")
-    )
-
-
 async def run(control_settings: ControlSettings, listen_address: str, port: int, hosts: Sequence[str]) -> None:
     """Serve the control API until SIGTERM.
 
     Args:
-        control_settings: The result of `load_settings`.
+        control_settings: The result of `load_control_settings`.
         listen_address: The IP address to listen on, or `localhost`.
         port: The port to listen on.
         hosts: Additional host names to accept in the Host header.

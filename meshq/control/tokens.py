@@ -8,23 +8,6 @@ import hmac
 from collections.abc import Sequence
 from dataclasses import dataclass
 
-MIN_SECRET_LENGTH = 16
-"""The minimum length of a secret, in characters. An attacker with one token can brute-force a short secret offline."""
-
-
-def parse_secrets(text: str) -> tuple[str, ...]:
-    """Parse MESHQ_CONTROL_SECRET, which holds several comma-separated secrets during a rotation.
-
-    Raises:
-        ValueError: A secret is shorter than `MIN_SECRET_LENGTH`.
-    """
-    secrets = tuple(secret for part in text.split(",") if (secret := part.strip()))
-    if any(len(secret) < MIN_SECRET_LENGTH for secret in secrets):
-        raise ValueError(
-            f"a secret needs at least {MIN_SECRET_LENGTH} characters: `openssl rand -hex 32` prints a good one"
-        )
-    return secrets
-
 
 @dataclass(frozen=True, slots=True, repr=False)  # keep the secrets out of logs
 class RegistrationTokens:

@@ -12,6 +12,8 @@ RESERVED_NAMES = frozenset(["reply", "log", "delay", "dead", "return", "lost", "
 
 OPERATOR_NAME = "meshq-control"
 """The name under which the control API and the CLI connect to the broker and call services."""
+GATEWAY_NAME = "gateway"
+"""The gateway's service name, unless MESHQ_SERVICE overrides it."""
 
 MAX_EVENT_NAME_LENGTH = 120
 MAX_INSTANCE_ID_LENGTH = 63

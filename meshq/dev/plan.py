@@ -14,7 +14,7 @@ from typing import TYPE_CHECKING, Any, NamedTuple
 
 from meshq import __version__
 from meshq.core import names
-from meshq.core.names import EventAddress, format_topic
+from meshq.core.names import GATEWAY_NAME, EventAddress, format_topic
 from meshq.core.registry.instances import CurrentVersionRecord
 from meshq.core.scaling.model import ScalingPolicy
 from meshq.core.selectors import Address
@@ -25,7 +25,6 @@ from meshq.dev.process import RestartPolicy
 from meshq.dev.service_urls import FreePortFinder, assign_service_urls
 from meshq.dev.state import STATE_DIR_NAME
 from meshq.formats.model import did_you_mean
-from meshq.gateway import DEFAULT_SERVICE_NAME as GATEWAY_SERVICE
 from meshq.settings import InvalidSettingsError, SettingError, Settings
 from meshq.settings.loader import camel_case
 
@@ -450,7 +449,7 @@ def _check_gateway(mesh_file: MeshFile, gateway_config: "LoadedConfig") -> Itera
             "gateway", f"{mesh_file.gateway} reads its routes from Kubernetes: name a file with `routes:` instead"
         )
     for index, app in enumerate(mesh_file.apps):
-        if app.service == GATEWAY_SERVICE:
+        if app.service == GATEWAY_NAME:
             yield SettingError(
                 format_location(app, index, "service"), "is the name of the gateway: choose another service name"
             )
@@ -525,7 +524,7 @@ def _build_gateway_settings(mesh_file: MeshFile, inherited_settings: dict[str, A
 
     return Settings(
         **{name: value for name, value in inherited_settings.items() if name not in SIDECAR_ONLY_SETTINGS},
-        service=GATEWAY_SERVICE,
+        service=GATEWAY_NAME,
         service_version=names.parse_version(__version__),
         mesh=mesh_file.mesh,
         broker_url=mesh_file.broker,

@@ -14,7 +14,7 @@ from meshq.adapters.clock import SystemClock
 from meshq.adapters.lock import StorageUnavailableError
 from meshq.control.app import ControlServer
 from meshq.control.errors import NotFoundError
-from meshq.control.tokens import RegistrationTokens, parse_secrets
+from meshq.control.tokens import RegistrationTokens
 from meshq.dev import banner, checks, servers
 from meshq.dev.output import RUNNER_LABEL, current_label, open_terminal
 from meshq.dev.plan import Plan, PlannedReplica
@@ -27,6 +27,7 @@ from meshq.interfaces import RegistryUnavailableError
 from meshq.scaling.on_demand import OnDemandSampler
 from meshq.scaling.sampler import Sampler
 from meshq.settings import InvalidSettingsError, SettingError
+from meshq.settings.control import parse_secrets
 from meshq.tasks import BackgroundTasks, wait_for_event
 from meshq_sidecar.api.listeners import PortUnavailableError
 

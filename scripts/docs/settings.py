@@ -28,6 +28,7 @@ from scripts.imports import ROOT
 
 COMPONENTS_BY_PATH = {
     "meshq/settings/servers.py": ("control", "controller", "signals"),
+    "meshq/settings/control.py": ("control",),
     "meshq/kube/controller/": ("controller",),
     "meshq/control/": ("control",),
     "meshq/cli/commands/control.py": ("control",),

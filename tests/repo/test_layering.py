@@ -128,7 +128,7 @@ ALLOWED_IMPORTS = {
     "meshq.kube.generated_secrets": (*BASE_LAYER, "meshq.adapters.kubernetes", "meshq.kube"),
     "meshq.kube.controller": (
         *SHARED_LAYER,
-        *("meshq.adapters.amqp", "meshq.adapters.redis.administration", "meshq.formats", "meshq.gateway", "meshq.kube"),
+        *("meshq.adapters.amqp", "meshq.adapters.redis.administration", "meshq.formats", "meshq.kube"),
     ),
     "meshq_sidecar.membership": SHARED_LAYER,
     "meshq_sidecar.outbound": SHARED_LAYER,
@@ -181,6 +181,8 @@ def get_layer(module: str) -> str:
 
 def may_import(importer: str, imported: str) -> bool:
     """Return whether the layering allows this import between first-party modules."""
+    if is_within(importer, "meshq.kube") and is_within(imported, "meshq.control", "meshq.gateway"):
+        return False  # both depend on `meshq.kube`, so this applies to its composition roots too
     if imported == "meshq" or is_root(importer):  # `meshq` itself holds only the version
         return True
     part = get_layer(importer)

@@ -16,6 +16,7 @@ from meshq.control.tokens import RegistrationTokens
 from meshq.core.protocol.declarations import shared_topology
 from meshq.scaling import app as signals
 from meshq.settings import InvalidSettingsError, Settings, load_settings, with_instance_defaults
+from meshq.settings.control import load_control_settings
 from meshq_sidecar import hooks, runner
 from meshq_sidecar.app import Sidecar
 from tests.support.harness import Harness
@@ -117,7 +118,7 @@ async def test_control_api_uses_configured_broker_registry_tokens_and_host_names
 ) -> None:
     set_environment(monkeypatch, adapters.environment | {"MESHQ_MANAGEMENT_URL": MANAGEMENT})
     tokens = {"MESHQ_API_TOKEN": "operator", "MESHQ_API_READ_TOKEN": "reader", "MESHQ_CONTROL_SECRET": SECRET}
-    settings = control.load_settings(SERVERS | tokens | {"MESHQ_LOG_LEVEL": "debug", "MESHQ_LOG_FORMAT": "text"})
+    settings = load_control_settings(SERVERS | tokens | {"MESHQ_LOG_LEVEL": "debug", "MESHQ_LOG_FORMAT": "text"})
     running = harness.spawn(control.run(settings, "0.0.0.0", 3590, ["Control.Shop"]))
     await asyncio.sleep(0.1)
 
@@ -148,7 +149,7 @@ async def test_control_api_uses_configured_broker_registry_tokens_and_host_names
 async def test_control_api_without_token_accepts_writes_only_when_listening_on_loopback(
     harness: Harness, adapters: Mock, listen: str, status: int
 ) -> None:
-    running = harness.spawn(control.run(control.load_settings(SERVERS), listen, 3590, []))
+    running = harness.spawn(control.run(load_control_settings(SERVERS), listen, 3590, []))
     await asyncio.sleep(0.1)
     assert (await fetch(3590, "PUT /v1/routes/orders", json={}, host=listen)).status == status
     adapters.sigterm.set()

@@ -9,7 +9,7 @@ import typer
 from meshq.cli.exit_codes import EXIT_INVALID_SETTINGS, EXIT_UNREACHABLE, exit_on_invalid_settings, exit_with_error
 from meshq.cli.options import listen_option, make_validator, port_option, reject_ineffective_options
 from meshq.control import PORT
-from meshq.control.tokens import RegistrationTokens, parse_secrets
+from meshq.control.tokens import RegistrationTokens
 from meshq.core.names import bare_host, validate_service_name
 
 app = typer.Typer(invoke_without_command=True)
@@ -54,10 +54,11 @@ def control(
         return
     import uvloop
 
-    from meshq.control.app import load_settings, run
+    from meshq.control.app import run
+    from meshq.settings.control import load_control_settings
 
     with exit_on_invalid_settings():
-        uvloop.run(run(load_settings(os.environ), listen, port, allow_host or []))
+        uvloop.run(run(load_control_settings(os.environ), listen, port, allow_host or []))
 
 
 @app.command()
@@ -79,6 +80,8 @@ def token(
     Instances of SERVICE use this token to register with the control API. It is derived from MESHQ_CONTROL_SECRET and
     MESHQ_MESH, or from the secret of the running dev mesh.
     """
+    from meshq.settings.control import parse_secrets
+
     raw_secrets = os.environ.get("MESHQ_CONTROL_SECRET")
     if raw_secrets and folder is None:
         try:

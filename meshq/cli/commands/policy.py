@@ -19,7 +19,6 @@ from meshq.cli.exit_codes import (
 from meshq.cli.options import read_document
 from meshq.cli.output import FormatOption, OutputFormat, as_yaml, write_output
 from meshq.cli.tables import Table, build_table
-from meshq.control.tokens import parse_secrets
 
 if TYPE_CHECKING:
     from meshq.cli.admin import AccessChanges
@@ -163,6 +162,7 @@ def _plan_changes(file: str) -> "Iterator[AccessChanges]":
 def _load_policy(file: str) -> "tuple[AccessPolicy, PasswordDeriver]":
     from meshq.formats.access_policy import parse_access_policy
     from meshq.kube.access_policy import PasswordDeriver
+    from meshq.settings.control import parse_secrets
 
     document = read_document(file, "FILE", "services: {orders: {calls: [billing]}}")
     try:

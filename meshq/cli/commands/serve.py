@@ -20,10 +20,10 @@ from meshq.cli.exit_codes import (
 )
 from meshq.cli.options import duration_option, listen_option, port_option, reject_ineffective_options
 from meshq.control import PORT
+from meshq.core.names import GATEWAY_NAME
 from meshq.core.scaling.deployment import KubernetesApiError
 from meshq.core.units import parse_duration_ms
 from meshq.extras import describe_missing_package, require_cli_extra
-from meshq.gateway import DEFAULT_SERVICE_NAME
 from meshq.kube.controller import HEALTH_PORT
 from meshq.scaling import GRPC_PORT, HTTP_PORT, HTTPS_PORT
 
@@ -258,9 +258,7 @@ def gateway(
     except KubernetesApiError as error:
         exit_with_error(EXIT_INVALID_SETTINGS, f"{config}: kubernetes: {error}")
     with exit_on_invalid_settings():
-        settings = with_instance_defaults(
-            load_settings(os.environ, service=DEFAULT_SERVICE_NAME, service_version=__version__)
-        )
+        settings = with_instance_defaults(load_settings(os.environ, service=GATEWAY_NAME, service_version=__version__))
     _, hard_limit = resource.getrlimit(resource.RLIMIT_NOFILE)
     resource.setrlimit(resource.RLIMIT_NOFILE, (hard_limit, hard_limit))  # each waiting client holds a connection
     all_addresses = ("0.0.0.0", "::") if has_ipv6_loopback() else ("0.0.0.0",)

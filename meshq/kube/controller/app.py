@@ -17,7 +17,6 @@ from meshq.adapters.http.asgi import AsgiServer
 from meshq.adapters.kubernetes import KubernetesClient, ServiceAccount
 from meshq.adapters.redis.administration import RedisUserAdmin
 from meshq.adapters.tls import ReloadingTlsContext
-from meshq.control.app import load_settings
 from meshq.kube.access_policy import PasswordDeriver
 from meshq.kube.controller.cluster import Cluster, ErrorLog
 from meshq.kube.controller.election import LeaderElection
@@ -25,6 +24,7 @@ from meshq.kube.controller.provisioner import ControllerOptions, Provisioner
 from meshq.kube.controller.services import ServiceReconciler
 from meshq.kube.controller.users import ServerUsers
 from meshq.settings import InvalidSettingsError, SettingError, collect_errors, servers
+from meshq.settings.control import load_control_settings
 from meshq.tasks import BackgroundTasks, create_shutdown_event, wait_for_event
 
 logger = logging.getLogger(__name__)
@@ -43,7 +43,7 @@ class Controller:
     """
 
     def __init__(self, environment: Mapping[str, str], account: ServiceAccount, options: ControllerOptions) -> None:
-        control_settings = load_settings(environment)
+        control_settings = load_control_settings(environment)
         self.settings = settings = control_settings.server
         self._account, self._options, self._clock = account, options, SystemClock()
         tls_files = servers.tls_files(environment)

@@ -13,9 +13,9 @@ from hashlib import sha256
 from itertools import islice
 from typing import Any, NamedTuple, TypeVar
 
+from meshq.core.names import GATEWAY_NAME
 from meshq.core.scaling.deployment import KubernetesApiError
 from meshq.formats.mesh_service import MeshServiceAccess, MeshServiceSpec
-from meshq.gateway import DEFAULT_SERVICE_NAME as GATEWAY_NAME
 from meshq.interfaces import Clock
 from meshq.kube.access_policy import build_secret
 from meshq.kube.controller.cluster import (

@@ -8,8 +8,9 @@ from fastapi.routing import APIRoute, iter_route_contexts
 
 from meshq.control.api import application
 from meshq.control.authorization import ApiAccessRules
-from meshq.control.tokens import RegistrationTokens, parse_secrets
+from meshq.control.tokens import RegistrationTokens
 from meshq.core.http import HttpRequest
+from meshq.settings.control import parse_secrets
 from meshq.web import get_auth_dependency
 from tests.support.control import (
     SECRET,

@@ -10,7 +10,6 @@ import yaml
 from typer.testing import CliRunner
 
 from meshq.cli.main import app
-from meshq.control.app import load_settings
 from meshq.core.acl.definitions import diff_definitions, user_definition
 from meshq.core.acl.permissions import mesh_acl_rules, service_acl_rules
 from meshq.core.protocol.topology import REPLIES_EXCHANGE
@@ -23,6 +22,7 @@ from meshq.kube.access_policy import (
 )
 from meshq.kube.topology_operator import build_topology_operator_resources
 from meshq.settings import InvalidSettingsError
+from meshq.settings.control import load_control_settings
 from tests.support.kube_schema import schema_errors
 from tests.support.policies import parse_access
 
@@ -80,7 +80,7 @@ def test_control_api_secret_contains_all_its_settings() -> None:
         for each in yaml.safe_load_all(render("--control-namespace", "infra").stdout)
         if each["metadata"] == {"name": "meshq-control", "namespace": "infra"}
     )
-    settings = load_settings(given)
+    settings = load_control_settings(given)
     assert (
         settings.server.broker_url
         == f"amqp://meshq-control:{PASSWORDS.derive('meshq-control')}@rabbit-0,rabbit-1:5673/shop"
@@ -96,7 +96,7 @@ def test_object_store_is_in_every_secret_and_must_be_reachable() -> None:
     policy = build_policy(blobs=url, network=POLICY["network"] | {"blobs": peers})
     store, _, control, network_policy, _ = build_cluster_resources(policy, PASSWORDS, "meshq")
     assert yaml.safe_load(store["stringData"]["sidecar.yaml"])["blobUrl"] == url
-    assert load_settings(control["stringData"]).server.blob_url == url
+    assert load_control_settings(control["stringData"]).server.blob_url == url
     assert {"to": peers} in network_policy["spec"]["egress"]
 
 

@@ -5,11 +5,11 @@ from typing import Any
 
 import trustme
 
-from meshq.control.app import load_settings as load_control_settings
 from meshq.kube.access_policy import PasswordDeriver
 from meshq.kube.controller.users import ServerUsers
 from meshq.kube.pod import SETTINGS_DIR, SETTINGS_FILE
 from meshq.settings import load_settings
+from meshq.settings.control import load_control_settings
 
 
 def test_sidecar_gets_the_object_store_and_the_private_ca_but_no_key(tmp_path: Path) -> None:

@@ -1,0 +1,51 @@
+"""The settings that `meshq control` and `meshq controller` share. They come from the environment."""
+
+from collections.abc import Mapping
+from dataclasses import dataclass
+
+from meshq.settings.model import SettingError, collect_errors
+from meshq.settings.servers import ServerSettings, load_server_settings
+
+MIN_SECRET_LENGTH = 16
+"""The minimum length of a secret, in characters. An attacker with one token can brute-force a short secret offline."""
+
+
+def parse_secrets(text: str) -> tuple[str, ...]:
+    """Parse MESHQ_CONTROL_SECRET, which holds several comma-separated secrets during a rotation.
+
+    Raises:
+        ValueError: A secret is shorter than `MIN_SECRET_LENGTH`.
+    """
+    secrets = tuple(secret for part in text.split(",") if (secret := part.strip()))
+    if any(len(secret) < MIN_SECRET_LENGTH for secret in secrets):
+        raise ValueError(
+            f"a secret needs at least {MIN_SECRET_LENGTH} characters: `openssl rand -hex 32` prints a good one"
+        )
+    return secrets
+
+
+@dataclass(frozen=True, slots=True)
+class ControlSettings:
+    """The settings of `meshq control`."""
+
+    server: ServerSettings
+    secrets: tuple[str, ...]
+    """The secrets from which registration tokens are derived. If empty, containers without a sidecar cannot register.
+    """
+    read_token: str
+    """The read-only token. If empty, reading needs no token."""
+
+
+def load_control_settings(environment: Mapping[str, str]) -> ControlSettings:
+    """Parse the control API's settings from environment variables.
+
+    Raises:
+        InvalidSettingsError: Lists every invalid setting.
+    """
+    errors: list[SettingError] = []
+    secrets: tuple[str, ...] = ()
+    with collect_errors(errors, "MESHQ_CONTROL_SECRET"):
+        secrets = parse_secrets(environment.get("MESHQ_CONTROL_SECRET", ""))
+    return ControlSettings(
+        load_server_settings(environment, errors), secrets, environment.get("MESHQ_API_READ_TOKEN", "")
+    )
