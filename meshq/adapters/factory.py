@@ -9,8 +9,8 @@ from pathlib import Path
 
 from meshq.adapters.tls import SYSTEM_TLS_FILES, ClientTlsFiles, ReloadingTlsContext
 from meshq.core.blobs import parse_blob_url
-from meshq.extras import describe_missing_package
 from meshq.interfaces import BlobStore, Broker, Clock, Registry, Spool, Store, Tracer
+from meshq.startup.extras import describe_missing_package
 
 logger = logging.getLogger(__name__)
 

@@ -6,7 +6,7 @@ import os
 from collections.abc import Callable, Mapping, Sequence
 from typing import TYPE_CHECKING, Any
 
-from meshq import __version__, logs
+from meshq import __version__
 from meshq.adapters import factory
 from meshq.adapters.clock import SystemClock
 from meshq.adapters.http.probe import send_request
@@ -25,6 +25,7 @@ from meshq.scaling.sampler import Sampler
 from meshq.settings import InvalidSettingsError, SettingError, collect_errors, servers
 from meshq.settings.control import ControlSettings
 from meshq.settings.servers import tls_files
+from meshq.startup import logs
 from meshq.tasks import create_shutdown_event
 
 if TYPE_CHECKING:

@@ -14,7 +14,7 @@ from meshq.core.errors import Code, problem_error
 from meshq.core.registry.instances import EMPTY_SNAPSHOT, Snapshot
 from meshq.core.registry.recovery import SnapshotRecovery
 from meshq.interfaces import Registry, RegistryUnavailableError
-from meshq.registry_restore import RegistryRestorer
+from meshq.registry.restorer import RegistryRestorer
 from meshq.tasks import BackgroundTasks
 
 POLL_INTERVAL_SECONDS = 5.0

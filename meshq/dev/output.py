@@ -20,8 +20,8 @@ from collections import defaultdict, deque
 from collections.abc import AsyncIterator, Callable, Iterable, Mapping
 from typing import TextIO
 
-from meshq.logs import JsonLinesFormatter
 from meshq.settings import Settings
+from meshq.startup.logs import JsonLinesFormatter
 from meshq.tasks import BackgroundTasks
 from meshq_sidecar.api import access_log
 

@@ -14,12 +14,12 @@ from weakref import WeakValueDictionary
 from meshq.core.errors import Code, Problem
 from meshq.core.http import Headers, HttpResponse, get_header, problem_response
 from meshq.core.ip import get_client_id
-from meshq.extras import describe_missing_package
 from meshq.gateway.api_keys import parse_api_keys
 from meshq.gateway.config.access import AccessRules, AttachedAccess, TokenRules
 from meshq.gateway.external_auth import ExternalAuthorizer
 from meshq.gateway.forwarded_headers import build_network_matcher
 from meshq.gateway.rate_limit import RateLimiter, SharedRateLimits
+from meshq.startup.extras import describe_missing_package
 
 if TYPE_CHECKING:
     from meshq.gateway.jwt_auth import JwksKeySet

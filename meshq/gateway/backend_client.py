@@ -5,7 +5,6 @@ import secrets
 from collections.abc import Callable, Mapping, Sequence
 from functools import partial
 
-from meshq.client_pool import ClientPool, Endpoint
 from meshq.core.errors import Code, Problem
 from meshq.core.http import FailureKind, HttpRequest, HttpResponse, RequestFailure, get_error_code, get_header
 from meshq.core.protocol.call import DEFAULT_TIMEOUT_MS, Call
@@ -16,6 +15,7 @@ from meshq.gateway.config.fields import ServicePort
 from meshq.messaging.outbound import Caller
 from meshq.messaging.sender import Sender
 from meshq.tasks import noop
+from meshq.web.client_pool import ClientPool, Endpoint
 
 MAX_ENDPOINTS_PER_CALL = 3
 """How many endpoints may refuse the connection before a call fails. It is ingress-nginx's default."""

@@ -10,7 +10,6 @@ from fastapi import APIRouter, Depends, FastAPI, Request, Response
 from fastapi.responses import PlainTextResponse
 from pydantic import ValidationError
 
-from meshq import logs, web
 from meshq.adapters.clock import SystemClock
 from meshq.adapters.http.asgi import AsgiServer, Limits
 from meshq.adapters.kubernetes import SERVICE_ACCOUNT_DIR, KubernetesClient, load_service_account
@@ -28,7 +27,9 @@ from meshq.settings import InvalidSettingsError, SettingError
 from meshq.settings.ignored import find_unused_variables, log_warnings
 from meshq.settings.loader import parse_values
 from meshq.settings.servers import get_variables
+from meshq.startup import logs
 from meshq.tasks import BackgroundTasks, create_shutdown_event
+from meshq.web import apis
 
 logger = logging.getLogger(__name__)
 
@@ -48,10 +49,10 @@ INVALID_REVIEW_MESSAGE = (
 
 def create_app(defaults: SidecarDefaults, api: ObjectLister | None = None) -> FastAPI:
     """Create the application. It has no OpenAPI document, because Kubernetes defines the API and is its only client."""
-    app = web.create_app("meshq webhook", dependencies=[Depends(web.deny_by_default)])
+    app = apis.create_app("meshq webhook", dependencies=[Depends(apis.deny_by_default)])
     # The API server sends no credentials by default. A review changes nothing, and reveals only the names and
     # ports of Services, as cluster DNS does.
-    router = APIRouter(dependencies=[Depends(web.allow_anonymous)])
+    router = APIRouter(dependencies=[Depends(apis.allow_anonymous)])
 
     # GET is routed so that a manual check gets INVALID_REVIEW_MESSAGE.
     @router.api_route(
@@ -62,7 +63,7 @@ def create_app(defaults: SidecarDefaults, api: ObjectLister | None = None) -> Fa
             # Parsed by hand: FastAPI would reject a body parameter unless the Content-Type is JSON.
             review = ReviewRequest.model_validate_json(await request.body())
         except ValidationError:
-            return web.to_response(problem_response(400, "Bad request", INVALID_REVIEW_MESSAGE))
+            return apis.to_response(problem_response(400, "Bad request", INVALID_REVIEW_MESSAGE))
         try:
             return ReviewResponse(response=await admit(review.request, defaults, api))
         except KubernetesApiError as error:

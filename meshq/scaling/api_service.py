@@ -13,7 +13,6 @@ from contextlib import suppress
 
 from starlette.types import ASGIApp, Receive, Scope, Send
 
-from meshq import web
 from meshq.adapters.http.asgi import CLIENT_NAME_KEY
 from meshq.adapters.kubernetes import KubernetesClient
 from meshq.core.http import problem_response
@@ -23,6 +22,7 @@ from meshq.kube.certificates import PemPair
 from meshq.kube.serving_certificate import SelfManagedCertificate, ServingCertificate
 from meshq.kube.watch import ObjectCache
 from meshq.scaling.manifests import API_SERVICE
+from meshq.web import apis
 
 logger = logging.getLogger(__name__)
 
@@ -77,7 +77,7 @@ class AggregatedApi:
                 await app(scope, receive, send)
             else:
                 detail = f"{scope[CLIENT_NAME_KEY]!r} is not in the API server's --requestheader-allowed-names"
-                await web.to_response(problem_response(403, "Forbidden", detail))(scope, receive, send)
+                await apis.to_response(problem_response(403, "Forbidden", detail))(scope, receive, send)
 
         return restricted_app
 

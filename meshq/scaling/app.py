@@ -15,7 +15,7 @@ from typing import TYPE_CHECKING, Any, NamedTuple
 import uvloop
 from starlette.types import ASGIApp
 
-from meshq import __version__, logs
+from meshq import __version__
 from meshq.adapters import factory
 from meshq.adapters.amqp.management import ManagementQueueStats
 from meshq.adapters.amqp.prometheus import PrometheusQueueStats
@@ -38,6 +38,7 @@ from meshq.scaling.signals import GAUGES, LABELS, iter_gauge_rows
 from meshq.settings import InvalidSettingsError, SettingError, collect_errors, servers
 from meshq.settings.loader import parse_flag
 from meshq.settings.servers import ServerSettings, tls_files
+from meshq.startup import logs
 from meshq.tasks import BackgroundTasks, create_shutdown_event
 
 if TYPE_CHECKING:

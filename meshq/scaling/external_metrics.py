@@ -16,12 +16,12 @@ from fastapi.responses import JSONResponse
 from pydantic import Field
 from starlette.exceptions import HTTPException
 
-from meshq import web
 from meshq.core.names import InvalidNameError, parse_major, parse_topic, topic_name, validate_service_name
 from meshq.scaling.first_start import needs_first_start
 from meshq.scaling.label_selector import LabelRequirement, matches_selector, parse_label_selector
 from meshq.scaling.models import CamelCaseModel
 from meshq.scaling.signals import LABELS, SignalSource, describe_unknown_value, get_gauge_values, get_label_values
+from meshq.web import apis
 
 API_GROUP = "external.metrics.k8s.io"
 API_VERSION = "v1beta1"
@@ -85,7 +85,7 @@ class StatusError(Exception):
 def add_routes(app: FastAPI, signals: SignalSource) -> None:
     """Add the External Metrics API to `app`. Its errors are Kubernetes Status objects instead of problem+json."""
     # Client certificates are checked in the TLS handshake, if MESHQ_SIGNALS_CLIENT_CA is set.
-    router = APIRouter(dependencies=[Depends(web.allow_anonymous)])
+    router = APIRouter(dependencies=[Depends(apis.allow_anonymous)])
 
     async def discover(request: Request) -> dict[str, Any]:
         return _DISCOVERY_DOCUMENTS[request.scope["route"].path.rstrip("/")]

@@ -7,12 +7,12 @@ from fastapi import APIRouter, Depends, FastAPI, Response
 from fastapi.responses import PlainTextResponse
 from pydantic import BaseModel, Field
 
-from meshq import web
 from meshq.core.errors import Code, problem_error
 from meshq.interfaces import Clock
 from meshq.scaling import external_metrics
 from meshq.scaling.models import ScaleExplanation, ScaleStatus, build_explanation, build_status
 from meshq.scaling.signals import SignalSource, describe_missing_signal
+from meshq.web import apis
 
 MAX_UNREADY_SECONDS = 30.0
 """How long a new replica waits for statistics before it reports ready. A broker failover takes at most half as long."""
@@ -31,8 +31,8 @@ def create_app(
     signals: SignalSource, render_metrics: Callable[[], bytes], metrics_content_type: str, clock: Clock
 ) -> FastAPI:
     """Create the application. `render_metrics` returns the body of `/metrics`, whose media type is `metrics_content_type`."""
-    app = web.create_app("meshq signals", openapi_url="/openapi.json", dependencies=[Depends(web.deny_by_default)])
-    router = APIRouter(dependencies=[Depends(web.allow_anonymous)])
+    app = apis.create_app("meshq signals", openapi_url="/openapi.json", dependencies=[Depends(apis.deny_by_default)])
+    router = APIRouter(dependencies=[Depends(apis.allow_anonymous)])
     error_responses: dict[int | str, Any] = {
         "default": {"description": "An error", "content": {"application/problem+json": {}}}
     }

@@ -22,7 +22,7 @@ from meshq.core.registry.load_reports import InstanceReport
 from meshq.core.registry.recovery import SnapshotRecovery
 from meshq.core.scaling.model import SAMPLE_INTERVAL_SECONDS, ScalingPolicy
 from meshq.interfaces import BroadcastChannel, Clock, QueueStats, Registry, RegistryUnavailableError
-from meshq.registry_restore import RegistryRestorer
+from meshq.registry.restorer import RegistryRestorer
 from meshq.scaling.decision_table import DecisionTable
 from meshq.scaling.leader_election import LeaderElection
 from meshq.scaling.replication import DecisionReplicator

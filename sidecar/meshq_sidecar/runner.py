@@ -14,7 +14,6 @@ from typing import Protocol
 
 import uvloop
 
-from meshq import logs
 from meshq.adapters import factory
 from meshq.adapters.clock import SystemClock
 from meshq.adapters.lock import StorageUnavailableError
@@ -25,6 +24,7 @@ from meshq.interfaces import Broker, Clock, Registry, Store, Tracer
 from meshq.settings import EXIT_INVALID_SETTINGS, InvalidSettingsError, Settings, with_instance_defaults
 from meshq.settings.ignored import find_ineffective_settings, find_unknown_variables, log_warnings
 from meshq.settings.loader import make_password_reader
+from meshq.startup import logs
 from meshq.tasks import create_shutdown_event
 from meshq_sidecar.api.listeners import PortUnavailableError
 from meshq_sidecar.app import Sidecar, create_tracer

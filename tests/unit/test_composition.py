@@ -52,7 +52,7 @@ def adapters(harness: Harness, monkeypatch: pytest.MonkeyPatch, tmp_path: Path) 
         "meshq.scaling.app.KedaServer": mock.keda,
         "meshq.scaling.app.AsgiServer": mock.http,
         "meshq.scaling.app.load_server_files": mock.server_files,
-        "meshq.logs.configure_logging": mock.logs,
+        "meshq.startup.logs.configure_logging": mock.logs,
         "meshq_sidecar.runner._freeze_and_tune_gc": mock.tune,
         "meshq_sidecar.runner._trim_heap_periodically": mock.tune,
     }.items():

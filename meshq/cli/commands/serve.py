@@ -23,9 +23,9 @@ from meshq.control import PORT
 from meshq.core.names import GATEWAY_NAME
 from meshq.core.scaling.deployment import KubernetesApiError
 from meshq.core.units import parse_duration_ms
-from meshq.extras import describe_missing_package, require_cli_extra
 from meshq.kube.controller import HEALTH_PORT
 from meshq.scaling import GRPC_PORT, HTTP_PORT, HTTPS_PORT
+from meshq.startup.extras import describe_missing_package, require_cli_extra
 
 if TYPE_CHECKING:
     from meshq.adapters.kubernetes import ServiceAccount

@@ -39,7 +39,14 @@ from meshq.core.errors import Code, Problem, ProblemError, problem_error
 from meshq.core.http import RAW_REQUEST_KEY, HttpRequest, HttpResponse, conflict_response, problem_response
 from meshq.core.scaling.model import SAMPLE_INTERVAL_SECONDS
 from meshq.interfaces import RegistryUnavailableError, StoreUnavailableError
-from meshq.web import allow_anonymous, create_app, deny_by_default, get_auth_dependency, handle_http_error, to_response
+from meshq.web.apis import (
+    allow_anonymous,
+    create_app,
+    deny_by_default,
+    get_auth_dependency,
+    handle_http_error,
+    to_response,
+)
 
 logger = logging.getLogger(__name__)
 

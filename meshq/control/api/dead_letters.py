@@ -28,7 +28,7 @@ from meshq.core.http import problem_response
 from meshq.core.protocol.call import parse_call_address
 from meshq.formats.model import StrictModel
 from meshq.formats.types import integer
-from meshq.web import to_response
+from meshq.web.apis import to_response
 
 MAX_SELECTED_IDS = 1000
 MAX_LIMIT_PARAMETER = 10**8 - 1

@@ -31,7 +31,7 @@ from meshq.core.http import problem_response
 from meshq.core.names import format_topic, parse_event
 from meshq.core.protocol.call import parse_call_address
 from meshq.formats.model import StrictModel
-from meshq.web import to_response
+from meshq.web.apis import to_response
 
 SUBSCRIPTION_PATH = "/v1/subscriptions/{service}/{subscription}"
 

@@ -9,7 +9,6 @@ from collections.abc import Iterable
 from fnmatch import fnmatchcase
 from functools import cached_property
 
-from meshq.client_pool import Endpoint
 from meshq.core.ip import is_forbidden_backend_address, parse_ip_address
 from meshq.core.names import SERVICE_PATTERN
 from meshq.core.selectors import parse_address
@@ -27,6 +26,7 @@ from meshq.gateway.kube.objects import (
 )
 from meshq.gateway.kube.sidecars import Injection, find_sidecar_evidence, list_selected
 from meshq.kube.watch import KubeObject, get_namespaced_name
+from meshq.web.client_pool import Endpoint
 
 _SERVICE_NAME_LABEL = "kubernetes.io/service-name"
 _UNSUPPORTED_APP_PROTOCOLS = frozenset({"https", "tls", "grpc", "h2c", "kubernetes.io/h2c", "kubernetes.io/wss"})

@@ -9,7 +9,6 @@ from contextlib import AsyncExitStack
 from secrets import token_hex
 from typing import Any
 
-from meshq import logs
 from meshq.adapters import factory
 from meshq.adapters.amqp.administration import BrokerAdmin
 from meshq.adapters.clock import SystemClock
@@ -25,6 +24,7 @@ from meshq.kube.controller.services import ServiceReconciler
 from meshq.kube.controller.users import ServerUsers
 from meshq.settings import InvalidSettingsError, SettingError, collect_errors, servers
 from meshq.settings.control import load_control_settings
+from meshq.startup import logs
 from meshq.tasks import BackgroundTasks, create_shutdown_event, wait_for_event
 
 logger = logging.getLogger(__name__)

@@ -11,7 +11,6 @@ import asyncio
 import socket
 from collections.abc import Awaitable, Callable
 
-from meshq.client_pool import ClientPool
 from meshq.core.errors import Code, Problem
 from meshq.core.http import (
     FailureKind,
@@ -23,6 +22,7 @@ from meshq.core.http import (
 from meshq.core.ip import is_forbidden_address
 from meshq.interfaces import HttpClient, HttpExchange
 from meshq.tasks import BackgroundTasks
+from meshq.web.client_pool import ClientPool
 
 REQUEST_TIMEOUT_SECONDS = 60.0
 MAX_CLIENTS = 64

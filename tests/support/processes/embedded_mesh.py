@@ -8,13 +8,13 @@ from collections.abc import Mapping
 
 import uvloop
 
-from meshq import logs
 from meshq.adapters.clock import SystemClock
 from meshq.adapters.embedded.broker import EmbeddedHub
 from meshq.adapters.embedded.store import EmbeddedStore
 from meshq.core.names import parse_version
 from meshq.core.registry.instances import Instance, InstanceState
 from meshq.settings import load_settings, with_instance_defaults
+from meshq.startup import logs
 from meshq_sidecar.app import Sidecar
 from tests.support.registries import EmbeddedRegistryHub
 

@@ -11,7 +11,7 @@ from meshq.control.authorization import ApiAccessRules
 from meshq.control.tokens import RegistrationTokens
 from meshq.core.http import HttpRequest
 from meshq.settings.control import parse_secrets
-from meshq.web import get_auth_dependency
+from meshq.web.apis import get_auth_dependency
 from tests.support.control import (
     SECRET,
     register,

@@ -26,7 +26,7 @@ from meshq.core.names import parse_version
 from meshq.core.protocol.message import Request
 from meshq.core.registry.instances import ADMIN_ENDPOINT, Instance, InstanceState, ServiceRecord, Snapshot
 from meshq.interfaces import StoreUnavailableError
-from meshq.logs import JsonLinesFormatter
+from meshq.startup.logs import JsonLinesFormatter
 from meshq_sidecar.api import access_log
 from tests.support.harness import Harness
 

@@ -12,7 +12,7 @@ import uvloop
 from fastapi import Request, Response
 
 from meshq.adapters.http.asgi import AsgiServer, Limits
-from meshq.web import create_app
+from meshq.web.apis import create_app
 from tests.support.harness import Harness
 from tests.support.http_tools import RawPeer, connected
 

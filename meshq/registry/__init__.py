@@ -1,0 +1,1 @@
+"""Registry maintenance that sidecars, the control API and the autoscaling service share."""
