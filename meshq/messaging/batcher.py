@@ -4,7 +4,7 @@ import asyncio
 from collections.abc import Awaitable, Callable
 from typing import Generic, TypeVar
 
-from meshq.core.traffic.limits import split_into_batches
+from meshq.core.traffic.limits import MAX_BATCH_BYTES
 from meshq.tasks import BackgroundTasks, call_logging_errors, resolve_future
 
 KeyT = TypeVar("KeyT")
@@ -12,31 +12,75 @@ ItemT = TypeVar("ItemT")
 ResultT = TypeVar("ResultT")
 
 
+class _Batch(Generic[KeyT, ItemT]):
+    def __init__(self, destination: KeyT) -> None:
+        self.destination = destination
+        self.items: list[ItemT] = []
+        self.size_bytes = 0
+
+
 class Batcher(Generic[KeyT, ItemT]):
     """Collects items by destination, and passes them to `send` at the end of the event loop iteration, in order.
 
     A batch has at most `max_items` items and, unless it has only one, at most `MAX_BATCH_BYTES` bytes.
+
+    With `should_linger`, sending is deferred for as long as each iteration adds items, and that function returns True
+    for the number of unsent items.
     """
 
-    def __init__(self, send: Callable[[KeyT, list[ItemT]], None], max_items: int) -> None:
+    def __init__(
+        self,
+        send: Callable[[KeyT, list[ItemT]], None],
+        max_items: int,
+        should_linger: Callable[[int], bool] | None = None,
+    ) -> None:
         self._send = send
         self._max_items = max_items
-        self._items: dict[KeyT, list[tuple[ItemT, int]]] = {}
+        self._should_linger = should_linger
+        self._batches: dict[_Batch[KeyT, ItemT], None] = {}
+        self._open_batches: dict[KeyT, _Batch[KeyT, ItemT]] = {}
+        self._is_scheduled = False
 
     @property
     def is_empty(self) -> bool:
-        return not self._items
+        """Whether every item has been passed to `send`."""
+        return not self._batches
 
-    def add(self, destination: KeyT, item: ItemT, size_bytes: int = 0) -> None:
-        if not self._items:
-            asyncio.get_running_loop().call_soon(self._flush)
-        self._items.setdefault(destination, []).append((item, size_bytes))
+    def get_unsent_items(self) -> list[ItemT]:
+        return [item for batch in self._batches for item in batch.items]
 
-    def _flush(self) -> None:
-        items, self._items = self._items, {}
-        for destination, entries in items.items():
-            for batch in split_into_batches(entries, lambda entry: entry[1], self._max_items):
-                call_logging_errors(self._send, destination, [item for item, _ in batch])
+    def add(self, destination: KeyT, item: ItemT, size_bytes: int = 0, max_items: int = 0) -> bool:
+        """Add an item, and return whether its batch is now full. `max_items` overrides the batcher's limit."""
+        batch = self._open_batches.get(destination)
+        if batch is None or batch.size_bytes + size_bytes > MAX_BATCH_BYTES:
+            batch = self._open_batches[destination] = _Batch(destination)
+            self._batches[batch] = None
+            if not self._is_scheduled:
+                self._is_scheduled = True
+                asyncio.get_running_loop().call_soon(self._end_iteration, 0)
+        batch.items.append(item)
+        batch.size_bytes += size_bytes
+        if len(batch.items) < (max_items or self._max_items):
+            return False
+        del self._open_batches[destination]
+        return True
+
+    def flush(self, destination: KeyT | None = None) -> None:
+        """Send all batches now, or only those for `destination`."""
+        for batch in list(self._batches):
+            if (destination is None or batch.destination == destination) and batch in self._batches:  # `send` may flush
+                del self._batches[batch]
+                self._open_batches.pop(batch.destination, None)
+                call_logging_errors(self._send, batch.destination, batch.items)
+
+    def _end_iteration(self, previous_count: int) -> None:
+        if self._should_linger is not None:
+            count = sum([len(batch.items) for batch in self._batches])
+            if count > previous_count and self._should_linger(count):
+                asyncio.get_running_loop().call_soon(self._end_iteration, count)
+                return
+        self._is_scheduled = False
+        self.flush()
 
 
 class BatchedOperation(Generic[KeyT, ItemT, ResultT]):

@@ -15,8 +15,9 @@ from meshq.core.protocol.message import StreamedBody
 from meshq.core.protocol.message_codec import encode_request
 from meshq.core.protocol.topology import reply_queue_from_key
 from meshq.core.streams import BodyStream
-from meshq.core.traffic.limits import MAX_BATCH_CALLS, get_call_batch_size, request_too_large, split_into_batches
+from meshq.core.traffic.limits import MAX_BATCH_CALLS, get_call_batch_size, request_too_large
 from meshq.interfaces import Publication
+from meshq.messaging.batcher import Batcher
 from meshq.messaging.fast_path import FastPath
 from meshq.messaging.pending_calls import PendingCall, PendingCalls
 from meshq.messaging.sender import Sender
@@ -47,8 +48,11 @@ class CallBatcher:
         self._pending_calls = calls
         self._reject_call = reject
         self.fast_path = FastPath(sender, calls, self.resend, reject)
-        self._batches: dict[tuple[str, int], list[PendingCall]] = {}
-        """Calls collected in this event-loop iteration, by (topic, remaining milliseconds)."""
+        # Under load the batcher lingers, because fuller messages are less work for the broker.
+        self._batcher: Batcher[tuple[str, int], PendingCall] = Batcher(
+            self._send_batch, MAX_BATCH_CALLS, lambda count: count < min(MAX_BATCH_CALLS, len(calls))
+        )
+        """Batches calls by topic and timeout, because the broker expires a message as a whole."""
         self._snapshot_for_batch_sizes = sender.snapshots.snapshot
         self._batch_sizes: dict[str, int] = {}
         """Maps each topic to its maximum number of calls per broker message, cached for `_snapshot_for_batch_sizes`."""
@@ -80,8 +84,12 @@ class CallBatcher:
             and not pending_call.call.key
             and pending_call.call.priority is None
         )
-        if is_batchable and self.can_send and self._get_batch_size(pending_call.route.topic) > 1:
-            self._add_to_batch(pending_call)
+        route = pending_call.route
+        if is_batchable and self.can_send and (batch_size := self._get_batch_size(route.topic)) > 1:
+            key = route.topic, pending_call.timeout_ms
+            is_full = self._batcher.add(key, pending_call, len(pending_call.encoded_message), batch_size)
+            if is_full and route.fast_path:  # otherwise each stage would be idle while the previous one works
+                self._batcher.flush(key)
             return None
         if self.can_send and self.fast_path.try_send([pending_call], pending_call.timeout_ms):
             return None
@@ -97,7 +105,7 @@ class CallBatcher:
 
     def get_sent_calls(self) -> list[tuple[str, PendingCall]]:
         """Return the pending calls that may have reached the broker, with their IDs."""
-        batched_ids = {pending_call.id for batch in self._batches.values() for pending_call in batch}
+        batched_ids = {pending_call.id for pending_call in self._batcher.get_unsent_items()}
         unsent_ids = batched_ids | self._unsent_call_ids.keys()
         return [
             (call_id, pending_call)
@@ -230,47 +238,11 @@ class CallBatcher:
             batch_size = self._batch_sizes[topic] = get_call_batch_size(topic, snapshot)
         return batch_size
 
-    def _add_to_batch(self, pending_call: PendingCall) -> None:
-        """Add the call to a batch that is sent at the end of this event-loop iteration.
-
-        A batch contains only calls with the same topic and timeout, because the broker expires a message as a whole. On
-        the fast path, a full batch is sent at once. Otherwise each stage would be idle while the previous one works.
-        """
-        if not self._batches:
-            asyncio.get_running_loop().call_soon(self._flush_batches)
-        route = pending_call.route
-        batch = self._batches.setdefault((route.topic, pending_call.timeout_ms), [])
-        batch.append(pending_call)
-        if route.fast_path and len(batch) >= self._get_batch_size(route.topic):
-            full_batch = batch.copy()
-            batch.clear()
-            self._send_in_batches(route.topic, full_batch, pending_call.timeout_ms)
-
-    def _flush_batches(self, previous_call_count: int = 0) -> None:
-        """Send the collected batches, unless they are still growing.
-
-        Under load, the flush is deferred for as long as each loop iteration adds calls, because fuller messages are
-        less work for the broker. `previous_call_count` is the number of calls in the previous iteration.
-        """
-        call_count = sum(map(len, self._batches.values()))
-        if previous_call_count < call_count < min(MAX_BATCH_CALLS, len(self._pending_calls)):
-            asyncio.get_running_loop().call_soon(self._flush_batches, call_count)
+    def _send_batch(self, key: tuple[str, int], calls: list[PendingCall]) -> None:
+        _, remaining_ms = key
+        batch_calls = [call for call in calls if self._pending_calls.get(call.id) is call and not call.response.done()]
+        if not batch_calls or self.fast_path.try_send(batch_calls, remaining_ms):
             return
-        batches, self._batches = self._batches, {}
-        for (topic, remaining_ms), batch in batches.items():
-            self._send_in_batches(topic, batch, remaining_ms)
-
-    def _send_in_batches(self, topic: str, calls: list[PendingCall], remaining_ms: int) -> None:
-        still_pending_calls = [
-            call for call in calls if self._pending_calls.get(call.id) is call and not call.response.done()
-        ]
-        for batch_calls in split_into_batches(
-            still_pending_calls, lambda call: len(call.encoded_message), self._get_batch_size(topic)
-        ):
-            if not self.fast_path.try_send(batch_calls, remaining_ms):
-                self._send_batch(batch_calls, remaining_ms)
-
-    def _send_batch(self, batch_calls: list[PendingCall], remaining_ms: int) -> None:
         first_call = batch_calls[0]
         if len(batch_calls) > 1 and self._publish(
             first_call, b"".join([pending_call.encoded_message for pending_call in batch_calls]), remaining_ms

@@ -21,8 +21,9 @@ from meshq.core.errors import Problem
 from meshq.core.protocol.message import PermitAction, PermitRecord
 from meshq.core.protocol.message_codec import encode
 from meshq.core.protocol.topology import CALLS_EXCHANGE, inbox_routing_key
-from meshq.core.traffic.limits import MAX_BATCH_REPLIES, split_into_batches
+from meshq.core.traffic.limits import MAX_BATCH_REPLIES
 from meshq.interfaces import Publication
+from meshq.messaging.batcher import Batcher
 from meshq.messaging.call_batcher import CallBatcher
 from meshq.messaging.pending_calls import PendingCall, PendingCalls, unknown_outcome
 from meshq.messaging.sender import Sender
@@ -81,8 +82,7 @@ class PermitIssuer:
         self._overdue_topics: set[str] = set()
         self._next_overdue_check = 0.0
         self._permits: dict[str, _Permit] = {}
-        self._outgoing_records: dict[str, list[PermitRecord]] = {}
-        """The records of this event-loop iteration, by routing key."""
+        self._outgoing_records: Batcher[str, PermitRecord] = Batcher(self._send_batch, MAX_BATCH_REPLIES)
         self._inquiry_timer: asyncio.TimerHandle | None = None
 
     def get_initial_permit(self, topic: str, timeout_ms: int, now: float) -> InitialPermit | None:
@@ -196,16 +196,11 @@ class PermitIssuer:
             self._send(PermitRecord(call_id, PermitAction.INQUIRE, permit.service, inbox, permit.number))
 
     def _send(self, record: PermitRecord) -> None:
-        if not self._outgoing_records:
-            asyncio.get_running_loop().call_soon(self._flush)
-        self._outgoing_records.setdefault(inbox_routing_key(record.service, record.inbox), []).append(record)
+        self._outgoing_records.add(inbox_routing_key(record.service, record.inbox), record)
 
-    def _flush(self) -> None:
-        """Send the collected records. Any of them may be lost, because inquiries and claims are repeated."""
-        records_by_key, self._outgoing_records = self._outgoing_records, {}
+    def _send_batch(self, key: str, records: list[PermitRecord]) -> None:
+        """Send the records. They may be lost, because inquiries and claims are repeated."""
         reply_to = self._broker.reply_to
-        for key, records in records_by_key.items():
-            if reply_to and self._sender.denials.find(CALLS_EXCHANGE, key) is None:
-                for batch in split_into_batches(records, lambda _: 0, MAX_BATCH_REPLIES):
-                    body = b"".join(map(encode, batch))
-                    self._broker.send(Publication(CALLS_EXCHANGE, key, body, batch[0].id, "reply", reply_to))
+        if reply_to and self._sender.denials.find(CALLS_EXCHANGE, key) is None:
+            body = b"".join(map(encode, records))
+            self._broker.send(Publication(CALLS_EXCHANGE, key, body, records[0].id, "reply", reply_to))

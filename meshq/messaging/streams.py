@@ -16,8 +16,8 @@ from meshq.core.http import filter_response_headers
 from meshq.core.protocol.message import FrameType, StreamAddress, StreamFrame
 from meshq.core.protocol.message_codec import MAX_FRAME_ERROR_LENGTH, encode_frame
 from meshq.core.streams import BodyStream, StreamOutcome, StreamSummary
-from meshq.core.traffic.limits import split_into_batches
 from meshq.interfaces import Broker, BrokerState, Clock, Metrics, Publication
+from meshq.messaging.batcher import Batcher
 from meshq.tasks import call_logging_errors, noop
 
 logger = logging.getLogger(__name__)
@@ -413,7 +413,7 @@ class StreamEndpoint:
         self._bulk_queues: dict[Peer, dict[Stream, None]] = {}
         """The streams whose next frame is a bulk frame, in the order in which they may send it."""
         self._bulk_in_transit: Counter[Peer] = Counter()
-        self._outbox: dict[Peer, list[bytes]] = {}
+        self._batcher: Batcher[Peer, bytes] = Batcher(self._enqueue_batch, MAX_BATCH_FRAMES)
         self._blocked_publications: deque[Publication] = deque()
         """Messages that wait for room in the broker connection's write buffer."""
         self._is_flush_scheduled = False
@@ -472,8 +472,8 @@ class StreamEndpoint:
         return max(1, min(MAX_FRAME_BYTES, max_message_bytes - FRAME_OVERHEAD_BYTES))
 
     def send_encoded(self, peer: Peer, encoded_frame: bytes) -> None:
-        self._outbox.setdefault(peer, []).append(encoded_frame)
-        self._schedule_flush()
+        self._schedule_flush()  # first, so that the frames that it collects join this batch
+        self._batcher.add(peer, encoded_frame, len(encoded_frame))
 
     def wake(self, stream: Stream) -> None:
         self._woken_streams[stream] = None
@@ -508,18 +508,17 @@ class StreamEndpoint:
                 self._collect_frames()
         finally:
             self._is_flush_scheduled = False
-        outbox, self._outbox = self._outbox, {}
-        for (exchange, key), frames in outbox.items():
-            if self._own_address and self._find_denial(exchange, key) is None:
-                reply_to = self._own_address if self.is_caller else ""
-                self._blocked_publications.extend(
-                    Publication(exchange, key, b"".join(batch), "", "reply", reply_to)
-                    for batch in split_into_batches(frames, len, MAX_BATCH_FRAMES)
-                )
+        self._batcher.flush()
         self._publish_blocked()
 
+    def _enqueue_batch(self, peer: Peer, frames: list[bytes]) -> None:
+        exchange, key = peer
+        if self._own_address and self._find_denial(exchange, key) is None:
+            reply_to = self._own_address if self.is_caller else ""
+            self._blocked_publications.append(Publication(exchange, key, b"".join(frames), "", "reply", reply_to))
+
     def _collect_frames(self) -> None:
-        """Move frames to the outbox: all small ones, and bulk frames round-robin as far as each peer has room."""
+        """Move frames to the batcher: all small ones, and bulk frames round-robin as far as each peer has room."""
         while True:
             while self._woken_streams:
                 woken_streams, self._woken_streams = self._woken_streams, {}

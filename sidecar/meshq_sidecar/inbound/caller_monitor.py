@@ -14,8 +14,8 @@ from meshq.core.delivery.decisions import get_remaining_ms, is_expired
 from meshq.core.protocol.message import FrameType, StreamAddress, StreamFrame
 from meshq.core.protocol.message_codec import encode_frame
 from meshq.core.protocol.topology import REPLIES_EXCHANGE
-from meshq.core.traffic.limits import split_into_batches
 from meshq.interfaces import Delivery, Publication, PublishOutcome
+from meshq.messaging.batcher import Batcher
 from meshq.messaging.streams import MAX_BATCH_FRAMES, StreamEndpoint
 from meshq_sidecar.inbound.job import Job
 from meshq_sidecar.inbound.permit_holder import BINDING_DELAY_MS
@@ -64,7 +64,7 @@ class CallerMonitor:
         self._jobs_by_number: dict[int, tuple[Job, str | None]] = {}
         """Each job that its caller has heard about, and the broker user that may control it, if that is known."""
         self._jobs_being_checked: set[Job] = set()
-        self._unsent_checks: dict[str, list[Job]] = {}
+        self._unsent_checks: Batcher[str, Job] = Batcher(self._send_checks, MAX_BATCH_FRAMES)
         self._unresponsive_until: dict[str, float] = {}
         self._report_timer: asyncio.TimerHandle | None = None
 
@@ -142,27 +142,19 @@ class CallerMonitor:
         )
 
     def _start_check(self, job: Job) -> None:
-        if not self._unsent_checks:
-            asyncio.get_running_loop().call_soon(self._send_checks)
         self._context.metrics.count("caller_checked")
         self._jobs_being_checked.add(job)
-        self._unsent_checks.setdefault(job.reply_to, []).append(job)
+        self._unsent_checks.add(job.reply_to, job)
 
-    def _send_checks(self) -> None:
-        jobs_by_address, self._unsent_checks = self._unsent_checks, {}
-        for reply_to, jobs in jobs_by_address.items():
-            open_jobs = (job for job in jobs if job in self._jobs_being_checked)
-            for batch in split_into_batches(open_jobs, lambda _: 0, MAX_BATCH_FRAMES):
-                frames = [StreamFrame(job.request.id, FrameType.CHECK, self.get_address(job), False) for job in batch]
-                # Numbers instead of jobs, so that the timer does not keep the bodies of finished calls in memory.
-                checks = [(job.stream_number, job.confirmed_until) for job in batch]
-                on_outcome = partial(self._end_checks, reply_to, checks)
-                asyncio.get_running_loop().call_later(CHECK_TIMEOUT_SECONDS, on_outcome, PublishOutcome.UNKNOWN)
-                if self._context.settler.find_denial(REPLIES_EXCHANGE, reply_to) is None:
-                    body = b"".join(map(encode_frame, frames))
-                    self._context.broker.publish(Publication(REPLIES_EXCHANGE, reply_to, body, "", "reply"), on_outcome)
-                else:
-                    on_outcome(PublishOutcome.REJECTED)
+    def _send_checks(self, reply_to: str, jobs: list[Job]) -> None:
+        if batch := [job for job in jobs if job in self._jobs_being_checked]:
+            frames = [StreamFrame(job.request.id, FrameType.CHECK, self.get_address(job), False) for job in batch]
+            # Numbers instead of jobs, so that the timer does not keep the bodies of finished calls in memory.
+            checks = [(job.stream_number, job.confirmed_until) for job in batch]
+            on_outcome = partial(self._end_checks, reply_to, checks)
+            asyncio.get_running_loop().call_later(CHECK_TIMEOUT_SECONDS, on_outcome, PublishOutcome.UNKNOWN)
+            publication = Publication(REPLIES_EXCHANGE, reply_to, b"".join(map(encode_frame, frames)), "", "reply")
+            self._context.publisher.publish_once(publication).add_done_callback(lambda done: on_outcome(done.result()))
         self._on_checked()  # the calls may all have been requeued in the meantime
 
     def _end_checks(self, reply_to: str, checks: list[tuple[int, float]], outcome: PublishOutcome) -> None:

@@ -7,14 +7,14 @@ import asyncio
 from collections import OrderedDict, deque
 from collections.abc import Callable, Collection, Iterable, Sequence
 from dataclasses import dataclass
-from functools import partial
 
 from meshq.core.delivery.permits import MAX_PERMIT_SECONDS, build_initial_permit
 from meshq.core.protocol.message import PermitAction, PermitRecord
 from meshq.core.protocol.message_codec import encode
 from meshq.core.protocol.topology import REPLIES_EXCHANGE
-from meshq.core.traffic.limits import MAX_BATCH_REPLIES, split_into_batches
+from meshq.core.traffic.limits import MAX_BATCH_REPLIES
 from meshq.interfaces import Publication, PublishOutcome
+from meshq.messaging.batcher import Batcher
 from meshq_sidecar.inbound.identity import SenderIdentity
 from meshq_sidecar.inbound.job import Job
 from meshq_sidecar.inbound.pipeline import InboundContext
@@ -92,8 +92,7 @@ class PermitHolder:
         self._claims: dict[CallKey, _Claim] = {}
         self._claim_timer: asyncio.TimerHandle | None = None
         self._unroutable_since_ms = RecentMessages(self._clock)
-        self._outgoing_records: dict[str, list[tuple[PermitRecord, _Claim | None]]] = {}
-        """The records of this event-loop iteration, by reply address."""
+        self._batcher: Batcher[str, tuple[PermitRecord, _Claim | None]] = Batcher(self._send_batch, MAX_BATCH_REPLIES)
 
     @property
     def claiming_jobs(self) -> Iterable[Job]:
@@ -226,28 +225,22 @@ class PermitHolder:
             self._on_dropped(claim.job)
 
     def _send(self, record: PermitRecord, reply_to: str, claim: _Claim | None = None) -> None:
-        if not self._outgoing_records:
-            asyncio.get_running_loop().call_soon(self._flush)
-        self._outgoing_records.setdefault(reply_to, []).append((record, claim))
+        self._batcher.add(reply_to, (record, claim))
 
-    def _flush(self) -> None:
-        """Publish the collected records. Any of them may be lost, because inquiries and claims are repeated."""
-        records_by_address, self._outgoing_records = self._outgoing_records, {}
-        for reply_to, entries in records_by_address.items():
-            for batch in split_into_batches(entries, lambda _: 0, MAX_BATCH_REPLIES):
-                records, claims = [record for record, _ in batch], [claim for _, claim in batch if claim]
-                if self._context.settler.find_denial(REPLIES_EXCHANGE, reply_to) is None:
-                    body = b"".join(map(encode, records))
-                    publication = Publication(REPLIES_EXCHANGE, reply_to, body, records[0].id, "reply")
-                    self._context.broker.publish(publication, partial(self._on_published, reply_to, claims))
-                else:
-                    for claim in claims:
-                        self._drop(claim)
+    def _send_batch(self, reply_to: str, batch: list[tuple[PermitRecord, _Claim | None]]) -> None:
+        """Publish the records. They may be lost, because inquiries and claims are repeated."""
+        records, claims = [record for record, _ in batch], [claim for _, claim in batch if claim]
+        publication = Publication(REPLIES_EXCHANGE, reply_to, b"".join(map(encode, records)), records[0].id, "reply")
+        outcome = self._context.publisher.publish_once(publication)
+        outcome.add_done_callback(lambda done: self._on_published(reply_to, claims, done.result()))
 
     def _on_published(self, reply_to: str, claims: list[_Claim], outcome: PublishOutcome) -> None:
         if outcome is PublishOutcome.CONFIRMED:
             for claim in claims:
                 claim.delivered_count += 1
+        elif outcome is PublishOutcome.DENIED:
+            for claim in claims:
+                self._drop(claim)
         elif outcome is PublishOutcome.UNROUTABLE:
             now_ms = int(self._clock.monotonic() * 1000)
             since_ms = self._unroutable_since_ms.get(reply_to)

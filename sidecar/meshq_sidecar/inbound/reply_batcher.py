@@ -8,15 +8,15 @@ because they may not have arrived. A caller that has lost its reply queue can al
 replies.
 """
 
-import asyncio
 from collections import deque
 from collections.abc import Callable, Sequence
 from typing import NamedTuple
 
 from meshq.core.errors import Problem
 from meshq.core.protocol import topology
-from meshq.core.traffic.limits import MAX_BATCH_REPLIES, shrink_to_fit, split_into_batches
+from meshq.core.traffic.limits import MAX_BATCH_REPLIES, shrink_to_fit
 from meshq.interfaces import Broker, BrokerState, Clock, Delivery, Metrics, Publication
+from meshq.messaging.batcher import Batcher
 
 MAX_UNSENT_BATCHES = 1_000
 """Maximum number of reply batches buffered while the broker is unavailable. Further ones are dropped and counted."""
@@ -43,7 +43,7 @@ class ReplyBatcher:
         clock: Clock used for the resend window.
         metrics: Counts dropped replies.
         on_idle: Called when all replies have been sent.
-        find_denial: As in `Settler`. A reply that this service lacks permission to publish is dropped, because each
+        find_denial: `DenialCache.find`. A reply that this service lacks permission to publish is dropped, because each
             attempt would close the channel that all replies share.
     """
 
@@ -60,9 +60,7 @@ class ReplyBatcher:
         self._metrics = metrics
         self._on_idle = on_idle
         self._find_denial = find_denial
-        self._pending_replies: dict[str, list[tuple[str, bytes, Delivery]]] = {}
-        """Maps each reply address to its replies from this event-loop iteration, as (call id, encoded reply, delivery).
-        """
+        self._batcher: Batcher[str, tuple[str, bytes, Delivery]] = Batcher(self._send_batch, MAX_BATCH_REPLIES)
         self._unsent_batches: deque[_ReplyBatch] = deque()
         self._recently_sent_batches: deque[tuple[float, Publication, Sequence[str]]] = deque()
         """Recently sent batches, each with the monotonic time at which it was sent and the IDs of its calls."""
@@ -71,13 +69,11 @@ class ReplyBatcher:
 
     @property
     def is_idle(self) -> bool:
-        return not self._pending_replies and not self._unsent_batches
+        return self._batcher.is_empty and not self._unsent_batches
 
     def add(self, message_id: str, encoded_reply: bytes, reply_to: str, delivery: Delivery) -> None:
         """Send `encoded_reply` as the reply to the call `message_id`, and then acknowledge `delivery`."""
-        if not self._pending_replies:
-            asyncio.get_running_loop().call_soon(self._flush)
-        self._pending_replies.setdefault(reply_to, []).append((message_id, encoded_reply, delivery))
+        self._batcher.add(reply_to, (message_id, encoded_reply, delivery), len(encoded_reply))
 
     def resend(self, call_ids: set[str], reply_to: str) -> None:
         """Send the replies to these calls again, to an address of the same service, if they are still kept."""
@@ -114,20 +110,10 @@ class ReplyBatcher:
         if self.is_idle:
             self._on_idle()
 
-    def _flush(self) -> None:
-        pending_replies, self._pending_replies = self._pending_replies, {}
-        for reply_to, replies in pending_replies.items():
-            for reply_group in split_into_batches(replies, lambda reply: len(reply[1]), MAX_BATCH_REPLIES):
-                call_ids, encoded_replies, deliveries = zip(*reply_group, strict=True)
-                self._send(
-                    _ReplyBatch(
-                        Publication(
-                            topology.REPLIES_EXCHANGE, reply_to, b"".join(encoded_replies), call_ids[0], "reply"
-                        ),
-                        call_ids,
-                        deliveries,
-                    )
-                )
+    def _send_batch(self, reply_to: str, replies: list[tuple[str, bytes, Delivery]]) -> None:
+        call_ids, encoded_replies, deliveries = zip(*replies, strict=True)
+        publication = Publication(topology.REPLIES_EXCHANGE, reply_to, b"".join(encoded_replies), call_ids[0], "reply")
+        self._send(_ReplyBatch(publication, call_ids, deliveries))
         if self.is_idle:
             self._on_idle()
 
