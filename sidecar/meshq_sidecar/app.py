@@ -193,11 +193,6 @@ class Sidecar:
         self._claim_check = ClaimCheck(settings.service, blob_store, settings.stream_idle_timeout, settings.result_ttl)
         self.requests_api = RequestsApi(self._store, clock, settings.service, self._claim_check, broker.secret)
         self.spool = factory.create_spool(settings.spool_dir, settings.spool_limit)
-        self._spool_forwarder = (
-            None
-            if self.spool is None
-            else SpoolForwarder(self.spool, broker, clock, metrics, self._own_topic, str(self._identity))
-        )
         activate_topic = self._activate_topic = Activator(self._registry, clock, self._tasks).activate
         self.watcher.on_change(self._activate_dependencies)
         topic_usage = self._membership.topic_usage
@@ -220,6 +215,11 @@ class Sidecar:
         sender.tracer = self._tracer
         if settings.access_log:
             sender.journal.listeners.append(access_log.log_entry)
+        self._spool_forwarder = (
+            None
+            if self.spool is None
+            else SpoolForwarder(self.spool, sender.publisher, clock, metrics, self._own_topic, str(self._identity))
+        )
         self._durable_publisher = DurableSender(
             sender.publisher, self._spool_forwarder, always_spool=settings.ack == "spool"
         )
@@ -371,6 +371,7 @@ class Sidecar:
         broker, clock = self._broker, self._clock
         self._subscription_manager = SubscriptionManager(
             broker,
+            self._sender.publisher,
             self._registry,
             self._store,
             clock,
@@ -529,7 +530,7 @@ class Sidecar:
             "report queue depths",
         )
         if self._spool_forwarder is not None:
-            self._spool_forwarder.start()
+            self._tasks.start(self._spool_forwarder.run(), "forward spooled messages")
         if settings.subscribe:  # the snapshot decides whether this version consumes them
             await self._membership.wait_for_first_snapshot()
         await self._subscription_manager.open(settings.subscribe)
@@ -633,7 +634,7 @@ class Sidecar:
         self.requests_api.abort_event_streams()
         await self._listeners.close_app_ports(max(MIN_SHUTDOWN_GRACE_SECONDS, deadline - loop.time()))
         if self._spool_forwarder is not None:
-            await self._spool_forwarder.close(max(0.0, deadline - loop.time()))
+            await self._spool_forwarder.drain(max(0.0, deadline - loop.time()))
 
     async def stop(self) -> None:
         await run_with_timeout(self.registration.deregister(), DEREGISTER_TIMEOUT_SECONDS)

@@ -24,6 +24,7 @@ class SpoolCounts:
     """
 
     def __init__(self, spool: Spool) -> None:
+        self._spool = spool
         self.counts_by_topic: dict[str, int] = {}
         for _ in range(min(spool.message_count, MAX_STARTUP_SCAN_RECORDS)):
             record = spool.read_next()
@@ -37,6 +38,8 @@ class SpoolCounts:
             self.counts_by_topic[topic] = self.counts_by_topic.get(topic, 0) + 1
 
     def decrement(self, publication: Publication) -> None:
+        if not self._spool.message_count:
+            self.counts_by_topic.clear()  # corrupt records are never decremented
         topic = _get_topic(publication.exchange, publication.routing_key)
         if topic is None or topic not in self.counts_by_topic:
             return

@@ -21,9 +21,11 @@ message to an external AMQP client, it is checked here.
 
 import asyncio
 import logging
+import math
 import random
 from collections.abc import Callable
 from contextlib import suppress
+from dataclasses import dataclass, field
 from functools import partial
 from typing import NamedTuple
 
@@ -35,20 +37,10 @@ from meshq.core.protocol.message import DeadLetter, Request, is_valid_message_id
 from meshq.core.protocol.message_codec import DecodeError, decode, encode_dead_letter, encode_request
 from meshq.core.traffic.limits import shrink_to_fit
 from meshq.core.traffic.sinks import ORDERING_KEY_HEADER
-from meshq.interfaces import (
-    Broker,
-    BrokerState,
-    Clock,
-    Metrics,
-    Publication,
-    PublishOutcome,
-    Spool,
-    SpoolOutcome,
-    SpoolRecord,
-)
+from meshq.interfaces import Clock, Metrics, Publication, PublishOutcome, Spool, SpoolOutcome, SpoolRecord
 from meshq.messaging.durable.send import DEADLINE_PASSED_DETAIL
-from meshq.messaging.publisher import with_expiration
-from meshq.tasks import TimeLimit
+from meshq.messaging.publisher import Publisher, RetryWindow
+from meshq.tasks import BackgroundTasks, TimeLimit, wait_for_event
 from meshq_sidecar.outbound.spool_counts import SpoolCounts
 
 logger = logging.getLogger(__name__)
@@ -63,412 +55,328 @@ MAX_SENDS_PER_ITERATION = 256
 """Maximum messages published in one event-loop iteration."""
 MAX_QUEUE_NAME_LENGTH = 255
 """Maximum length of the destination recorded in a dead letter."""
+MAX_REJECTION_SCORE = 30
+"""Weighted rejection count at which the spooled messages for a destination are dead-lettered.
+
+With `REJECTION_WEIGHTS`, this is ten rejections by the broker, which take about 30 seconds.
+"""
+REJECTION_WEIGHTS = {
+    PublishOutcome.REJECTED: 3,
+    PublishOutcome.UNROUTABLE: 6,  # five attempts, about 10 s: the called service may be reconnecting too
+}
+"""Any other failure has weight 1, because the connection or a recently changed permission may be the cause."""
+FAILURE_DETAILS = {
+    PublishOutcome.REJECTED: "the broker rejected the message: a queue has reached a limit or has no leader",
+    PublishOutcome.UNROUTABLE: "the message is unroutable: no queue exists for its address",
+    PublishOutcome.UNKNOWN: "the broker closed the channel (a permission may be missing) or sent no confirm",
+    PublishOutcome.TOO_LARGE: "the message is larger than the broker accepts (its max_message_size)",
+    PublishOutcome.DENIED: "the broker denied permission to publish to this destination",
+}
+MAX_DESTINATIONS = 1_000
+MIN_BACKOFF_SECONDS, MAX_BACKOFF_SECONDS = 1.0, 5.0
+"""Bounds of the exponential backoff after a failed publication."""
+MIN_POLL_INTERVAL_SECONDS, MAX_POLL_INTERVAL_SECONDS = 0.05, 5.0
+"""Bounds of the interval between checks of whether the broker is available again."""
+UNTIL_SENT = RetryWindow({PublishOutcome.UNAVAILABLE: math.inf, PublishOutcome.FULL: math.inf})
+SUSPENSION_SECONDS = 60.0
+"""How long a destination is suspended when its messages can be neither forwarded nor dead-lettered."""
+
 ExchangeAndKey = tuple[str, str]
 OrderingScope = tuple[str, str, str]
 """Exchange, routing key and ordering key. Messages that share all three are sent one at a time."""
 
 
-class _InFlightRecord(NamedTuple):
+class _Attempt(NamedTuple):
     record: SpoolRecord
     ordering_scopes: frozenset[OrderingScope]
-    sent_alone: bool
-    """Whether this message was the only one in flight, so that a failure can be attributed to it."""
-
-
-class _PendingRecord(NamedTuple):
-    record: SpoolRecord
     dead_letter_detail: str = ""
-    """If not empty, the message is dead-lettered with this detail instead of being sent."""
+    """If not empty, the attempt publishes a dead letter with this detail instead of the message."""
+
+
+class _Window:
+    """The attempts in flight. Each keeps its place and its ordering keys until `next_outcome` returns it."""
+
+    def __init__(self) -> None:
+        self.limit = MAX_IN_FLIGHT
+        self._attempts: dict[asyncio.Future[PublishOutcome], _Attempt] = {}
+        self._completed: asyncio.Queue[asyncio.Future[PublishOutcome]] = asyncio.Queue()
+        self._size_bytes = 0
+        self._ordering_scopes: set[OrderingScope] = set()
+
+    def __len__(self) -> int:
+        return len(self._attempts)
+
+    def has_room(self, attempt: _Attempt) -> bool:
+        is_full = len(self._attempts) >= self.limit or self._size_bytes >= MAX_IN_FLIGHT_BYTES
+        return not is_full and self._ordering_scopes.isdisjoint(attempt.ordering_scopes)
+
+    def add(self, attempt: _Attempt, outcome: asyncio.Future[PublishOutcome]) -> None:
+        self._attempts[outcome] = attempt
+        self._size_bytes += len(attempt.record.publication.body)
+        self._ordering_scopes |= attempt.ordering_scopes
+        outcome.add_done_callback(self._completed.put_nowait)
+
+    async def next_outcome(self) -> tuple[_Attempt, PublishOutcome]:
+        attempt = self._attempts.pop(outcome := await self._completed.get())
+        self._size_bytes -= len(attempt.record.publication.body)
+        self._ordering_scopes -= attempt.ordering_scopes
+        return attempt, outcome.result()
+
+
+@dataclass
+class _Suspension:
+    """The destinations and spooled messages that are skipped until `ends_at`, in event loop time."""
+
+    destinations: set[ExchangeAndKey] = field(default_factory=set)
+    sequences: set[int] = field(default_factory=set)
+    ends_at: float | None = None
+
+    def skip(self, record: SpoolRecord) -> bool:
+        """Suspend the message if its destination is suspended, and return whether the message is suspended."""
+        if self.destinations and _get_destination(record.publication) in self.destinations:
+            self.sequences.add(record.sequence)
+        return record.sequence in self.sequences
 
 
 class SpoolForwarder:
-    """Stores messages in the spool and forwards them to the broker. Call `start`, and later `close`.
+    """Stores messages in the spool, and forwards them to the broker until `run` is cancelled.
 
     Args:
-        spool: The on-disk buffer. Its owner closes it.
-        broker: The broker to publish to.
-        clock: Used for deadlines and dead-letter timestamps.
-        metrics: Counts dropped and dead-lettered messages.
         own_topic: This service's topic, whose dead-letter queue receives unsendable messages.
         identity: This instance, as `<service>/<version>/<instance>`.
     """
 
     def __init__(
-        self, spool: Spool, broker: Broker, clock: Clock, metrics: Metrics, own_topic: str, identity: str
+        self, spool: Spool, publisher: Publisher, clock: Clock, metrics: Metrics, own_topic: str, identity: str
     ) -> None:
         self._spool = spool
-        self._broker = broker
+        self._publisher = publisher
         self._clock = clock
         self._metrics = metrics
         self._service = parse_topic(own_topic)[0]
         self._dead_letter_queue = topology.dead_letter_queue(own_topic)
         self._identity = identity
-        self._error = ""
-        """Why the oldest spooled message cannot be forwarded to the broker; "" if there is no error."""
         self.spool_counts = SpoolCounts(spool)
         self._pending_append_count = 0
-        # Destinations and messages that can be neither forwarded nor dead-lettered:
-        self._suspended_destinations: set[ExchangeAndKey] = set()
-        self._skipped_sequence_numbers: set[int] = set()
-        """Sequence numbers of the spooled messages that are skipped while their destination is suspended."""
-        self._failed_sequence_numbers: set[int] = set()
-        """Sequence numbers of the spooled messages that could be neither forwarded nor dead-lettered."""
-        self._suspension_reason = ""
-        self._suspension_timer: asyncio.TimerHandle | None = None
-        # Messages in flight:
-        self._in_flight_records: dict[int, _InFlightRecord] = {}
-        """The messages that await a publisher confirm, by spool sequence number."""
-        self._in_flight_bytes = 0
-        self._in_flight_ordering_scopes: set[OrderingScope] = set()
-        self._next_record: _PendingRecord | None = None
-        """A record that was already read from the spool and must be sent first."""
-        self._in_flight_limit = MAX_IN_FLIGHT
-        # After a failure:
-        self._is_sending_paused = False
-        """Whether a failure has stopped sending until all in-flight messages have an outcome."""
-        self._consecutive_failures = 0
-        self._consecutive_broker_polls = 0
-        """Number of consecutive attempts that found the broker unavailable or at its limit of unconfirmed messages."""
+        self._tasks = BackgroundTasks()
+        self._window = _Window()
+        self._suspension = _Suspension()
         self._rejection_scores: dict[ExchangeAndKey, int] = {}
         """Maps each destination to the weighted count of its rejections since it last accepted a message."""
-        self._timer: asyncio.TimerHandle | None = None
-        self._is_polling_broker = False
-        """Whether `_timer` is polling for the broker's availability, as opposed to backing off after a failure."""
-        self._is_forwarding = False
-        self._closed = False
-        self._spool_emptied_event = asyncio.Event()
-        broker.on_state_change(self._on_broker_state)
+        self._retry_error = ""
+        self._errors_by_sequence: dict[int, str] = {}
+        """The error of each spooled message that could be neither forwarded nor dead-lettered."""
+        self._spool_changed, self._capacity_changed = asyncio.Event(), asyncio.Event()
+        publisher.broker.on_state_change(lambda _: self._capacity_changed.set())
 
     def accept(self, publication: Publication, on_done: Callable[[SpoolOutcome], None]) -> None:
         """Append a message to the spool for forwarding, and call `on_done` with the outcome of the write."""
-        self._pending_append_count += 1
-        self._spool.append(publication, partial(self._on_spooled, publication, on_done))
 
-    def _on_spooled(
-        self, publication: Publication, on_done: Callable[[SpoolOutcome], None], outcome: SpoolOutcome
-    ) -> None:
-        self._pending_append_count -= 1
-        if outcome is SpoolOutcome.WRITTEN:
-            self.spool_counts.increment(publication)
-        try:
+        def on_appended(outcome: SpoolOutcome) -> None:
+            self._pending_append_count -= 1
+            if outcome is SpoolOutcome.WRITTEN:
+                self.spool_counts.increment(publication)
+            self._spool_changed.set()
             on_done(outcome)
-        finally:
-            self._forward_records()
 
-    @property
-    def is_idle(self) -> bool:
-        """Whether the spool is empty, apart from messages that are skipped because their destination keeps failing."""
-        return not self._pending_append_count and self._spool.message_count == len(self._skipped_sequence_numbers)
+        self._pending_append_count += 1
+        self._spool.append(publication, on_appended)
 
     def should_spool(self, publication: Publication) -> bool:
         """Return whether the message must go through the spool, so that it does not overtake spooled messages."""
-        return not self.is_idle or get_destination(publication) in self._suspended_destinations
+        return self._has_backlog() or _get_destination(publication) in self._suspension.destinations
+
+    def _has_backlog(self) -> bool:
+        return self._pending_append_count > 0 or self._spool.message_count != len(self._suspension.sequences)
 
     @property
     def error(self) -> str:
-        """Why spooled messages cannot be forwarded, and how to fix it.
+        """Why spooled messages cannot be forwarded, and how to fix it. It is "" during an ordinary broker outage."""
+        return self._retry_error or next(reversed(self._errors_by_sequence.values()), "")
 
-        It is "" if there is no error, and also during an ordinary broker outage.
-        """
-        return self._error or (self._suspension_reason if self._failed_sequence_numbers else "")
-
-    def start(self) -> None:
-        if self._spool.message_count:
-            logger.info("%d spooled messages are waiting to be forwarded to the broker", self._spool.message_count)
-        self._forward_records()
-
-    async def close(self, timeout: float) -> None:
-        """Wait up to `timeout` seconds for the spool to empty, then stop forwarding.
-
-        Remaining messages, including unconfirmed ones, stay on disk for the next process.
-        """
+    async def drain(self, timeout: float) -> None:
+        """Wait up to `timeout` seconds until the spool is empty, apart from suspended messages."""
         with suppress(TimeoutError):
             async with TimeLimit(timeout):
-                while not self.is_idle:
-                    self._spool_emptied_event.clear()
-                    await self._spool_emptied_event.wait()
-        self._closed = True
-        self._cancel_timer()
-        if self._suspension_timer is not None:
-            self._suspension_timer.cancel()
-        if self._spool.message_count:
+                while self._has_backlog():
+                    await _cleared(self._spool_changed).wait()
+        if left := self._spool.message_count:
             logger.warning(
-                "shutting down before the spool is empty: %d messages stay in the spool for the next start",
-                self._spool.message_count,
+                "shutting down before the spool is empty: %d messages stay in the spool for the next start", left
             )
 
-    def _forward_records(self) -> None:
-        if self._is_forwarding:
-            return
-        self._is_forwarding = True
+    async def run(self) -> None:
+        """Forward messages. After each failure, restart with the oldest message alone."""
+        if self._spool.message_count:
+            logger.info("%d spooled messages are waiting to be forwarded to the broker", self._spool.message_count)
+        loop, failure_count = asyncio.get_running_loop(), 0
         try:
-            if self._send_batch():
-                asyncio.get_running_loop().call_soon(self._forward_records)
+            while True:
+                sending = self._tasks.start(self._send_records(), "send spooled messages")
+                needs_backoff = await self._settle_until_restart()
+                sending.cancel()
+                if self._window.limit > 1:  # only a success widens the window
+                    failure_count = 0
+                restart_at = loop.time()
+                if needs_backoff:
+                    max_seconds = backoff_seconds(failure_count, MIN_BACKOFF_SECONDS, MAX_BACKOFF_SECONDS)
+                    restart_at += random.uniform(MIN_BACKOFF_SECONDS, max_seconds)
+                    failure_count += 1
+                while self._window:  # further failures are not scored, because they may have the same cause
+                    self._settle_success(*await self._window.next_outcome())
+                await asyncio.sleep(restart_at - loop.time())
+                self._window.limit = 1
+                self._spool.rewind()
         finally:
-            self._is_forwarding = False
-            if self.is_idle:
-                self._spool_emptied_event.set()
+            await self._tasks.close()
 
-    def _send_batch(self) -> bool:
-        """Send up to `MAX_SENDS_PER_ITERATION` messages, and return whether more may be ready."""
-        for _ in range(MAX_SENDS_PER_ITERATION):
-            if not self._can_send():
+    async def _send_records(self) -> None:
+        while True:
+            for _ in range(MAX_SENDS_PER_ITERATION):
+                while (record := self._spool.read_next()) is None:
+                    self._spool_changed.set()  # for `drain`: the last records may have been suspended or corrupt
+                    await _cleared(self._spool_changed).wait()
+                await self._send(_Attempt(record, _get_ordering_scopes(record.publication)))
+            await asyncio.sleep(0)
+
+    async def _send(self, attempt: _Attempt) -> None:
+        """Publish a message once the window and the broker have room for it, without waiting for its confirm."""
+        poll_count, can_publish = 0, True
+        while True:
+            while not self._window.has_room(attempt):
+                await _cleared(self._capacity_changed).wait()
+            if self._suspension.skip(attempt.record) or (can_publish and await self._try_publish(attempt)):
+                return
+            self._retry_error = ""
+            seconds = backoff_seconds(poll_count, MIN_POLL_INTERVAL_SECONDS, MAX_POLL_INTERVAL_SECONDS)
+            await wait_for_event(_cleared(self._capacity_changed), seconds)
+            poll_count, can_publish = poll_count + 1, self._publisher.broker.state.can_publish
+
+    async def _try_publish(self, attempt: _Attempt) -> bool:
+        """Add the message or its dead letter to the window. Return False if the broker cannot take it now."""
+        try:
+            # A confirm removes the record even during shutdown, so that the next process does not resend it.
+            outcome = self._publisher.publish_once(attempt.record.publication, partial(self._remove, attempt.record))
+        except (ValueError, OverflowError) as error:
+            self._start_dead_letter(attempt, f"the message cannot be encoded for the broker: {error}")
+        else:
+            if outcome.done() and outcome.result() in UNTIL_SENT.seconds:
                 return False
-            pending_record, self._next_record = self._next_record, None
-            record = self._spool.read_next() if pending_record is None else pending_record.record
-            if record is None:
-                return False
-            if (
-                record.sequence in self._skipped_sequence_numbers
-                or get_destination(record.publication) in self._suspended_destinations
-            ):
-                self._skipped_sequence_numbers.add(record.sequence)
-            elif pending_record is not None and pending_record.dead_letter_detail:
-                self._dead_letter(record, pending_record.dead_letter_detail)
-            else:
-                self._send(record)
-            if self._next_record is not None:
-                return False
+            if not outcome.done() or outcome.result() is not PublishOutcome.EXPIRED:
+                self._window.add(attempt, outcome)
+                return True
+            self._start_dead_letter(attempt, DEADLINE_PASSED_DETAIL)
+        await asyncio.sleep(0)  # the dead letter is sent before the next message
         return True
 
-    def _can_send(self) -> bool:
-        if self._closed or self._is_sending_paused or self._timer is not None:
-            return False
-        return len(self._in_flight_records) < self._in_flight_limit and self._in_flight_bytes < MAX_IN_FLIGHT_BYTES
+    async def _settle_until_restart(self) -> bool:
+        """Handle outcomes until a message must be resent or the suspension ends. Return whether to back off."""
+        with suppress(TimeoutError):
+            async with asyncio.timeout_at(self._suspension.ends_at) as suspension_timeout:
+                while True:
+                    attempt, outcome = await self._window.next_outcome()
+                    self._capacity_changed.set()
+                    self._retry_error, was_alone = "", self._window.limit == 1
+                    if self._settle_success(attempt, outcome):
+                        self._window.limit = min(self._window.limit + 1, MAX_IN_FLIGHT)
+                    elif outcome in UNTIL_SENT.seconds or (outcome is PublishOutcome.UNKNOWN and not was_alone):
+                        return True  # the connection or another message may be the cause
+                    elif outcome is PublishOutcome.TOO_LARGE and not attempt.dead_letter_detail:
+                        self._start_dead_letter(attempt, FAILURE_DETAILS[outcome])
+                    elif self._add_rejection(attempt, outcome) < MAX_REJECTION_SCORE:
+                        self._retry_error = self._describe_failure(attempt, outcome)
+                        return True
+                    elif attempt.dead_letter_detail:
+                        self._suspend(attempt.record, self._describe_failure(attempt, outcome))
+                        suspension_timeout.reschedule(self._suspension.ends_at)
+                    elif was_alone:
+                        self._start_dead_letter(attempt, FAILURE_DETAILS[outcome])
+                    else:
+                        return False
+        self._suspension = _Suspension()
+        return False
 
-    def _send(self, record: SpoolRecord) -> None:
-        """Publish the record, or hold it back while a message with the same ordering key is in flight."""
-        ordering_scopes = _get_ordering_scopes(record.publication)
-        if not self._in_flight_ordering_scopes.isdisjoint(ordering_scopes):
-            self._next_record = _PendingRecord(record)
-            return
-        publication = with_expiration(record.publication, self._clock)
-        if publication is None:
-            self._dead_letter(record, DEADLINE_PASSED_DETAIL)
-            return
-        self._track_in_flight(_InFlightRecord(record, ordering_scopes, self._in_flight_limit == 1))
-        try:
-            self._broker.publish(publication, partial(self._on_publish_outcome, record.sequence))
-        except (ValueError, OverflowError) as error:  # the record has a value that AMQP cannot encode
-            if record.sequence in self._in_flight_records:
-                self._pop_in_flight(record.sequence)
-                self._dead_letter(record, f"the message cannot be encoded for the broker: {error}")
-
-    def _track_in_flight(self, in_flight_record: _InFlightRecord) -> None:
-        self._in_flight_records[in_flight_record.record.sequence] = in_flight_record
-        self._in_flight_bytes += len(in_flight_record.record.publication.body)
-        self._in_flight_ordering_scopes |= in_flight_record.ordering_scopes
-
-    def _pop_in_flight(self, sequence_number: int) -> _InFlightRecord:
-        in_flight_record = self._in_flight_records.pop(sequence_number)
-        self._in_flight_bytes -= len(in_flight_record.record.publication.body)
-        self._in_flight_ordering_scopes -= in_flight_record.ordering_scopes
-        return in_flight_record
-
-    def _on_publish_outcome(self, sequence_number: int, outcome: PublishOutcome) -> None:
-        in_flight_record = self._pop_in_flight(sequence_number)
-        publication = in_flight_record.record.publication
-        if outcome is PublishOutcome.CONFIRMED:
-            self._on_forwarded(in_flight_record.record)
-        elif outcome is PublishOutcome.UNROUTABLE and _may_be_unroutable(publication):
+    def _settle_success(self, attempt: _Attempt, outcome: PublishOutcome) -> bool:
+        """Complete the attempt if it has succeeded, and return whether it has."""
+        if outcome is not PublishOutcome.CONFIRMED:
+            is_event = not attempt.dead_letter_detail and _may_be_unroutable(attempt.record.publication)
+            if outcome is not PublishOutcome.UNROUTABLE or not is_event:
+                return False
             self._metrics.count("event_unrouted")
-            self._on_forwarded(in_flight_record.record)
-        elif outcome in (PublishOutcome.UNAVAILABLE, PublishOutcome.FULL):
-            self._wait_for_broker(_PendingRecord(in_flight_record.record))
-        else:
-            self._on_publish_failed(in_flight_record, outcome)
-        self._resume()
+            self._remove(attempt.record)
+        if self._rejection_scores:
+            self._rejection_scores.pop(self._get_attempted_destination(attempt), None)
+        return True
 
-    def _on_forwarded(self, record: SpoolRecord) -> None:
-        self._rejection_scores.pop(get_destination(record.publication), None)
-        self._remove_record(record)
-
-    def _remove_record(self, record: SpoolRecord) -> None:
-        """Remove a forwarded or dead-lettered message from the spool, and reset the failure counters."""
+    def _remove(self, record: SpoolRecord) -> None:
         self._spool.remove(record)
-        self._failed_sequence_numbers.discard(record.sequence)
+        self._errors_by_sequence.pop(record.sequence, None)
         self.spool_counts.decrement(record.publication)
-        if not self._spool.message_count:
-            self.spool_counts.counts_by_topic.clear()  # corrupt records are never decremented
-        if not self._is_sending_paused:
-            self._in_flight_limit = min(self._in_flight_limit + 1, MAX_IN_FLIGHT)
-            self._consecutive_failures = self._consecutive_broker_polls = 0
-            self._error = ""
+        self._spool_changed.set()
 
-    def _wait_for_broker(self, pending_record: _PendingRecord) -> None:
-        """Keep a record for a later attempt, because the broker is unavailable or has too many unconfirmed messages."""
-        self._next_record = pending_record
-        if not self._in_flight_records and self._timer is None:
-            self._is_polling_broker = True
-            self._start_timer(
-                backoff_seconds(self._consecutive_broker_polls, MIN_POLL_INTERVAL_SECONDS, MAX_POLL_INTERVAL_SECONDS)
-            )
-            self._consecutive_broker_polls += 1
-            self._error = ""
+    def _get_attempted_destination(self, attempt: _Attempt) -> ExchangeAndKey:
+        if attempt.dead_letter_detail:
+            return topology.DEAD_LETTER_EXCHANGE, self._dead_letter_queue
+        return _get_destination(attempt.record.publication)
 
-    def _on_publish_failed(self, in_flight_record: _InFlightRecord, outcome: PublishOutcome) -> None:
-        if self._is_sending_paused:  # it was in flight with an earlier failure, and will be resent anyway
-            return
-        if outcome is PublishOutcome.TOO_LARGE:
-            self._dead_letter(in_flight_record.record, FAILURE_DETAILS[outcome])
-            return
-        publication = in_flight_record.record.publication
-        rejection_score = self._record_rejection(get_destination(publication), outcome, in_flight_record.sent_alone)
-        is_rejection_limit_reached = rejection_score >= MAX_REJECTION_SCORE
-        if is_rejection_limit_reached and in_flight_record.sent_alone:
-            self._dead_letter(in_flight_record.record, FAILURE_DETAILS[outcome])
-            return
-        self._pause_sending()
-        if not is_rejection_limit_reached:
-            # A message that was not sent alone may be valid, and may only have lost its channel.
-            self._back_off(
-                f"failed to forward a message to {publication.routing_key}: {FAILURE_DETAILS[outcome]}"
-                if rejection_score
-                else ""
-            )
+    def _add_rejection(self, attempt: _Attempt, outcome: PublishOutcome) -> int:
+        """Add a failure to its destination's rejection score, and return the new score."""
+        scores, destination = self._rejection_scores, self._get_attempted_destination(attempt)
+        scores[destination] = scores.pop(destination, 0) + REJECTION_WEIGHTS.get(outcome, 1)
+        if len(scores) > MAX_DESTINATIONS:
+            del scores[next(iter(scores))]
+        return scores[destination]
 
-    def _record_rejection(self, exchange_and_key: ExchangeAndKey, outcome: PublishOutcome, sent_alone: bool) -> int:
-        """Add a rejection to the destination's weighted rejection count, and return the new count.
+    def _describe_failure(self, attempt: _Attempt, outcome: PublishOutcome) -> str:
+        summary = f"failed to forward a message to {attempt.record.publication.routing_key}"
+        if attempt.dead_letter_detail:
+            summary += f" ({attempt.dead_letter_detail}), and dead-lettering it to {self._dead_letter_queue} failed too"
+        return f"{summary}: {FAILURE_DETAILS[outcome]}"
 
-        An unknown outcome counts only if the message was `sent_alone`, because otherwise another message may have
-        caused it.
-        """
-        rejection_score = self._rejection_scores.pop(exchange_and_key, 0)
-        if sent_alone or outcome is not PublishOutcome.UNKNOWN:
-            rejection_score = min(rejection_score + REJECTION_WEIGHTS[outcome], MAX_REJECTION_SCORE)
-        if len(self._rejection_scores) >= MAX_DESTINATIONS:
-            self._rejection_scores.pop(next(iter(self._rejection_scores)))
-        self._rejection_scores[exchange_and_key] = rejection_score
-        return rejection_score
+    def _suspend(self, record: SpoolRecord, failure: str) -> None:
+        """Skip an undeliverable message for a while. On its first failure, skip all others for its destination too."""
+        advice = f"Correct the cause; the sidecar retries every {SUSPENSION_SECONDS:.0f} s"
+        error, suspension = f"messages stay in the spool: {failure}. {advice}", self._suspension
+        if record.sequence not in self._errors_by_sequence:
+            logger.error("skipping spooled message %s: %s", record.publication.message_id, error)
+            suspension.destinations.add(_get_destination(record.publication))
+        self._errors_by_sequence[record.sequence] = error
+        suspension.sequences.add(record.sequence)
+        suspension.ends_at = suspension.ends_at or asyncio.get_running_loop().time() + SUSPENSION_SECONDS
+        self._spool_changed.set()
 
-    def _pause_sending(self) -> None:
-        self._is_sending_paused = True
-        self._in_flight_limit = 1
+    def _start_dead_letter(self, attempt: _Attempt, detail: str) -> None:
+        outcome = self._tasks.start(self._dead_letter(attempt.record, detail), "dead-letter a spooled message")
+        self._window.add(attempt._replace(dead_letter_detail=detail), outcome)
 
-    def _back_off(self, error: str) -> None:
-        self._error = error
-        self._consecutive_failures += 1
-        self._is_polling_broker = False
-        self._start_timer(
-            random.uniform(
-                MIN_BACKOFF_SECONDS,
-                backoff_seconds(self._consecutive_failures - 1, MIN_BACKOFF_SECONDS, MAX_BACKOFF_SECONDS),
-            )
-        )
-
-    def _resume(self) -> None:
-        if self._is_sending_paused and not self._in_flight_records:
-            self._is_sending_paused = False
-            self._next_record = None
-            self._spool.rewind()
-        self._forward_records()
-
-    def _dead_letter(self, record: SpoolRecord, detail: str) -> None:
-        publication = record.publication
-        message_id, now_ms = (
-            publication.message_id if is_valid_message_id(publication.message_id) else "unknown",
-            self._clock.mesh_ms(),
-        )
-        content = publication.body
-        if publication.native_properties is not None:
-            # Wrap the message in a request, so that operators can read it and replay it to a service.
-            headers = to_http_headers(
-                {
-                    **publication.native_properties,
-                    "exchange": publication.exchange,
-                    "routing_key": publication.routing_key,
-                }
-            )
-            content = encode_request(
-                Request(message_id, "POST", b"/", headers, content, self._service, accepted_ms=now_ms)
-            )
-        dead_letter = DeadLetter(
-            message_id, _dead_letter_reason(detail), detail, publication.routing_key[:MAX_QUEUE_NAME_LENGTH],
-            now_ms, self._identity, content, sender=self._service,
-        )  # fmt: skip
-        body, max_message_bytes = encode_dead_letter(dead_letter), self._broker.max_message_bytes
-        if max_message_bytes is not None and len(body) > max_message_bytes:
-            body = shrink_to_fit(body, max_message_bytes)
-        dead_letter_publication = Publication(
-            topology.DEAD_LETTER_EXCHANGE, self._dead_letter_queue, body, message_id, "dead"
-        )
-        self._track_in_flight(_InFlightRecord(record, frozenset(), self._in_flight_limit == 1))
-        self._broker.publish(dead_letter_publication, partial(self._on_dead_letter_outcome, record.sequence, detail))
-
-    def _on_dead_letter_outcome(self, sequence_number: int, detail: str, outcome: PublishOutcome) -> None:
-        record = self._pop_in_flight(sequence_number).record
-        routing_key, queue = record.publication.routing_key, self._dead_letter_queue
+    async def _dead_letter(self, record: SpoolRecord, detail: str) -> PublishOutcome:
+        original, now_ms = record.publication, self._clock.mesh_ms()
+        message_id = original.message_id if is_valid_message_id(original.message_id) else "unknown"
+        reason = dead_letters.DEADLINE_EXCEEDED if detail == DEADLINE_PASSED_DETAIL else dead_letters.UNSENDABLE
+        content = _to_replayable_body(original, message_id, self._service, now_ms)
+        queue = original.routing_key[:MAX_QUEUE_NAME_LENGTH]
+        letter = DeadLetter(message_id, reason, detail, queue, now_ms, self._identity, content, sender=self._service)
+        body, max_bytes = encode_dead_letter(letter), self._publisher.broker.max_message_bytes
+        if max_bytes is not None and len(body) > max_bytes:
+            body = shrink_to_fit(body, max_bytes)
+        publication = Publication(topology.DEAD_LETTER_EXCHANGE, self._dead_letter_queue, body, message_id, "dead")
+        *_, outcome = await self._publisher.publish(publication, UNTIL_SENT, partial(self._remove, record))
         if outcome is PublishOutcome.CONFIRMED:
-            logger.error("dead-lettered message %s for %s: %s", record.publication.message_id, routing_key, detail)
-            self._metrics.count(f"dead_lettered:{_dead_letter_reason(detail)}")
-            self._rejection_scores.pop((topology.DEAD_LETTER_EXCHANGE, queue), None)
-            self._remove_record(record)
-        elif outcome in (PublishOutcome.UNAVAILABLE, PublishOutcome.FULL, PublishOutcome.TOO_LARGE):
-            # After TOO_LARGE the broker's size limit is known, so the next `_dead_letter` call shrinks the message.
-            self._wait_for_broker(_PendingRecord(record, detail))
-        elif (
-            self._record_rejection((topology.DEAD_LETTER_EXCHANGE, queue), outcome, sent_alone=True)
-            < MAX_REJECTION_SCORE
-        ):
-            self._pause_sending()
-            self._back_off(
-                f"a message for {routing_key} cannot be sent ({detail}), "
-                f"and dead-lettering it to {queue} failed too: {FAILURE_DETAILS[outcome]}"
-            )
-        else:
-            self._suspension_reason = (
-                f"messages stay in the spool: those for {routing_key} cannot be sent ({detail}), and dead-lettering them to "
-                f"{queue} failed too ({FAILURE_DETAILS[outcome]}). "
-                f"Correct the cause; the sidecar retries every {SUSPENSION_SECONDS:.0f} s"
-            )
-            self._suspend_destination(record)
-        self._resume()
-
-    def _suspend_destination(self, record: SpoolRecord) -> None:
-        """Skip an undeliverable record for `SUSPENSION_SECONDS`.
-
-        On the record's first failure, all other messages for its destination are skipped too.
-        """
-        self._error = ""
-        self._skipped_sequence_numbers.add(record.sequence)
-        if record.sequence not in self._failed_sequence_numbers:
-            logger.error("skipping spooled message %s: %s", record.publication.message_id, self._suspension_reason)
-            self._failed_sequence_numbers.add(record.sequence)
-            self._suspended_destinations.add(get_destination(record.publication))
-        if self._suspension_timer is None:
-            self._suspension_timer = asyncio.get_running_loop().call_later(
-                SUSPENSION_SECONDS, self._on_suspension_elapsed
-            )
-
-    def _on_suspension_elapsed(self) -> None:
-        """Resume forwarding to all suspended destinations, starting with the oldest spooled message."""
-        self._suspension_timer = None
-        self._suspended_destinations.clear()
-        self._skipped_sequence_numbers.clear()
-        self._pause_sending()
-        self._resume()
-
-    def _start_timer(self, seconds: float) -> None:
-        self._cancel_timer()
-        self._timer = asyncio.get_running_loop().call_later(seconds, self._on_timer)
-
-    def _on_timer(self) -> None:
-        self._cancel_timer()
-        self._forward_records()
-
-    def _cancel_timer(self) -> None:
-        if self._timer is not None:
-            self._timer.cancel()
-        self._timer = None
-
-    def _on_broker_state(self, state: BrokerState) -> None:
-        if state.can_publish and self._is_polling_broker and self._timer is not None:
-            self._on_timer()
+            logger.error("dead-lettered message %s for %s: %s", original.message_id, original.routing_key, detail)
+            self._metrics.count(f"dead_lettered:{reason}")
+        return outcome
 
 
-def _dead_letter_reason(detail: str) -> str:
-    """Return the dead-letter reason that corresponds to `detail`."""
-    return dead_letters.DEADLINE_EXCEEDED if detail == DEADLINE_PASSED_DETAIL else dead_letters.UNSENDABLE
+def _cleared(event: asyncio.Event) -> asyncio.Event:
+    event.clear()
+    return event
+
+
+def _get_destination(publication: Publication) -> ExchangeAndKey:
+    return publication.exchange, publication.routing_key
+
+
+# --- differences between meshq's format and native AMQP ---------------------------------------------------------------
 
 
 def _may_be_unroutable(publication: Publication) -> bool:
@@ -495,31 +403,10 @@ def _get_ordering_scopes(publication: Publication) -> frozenset[OrderingScope]:
     )
 
 
-MAX_REJECTION_SCORE = 30
-"""Weighted rejection count at which the spooled messages for a destination are dead-lettered.
-
-With `REJECTION_WEIGHTS`, this is ten rejections by the broker, which take about 30 seconds.
-"""
-REJECTION_WEIGHTS = {
-    PublishOutcome.REJECTED: 3,
-    PublishOutcome.UNROUTABLE: 6,  # five attempts, about 10 s: the called service may be reconnecting too
-    PublishOutcome.UNKNOWN: 1,  # the connection may be the cause
-}
-FAILURE_DETAILS = {
-    PublishOutcome.REJECTED: "the broker rejected the message: a queue has reached a limit or has no leader",
-    PublishOutcome.UNROUTABLE: "the message is unroutable: no queue exists for its address",
-    PublishOutcome.UNKNOWN: "the broker closed the channel (a permission may be missing) or sent no confirm",
-    PublishOutcome.TOO_LARGE: "the message is larger than the broker accepts (its max_message_size)",
-}
-MAX_DESTINATIONS = 1_000
-MIN_BACKOFF_SECONDS, MAX_BACKOFF_SECONDS = 1.0, 5.0
-"""Bounds of the exponential backoff after a failed publication."""
-MIN_POLL_INTERVAL_SECONDS, MAX_POLL_INTERVAL_SECONDS = 0.05, 5.0
-"""Bounds of the interval between checks of whether the broker is available again."""
-
-SUSPENSION_SECONDS = 60.0
-"""How long a destination is suspended when its messages can be neither forwarded nor dead-lettered."""
-
-
-def get_destination(publication: Publication) -> ExchangeAndKey:
-    return publication.exchange, publication.routing_key
+def _to_replayable_body(publication: Publication, message_id: str, service: str, now_ms: int) -> bytes:
+    """Return the message as an encoded request, which operators can read and replay to a service."""
+    if publication.native_properties is None:
+        return publication.body
+    address = {"exchange": publication.exchange, "routing_key": publication.routing_key}
+    headers = to_http_headers({**publication.native_properties, **address})
+    return encode_request(Request(message_id, "POST", b"/", headers, publication.body, service, accepted_ms=now_ms))

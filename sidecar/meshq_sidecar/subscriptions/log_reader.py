@@ -10,7 +10,9 @@ from meshq.core.protocol import topology
 from meshq.core.protocol.message import Request, is_valid_message_id
 from meshq.core.protocol.message_codec import CONTENT_TYPE, DecodeError, decode, encode_request
 from meshq.core.subscriptions.model import ReplayStart
-from meshq.interfaces import Broker, Clock, Delivery, Publication, PublishOutcome
+from meshq.interfaces import Clock, Delivery, Publication, PublishOutcome
+from meshq.messaging.publisher import Publisher
+from meshq.tasks import BackgroundTasks
 from meshq_sidecar.inbound.message_parser import native_message_to_request
 from meshq_sidecar.inbound.version_skew import wrap_delivery
 from meshq_sidecar.subscriptions.replay_spec import ReplaySpec
@@ -24,6 +26,7 @@ RETRY_DELAY_SECONDS, CONFIRM_WINDOW_FULL_RETRY_SECONDS = 1.0, 0.05
 
 The shorter delay applies if it failed only because too many messages were awaiting a publisher confirm.
 """
+FINAL_OUTCOMES = {PublishOutcome.CONFIRMED, PublishOutcome.TOO_LARGE}
 
 
 @dataclass(slots=True, eq=False)
@@ -40,7 +43,7 @@ class LogReader:
     """Copies messages from an event log (a stream) to a subscription's queue, until the broker connection is lost.
 
     Args:
-        broker: The broker to read from and publish to.
+        publisher: Publishes the copies. The log is read from its broker.
         clock: Provides the mesh time for the copies.
         replay_spec: The stream replay to perform.
         start_position: The position at which to start reading.
@@ -50,14 +53,14 @@ class LogReader:
 
     def __init__(
         self,
-        broker: Broker,
+        publisher: Publisher,
         clock: Clock,
         replay_spec: ReplaySpec,
         start_position: ReplayStart,
         replay_started_ms: int,
         progress_event: asyncio.Event,
     ) -> None:
-        self._broker = broker
+        self._publisher = publisher
         self._clock = clock
         self._replay_spec = replay_spec
         self._replay_started_ms = replay_started_ms
@@ -68,17 +71,11 @@ class LogReader:
         self._unsent_copies: deque[_PendingCopy] = deque()
         self._last_offset = start_position - 1 if isinstance(start_position, int) else -1
         """The offset of the last message received."""
-        self._in_flight_count = 0
-        self._in_flight_limit = MAX_UNCONFIRMED_COPIES
-        """Maximum number of unconfirmed publications.
-
-        Each failure halves it and each success adds one, because resending a full window would further slow an
-        overloaded broker.
-        """
-        self._paused = False
-        self._sending = False
+        self._in_flight_copies: dict[asyncio.Future[PublishOutcome], _PendingCopy] = {}
+        self._wakeup = asyncio.Event()
+        self._task = BackgroundTasks().start(self._publish_copies(), f"publish copies to {replay_spec.queue}")
         self.closed = False
-        self._subscription = broker.subscribe(
+        self._subscription = publisher.broker.subscribe(
             replay_spec.log_stream, MAX_UNCONFIRMED_COPIES, self._on_delivery, offset=start_position
         )
 
@@ -89,9 +86,8 @@ class LogReader:
 
     async def flush(self) -> None:
         """Wait for the outcome of all in-flight publications. Call this after `close`."""
-        while self._in_flight_count:
-            self._progress_event.clear()
-            await self._progress_event.wait()
+        if self._in_flight_copies:
+            await asyncio.wait(self._in_flight_copies)
 
     @property
     def confirmed_offset(self) -> int | None:
@@ -114,6 +110,7 @@ class LogReader:
     def close(self) -> None:
         if not self.closed:
             self.closed = True
+            self._task.cancel()
             self._subscription.cancel()
             self._progress_event.set()
 
@@ -132,56 +129,44 @@ class LogReader:
         )
         self._unacked_copies.append(pending_copy)
         self._unsent_copies.append(pending_copy)
-        self._send()
+        self._wakeup.set()
 
-    def _send(self) -> None:
-        """Publish waiting copies until the limit of unconfirmed publications is reached.
+    async def _publish_copies(self) -> None:
+        """Publish each copy until it is confirmed, with a limit on the number in flight.
 
-        `Broker.publish` may invoke its callback synchronously, so a nested call to this method does nothing.
+        Each failure halves the limit and each success adds one, because resending a full window would further slow an
+        overloaded broker.
         """
-        if self._sending:
-            return
-        self._sending = True
-        try:
-            while (
-                self._unsent_copies
-                and self._in_flight_count < self._in_flight_limit
-                and not (self._paused or self.closed)
-            ):
-                pending_copy = self._unsent_copies.popleft()
-                self._in_flight_count += 1
-                self._broker.publish(pending_copy.publication, partial(self._on_publish_outcome, pending_copy))
-        finally:
-            self._sending = False
+        in_flight, limit = self._in_flight_copies, MAX_UNCONFIRMED_COPIES
+        while True:
+            while self._unsent_copies and len(in_flight) < limit:
+                copy = self._unsent_copies.popleft()
+                outcome = self._publisher.publish_once(copy.publication, partial(self._mark_confirmed, copy))
+                outcome.add_done_callback(lambda _: self._wakeup.set())
+                in_flight[outcome] = copy
+                if outcome.done() and not copy.confirmed:  # it was not sent
+                    break
+            await self._wakeup.wait()
+            if failures := {outcome.result() for outcome in in_flight if outcome.done()} - FINAL_OUTCOMES:
+                is_full = failures == {PublishOutcome.FULL}
+                await asyncio.sleep(CONFIRM_WINDOW_FULL_RETRY_SECONDS if is_full else RETRY_DELAY_SECONDS)
+            self._wakeup.clear()
+            for outcome in [outcome for outcome in in_flight if outcome.done()]:
+                copy = in_flight.pop(outcome)
+                if outcome.result() is PublishOutcome.TOO_LARGE:  # only a native AMQP message can be so large
+                    event_id = copy.publication.message_id
+                    logger.error("skipping event %s in a stream replay: it is larger than the broker accepts", event_id)
+                    self._mark_confirmed(copy)
+                if copy.confirmed:
+                    limit = min(MAX_UNCONFIRMED_COPIES, limit + 1)
+                else:
+                    limit = max(1, limit // 2)
+                    self._unsent_copies.append(copy)
 
-    def _on_publish_outcome(self, pending_copy: _PendingCopy, outcome: PublishOutcome) -> None:
-        self._in_flight_count -= 1
-        if self.closed:
+    def _mark_confirmed(self, copy: _PendingCopy) -> None:
+        copy.confirmed = True
+        if copy is self._unacked_copies[0]:
             self._progress_event.set()
-        if outcome is PublishOutcome.TOO_LARGE:  # only a native AMQP message can be this close to the limit
-            logger.error(
-                "skipping event %s in a stream replay: it is larger than the broker accepts",
-                pending_copy.publication.message_id,
-            )
-        if outcome in (PublishOutcome.CONFIRMED, PublishOutcome.TOO_LARGE):
-            pending_copy.confirmed = True
-            self._in_flight_limit = min(MAX_UNCONFIRMED_COPIES, self._in_flight_limit + 1)
-            if pending_copy is self._unacked_copies[0]:
-                self._progress_event.set()
-            self._send()
-            return
-        self._unsent_copies.append(pending_copy)
-        self._in_flight_limit = max(1, self._in_flight_limit // 2)
-        if not self._paused:
-            self._paused = True
-            asyncio.get_running_loop().call_later(
-                CONFIRM_WINDOW_FULL_RETRY_SECONDS if outcome is PublishOutcome.FULL else RETRY_DELAY_SECONDS,
-                self._resume,
-            )
-
-    def _resume(self) -> None:
-        self._paused = False
-        self._send()
 
 
 def _get_offset(delivery: Delivery, default: int) -> int:

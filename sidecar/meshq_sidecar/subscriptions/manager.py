@@ -26,6 +26,7 @@ from meshq.core.subscriptions.model import (
 )
 from meshq.core.subscriptions.records import SubscriptionRecord
 from meshq.interfaces import Broker, BrokerState, Clock, Registry, RegistryUnavailableError, Store
+from meshq.messaging.publisher import Publisher
 from meshq.messaging.sender import SnapshotSource
 from meshq.tasks import run_with_timeout, wait_for_event
 from meshq_sidecar.inbound.durable.consumers import DurableConsumers
@@ -69,6 +70,7 @@ class SubscriptionManager:
     """
 
     broker: Broker
+    publisher: Publisher
     registry: Registry
     store: Store
     clock: Clock
@@ -252,7 +254,7 @@ class SubscriptionManager:
 
     def _create_copier(self, replay_spec: ReplaySpec) -> ReplayCopier:
         on_progress = partial(self.registry.put_replay_progress, self.service)
-        return ReplayCopier(self.broker, self.store, self.clock, replay_spec, self.identity.instance, on_progress)
+        return ReplayCopier(self.publisher, self.store, self.clock, replay_spec, self.identity.instance, on_progress)
 
     async def _remove(self, active: ActiveSubscription) -> None:
         await active.stop()

@@ -21,13 +21,8 @@ from zlib import crc32
 from meshq.core.names import format_topic
 from meshq.core.subscriptions.model import ReplayStart
 from meshq.core.units import format_timestamp
-from meshq.interfaces import (
-    Broker,
-    Clock,
-    RegistryUnavailableError,
-    Store,
-    StoreUnavailableError,
-)
+from meshq.interfaces import Clock, RegistryUnavailableError, Store, StoreUnavailableError
+from meshq.messaging.publisher import Publisher
 from meshq.tasks import run_with_timeout, wait_for_event
 from meshq_sidecar.subscriptions.log_reader import LogReader
 from meshq_sidecar.subscriptions.replay_spec import ReplaySpec
@@ -71,7 +66,7 @@ class ReplayCopier:
     Call `run` until it is cancelled, then `release_lease` or `clear_position`.
 
     Args:
-        broker: The broker to read from and publish to.
+        publisher: Publishes the copies. The log is read from its broker.
         store: Holds the lease and the offset.
         clock: Source of monotonic time and mesh time.
         replay_spec: The stream replay to perform.
@@ -81,14 +76,15 @@ class ReplayCopier:
 
     def __init__(
         self,
-        broker: Broker,
+        publisher: Publisher,
         store: Store,
         clock: Clock,
         replay_spec: ReplaySpec,
         lease_owner: str,
         on_progress: CopyProgressCallback,
     ) -> None:
-        self._broker = broker
+        self._publisher = publisher
+        self._broker = publisher.broker
         self._store = store
         self._clock = clock
         self._replay_spec = replay_spec
@@ -218,7 +214,7 @@ class ReplayCopier:
         await self._report_progress(COPY_INCOMPLETE_MARKER if log_length is None else log_length)
         self._set_status("copying")
         reader = self._reader = LogReader(
-            self._broker, self._clock, self._replay_spec, start_position, started_ms, self._changed_event
+            self._publisher, self._clock, self._replay_spec, start_position, started_ms, self._changed_event
         )
         try:
             await self._track_progress(reader, log_length)

@@ -153,6 +153,19 @@ async def test_unsent_message_keeps_its_position_in_the_spool_and_is_retried_at_
     assert forwarded(checkout) == "0 1 2"
 
 
+async def test_all_messages_that_waited_for_a_failed_connection_are_resent(harness: Harness, start: Start) -> None:
+    """The AMQP adapter reports this outcome late for native messages, because it opens their channels on demand."""
+    checkout = await start()
+    with harness.faults.hold_publishes(checkout) as hold:
+        await send(checkout, *range(3))
+        with harness.faults.outage("broker", checkout):
+            await complete(harness, hold, *[PublishOutcome.UNAVAILABLE] * 3)
+
+    await asyncio.sleep(2)
+
+    assert forwarded(checkout) == "0 1 2"
+
+
 async def test_forwarding_ramps_up_from_one_message_in_flight_after_a_lost_broker_connection(
     harness: Harness, start: Start
 ) -> None:
@@ -256,6 +269,17 @@ async def test_message_is_dead_lettered_after_its_last_attempt(
         (call_id, "unsendable")
     ]
     assert await checkout.metric("meshq_dead_lettered_total", reason="unsendable") == 1
+
+
+async def test_message_for_a_denied_destination_is_dead_lettered(harness: Harness, start: Start) -> None:
+    checkout = await start()
+    harness.faults.deny(topology.CALLS_EXCHANGE, "stock.v1.work", checkout)
+
+    await send(checkout, "bad", to="stock")
+    await send(checkout, 1)
+    await asyncio.sleep(150)
+
+    assert (forwarded(checkout), await spool_status(checkout)) == ("dead 1", (0, "ok"))
 
 
 async def test_nacks_of_messages_that_were_in_flight_together_count_as_one_attempt(
