@@ -371,7 +371,7 @@ build/compiled/.installed: build/compiled/.locked pyproject.toml sidecar/hatch_b
 	@HATCH_BUILD_HOOKS_ENABLE=1 $(@D)/bin/hatchling build --target wheel --directory $(@D)/wheel
 	@$(bin)/uv pip install --quiet --python $(@D) --no-deps --reinstall $(@D)/wheel/*.whl
 	@cp scripts/prefer_installed.py $(compiled-packages) && echo 'import prefer_installed' > $(compiled-packages)/prefer_installed.pth
-	@PYTHONPATH=.:sidecar $(@D)/bin/python -c 'import meshq_sidecar.inbound.pipeline as m, meshq.core.http as n; \
+	@PYTHONPATH=.:sidecar $(@D)/bin/python -c 'import meshq_sidecar.inbound.context as m, meshq.core.http as n; \
 		assert m.__file__.endswith(".so") and n.__file__.endswith(".so"), "Python imports the source, not the compiled modules"'
 	@touch $@
 

@@ -18,11 +18,11 @@ from itertools import islice
 from pathlib import Path
 from typing import TYPE_CHECKING
 
+from meshq.aio.streams import StreamAbortedError, fill_stream, iterate_stream
+from meshq.aio.tasks import BackgroundTasks
 from meshq.core.blobs import BlobLocation, BlobRef, is_valid_blob_key
 from meshq.core.streams import BodyStream
 from meshq.interfaces.blobs import BlobCorruptError, BlobError, BlobInfo, BlobMissingError, BlobUnavailableError
-from meshq.stream_io import StreamAbortedError, fill_stream, iterate_stream
-from meshq.tasks import BackgroundTasks
 
 if TYPE_CHECKING:
     from obstore.store import S3Store

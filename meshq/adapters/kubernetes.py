@@ -17,9 +17,9 @@ from urllib.parse import quote
 
 import httpx2
 
+from meshq.aio.tasks import TimeLimit
 from meshq.core.nested_json import parse_json
 from meshq.core.scaling.deployment import DeploymentScale, KubernetesApiError, Pod, ScaleTarget, get_workloads_path
-from meshq.tasks import TimeLimit
 
 SERVICE_ACCOUNT_DIR = Path("/var/run/secrets/kubernetes.io/serviceaccount")
 HOST_ENV_VAR, PORT_ENV_VAR = "KUBERNETES_SERVICE_HOST", "KUBERNETES_SERVICE_PORT"

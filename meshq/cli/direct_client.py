@@ -10,6 +10,7 @@ from typing import TYPE_CHECKING, Any, TypeVar
 
 from meshq import __version__
 from meshq.adapters.clock import SystemClock
+from meshq.aio.streams import StreamAbortedError, iterate_stream
 from meshq.cli.client import CallResponse, MeshUnreachableError, StreamedBody, TruncatedBodyError, check_response
 from meshq.control import DOMAIN
 from meshq.control.app import build_mesh_from_urls
@@ -22,7 +23,6 @@ from meshq.core.protocol.call import parse_call_address
 from meshq.core.streams import BodyStream
 from meshq.sdk.transport.loop_thread import LoopThread
 from meshq.sdk.transport.upload import Upload
-from meshq.stream_io import StreamAbortedError, iterate_stream
 
 if TYPE_CHECKING:
     from meshq.control.api.application import ControlApplication

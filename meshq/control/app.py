@@ -12,6 +12,7 @@ from meshq.adapters.clock import SystemClock
 from meshq.adapters.http.probe import send_request
 from meshq.adapters.metrics import PrometheusMetrics
 from meshq.adapters.tls import SYSTEM_TLS_FILES, ClientTlsFiles
+from meshq.aio.tasks import create_shutdown_event
 from meshq.control import DOMAIN, SERVICE
 from meshq.control.authorization import ApiAccessRules
 from meshq.control.mesh import ControlledMesh, ListQueues
@@ -26,7 +27,6 @@ from meshq.settings import InvalidSettingsError, SettingError, collect_errors, s
 from meshq.settings.control import ControlSettings
 from meshq.settings.servers import tls_files
 from meshq.startup import logs
-from meshq.tasks import create_shutdown_event
 
 if TYPE_CHECKING:
     from meshq.control.api.context import RestartApp

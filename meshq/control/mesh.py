@@ -11,6 +11,7 @@ from collections.abc import Awaitable, Callable, Sequence
 from math import inf
 from typing import Any
 
+from meshq.aio.tasks import BackgroundTasks, noop
 from meshq.control import SERVICE, queues, trace
 from meshq.control.dead_letters.manager import DeadLetterManager
 from meshq.control.errors import ConflictError, UnavailableError, broker_not_ready_error
@@ -49,7 +50,6 @@ from meshq.messaging.request_reply import RequestReplyClient
 from meshq.messaging.sender import Sender
 from meshq.messaging.stacks import build_call_stack, build_event_stack
 from meshq.scaling.on_demand import OnDemandSampler
-from meshq.tasks import BackgroundTasks, noop
 
 logger = logging.getLogger(__name__)
 

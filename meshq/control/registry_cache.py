@@ -8,6 +8,7 @@ from collections.abc import Awaitable, Callable, Iterator
 from contextlib import contextmanager, suppress
 from dataclasses import replace
 
+from meshq.aio.tasks import BackgroundTasks
 from meshq.control.errors import NotFoundError, UnavailableError
 from meshq.core.diagnostics.findings import suggest_name
 from meshq.core.errors import Code, problem_error
@@ -15,7 +16,6 @@ from meshq.core.registry.instances import EMPTY_SNAPSHOT, Snapshot
 from meshq.core.registry.recovery import SnapshotRecovery
 from meshq.interfaces import Registry, RegistryUnavailableError
 from meshq.registry.restorer import RegistryRestorer
-from meshq.tasks import BackgroundTasks
 
 POLL_INTERVAL_SECONDS = 5.0
 """The timeout of one long poll for a registry change, and the interval between background polls of the registry."""

@@ -8,12 +8,12 @@ from functools import partial
 from typing import Any
 
 from meshq.adapters.http.probe import probe
+from meshq.aio.tasks import BackgroundTasks, run_with_timeout
 from meshq.dev import checks, sources
 from meshq.dev.output import TerminalOutput, current_label
 from meshq.dev.plan import PlannedReplica
 from meshq.dev.process import ProcessReaper, RestartPolicy, SupervisedProcess
 from meshq.interfaces import Clock
-from meshq.tasks import BackgroundTasks, run_with_timeout
 from meshq_sidecar.app import Sidecar
 
 PROBE_TIMEOUT_SECONDS = 2.0
@@ -145,7 +145,7 @@ class Replica:
 
     async def _restart(self) -> None:
         current_label.set(self.label)
-        with self.sidecar.replacing_app():
+        with self.sidecar.app.replacing():
             deadline = self.clock.monotonic() + self.spec.settings.drain_timeout
             if self.sidecar.in_flight:
                 self.output.write_mesh_line(self.label, f"waiting for in-flight messages: {self.sidecar.in_flight}")

@@ -12,6 +12,7 @@ from typing import TYPE_CHECKING, Any
 
 from meshq.adapters.clock import SystemClock
 from meshq.adapters.lock import StorageUnavailableError
+from meshq.aio.tasks import BackgroundTasks, wait_for_event
 from meshq.control.app import ControlServer
 from meshq.control.errors import NotFoundError
 from meshq.control.tokens import RegistrationTokens
@@ -28,7 +29,6 @@ from meshq.scaling.on_demand import OnDemandSampler
 from meshq.scaling.sampler import Sampler
 from meshq.settings import InvalidSettingsError, SettingError
 from meshq.settings.control import parse_secrets
-from meshq.tasks import BackgroundTasks, wait_for_event
 from meshq_sidecar.api.listeners import PortUnavailableError
 
 if TYPE_CHECKING:

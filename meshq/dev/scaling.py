@@ -4,13 +4,13 @@ import asyncio
 from collections.abc import Callable, Sequence
 from typing import Any
 
+from meshq.aio.tasks import BackgroundTasks
 from meshq.dev import checks
 from meshq.dev.output import RUNNER_LABEL, TerminalOutput
 from meshq.dev.plan import AutoscaledApp, PlannedReplica
 from meshq.dev.replica import Replica, ReplicaPool
 from meshq.scaling.signals import SignalSource
 from meshq.settings import InvalidSettingsError
-from meshq.tasks import BackgroundTasks
 from meshq_sidecar.api.listeners import PortUnavailableError
 
 STOP_WAIT_SECONDS = 5.0

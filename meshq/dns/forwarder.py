@@ -26,8 +26,8 @@ from dns.name import Name
 from dns.rcode import Rcode
 from dns.rdatatype import AAAA, A, RdataType
 
+from meshq.aio.tasks import BackgroundTasks, resolve_future
 from meshq.interfaces import Clock
-from meshq.tasks import BackgroundTasks, resolve_future
 
 logger = logging.getLogger(__name__)
 

@@ -15,10 +15,10 @@ from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, cast
 
+from meshq.aio.tasks import BackgroundTasks
 from meshq.core.registry.instances import Snapshot
 from meshq.dns.resolv import ResolvConf, Zone, parse_resolv_conf
 from meshq.interfaces import Clock
-from meshq.tasks import BackgroundTasks
 
 if TYPE_CHECKING:
     from meshq.dns.responder import Responder

@@ -17,6 +17,7 @@ from meshq.adapters.http.client import Client
 from meshq.adapters.http.connection import MIN_UPLOAD_RATE_UNDER_MEMORY_PRESSURE
 from meshq.adapters.http.server import Limits as HttpLimits
 from meshq.adapters.tls import get_file_fingerprint
+from meshq.aio.tasks import BackgroundTasks
 from meshq.core.diagnostics.findings import abbreviate_list, is_renewal_overdue
 from meshq.core.scaling.deployment import KubernetesApiError
 from meshq.gateway.access import AccessGuardFactory
@@ -34,7 +35,6 @@ from meshq.interfaces import Broker, Clock, Registry, Store, Tracer
 from meshq.settings import InvalidSettingsError, SettingError, Settings
 from meshq.settings.ignored import find_non_default_fields, log_warnings
 from meshq.settings.loader import variable_name
-from meshq.tasks import BackgroundTasks
 from meshq.web.client_pool import ClientPool
 from meshq_sidecar.app import Sidecar
 

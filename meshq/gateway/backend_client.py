@@ -5,6 +5,7 @@ import secrets
 from collections.abc import Callable, Mapping, Sequence
 from functools import partial
 
+from meshq.aio.tasks import noop
 from meshq.core.errors import Code, Problem
 from meshq.core.http import FailureKind, HttpRequest, HttpResponse, RequestFailure, get_error_code, get_header
 from meshq.core.protocol.call import DEFAULT_TIMEOUT_MS, Call
@@ -14,7 +15,6 @@ from meshq.core.url_rewriting import PathMount, add_mount_prefix
 from meshq.gateway.config.fields import ServicePort
 from meshq.messaging.outbound import Caller
 from meshq.messaging.sender import Sender
-from meshq.tasks import noop
 from meshq.web.client_pool import ClientPool, Endpoint
 
 MAX_ENDPOINTS_PER_CALL = 3

@@ -13,6 +13,7 @@ from pydantic import ValidationError
 from meshq.adapters.clock import SystemClock
 from meshq.adapters.http.asgi import AsgiServer, Limits
 from meshq.adapters.kubernetes import SERVICE_ACCOUNT_DIR, KubernetesClient, load_service_account
+from meshq.aio.tasks import BackgroundTasks, create_shutdown_event
 from meshq.core.http import problem_response
 from meshq.core.scaling.deployment import KubernetesApiError
 from meshq.kube.admission import ObjectLister, ReviewRequest, ReviewResponse, admit
@@ -28,7 +29,6 @@ from meshq.settings.ignored import find_unused_variables, log_warnings
 from meshq.settings.loader import parse_values
 from meshq.settings.servers import get_variables
 from meshq.startup import logs
-from meshq.tasks import BackgroundTasks, create_shutdown_event
 from meshq.web import apis
 
 logger = logging.getLogger(__name__)

@@ -3,7 +3,7 @@
 A handler takes a message and returns its result. It fails with `ProblemError`, and is cancelled with its task. A layer
 adds one feature to the handler below it, and keeps its state for a message in local variables:
 
-    async def reject_debug_requests(inner: Serve, message: Message) -> AppResult:
+    async def reject_debug_requests(inner: Serve, message: Message) -> Attempt:
         if get_header(message.request.headers, b"x-debug"):
             raise problem_error(Code.DENIED, "X-Debug is not allowed")
         return await inner(message)

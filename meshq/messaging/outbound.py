@@ -4,6 +4,7 @@ import asyncio
 from collections.abc import Awaitable, Callable, Coroutine, Iterable
 from typing import Any
 
+from meshq.aio.tasks import BackgroundTasks
 from meshq.core.delivery.results import make_call_id
 from meshq.core.errors import Problem, ProblemError
 from meshq.core.http import HttpResponse, get_error_code
@@ -16,7 +17,6 @@ from meshq.messaging.mirror import send_copy
 from meshq.messaging.request_reply import RequestReplyClient
 from meshq.messaging.route_lookup import RouteLookup
 from meshq.messaging.sender import Sender
-from meshq.tasks import BackgroundTasks
 
 
 class _Client:

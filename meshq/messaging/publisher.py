@@ -5,13 +5,13 @@ from collections.abc import Callable, Mapping
 from functools import partial
 from typing import NamedTuple
 
+from meshq.aio.tasks import noop, resolve_future
 from meshq.core.backoff import backoff_seconds
 from meshq.interfaces import Broker, BrokerState, Clock, Publication, PublishOutcome
 from meshq.messaging.denial_cache import DenialCache
-from meshq.tasks import noop, resolve_future
 
 MIN_FULL_BACKOFF_SECONDS, MAX_FULL_BACKOFF_SECONDS = 0.05, 1.0
-"""Bounds of the backoff while too many messages are in flight. Each confirm also ends one such wait."""
+"""Bounds of the backoff of the messages that wait because too many are in flight. Each confirm also ends one wait."""
 
 
 class RetryWindow(NamedTuple):
@@ -95,7 +95,7 @@ class Publisher:
             return False
         if outcome is PublishOutcome.FULL:
             line = self._waiting_for_capacity
-            seconds = backoff_seconds(retry_count, MIN_FULL_BACKOFF_SECONDS, MAX_FULL_BACKOFF_SECONDS)
+            seconds = backoff_seconds(retry_count if line else 0, MIN_FULL_BACKOFF_SECONDS, MAX_FULL_BACKOFF_SECONDS)
         else:
             line = self._waiting_for_retry
             seconds = backoff_seconds(retry_count, retry.min_backoff_seconds, retry.max_backoff_seconds)

@@ -10,6 +10,7 @@ import logging
 from contextlib import closing, suppress
 from functools import partial
 
+from meshq.aio.tasks import BackgroundTasks
 from meshq.core.errors import Code, Problem, ProblemError
 from meshq.core.names import Version
 from meshq.core.protocol.message import Response
@@ -20,7 +21,6 @@ from meshq.core.traffic.routing import RouteTable
 from meshq.interfaces import Publication, PublishOutcome
 from meshq.messaging.request_reply import RequestReplyClient
 from meshq.messaging.sender import Sender
-from meshq.tasks import BackgroundTasks
 
 logger = logging.getLogger(__name__)
 

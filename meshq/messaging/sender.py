@@ -9,6 +9,7 @@ from dataclasses import dataclass, field
 from io import BytesIO
 from typing import Protocol
 
+from meshq.aio.tasks import noop
 from meshq.core.diagnostics.journal import Journal
 from meshq.core.errors import Problem
 from meshq.core.http import HttpResponse
@@ -23,7 +24,6 @@ from meshq.messaging.durable.claim_check import ClaimCheck
 from meshq.messaging.message import OutboundCall, SendCall
 from meshq.messaging.publisher import Publisher
 from meshq.messaging.topic_usage import TopicUsage
-from meshq.tasks import noop
 
 
 class SnapshotSource(Protocol):
@@ -69,7 +69,7 @@ class Sender:
     """Triggers scale from zero for a topic or a subscription's queue."""
     has_app: Callable[[], bool] = lambda: False
     """Returns whether an app is connected that can receive callbacks."""
-    has_results_queue: Callable[[], bool] = lambda: True
+    has_durable_queues: Callable[[], bool] = lambda: True
     publisher: Publisher = field(init=False)
     denials: DenialCache = field(init=False)
     random_bytes: "BufferedRandom" = field(init=False)

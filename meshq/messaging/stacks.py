@@ -3,6 +3,7 @@
 from collections.abc import Awaitable
 from functools import partial
 
+from meshq.aio.tasks import BackgroundTasks
 from meshq.core.http import HttpResponse
 from meshq.messaging.durable.bodies import StoreLargeBody
 from meshq.messaging.durable.layers import ActivateSubscribers, RecordJob, publish, record_job, resend_unroutable
@@ -15,7 +16,6 @@ from meshq.messaging.mirror import MirrorJob, mirror_call
 from meshq.messaging.queue_depths import GetQueueStats
 from meshq.messaging.request_reply import RequestReplyClient
 from meshq.messaging.sender import Sender
-from meshq.tasks import BackgroundTasks
 
 
 def build_call_stack(

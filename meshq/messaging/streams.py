@@ -11,6 +11,7 @@ from collections import Counter, deque
 from collections.abc import Callable
 from enum import Enum, auto
 
+from meshq.aio.tasks import call_logging_errors, noop
 from meshq.core.errors import Problem
 from meshq.core.http import filter_response_headers
 from meshq.core.protocol.message import FrameType, StreamAddress, StreamFrame
@@ -18,7 +19,6 @@ from meshq.core.protocol.message_codec import MAX_FRAME_ERROR_LENGTH, encode_fra
 from meshq.core.streams import BodyStream, StreamOutcome, StreamSummary
 from meshq.interfaces import Broker, BrokerState, Clock, Metrics, Publication
 from meshq.messaging.batcher import Batcher
-from meshq.tasks import call_logging_errors, noop
 
 logger = logging.getLogger(__name__)
 

@@ -24,6 +24,7 @@ from meshq.adapters.http.asgi import AsgiServer
 from meshq.adapters.keda_grpc import KedaServer
 from meshq.adapters.metrics import CONTENT_TYPE, SignalMetrics
 from meshq.adapters.tls import ClientTlsFiles, ServerTlsFiles, load_server_files
+from meshq.aio.tasks import BackgroundTasks, create_shutdown_event
 from meshq.core.names import make_instance_id, parse_topic
 from meshq.core.registry.instances import Instance, Snapshot
 from meshq.core.scaling.deployment import KubernetesApiError, ScaleTarget
@@ -39,7 +40,6 @@ from meshq.settings import InvalidSettingsError, SettingError, collect_errors, s
 from meshq.settings.loader import parse_flag
 from meshq.settings.servers import ServerSettings, tls_files
 from meshq.startup import logs
-from meshq.tasks import BackgroundTasks, create_shutdown_event
 
 if TYPE_CHECKING:
     from meshq.adapters.kubernetes import KubernetesClient

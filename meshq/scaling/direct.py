@@ -16,6 +16,7 @@ from collections.abc import Sequence
 from enum import StrEnum
 from typing import NamedTuple, Protocol
 
+from meshq.aio.tasks import wait_for_event
 from meshq.core.names import InvalidNameError, format_topic, parse_major, topic_name, validate_service_name
 from meshq.core.scaling.deployment import (
     DeploymentScale,
@@ -32,7 +33,6 @@ from meshq.interfaces import RegistryUnavailableError
 from meshq.scaling.drain_tracker import DrainTracker
 from meshq.scaling.first_start import needs_first_start
 from meshq.scaling.signals import SignalSource
-from meshq.tasks import wait_for_event
 
 logger = logging.getLogger(__name__)
 TARGET_FORMAT = "<namespace>/<deployment>=<service>@<major>"

@@ -15,6 +15,7 @@ from difflib import get_close_matches
 from typing import NamedTuple
 from weakref import WeakValueDictionary
 
+from meshq.aio.tasks import wait_for_event
 from meshq.core.errors import Code, problem_error
 from meshq.core.names import parse_major, topic_name, validate_service_name
 from meshq.core.scaling.model import SAMPLE_INTERVAL_SECONDS, ScalingPolicy
@@ -28,7 +29,6 @@ from meshq.scaling.signals import (
     describe_unknown_value,
     get_desired_replicas,
 )
-from meshq.tasks import wait_for_event
 
 TRIGGER_KEYS = ("service", "version")
 POLICY_KEYS = tuple(field.name for field in fields(ScalingPolicy))

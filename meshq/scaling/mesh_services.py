@@ -10,6 +10,7 @@ from collections import defaultdict
 from collections.abc import Container, Mapping, Sequence
 from typing import Any, Protocol
 
+from meshq.aio.tasks import wait_for_event
 from meshq.core.names import format_topic, topic_name
 from meshq.core.scaling.deployment import SCALABLE_KINDS, KubernetesApiError, ScaleTarget, get_workloads_path
 from meshq.kube.detect import Workload
@@ -18,7 +19,6 @@ from meshq.kube.sidecar_config import INJECT_METADATA_KEY
 from meshq.kube.watch import KubeObject, ObjectCache, ObjectSource
 from meshq.scaling.direct import DirectScaler, Outcome, ScalingState
 from meshq.scaling.sampler import Sampler
-from meshq.tasks import wait_for_event
 
 logger = logging.getLogger(__name__)
 

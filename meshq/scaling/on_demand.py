@@ -3,10 +3,10 @@
 import asyncio
 from typing import Any
 
+from meshq.aio.tasks import BackgroundTasks
 from meshq.interfaces import Clock
 from meshq.scaling.models import build_explanation, build_status
 from meshq.scaling.sampler import Sampler
-from meshq.tasks import BackgroundTasks
 
 IDLE_TIMEOUT_SECONDS = 600.0
 """How long sampling continues after the last request, so that the next request can use the collected history."""

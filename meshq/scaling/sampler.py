@@ -16,6 +16,7 @@ from dataclasses import dataclass
 from functools import partial
 from typing import TypeVar
 
+from meshq.aio.tasks import run_with_timeout
 from meshq.core import names
 from meshq.core.registry.instances import Snapshot, select_pauses
 from meshq.core.registry.load_reports import InstanceReport
@@ -30,7 +31,6 @@ from meshq.scaling.sample_builder import Observation, SampleBuilder
 from meshq.scaling.scale_to_zero import ScaleToZeroTracker
 from meshq.scaling.signals import ScalingSignal
 from meshq.scaling.workloads import SampleAggregator, Workload, list_aggregate_workloads, list_workloads
-from meshq.tasks import run_with_timeout
 
 logger = logging.getLogger(__name__)
 

@@ -15,6 +15,7 @@ from starlette.requests import ClientDisconnect
 from starlette.types import ASGIApp, Message, Receive, Scope, Send
 from starlette.websockets import WebSocketDisconnect
 
+from meshq.aio.tasks import TimeLimit
 from meshq.core.http import FailureKind, Headers, HttpRequest, HttpResponse, RequestFailure, get_header
 from meshq.core.streams import STREAM_DELAY_SECONDS, BodyStream, StreamOutcome
 from meshq.link.connection import LinkExchange
@@ -22,7 +23,6 @@ from meshq.link.frames import UNHANDLED_HEADER
 from meshq.sdk.bodies import MAX_BODY_BYTES
 from meshq.sdk.cause import trim_traceback
 from meshq.sdk.errors import build_handler_failure
-from meshq.tasks import TimeLimit
 
 logger = logging.getLogger(__name__)
 

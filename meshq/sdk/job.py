@@ -8,6 +8,7 @@ from functools import partial
 from typing import Any, Generic, Literal, Protocol, cast
 from urllib.parse import quote
 
+from meshq.aio.tasks import TimeLimit
 from meshq.core.errors import Code
 from meshq.core.http import HttpResponse, get_header
 from meshq.sdk.errors import APP_ERROR_CODE, AppError, CallError, mesh_error, parse_call_error
@@ -15,7 +16,6 @@ from meshq.sdk.reply import Body, decode_response
 from meshq.sdk.streaming import StreamedResponse, buffer_response
 from meshq.sdk.times import Seconds, to_seconds
 from meshq.sdk.transport.manager import Transport
-from meshq.tasks import TimeLimit
 
 INITIAL_POLL_INTERVAL_SECONDS, MAX_POLL_INTERVAL_SECONDS = 0.02, 1.0
 """Bounds of the interval between polls for a result. The interval grows by a factor of 1.5 after each poll."""

@@ -8,14 +8,14 @@ from collections.abc import AsyncGenerator, AsyncIterator, Awaitable, Callable, 
 from contextlib import suppress
 from typing import Any, NamedTuple, Self, TypeVar
 
+from meshq.aio.streams import StreamAbortedError, iterate_stream
+from meshq.aio.tasks import TimeLimit
 from meshq.core.errors import Code
 from meshq.core.http import HttpResponse
 from meshq.core.streams import BodyStream, StreamOutcome
 from meshq.sdk.errors import MeshError, mesh_error
 from meshq.sdk.reply import decode_headers
 from meshq.sdk.transport.upload import Upload
-from meshq.stream_io import StreamAbortedError, iterate_stream
-from meshq.tasks import TimeLimit
 
 T = TypeVar("T")
 Decoder = Callable[[bytes], list[T]]

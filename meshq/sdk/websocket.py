@@ -10,6 +10,7 @@ from wsproto.events import BytesMessage, CloseConnection, Event, Ping, TextMessa
 from wsproto.frame_protocol import CloseReason
 from wsproto.utilities import generate_accept_token
 
+from meshq.aio.streams import StreamAbortedError, iterate_stream
 from meshq.core.http import Headers, HttpResponse, get_header, problem_response
 from meshq.core.streams import BodyStream
 from meshq.link.connection import LinkExchange
@@ -17,7 +18,6 @@ from meshq.sdk.asgi import CallerDisconnectedError, is_caused_by_disconnect, mus
 from meshq.sdk.bodies import MAX_BODY_BYTES
 from meshq.sdk.cause import trim_traceback
 from meshq.sdk.errors import build_handler_failure
-from meshq.stream_io import StreamAbortedError, iterate_stream
 
 logger = logging.getLogger(__name__)
 

@@ -14,13 +14,13 @@ from typing import Any, TypeVar
 
 from meshq.adapters.http.http1 import Http1Connection
 from meshq.adapters.http.server import Limits, Server
+from meshq.aio.streams import StreamAbortedError, iterate_stream, wait_writable
 from meshq.core.http import HttpRequest, HttpResponse
 from meshq.core.streams import BodyStream
 from meshq.interfaces import HttpHandler
 from meshq.sdk.mesh import Mesh
 from meshq.sdk.transport.loop_thread import THREAD_TASK_PREFIX
 from meshq.sdk.transport.upload import Upload
-from meshq.stream_io import StreamAbortedError, iterate_stream, wait_writable
 from meshq.testing.virtual_time import MeshStalledError
 
 T = TypeVar("T")

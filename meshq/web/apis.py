@@ -17,10 +17,10 @@ from starlette.exceptions import HTTPException
 from starlette.types import ASGIApp, Receive, Scope, Send
 
 from meshq import __version__
+from meshq.aio.streams import iterate_stream
 from meshq.core.errors import Code, Problem, ProblemError, problem_error
 from meshq.core.http import HttpResponse, method_not_allowed_response, not_found_response, problem_response
 from meshq.core.streams import BodyStream
-from meshq.stream_io import iterate_stream
 
 MAX_REPORTED_ERRORS = 20
 _FRAMING_HEADERS = frozenset({b"connection", b"keep-alive", b"transfer-encoding", b"content-length"})

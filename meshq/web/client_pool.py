@@ -3,9 +3,9 @@
 from collections import Counter
 from collections.abc import Callable
 
+from meshq.aio.tasks import BackgroundTasks
 from meshq.core.http import HttpRequest, HttpResponse, RequestFailure, filter_response_headers
 from meshq.interfaces import HttpClient
-from meshq.tasks import BackgroundTasks
 
 Endpoint = tuple[str, int]
 """An IP address and a port."""

@@ -10,14 +10,13 @@ from collections.abc import Callable
 from typing import Any
 from urllib.parse import parse_qs
 
+from meshq.aio.tasks import BackgroundTasks, wait_for_event
 from meshq.core.delivery.timeouts import QUEUE_CONSUMER_TIMEOUT_SECONDS
 from meshq.core.errors import Code, Problem
 from meshq.core.http import HttpResponse, SplitHeaders, json_response
 from meshq.core.units import parse_duration_ms
 from meshq.interfaces import HttpExchange
-from meshq.tasks import BackgroundTasks, wait_for_event
-from meshq_sidecar.inbound.durable.pipeline import DurablePipeline
-from meshq_sidecar.inbound.request_reply import RequestReplyPipeline
+from meshq_sidecar.inbound.receiver import Receiver
 
 logger = logging.getLogger(__name__)
 
@@ -37,26 +36,23 @@ Any pod can reach the admin port, and these requests must not use up the connect
 
 
 class DrainController:
-    """Drains both inbound pipelines and serves the drain endpoints.
+    """Drains the receiver and serves the drain endpoints.
 
     Args:
-        request_reply_pipeline: The pipeline for request-reply calls.
-        durable_pipeline: The pipeline for durable messages.
+        receiver: Holds the messages.
         tasks: Runs the requests that wait for the drain.
-        on_begin: Called when a drain starts.
+        on_begin: Stops admission.
         is_app_healthy: Returns whether the app passes its health probe. An unhealthy app receives no messages.
     """
 
     def __init__(
         self,
-        request_reply_pipeline: RequestReplyPipeline,
-        durable_pipeline: DurablePipeline,
+        receiver: Receiver,
         tasks: BackgroundTasks,
         on_begin: Callable[[], None],
         is_app_healthy: Callable[[], bool],
     ) -> None:
-        self.request_reply_pipeline = request_reply_pipeline
-        self.durable_pipeline = durable_pipeline
+        self._receiver = receiver
         self._on_begin = on_begin
         self._is_app_healthy = is_app_healthy
         self._drained_event = asyncio.Event()
@@ -67,7 +63,7 @@ class DrainController:
 
     @property
     def in_flight(self) -> int:
-        return self.request_reply_pipeline.in_flight + self.durable_pipeline.in_flight
+        return self._receiver.in_flight
 
     def begin(self) -> None:
         if self.is_draining:
@@ -75,11 +71,20 @@ class DrainController:
         self.is_draining = True
         logger.info("draining: stopped consuming, %d messages are in flight", self.in_flight)
         self._on_begin()
-        self.request_reply_pipeline.pause()
-        self.durable_pipeline.stop()
-        self.request_reply_pipeline.call_when_idle(
-            lambda: self.durable_pipeline.call_when_idle(self._drained_event.set)
-        )
+        if self._receiver.is_idle:
+            self._drained_event.set()
+        else:
+            self._tasks.start(self._finish(), "drain")
+
+    async def _finish(self) -> None:
+        await self._receiver.wait_until_idle()
+        self._drained_event.set()
+
+    async def run(self, timeout_seconds: float) -> None:
+        """Begin the drain, and wait up to `timeout_seconds` for it."""
+        self.begin()
+        if not await self.wait(timeout_seconds):
+            logger.warning("%d requests are still in flight after MESHQ_DRAIN_TIMEOUT", self.in_flight)
 
     async def wait(self, timeout_seconds: float) -> bool:
         """Wait up to `timeout_seconds` for the drain to settle every message, and return whether it did."""

@@ -4,7 +4,6 @@ from dataclasses import dataclass
 
 from meshq.core.registry.load_reports import InboundStats, LoadReport, NotReadyStatus, truncate_report
 from meshq.core.registry.request_stats import StatsRecorder, encode_window
-from meshq.core.traffic.routing import get_awaited_topics
 from meshq.interfaces import Clock
 from meshq_sidecar.api.status import SidecarStatus
 from meshq_sidecar.inbound.load_counters import InboundCounters
@@ -22,8 +21,8 @@ class LoadReporter:
     def build_report(self) -> LoadReport:
         status = self.status
         slots = min(status.get_load().capacity, status.settings.app_max_open)
-        slots = min(slots, status.drain_controller.durable_pipeline.long_jobs.concurrency_limit or slots)
-        pipeline = status.drain_controller.request_reply_pipeline
+        slots = min(slots, status.receiver.admission.long_job_limit or slots)
+        pipeline = status.receiver.calls
         inbound_stats = dict.fromkeys(status.topics, InboundStats())
         inbound_stats |= self.inbound_counters.get_stats_by_topic(self.clock.monotonic())
         for topic, stats in inbound_stats.items():
@@ -31,7 +30,7 @@ class LoadReporter:
                 unacked_streams=min(stats.open_streams, pipeline.count_unacked_streams(topic)),
                 fast_path_in_flight=pipeline.count_fast_path_calls(topic),
             )
-        admission = status.get_admission()
+        admission = status.receiver.admission.status
         report = LoadReport(
             inbound_stats={topic: stats for topic, stats in inbound_stats.items() if any(stats)},
             outbound_stats=status.request_reply_client.get_stats_by_topic(),
@@ -40,9 +39,7 @@ class LoadReporter:
             else status.spool_forwarder.spool_counts.counts_by_topic,
             slots=slots,
             retrying_counts=self.inbound_counters.count_pending_retries(self.clock.monotonic()),
-            awaited_topics=get_awaited_topics(
-                status.membership.missing_dependencies, status.membership.watcher.snapshot
-            ),
+            awaited_topics=status.membership.awaited_topics,
             external_queues=tuple(status.subscription_manager.external_queues),
             not_ready_status=self._get_unready_reason(),
             request_stats=encode_window(self.stats_recorder.get_window(self.clock.monotonic())),

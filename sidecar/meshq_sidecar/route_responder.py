@@ -3,6 +3,7 @@
 import asyncio
 import secrets
 
+from meshq.aio.tasks import wait_for_event
 from meshq.core.protocol.declarations import route_lookup_topology
 from meshq.core.protocol.message import Response
 from meshq.core.protocol.message_codec import encode_response
@@ -12,7 +13,6 @@ from meshq.core.registry.snapshot_codec import encode_snapshot
 from meshq.interfaces import Delivery, Publication
 from meshq.messaging.route_lookup import STATUS_FROM_SNAPSHOT, STATUS_OWN_VERSION_ONLY
 from meshq.messaging.sender import Sender
-from meshq.tasks import wait_for_event
 from meshq_sidecar.inbound.identity import InstanceIdentity
 from meshq_sidecar.membership.watcher import RegistryWatcher
 

@@ -17,6 +17,7 @@ import uvloop
 from meshq.adapters import factory
 from meshq.adapters.clock import SystemClock
 from meshq.adapters.lock import StorageUnavailableError
+from meshq.aio.tasks import create_shutdown_event
 from meshq.core.scaling.deployment import KubernetesApiError
 from meshq.dns.resolv import DNS_PORT, filter_upstream_servers
 from meshq.dns.server import read_system_resolv_conf
@@ -25,7 +26,6 @@ from meshq.settings import EXIT_INVALID_SETTINGS, InvalidSettingsError, Settings
 from meshq.settings.ignored import find_ineffective_settings, find_unknown_variables, log_warnings
 from meshq.settings.loader import make_password_reader
 from meshq.startup import logs
-from meshq.tasks import create_shutdown_event
 from meshq_sidecar.api.listeners import PortUnavailableError
 from meshq_sidecar.app import Sidecar, create_tracer
 

@@ -11,6 +11,7 @@ from collections.abc import Mapping
 
 from meshq.adapters.http.server import Limits, Server
 from meshq.adapters.metrics import CONTENT_TYPE, PrometheusMetrics
+from meshq.aio.tasks import wait_for_event
 from meshq.core.errors import Code, Problem
 from meshq.core.registry.instances import EMPTY_SNAPSHOT
 from meshq.dns.resolv import DNS_PORT, filter_upstream_servers
@@ -18,7 +19,6 @@ from meshq.dns.server import DnsServer, read_system_resolv_conf
 from meshq.interfaces import Clock, HttpExchange, HttpHandler
 from meshq.settings import Settings
 from meshq.settings.loader import load_sidecar_settings
-from meshq.tasks import wait_for_event
 from meshq_sidecar.api.listeners import SidecarListeners, has_ipv6_loopback
 from meshq_sidecar.api.probes import STARTUP_WAIT_SECONDS
 from meshq_sidecar.api.routes import AdminApi

@@ -75,7 +75,7 @@ LIBRARY_OWNERS = {
 }
 """Maps each third-party library to the packages or modules that may import it."""
 
-BASE_LAYER = ("meshq.core", "meshq.interfaces", "meshq.tasks", "meshq.stream_io")
+BASE_LAYER = ("meshq.core", "meshq.interfaces", "meshq.aio")
 SHARED_LAYER = (
     *BASE_LAYER,
     "meshq.web.client_pool",
@@ -90,7 +90,7 @@ SHARED_LAYER = (
 """The layers that every component may import."""
 ALLOWED_IMPORTS = {
     "meshq.core": (),
-    "meshq.tasks": (),
+    "meshq.aio": ("meshq.core",),
     "meshq.startup": (),
     "meshq.interfaces": ("meshq.core",),
     "meshq.settings": ("meshq.core",),
@@ -109,8 +109,8 @@ ALLOWED_IMPORTS = {
     "meshq.adapters.spool": (*BASE_LAYER, "meshq.adapters.lock", "meshq.adapters.sqlite"),
     "meshq.adapters.sqlite": (*BASE_LAYER, "meshq.adapters.lock"),
     "meshq.adapters": BASE_LAYER,
-    "meshq.sdk": ("meshq.core", "meshq.link", "meshq.stream_io", "meshq.tasks"),
-    "meshq.web.apis": ("meshq.core", "meshq.stream_io"),
+    "meshq.sdk": ("meshq.core", "meshq.link", "meshq.aio"),
+    "meshq.web.apis": ("meshq.core", "meshq.aio"),
     "meshq.scaling": (*SHARED_LAYER, "meshq.formats", "meshq.kube", "meshq.web.apis"),
     "meshq.control": (*SHARED_LAYER, "meshq.formats", "meshq.scaling", "meshq.web.apis"),
     "meshq.gateway": (
@@ -131,6 +131,12 @@ ALLOWED_IMPORTS = {
     "meshq_sidecar.outbound": SHARED_LAYER,
     "meshq_sidecar.inbound": (*SHARED_LAYER, "meshq_sidecar.membership.health"),
     "meshq_sidecar.subscriptions": (*SHARED_LAYER, "meshq_sidecar.inbound"),
+    "meshq_sidecar.local_app": (
+        *SHARED_LAYER,
+        "meshq.adapters.http",
+        "meshq_sidecar.inbound",
+        "meshq_sidecar.membership",
+    ),
     "meshq_sidecar.drain": (*SHARED_LAYER, "meshq_sidecar.inbound"),
     "meshq_sidecar.route_responder": (*SHARED_LAYER, "meshq_sidecar.inbound", "meshq_sidecar.membership"),
     "meshq_sidecar.api": (*SHARED_LAYER, "meshq_sidecar"),

@@ -4,7 +4,7 @@ import asyncio
 
 import pytest
 
-from meshq.tasks import TimerGroup, call_logging_errors
+from meshq.aio.tasks import TimerGroup, call_logging_errors
 from tests.support.harness import Harness
 
 

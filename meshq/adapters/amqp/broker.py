@@ -33,6 +33,7 @@ from meshq.adapters.amqp.topology import (
     parse_rabbitmq_version,
     parse_unusable_exchange,
 )
+from meshq.aio.tasks import BackgroundTasks, TimeLimit, call_logging_errors, resolve_future, wait_for_event
 from meshq.core.protocol import topology
 from meshq.core.protocol.declarations import (
     Binding,
@@ -56,7 +57,6 @@ from meshq.interfaces import (
     QueueStats,
     ReplyHandler,
 )
-from meshq.tasks import BackgroundTasks, TimeLimit, call_logging_errors, resolve_future, wait_for_event
 
 logger = logging.getLogger(__name__)
 

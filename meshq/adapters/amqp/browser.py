@@ -22,9 +22,9 @@ from meshq.adapters.amqp.channel import OPERATION_TIMEOUT_SECONDS, Channel, Chan
 from meshq.adapters.amqp.connection import FastConnection
 from meshq.adapters.amqp.delivery import AmqpDelivery
 from meshq.adapters.amqp.topology import NOT_FOUND, describe_channel_error
+from meshq.aio.tasks import wait_for_event
 from meshq.interfaces import BrokerUnavailableError, BrowseResult
 from meshq.interfaces.broker import SMALL_BROWSE_SIZE
-from meshq.tasks import wait_for_event
 
 MAX_BROWSE_BYTES = 64 * 2**20
 """Maximum total body size that one `browse` call holds in memory. Further messages are not returned."""

@@ -14,8 +14,8 @@ from pika.channel import Channel as PikaChannel
 
 from meshq.adapters.amqp import frames
 from meshq.adapters.amqp.connection import FastConnection, forget_consumers
+from meshq.aio.tasks import TimeLimit, noop, resolve_future
 from meshq.interfaces import Publication, PublishOutcome
-from meshq.tasks import TimeLimit, noop, resolve_future
 
 T = TypeVar("T")
 

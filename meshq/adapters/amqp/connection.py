@@ -27,7 +27,7 @@ from pika.heartbeat import HeartbeatChecker
 
 from meshq.adapters import tcp
 from meshq.adapters.amqp import frames
-from meshq.tasks import call_logging_errors, resolve_future, wait_for_event
+from meshq.aio.tasks import call_logging_errors, resolve_future, wait_for_event
 
 logger = logging.getLogger(__name__)
 

@@ -11,10 +11,10 @@ from meshq.adapters.amqp.connection import FastConnection
 from meshq.adapters.amqp.delivery import (
     AmqpDelivery,
 )
+from meshq.aio.tasks import resolve_future
 from meshq.core.protocol.topology import CONSUMER_TAG, is_call_queue
 from meshq.core.subscriptions.model import Offset
 from meshq.interfaces import Delivery
-from meshq.tasks import resolve_future
 
 MAX_CANCEL_DELAY_SECONDS = 5.0
 """Maximum time from `stop` until the consumer of a request-reply queue is cancelled.

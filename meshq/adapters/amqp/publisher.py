@@ -32,9 +32,9 @@ from meshq.adapters.amqp.confirm_timeout import (
 )
 from meshq.adapters.amqp.connection import FastConnection
 from meshq.adapters.amqp.frames import encode_publication, parse_header
+from meshq.aio.tasks import call_logging_errors, wait_for_event
 from meshq.core.protocol.topology import FAST_PATH_KIND
 from meshq.interfaces import Clock, Publication, PublishOutcome
-from meshq.tasks import call_logging_errors, wait_for_event
 
 logger = logging.getLogger(__name__)
 

@@ -17,8 +17,8 @@ import pika
 from meshq.adapters.amqp.channel import ChannelClosedError
 from meshq.adapters.amqp.connection import FastConnection
 from meshq.adapters.amqp.url import AmqpUrl, describe_connection_error
+from meshq.aio.tasks import wait_for_event
 from meshq.core.backoff import backoff_seconds
-from meshq.tasks import wait_for_event
 
 logger = logging.getLogger(__name__)
 

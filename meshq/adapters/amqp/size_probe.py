@@ -14,9 +14,9 @@ from meshq.adapters.amqp import frames
 from meshq.adapters.amqp.channel import Channel, ChannelClosedError
 from meshq.adapters.amqp.connection import FastConnection
 from meshq.adapters.amqp.publisher import MAX_UNCONFIRMED_BYTES, MAX_UNCONFIRMED_MESSAGES, Publisher
+from meshq.aio.tasks import BackgroundTasks
 from meshq.core.protocol import topology
 from meshq.interfaces import Publication, PublishOutcome
-from meshq.tasks import BackgroundTasks
 
 logger = logging.getLogger(__name__)
 

@@ -9,10 +9,10 @@ from meshq.adapters.amqp.channel import Channel, ChannelClosedError
 from meshq.adapters.amqp.connection import FastConnection
 from meshq.adapters.amqp.consumer import CONSUMER_STOP_TIMEOUT_SECONDS, ChannelConsumer
 from meshq.adapters.amqp.topology import TopologyDeclarer, describe_channel_error
+from meshq.aio.tasks import run_with_timeout
 from meshq.core.protocol.declarations import SINGLE_ACTIVE_CONSUMER, DesiredTopology
 from meshq.core.subscriptions.model import Offset
 from meshq.interfaces import Delivery
-from meshq.tasks import run_with_timeout
 
 logger = logging.getLogger(__name__)
 

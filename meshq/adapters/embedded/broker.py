@@ -33,6 +33,7 @@ from meshq.adapters.embedded.messages import MessageManager
 from meshq.adapters.embedded.queue import EmbeddedQueue
 from meshq.adapters.embedded.scheduler import QueueScheduler
 from meshq.adapters.embedded.storage import DiskStreamStorage, MessageStore
+from meshq.aio.tasks import call_logging_errors, noop
 from meshq.core.protocol.declarations import DesiredTopology, QueueSpec, Topology, reply_queue_topology, shared_topology
 from meshq.core.protocol.topology import reply_epoch, reply_routing_key
 from meshq.core.subscriptions.model import parse_offset
@@ -48,7 +49,6 @@ from meshq.interfaces import (
     QueueStats,
     ReplyHandler,
 )
-from meshq.tasks import call_logging_errors, noop
 
 log = logging.getLogger(__name__)
 UNLIMITED_PREFETCH = 2**31

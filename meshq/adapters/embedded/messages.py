@@ -24,8 +24,8 @@ from meshq.adapters.embedded.log import EmbeddedStream
 from meshq.adapters.embedded.queue import EmbeddedQueue
 from meshq.adapters.embedded.scheduler import QueueScheduler
 from meshq.adapters.embedded.storage import INSERT_BODY, MessageStore, Statement, build_inserts
+from meshq.aio.tasks import noop
 from meshq.interfaces import Clock, Publication, PublishOutcome
-from meshq.tasks import noop
 
 log = logging.getLogger(__name__)
 

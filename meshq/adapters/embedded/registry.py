@@ -19,6 +19,7 @@ from types import MappingProxyType
 from typing import Any, NamedTuple
 
 from meshq.adapters.embedded.leases import NEVER_MS, Lease, LeaseTable
+from meshq.aio.tasks import wait_for_event
 from meshq.core.names import Version, parse_major, parse_topic, parse_version, validate_service_name
 from meshq.core.registry.instances import (
     LEASE_TTL_MS,
@@ -41,7 +42,6 @@ from meshq.core.registry.route_policy_codec import decode_policy, policy_as_json
 from meshq.core.registry.snapshot_codec import decode_service_pauses
 from meshq.core.subscriptions.records import SubscriptionRecord, parse_record, record_as_json
 from meshq.interfaces import MAX_RETAINED_BROADCASTS, BroadcastChannel, Clock, FencedError
-from meshq.tasks import wait_for_event
 
 log = logging.getLogger(__name__)
 CALLER_TTL_MS = 24 * 3_600_000

@@ -28,6 +28,7 @@ import msgpack
 from meshq.adapters.embedded.jobs import JobIndex
 from meshq.adapters.embedded.storage import SqliteFile, Statement
 from meshq.adapters.sqlite import CommitCallback
+from meshq.aio.tasks import noop, resolve_future
 from meshq.core.delivery.completion import is_completed
 from meshq.core.delivery.idempotency import (
     KEY_TTL_SECONDS,
@@ -50,7 +51,6 @@ from meshq.core.jobs import (
     merge_update,
 )
 from meshq.interfaces import ClaimState, Clock, IdempotencyClaim, RequestRecord, StoreUnavailableError
-from meshq.tasks import noop, resolve_future
 
 log = logging.getLogger(__name__)
 _SCHEMA = """

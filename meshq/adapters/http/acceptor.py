@@ -13,8 +13,8 @@ from typing import cast
 
 from meshq.adapters.http.client_index import ClientIndex
 from meshq.adapters.http.proxy_protocol import parse_client_address, read_header
+from meshq.aio.tasks import BackgroundTasks, TimerGroup
 from meshq.core.ip import get_client_id
-from meshq.tasks import BackgroundTasks, TimerGroup
 
 log = logging.getLogger(__name__)
 

@@ -29,11 +29,11 @@ from meshq.adapters.http.request import CHUNKED, Limits, MalformedRequestError, 
 from meshq.adapters.http.response import encode_response, rejection_response
 from meshq.adapters.http.server import Server
 from meshq.adapters.http.sockets import is_peer_closed
+from meshq.aio.streams import StreamAbortedError, fill_stream
 from meshq.core.errors import Code, Problem
 from meshq.core.http import RAW_REQUEST_KEY, HttpRequest, HttpResponse
 from meshq.core.streams import BodyStream
 from meshq.core.traffic.memory_budget import MemoryReservation
-from meshq.stream_io import StreamAbortedError, fill_stream
 
 __all__ = ["CLIENT_NAME_KEY", "AsgiServer", "Limits"]
 

@@ -24,6 +24,7 @@ from meshq.adapters.http.address import HttpAddress
 from meshq.adapters.http.request_writer import RequestStreamWriter, encode_stream_headers
 from meshq.adapters.http.response_reader import ResponseReader
 from meshq.adapters.http.sockets import is_accepted, is_reset, read_data_after_reset, send_quick_ack
+from meshq.aio.tasks import BackgroundTasks, noop
 from meshq.core.http import (
     FailureKind,
     Headers,
@@ -37,7 +38,6 @@ from meshq.core.http import (
     is_valid_target,
 )
 from meshq.core.streams import HIGH_WATER_BYTES, STREAM_DELAY_SECONDS, BodyStream
-from meshq.tasks import BackgroundTasks, noop
 
 _IDEMPOTENT_METHODS = frozenset({b"GET", b"HEAD", b"PUT", b"DELETE", b"OPTIONS", b"TRACE"})
 CONNECT_TIMEOUT_SECONDS = 5.0

@@ -59,12 +59,12 @@ from meshq.adapters.http.sockets import (
     send_quick_ack,
     set_reset_on_close,
 )
+from meshq.aio.tasks import call_logging_errors, call_soon_if_open
 from meshq.core.errors import Code, Problem, ProblemError
 from meshq.core.http import BaseHttpExchange, HttpRequest, HttpResponse, internal_error_response, method_only_request
 from meshq.core.streams import BodyStream, StreamOutcome
 from meshq.core.traffic.memory_budget import SMALL_BODY_BYTES, MemoryReservation
 from meshq.interfaces import HttpHandler, UpgradedConnection
-from meshq.tasks import call_logging_errors, call_soon_if_open
 
 log = logging.getLogger(__name__)
 

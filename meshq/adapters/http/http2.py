@@ -50,6 +50,7 @@ from meshq.adapters.http.response import (
     rejection_response,
 )
 from meshq.adapters.http.sockets import half_close
+from meshq.aio.tasks import call_logging_errors, call_soon_if_open, noop
 from meshq.core.errors import ProblemError
 from meshq.core.http import (
     BaseHttpExchange,
@@ -64,7 +65,6 @@ from meshq.core.http import (
 from meshq.core.streams import BodyStream, StreamOutcome
 from meshq.core.traffic.memory_budget import SMALL_BODY_BYTES, MemoryReservation
 from meshq.interfaces import UpgradedConnection
-from meshq.tasks import call_logging_errors, call_soon_if_open, noop
 
 log = logging.getLogger(__name__)
 

@@ -7,8 +7,8 @@ from typing import NamedTuple
 
 from meshq.adapters.http.address import LOCALHOST, HttpAddress
 from meshq.adapters.http.client import Client
+from meshq.aio.tasks import resolve_future
 from meshq.core.http import HttpRequest, HttpResponse, RequestFailure
-from meshq.tasks import resolve_future
 
 MAX_RESPONSE_BYTES = 1024 * 1024
 

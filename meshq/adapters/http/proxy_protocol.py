@@ -7,7 +7,7 @@ import asyncio
 import socket
 from ipaddress import IPv4Address, IPv6Address
 
-from meshq.tasks import resolve_future
+from meshq.aio.tasks import resolve_future
 
 V2_SIGNATURE = b"\r\n\r\n\0\r\nQUIT\n"
 MAX_V1_HEADER_BYTES = 107

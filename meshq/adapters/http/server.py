@@ -22,9 +22,9 @@ from meshq.adapters.http.client_index import ClientIndex
 from meshq.adapters.http.connection import ClientContext, Http2Factory, HttpConnection, ManagedConnection
 from meshq.adapters.http.http1 import Http1Connection
 from meshq.adapters.http.request import Limits
+from meshq.aio.tasks import noop, wait_for_event
 from meshq.core.traffic.memory_budget import MemoryBudget, ResponseBufferBudget
 from meshq.interfaces import HttpHandler, UpgradedConnection
-from meshq.tasks import noop, wait_for_event
 
 __all__ = ["ClientContext", "ConnectionTracker", "Limits", "Server"]
 

@@ -11,9 +11,9 @@ from redis.exceptions import AuthenticationError, NoPermissionError, ResponseErr
 from meshq.adapters.redis.connection import SentinelClient, ServerConnection, TlsContextFactory, create_pool
 from meshq.adapters.redis.errors import REDIS_ERRORS, describe_error
 from meshq.adapters.redis.url import Address, RedisKind, parse_redis_url
+from meshq.aio.tasks import TimeLimit
 from meshq.core.acl.definitions import CLAIM_MARKER_PREFIX
 from meshq.core.names import format_host_port
-from meshq.tasks import TimeLimit
 
 OPERATION_TIMEOUT_SECONDS = 10.0
 """Timeout for a whole operation, across all servers."""

@@ -24,8 +24,8 @@ from meshq.adapters.redis.connection import RedisCommand, TlsContextFactory, con
 from meshq.adapters.redis.errors import REDIS_ERRORS, describe_error
 from meshq.adapters.redis.scripts import FunctionCall, call_functions
 from meshq.adapters.redis.url import RedisUrl
+from meshq.aio.tasks import BackgroundTasks
 from meshq.interfaces import StoreUnavailableError
-from meshq.tasks import BackgroundTasks
 
 log = logging.getLogger(__name__)
 

@@ -17,8 +17,8 @@ from meshq.adapters.redis.connection import RedisCommand, RedisConnection, TlsCo
 from meshq.adapters.redis.errors import REDIS_ERRORS, describe_error, is_generic_error
 from meshq.adapters.redis.scripts import build_library, function_name, library_name
 from meshq.adapters.redis.url import RedisUrl
+from meshq.aio.tasks import TimeLimit
 from meshq.core.diagnostics.findings import CheckStatus, Finding, abbreviate_list, ok_finding
-from meshq.tasks import TimeLimit
 
 TIMEOUT_SECONDS = 10.0
 LARGE_VALUE_BYTES = 4 * 2**20

@@ -29,9 +29,9 @@ import msgpack
 from meshq.adapters import lock
 from meshq.adapters.spool.storage import SpoolChanges, SpoolFile, SpoolRow, connect, read_next_row
 from meshq.adapters.sqlite import CommitCallback, GroupCommitter
+from meshq.aio.tasks import call_logging_errors
 from meshq.core.protocol.message import is_valid_message_id
 from meshq.interfaces import Publication, SpoolOutcome, SpoolRecord
-from meshq.tasks import call_logging_errors
 
 log = logging.getLogger(__name__)
 

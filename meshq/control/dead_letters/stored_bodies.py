@@ -2,6 +2,7 @@
 
 from dataclasses import dataclass
 
+from meshq.aio.streams import StreamAbortedError
 from meshq.control.dead_letters.replay_plan import KIND_REPLAY, ReplayMessage, ReplaySkipped
 from meshq.core.delivery.claim_check import BlobKey, BlobKind
 from meshq.core.names import OPERATOR_NAME
@@ -11,7 +12,6 @@ from meshq.core.protocol.message import Request
 from meshq.core.protocol.message_codec import decode, encode_request
 from meshq.interfaces import BlobError
 from meshq.messaging.durable.claim_check import ClaimCheck
-from meshq.stream_io import StreamAbortedError
 
 
 @dataclass(frozen=True, slots=True)

@@ -52,7 +52,7 @@ class Republish(NamedTuple):
 
 
 class DropRequest(NamedTuple):
-    """Decision: drop the request, because the caller is no longer waiting for the reply."""
+    """Decision: drop the request, because nobody needs it to run."""
 
 
 class CancelRequest(DropRequest):
@@ -111,6 +111,28 @@ class SendToDeadLetters(NamedTuple):
         if self.response.status < 400:
             return Cause("Redirect", _describe_redirect(self.response)).truncated()
         return parse_cause(self.response.headers)
+
+
+class Forward(NamedTuple):
+    """Decision: move the message to `queue` ("" for its own) after a delay, even if it is ordered."""
+
+    queue: str
+    delay_seconds: int = 0
+
+
+DurableDecision = Completion | RetryAfterDelay | SendToDeadLetters | Requeue | Forward | DropRequest
+
+DEFERRAL_SECONDS = 5
+"""Delay before retrying a message that cannot start now, such as a callback to an app that is not ready."""
+
+
+def decide_after_rejection(request: Request, problem: Problem) -> DurableDecision:
+    """Decide what happens to a durable message that the sidecar has not passed to the app."""
+    if problem.code is Code.UNAVAILABLE:
+        return RetryAfterDelay(request, DEFERRAL_SECONDS)
+    if problem.code is Code.RESPONSE_NOT_STORED:
+        return Completion(problem)
+    return SendToDeadLetters(problem.code.value, problem.detail)
 
 
 def is_safe_to_retry(request: Request) -> bool:

@@ -17,6 +17,7 @@ from pathlib import Path
 from tempfile import TemporaryDirectory
 from typing import NamedTuple, Protocol
 
+from meshq.aio.tasks import BackgroundTasks, wait_for_event
 from meshq.core.scaling.deployment import KubernetesApiError
 from meshq.gateway.backend_client import EndpointTable
 from meshq.gateway.config.model import Certificate, LoadedConfig
@@ -34,7 +35,6 @@ from meshq.kube.watch import (
     get_namespaced_name,
 )
 from meshq.settings import InvalidSettingsError
-from meshq.tasks import BackgroundTasks, wait_for_event
 
 logger = logging.getLogger(__name__)
 

@@ -16,6 +16,7 @@ from meshq.adapters.http.asgi import AsgiServer
 from meshq.adapters.kubernetes import KubernetesClient, ServiceAccount
 from meshq.adapters.redis.administration import RedisUserAdmin
 from meshq.adapters.tls import ReloadingTlsContext
+from meshq.aio.tasks import BackgroundTasks, create_shutdown_event, wait_for_event
 from meshq.kube.access_policy import PasswordDeriver
 from meshq.kube.controller.cluster import Cluster, ErrorLog
 from meshq.kube.controller.election import LeaderElection
@@ -25,7 +26,6 @@ from meshq.kube.controller.users import ServerUsers
 from meshq.settings import InvalidSettingsError, SettingError, collect_errors, servers
 from meshq.settings.control import load_control_settings
 from meshq.startup import logs
-from meshq.tasks import BackgroundTasks, create_shutdown_event, wait_for_event
 
 logger = logging.getLogger(__name__)
 

@@ -8,6 +8,7 @@ import asyncio
 from collections.abc import Awaitable
 from contextlib import suppress
 
+from meshq.aio.tasks import BackgroundTasks
 from meshq.core.delivery.results import as_result_response, get_result_blob
 from meshq.core.errors import Code, Problem, ProblemError, problem_error
 from meshq.core.http import HttpResponse
@@ -28,7 +29,6 @@ from meshq.messaging.message import (
 )
 from meshq.messaging.request_reply import ExpectedReplies, RequestReplyClient
 from meshq.messaging.sender import Sender
-from meshq.tasks import BackgroundTasks
 
 REQUESTS_PATH = "/v1/requests/"
 ASYNC_APPLIED_HEADER = (b"Preference-Applied", b"respond-async")
@@ -39,7 +39,7 @@ def check_job(sender: Sender, inner: SendCall, message: OutboundCall) -> Awaitab
     call = message.call
     if call.stream is not None and call.stream.is_tunnel:
         raise ProblemError(WEBSOCKET_PROBLEM)
-    if not sender.has_results_queue():
+    if not sender.has_durable_queues():
         detail = "jobs are disabled for this service: set MESHQ_DURABLE=1, or omit Prefer and Meshq-Async"
         raise problem_error(Code.BAD_HEADER, detail)
     if call.deadline_ms is not None and call.deadline_ms <= sender.clock.mesh_ms():

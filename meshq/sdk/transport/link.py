@@ -9,6 +9,7 @@ from contextlib import suppress
 from functools import partial
 from typing import cast
 
+from meshq.aio.tasks import TimeLimit
 from meshq.core.errors import Code
 from meshq.core.http import FailureKind, HttpRequest, HttpResponse, RequestFailure
 from meshq.link.connection import Link, LinkExchange
@@ -16,7 +17,6 @@ from meshq.link.frames import PATH, PROTOCOL
 from meshq.sdk.errors import MeshError, mesh_error
 from meshq.sdk.transport.manager import RequestNotSentError, SidecarAddress, without_context
 from meshq.sdk.transport.upload import Upload
-from meshq.tasks import TimeLimit
 
 CONNECT_TIMEOUT_SECONDS = 5.0
 """Time allowed for the TCP connection, the 101 Switching Protocols response and the HELLO frame."""

@@ -12,7 +12,15 @@ from functools import partial
 from typing import Any
 from urllib.parse import parse_qsl
 
-from meshq.core.diagnostics.journal import AttemptEntry, Journal, MeshTimeConverter, SendEntry, make_mesh_time_converter
+from meshq.aio.tasks import BackgroundTasks
+from meshq.core.diagnostics.journal import (
+    AttemptEntry,
+    Journal,
+    MeshTimeConverter,
+    SendEntry,
+    make_mesh_time_converter,
+    matches_id,
+)
 from meshq.core.diagnostics.tap import (
     IDLE_TIMEOUT_SECONDS,
     Tap,
@@ -32,10 +40,8 @@ from meshq.interfaces import (
     RegistryUnavailableError,
 )
 from meshq.messaging.request_reply import RequestReplyClient
-from meshq.tasks import BackgroundTasks
-from meshq_sidecar.inbound.durable.pipeline import DurablePipeline
 from meshq_sidecar.inbound.identity import InstanceIdentity
-from meshq_sidecar.inbound.request_reply import RequestReplyPipeline
+from meshq_sidecar.inbound.receiver import Receiver
 
 logger = logging.getLogger(__name__)
 
@@ -79,7 +85,7 @@ class TraceApi:
     clock: Clock
     journal: Journal
     request_reply_client: RequestReplyClient
-    pipelines: tuple[RequestReplyPipeline, DurablePipeline]
+    receiver: Receiver
     limiter: DebugRequestLimiter
 
     def handle(self, exchange: HttpExchange) -> None:
@@ -108,15 +114,15 @@ class TraceApi:
                 "at": to_mesh_time(pending_call.started_at),
                 "topic": pending_call.route.topic,
             }
-        for pipeline in self.pipelines:
-            for job, is_in_flight in pipeline.find(message_id):
+        for held in self.receiver.list_messages():
+            if matches_id(held.request.id, message_id):
                 yield {
-                    "id": job.request.id,
-                    "step": "at-app" if is_in_flight else "fetched",
-                    "at": to_mesh_time(job.started_at if is_in_flight else job.received_at),
-                    "topic": job.source.topic,
-                    "attempt": job.request.attempt,
-                    "streaming": job.stream is not None,
+                    "id": held.request.id,
+                    "step": "at-app" if held.is_running else "fetched",
+                    "at": to_mesh_time(held.since),
+                    "topic": held.topic,
+                    "attempt": held.request.attempt,
+                    "streaming": held.is_streaming,
                 }
 
 

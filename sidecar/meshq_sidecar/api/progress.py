@@ -1,7 +1,6 @@
 """`PUT /v1/messages/<id>/progress`: the app reports the progress of the job that it is processing."""
 
 import json
-from collections.abc import Callable, Iterable
 from dataclasses import dataclass
 from typing import Any
 
@@ -9,7 +8,7 @@ from meshq.core.errors import Code, problem_error
 from meshq.core.http import HttpResponse, SplitHeaders, method_not_allowed_response, not_found_response
 from meshq.core.jobs import parse_progress
 from meshq.interfaces import HttpExchange
-from meshq_sidecar.inbound.pipeline import InboundPipeline
+from meshq_sidecar.inbound.receiver import Receiver
 
 MESSAGES_PATH_PREFIX = b"/v1/messages/"
 MAX_BODY_BYTES = 64 * 1024
@@ -21,14 +20,9 @@ class ProgressApi:
 
     A report about an event or a request-reply call is accepted and has no effect, so that a handler works however it
     is called.
-
-    Attributes:
-        pipelines: Hold the messages that the app is processing.
-        on_progress: Called with the message ID and the progress.
     """
 
-    pipelines: Iterable[InboundPipeline[Any, Any]]
-    on_progress: Callable[[str, list[Any]], None]
+    receiver: Receiver
 
     def handle(self, exchange: HttpExchange, parsed_headers: SplitHeaders, target: bytes) -> None:
         """Handle a request under `/v1/messages/`.
@@ -45,8 +39,8 @@ class ProgressApi:
             exchange.respond(method_not_allowed_response(b"PUT", "use PUT to report progress"))
         else:
             progress = _parse_body(exchange.request.body or b"")
-            if any(request.id == message_id for pipeline in self.pipelines for request in pipeline.in_flight_requests):
-                self.on_progress(message_id, progress)
+            if any(request.id == message_id for request in self.receiver.list_running_requests()):
+                self.receiver.jobs.on_progress(message_id, progress)
                 exchange.respond(HttpResponse(204, []))
             else:
                 detail = (

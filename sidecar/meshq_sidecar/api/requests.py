@@ -14,6 +14,8 @@ from contextlib import suppress
 from itertools import islice
 from typing import Any
 
+from meshq.aio.streams import wait_writable
+from meshq.aio.tasks import BackgroundTasks
 from meshq.core.blobs import BlobRef
 from meshq.core.delivery.claim_check import make_call_key
 from meshq.core.delivery.completion import is_completed
@@ -45,8 +47,6 @@ from meshq.interfaces import (
 from meshq.messaging.durable.claim_check import ClaimCheck
 from meshq.messaging.flush_loop import FlushLoop
 from meshq.messaging.jobs import CancelOutcome, JobWriter, cancel_job
-from meshq.stream_io import wait_writable
-from meshq.tasks import BackgroundTasks
 
 logger = logging.getLogger(__name__)
 

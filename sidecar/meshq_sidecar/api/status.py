@@ -12,16 +12,15 @@ from meshq.core.delivery.circuit_breaker import CircuitState
 from meshq.core.errors import Code, as_problem_error, problem_error
 from meshq.core.http import SplitHeaders, json_response
 from meshq.core.registry.instance_updates import merge_metadata, parse_patch, parse_pause
-from meshq.core.registry.instances import InstanceLoad, InstanceState
-from meshq.core.traffic.admission import AdmissionReason, AdmissionStatus
-from meshq.interfaces import BlobStore, Broker, HttpExchange, Metrics, Spool
+from meshq.core.registry.instances import InstanceLoad
+from meshq.interfaces import BlobStore, Broker, BrokerState, HttpExchange, Metrics, Spool
 from meshq.messaging.durable.send import DurableSender
 from meshq.messaging.request_reply import RequestReplyClient
 from meshq.settings import Settings
 from meshq_sidecar.api.services import ServicesApi
 from meshq_sidecar.drain import DrainController
-from meshq_sidecar.inbound.intake_budget import IntakeBudget
-from meshq_sidecar.membership.health import AppHealthMonitor
+from meshq_sidecar.inbound.receiver import Receiver
+from meshq_sidecar.local_app import LocalApp
 from meshq_sidecar.membership.membership import Membership
 from meshq_sidecar.membership.pause import PauseState
 from meshq_sidecar.membership.registration import Registration
@@ -35,19 +34,14 @@ class SidecarStatus:
 
     settings: Settings
     topics: tuple[str, ...]
-    is_serving: Callable[[], bool]
-    """Function that returns whether the app is receiving messages for `topics`."""
-    get_link_count: Callable[[], int]
+    app: LocalApp
+    receiver: Receiver
     broker: Broker
     request_reply_client: RequestReplyClient
-    durable_publisher: DurableSender
+    durable_sender: DurableSender
     drain_controller: DrainController
-    health_monitor: AppHealthMonitor
-    intake_budget: IntakeBudget
     membership: Membership
     services_api: ServicesApi
-    get_load: Callable[[], InstanceLoad]
-    get_learned_capacity: Callable[[], int | None]
     subscription_manager: SubscriptionManager
     blob_store: BlobStore | None
     spool: Spool | None
@@ -64,32 +58,26 @@ class SidecarStatus:
         }
         checks |= self.membership.run_readiness_checks()
         if self.is_serving():
-            checks["app"] = "" if self.health_monitor.is_healthy else self.health_monitor.unhealthy_reason
+            checks["app"] = "" if self.app.health.is_healthy else self.app.health.unhealthy_reason
         if error := self.subscription_manager.error:
             checks["subscriptions"] = error
-        if error := self.drain_controller.durable_pipeline.consumers.timeout_error:
+        if error := self.receiver.admission.consumer_timeouts.error:
             checks["consumerTimeout"] = error
         if self.drain_controller.is_draining:
             checks["drain"] = "draining"
         return checks
 
-    def get_admission(self) -> AdmissionStatus:
-        readiness, consumers = self.membership.state_machine.status, self.drain_controller.durable_pipeline.consumers
-        capacity, circuit = self.get_load().capacity, consumers.circuit_breaker.state
-        configured = min(self.settings.app_concurrency, self.settings.app_max_open)
-        for applies, reason, limit in (
-            (self.drain_controller.is_draining, AdmissionReason.DRAINING, 0),
-            (readiness.state is InstanceState.PAUSED, AdmissionReason.PAUSED, 0),
-            (not readiness.should_consume, AdmissionReason.NOT_READY, 0),
-            (not capacity, AdmissionReason.APP_CAPACITY, 0),
-            (circuit is CircuitState.OPEN, AdmissionReason.CIRCUIT_OPEN, 0),
-            (circuit is CircuitState.HALF_OPEN, AdmissionReason.CIRCUIT_HALF_OPEN, 1),
-            (bool(consumers.timeout_error), AdmissionReason.CONSUMER_TIMEOUT, capacity),
-            (capacity < configured, AdmissionReason.APP_CAPACITY, capacity),
-        ):
-            if applies:
-                return AdmissionStatus(reason, limit)
-        return AdmissionStatus(AdmissionReason.NONE, configured)
+    def is_serving(self) -> bool:
+        return self.app.serving.is_set()
+
+    def get_load(self) -> InstanceLoad:
+        capacity = min(self.receiver.admission.capacity.current_capacity, self.settings.app_max_open)
+        return InstanceLoad(self.receiver.in_flight, capacity if self.is_serving() else 0)
+
+    def get_learned_capacity(self) -> int | None:
+        """Return the concurrency limit measured from the app's behaviour, or None if it is not below the setting."""
+        limits = self.app.connection_limit, self.receiver.admission.adaptive_limit.learned_limit
+        return min((limit for limit in limits if limit is not None), default=None)
 
     def as_json(self) -> dict[str, Any]:
         priority_support, spool, forwarder = self.broker.priority_support, self.spool, self.spool_forwarder
@@ -97,13 +85,13 @@ class SidecarStatus:
             **self.membership.as_json(),
             "topics": list(self.topics) if self.is_serving() else [],
             "inFlight": self.drain_controller.in_flight,
-            "openStreams": len(self.drain_controller.request_reply_pipeline.stream_endpoint),
+            "openStreams": len(self.receiver.calls.stream_endpoint),
             "maxOpen": self.settings.app_max_open if self.is_serving() else 0,
             "capacity": self.get_load().capacity,
             "maxCapacity": self.settings.app_concurrency if self.is_serving() else 0,
             "capacityLearned": self.get_learned_capacity(),
-            "admission": self.get_admission()._asdict() if self.is_serving() else None,
-            "pending": len(self.request_reply_client) + len(self.durable_publisher),
+            "admission": self.receiver.admission.status._asdict() if self.is_serving() else None,
+            "pending": len(self.request_reply_client) + len(self.durable_sender),
             "checks": {name: error or "ok" for name, error in self.run_readiness_checks().items()},
             "identity": "authenticated"
             if self.broker.user == self.settings.service
@@ -111,8 +99,8 @@ class SidecarStatus:
             "dns": self.get_dns_status(),
             "priorities": None if priority_support is None else priority_support.value,
             "largestMessage": self.broker.max_message_bytes,
-            "links": self.get_link_count(),
-            "circuit": self.drain_controller.durable_pipeline.consumers.circuit_breaker.state.value,
+            "links": len(self.app.links),
+            "circuit": self.receiver.admission.circuit_breaker.state.value,
             "subscriptions": len(self.subscription_manager),
             "spool": None
             if spool is None or forwarder is None
@@ -127,18 +115,15 @@ class SidecarStatus:
 
     def register_gauges(self, gauges: Metrics) -> None:
         broker, membership, register_gauge = self.broker, self.membership, gauges.register_gauge
-        watcher, state_machine, durable_consumers = (
-            membership.watcher,
-            membership.state_machine,
-            self.drain_controller.durable_pipeline.consumers,
-        )
+        watcher, state_machine = membership.watcher, membership.state_machine
+        _count_disconnects(broker, gauges)
         register_gauge(
             "outbound_in_flight", "Outbound calls that are waiting for a reply", lambda: len(self.request_reply_client)
         )
         register_gauge(
             "outbound_unconfirmed",
             "Jobs and events that the broker has not confirmed",
-            lambda: len(self.durable_publisher),
+            lambda: len(self.durable_sender),
         )
         register_gauge(
             "inbound_in_flight",
@@ -148,18 +133,18 @@ class SidecarStatus:
         register_gauge(
             "app_ready",
             "Whether the local app passes its health checks",
-            lambda: self.health_monitor.is_healthy or not self.is_serving(),
+            lambda: self.app.health.is_healthy or not self.is_serving(),
         )
         register_gauge(
             "buffered_bytes",
             "Bytes of fetched messages buffered in memory",
-            lambda: self.intake_budget.buffered_bytes,
+            lambda: self.receiver.admission.memory.buffered_bytes,
         )
-        register_gauge("links", "Open links (multiplexed SDK connections) from the app", self.get_link_count)
+        register_gauge("links", "Open links (multiplexed SDK connections) from the app", lambda: len(self.app.links))
         register_gauge(
             "circuit_open",
             "Whether the circuit breaker for jobs and events is open or half-open",
-            lambda: durable_consumers.circuit_breaker.state is not CircuitState.CLOSED,
+            lambda: self.receiver.admission.circuit_breaker.state is not CircuitState.CLOSED,
         )
         register_gauge(
             "broker_publishing", "Whether messages can be published to the broker", lambda: broker.state.can_publish
@@ -170,7 +155,7 @@ class SidecarStatus:
         register_gauge(
             "consumers",
             "Queues that this sidecar is consuming",
-            lambda: self.drain_controller.request_reply_pipeline.consumer_count + durable_consumers.consumer_count,
+            lambda: self.receiver.calls.consumer_count + self.receiver.consumers.consumer_count,
         )
         register_gauge(
             "registry_instances", "Instances in the registry snapshot", lambda: watcher.snapshot.instance_count
@@ -203,6 +188,18 @@ class SidecarStatus:
         gauges.register_build_info(
             version=__version__, service=self.settings.service, service_version=str(self.settings.service_version)
         )
+
+
+def _count_disconnects(broker: Broker, metrics: Metrics) -> None:
+    was_publishing = False
+
+    def on_state_change(state: BrokerState) -> None:
+        nonlocal was_publishing
+        if was_publishing and not state.can_publish:
+            metrics.count("broker_lost")
+        was_publishing = state.can_publish
+
+    broker.on_state_change(on_state_change)
 
 
 @dataclass(eq=False)

@@ -4,11 +4,12 @@ import asyncio
 import json
 import logging
 import math
-from collections.abc import Coroutine
+from collections.abc import Callable, Coroutine
 from dataclasses import dataclass
 from typing import Any
 from urllib.parse import unquote
 
+from meshq.aio.tasks import BackgroundTasks
 from meshq.core.delivery.timeouts import DEFAULT_APP_TIMEOUT_SECONDS
 from meshq.core.errors import Code, ProblemError, as_problem_error, problem_error
 from meshq.core.http import (
@@ -23,7 +24,6 @@ from meshq.core.http import (
 from meshq.core.subscriptions.model import Subscription
 from meshq.core.subscriptions.parser import parse_subscription, validate_subscription_name
 from meshq.interfaces import HttpExchange, RegistryUnavailableError
-from meshq.tasks import BackgroundTasks
 from meshq_sidecar.subscriptions.manager import SubscriptionConflictError, SubscriptionManager
 from meshq_sidecar.subscriptions.orphans import OrphanCleaner
 
@@ -45,7 +45,7 @@ class SubscriptionsApi:
     subscription_manager: SubscriptionManager
     orphan_cleaner: OrphanCleaner
     tasks: BackgroundTasks
-    receives_events: bool
+    receives_events: Callable[[], bool]
     durable_enabled: bool = True
     drain_timeout: float = math.inf
 
@@ -97,7 +97,7 @@ class SubscriptionsApi:
         return _not_found_response(name) if subscription_json is None else json_response(subscription_json)
 
     async def _put(self, name: str, body: bytes | None) -> HttpResponse:
-        if not self.receives_events:
+        if not self.receives_events():
             raise problem_error(
                 Code.BAD_REQUEST,
                 "cannot subscribe: no application is connected to receive events. "

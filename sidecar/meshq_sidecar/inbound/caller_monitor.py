@@ -17,9 +17,9 @@ from meshq.core.protocol.topology import REPLIES_EXCHANGE
 from meshq.interfaces import Delivery, Publication, PublishOutcome
 from meshq.messaging.batcher import Batcher
 from meshq.messaging.streams import MAX_BATCH_FRAMES, StreamEndpoint
+from meshq_sidecar.inbound.context import InboundContext
 from meshq_sidecar.inbound.job import Job
 from meshq_sidecar.inbound.permit_holder import BINDING_DELAY_MS
-from meshq_sidecar.inbound.pipeline import InboundContext
 
 SLOW_CALL_SECONDS = 0.25
 """A call that has waited this long is checked before it starts. One that has run this long is reported to its caller."""

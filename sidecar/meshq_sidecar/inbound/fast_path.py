@@ -8,13 +8,13 @@ import asyncio
 import math
 from collections.abc import Callable, Collection
 
+from meshq.aio.tasks import BackgroundTasks
 from meshq.core.diagnostics.journal import get_sent_ms
 from meshq.core.names import parse_topic
 from meshq.core.registry.instances import LIVE_STATES
 from meshq.core.traffic.limits import CALL_PREFETCH_FACTOR
-from meshq.tasks import BackgroundTasks
+from meshq_sidecar.inbound.context import InboundContext
 from meshq_sidecar.inbound.job import Job
-from meshq_sidecar.inbound.pipeline import InboundContext
 
 MAX_WAIT_SECONDS = 0.05
 """How long a fast-path call may wait for a slot. Without any wait, every burst would overflow to the shared queue."""
@@ -47,7 +47,7 @@ class FastPathGate:
         self._clock = context.clock
         self._snapshots = context.snapshots
         self._service = context.identity.service
-        self._limiter = context.app_client.limiter
+        self._limiter = context.admission.slots
         self._waiting_jobs = waiting_jobs
         self._on_overdue = on_overdue
         self._on_stall_change = on_stall_change

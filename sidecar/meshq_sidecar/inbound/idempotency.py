@@ -23,6 +23,7 @@ from itertools import count
 from typing import NamedTuple
 from uuid import uuid4
 
+from meshq.aio.tasks import BackgroundTasks, resolve_future, run_with_timeout
 from meshq.core.delivery.decisions import get_retry_state
 from meshq.core.delivery.idempotency import (
     KEY_TTL_SECONDS,
@@ -38,8 +39,7 @@ from meshq.core.errors import Code, Problem
 from meshq.core.http import HttpResponse, RequestFailure
 from meshq.core.protocol.message import Request
 from meshq.core.protocol.message_codec import DecodeError
-from meshq.interfaces import ClaimState, Clock, IdempotencyClaim, Metrics, Store, StoreUnavailableError
-from meshq.tasks import BackgroundTasks, TimeLimit, call_logging_errors
+from meshq.interfaces import ClaimState, Clock, Delivery, IdempotencyClaim, Metrics, Store, StoreUnavailableError
 
 logger = logging.getLogger(__name__)
 
@@ -98,8 +98,6 @@ class StoredResponse(NamedTuple):
 
 ClaimResult = ClaimAcquired | StoredResponse | Problem
 """Result of trying to claim an idempotency key: the claim, the key's stored response, or an error."""
-ClaimNeededPredicate = Callable[[], bool]
-"""Function that returns whether a message still needs to claim its idempotency key. A requeued message does not."""
 KEY_REUSED_PROBLEM = Problem(Code.KEY_REUSED, "this Idempotency-Key was used before with another body")
 
 
@@ -126,39 +124,25 @@ class IdempotencyGuard:
         self._is_renewing_claims = False
         self._unconfirmed_claims: dict[ClaimToken, float] = {}
         """Claims that may or may not exist because the store became unavailable, each with its lease expiry."""
-        self._pending_write_count = 0
-        self._write_finished_event = asyncio.Event()
+        self._writes = BackgroundTasks()
         self._tasks = BackgroundTasks()
 
     async def close(self) -> None:
-        """Wait briefly for pending responses to be stored, then cancel all tasks. No callback runs afterwards."""
-        with suppress(TimeoutError):
-            async with TimeLimit(CLOSE_TIMEOUT_SECONDS):
-                while self._pending_write_count:
-                    self._write_finished_event.clear()
-                    await self._write_finished_event.wait()
+        """Wait briefly for pending responses to be stored, then cancel all tasks."""
+        await run_with_timeout(self._writes.join(), CLOSE_TIMEOUT_SECONDS)
+        await self._writes.close()
         await self._tasks.close()
 
-    def claim(
-        self,
-        request: Request,
-        topic: str,
-        caller: str,
-        on_result: Callable[[ClaimResult], None],
-        subscriber: str = "",
-        is_claim_needed: ClaimNeededPredicate = lambda: True,
-        is_long_job: bool = False,
-    ) -> None:
-        """Try to claim the request's idempotency key in the background.
+    async def claim(
+        self, request: Request, topic: str, caller: str, subscriber: str = "", is_long_job: bool = False
+    ) -> ClaimResult:
+        """Claim the request's idempotency key. For a request-reply call, this takes at most one lease period.
 
         Args:
             request: A request for which `should_deduplicate` is true.
             topic: Topic of the receiving service, even if the request is an event.
             caller: The sender's idempotency scope.
-            on_result: Called once, asynchronously. For a request-reply call this happens within one lease period plus
-                the store's latency.
             subscriber: The subscriber, if the request is an event.
-            is_claim_needed: If this returns False, `on_result` is not called and any acquired claim is released.
             is_long_job: Whether to give up, with `unavailable`, once the key's current owner is known to be alive.
                 Otherwise the message would occupy the prefetch for as long as that job runs.
         """
@@ -172,12 +156,43 @@ class IdempotencyGuard:
             request.durable,
             is_long_job,
         )
-        acquire_coroutine = self._acquire_claim(token, on_result, is_claim_needed, request.key_generated)
-        self._tasks.start(acquire_coroutine, f"claim the idempotency key of {request.id}")
+        reprocess_reason = ""
+        try:
+            result = self._to_claim_result(await self._wait_for_claim(token), token)
+            # Each iteration skips one earlier retry that succeeded but stored no response for these credentials.
+            while request.key_generated and isinstance(result, Problem) and result.code is Code.RESPONSE_NOT_STORED:
+                reprocess_reason = result.detail
+                token = token._replace(key=derive_retry_key(token.key, token.credentials_hash))
+                result = self._to_claim_result(await self._wait_for_claim(token), token)
+        except asyncio.CancelledError:
+            self._track_unconfirmed_claim(token)
+            raise
+        except StoreUnavailableError as error:
+            self._track_unconfirmed_claim(token)
+            return unavailable_problem(str(error))
+        except Exception:  # no error may leave a message waiting forever
+            logger.exception("idempotency key lookup failed for message %s", token.message_id)
+            return unavailable_problem("the key lookup failed; see the sidecar's log")
+        if isinstance(result, ClaimAcquired):
+            if reprocess_reason:
+                self._metrics.count("key_reprocessed")
+                logger.warning(
+                    "processing call %s again because its SDK-generated idempotency key "
+                    "has no usable stored response: %s",
+                    token.message_id,
+                    reprocess_reason,
+                )
+            self._active_claims.add(token)
+            if not self._is_renewing_claims:
+                self._is_renewing_claims = True
+                self._tasks.start(self._renew_loop(), "renew idempotency claims")
+        elif isinstance(result, StoredResponse) or result.code is Code.RESPONSE_NOT_STORED:
+            self._metrics.count("deduplicated")
+        return result
 
     def complete(
-        self, token: ClaimToken, outcome: HttpResponse | RequestFailure, on_done: Callable[[], None] = lambda: None
-    ) -> None:
+        self, token: ClaimToken, outcome: HttpResponse | RequestFailure, delivery: Delivery
+    ) -> asyncio.Future[None]:
         """Record the outcome of a processed message.
 
         A successful response is stored (only its status, if it is too large). Any other outcome releases the key.
@@ -185,13 +200,14 @@ class IdempotencyGuard:
         Args:
             token: The message's claim.
             outcome: The app's response, or the transport failure.
-            on_done: Called once, asynchronously, after the first write attempt. If the store is unavailable, the write
-                is retried in the background.
+            delivery: Kept until the response is stored, which therefore counts against MESHQ_MAX_MEMORY.
+
+        Returns:
+            A future for the first write attempt. If the store is unavailable, the write is retried in the background.
         """
         status = outcome.status
         if status is None or not completes_key(status, durable=token.is_durable):
-            self.release(token, on_done, get_retry_state(outcome) if isinstance(outcome, HttpResponse) else "")
-            return
+            return self.release(token, get_retry_state(outcome) if isinstance(outcome, HttpResponse) else "")
         encoded_response = b""
         if isinstance(outcome, HttpResponse) and outcome.stream is None:
             encoded_response = encode_stored_response(
@@ -200,73 +216,23 @@ class IdempotencyGuard:
         write_to_store = partial(
             self._store.complete_key, token.key, token.owner, encoded_response, status, KEY_TTL_SECONDS
         )
-        self._finish_claim(token, write_to_store, on_done)
+        return self._finish_claim(token, write_to_store, delivery)
 
-    def release(self, token: ClaimToken, on_done: Callable[[], None] = lambda: None, retry_state: str = "") -> None:
-        """Release the key of a message that was not processed, or whose outcome is unknown.
+    def release(self, token: ClaimToken, retry_state: str = "") -> asyncio.Future[None]:
+        """Release the key of a message that did not complete. The next message with this key gets `retry_state`."""
+        return self._finish_claim(token, partial(self._store.release_key, token.key, token.owner, retry_state), None)
 
-        Args:
-            token: The message's claim.
-            on_done: As in `complete`.
-            retry_state: The `Meshq-Retry-State` value for the next message with this key.
-        """
-        self._finish_claim(token, partial(self._store.release_key, token.key, token.owner, retry_state), on_done)
-
-    async def _acquire_claim(
-        self,
-        token: ClaimToken,
-        on_result: Callable[[ClaimResult], None],
-        is_claim_needed: ClaimNeededPredicate,
-        key_generated: bool,
-    ) -> None:
-        reprocess_reason = ""
-        try:
-            result = self._to_claim_result(await self._wait_for_claim(token, is_claim_needed), token)
-            # Each iteration skips one earlier retry that succeeded but stored no response for these credentials.
-            while key_generated and isinstance(result, Problem) and result.code is Code.RESPONSE_NOT_STORED:
-                reprocess_reason = result.detail
-                token = token._replace(key=derive_retry_key(token.key, token.credentials_hash))
-                result = self._to_claim_result(await self._wait_for_claim(token, is_claim_needed), token)
-        except StoreUnavailableError as error:
-            self._track_unconfirmed_claim(token)
-            result = unavailable_problem(str(error))
-        except Exception:  # no error may leave a message waiting forever
-            logger.exception("idempotency key lookup failed for message %s", token.message_id)
-            result = unavailable_problem("the key lookup failed; see the sidecar's log")
-        if is_claim_needed():
-            if isinstance(result, StoredResponse) or (
-                isinstance(result, Problem) and result.code is Code.RESPONSE_NOT_STORED
-            ):
-                self._metrics.count("deduplicated")
-            elif isinstance(result, ClaimAcquired):
-                if reprocess_reason:
-                    self._metrics.count("key_reprocessed")
-                    logger.warning(
-                        "processing call %s again because its SDK-generated idempotency key "
-                        "has no usable stored response: %s",
-                        token.message_id,
-                        reprocess_reason,
-                    )
-                self._active_claims.add(token)
-                if not self._is_renewing_claims:
-                    self._is_renewing_claims = True
-                    self._tasks.start(self._renew_loop(), "renew idempotency claims")
-            call_logging_errors(on_result, result)
-        elif isinstance(result, ClaimAcquired):
-            self.release(token)
-
-    async def _wait_for_claim(self, token: ClaimToken, is_claim_needed: ClaimNeededPredicate) -> IdempotencyClaim:
+    async def _wait_for_claim(self, token: ClaimToken) -> IdempotencyClaim:
         """Poll the store until no other delivery holds the idempotency key.
 
-        Stops early when `is_needed()` returns False or, for a request-reply call, after one lease period.
-        For a long job, it also stops when the other delivery renews its claim.
+        For a request-reply call, it stops after one lease period.
+        For a long job, it stops when the other delivery renews its claim.
 
         Returns:
             The state of the claim: RUNNING if polling stopped early.
 
         Raises:
-            StoreUnavailableError: The store is unavailable, and either the claim is no longer needed or, for a
-                request-reply call, the outage has lasted `MAX_STORE_OUTAGE_SECONDS`.
+            StoreUnavailableError: A request-reply call has waited for `MAX_STORE_OUTAGE_SECONDS`.
         """
         get_time = self._clock.monotonic
         last_response_at = get_time()
@@ -279,16 +245,13 @@ class IdempotencyGuard:
                 claim = await self._store.claim_key(token.key, token.owner, self._lease_seconds, stale_expiry_ms)
             except StoreUnavailableError:
                 self._metrics.count("store_unavailable")
-                if not is_claim_needed() or (
-                    not token.is_durable and get_time() - last_response_at >= MAX_STORE_OUTAGE_SECONDS
-                ):
+                if not token.is_durable and get_time() - last_response_at >= MAX_STORE_OUTAGE_SECONDS:
                     raise
                 claim_expiry_ms = 0  # the owner could not renew its claim during the outage either
             else:
                 last_response_at = get_time()
                 if (
                     claim.state is not ClaimState.RUNNING
-                    or not is_claim_needed()
                     or (not token.is_durable and get_time() >= deadline)
                     or (token.is_long_job and claim_expiry_ms not in (0, claim.expires_at_ms))
                 ):
@@ -347,7 +310,7 @@ class IdempotencyGuard:
 
     def _track_unconfirmed_claim(self, token: ClaimToken) -> None:
         if not self._unconfirmed_claims:
-            self._tasks.start(self._release_unconfirmed_claims(), "release uncertain claims")
+            self._writes.start(self._release_unconfirmed_claims(), "release uncertain claims")
         elif len(self._unconfirmed_claims) >= MAX_UNCERTAIN_CLAIMS:
             return
         self._unconfirmed_claims[token] = self._clock.monotonic() + self._lease_seconds
@@ -362,30 +325,27 @@ class IdempotencyGuard:
                 await asyncio.sleep(MAX_BACKOFF_SECONDS / 2)
 
     def _finish_claim(
-        self, token: ClaimToken, write_to_store: Callable[[], Awaitable[None]], on_done: Callable[[], None]
-    ) -> None:
+        self, token: ClaimToken, write: Callable[[], Awaitable[None]], delivery: Delivery | None
+    ) -> asyncio.Future[None]:
         self._active_claims.discard(token)
-        self._pending_write_count += 1
-        self._tasks.start(self._write_with_retries(write_to_store, on_done), f"store the outcome of {token.message_id}")
+        attempted: asyncio.Future[None] = asyncio.get_running_loop().create_future()
+        self._writes.start(
+            self._write_with_retries(write, attempted, delivery), f"store the outcome of {token.message_id}"
+        )
+        return attempted
 
     async def _write_with_retries(
-        self, write_to_store: Callable[[], Awaitable[None]], on_done: Callable[[], None]
+        self, write: Callable[[], Awaitable[None]], attempted: asyncio.Future[None], delivery: Delivery | None
     ) -> None:
-        # `on_done` refers to the job, so a response that waits for the store still counts against MESHQ_MAX_MEMORY.
-        deadline = self._clock.monotonic() + self._lease_seconds
-        try:
-            written = await self._try_write(write_to_store)
-            if not written:
-                self._metrics.count("store_unavailable")
-            call_logging_errors(on_done)
-            backoff_seconds = MIN_BACKOFF_SECONDS
-            while not written and self._clock.monotonic() < deadline:
-                await asyncio.sleep(backoff_seconds)
-                written = await self._try_write(write_to_store)
-                backoff_seconds = min(2 * backoff_seconds, MAX_BACKOFF_SECONDS)
-        finally:
-            self._pending_write_count -= 1
-            self._write_finished_event.set()
+        deadline, backoff_seconds = self._clock.monotonic() + self._lease_seconds, MIN_BACKOFF_SECONDS
+        written = await self._try_write(write)
+        if not written:
+            self._metrics.count("store_unavailable")
+        resolve_future(attempted, None)
+        while not written and self._clock.monotonic() < deadline:
+            await asyncio.sleep(backoff_seconds)
+            written = await self._try_write(write)
+            backoff_seconds = min(2 * backoff_seconds, MAX_BACKOFF_SECONDS)
         if not written:
             logger.error(
                 "the lease of an idempotency key expired before its outcome was stored; a retry will be processed again"

@@ -4,6 +4,7 @@ import math
 from collections.abc import Callable
 from dataclasses import dataclass, field
 
+from meshq.aio.tasks import noop
 from meshq.core.http import get_header
 from meshq.core.protocol.message import (
     AttemptKey,
@@ -13,7 +14,6 @@ from meshq.core.selectors import Selector
 from meshq.core.streams import BodyStream
 from meshq.interfaces import Delivery
 from meshq.messaging.streams import Stream
-from meshq.tasks import noop
 from meshq_sidecar.inbound.idempotency import ClaimToken
 from meshq_sidecar.inbound.identity import SenderIdentity
 from meshq_sidecar.inbound.queue_source import QueueSource

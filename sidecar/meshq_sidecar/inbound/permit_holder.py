@@ -15,9 +15,9 @@ from meshq.core.protocol.topology import REPLIES_EXCHANGE
 from meshq.core.traffic.limits import MAX_BATCH_REPLIES
 from meshq.interfaces import Publication, PublishOutcome
 from meshq.messaging.batcher import Batcher
+from meshq_sidecar.inbound.context import InboundContext
 from meshq_sidecar.inbound.identity import SenderIdentity
 from meshq_sidecar.inbound.job import Job
-from meshq_sidecar.inbound.pipeline import InboundContext
 from meshq_sidecar.inbound.recent_messages import RecentMessages
 from meshq_sidecar.inbound.reply_batcher import ReplyBatcher
 

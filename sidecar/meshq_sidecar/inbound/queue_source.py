@@ -3,12 +3,12 @@
 from collections.abc import Callable
 from typing import NamedTuple
 
-from meshq.core.interop.amqp_mapping import PathTemplate
+from meshq.core.delivery.timeouts import MAX_CALL_TIMEOUT_SECONDS, AppTimeouts
 from meshq.core.protocol.message import (
     Request,
 )
-from meshq.core.subscriptions.model import ExternalSource
 from meshq.core.subscriptions.routing import EventSplitter
+from meshq.interfaces.format import Format
 
 
 class QueueSource(NamedTuple):
@@ -27,18 +27,10 @@ class QueueSource(NamedTuple):
     """For a subscription queue: the subscriber name, which is the namespace of its idempotency keys."""
     holds_results: bool = False
     """Whether the queue holds the results of this service's own calls, which are consumed even if the app is down."""
-    path_template: PathTemplate | None = None
-    """Template of the request path for messages from external AMQP clients."""
+    format: Format | None = None
+    """Set if the messages come from external AMQP clients."""
     retry_queue: str = ""
     """If `queue` is not managed by meshq: this service's own queue that holds the retries of its messages."""
-    method: str = "POST"
-    """The HTTP method of the requests whose path is built from `path_template`."""
-    sends_replies: bool = True
-    """Whether the app's responses are sent to external AMQP clients as replies."""
-    holds_celery_tasks: bool = False
-    """Whether the messages are Celery tasks."""
-    dead_letter_destination: ExternalSource | None = None
-    """External queue or exchange that receives the dead letters."""
     event_splitter: EventSplitter | None = None
     """For a subscription whose events are split between major versions: selects the version for each event."""
     forwarded_from_queue: str = ""
@@ -56,11 +48,16 @@ class QueueSource(NamedTuple):
     is_fast_path: bool = False
     """Whether the calls bypass `queue`, and arrive in this instance's reply queue without acknowledgements."""
 
+    def get_timeout(self, request: Request, timeouts: AppTimeouts) -> float:
+        """Return the time that the app has for a message, in seconds."""
+        timeout = self.timeout or timeouts.find(self.path or request.target)
+        return timeout if request.accepted_ms is not None else min(timeout, MAX_CALL_TIMEOUT_SECONDS)
+
     @property
     def enforces_delivery_limit(self) -> bool:
         """Whether the sidecar enforces the delivery limit, based on the broker's delivery count.
 
-        Ordered queues count attempts in the store instead (see `AttemptRecorder`).
+        Ordered queues count attempts in the store instead (see `layers.ordering`).
         """
         return bool(self.subscriber) and not (self.ordered or self.retry_queue)
 
@@ -77,4 +74,4 @@ class QueueSource(NamedTuple):
     @property
     def holds_calls(self) -> bool:
         """Whether the queue holds calls, whose senders are checked against this service's route policy."""
-        return self.path is None and self.path_template is None and not self.holds_results
+        return self.path is None and self.format is None and not self.holds_results

@@ -19,9 +19,10 @@ import asyncio
 import logging
 import math
 from collections import deque
-from collections.abc import Iterable
+from collections.abc import Callable
 from functools import partial
 
+from meshq.aio.tasks import noop
 from meshq.core.delivery.decisions import (
     CancelRequest,
     DropRequest,
@@ -32,7 +33,7 @@ from meshq.core.delivery.decisions import (
     decide_after_call,
     decide_before_call,
 )
-from meshq.core.delivery.idempotency import completes_key
+from meshq.core.delivery.idempotency import completes_key, should_deduplicate
 from meshq.core.delivery.poison_requests import PoisonRequestDetector
 from meshq.core.errors import CODE_INFO, Code, Problem
 from meshq.core.http import FailureKind, HttpResponse, RequestFailure, filter_response_headers, get_header
@@ -50,23 +51,24 @@ from meshq.core.traffic.limits import MESSAGE_GROWTH_MARGIN_BYTES
 from meshq.core.traffic.memory_budget import MemoryBudget
 from meshq.interfaces import BrokerState, ConsumerHandle, Delivery
 from meshq.messaging.streams import BODY_TOO_LARGE_ERROR, StreamEndpoint
-from meshq.tasks import noop
+from meshq_sidecar.inbound.admission.limits import MAX_UNSTARTED_SECONDS
 from meshq_sidecar.inbound.batch_delivery import share_delivery
 from meshq_sidecar.inbound.caller_monitor import CallerMonitor
+from meshq_sidecar.inbound.context import InboundContext
 from meshq_sidecar.inbound.fast_path import FastPathGate
-from meshq_sidecar.inbound.golden_metrics import record_request
-from meshq_sidecar.inbound.idempotency import KEY_REUSED_PROBLEM, ClaimResult, ClaimToken, StoredResponse
+from meshq_sidecar.inbound.idempotency import KEY_REUSED_PROBLEM, ClaimToken, StoredResponse
 from meshq_sidecar.inbound.identity import SenderIdentity
 from meshq_sidecar.inbound.job import Job
+from meshq_sidecar.inbound.message import Message as OrderedMessage
 from meshq_sidecar.inbound.message_parser import decode_delivery, parse_request
 from meshq_sidecar.inbound.permit_holder import PermitHolder
-from meshq_sidecar.inbound.pipeline import InboundContext, InboundPipeline
 from meshq_sidecar.inbound.queue_source import QueueSource
 from meshq_sidecar.inbound.recent_messages import RecentMessages
 from meshq_sidecar.inbound.reply_batcher import ReplyBatcher
 from meshq_sidecar.inbound.response_recorder import ResponseRecorder
-from meshq_sidecar.inbound.settlement import PendingSettlement, republish_call
+from meshq_sidecar.inbound.settlement import republish_call
 from meshq_sidecar.inbound.streams import UPLOAD_DIGEST_HEADER, InboundStreams, add_upload_digest, get_upload_digest
+from meshq_sidecar.inbound.telemetry import AttemptRecord
 
 logger = logging.getLogger(__name__)
 
@@ -78,18 +80,28 @@ REDELIVERY_DELAY_SECONDS = 30.0
 SettlementDecision = HttpResponse | Problem | Republish | DropRequest
 
 
-class RequestReplyPipeline(InboundPipeline[Job, SettlementDecision]):
+class RequestReplyPipeline:
     """Consumes request-reply calls, delivers them to the app and publishes the replies.
 
     Args:
-        context: Dependencies shared with the durable pipeline.
+        context: Dependencies shared with durable delivery.
         topics: Topics whose call queues are consumed.
-        prefetch: Initial prefetch of each queue.
         max_stream_body: MESHQ_MAX_STREAM_BODY.
     """
 
-    def __init__(self, context: InboundContext, topics: tuple[str, ...], prefetch: int, max_stream_body: int) -> None:
-        super().__init__(context)
+    def __init__(self, context: InboundContext, topics: tuple[str, ...], max_stream_body: int) -> None:
+        self._context = context
+        self._broker = context.broker
+        self._clock = context.clock
+        self._metrics = context.metrics
+        self._identity = context.identity
+        self._served_by = str(context.identity)
+        self._slots = context.admission.slots
+        self._intake_budget = context.admission.memory
+        self._idempotency_guard = context.idempotency_guard
+        self._jobs_awaiting_idempotency_claim: dict[Job, asyncio.Task[None]] = {}
+        self._running_jobs: set[Job] = set()
+        self._may_be_idle = asyncio.Event()
         self._queue_sources = [QueueSource(topology.call_queue(topic), topic) for topic in topics]
         self._fast_path_sources = {
             (topology.CALLS_EXCHANGE, topology.fast_path_routing_key(source.topic, context.inbox)): source._replace(
@@ -106,7 +118,7 @@ class RequestReplyPipeline(InboundPipeline[Job, SettlementDecision]):
         self._poison_suspect_timer: asyncio.TimerHandle | None = None
         """While this timer runs, other calls take priority over suspected poison requests."""
         self._reply_batcher = ReplyBatcher(
-            self._broker, self._clock, self._metrics, self.notify_if_idle, self._settler.find_denial
+            self._broker, self._clock, self._metrics, self._may_be_idle.set, context.publisher.denials.find
         )
         self._recently_replied_calls = RecentMessages(self._clock)
         self._deliveries_lost_before_start = RecentMessages(self._clock)
@@ -125,7 +137,7 @@ class RequestReplyPipeline(InboundPipeline[Job, SettlementDecision]):
             self._on_claim_dropped,
         )
         self.stream_endpoint = StreamEndpoint(
-            self._broker, self._clock, self._metrics, self._settler.find_denial, is_caller=False
+            self._broker, self._clock, self._metrics, context.publisher.denials.find, is_caller=False
         )
         self.caller_monitor = CallerMonitor(
             context,
@@ -142,8 +154,8 @@ class RequestReplyPipeline(InboundPipeline[Job, SettlementDecision]):
         self._disconnected_at = -math.inf
         """The latest monotonic time at which this instance's consumers were known to have no connection."""
         self._broker.on_state_change(self._on_broker_state)
-        self._app_client.limiter.add_source(self._dispatch_next, self._waiting_jobs)
-        self.set_prefetch(prefetch)
+        self._slots.add_source(self._dispatch_next, self._waiting_jobs)
+        context.admission.on_change(self._reconcile)
 
     @property
     def consumer_count(self) -> int:
@@ -158,23 +170,31 @@ class RequestReplyPipeline(InboundPipeline[Job, SettlementDecision]):
 
     # --- consumer lifecycle -------------------------------------------------------------------------------------------
 
-    def resume(self) -> None:
-        if not self._is_app_ready:
-            self._delay_poison_suspects()
-        self._is_app_ready = True
-        self._start_consumers()
+    def _reconcile(self) -> None:
+        """Follow admission. An exhausted memory budget never cancels the consumers.
 
-    def pause(self) -> None:
-        """Stop consuming and requeue unstarted calls. In-flight calls continue. Idempotent."""
-        self._is_app_ready = False
-        self._stop_consuming()
+        RabbitMQ marks calls in transit to a cancelled consumer as redelivered, and a redelivered call may be rejected.
+        While the budget is exhausted, new calls are therefore republished, and their deliveries are left unacknowledged
+        until they fill the prefetch.
+        """
+        admission, was_ready = self._context.admission, self._is_app_ready
+        self._is_app_ready = not admission.stop_reason
+        if admission.stop_reason:
+            self._stop_consuming()
+        elif not was_ready:
+            self._delay_poison_suspects()
+        self._set_prefetch(admission.call_prefetch)
+        self._start_consumers()
+        cutoff = self._clock.monotonic() - MAX_UNSTARTED_SECONDS
+        if overdue_jobs := [job for job in self._waiting_jobs if job.received_at < cutoff]:
+            self._requeue_overdue_calls(overdue_jobs)
 
     async def close(self) -> None:
         await self._fast_path.close()
 
-    def set_prefetch(self, prefetch: int) -> None:
+    def _set_prefetch(self, prefetch: int) -> None:
         """Change the prefetch of each queue, and requeue fetched calls that exceed it. 0 stops consuming."""
-        max_open = self._app_client.limiter.max_open
+        max_open = self._slots.max_open
         prefetch = min(prefetch, max_open)
         self._streams.set_max_acked(max_open - prefetch)
         if prefetch == self._prefetch:
@@ -185,22 +205,6 @@ class RequestReplyPipeline(InboundPipeline[Job, SettlementDecision]):
         elif self._subscriptions:
             self._cancel_consumers()
             self._requeue_excess_calls(prefetch * len(self._queue_sources))
-        self._start_consumers()
-
-    def apply_backpressure(self) -> None:
-        """Start the consumers if the memory budget has capacity. Never cancel them, even if the budget is exhausted.
-
-        RabbitMQ marks calls in transit to a cancelled consumer as redelivered, and a redelivered call may be rejected.
-        While the budget is exhausted, new calls are therefore republished, and their deliveries are left unacknowledged
-        until they fill the prefetch.
-        """
-        self._start_consumers()
-
-    def requeue_older_than(self, cutoff: float) -> None:
-        """Requeue unstarted calls that were received before `cutoff` (monotonic seconds)."""
-        for job in [job for job in self._waiting_jobs if job.received_at < cutoff]:
-            self._waiting_jobs.remove(job)
-            self._requeue_or_reject(job)
 
     def _on_broker_state(self, state: BrokerState) -> None:
         if self._subscriptions and not state.can_consume:
@@ -237,7 +241,8 @@ class RequestReplyPipeline(InboundPipeline[Job, SettlementDecision]):
         self._cancel_consumers()
         unstarted_jobs = *self._waiting_jobs, *self._jobs_awaiting_idempotency_claim
         self._waiting_jobs.clear()
-        self._jobs_awaiting_idempotency_claim.clear()
+        while self._jobs_awaiting_idempotency_claim:
+            self._jobs_awaiting_idempotency_claim.popitem()[1].cancel()
         for job in unstarted_jobs:
             self._requeue_or_reject(job)
 
@@ -247,7 +252,7 @@ class RequestReplyPipeline(InboundPipeline[Job, SettlementDecision]):
         Ordered calls (those with `on_settled`) are kept, because their durable queue has its own prefetch.
         """
         free_slots = max_calls - len(self._jobs_awaiting_idempotency_claim)
-        free_slots -= len(self._running_jobs) - self._app_client.limiter.open_streams
+        free_slots -= len(self._running_jobs) - self._slots.open_streams
         waiting_jobs = list(self._waiting_jobs)
         self._waiting_jobs.clear()
         for job in waiting_jobs:
@@ -265,7 +270,7 @@ class RequestReplyPipeline(InboundPipeline[Job, SettlementDecision]):
         except UnsupportedWireVersionError as version_error:
             self._reject_unsupported_version(source, delivery, version_error)
         except Exception as error:  # noqa: BLE001 - it is logged with the dead letter
-            self._settler.dead_letter_undecodable(delivery, source, error)
+            self._context.settlement.dead_letter_undecodable(delivery, source, error)
 
     def on_fast_path_calls(self, messages: list[Message], delivery: Delivery) -> None:
         """Handle calls from this instance's reply queue, unless they got there with the permission to reply."""
@@ -286,14 +291,14 @@ class RequestReplyPipeline(InboundPipeline[Job, SettlementDecision]):
             delivery = self._intake_budget.defer_settlement(delivery)
         shared_delivery = share_delivery(delivery, len(requests))
         for request, selector in requests:
-            sender = self._identify_sender(request, delivery)
+            sender = self._context.identify_sender(request, delivery)
             job = Job(source, shared_delivery, request, selector, sender, self._clock.monotonic())
             if not source.is_fast_path:
                 self._fast_path.on_shared_call(job)
             if is_memory_reserved and (not source.is_fast_path or self._admits_fast_path_call(job)):
-                self.admit(job)
+                self._admit(job)
             else:  # this instance is full, or the call was in transit when consuming stopped
-                self.requeue_unstarted(job)
+                self._requeue_unstarted(job)
 
     def _admits_fast_path_call(self, job: Job) -> bool:
         return not self._streams.is_near_limit and self._fast_path.try_admit(job)
@@ -306,10 +311,10 @@ class RequestReplyPipeline(InboundPipeline[Job, SettlementDecision]):
         Unlike a durable message, the call cannot wait for an upgraded instance, because its caller needs a reply now.
         """
         reply_to, message_id = delivery.reply_to, delivery.message_id
-        if self._verifies_callers:
+        if self._context.verifies_callers:
             reply_to = SenderIdentity(delivery.user_id, True).authorize_reply_to(reply_to)
         if not reply_to or not is_valid_message_id(message_id):
-            self._settler.dead_letter_undecodable(delivery, source, version_error)
+            self._context.settlement.dead_letter_undecodable(delivery, source, version_error)
             return
         self._metrics.count("unsupported_wire_version")
         detail = (
@@ -319,11 +324,25 @@ class RequestReplyPipeline(InboundPipeline[Job, SettlementDecision]):
         error_reply = ErrorReply(message_id, Code.UNAVAILABLE, detail, True, self._served_by)
         self._reply_batcher.add(message_id, encode_error_reply(error_reply), reply_to, delivery)
 
-    def admit(self, job: Job) -> None:
-        """Check a call's sender and size, and queue it for the app if it passes.
+    async def serve_ordered(self, on_settled: Callable[[], None], message: OrderedMessage) -> None:
+        """Serve a call with an ordering key, which arrives in a durable queue."""
+        message.lease.activate()
+        job, settled = _to_job(message), asyncio.Event()
 
-        `DurablePipeline` also calls this method, for request-reply calls with an ordering key.
-        """
+        def finish() -> None:
+            on_settled()  # at once, so that a stopping consumer does not receive the call's republished copy
+            settled.set()
+
+        job.on_settled = finish
+        self._admit(job)
+        await settled.wait()
+
+    def requeue_ordered(self, message: OrderedMessage) -> None:
+        """Move an unstarted call to the end of its queue. Its caller still waits, so no later message depends on it."""
+        self._requeue_unstarted(_to_job(message))
+
+    def _admit(self, job: Job) -> None:
+        """Check a call's sender and size, and queue it for the app if it passes."""
         self._count_lost_deliveries(job)
         if not job.delivery.can_settle:
             self._abandon(job)
@@ -333,18 +352,22 @@ class RequestReplyPipeline(InboundPipeline[Job, SettlementDecision]):
             if self._merge_redelivery_into_original(job):
                 return
         self.caller_monitor.on_received(job)
-        rejection = self._check_admission(job)
+        rejection = self._context.policy.check(job.request, job.sender, job.source)
         if rejection is None and job.request.streamed_body is not None:
             rejection = self._streams.check_request(job)
         if rejection is None:
             self._enqueue(job)
         else:  # if an earlier delivery may have started the call, report that to the caller instead of the rejection
             decision = decide_before_call(
-                job.request, job.lost_delivery_count > 0, None, self._identity.version, self._get_remaining_ms(job)
+                job.request,
+                job.lost_delivery_count > 0,
+                None,
+                self._identity.version,
+                self._context.get_remaining_ms(job.request, job.received_at),
             )
             self._reject(job, decision if isinstance(decision, Problem) else rejection)
 
-    def requeue_unstarted(self, job: Job) -> None:
+    def _requeue_unstarted(self, job: Job) -> None:
         """Return a received call to its queue without starting it."""
         self._count_lost_deliveries(job)
         if not (job.delivery.redelivered and self._merge_redelivery_into_original(job)):
@@ -402,14 +425,14 @@ class RequestReplyPipeline(InboundPipeline[Job, SettlementDecision]):
     def _enqueue(self, job: Job) -> None:
         if (
             self.caller_monitor.may_start(job)  # first, so that a check overlaps with the wait for capacity
-            and self._app_client.limiter.has_capacity
+            and self._slots.has_capacity
             and not self._waiting_jobs
             and not self._is_poison_suspect(job)
         ):
             self._dispatch(job)
         else:
             self._waiting_jobs.append(job)
-            self._app_client.limiter.dispatch()
+            self._slots.dispatch()
             self._fast_path.on_waiting()
 
     def _is_poison_suspect(self, job: Job) -> bool:
@@ -422,7 +445,7 @@ class RequestReplyPipeline(InboundPipeline[Job, SettlementDecision]):
         if not self.caller_monitor.may_start(self._waiting_jobs[0], self._waiting_jobs):
             if not self._has_reserved_slot:  # later calls wait too, or they would overtake this one again and again
                 self._has_reserved_slot = True
-                self._app_client.limiter.acquire()
+                self._slots.acquire()
             return None
         job = self._select_next_job()
         if job is not None:
@@ -430,7 +453,7 @@ class RequestReplyPipeline(InboundPipeline[Job, SettlementDecision]):
         return job
 
     def _on_checked(self) -> None:
-        limiter = self._app_client.limiter
+        limiter = self._slots
         if self._has_reserved_slot:
             self._has_reserved_slot = False
             limiter.release()
@@ -458,7 +481,7 @@ class RequestReplyPipeline(InboundPipeline[Job, SettlementDecision]):
         if self._poison_suspect_timer is not None:
             if 0 in crash_counts:
                 return self._waiting_jobs[crash_counts.index(0)]
-            if self._app_client.limiter.in_flight or self._poison_detector.is_app_suspect:
+            if self._slots.in_flight or self._poison_detector.is_app_suspect:
                 return None
         self._delay_poison_suspects()
         return self._waiting_jobs[crash_counts.index(min_crash_count)]
@@ -472,7 +495,40 @@ class RequestReplyPipeline(InboundPipeline[Job, SettlementDecision]):
 
     def _on_poison_suspect_delay_elapsed(self) -> None:
         self._poison_suspect_timer = None
-        self._app_client.limiter.dispatch()
+        self._slots.dispatch()
+
+    def _dispatch_next(self) -> bool:
+        job = self._pop_next_job()
+        if job is not None:
+            self._dispatch(job)
+        self._may_be_idle.set()
+        return job is not None
+
+    def _dispatch(self, job: Job) -> None:
+        if not job.delivery.can_settle:
+            self._abandon(job)
+            return
+        decision = self._decide_whether_to_start(job, job.selector)
+        if not isinstance(decision, StartAttempt):
+            self._record_attempt(job, None, decision)
+            self._settle(job, decision)
+        elif job.idempotency_claim is None and should_deduplicate(job.request):
+            self._jobs_awaiting_idempotency_claim[job] = self._context.tasks.start(
+                self._claim_key(job), "claim an idempotency key"
+            )
+        else:
+            self._send_to_app(job)
+
+    def _record_attempt(
+        self, job: Job, outcome: HttpResponse | RequestFailure | None, decision: SettlementDecision
+    ) -> None:
+        now = self._clock.monotonic()
+        started_at = now if outcome is None else job.started_at
+        record = AttemptRecord(
+            job, job.request, job.source, job.sender, job.received_at, started_at, now - started_at, outcome, decision,
+            "", job.request_body,
+        )  # fmt: skip
+        self._context.telemetry.emit(record)
 
     def _decide_whether_to_start(
         self, job: Job, selector: Selector | None
@@ -481,7 +537,11 @@ class RequestReplyPipeline(InboundPipeline[Job, SettlementDecision]):
             return CancelRequest()
         may_have_started = job.lost_delivery_count > 0 and job.request.permit is None
         return decide_before_call(
-            job.request, may_have_started, selector, self._identity.version, self._get_remaining_ms(job)
+            job.request,
+            may_have_started,
+            selector,
+            self._identity.version,
+            self._context.get_remaining_ms(job.request, job.received_at),
         )
 
     # --- cancelled ----------------------------------------------------------------------------------------------------
@@ -492,7 +552,7 @@ class RequestReplyPipeline(InboundPipeline[Job, SettlementDecision]):
         if job in self._waiting_jobs:
             self._waiting_jobs.remove(job)
             self._dispatch(job)
-            self.notify_if_idle()
+            self._may_be_idle.set()
         elif not job.has_idempotency_key:
             job.cancel_request()
 
@@ -508,7 +568,7 @@ class RequestReplyPipeline(InboundPipeline[Job, SettlementDecision]):
     def on_caller_records(self, records: list[PermitRecord], delivery: Delivery) -> None:
         """Handle the permit records that a caller has sent to this instance."""
         caller = topology.parse_reply_service(delivery.reply_to)
-        sender = self._identify_sender(Request("", "", b"", [], None, caller), delivery)
+        sender = self._context.identify_sender(Request("", "", b"", [], None, caller), delivery)
         if reply_to := sender.authorize_reply_to(delivery.reply_to):
             is_fast_path = topology.FAST_PATH_ID_SEPARATOR in delivery.message_id
             self._permit_holder.on_records(records, sender, reply_to, is_fast_path)
@@ -519,12 +579,12 @@ class RequestReplyPipeline(InboundPipeline[Job, SettlementDecision]):
             self._enqueue(job)
         else:
             self._requeue_or_reject(job)
-        self.notify_if_idle()
+        self._may_be_idle.set()
 
     def _on_claim_dropped(self, job: Job) -> None:
         job.delivery.ack()
         self._on_job_done(job)
-        self.notify_if_idle()
+        self._may_be_idle.set()
 
     # --- in flight ----------------------------------------------------------------------------------------------------
 
@@ -534,14 +594,21 @@ class RequestReplyPipeline(InboundPipeline[Job, SettlementDecision]):
             reason := self._poison_detector.get_block_reason(job.request, now)
         ):
             problem = Problem(Code.BAD_GATEWAY, reason, retryable=False)
-            record_request(self._stats_recorder, self._clock, job, None, problem)
+            self._record_attempt(job, None, problem)
             self._reject(job, problem)
         elif job.request.permit is None or self._permit_holder.may_start(job):
             if job.request.streamed_body is not None:
                 job.request_body = self._streams.create_request_body(job, is_hashed=job.idempotency_claim is not None)
             self.caller_monitor.on_started()
             self._fast_path.on_started(now)
-            super()._send_to_app(job)
+            self._running_jobs.add(job)
+            self._slots.acquire()
+            request, job.started_at = job.request, now
+            if self._context.tracer is not None:
+                request = self._context.tracer.start_attempt(job, request, job.source.topic, job.received_at)
+            job.cancel_request = self._context.app_client.send(
+                request, job.source, job.sender, partial(self._on_outcome, job), job.request_body, job.accepts_stream
+            )
         elif job.source.is_fast_path:  # this instance has released the call, so the caller has sent another copy
             self._on_job_done(job)
         elif job.reply_to:
@@ -551,6 +618,23 @@ class RequestReplyPipeline(InboundPipeline[Job, SettlementDecision]):
                 job, Problem(Code.BAD_GATEWAY, "the call needs a start permit, but has no valid reply address")
             )
 
+    def _on_outcome(self, job: Job, outcome: HttpResponse | RequestFailure) -> None:
+        job.cancel_request = noop
+        try:
+            self._intake_budget.reserve_response(job.delivery, outcome)
+            self._complete_attempt(job, outcome, self._decide_settlement(job, outcome))
+        finally:  # only now, so that follow-up requests queue behind those already waiting
+            self._slots.release()
+            if isinstance(outcome, HttpResponse) and outcome.stream is not None:
+                self._add_open_streams(job.source.topic, 1, outcome.stream)
+                outcome.stream.add_done_callback(partial(self._add_open_streams, job.source.topic, -1))
+            else:
+                self._slots.dispatch()
+
+    def _add_open_streams(self, topic: str, count: int, _: BodyStream) -> None:
+        self._context.counters.add_open_streams(topic, count, self._clock.monotonic())
+        self._slots.add_open_streams(count)
+
     def _decide_settlement(self, job: Job, outcome: HttpResponse | RequestFailure) -> SettlementDecision:
         if isinstance(outcome, RequestFailure):
             if job.is_cancelled:
@@ -559,12 +643,7 @@ class RequestReplyPipeline(InboundPipeline[Job, SettlementDecision]):
                 return self._explain_broken_upload(job.request_body)
         self._update_poison_detector(job.request, outcome)
         # The body that the app has started to read cannot be sent again.
-        decision = decide_after_call(job.request, outcome, self._policy.retry_policy.attempts, job.stream is None)
-        if isinstance(decision, Problem) or (
-            isinstance(decision, Republish) and decision.reason is RepublishReason.RETRY
-        ):
-            self._app_client.inbound_counters.record_failure(job.source.topic, outcome)
-        return decision
+        return decide_after_call(job.request, outcome, self._context.policy.retry_policy.attempts, job.stream is None)
 
     def _update_poison_detector(self, request: Request, outcome: HttpResponse | RequestFailure) -> None:
         if isinstance(outcome, HttpResponse):
@@ -572,7 +651,7 @@ class RequestReplyPipeline(InboundPipeline[Job, SettlementDecision]):
         elif outcome.kind is FailureKind.CONNECTION_BROKEN:
             self._delay_poison_suspects()
             block_seconds = self._poison_detector.record_crash(
-                request, self._app_client.last_crash.in_flight_count, self._clock.monotonic()
+                request, self._context.app_client.last_crash.in_flight_count, self._clock.monotonic()
             )
             if block_seconds is not None:
                 logger.warning(
@@ -590,29 +669,57 @@ class RequestReplyPipeline(InboundPipeline[Job, SettlementDecision]):
             token, job.idempotency_claim, job.app_body = job.idempotency_claim, None, outcome.stream
             recorder = ResponseRecorder(
                 outcome,
-                0 if token is None else self._intake_budget.max_body_bytes,
+                0 if token is None else self._context.policy.max_body_bytes,
                 self._recording_budget,
-                self._app_client.get_timeout(job.request, job.source),
+                job.source.get_timeout(job.request, self._context.admission.timeouts),
                 noop if token is None else partial(self._store_recording, job, token),
             )
             decision = outcome._replace(stream=recorder.forwarded_body)
         elif job.request_body is not None:
             outcome = add_upload_digest(outcome, job.request_body)
-        super()._complete_attempt(job, outcome, decision)
+        self._record_attempt(job, outcome, decision)
+        if job.idempotency_claim is None or outcome.status is None:
+            self._release_idempotency_claim(job)
+            self._finish_running_job(job, decision)
+        else:  # store the response before sending it, so that a later retry of the call finds it
+            stored = self._idempotency_guard.complete(job.idempotency_claim, outcome, job.delivery)
+            stored.add_done_callback(partial(self._on_response_stored, job, decision))
+            job.idempotency_claim = None
+
+    def _on_response_stored(self, job: Job, decision: SettlementDecision, _: object) -> None:
+        self._finish_running_job(job, decision)
+
+    def _release_idempotency_claim(self, job: Job) -> None:
+        if job.idempotency_claim is not None:
+            self._idempotency_guard.release(job.idempotency_claim)
+            job.idempotency_claim = None
 
     def _store_recording(self, job: Job, token: ClaimToken, outcome: HttpResponse | RequestFailure) -> None:
-        self._idempotency_guard.complete(token, add_upload_digest(outcome, job.request_body))
+        self._idempotency_guard.complete(token, add_upload_digest(outcome, job.request_body), job.delivery)
 
-    def _on_claim_result(self, job: Job, result: ClaimResult) -> None:
+    async def _claim_key(self, job: Job) -> None:
+        claim = await self._idempotency_guard.claim(job.request, job.source.topic, job.sender.idempotency_scope)
+        del self._jobs_awaiting_idempotency_claim[job]
+        if isinstance(claim, Problem):
+            self._reject(job, claim)
+        elif not isinstance(claim, StoredResponse):
+            job.idempotency_claim = claim.token
+            if claim.retry_state:
+                job.request = job.request._replace(retry_state=claim.retry_state)
+            self._enqueue(job)
+        elif job.request.streamed_body is not None and get_header(claim.response.headers, UPLOAD_DIGEST_HEADER):
+            self._read_duplicate_upload(job, claim)
+        else:
+            self._context.telemetry.emit(
+                AttemptRecord(
+                    job, job.request, job.source, job.sender, job.received_at, None, 0.0, None, None, claim.served_by
+                )
+            )
+            self._intake_budget.reserve_response(job.delivery, claim.response)
+            self._respond(job, claim.response, claim.served_by)
+
+    def _read_duplicate_upload(self, job: Job, result: StoredResponse) -> None:
         """Read a duplicate's streamed body first, because only its length was known when the key was looked up."""
-        if not (
-            job.request.streamed_body is not None
-            and isinstance(result, StoredResponse)
-            and get_header(result.response.headers, UPLOAD_DIGEST_HEADER)
-        ):
-            super()._on_claim_result(job, result)
-            return
-        self._jobs_awaiting_idempotency_claim.discard(job)
         self._running_jobs.add(job)
         job.started_at = self._clock.monotonic()
         self._intake_budget.reserve_response(job.delivery, result.response)
@@ -635,7 +742,9 @@ class RequestReplyPipeline(InboundPipeline[Job, SettlementDecision]):
 
     def _finish_running_job(self, job: Job, decision: SettlementDecision) -> None:
         if job.stream is None and (not isinstance(decision, HttpResponse) or self._fits_one_message(job, decision)):
-            super()._finish_running_job(job, decision)
+            self._running_jobs.discard(job)
+            self._settle(job, decision)
+            self._may_be_idle.set()
         elif isinstance(decision, HttpResponse):
             self._respond_over_stream(job, decision, self._served_by)
         else:
@@ -661,14 +770,14 @@ class RequestReplyPipeline(InboundPipeline[Job, SettlementDecision]):
             app_body.add_done_callback(lambda _: self._on_stream_closed(job))
             return
         assert job.stream is not None
-        self._journal.record_stream(job.request.id, job.source.topic, job.stream.summary)
-        if self._tracer is not None:
-            self._tracer.end_stream(job, job.stream.summary)
+        self._context.journal.record_stream(job.request.id, job.source.topic, job.stream.summary)
+        if self._context.tracer is not None:
+            self._context.tracer.end_stream(job, job.stream.summary)
         self._running_jobs.discard(job)
         self._recently_replied_calls.put(job.attempt_key)
         self._streams.finish(job)
         self._on_job_done(job)
-        self.notify_if_idle()
+        self._may_be_idle.set()
 
     # --- settled ------------------------------------------------------------------------------------------------------
 
@@ -708,10 +817,8 @@ class RequestReplyPipeline(InboundPipeline[Job, SettlementDecision]):
         else:  # the error cannot be reported to a caller, so keep the call as a dead letter
             if request.permit is not None:
                 self._recently_replied_calls.put(job.attempt_key)
-            settlement = PendingSettlement(job.attempt_key, job.delivery, job.source.topic)
-            self._settler.dead_letter(
-                settlement, SendToDeadLetters(problem.code.value, problem.detail), 0, job.sender, (), request
-            )
+            decision = SendToDeadLetters(problem.code.value, problem.detail)
+            self._context.settlement.reject(job.delivery, job.source, decision, request, job.sender.verified_name)
             self._on_job_done(job)
 
     def _reply(self, job: Job, body: bytes) -> None:
@@ -751,10 +858,11 @@ class RequestReplyPipeline(InboundPipeline[Job, SettlementDecision]):
             return
         self._permit_holder.release(job)
         request = decision.request._replace(
-            remaining_ms=self._get_remaining_ms(job), verified_caller=job.sender.verified_name
+            remaining_ms=self._context.get_remaining_ms(job.request, job.received_at),
+            verified_caller=job.sender.verified_name,
         )
         if republish_call(self._broker, job.source.topic, job.delivery, request):
-            self._app_client.inbound_counters.record_requeue(job.source.topic)
+            self._context.counters.record_requeue(job.source.topic)
             self._on_job_done(job)
         else:
             detail = "an instance had no capacity for the call and could not requeue it; the call was not started"
@@ -772,7 +880,7 @@ class RequestReplyPipeline(InboundPipeline[Job, SettlementDecision]):
         self._release_idempotency_claim(job)
         if job in self._fast_path.jobs:
             self._fast_path.jobs.remove(job)
-            self._app_client.inbound_counters.record_fast_path_call(job.source.topic)
+            self._context.counters.record_fast_path_call(job.source.topic)
         if job.accepts_stream:
             self.caller_monitor.forget(job)
             if job.request_body is not None:
@@ -781,14 +889,27 @@ class RequestReplyPipeline(InboundPipeline[Job, SettlementDecision]):
         if on_settled is not None:
             on_settled()
 
-    @property
-    def _unstarted_jobs(self) -> Iterable[Job]:
-        return (*self._waiting_jobs, *self._jobs_awaiting_idempotency_claim, *self._permit_holder.claiming_jobs)
+    def list_running(self) -> list[Job]:
+        return list(self._running_jobs)
+
+    def list_waiting(self) -> list[Job]:
+        return [*self._waiting_jobs, *self._jobs_awaiting_idempotency_claim, *self._permit_holder.claiming_jobs]
+
+    async def wait_until_idle(self) -> None:
+        while not self.is_idle:
+            self._may_be_idle.clear()
+            await self._may_be_idle.wait()
 
     @property
-    def _is_idle(self) -> bool:
+    def is_idle(self) -> bool:
         return (
             not (self._running_jobs or self._waiting_jobs or self._jobs_awaiting_idempotency_claim)
             and self._reply_batcher.is_idle
             and self._permit_holder.is_idle
         )
+
+
+def _to_job(message: OrderedMessage) -> Job:
+    return Job(
+        message.source, message.lease.delivery, message.request, message.selector, message.sender, message.received_at
+    )

@@ -2,9 +2,11 @@
 
 from meshq.core.errors import Code, Problem
 from meshq.core.names import OPERATOR_NAME
+from meshq.core.protocol.message import Request
 from meshq.core.registry.route_policy import RetryPolicy
 from meshq.messaging.sender import SnapshotSource
 from meshq_sidecar.inbound.identity import SenderIdentity
+from meshq_sidecar.inbound.queue_source import QueueSource
 
 
 class InboundPolicy:
@@ -21,7 +23,8 @@ class InboundPolicy:
     Args:
         service: Name of this service.
         snapshot_source: Provides the registry snapshot with the current route policy.
-        retry: Retry policy to use if the route policy has none.
+        max_body_bytes: MESHQ_MAX_BODY.
+        default_retry_policy: Retry policy to use if the route policy has none.
         verifies_callers: Whether the broker authenticates callers.
     """
 
@@ -30,10 +33,12 @@ class InboundPolicy:
         service: str,
         snapshot_source: SnapshotSource,
         default_retry_policy: RetryPolicy,
+        max_body_bytes: int,
         *,
         verifies_callers: bool,
     ) -> None:
         self._service = service
+        self.max_body_bytes = max_body_bytes
         self._snapshot_source = snapshot_source
         self._default_retry_policy = default_retry_policy
         self._verifies_callers = verifies_callers
@@ -42,6 +47,14 @@ class InboundPolicy:
     def retry_policy(self) -> RetryPolicy:
         policy = self._snapshot_source.snapshot.policies.get(self._service)
         return self._default_retry_policy if policy is None or policy.retry is None else policy.retry
+
+    def check(self, request: Request, sender: SenderIdentity, source: QueueSource) -> Problem | None:
+        """Return the error for a message whose sender is not allowed, or whose body is too large."""
+        if source.holds_calls and (problem := self.check_caller(sender)):
+            return problem
+        if request.body is None or len(request.body) <= self.max_body_bytes:
+            return None
+        return Problem(Code.TOO_LARGE, f"the body exceeds the limit of {self.max_body_bytes} bytes (MESHQ_MAX_BODY)")
 
     def check_caller(self, sender: SenderIdentity) -> Problem | None:
         policy = self._snapshot_source.snapshot.policies.get(self._service)

@@ -6,6 +6,7 @@ hold accepted messages, and the broker still routes to them.
 """
 
 import asyncio
+import logging
 from collections.abc import Sequence
 from contextlib import suppress
 from dataclasses import dataclass
@@ -21,8 +22,10 @@ from meshq.core.protocol.declarations import (
 )
 from meshq.interfaces import Broker, Registry, RegistryUnavailableError, Store, StoreUnavailableError
 from meshq.messaging.queue_depths import NO_QUEUE
-from meshq_sidecar.inbound.durable.consumers import DurableConsumers
+from meshq_sidecar.inbound.consumers import DurableConsumers
 from meshq_sidecar.inbound.queue_source import QueueSource
+
+logger = logging.getLogger(__name__)
 
 POLL_INTERVAL_SECONDS = 1.0
 """Interval between checks for queues from an earlier run, while the broker is unavailable."""
@@ -72,10 +75,25 @@ class ServiceQueues:
                 self._consume(QueueSource(topology.key_queue(topic, partition), topic, ordered=True))
 
     def _consume(self, source: QueueSource) -> None:
-        if source.queue not in self.consumers.consumers:
+        if source.queue not in self.consumers:
             self.consumers.add(source)
 
-    async def find_existing_queues(self) -> list[str]:
+    async def adopt_existing_queues(self, serving: asyncio.Event) -> None:
+        """Consume the queues from an earlier run that MESHQ_DURABLE=0 or MESHQ_ORDERED=0 disables."""
+        if (self.has_durable_queues and self.has_ordered_queues) or not (queues := await self._find_existing_queues()):
+            return
+        logger.warning(
+            "MESHQ_%s=0 has no effect yet, because queues from an earlier run exist: "
+            "stop the service, delete %s if they are empty, and start it again",
+            "ORDERED" if self.has_durable_queues else "DURABLE",
+            ", ".join(f"{queue[:-1]}*" if topology.is_partition_queue(queue) else queue for queue in queues),
+        )
+        self.has_durable_queues, self.has_ordered_queues = True, any(map(topology.is_partition_queue, queues))
+        await self.open()
+        if serving.is_set():
+            await self.serve()
+
+    async def _find_existing_queues(self) -> list[str]:
         """Return the queues that exist although MESHQ_DURABLE=0 or MESHQ_ORDERED=0 disables them.
 
         Waits until the broker is available. For ordered queues, only the first partition is checked.

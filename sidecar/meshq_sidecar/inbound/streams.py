@@ -7,6 +7,7 @@ from hashlib import sha256
 from http import HTTPStatus
 from typing import cast
 
+from meshq.aio.tasks import noop
 from meshq.core.delivery.timeouts import DEFAULT_CONSUMER_TIMEOUT_SECONDS
 from meshq.core.errors import Code, Problem
 from meshq.core.http import HttpResponse, RequestFailure
@@ -16,7 +17,6 @@ from meshq.core.protocol.topology import REPLIES_EXCHANGE
 from meshq.core.streams import BodyStream, StreamOutcome
 from meshq.interfaces import Delivery
 from meshq.messaging.streams import Stream, StreamEndpoint
-from meshq.tasks import noop
 from meshq_sidecar.inbound.caller_monitor import CallerMonitor
 from meshq_sidecar.inbound.job import Job
 

@@ -8,7 +8,7 @@ import asyncio
 from collections.abc import Awaitable, Callable
 from typing import NamedTuple
 
-from meshq.tasks import wait_for_event
+from meshq.aio.tasks import wait_for_event
 
 
 class HealthCheckResult(NamedTuple):

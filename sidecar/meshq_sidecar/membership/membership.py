@@ -12,6 +12,7 @@ import secrets
 from collections.abc import Callable
 from typing import Any
 
+from meshq.aio.tasks import BackgroundTasks, wait_for_event
 from meshq.core.names import format_host_port
 from meshq.core.registry.instances import (
     ADMIN_ENDPOINT,
@@ -27,11 +28,11 @@ from meshq.core.registry.instances import (
     select_pauses,
 )
 from meshq.core.registry.load_reports import LoadReport
-from meshq.core.traffic.routing import find_unready_addresses
+from meshq.core.traffic.admission import AdmissionReason
+from meshq.core.traffic.routing import find_unready_addresses, get_awaited_topics
 from meshq.interfaces import Clock, Registry
 from meshq.messaging.topic_usage import TopicUsage
 from meshq.settings import Settings
-from meshq.tasks import BackgroundTasks, wait_for_event
 from meshq_sidecar.membership.current_version import CurrentVersionWriter
 from meshq_sidecar.membership.own_address import detect_own_address
 from meshq_sidecar.membership.pause import PauseState
@@ -54,8 +55,7 @@ class Membership:
         registry: The service registry.
         clock: Source of monotonic time and mesh time.
         snapshot_cache: On-disk cache of the snapshot, if any.
-        start_consuming: Called when the instance should start consuming messages.
-        stop_consuming: Called when it should stop.
+        set_stop_reason: Receives why the instance must not consume messages, or NONE, whenever that changes.
         drain: Called when an operator requests a drain.
         get_load: Returns the current load, which is sent with each heartbeat.
         build_load_report: Returns the load report, which is sent with each heartbeat.
@@ -68,8 +68,7 @@ class Membership:
         clock: Clock,
         snapshot_cache: SnapshotStorage | None,
         *,
-        start_consuming: Callable[[], None],
-        stop_consuming: Callable[[], None],
+        set_stop_reason: Callable[[AdmissionReason], None],
         begin_drain: Callable[[], None],
         get_load: Callable[[], InstanceLoad],
         build_load_report: Callable[[], LoadReport],
@@ -80,7 +79,7 @@ class Membership:
         self.topic_usage = TopicUsage()
         initial_inputs = ReadinessInputs(serves=bool(settings.majors), waiting=bool(settings.wait_for))
         self.state_machine = InstanceStateMachine(
-            initial_inputs, start_consuming, stop_consuming, lambda state: self.registration.set_state(state)
+            initial_inputs, set_stop_reason, lambda state: self.registration.set_state(state)
         )
         self.app_pause = PauseState(clock, self._on_pause_change)
         self.operator_pause = PauseState(clock, self._on_pause_change)
@@ -125,6 +124,11 @@ class Membership:
         tasks.start(self.registration.run(), "send heartbeats")
         tasks.start(self.watcher.watch(), "watch the registry")
         tasks.start(self.watcher.run_save_loop(), "save the registry snapshot")
+
+    @property
+    def awaited_topics(self) -> tuple[str, ...]:
+        """The topics of the services in MESHQ_WAIT_FOR that this instance is still waiting for."""
+        return get_awaited_topics(self.missing_dependencies, self.watcher.snapshot)
 
     async def wait_for_first_snapshot(self) -> None:
         """Wait briefly for the first registry snapshot, whose route policy lists the allowed callers."""
@@ -235,20 +239,17 @@ class Membership:
 class InstanceStateMachine:
     """Derives the instance's state from its readiness inputs, and invokes callbacks when the state changes.
 
-    `start_consuming` and `stop_consuming` are called alternately, beginning with `start_consuming`. `report_state`
-    receives each new state to report to the registry.
+    `report_state` receives each new state to report to the registry.
     """
 
     def __init__(
         self,
         initial_inputs: ReadinessInputs,
-        start_consuming: Callable[[], None],
-        stop_consuming: Callable[[], None],
+        set_stop_reason: Callable[[AdmissionReason], None],
         report_state: Callable[[InstanceState], None],
     ) -> None:
         self.readiness_inputs = initial_inputs
-        self._start_consuming = start_consuming
-        self._stop_consuming = stop_consuming
+        self._set_stop_reason = set_stop_reason
         self._report_state = report_state
         self.status = evaluate_readiness(initial_inputs)._replace(should_consume=False)
 
@@ -258,7 +259,9 @@ class InstanceStateMachine:
         previous_status, self.status = self.status, evaluate_readiness(self.readiness_inputs)
         if self.status.reported_state is not previous_status.reported_state:
             self._report_state(self.status.reported_state)
-        if self.status.should_consume and not previous_status.should_consume:
-            self._start_consuming()
-        elif previous_status.should_consume and not self.status.should_consume:
-            self._stop_consuming()
+        if self.status != previous_status:
+            reason = _STOP_REASONS.get(self.status.state, AdmissionReason.NOT_READY)
+            self._set_stop_reason(AdmissionReason.NONE if self.status.should_consume else reason)
+
+
+_STOP_REASONS = {InstanceState.DRAINING: AdmissionReason.DRAINING, InstanceState.PAUSED: AdmissionReason.PAUSED}

@@ -11,6 +11,7 @@ import asyncio
 import socket
 from collections.abc import Awaitable, Callable
 
+from meshq.aio.tasks import BackgroundTasks
 from meshq.core.errors import Code, Problem
 from meshq.core.http import (
     FailureKind,
@@ -21,7 +22,6 @@ from meshq.core.http import (
 )
 from meshq.core.ip import is_forbidden_address
 from meshq.interfaces import HttpClient, HttpExchange
-from meshq.tasks import BackgroundTasks
 from meshq.web.client_pool import ClientPool
 
 REQUEST_TIMEOUT_SECONDS = 60.0

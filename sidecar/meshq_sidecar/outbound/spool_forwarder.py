@@ -29,6 +29,7 @@ from dataclasses import dataclass, field
 from functools import partial
 from typing import NamedTuple
 
+from meshq.aio.tasks import BackgroundTasks, TimeLimit, wait_for_event
 from meshq.core.backoff import backoff_seconds
 from meshq.core.interop.amqp_mapping import to_http_headers
 from meshq.core.names import parse_topic
@@ -40,7 +41,6 @@ from meshq.core.traffic.sinks import ORDERING_KEY_HEADER
 from meshq.interfaces import Clock, Metrics, Publication, PublishOutcome, Spool, SpoolOutcome, SpoolRecord
 from meshq.messaging.durable.send import DEADLINE_PASSED_DETAIL
 from meshq.messaging.publisher import Publisher, RetryWindow
-from meshq.tasks import BackgroundTasks, TimeLimit, wait_for_event
 from meshq_sidecar.outbound.spool_counts import SpoolCounts
 
 logger = logging.getLogger(__name__)

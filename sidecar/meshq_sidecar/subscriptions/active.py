@@ -5,7 +5,7 @@ from collections.abc import Callable, Iterable, Sequence
 from contextlib import AsyncExitStack
 from dataclasses import dataclass
 
-from meshq.core.interop.amqp_mapping import PathTemplate
+from meshq.aio.tasks import BackgroundTasks, run_with_timeout
 from meshq.core.names import topic_name
 from meshq.core.protocol.declarations import Topology, subscription_topology
 from meshq.core.protocol.topology import parse_subscription_queue, subscription_queue
@@ -22,8 +22,8 @@ from meshq.core.subscriptions.model import (
 from meshq.core.subscriptions.records import SubscriptionRecord
 from meshq.core.subscriptions.routing import EventRoutes, EventSplitter
 from meshq.interfaces import Broker
-from meshq.tasks import BackgroundTasks, run_with_timeout
-from meshq_sidecar.inbound.durable.consumers import DurableConsumers
+from meshq.interop.formats import create_format
+from meshq_sidecar.inbound.consumers import DurableConsumers
 from meshq_sidecar.inbound.identity import InstanceIdentity
 from meshq_sidecar.inbound.queue_source import QueueSource
 from meshq_sidecar.subscriptions.replay import ReplayCopier
@@ -123,14 +123,7 @@ def build_queue_source(
         timeout=subscription.timeout,
     )
     if isinstance(subscription.events, ExternalSource):
-        source = source._replace(
-            path=None,
-            path_template=PathTemplate(subscription.path),
-            method=subscription.method,
-            sends_replies=subscription.sends_replies,
-            holds_celery_tasks=subscription.celery,
-            dead_letter_destination=subscription.dead_letters,
-        )
+        source = source._replace(path=None, format=create_format(subscription))
     main_queue = subscription_queue(identity.service, subscription.name, subscription.source)
     if queue == subscription.external_queue:
         return source._replace(retry_queue=main_queue)

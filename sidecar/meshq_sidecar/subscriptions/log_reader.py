@@ -6,14 +6,14 @@ from collections import deque
 from dataclasses import dataclass
 from functools import partial
 
+from meshq.aio.tasks import BackgroundTasks
 from meshq.core.protocol import topology
 from meshq.core.protocol.message import Request, is_valid_message_id
 from meshq.core.protocol.message_codec import CONTENT_TYPE, DecodeError, decode, encode_request
 from meshq.core.subscriptions.model import ReplayStart
 from meshq.interfaces import Clock, Delivery, Publication, PublishOutcome
+from meshq.interop.deliveries import to_request
 from meshq.messaging.publisher import Publisher
-from meshq.tasks import BackgroundTasks
-from meshq_sidecar.inbound.message_parser import native_message_to_request
 from meshq_sidecar.inbound.version_skew import wrap_delivery
 from meshq_sidecar.subscriptions.replay_spec import ReplaySpec
 
@@ -187,7 +187,7 @@ def _build_copy_body(
     sender. Messages from an external stream are never decoded as meshq's wire format.
     """
     if not event_topic or delivery.content_type != CONTENT_TYPE:
-        request = native_message_to_request(delivery)._replace(id=message_id, accepted_ms=now_ms, event=event_topic)
+        request = to_request(delivery)._replace(id=message_id, accepted_ms=now_ms, event=event_topic)
         return encode_request(request._replace(replay_ms=replay_started_ms))
     try:
         messages = decode(delivery.body)

@@ -14,12 +14,12 @@ from typer.testing import CliRunner
 
 from meshq.adapters.blobs import FIRST_READ_BYTES, MAX_S3_UPLOADS, PART_BYTES, READ_BYTES
 from meshq.adapters.factory import create_blob_store
+from meshq.aio.streams import StreamAbortedError, iterate_stream, wait_writable
 from meshq.cli.main import app
 from meshq.core.blobs import BlobRef
 from meshq.core.diagnostics.findings import CheckStatus
 from meshq.core.streams import BodyStream, StreamOutcome
 from meshq.interfaces import BlobCorruptError, BlobMissingError, BlobStore, BlobUnavailableError
-from meshq.stream_io import StreamAbortedError, iterate_stream, wait_writable
 from tests.support.fakes.doubles import until
 from tests.support.servers.processes import free_port
 from tests.support.servers.seaweedfs import BUCKET, S3Server

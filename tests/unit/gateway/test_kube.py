@@ -11,6 +11,7 @@ import pytest
 import yaml
 
 from meshq.adapters.clock import ManualClock, SystemClock
+from meshq.aio.tasks import noop
 from meshq.core.scaling.deployment import KubernetesApiError
 from meshq.gateway.access import AccessGuardFactory
 from meshq.gateway.config.loader import parse_config
@@ -22,7 +23,6 @@ from meshq.gateway.kube.translate import Translation, translate_objects
 from meshq.gateway.matching import RequestAttributes
 from meshq.gateway.rules import compile_config
 from meshq.kube.watch import get_namespaced_name
-from meshq.tasks import noop
 from tests.support.http_tools import WAIT_TIMEOUT_SECONDS, with_timeout
 from tests.support.virtual_time import pass_time, run
 

@@ -15,6 +15,7 @@ import pytest
 
 from meshq.adapters.clock import ManualClock
 from meshq.adapters.kubernetes import KubernetesClient, ServiceAccount, load_service_account
+from meshq.aio.tasks import BackgroundTasks
 from meshq.core.names import Version, make_instance_id
 from meshq.core.registry.instances import Instance, InstanceLoad, InstanceState, OperatorCommands
 from meshq.core.scaling.deployment import (
@@ -31,7 +32,6 @@ from meshq.interfaces import RegistryUnavailableError
 from meshq.scaling.direct import DirectScaler, parse_target, parse_targets
 from meshq.scaling.drain_tracker import DRAIN_TIMEOUT_SECONDS, DrainTracker
 from meshq.scaling.signals import ScalingSignal
-from meshq.tasks import BackgroundTasks
 from tests.support.fakes.doubles import until
 from tests.support.fakes.kube_api import DELETION_COST_ANNOTATION, FakeKubeApi, running_kube_api
 

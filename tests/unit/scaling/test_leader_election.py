@@ -7,9 +7,9 @@ import pytest
 
 from meshq.adapters.clock import ManualClock
 from meshq.adapters.embedded.store import EmbeddedStore
+from meshq.aio.tasks import BackgroundTasks
 from meshq.interfaces import Store, StoreUnavailableError
 from meshq.scaling.leader_election import LEASE_RENEW_INTERVAL_SECONDS, LEASE_SECONDS, LeaderElection
-from meshq.tasks import BackgroundTasks
 from tests.support.virtual_time import pass_time, run
 
 

@@ -174,6 +174,7 @@ async def test_body_survives_retries_and_replay_and_is_deleted_at_the_end(harnes
     for status in (503, 503):
         (await orders.app.next_request()).respond(status)
 
+    await harness.settle()
     shown = await harness.cli("dead", "show", "orders.v1", call_id)
     assert "97.7 KiB" in shown.out
     assert "object store" in shown.out

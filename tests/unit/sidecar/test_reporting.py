@@ -99,7 +99,9 @@ async def test_calls_beyond_the_observed_app_connection_limit_are_left_to_other_
     harness: Harness, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     clients: list[Client] = []
-    monkeypatch.setattr("meshq_sidecar.app.Client", lambda *a, **k: clients.append(Client(*a, **k)) or clients[-1])
+    monkeypatch.setattr(
+        "meshq_sidecar.local_app.Client", lambda *a, **k: clients.append(Client(*a, **k)) or clients[-1]
+    )
     first = await harness.start("orders")
     checkout = await harness.start_client("checkout")
     clients[0].app_connection_limit = 1  # the client learns this from the kernel, which the harness does not simulate

@@ -13,8 +13,8 @@ import pytest
 from meshq.adapters.http.client import Client
 from meshq.adapters.http.probe import probe
 from meshq.adapters.http.sockets import is_accepted
+from meshq.aio.tasks import noop
 from meshq.core.http import HttpRequest, HttpResponse, RequestFailure
-from meshq.tasks import noop
 from tests.support.fakes.doubles import until
 from tests.support.http_tools import LOOPS, WAIT_TIMEOUT_SECONDS, with_timeout
 

@@ -8,9 +8,9 @@ from typing import Any
 
 import pytest
 
+from meshq.aio.streams import StreamAbortedError, fill_stream, iterate_stream, wait_writable
 from meshq.core.http import FailureKind, HttpRequest, HttpResponse, RequestFailure
 from meshq.core.streams import BodyStream, StreamOutcome
-from meshq.stream_io import StreamAbortedError, fill_stream, iterate_stream, wait_writable
 from tests.support.fakes.doubles import until
 from tests.support.http_tools import LOOPS, RawPeer, with_timeout
 from tests.unit.adapters.http.test_client import OK, respond_with, running_app, send_request, start_request

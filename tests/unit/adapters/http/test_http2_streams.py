@@ -9,10 +9,10 @@ from h2.events import DataReceived, InformationalResponseReceived, ResponseRecei
 from meshq.adapters.http.http2 import MAX_FRAME_BYTES, STREAM_WINDOW_BYTES, UPLOAD_WINDOW_BYTES
 from meshq.adapters.http.http2_session import FLOOD_BUDGET
 from meshq.adapters.http.server import Limits
+from meshq.aio.tasks import noop
 from meshq.core.http import HttpResponse
 from meshq.core.streams import BodyStream, StreamOutcome
 from meshq.interfaces import HttpExchange
-from meshq.tasks import noop
 from tests.support.http2_client import DATA, PING, Http2Client, frame, request_headers
 
 MAX_BODY = 100_000

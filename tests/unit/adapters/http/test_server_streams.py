@@ -14,10 +14,10 @@ import trustme
 from meshq.adapters.http.connection import MAX_LINGERING_CLOSE_SECONDS
 from meshq.adapters.http.http1 import READ_AHEAD_BYTES, Http1Connection
 from meshq.adapters.http.server import Limits, Server
+from meshq.aio.streams import fill_stream, iterate_stream
 from meshq.core.http import HttpResponse
 from meshq.core.streams import BodyStream, StreamOutcome
 from meshq.interfaces import HttpExchange, HttpHandler
-from meshq.stream_io import fill_stream, iterate_stream
 from meshq.testing.memory_transport import MemoryServer
 from tests.support.fakes.doubles import until
 from tests.support.http_tools import (

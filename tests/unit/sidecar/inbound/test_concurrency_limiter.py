@@ -6,11 +6,11 @@ from unittest.mock import Mock
 import pytest
 
 from meshq.adapters.clock import ManualClock
-from meshq.core.delivery.timeouts import AppTimeouts
-from meshq_sidecar.inbound.app_client import AppClient
-from meshq_sidecar.inbound.capacity import CapacityController
-from meshq_sidecar.inbound.concurrency_limiter import ConcurrencyLimiter
-from meshq_sidecar.inbound.intake_budget import IntakeBudget
+from meshq.core.traffic.admission import AdmissionReason
+from meshq.settings import load_settings
+from meshq_sidecar.inbound.admission.controller import Admission
+from meshq_sidecar.inbound.admission.slots import ConcurrencyLimiter
+from meshq_sidecar.inbound.load_counters import InboundCounters
 from tests.support.harness import Harness
 
 
@@ -35,21 +35,21 @@ async def test_request_reply_and_durable_calls_take_turns_at_the_concurrency_lim
 
 
 @pytest.mark.parametrize(("connections", "capacity", "limit"), [(2, 8, 2), (2, 1, 1), (None, 8, 8)])
-@pytest.mark.uncompiled
 def test_concurrency_limit_is_minimum_of_capacity_and_app_connection_limit(
     connections: int | None, capacity: int, limit: int
 ) -> None:
     # Not on the harness: the sidecar learns the number of connections from the kernel's accept queue.
-    app = AppClient(Mock(), ManualClock(), Mock(), 16, AppTimeouts(60.0))
-    limiter = CapacityController(app, Mock(), Mock(), 16, ManualClock(), IntakeBudget(2**26, 1), Mock())
+    servers = {"MESHQ_BROKER_URL": "embedded:", "MESHQ_REGISTRY_URL": "embedded:"}
+    settings = load_settings({"MESHQ_SERVICE": "orders", "MESHQ_SERVICE_VERSION": "1.0.0", **servers})
+    admission = Admission(settings, Mock(), ManualClock(), Mock(), InboundCounters())
+    admission.set_stop_reason(AdmissionReason.NONE)
 
-    limiter.set_connection_limit(1)
-    limiter.set_capacity(capacity)
-    limiter.set_connection_limit(connections)
+    admission.set_connection_limit(1)
+    admission.capacity.set_limit(capacity)
+    admission.set_connection_limit(connections)
 
-    while app.limiter.has_capacity:
-        app.limiter.acquire()
-    assert app.limiter.in_flight == limit
+    assert admission.slots.limit == limit
+    assert admission.status == ("app-connections" if limit == connections else "app-capacity", limit)
 
 
 def test_limiter_dispatches_2000_instantly_finishing_requests_without_a_stack_overflow() -> None:

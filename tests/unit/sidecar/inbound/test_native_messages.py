@@ -15,7 +15,7 @@ from meshq.core.protocol.message_codec import CONTENT_TYPE, encode
 from meshq.core.protocol.topology import subscription_queue
 from meshq.core.registry.request_stats import decode_window
 from meshq.interfaces import Publication, PublishOutcome
-from meshq_sidecar.inbound.message_parser import get_stable_message_id, native_message_to_request
+from meshq.interop.deliveries import get_stable_message_id, to_request
 from tests.support.amqp_fields import FIELD_CASES, encode_header_properties, nested_arrays
 from tests.support.harness import Harness, Pod
 from tests.support.harness.mesh import NativeDelivery
@@ -621,7 +621,7 @@ class FakeDelivery(NamedTuple):
 
 
 def test_amqp_properties_become_http_headers() -> None:
-    request = native_message_to_request(
+    request = to_request(
         FakeDelivery(more={"content_encoding": "gzip", "app_id": "legacy", "priority": 3, "timestamp": 17})
     )
     assert request.headers[1:] == [
@@ -635,17 +635,17 @@ def test_amqp_properties_become_http_headers() -> None:
 
 def test_charset_in_content_encoding_does_not_become_http_content_encoding() -> None:
     """Celery and Spring send one, and frameworks respond with 415 to an unknown coding."""
-    assert native_message_to_request(FakeDelivery(more={"content_encoding": "utf-8"})).headers[2:] == [
+    assert to_request(FakeDelivery(more={"content_encoding": "utf-8"})).headers[2:] == [
         (b"Amqp-Content-Encoding", b"utf-8")
     ]
-    assert native_message_to_request(FakeDelivery(more={"content_encoding": "gzip, br"})).headers[2:] == [
+    assert to_request(FakeDelivery(more={"content_encoding": "gzip, br"})).headers[2:] == [
         (b"Content-Encoding", b"gzip, br")
     ]
 
 
 def test_every_amqp_field_type_converts_losslessly_to_an_http_header_value() -> None:
     header = bytes(12) + encode_header_properties({name: encoded for name, (encoded, _) in FIELD_CASES.items()})
-    request = native_message_to_request(AmqpDelivery(None, "invoices", 1, False, header, b"", b"", b""))
+    request = to_request(AmqpDelivery(None, "invoices", 1, False, header, b"", b"", b""))
     assert dict(request.headers[1:]) == {name: expected for name, (_, expected) in FIELD_CASES.items()}
 
 
@@ -659,7 +659,7 @@ def test_every_amqp_field_type_converts_losslessly_to_an_http_header_value() -> 
     ],
 )
 def test_header_reserved_by_http_or_meshq_is_prefixed(name: str) -> None:
-    assert native_message_to_request(FakeDelivery(table={name: "tenant", "tenant": "a"})).headers == [
+    assert to_request(FakeDelivery(table={name: "tenant", "tenant": "a"})).headers == [
         (b"Host", b"localhost"),
         (b"Content-Type", b"application/json"),
         (f"Amqp-Header-{name.replace(' ', '%20')}".encode(), b"tenant"),
@@ -668,25 +668,25 @@ def test_header_reserved_by_http_or_meshq_is_prefixed(name: str) -> None:
 
 
 def test_header_name_that_http_forbids_is_percent_encoded() -> None:
-    request = native_message_to_request(FakeDelivery(table={"cloudEvents:id": "7", b"\xff\r\n": "8"}))
+    request = to_request(FakeDelivery(table={"cloudEvents:id": "7", b"\xff\r\n": "8"}))
     assert request.headers[2:] == [(b"Amqp-Header-cloudEvents%3Aid", b"7"), (b"Amqp-Header-%FF%0D%0A", b"8")]
 
 
 def test_tracing_and_idempotency_headers_keep_their_names() -> None:
     names = [b"traceparent", b"tracestate", b"baggage", b"Idempotency-Key", b"X-Request-Id", b"hosts", b"type"]
-    request = native_message_to_request(FakeDelivery(table={name.decode(): "1" for name in names}))
+    request = to_request(FakeDelivery(table={name.decode(): "1" for name in names}))
     assert [name for name, _ in request.headers[2:]] == names
 
 
 def test_amqp_header_is_used_if_the_corresponding_content_property_is_missing() -> None:
-    headers = dict(native_message_to_request(FakeDelivery(table={"Content-Encoding": "gzip"})).headers)
+    headers = dict(to_request(FakeDelivery(table={"Content-Encoding": "gzip"})).headers)
     assert headers[b"Content-Encoding"] == headers[b"Amqp-Header-Content-Encoding"] == b"gzip"
 
 
 @pytest.mark.parametrize("size", [1, 8000, 8001])
 def test_amqp_headers_over_the_size_limits_are_listed_as_omitted_instead_of_truncated(size: int) -> None:
     table = {f"h{n}": "x" * size for n in range(500)}
-    *headers, (last, omitted) = all_headers = native_message_to_request(FakeDelivery(table=table)).headers[1:]
+    *headers, (last, omitted) = all_headers = to_request(FakeDelivery(table=table)).headers[1:]
     delivered = {name.decode(): value.decode() for name, value in headers[1:]}
 
     assert last == b"Amqp-Omitted-Headers"
@@ -696,17 +696,15 @@ def test_amqp_headers_over_the_size_limits_are_listed_as_omitted_instead_of_trun
 
 
 def test_invalid_message_id_is_replaced() -> None:
-    assert native_message_to_request(FakeDelivery(message_id="order-7")).id == "order-7"
-    generated_ids = [
-        native_message_to_request(FakeDelivery(message_id=message_id)).id for message_id in ("", "a b", "x" * 65)
-    ]
+    assert to_request(FakeDelivery(message_id="order-7")).id == "order-7"
+    generated_ids = [to_request(FakeDelivery(message_id=message_id)).id for message_id in ("", "a b", "x" * 65)]
     assert len(set(generated_ids)) == 3
     assert all(message_id.startswith("foreign-") for message_id in generated_ids)
 
 
 def test_message_without_id_is_identified_by_its_content() -> None:
     def content_id(**fields: Any) -> str:
-        return get_stable_message_id(native_message_to_request(FakeDelivery(**fields)))
+        return get_stable_message_id(to_request(FakeDelivery(**fields)))
 
     assert content_id(message_id="order-7") == "order-7"
     assert content_id() == content_id(table={"x-delivery-count": 1}), "a redelivery keeps its id"

@@ -329,7 +329,7 @@ async def test_attempt_count_persists_when_another_instance_takes_over_the_parti
 async def test_call_that_kills_every_instance_is_dead_lettered_at_delivery_limit(
     harness: Harness, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("meshq_sidecar.inbound.durable.pipeline.DELIVERY_LIMIT", 4)
+    monkeypatch.setattr("meshq_sidecar.inbound.layers.ordering.DELIVERY_LIMIT", 4)
     orders, checkout = await start(harness)
     await send(checkout, "a1", "a2")
 

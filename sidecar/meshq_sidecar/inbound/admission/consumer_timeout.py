@@ -1,11 +1,14 @@
 """Detects queues on which the broker would redeliver a long job that is still running."""
 
-from dataclasses import dataclass
+import logging
+from dataclasses import dataclass, field
 
 from meshq.core.delivery.timeouts import CONSUMER_TIMEOUT_MARGIN_SECONDS, AppTimeouts
 from meshq.core.units import format_duration_ms
 from meshq.interfaces import Broker
 from meshq_sidecar.inbound.queue_source import QueueSource
+
+logger = logging.getLogger(__name__)
 
 
 @dataclass(frozen=True, slots=True)
@@ -21,7 +24,28 @@ class ConsumerTimeoutCheck:
     app_timeouts: AppTimeouts
     broker_timeout: float
 
-    def find_error(self, source: QueueSource) -> str:
+    _errors: dict[str, str] = field(default_factory=dict)
+
+    @property
+    def error(self) -> str:
+        """Why a queue is not consumed, or "" if no such queue is known."""
+        return next(iter(self._errors.values()), "")
+
+    def is_too_short(self, source: QueueSource) -> bool:
+        """Return whether the queue must not be consumed, and report that in `error` and the log."""
+        error = self._find_error(source)
+        if not error:
+            self.forget(source.queue)
+        elif self.broker.has_queue_consumer_timeouts is not None:
+            if error not in self._errors.values():
+                logger.error("jobs and events stay in their queue: %s", error)
+            self._errors[source.queue] = error
+        return bool(error)
+
+    def forget(self, queue: str) -> None:
+        self._errors.pop(queue, None)
+
+    def _find_error(self, source: QueueSource) -> str:
         """Return why the queue must not be consumed, and the fix, or "" if its consumer timeout is long enough."""
         timeout = source.timeout or (
             self.app_timeouts.longest if source.path is None else self.app_timeouts.find(source.path)

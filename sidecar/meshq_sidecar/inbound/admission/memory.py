@@ -5,14 +5,10 @@ from collections.abc import Callable
 from functools import partial
 from typing import cast
 
-from meshq.core.errors import Code, Problem
+from meshq.aio.tasks import call_soon_if_open
 from meshq.core.http import HttpResponse, RequestFailure
-from meshq.core.protocol.message import (
-    Request,
-)
 from meshq.core.traffic.memory_budget import SMALL_BODY_BYTES, MemoryBudget, MemoryReservation
 from meshq.interfaces import Delivery
-from meshq.tasks import call_soon_if_open
 
 BODY_COPIES_IN_MEMORY = 2
 """Number of copies of a message or response body that are held in memory: one as received, and one as sent."""
@@ -28,27 +24,25 @@ QUEUE_SHARE_RECOVERY_FACTOR = 1.05
 
 
 class IntakeBudget:
-    """Limits the memory used by fetched messages, and the size of each message.
+    """Limits the memory used by fetched messages.
 
     The broker's prefetch counts messages, not bytes, so the prefetch is derived from recent message sizes. If that
     estimate is too low, the excess messages are requeued immediately and fetching stops until memory is freed.
 
     Args:
         max_bytes: Memory budget for fetched messages and their responses.
-        max_body_bytes: Maximum body size of one message, in bytes.
+        on_change: Called when `is_full` or `is_over_budget` changes.
     """
 
-    def __init__(self, max_bytes: int, max_body_bytes: int) -> None:
+    def __init__(self, max_bytes: int, on_change: Callable[[], None]) -> None:
         self.max_bytes = max_bytes
-        self.max_body_bytes = max_body_bytes
         self.is_full = False
         """Whether the memory budget is exhausted, so that no more messages may be fetched."""
         self.is_over_budget = False
         """Whether the app's responses have exceeded the memory budget. Concurrency is then 1 until memory is freed."""
         self.max_prefetch = max_bytes // SMALL_BODY_BYTES
         """Maximum prefetch per queue, based on recent message sizes."""
-        self.on_change: Callable[[], None] = lambda: None
-        """Called when `is_full` or `is_over_budget` changes."""
+        self._on_change = on_change
         self._memory_budget = MemoryBudget(max_bytes)
         self._message_count = self._byte_count = 0
         """Number of messages and of bytes received since the prefetch limit was last updated."""
@@ -113,12 +107,6 @@ class IntakeBudget:
         self._budget_share_per_queue = min(1.0, self._budget_share_per_queue * QUEUE_SHARE_RECOVERY_FACTOR)
         self._update_max_prefetch()
 
-    def check_body_size(self, request: Request) -> Problem | None:
-        """Return a `too-large` error if the request body exceeds `max_body_bytes`, otherwise None."""
-        if request.body is None or len(request.body) <= self.max_body_bytes:
-            return None
-        return Problem(Code.TOO_LARGE, f"the body exceeds the limit of {self.max_body_bytes} bytes (MESHQ_MAX_BODY)")
-
     def _mark_full(self) -> None:
         if not self.is_full:
             self.is_full = True
@@ -127,7 +115,7 @@ class IntakeBudget:
             self._memory_budget.call_when_available(
                 self._memory_budget.max_bytes // 2, partial(call_soon_if_open, asyncio.get_running_loop(), self._resume)
             )
-        self.on_change()
+        self._on_change()
 
     def _update_max_prefetch(self) -> None:
         if self._message_count:
@@ -146,7 +134,7 @@ class IntakeBudget:
 
     def _resume(self) -> None:
         self.is_full = self.is_over_budget = False
-        self.on_change()
+        self._on_change()
         deferred_settlements, self._deferred_settlements = self._deferred_settlements, []
         for settle in deferred_settlements:
             settle()

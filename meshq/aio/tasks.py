@@ -138,6 +138,15 @@ class BackgroundTasks:
         task.add_done_callback(self._on_task_done)
         return task
 
+    @property
+    def is_idle(self) -> bool:
+        return not self._running_tasks
+
+    async def join(self) -> None:
+        """Wait until no task is running."""
+        while self._running_tasks:
+            await asyncio.wait(self._running_tasks)
+
     async def close(self) -> None:
         """Cancel all tasks and wait for them to finish."""
         for task in self._running_tasks:

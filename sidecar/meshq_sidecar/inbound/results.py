@@ -6,10 +6,9 @@ count toward the broker's delivery limit. The consumer's prefetch bounds the num
 
 import asyncio
 import logging
-from collections import deque
-from collections.abc import Callable
 
 from meshq.core.delivery.results import (
+    CANCELLED_REASON,
     as_callback_request,
     as_result_response,
     get_result_blob,
@@ -19,9 +18,9 @@ from meshq.core.delivery.results import (
 from meshq.core.names import OPERATOR_NAME
 from meshq.core.protocol.message import ErrorReply, Request, Response
 from meshq.core.protocol.message_codec import encode
-from meshq.interfaces import Clock, Metrics, Store, StoreUnavailableError
+from meshq.interfaces import StoreUnavailableError
 from meshq.messaging.durable.claim_check import ClaimCheck
-from meshq.tasks import BackgroundTasks
+from meshq_sidecar.inbound.context import InboundContext
 
 logger = logging.getLogger(__name__)
 
@@ -29,77 +28,38 @@ MAX_CONCURRENT_WRITES = 64
 """Maximum number of call results written to the store concurrently. The Redis adapter batches the commands."""
 RETRY_INTERVAL_SECONDS = 1.0
 
-ResultStoredCallback = Callable[[Request | None], None]
-"""Function that is called once a result is stored or discarded.
-
-It receives the HTTP callback request to send to the app before the result is acknowledged, or None if there is none.
-"""
-
 
 class ResultWriter:
-    """Verifies that the results of this service's durable calls are authentic, and writes them to the store.
+    """Verifies that the results of this service's jobs are authentic, and stores them for `result_ttl` seconds."""
 
-    Args:
-        store: The store to write to.
-        claim_check: Deletes the stored bodies of expired results.
-        clock: Provides the mesh time for callback requests.
-        metrics: Counts forged results.
-        service: Name of this service.
-        secret: The key with which call ids are signed (`Broker.secret`).
-        verifies_callers: Whether each service has a broker user with its own name.
-        result_ttl: How long a result is stored, in seconds.
-    """
-
-    def __init__(
-        self,
-        store: Store,
-        claim_check: ClaimCheck,
-        clock: Clock,
-        metrics: Metrics,
-        service: str,
-        secret: bytes,
-        *,
-        verifies_callers: bool,
-        result_ttl: float,
-    ) -> None:
-        self._store = store
+    def __init__(self, context: InboundContext, claim_check: ClaimCheck, result_ttl: float) -> None:
+        self._context = context
+        self._store = context.store
+        self._service = context.identity.service
         self._claim_check = claim_check
-        self._clock = clock
-        self._metrics = metrics
-        self._service = service
-        self._secret = secret
-        self._verifies_callers = verifies_callers
         self._result_ttl = result_ttl
-        self._queued_results: deque[tuple[Response | ErrorReply, str, ResultStoredCallback]] = deque()
-        self._worker_count = 0
+        self._writes = asyncio.Semaphore(MAX_CONCURRENT_WRITES)
         self._store_unavailable = False
-        self._tasks = BackgroundTasks()
 
-    async def close(self) -> None:
-        """Cancel pending writes. Results that are not stored yet stay in the queue."""
-        await self._tasks.close()
-
-    def submit(self, message: Response | ErrorReply, user_id: str, on_stored: ResultStoredCallback) -> None:
-        """Queue a result for storing. `user_id` is the broker user that published it."""
-        self._queued_results.append((message, user_id, on_stored))
-        if self._worker_count < MAX_CONCURRENT_WRITES:
-            self._worker_count += 1
-            self._tasks.start(self._run_worker(), "store results")
-
-    async def _run_worker(self) -> None:
-        try:
-            while self._queued_results:
-                message, user_id, on_stored = self._queued_results.popleft()
-                on_stored(await self._store_result(message, user_id))
-        finally:
-            self._worker_count -= 1
+    async def store(self, result: Response | ErrorReply, user_id: str, topic: str) -> Request | None:
+        """Store a result that the broker user `user_id` published, and return its callback request, if it has one."""
+        async with self._writes:
+            callback = await self._store_result(result, user_id)
+        status = str(result.status) if isinstance(result, Response) else result.code.value
+        if result.failure_reason == CANCELLED_REASON:
+            status = CANCELLED_REASON
+        self._context.journal.record_event(result.id, self._context.clock.monotonic(), "result", topic, status)
+        if self._context.tracer is not None and result.traceparent:
+            self._context.tracer.record_event(
+                [(b"traceparent", result.traceparent.encode())], "result", topic, result.id
+            )
+        return callback
 
     async def _store_result(self, message: Response | ErrorReply, user_id: str) -> Request | None:
-        """Store the result, and return the callback request for the app, if there is one."""
         # The operator replays a dead-lettered result only after checking that it is from the service that it names.
-        is_from_callee = self._verifies_callers and user_id != OPERATOR_NAME
+        is_from_callee = self._context.verifies_callers and user_id != OPERATOR_NAME
         callee = user_id if is_from_callee else get_serving_service(message)
-        is_authentic = verify_call_id(self._secret, message.id, callee, message.callback)
+        is_authentic = verify_call_id(self._context.broker.secret, message.id, callee, message.callback)
         while True:
             try:
                 if not is_authentic and not await self._is_known_call(message.id, callee):
@@ -109,7 +69,7 @@ class ResultWriter:
                         callee,
                         user_id,
                     )
-                    self._metrics.count("forged_reply")
+                    self._context.metrics.count("forged_reply")
                     return None
                 status = as_result_response(message, "GET").status
                 await self._store.put_result(
@@ -132,7 +92,7 @@ class ResultWriter:
                 "stored the result of call %s, but skipped its callback, whose signature is not valid", message.id
             )
             return None
-        callback_request = as_callback_request(message, callee, self._clock.mesh_ms())
+        callback_request = as_callback_request(message, callee, self._context.clock.mesh_ms())
         return callback_request._replace(verified_caller=callee) if user_id == OPERATOR_NAME else callback_request
 
     async def _is_known_call(self, call_id: str, callee: str) -> bool:

@@ -1,0 +1,1 @@
+"""asyncio primitives: task ownership, timeouts, and reading and writing streamed bodies."""

@@ -1,0 +1,338 @@
+"""The admission controller."""
+
+import asyncio
+import logging
+from collections import OrderedDict
+from collections.abc import Callable
+from typing import NamedTuple, Self
+
+from meshq.aio.tasks import TimerGroup, resolve_future
+from meshq.core.delivery.circuit_breaker import CircuitBreaker, CircuitState, is_breaker_failure
+from meshq.core.delivery.timeouts import DEFAULT_APP_TIMEOUT_SECONDS, AppTimeouts
+from meshq.core.http import FailureKind, HttpResponse, RequestFailure
+from meshq.core.traffic.adaptive_concurrency import INITIAL_LIMIT, AdaptiveConcurrencyLimit
+from meshq.core.traffic.admission import AdmissionReason, AdmissionStatus
+from meshq.core.traffic.limits import CALL_PREFETCH_FACTOR
+from meshq.interfaces import Broker, BrokerState, Clock, Metrics
+from meshq.settings import Settings
+from meshq.settings.model import DEFAULT_APP_CONCURRENCY
+from meshq_sidecar.inbound.admission.consumer_timeout import ConsumerTimeoutCheck
+from meshq_sidecar.inbound.admission.limits import (
+    SLOW_JOB_SECONDS,
+    SLOW_MESSAGE_SECONDS,
+    CapacityThrottle,
+    ServiceTime,
+    compute_prefetch,
+    should_resubscribe,
+)
+from meshq_sidecar.inbound.admission.memory import IntakeBudget
+from meshq_sidecar.inbound.admission.slots import ConcurrencyLimiter
+from meshq_sidecar.inbound.load_counters import InboundCounters
+from meshq_sidecar.inbound.message import Message
+from meshq_sidecar.inbound.queue_source import QueueSource
+
+logger = logging.getLogger(__name__)
+
+
+class Prefetch(NamedTuple):
+    """How a queue is to be consumed. Its consumer resubscribes when this changes."""
+
+    limit: int
+    """0 if the queue must not be consumed."""
+    generation: int = 0
+    """Changes with the set of slow jobs, which count toward the prefetch of the consumer that fetched them."""
+
+
+class Slot:
+    """A message's place in the waiting line and then at the app, for one `with` block."""
+
+    __slots__ = ("_admission", "concurrency", "decided", "is_granted", "message", "outcome", "started_at", "timeout")
+
+    def __init__(self, admission: "Admission", message: Message, timeout: float) -> None:
+        self._admission = admission
+        self.message = message
+        self.timeout = timeout
+        self.decided: asyncio.Future[None] | None = None
+        """If the message has to wait: resolved when the slot is granted or refused."""
+        self.is_granted = False
+        self.started_at = 0.0
+        self.concurrency = 0
+        """The number of requests in flight when the slot was granted, including this one."""
+        self.outcome: HttpResponse | RequestFailure | None = None
+        """Set by the holder, so that the limits can learn from it."""
+
+    def __enter__(self) -> Self:
+        return self
+
+    def __exit__(self, *_: object) -> None:
+        self._admission.release(self)
+
+
+class Admission:
+    """Decides how many messages this instance fetches and runs, and knows the reason.
+
+    The limit is the minimum of the app's capacity, its connections, the open streams and the memory budget. Jobs and
+    events are also subject to the adaptive limit and the circuit breaker. Consumers follow it through `on_change`.
+    """
+
+    def __init__(
+        self, settings: Settings, broker: Broker, clock: Clock, metrics: Metrics, counters: InboundCounters
+    ) -> None:
+        self._clock = clock
+        self._metrics = metrics
+        self._max_concurrency = self._connection_limit = concurrency = settings.app_concurrency
+        self.timeouts = AppTimeouts(settings.app_timeout, settings.path_timeouts)
+        self.consumer_timeouts = ConsumerTimeoutCheck(broker, self.timeouts, settings.broker_consumer_timeout)
+        self.slots = ConcurrencyLimiter(concurrency, settings.app_max_open)
+        self.capacity = CapacityThrottle(concurrency, self._update)
+        self.memory = IntakeBudget(settings.max_memory // 2, self._update)
+        self.result_memory = IntakeBudget(settings.max_memory // 4, self._update)
+        """A separate budget, so that results cannot block other messages during a store outage."""
+        self.circuit_breaker = CircuitBreaker()
+        # The SDK declares its concurrency, so an app without a port starts at the maximum limit. So does an app with
+        # long jobs whose concurrency is configured, because its first measurement could take hours.
+        is_known = settings.app_port is None or (
+            self.timeouts.longest > DEFAULT_APP_TIMEOUT_SECONDS and concurrency != DEFAULT_APP_CONCURRENCY
+        )
+        self.adaptive_limit = AdaptiveConcurrencyLimit(
+            concurrency, settings.app_timeout, concurrency if is_known else INITIAL_LIMIT
+        )
+        self._service_time = ServiceTime(counters, self.slots, clock, concurrency)
+        self.stop_reason = AdmissionReason.NOT_READY
+        self.call_prefetch = compute_prefetch(concurrency, 0.0, CALL_PREFETCH_FACTOR)
+        self._durable_prefetch = compute_prefetch(concurrency, None)
+        self._waiting: OrderedDict[Slot, None] = OrderedDict()
+        self._quarantined: OrderedDict[Slot, None] = OrderedDict()
+        """Messages that were in flight when the app crashed. They run one at a time, which isolates the cause."""
+        self._running: set[Slot] = set()
+        self._running_suspect: Slot | None = None
+        self._trial: Slot | None = None
+        """The one message that the half-open circuit has admitted."""
+        self._slow_jobs: set[Slot] = set()
+        self._slow_job_generation = 0
+        self.long_job_limit: int | None = None
+        """The number of durable messages that may run concurrently; None unless slow jobs limit the prefetch."""
+        self._listeners: list[Callable[[], None]] = []
+        self._timers = TimerGroup()
+        self._can_consume = False
+        broker.on_state_change(self._on_broker_state)
+        self.slots.add_source(self._grant_next, self._waiting, self._quarantined)
+
+    # --- inputs -------------------------------------------------------------------------------------------------------
+
+    def set_stop_reason(self, reason: AdmissionReason) -> None:
+        """Stop taking messages because of a drain, a pause or an unready app, or take them again with NONE."""
+        self.stop_reason = reason
+        self._update()
+
+    def set_connection_limit(self, max_connections: int | None) -> None:
+        """Limit concurrency to the connections that the app accepts. This changes too often to affect the prefetch."""
+        self._connection_limit = self._max_concurrency if max_connections is None else max_connections
+        self._apply_concurrency_limit()
+
+    def _on_broker_state(self, state: BrokerState) -> None:
+        if state.can_consume != self._can_consume:  # another broker version may have other consumer timeouts
+            self._can_consume = state.can_consume
+            self._update()
+
+    async def run(self) -> None:
+        """Adapt the prefetch to the app's service time, until cancelled."""
+        try:
+            while True:
+                await self._service_time.wait_for_sample()
+                self._service_time.sample(bool(self._get_long_jobs()))
+                self.memory.tick()
+                self._find_slow_jobs(self._service_time.seconds or 0.0)
+                self._update()
+        finally:
+            self._timers.close()
+
+    # --- decisions ----------------------------------------------------------------------------------------------------
+
+    def on_change(self, listener: Callable[[], None]) -> None:
+        """Call `listener` when a prefetch may have changed, and every second while the app is busy."""
+        self._listeners.append(listener)
+
+    @property
+    def status(self) -> AdmissionStatus:
+        """The number of jobs and events that may run concurrently, and what determines it."""
+        circuit, adaptive = self.circuit_breaker.state, self.adaptive_limit
+        limits = [
+            (AdmissionReason.NONE, min(self._max_concurrency, self.slots.max_open), True),
+            (self.stop_reason, 0, bool(self.stop_reason)),
+            (AdmissionReason.APP_CAPACITY, self.capacity.current_capacity, True),
+            (AdmissionReason.CIRCUIT_OPEN, 0, circuit is CircuitState.OPEN),
+            (AdmissionReason.CONSUMER_TIMEOUT, 0, bool(self.consumer_timeouts.error)),
+            (AdmissionReason.APP_CONNECTIONS, self._connection_limit, True),
+            (AdmissionReason.OPEN_STREAMS, max(0, self.slots.max_open - self.slots.open_streams), True),
+            (AdmissionReason.ADAPTIVE_LIMIT, adaptive.limit, not adaptive.has_capacity),
+        ]
+        reason, limit, _ = min([row for row in limits if row[2]], key=lambda row: row[1])
+        # These stop or slow the consumers, even if they do not lower the limit.
+        if limit and circuit is CircuitState.HALF_OPEN:
+            return AdmissionStatus(AdmissionReason.CIRCUIT_HALF_OPEN, 1)
+        if limit and self.memory.is_full:
+            return AdmissionStatus(AdmissionReason.MEMORY, 1 if self.memory.is_over_budget else limit)
+        if limit and self.long_job_limit is not None and len(self._slow_jobs) >= self.long_job_limit:
+            return AdmissionStatus(AdmissionReason.LONG_JOBS, limit)
+        return AdmissionStatus(reason, limit)
+
+    def get_prefetch(self, source: QueueSource) -> Prefetch:
+        """Return how a durable queue is to be consumed, as long as its memory budget has room."""
+        # For queues whose surplus no other instance could take. An ordered queue also needs it to keep its order: a
+        # quorum queue moves requeued messages behind those that a consumer with a small prefetch has not fetched.
+        fixed_limit = compute_prefetch(self._max_concurrency, 0.0)
+        if source.holds_results:  # results do not depend on the app
+            return Prefetch(0 if self.stop_reason is AdmissionReason.DRAINING else fixed_limit)
+        if self.consumer_timeouts.is_too_short(source) or not self._is_taking_messages():
+            return Prefetch(0)
+        limit = self._durable_prefetch if source.is_shared else fixed_limit
+        if self.circuit_breaker.state is CircuitState.HALF_OPEN and not source.ordered:
+            limit = 1
+        if not source.is_shared:
+            return Prefetch(limit)
+        if self.long_job_limit is not None:  # no message should wait behind a slow job while another instance is idle
+            limit = min(limit, max(0, self.long_job_limit - len(self._slow_jobs)))
+        return Prefetch(limit, self._slow_job_generation)
+
+    def request_slot(self, message: Message) -> Slot:
+        """Grant a slot to a durable message, put it in the waiting line, or refuse it if the app takes no messages."""
+        slot = Slot(self, message, message.source.get_timeout(message.request, self.timeouts))
+        if not self._is_taking_messages():
+            return slot
+        is_suspect = message.request.crash_count > 0
+        line = self._quarantined if is_suspect else self._waiting
+        if line or (is_suspect and self._running_suspect) or not (self.slots.has_capacity and self._may_grant()):
+            slot.decided, line[slot] = asyncio.get_running_loop().create_future(), None
+        else:
+            self._grant(slot)
+        return slot
+
+    def list_running(self) -> list[Slot]:
+        return list(self._running)
+
+    def _is_taking_messages(self) -> bool:
+        return (
+            not self.stop_reason
+            and self.capacity.current_capacity > 0
+            and self.circuit_breaker.state is not CircuitState.OPEN
+        )
+
+    def _may_grant(self) -> bool:
+        return self.adaptive_limit.has_capacity and self._trial is None
+
+    def _grant_next(self) -> bool:
+        line = self._quarantined if self._quarantined and self._running_suspect is None else self._waiting
+        if not (line and self._may_grant()):
+            return False
+        slot = line.popitem(False)[0]
+        if slot.decided is not None and not slot.decided.done():
+            self._grant(slot)
+            slot.decided.set_result(None)
+        return True
+
+    def _grant(self, slot: Slot) -> None:
+        self.slots.acquire()
+        self.adaptive_limit.on_start()
+        slot.is_granted, slot.started_at, slot.concurrency = True, self._clock.monotonic(), self.slots.in_flight
+        self._running.add(slot)
+        if slot.message.request.crash_count:
+            self._running_suspect = slot
+        if self.circuit_breaker.state is CircuitState.HALF_OPEN:
+            self._trial = slot
+
+    # --- feedback -----------------------------------------------------------------------------------------------------
+
+    def release(self, slot: Slot) -> None:
+        if not slot.is_granted:
+            (self._quarantined if slot.message.request.crash_count else self._waiting).pop(slot, None)
+            return
+        self._running.remove(slot)
+        if self._running_suspect is slot:
+            self._running_suspect = None
+        if self._trial is slot:
+            self._trial = None
+        outcome = slot.outcome
+        if isinstance(outcome, HttpResponse):
+            # The limit is based on one timeout, so scale the duration of a job that has another.
+            seconds = (self._clock.monotonic() - slot.started_at) * self.timeouts.default / slot.timeout
+            self.adaptive_limit.on_finish(slot.concurrency, seconds)
+            self.memory.reserve_response(slot.message.lease.delivery, outcome)
+        elif outcome is not None and outcome.kind is FailureKind.TIMEOUT:
+            self.adaptive_limit.on_finish(slot.concurrency, None)
+        else:
+            self.adaptive_limit.on_cancel()
+        if outcome is not None:
+            self._update_circuit(outcome)
+        # Resubscribing is expensive, so it waits for the next sample unless there is no consumer, or no next sample.
+        if slot in self._slow_jobs and (
+            len(self._slow_jobs) >= (self.long_job_limit or 0) or not self._get_long_jobs()
+        ):
+            self._find_slow_jobs(SLOW_JOB_SECONDS)
+            self._update()
+        self.slots.release()
+        self.slots.dispatch()
+
+    def _update_circuit(self, outcome: HttpResponse | RequestFailure) -> None:
+        if not is_breaker_failure(outcome):
+            if not self.circuit_breaker.record_success():
+                return
+            logger.info("circuit breaker closed: the app has recovered; consuming jobs and events again")
+        elif (seconds := self.circuit_breaker.record_failure()) is not None:
+            logger.warning(
+                "circuit breaker opened: the app failed repeatedly; pausing jobs and events for %g s", seconds
+            )
+            self._metrics.count("circuit_opened")
+            self._timers.call_later(seconds, self._half_open_circuit)
+        else:
+            return
+        self._trial = None
+        self._update()
+
+    def _half_open_circuit(self) -> None:
+        self.circuit_breaker.enter_half_open()
+        self._update()
+
+    def _get_long_jobs(self) -> list[Slot]:
+        return [slot for slot in self._running if slot.timeout > DEFAULT_APP_TIMEOUT_SECONDS]
+
+    def _find_slow_jobs(self, service_time_seconds: float) -> None:
+        cutoff = self._clock.monotonic() - SLOW_JOB_SECONDS
+        slow_jobs, limit = {slot for slot in self._get_long_jobs() if slot.started_at <= cutoff}, None
+        # The limit also holds between two slow jobs, so that the same messages are not fetched and requeued each time.
+        if slow_jobs or (self.long_job_limit is not None and service_time_seconds >= SLOW_JOB_SECONDS):
+            is_trial = self.circuit_breaker.state is CircuitState.HALF_OPEN
+            limit = 1 if is_trial else max(1, min(self.adaptive_limit.limit, self.slots.limit))
+        if (slow_jobs, limit) != (self._slow_jobs, self.long_job_limit):
+            self._slow_jobs, self.long_job_limit = slow_jobs, limit
+            self._slow_job_generation += 1
+
+    def _update(self) -> None:
+        if not self._is_taking_messages():
+            for line in (self._waiting, self._quarantined):
+                while line:
+                    if (decided := line.popitem(False)[0].decided) is not None:
+                        resolve_future(decided, None)
+        self._apply_concurrency_limit()
+        self._update_prefetch()
+        for listener in self._listeners:
+            listener()
+
+    def _apply_concurrency_limit(self) -> None:
+        self.slots.set_limit(
+            min(self.capacity.current_capacity, 1 if self.memory.is_over_budget else self._connection_limit)
+        )
+
+    def _update_prefetch(self) -> None:
+        capacity, seconds = self.capacity.current_capacity, self._service_time.seconds or 0.0
+        desired = min(compute_prefetch(capacity, self._service_time.seconds), self.memory.max_prefetch)
+        maximum = compute_prefetch(self._max_concurrency, 0.0)
+        if not self.memory.is_full and should_resubscribe(self._durable_prefetch, desired, maximum, seconds):
+            self._durable_prefetch = desired
+        # Resubscribing can fail calls, so their prefetch follows the service time only if the app is slow.
+        if len(self._slow_jobs) >= max(1, self.slots.limit):
+            capacity = 0
+        desired = compute_prefetch(capacity, seconds if seconds >= SLOW_MESSAGE_SECONDS else 0.0, CALL_PREFETCH_FACTOR)
+        maximum = compute_prefetch(self._max_concurrency, 0.0, CALL_PREFETCH_FACTOR)
+        if should_resubscribe(self.call_prefetch, desired, maximum, seconds):
+            self.call_prefetch = desired

@@ -1,0 +1,55 @@
+"""The life of a job, an event or a callback, from its first attempt until it leaves this instance."""
+
+import asyncio
+
+from meshq.core.delivery.decisions import (
+    CancelRequest,
+    Completion,
+    Forward,
+    Requeue,
+    RetryAfterDelay,
+    SendToDeadLetters,
+)
+from meshq_sidecar.inbound.message import Attempt, Message, Serve
+from meshq_sidecar.inbound.settlement import Settlement
+
+
+async def consume(settlement: Settlement, make_attempt: Serve, message: Message) -> Attempt:
+    """Deliver a message to the app, carry out the decision about it, and return the last attempt.
+
+    After a 5xx, 408, 425 or 429, a timeout or a broken connection, the decision is a retry with backoff, until the retry
+    policy's attempts are used up. Then, or after any other error status, it is a dead letter. `decide_after_durable` has
+    the details.
+
+    The message is acknowledged only after the broker has confirmed whatever replaces it. A crash in between can
+    therefore repeat the message, but cannot lose it.
+    """
+    lease, attempt = message.lease, await make_attempt(message)
+    # An ordered message is retried in place. In a delay queue, later messages with its key would overtake it.
+    while message.source.ordered and isinstance(retry := attempt.decision, RetryAfterDelay):
+        del attempt  # frees the response
+        await lease.deactivate()
+        attempt = await make_attempt(message._replace(request=retry.request, backoff_seconds=retry.delay_seconds))
+
+    lease.activate()
+    decision = attempt.decision
+    if isinstance(decision, Completion):
+        if message.reply_to:
+            await settlement.send_result(message, attempt, decision.response)
+    elif isinstance(decision, RetryAfterDelay):
+        await settlement.republish(message, decision.request, decision.delay_seconds)
+    elif isinstance(decision, SendToDeadLetters):
+        await asyncio.gather(
+            settlement.dead_letter(message, attempt.request, decision),
+            settlement.send_failure(message, attempt.request, decision),
+        )
+    elif isinstance(decision, CancelRequest):
+        await settlement.send_cancellation(message, attempt.request)
+    elif isinstance(decision, Forward):
+        await settlement.republish(message, attempt.request, decision.delay_seconds, decision.queue)
+    elif isinstance(decision, Requeue):  # the app has not seen the message, so this was not an attempt
+        if settlement.try_requeue(message):
+            return attempt
+        await settlement.republish(message, message.request)
+    lease.ack()
+    return attempt

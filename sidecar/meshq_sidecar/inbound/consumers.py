@@ -1,0 +1,303 @@
+"""Consumes the durable queues as far as admission allows, and runs each message in a task of its own."""
+
+import asyncio
+from collections.abc import Awaitable, Callable
+from functools import partial
+
+from meshq.aio.tasks import BackgroundTasks, noop, run_with_timeout
+from meshq.core.protocol.message import ErrorReply, Request, Response
+from meshq.core.selectors import Selector
+from meshq.interfaces import ConsumerHandle, Delivery
+from meshq.interop.deliveries import get_stable_message_id
+from meshq.messaging.ordering import KeyLocks
+from meshq_sidecar.inbound.admission.controller import Prefetch
+from meshq_sidecar.inbound.admission.limits import MAX_UNSTARTED_SECONDS
+from meshq_sidecar.inbound.admission.memory import BODY_COPIES_IN_MEMORY, RESULT_COPIES_IN_MEMORY
+from meshq_sidecar.inbound.batch_delivery import share_delivery
+from meshq_sidecar.inbound.context import InboundContext
+from meshq_sidecar.inbound.decode import decode_or_settle
+from meshq_sidecar.inbound.lease import Lease
+from meshq_sidecar.inbound.message import Message, Serve
+from meshq_sidecar.inbound.queue_source import QueueSource
+from meshq_sidecar.inbound.recent_messages import RecentMessages
+from meshq_sidecar.inbound.request_reply import RequestReplyPipeline
+from meshq_sidecar.inbound.results import ResultWriter
+
+RESULT_FLUSH_TIMEOUT_SECONDS = 2.0
+"""Time allowed in a drain to write the received results to the store. The unwritten ones are then requeued."""
+
+
+class QueueConsumer:
+    """The consumer of one durable queue. It owns the tasks of the messages that it has fetched."""
+
+    def __init__(
+        self,
+        context: InboundContext,
+        calls: RequestReplyPipeline,
+        results: ResultWriter,
+        lost_acks: RecentMessages,
+        source: QueueSource,
+    ) -> None:
+        self._context = context
+        self._calls = calls
+        self._results = results
+        self._lost_acks = lost_acks
+        self._source = source
+        self._serve: Serve | None = None
+        self._memory = context.admission.result_memory if source.holds_results else context.admission.memory
+        self._subscription: ConsumerHandle | None = None
+        self._prefetch = Prefetch(0)
+        self._held: dict[Lease, tuple[Message, asyncio.Task[None] | None]] = {}
+        """The unsettled messages, in arrival order."""
+        self._key_locks = KeyLocks()
+        self._is_handing_over = False
+        """Whether this ordered queue is released as soon as no message is active. No message starts until then."""
+        self._result_tasks = BackgroundTasks()
+
+    @property
+    def is_subscribed(self) -> bool:
+        return self._subscription is not None
+
+    @property
+    def is_idle(self) -> bool:
+        return not self._held and self._result_tasks.is_idle
+
+    @property
+    def is_obsolete(self) -> bool:
+        return self._serve is None and self.is_idle
+
+    def start(self, source: QueueSource, serve: Serve) -> None:
+        self._source, self._serve = source, serve
+        self.reconcile()
+
+    def stop(self) -> None:
+        self._serve = None
+        self.reconcile()
+
+    def list_waiting(self) -> list[Message]:
+        return [message for message, _ in self._held.values() if not message.lease.is_active]
+
+    async def wait_until_idle(self) -> None:
+        if not await run_with_timeout(self._result_tasks.join(), RESULT_FLUSH_TIMEOUT_SECONDS):
+            await self._result_tasks.close()
+        while tasks := [task for _, task in self._held.values() if task is not None and not task.done()]:
+            await asyncio.wait(tasks)
+
+    async def close(self) -> None:
+        """Cancel all tasks. The broker requeues their messages when the connection closes."""
+        self._serve = None
+        await self._result_tasks.close()
+        tasks = [task for _, task in self._held.values() if task is not None and task.cancel()]
+        self._held.clear()
+        await asyncio.gather(*tasks, return_exceptions=True)
+
+    # --- subscribing --------------------------------------------------------------------------------------------------
+
+    def reconcile(self) -> None:
+        """Bring the subscription in line with admission, and requeue the messages that should not wait here."""
+        prefetch = Prefetch(0) if self._serve is None else self._context.admission.get_prefetch(self._source)
+        waiting, cutoff = self.list_waiting(), self._context.clock.monotonic() - MAX_UNSTARTED_SECONDS
+        surplus = [message for message in waiting if message.received_at < cutoff]
+        if self._memory.is_full:
+            self._unsubscribe()
+        if not self._source.ordered:
+            if prefetch != self._prefetch:
+                self._unsubscribe()
+                room = prefetch.limit - (len(self._held) - len(waiting))
+                surplus = waiting[max(0, room) if prefetch.generation == self._prefetch.generation else 0 :]
+        elif surplus or self._is_handing_over or self._memory.is_full or not prefetch.limit:
+            # Only requeueing all messages keeps their order. The subscription stays until the active ones have
+            # finished, or another instance would start later messages with their keys.
+            self._is_handing_over = len(waiting) < len(self._held)
+            if self._is_handing_over:
+                for message in waiting:
+                    self._cancel_task(message)
+                return
+            self._unsubscribe()
+            surplus = waiting
+        self._prefetch = prefetch
+        for message in surplus:
+            self._requeue(message)
+        if self._subscription is None and prefetch.limit and not self._memory.is_full:
+            limit, source = min(prefetch.limit, self._memory.max_prefetch), self._source
+            self._subscription = self._context.broker.subscribe(
+                source.queue, limit, self._on_delivery, in_order=source.ordered
+            )
+
+    def _unsubscribe(self) -> None:
+        if self._subscription is not None:
+            self._subscription.cancel()
+            self._subscription = None
+
+    def _continue_handover(self) -> None:
+        if self._is_handing_over:
+            self.reconcile()
+
+    # --- receiving ----------------------------------------------------------------------------------------------------
+
+    def _on_delivery(self, delivery: Delivery) -> None:
+        source = self._source
+        delivery.queue = source.retry_queue or source.forwarded_from_queue or delivery.queue
+        copies = RESULT_COPIES_IN_MEMORY if source.holds_results else BODY_COPIES_IN_MEMORY
+        # Without a subscription, the message was in transit when the consumer was cancelled.
+        is_wanted = self._subscription is not None and self._memory.try_reserve(delivery, copies)
+        records = decode_or_settle(self._context, source, delivery, is_wanted)
+        shared_delivery = share_delivery(delivery, len(records))
+        for record, selector in records:
+            if isinstance(record, Request):
+                self._receive(shared_delivery, record, selector, is_wanted)
+            elif is_wanted:
+                self._result_tasks.start(self._receive_result(shared_delivery, record), "store a result")
+            else:
+                shared_delivery.requeue()
+
+    async def _receive_result(self, delivery: Delivery, result: Response | ErrorReply) -> None:
+        lease = Lease(delivery, (result.id, 0, 0, 0), self._lost_acks, noop)
+        if delivery.redelivered and lease.repeat_lost_ack():
+            return
+        try:
+            callback = await self._results.store(result, delivery.user_id, self._source.topic)
+        except asyncio.CancelledError:
+            delivery.requeue()
+            return
+        if callback is None:
+            lease.ack()
+        elif delivery.can_settle:
+            self._receive(delivery, callback, None, True)
+
+    def _receive(self, delivery: Delivery, request: Request, selector: Selector | None, is_wanted: bool) -> None:
+        context = self._context
+        if request.accepted_ms is None and not request.key:  # from an external AMQP client
+            request = request._replace(id=get_stable_message_id(request), accepted_ms=context.clock.mesh_ms())
+        lease = Lease(delivery, request.attempt_key, self._lost_acks, self._continue_handover)
+        if delivery.redelivered and self._resume_lease(lease):
+            return
+        sender = context.identify_sender(request, delivery)
+        reply_to = "" if request.event or request.mirrored else sender.authorize_reply_to(delivery.reply_to)
+        message = Message(request, selector, sender, self._source, lease, context.clock.monotonic(), reply_to)
+        if not is_wanted or self._serve is None:
+            self._held[lease] = message, None
+            self._requeue(message)
+        elif self._is_handing_over:
+            self._held[lease] = message, None
+        elif request.accepted_ms is None:
+            self._start(message, partial(self._calls.serve_ordered, partial(self._forget, lease)))
+        else:
+            self._start(message, self._serve)
+
+    def _resume_lease(self, lease: Lease) -> bool:
+        """Hand a redelivery to the lease that has started or settled its message. Return whether there is one."""
+        self._context.metrics.count("redelivered")
+        is_resumed = lease.repeat_lost_ack()
+        for message in [message for message, _ in self._held.values() if not message.lease.delivery.can_settle]:
+            if not message.lease.was_active:  # it starts afresh when it is redelivered, which keeps the queue's order
+                self._requeue(message)
+            elif not is_resumed and message.request.durable:
+                is_resumed = message.lease.adopt(lease)
+        return is_resumed
+
+    # --- running ------------------------------------------------------------------------------------------------------
+
+    def _start(self, message: Message, handle: Callable[[Message], Awaitable[object]]) -> None:
+        self._held[message.lease] = (
+            message,
+            asyncio.get_running_loop().create_task(self._run(message, handle), name="deliver a message"),
+        )
+
+    async def _run(self, message: Message, handle: Callable[[Message], Awaitable[object]]) -> None:
+        try:
+            if message.source.ordered:
+                async with self._key_locks.hold(message.request.key):
+                    await handle(message)
+            else:
+                await handle(message)
+        except asyncio.CancelledError:  # not raised again: the task would keep the traceback, and so the body, alive
+            return
+        except Exception as error:  # noqa: BLE001 - it is logged with the dead letter
+            self._context.settlement.dead_letter_undecodable(message.lease.delivery, message.source, error)
+        self._forget(message.lease)
+
+    def _forget(self, lease: Lease) -> None:
+        self._held.pop(lease, None)
+        self._continue_handover()
+
+    def _cancel_task(self, message: Message) -> None:
+        if (task := self._held[message.lease][1]) is not None:
+            task.cancel()
+            self._held[message.lease] = message, None
+
+    def _requeue(self, message: Message) -> None:
+        """Return an inactive message to its queue, which does not count as an attempt."""
+        self._cancel_task(message)
+        del self._held[message.lease]
+        if not message.request.durable:
+            self._calls.requeue_ordered(message)
+        elif not self._context.settlement.try_requeue(message):
+            message.lease.activate()
+            self._start(message, self._republish)
+
+    async def _republish(self, message: Message) -> None:
+        await self._context.settlement.republish(message, message.request)
+        message.lease.ack()
+
+
+class DurableConsumers:
+    """The consumers of all durable queues. `calls` serves the request-reply calls that have an ordering key."""
+
+    def __init__(
+        self,
+        context: InboundContext,
+        calls: RequestReplyPipeline,
+        results: ResultWriter,
+        build_stack: Callable[[QueueSource], Serve],
+    ) -> None:
+        self._context = context
+        self._calls = calls
+        self._results = results
+        self._build_stack = build_stack
+        self._lost_acks = RecentMessages(context.clock)
+        self._consumers: dict[str, QueueConsumer] = {}
+        context.admission.on_change(self._reconcile)
+
+    def __contains__(self, queue: str) -> bool:
+        return queue in self._consumers
+
+    @property
+    def consumer_count(self) -> int:
+        return sum(consumer.is_subscribed for consumer in self._consumers.values())
+
+    @property
+    def is_idle(self) -> bool:
+        return self._context.settlement.tasks.is_idle and all(consumer.is_idle for consumer in self._consumers.values())
+
+    def add(self, source: QueueSource) -> None:
+        """Consume a queue whenever admission allows it, replacing any earlier registration of the queue."""
+        self.remove(source.queue)
+        if source.queue not in self._consumers:
+            self._consumers[source.queue] = QueueConsumer(
+                self._context, self._calls, self._results, self._lost_acks, source
+            )
+        self._consumers[source.queue].start(source, self._build_stack(source))
+
+    def remove(self, queue: str) -> None:
+        """Stop consuming a queue. Its active messages finish."""
+        if queue in self._consumers:
+            self._consumers[queue].stop()
+            self._context.admission.consumer_timeouts.forget(queue)
+            self._consumers = {name: consumer for name, consumer in self._consumers.items() if not consumer.is_obsolete}
+
+    def list_waiting(self) -> list[Message]:
+        return [message for consumer in self._consumers.values() for message in consumer.list_waiting()]
+
+    async def wait_until_idle(self) -> None:
+        """Wait until every fetched message is settled or requeued. Admission must have stopped."""
+        await asyncio.gather(*[consumer.wait_until_idle() for consumer in self._consumers.values()])
+        await self._context.settlement.tasks.join()
+
+    async def close(self) -> None:
+        await asyncio.gather(*[consumer.close() for consumer in self._consumers.values()])
+        await self._context.settlement.tasks.close()
+
+    def _reconcile(self) -> None:
+        for consumer in self._consumers.values():
+            consumer.reconcile()

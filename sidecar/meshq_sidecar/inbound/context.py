@@ -1,0 +1,66 @@
+"""The components that the inbound layers and the request-reply pipeline share."""
+
+from collections.abc import Callable
+from dataclasses import dataclass
+
+from meshq.aio.tasks import BackgroundTasks
+from meshq.core.delivery.decisions import get_remaining_ms
+from meshq.core.diagnostics.journal import Journal
+from meshq.core.protocol.message import Request
+from meshq.core.protocol.topology import REPLIES_EXCHANGE
+from meshq.interfaces import Broker, Clock, Delivery, Metrics, Store, Tracer
+from meshq.messaging.denial_cache import UNVERIFIED_CALLER_KEY
+from meshq.messaging.publisher import Publisher
+from meshq.messaging.sender import SnapshotSource
+from meshq_sidecar.inbound.admission.controller import Admission
+from meshq_sidecar.inbound.app_client import AppClient
+from meshq_sidecar.inbound.idempotency import IdempotencyGuard
+from meshq_sidecar.inbound.identity import InstanceIdentity, SenderIdentity, identify_sender
+from meshq_sidecar.inbound.load_counters import InboundCounters
+from meshq_sidecar.inbound.route_policy import InboundPolicy
+from meshq_sidecar.inbound.settlement import Settlement
+from meshq_sidecar.inbound.telemetry import Telemetry
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class InboundContext:
+    """The dependencies of inbound delivery."""
+
+    broker: Broker
+    publisher: Publisher
+    store: Store
+    clock: Clock
+    metrics: Metrics
+    identity: InstanceIdentity
+    verifies_callers: bool
+    """Whether each service has a broker user with its own name, so that the broker authenticates senders."""
+    policy: InboundPolicy
+    admission: Admission
+    app_client: AppClient
+    idempotency_guard: IdempotencyGuard
+    settlement: Settlement
+    telemetry: Telemetry
+    counters: InboundCounters
+    journal: Journal
+    tracer: Tracer | None
+    snapshots: SnapshotSource
+    inbox: int
+    """This instance's `Instance.inbox`."""
+    rng: Callable[[], float]
+    """Returns a random number between 0 and 1, for retry jitter."""
+    tasks: BackgroundTasks
+
+    def identify_sender(self, request: Request, delivery: Delivery) -> SenderIdentity:
+        sender = identify_sender(request, delivery.user_id, self.identity.service, self.verifies_callers)
+        if (
+            self.verifies_callers
+            and not sender.verified
+            and self.publisher.denials.find(REPLIES_EXCHANGE, UNVERIFIED_CALLER_KEY)
+        ):
+            return sender._replace(accepts_replies=False)
+        return sender
+
+    def get_remaining_ms(self, request: Request, received_at: float) -> int | None:
+        """Return the time until the deadline of a request that arrived at `received_at` (monotonic seconds)."""
+        waited_ms = int((self.clock.monotonic() - received_at) * 1000)
+        return get_remaining_ms(request, self.clock.mesh_ms(), self.clock.is_synchronized, waited_ms)

@@ -1,0 +1,72 @@
+"""Decodes the deliveries from durable queues, and disposes of those that cannot be decoded."""
+
+import logging
+
+from meshq.core.names import OPERATOR_NAME
+from meshq.core.protocol.message import ErrorReply, Request, Response
+from meshq.core.protocol.message_codec import CONTENT_TYPE, DecodeError, UnsupportedWireVersionError
+from meshq.core.selectors import Selector
+from meshq.interfaces import Delivery
+from meshq_sidecar.inbound.context import InboundContext
+from meshq_sidecar.inbound.message_parser import decode_delivery, parse_request
+from meshq_sidecar.inbound.queue_source import QueueSource
+from meshq_sidecar.inbound.version_skew import MAX_DEFERRAL_MS, unwrap_delivery
+
+logger = logging.getLogger(__name__)
+
+Records = list[tuple[Request | Response | ErrorReply, Selector | None]]
+
+
+def decode_or_settle(context: InboundContext, source: QueueSource, delivery: Delivery, is_wanted: bool) -> Records:
+    """Return the delivery's records. If it cannot be decoded, defer or dead-letter it, or requeue it if not wanted."""
+    # External clients can send any bytes, and a forged record could invoke any method and path of the app.
+    if source.format is not None and (source.retry_queue or not delivery.user_id or not _is_own(context, delivery)):
+        delivery.content_type = ""
+    deferred_since_ms = None
+    while True:
+        try:
+            return _decode(context, source, delivery)
+        except Exception as error:  # noqa: BLE001 - it is logged with the dead letter
+            if not is_wanted:
+                delivery.requeue()
+                return []
+            # Trust only this service's own envelopes: another user's could name any sender.
+            is_own = delivery.user_id == context.broker.user and delivery.content_type == CONTENT_TYPE
+            if deferred_since_ms is not None or not is_own or (deferred_since_ms := unwrap_delivery(delivery)) is None:
+                _settle_undecodable(context, source, delivery, error, deferred_since_ms)
+                return []
+
+
+def _is_own(context: InboundContext, delivery: Delivery) -> bool:
+    return not context.verifies_callers or delivery.user_id in (context.identity.service, OPERATOR_NAME)
+
+
+def _decode(context: InboundContext, source: QueueSource, delivery: Delivery) -> Records:
+    records: Records = []
+    for record in decode_delivery(delivery, source):
+        if source.holds_results and isinstance(record, Response | ErrorReply):
+            records.append((record, None))
+        elif source.holds_results and not _is_own(context, delivery):  # only a retried callback is a request
+            raise DecodeError(f"unexpected {type(record).__name__} from user {delivery.user_id!r} in the results queue")
+        else:
+            records.append(parse_request(record, source))
+    return records
+
+
+def _settle_undecodable(
+    context: InboundContext, source: QueueSource, delivery: Delivery, error: Exception, deferred_since_ms: int | None
+) -> None:
+    """Defer a permitted message with a newer wire version for an upgraded instance, and dead-letter any other."""
+    now_ms = context.clock.mesh_ms()
+    since_ms = now_ms if deferred_since_ms is None else min(deferred_since_ms, now_ms)
+    if isinstance(error, UnsupportedWireVersionError):
+        if source.holds_calls and (rejection := context.policy.check_publisher(delivery.user_id)):
+            error = DecodeError(f"{error}; {rejection.detail}")
+        elif not source.ordered and now_ms < since_ms + MAX_DEFERRAL_MS:  # later messages would overtake an ordered one
+            if deferred_since_ms is None:
+                logger.error(
+                    "deferring a message from queue %s until a newer sidecar can decode it: %s", source.queue, error
+                )
+            context.settlement.defer_unsupported_version(delivery, source, str(error), since_ms)
+            return
+    context.settlement.dead_letter_undecodable(delivery, source, error)

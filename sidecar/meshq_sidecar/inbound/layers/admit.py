@@ -1,0 +1,39 @@
+"""Starts a message when the app has capacity for it."""
+
+import asyncio
+from collections.abc import Awaitable
+
+from meshq.core.delivery.decisions import (
+    Requeue,
+    StartAttempt,
+    decide_before_durable,
+)
+from meshq.core.errors import Code, problem_error
+from meshq_sidecar.inbound.context import InboundContext
+from meshq_sidecar.inbound.message import Attempt, Message, Serve
+
+
+async def admit(context: InboundContext, inner: Serve, message: Message) -> Attempt:
+    with context.admission.request_slot(message) as slot:
+        if slot.decided is not None:
+            await slot.decided
+        if not message.lease.delivery.can_settle:  # the broker may have given the message to another instance
+            return Attempt(message.request, Requeue())
+        if not slot.is_granted:  # a callback: any other waiting message is requeued when its consumer stops
+            raise problem_error(Code.UNAVAILABLE, "the app is not taking messages")
+        message.lease.activate()
+        attempt = await inner(message)
+        slot.outcome = attempt.outcome
+        return attempt
+
+
+def check_deadline(context: InboundContext, inner: Serve, message: Message) -> Awaitable[Attempt]:
+    """Turn away a message that has expired, or whose selector excludes this instance's version."""
+    request = message.request
+    if request.deadline_ms is None and request.remaining_ms is None and message.selector is None:
+        return inner(message)
+    remaining_ms = context.get_remaining_ms(request, message.received_at)
+    decision = decide_before_durable(request, message.selector, context.identity.version, remaining_ms)
+    if isinstance(decision, StartAttempt):
+        return inner(message)
+    return asyncio.sleep(0, Attempt(request, decision, None, context.clock.monotonic()))

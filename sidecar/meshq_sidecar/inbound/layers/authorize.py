@@ -1,0 +1,13 @@
+"""Rejects a message whose sender is not allowed, or whose body is too large."""
+
+from collections.abc import Awaitable
+
+from meshq.core.errors import ProblemError
+from meshq_sidecar.inbound.context import InboundContext
+from meshq_sidecar.inbound.message import Attempt, Message, Serve
+
+
+def authorize(context: InboundContext, inner: Serve, message: Message) -> Awaitable[Attempt]:
+    if problem := context.policy.check(message.request, message.sender, message.source):
+        raise ProblemError(problem)
+    return inner(message)

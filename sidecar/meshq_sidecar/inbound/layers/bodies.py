@@ -1,0 +1,187 @@
+"""The receiver's side of the claim check (docs/internals/claim-check.md)."""
+
+import logging
+from collections.abc import AsyncIterator, Awaitable
+from contextlib import aclosing, suppress
+
+from meshq.aio.streams import StreamAbortedError
+from meshq.core.blobs import BlobRef
+from meshq.core.delivery.claim_check import MIRRORED_SUFFIX, BlobKey, BlobKind
+from meshq.core.delivery.completion import is_completed
+from meshq.core.delivery.decisions import (
+    DEFERRAL_SECONDS,
+    Completion,
+    DropRequest,
+    DurableDecision,
+    RetryAfterDelay,
+    SendToDeadLetters,
+)
+from meshq.core.delivery.idempotency import RetentionLimits
+from meshq.core.http import FailureKind, HttpResponse, RequestFailure
+from meshq.core.protocol import dead_letters
+from meshq.core.protocol.message import Request
+from meshq.core.streams import BodyStream
+from meshq.interfaces import BlobError, BlobUnavailableError, StoreUnavailableError
+from meshq.messaging.durable.claim_check import BlobDeniedError, ClaimCheck, read_paced
+from meshq_sidecar.inbound.context import InboundContext
+from meshq_sidecar.inbound.message import Attempt, Message, Serve
+
+logger = logging.getLogger(__name__)
+
+FINISHED_TTL_SECONDS = RetentionLimits().unfinished_job_ttl
+"""How long a call whose body was deleted stays marked as finished. It exceeds the longest delay plus all retries."""
+
+
+class _ResponseTooLargeError(Exception):
+    """A response exceeds MESHQ_MAX_STREAM_BODY."""
+
+
+class StoredBodies:
+    """The layers for bodies of up to `max_stream_body` bytes that travel through the object store."""
+
+    def __init__(self, context: InboundContext, claim_check: ClaimCheck, max_stream_body: int) -> None:
+        self.is_enabled = claim_check.is_enabled
+        self._clock = context.clock
+        self._timeouts = context.admission.timeouts
+        self._service = context.identity.service
+        self._verifies_callers = context.verifies_callers
+        self._max_body = context.policy.max_body_bytes
+        self._max_stream_body = max_stream_body
+        self._claim_check = claim_check
+        self._store = context.store
+        self._is_store_unavailable = False
+
+    async def delete_when_finished(self, inner: Serve, message: Message) -> Attempt:
+        """Delete the stored body of a message that has completed or was cancelled, unless other messages share it."""
+        attempt, request = await inner(message), message.request
+        if request.blob is not None and not request.mirrored and isinstance(attempt.decision, Completion | DropRequest):
+            key = self._authorize(message, request.blob)
+            if key is not None and key.kind != BlobKind.EVENT:
+                self._claim_check.start_cleanup(self._mark_and_delete(key))
+        return attempt
+
+    async def _mark_and_delete(self, key: BlobKey) -> None:
+        with suppress(StoreUnavailableError):  # without the mark, a duplicate needs the object; the sweep deletes it
+            await self._store.put_offset(self._get_mark_name(key), 1, FINISHED_TTL_SECONDS)
+            if key.kind == BlobKind.RESULT or key.token.endswith(MIRRORED_SUFFIX):
+                self._claim_check.delete_later(str(key))
+            else:
+                await self._claim_check.delete(str(key))
+
+    def _get_mark_name(self, key: BlobKey) -> str:
+        return f"attempts:meshq.{self._service}.finished:{key}"  # a prefix that the service's Redis user may write
+
+    def _authorize(self, message: Message, ref: BlobRef) -> BlobKey | None:
+        """Return the key in `ref` if it belongs to the message, otherwise None."""
+        request, key = message.request, BlobKey.parse(ref.key)
+        sender = message.sender.verified_name if self._verifies_callers else message.sender.name
+        if message.source.holds_results:  # the id of a callback extends that of its call
+            is_own = key.belongs_to(sender, BlobKind.RESULT, self._service, request.id.rpartition("-")[0])
+        elif message.source.holds_calls:  # a mirrored copy has an id of its own
+            call_id = key.message_id if request.mirrored else request.id
+            is_own = key.belongs_to(sender, BlobKind.CALL, self._service, call_id)
+        else:
+            is_own = key.belongs_to(sender, BlobKind.EVENT, request.event, request.id)
+        return key if is_own else None
+
+    # --- the request --------------------------------------------------------------------------------------------------
+
+    def load_body(self, inner: Serve, message: Message) -> Awaitable[Attempt]:
+        """Stream a stored body to the app. Without an object store, such a message waits until one is configured."""
+        return (
+            inner(message) if message.request.blob is None else self._stream_body(inner, message, message.request.blob)
+        )
+
+    async def _stream_body(self, inner: Serve, message: Message, ref: BlobRef) -> Attempt:
+        failure = Attempt(message.request, None, _BODY_FAILURE, self._clock.monotonic())
+        if self._authorize(message, ref) is None:
+            failure.decision = SendToDeadLetters(dead_letters.BODY_DENIED, str(BlobDeniedError()))
+            return failure
+        if ref.size > self._max_stream_body:
+            detail = f"the body exceeds the limit of {self._max_stream_body} bytes (MESHQ_MAX_STREAM_BODY)"
+            failure.decision = SendToDeadLetters(dead_letters.TOO_LARGE, detail)
+            return failure
+        try:
+            body = await self._claim_check.store.open(ref)
+            self._is_store_unavailable = False
+            try:
+                attempt = await inner(message._replace(body_stream=body))
+            finally:
+                body.cancel()
+            if not body.error:
+                return attempt
+            # Whatever the app responded, it has not seen the real body. Only a second read shows if that is damaged.
+            if attempt.result_blob is not None:
+                self._claim_check.delete_soon(attempt.result_blob.key)
+            await self._claim_check.store.verify(ref)
+            raise BlobUnavailableError(body.error)
+        except BlobError as error:
+            failure.decision = await self._decide_after_error(message.request, ref, error)
+            return failure
+
+    async def _decide_after_error(self, request: Request, ref: BlobRef, error: BlobError) -> DurableDecision:
+        deferral = RetryAfterDelay(request, DEFERRAL_SECONDS)
+        if isinstance(error, BlobUnavailableError):
+            if not self._is_store_unavailable:
+                logger.warning("cannot read stored bodies: %s; their messages are retried until that works", error)
+            self._is_store_unavailable = True
+            return deferral
+        try:
+            if await self._store.get_offset(self._get_mark_name(BlobKey.parse(ref.key))) is None:
+                return SendToDeadLetters(dead_letters.BODY_LOST, str(error))
+        except StoreUnavailableError:
+            return deferral
+        return DropRequest()  # a duplicate of a finished job, whose result was sent for the first copy
+
+    # --- the response -------------------------------------------------------------------------------------------------
+
+    async def store_response(self, inner: Serve, message: Message) -> Attempt:
+        attempt = await inner(message._replace(accepts_stream=bool(message.reply_to)))
+        if isinstance(response := attempt.outcome, HttpResponse) and response.stream is not None:
+            message.lease.abort, head_at = response.stream.cancel, self._clock.monotonic()
+            attempt.outcome = await self._read_response(message, attempt, response, response.stream)
+            attempt.duration_seconds += self._clock.monotonic() - head_at
+        return attempt
+
+    async def _read_response(
+        self, message: Message, attempt: Attempt, response: HttpResponse, stream: BodyStream
+    ) -> HttpResponse | RequestFailure:
+        """Buffer a streamed response up to MESHQ_MAX_BODY, and store a larger one, which keeps its `stream`."""
+        timeout = message.source.get_timeout(message.request, self._timeouts)
+        first_chunks: list[bytes] = []
+
+        async def read_all() -> AsyncIterator[bytes]:
+            while first_chunks:
+                yield first_chunks.pop(0)
+            async for chunk in chunks:
+                if stream.read_bytes > self._max_stream_body:
+                    raise _ResponseTooLargeError
+                yield chunk
+
+        try:
+            if (stream.length or 0) > self._max_stream_body:
+                raise _ResponseTooLargeError
+            async with aclosing(read_paced(stream, timeout, self._max_body)) as chunks:
+                while (stream.length or stream.read_bytes) <= self._max_body:
+                    if not (chunk := await anext(chunks, b"")):
+                        return response._replace(body=b"".join(first_chunks), stream=None)
+                    first_chunks.append(chunk)
+                if not is_completed(response.status):
+                    return RequestFailure(FailureKind.TOO_LARGE, "the response exceeds MESHQ_MAX_BODY", response.status)
+                key = self._claim_check.make_key(BlobKind.RESULT, message.sender.name, message.request.id)
+                attempt.result_blob = await self._claim_check.put(key, read_all(), stream.length)
+                return response
+        except _ResponseTooLargeError:
+            detail = f"the response exceeds the limit of {self._max_stream_body} bytes (MESHQ_MAX_STREAM_BODY)"
+            return RequestFailure(FailureKind.TOO_LARGE, detail)
+        except TimeoutError:
+            return RequestFailure(FailureKind.TIMEOUT, "the app did not finish its response in time")
+        except StreamAbortedError as error:
+            return RequestFailure(FailureKind.CONNECTION_BROKEN, f"the response is incomplete: {error}")
+        except (BlobError, ValueError) as error:  # ValueError: the sender's name is not valid in a key
+            return RequestFailure(FailureKind.CONNECTION_BROKEN, f"cannot store the response: {error}")
+        finally:
+            stream.cancel()
+
+
+_BODY_FAILURE = RequestFailure(FailureKind.CANCELLED, "the stored body could not be read")

@@ -1,0 +1,40 @@
+"""Applies the retry policy."""
+
+from http import HTTPStatus
+
+from meshq.core.delivery.completion import is_completed
+from meshq.core.delivery.decisions import Completion, SendToDeadLetters, decide_after_durable, decide_after_rejection
+from meshq.core.errors import ProblemError
+from meshq.core.http import HttpResponse
+from meshq.core.protocol.topology import parse_subscription_name
+from meshq_sidecar.inbound.context import InboundContext
+from meshq_sidecar.inbound.message import Attempt, Message, Serve
+
+
+async def decide(context: InboundContext, inner: Serve, message: Message) -> Attempt:
+    """Turn the app's response, or a lower layer's `ProblemError`, into the decision on how to settle the message."""
+    try:
+        attempt = await inner(message)
+    except ProblemError as error:
+        return Attempt(message.request, decide_after_rejection(message.request, error.problem))
+    outcome = attempt.outcome
+    if attempt.decision is not None or outcome is None:
+        return attempt
+    if isinstance(outcome, HttpResponse) and is_completed(outcome.status):
+        attempt.decision = Completion(outcome)
+        return attempt
+    is_shared_failure = await context.app_client.has_process_crashed(outcome)
+    policy, now_ms = context.policy.retry_policy, context.clock.mesh_ms()
+    decision = decide_after_durable(attempt.request, outcome, policy, context.rng(), now_ms, is_shared_failure)
+    attempt.decision = _explain_404(message, decision) if isinstance(decision, SendToDeadLetters) else decision
+    return attempt
+
+
+def _explain_404(message: Message, decision: SendToDeadLetters) -> SendToDeadLetters:
+    path, subscription = message.source.path, parse_subscription_name(message.lease.delivery.queue)
+    if path is None or subscription is None or decision.status != HTTPStatus.NOT_FOUND:
+        return decision
+    return decision._replace(
+        detail=f"the app returned 404 for {path.decode('latin-1')}, the path of subscription {subscription[1]}: "
+        "correct the path, or delete the subscription"
+    )

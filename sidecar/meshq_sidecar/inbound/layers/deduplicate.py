@@ -1,0 +1,38 @@
+"""Processes each `Idempotency-Key` once (see `meshq_sidecar.inbound.idempotency`)."""
+
+from collections.abc import Awaitable
+
+from meshq.core.delivery.decisions import Completion
+from meshq.core.delivery.idempotency import should_deduplicate
+from meshq.core.delivery.timeouts import DEFAULT_APP_TIMEOUT_SECONDS
+from meshq.core.errors import Problem, ProblemError
+from meshq_sidecar.inbound.context import InboundContext
+from meshq_sidecar.inbound.idempotency import StoredResponse
+from meshq_sidecar.inbound.message import Attempt, Message, Serve
+
+
+def deduplicate(context: InboundContext, inner: Serve, message: Message) -> Awaitable[Attempt]:
+    return _run_once(context, inner, message) if should_deduplicate(message.request) else inner(message)
+
+
+async def _run_once(context: InboundContext, inner: Serve, message: Message) -> Attempt:
+    guard, request, source = context.idempotency_guard, message.request, message.source
+    is_long_job = source.get_timeout(request, context.app_client.timeouts) > DEFAULT_APP_TIMEOUT_SECONDS
+    claim = await guard.claim(request, source.topic, message.sender.idempotency_scope, source.subscriber, is_long_job)
+    if isinstance(claim, Problem):
+        raise ProblemError(claim)
+    if isinstance(claim, StoredResponse):
+        context.admission.memory.reserve_response(message.lease.delivery, claim.response)
+        return Attempt(request, Completion(claim.response), served_by=claim.served_by)
+    if claim.retry_state:
+        message = message._replace(request=request._replace(retry_state=claim.retry_state))
+    try:
+        attempt = await inner(message)
+    except BaseException:
+        guard.release(claim.token)
+        raise
+    if attempt.outcome is None or attempt.outcome.status is None:
+        guard.release(claim.token)
+    else:  # stored before the result is sent, so that a resubmission finds it
+        await guard.complete(claim.token, attempt.outcome, message.lease.delivery)
+    return attempt

@@ -1,0 +1,56 @@
+"""The layers for messages from external AMQP clients, whose conventions a `Format` describes."""
+
+from meshq.core.delivery.decisions import Completion, Forward, SendToDeadLetters, decide_after_rejection
+from meshq.core.errors import Problem, ProblemError
+from meshq.core.http import HttpResponse
+from meshq.core.protocol import dead_letters
+from meshq.core.protocol.message import Request
+from meshq.core.traffic.limits import response_too_large
+from meshq.interfaces import PublishOutcome
+from meshq.interfaces.format import Format
+from meshq_sidecar.inbound.context import InboundContext
+from meshq_sidecar.inbound.message import Attempt, Message, Serve
+
+
+async def unwrap(message_format: Format, inner: Serve, message: Message) -> Attempt:
+    request, error = message_format.unwrap(message.request)
+    if error:
+        return Attempt(request, SendToDeadLetters(dead_letters.UNDECODABLE, error))
+    return await inner(message._replace(request=request))
+
+
+async def translate(context: InboundContext, message_format: Format, inner: Serve, message: Message) -> Attempt:
+    """Give the message its method and path, and send the app's response to a client that waits for it."""
+    try:
+        request = message_format.route(message.request)
+    except ProblemError as error:
+        return Attempt(message.request, decide_after_rejection(message.request, error.problem))
+    if delay_seconds := message_format.get_delay_seconds(request, context.clock.mesh_ms()):
+        return Attempt(request, Forward("", delay_seconds))
+    attempt = await inner(message._replace(request=request))
+    response = attempt.decision.response if isinstance(attempt.decision, Completion) else attempt.outcome
+    # Such a client receives error responses too. But some publishers set `reply_to` without consuming replies, so the
+    # retry policy's decision stands unless the reply is delivered.
+    if isinstance(response, HttpResponse | Problem) and await _reply(
+        context, message_format, message, request, response
+    ):
+        attempt.decision = Completion(response)
+    return attempt
+
+
+async def _reply(
+    context: InboundContext,
+    message_format: Format,
+    message: Message,
+    request: Request,
+    response: HttpResponse | Problem,
+) -> bool:
+    reply = message_format.encode_reply(request, message.lease.delivery.reply_to, response)
+    if reply is None:
+        return False
+    message.lease.activate()
+    outcome = await context.settlement.publish_reply(reply)
+    if outcome is PublishOutcome.TOO_LARGE and isinstance(response, HttpResponse):
+        problem = response_too_large(len(response.body), context.broker.max_message_bytes or 0)
+        return await _reply(context, message_format, message, request, problem)
+    return outcome is PublishOutcome.CONFIRMED

@@ -1,0 +1,27 @@
+"""Reports each attempt to the sidecar's telemetry."""
+
+from meshq.core.delivery.decisions import RetryAfterDelay
+from meshq.interfaces import Tracer
+from meshq_sidecar.inbound.context import InboundContext
+from meshq_sidecar.inbound.message import Attempt, Message, Serve
+from meshq_sidecar.inbound.telemetry import AttemptRecord
+
+
+async def observe(context: InboundContext, inner: Serve, message: Message) -> Attempt:
+    attempt = await inner(message)
+    record = AttemptRecord(
+        message.lease, attempt.request, message.source, message.sender, message.received_at, attempt.started_at,
+        attempt.duration_seconds, attempt.outcome, attempt.decision, attempt.served_by,
+    )  # fmt: skip
+    context.telemetry.emit(record)
+    return attempt
+
+
+async def trace(tracer: Tracer, inner: Serve, message: Message) -> Attempt:
+    """Start the attempt's span, and pass its context to the app. The attempt's record ends the span."""
+    request = tracer.start_attempt(message.lease, message.request, message.source.topic, message.received_at)
+    attempt = await inner(message._replace(request=request))
+    attempt.request = message.request  # a retry is not a child of this span
+    if isinstance(attempt.decision, RetryAfterDelay):
+        attempt.decision = attempt.decision._replace(request=message.request)
+    return attempt

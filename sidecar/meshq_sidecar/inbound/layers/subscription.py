@@ -1,0 +1,42 @@
+"""The layers that apply only to a subscription's queues."""
+
+import asyncio
+from collections.abc import Awaitable, Callable
+
+from meshq.core.delivery.decisions import (
+    DropRequest,
+    Forward,
+    SendToDeadLetters,
+)
+from meshq.core.protocol import dead_letters
+from meshq.core.protocol.declarations import DELIVERY_LIMIT
+from meshq.core.protocol.message import Request
+from meshq.core.subscriptions.routing import EventSplitter
+from meshq_sidecar.inbound.context import InboundContext
+from meshq_sidecar.inbound.message import Attempt, Message, Serve
+
+
+async def split(context: InboundContext, splitter: EventSplitter, inner: Serve, message: Message) -> Attempt:
+    """Forward an event that the route policy assigns to another major version, which applies its own filter."""
+    if queue := splitter.pick(message.request.headers):
+        context.metrics.count("event_forwarded")
+        return Attempt(message.request, Forward(queue))
+    return await inner(message)
+
+
+def limit_deliveries(inner: Serve, message: Message) -> Awaitable[Attempt]:
+    """Dead-letter a message that keeps crashing its consumers. A subscription's queue does not do that itself."""
+    delivery = message.lease.delivery
+    if delivery.redelivered and (delivery.delivery_count or 0) >= DELIVERY_LIMIT:
+        detail = f"the message was delivered {DELIVERY_LIMIT} times without an outcome"
+        return asyncio.sleep(0, Attempt(message.request, SendToDeadLetters(dead_letters.DELIVERY_LIMIT, detail)))
+    return inner(message)
+
+
+async def apply_filter(
+    context: InboundContext, matches: Callable[[Request], bool], inner: Serve, message: Message
+) -> Attempt:
+    if matches(message.request):
+        return await inner(message)
+    context.metrics.count("event_filtered")
+    return Attempt(message.request, DropRequest())

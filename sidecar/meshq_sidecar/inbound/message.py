@@ -1,0 +1,57 @@
+"""What passes through the inbound layers: a `Message` on the way to the app, and an `Attempt` on the way back."""
+
+from dataclasses import dataclass
+from typing import NamedTuple
+
+from meshq.core.blobs import BlobRef
+from meshq.core.delivery.decisions import DurableDecision
+from meshq.core.http import HttpResponse, RequestFailure
+from meshq.core.protocol.message import Request
+from meshq.core.selectors import Selector
+from meshq.core.streams import BodyStream
+from meshq.messaging.handler import Handler
+from meshq_sidecar.inbound.identity import SenderIdentity
+from meshq_sidecar.inbound.lease import Lease
+from meshq_sidecar.inbound.queue_source import QueueSource
+
+
+class Message(NamedTuple):
+    """A job, an event or a callback. A layer that changes it passes on a copy."""
+
+    request: Request
+    selector: Selector | None
+    sender: SenderIdentity
+    source: QueueSource
+    lease: Lease
+    received_at: float
+    """Monotonic time, in seconds."""
+    reply_to: str
+    """The authorized address for the result; "" if the sender expects none."""
+    backoff_seconds: int = 0
+    """How long an ordered message waits in the sidecar before this attempt."""
+    body_stream: BodyStream | None = None
+    """The request's body, if it is read from the object store."""
+    accepts_stream: bool = False
+    """Whether the app's response may exceed MESHQ_MAX_BODY."""
+
+
+@dataclass(slots=True)
+class Attempt:
+    """What became of one attempt to deliver a message. Each layer may amend it before returning it."""
+
+    request: Request
+    """The request as the innermost layer saw it."""
+    decision: DurableDecision | None = None
+    """How to settle the message. If it is None, the layer `decide` derives it from `outcome`."""
+    outcome: HttpResponse | RequestFailure | None = None
+    """The app's response, or why there is none. None if the request was not sent."""
+    started_at: float | None = None
+    """Monotonic time, in seconds. None if the message was turned away early, which does not count as an attempt."""
+    duration_seconds: float = 0.0
+    served_by: str = ""
+    """The instance that produced the response, if it was stored for an idempotency key."""
+    result_blob: BlobRef | None = None
+    """The response's body, if it is in the object store."""
+
+
+Serve = Handler[Message, Attempt]

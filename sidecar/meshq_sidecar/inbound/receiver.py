@@ -1,0 +1,78 @@
+"""The inbound side as the rest of the sidecar sees it."""
+
+from collections.abc import Iterator
+from functools import partial
+from typing import NamedTuple
+
+from meshq.core.protocol.message import Request
+from meshq.messaging.durable.claim_check import ClaimCheck
+from meshq.settings import Settings
+from meshq_sidecar.inbound.consumers import DurableConsumers
+from meshq_sidecar.inbound.context import InboundContext
+from meshq_sidecar.inbound.layers.bodies import StoredBodies
+from meshq_sidecar.inbound.layers.jobs import JobTracker
+from meshq_sidecar.inbound.request_reply import RequestReplyPipeline
+from meshq_sidecar.inbound.results import ResultWriter
+from meshq_sidecar.inbound.stacks import build_stack
+
+
+class HeldMessage(NamedTuple):
+    """A message that has been waiting or running in this instance since `since` (monotonic seconds)."""
+
+    request: Request
+    topic: str
+    since: float
+    is_running: bool
+    is_streaming: bool = False
+
+
+class Receiver:
+    """Receives the calls to `topics`, and the jobs, events and results in the queues that are added to `consumers`."""
+
+    def __init__(
+        self, context: InboundContext, settings: Settings, topics: tuple[str, ...], claim_check: ClaimCheck
+    ) -> None:
+        self._context = context
+        self.admission = context.admission
+        self.jobs = JobTracker(context.store, context.clock, context.metrics, context.identity)
+        self.calls = RequestReplyPipeline(context, topics, settings.max_stream_body)
+        bodies = StoredBodies(context, claim_check, settings.max_stream_body)
+        results = ResultWriter(context, claim_check, settings.result_ttl)
+        self.consumers = DurableConsumers(
+            context, self.calls, results, partial(build_stack, context, self.jobs, bodies)
+        )
+
+    @property
+    def in_flight(self) -> int:
+        return len(self.list_running_requests())
+
+    @property
+    def is_idle(self) -> bool:
+        return self.calls.is_idle and self.consumers.is_idle
+
+    def list_running_requests(self) -> list[Request]:
+        return [job.request for job in self.calls.list_running()] + [
+            slot.message.request for slot in self.admission.list_running()
+        ]
+
+    def list_messages(self) -> Iterator[HeldMessage]:
+        for job in self.calls.list_running():
+            yield HeldMessage(job.request, job.source.topic, job.started_at, True, job.stream is not None)
+        for job in self.calls.list_waiting():
+            yield HeldMessage(job.request, job.source.topic, job.received_at, False)
+        for slot in self.admission.list_running():
+            yield HeldMessage(slot.message.request, slot.message.source.topic, slot.started_at, True)
+        for message in self.consumers.list_waiting():
+            yield HeldMessage(message.request, message.source.topic, message.received_at, False)
+
+    async def wait_until_idle(self) -> None:
+        """Wait until every message is settled or requeued. Admission must have stopped."""
+        while not self.is_idle:
+            await self.consumers.wait_until_idle()
+            await self.calls.wait_until_idle()
+
+    async def close(self) -> None:
+        await self.calls.close()
+        await self.consumers.close()
+        await self.jobs.close()
+        await self._context.idempotency_guard.close()

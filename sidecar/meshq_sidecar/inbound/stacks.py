@@ -1,0 +1,46 @@
+"""The layers through which a job, an event or a callback passes, in order. Each queue has its own stack."""
+
+from functools import partial
+
+from meshq.messaging.handler import stack
+from meshq_sidecar.inbound.consume import consume
+from meshq_sidecar.inbound.context import InboundContext
+from meshq_sidecar.inbound.layers import external, ordering, subscription
+from meshq_sidecar.inbound.layers.admit import admit, check_deadline
+from meshq_sidecar.inbound.layers.authorize import authorize
+from meshq_sidecar.inbound.layers.bodies import StoredBodies
+from meshq_sidecar.inbound.layers.decide import decide
+from meshq_sidecar.inbound.layers.deduplicate import deduplicate
+from meshq_sidecar.inbound.layers.jobs import JobTracker
+from meshq_sidecar.inbound.layers.observe import observe, trace
+from meshq_sidecar.inbound.message import Serve
+from meshq_sidecar.inbound.queue_source import QueueSource
+
+
+def build_stack(context: InboundContext, jobs: JobTracker, bodies: StoredBodies, source: QueueSource) -> Serve:
+    return stack(
+        bodies.delete_when_finished if bodies.is_enabled else None,
+        partial(consume, context.settlement),
+        # The remaining layers run once per attempt.
+        partial(observe, context),
+        jobs.track if source.holds_calls else None,
+        partial(subscription.split, context, source.event_splitter) if source.event_splitter else None,
+        partial(external.unwrap, source.format) if source.format else None,
+        subscription.limit_deliveries if source.enforces_delivery_limit else None,
+        partial(subscription.apply_filter, context, source.message_filter) if source.message_filter else None,
+        partial(external.translate, context, source.format) if source.format else None,
+        partial(ordering.resume_attempts, context) if source.ordered else None,
+        partial(decide, context),
+        # The remaining layers can reject a message by raising `ProblemError`.
+        partial(authorize, context),
+        partial(deduplicate, context),
+        partial(admit, context),
+        partial(check_deadline, context),
+        # The app now gets the message.
+        jobs.mark_running if source.holds_calls else None,
+        partial(ordering.count_attempt, context) if source.ordered else None,
+        partial(trace, context.tracer) if context.tracer else None,
+        bodies.load_body,
+        bodies.store_response if bodies.is_enabled else None,
+        to=context.app_client.deliver,
+    )

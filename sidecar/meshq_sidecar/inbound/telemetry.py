@@ -1,0 +1,187 @@
+"""The one record of each attempt, and the recorders that read it."""
+
+import logging
+from collections.abc import Hashable
+from functools import partial
+from http import HTTPStatus
+from typing import NamedTuple
+
+from meshq.core.delivery.decisions import (
+    Completion,
+    DropRequest,
+    Republish,
+    RepublishReason,
+    Requeue,
+    RetryAfterDelay,
+    SendToDeadLetters,
+)
+from meshq.core.diagnostics.journal import get_sent_ms
+from meshq.core.errors import Problem
+from meshq.core.http import FailureKind, HttpResponse, RequestFailure
+from meshq.core.protocol.cause import describe_failure
+from meshq.core.protocol.message import Request
+from meshq.core.registry.request_stats import add_sample
+from meshq.core.streams import BodyStream, StreamOutcome
+from meshq.messaging.sender import Sender
+from meshq_sidecar.inbound.admission.controller import Admission
+from meshq_sidecar.inbound.identity import SenderIdentity
+from meshq_sidecar.inbound.load_counters import InboundCounters
+from meshq_sidecar.inbound.queue_source import QueueSource
+
+_SERVER_ERROR = int(HTTPStatus.INTERNAL_SERVER_ERROR)
+
+
+logger = logging.getLogger(__name__)
+
+
+class AttemptRecord(NamedTuple):
+    """What happened to a call, a job or an event. `Message` and `Attempt` document the fields."""
+
+    span_key: Hashable
+    request: Request
+    source: QueueSource
+    sender: SenderIdentity
+    received_at: float
+    started_at: float | None
+    duration_seconds: float
+    outcome: HttpResponse | RequestFailure | None
+    decision: object
+    served_by: str = ""
+    upload: BodyStream | None = None
+    """The streamed body of a request-reply call. If it breaks off, the app is not to blame."""
+
+
+class Telemetry:
+    """Passes each record to the metrics, the load report, the journal, the tracer and the log."""
+
+    def __init__(self, sender: Sender, counters: InboundCounters, admission: Admission) -> None:
+        self._clock = sender.clock
+        self._metrics = sender.metrics
+        self._journal = sender.journal
+        self._stats = sender.stats_recorder
+        self._tracer = sender.tracer
+        self._counters = counters
+        self._admission = admission
+
+    def emit(self, record: AttemptRecord) -> None:
+        span_key, request, source, _, received_at, started_at, seconds, outcome, decision, served_by, _ = record
+        topic, now = source.topic, self._clock.monotonic()
+        if started_at is not None:
+            self._journal.record_attempt(request, topic, received_at, started_at, now, outcome, decision)
+            self._record_golden_metrics(record, now)
+        if outcome is not None:
+            code = str(outcome.status) if isinstance(outcome, HttpResponse) else outcome.kind.label
+            self._metrics.record_handled(request.event or topic, code, seconds)
+            if isinstance(outcome, HttpResponse) or outcome.kind is not FailureKind.CONNECTION_REFUSED:
+                self._counters.record_duration(topic, seconds)
+            if self._tracer is not None:
+                self._tracer.end_attempt(span_key, request, topic, outcome, decision)
+        if served_by:
+            self._journal.record_event(request.id, now, "repeated", topic, f"{served_by} had already responded")
+        if decision is not outcome and not isinstance(decision, Completion):
+            self._record_failure(record, now)
+
+    def _record_failure(self, record: AttemptRecord, now: float) -> None:
+        request, topic, outcome, decision = record.request, record.source.topic, record.outcome, record.decision
+        if isinstance(decision, RetryAfterDelay):
+            self._metrics.count("retried")
+        elif isinstance(decision, SendToDeadLetters):
+            description = f"{decision.reason}: {decision.detail}"
+            self._journal.record_event(request.id, now, "dead", topic, description)
+            if self._tracer is not None:
+                self._tracer.record_event(request.headers, "dead", topic, request.id, description)
+        if outcome is None or isinstance(decision, HttpResponse) or _is_excused(record):
+            return
+        self._counters.record_failure(topic, outcome)
+        if isinstance(decision, RetryAfterDelay):
+            if not record.source.ordered:  # an ordered message stays in its queue, where the autoscaler counts it
+                self._counters.record_retry(topic, now + decision.delay_seconds)
+            logger.warning(
+                "%s (%s) %s; attempt %d follows in %d s",
+                request.event or f"{request.method} {request.target.decode('latin-1')}",
+                request.id, self._describe_outcome(record, outcome), decision.request.attempt, decision.delay_seconds,
+            )  # fmt: skip
+
+    def _describe_outcome(self, record: AttemptRecord, outcome: HttpResponse | RequestFailure) -> str:
+        if isinstance(outcome, HttpResponse) or outcome.status is not None:
+            return f"failed with status {outcome.status}"
+        if outcome.kind is not FailureKind.TIMEOUT:
+            return f"failed: {outcome.detail}"
+        timeout = record.source.get_timeout(record.request, self._admission.timeouts)
+        return (
+            f"exceeded its timeout of {timeout:g} s (MESHQ_APP_TIMEOUT, unless its path or subscription has one) "
+            "and will be retried, although the app may still complete it; "
+            f"the concurrency limit for jobs and events is now {self._admission.adaptive_limit.limit}"
+        )
+
+    def _record_golden_metrics(self, record: AttemptRecord, now: float) -> None:
+        """Count the attempt for `meshq stat`.
+
+        A request-reply call fails if it gets no response, a 5xx status or a truncated stream. A durable message fails
+        if it is retried or dead-lettered.
+        """
+        _, request, source, sender, received_at, _, seconds, outcome, decision, _, _ = record
+        result = decision.response if isinstance(decision, Completion) else decision
+        now_ms, is_durable, stream = self._clock.mesh_ms(), request.accepted_ms is not None, None
+        has_timed_out = not (is_durable or request.mirrored) and now_ms >= (request.deadline_ms or now_ms + 1)
+        if has_timed_out and outcome is not None:
+            failure = ""  # only the processing time is recorded
+        elif isinstance(result, HttpResponse):
+            failure = describe_failure(result) if result.status >= _SERVER_ERROR else ""
+            if not (failure or is_durable):
+                stream = result.stream  # whether the call succeeds is known only when its stream ends
+        elif _is_excused(record):
+            return
+        else:
+            failure = _describe_failure(outcome, result)
+        if source.holds_results:
+            return
+        series = source.topic, sender.name, request.event, False
+        stats = self._stats.get_series(series, now)
+        if outcome is not None:
+            add_sample(stats.processing, seconds)
+        if has_timed_out:
+            return  # the caller has already counted this call as a timeout
+        if stream is None:
+            stats.requests += 1
+        else:
+            stream.add_done_callback(partial(self._record_stream_end, series, record.upload))
+        if failure:
+            stats.failures += 1
+            stats.last_failure = failure
+        # The sending time of a retried or replayed message is that of its first attempt, so its queue wait is unknown.
+        is_first_attempt = request.attempt == 1 and not request.replays and not request.replay_ms
+        sent_ms = get_sent_ms(request)
+        if outcome is not None and is_first_attempt and sent_ms is not None and self._clock.is_synchronized:
+            # The clocks differ slightly, but the message has taken at least as long as it has been in this sidecar.
+            latency_seconds = max((now_ms - sent_ms) / 1000 - request.delay_seconds, now - received_at)
+            add_sample(stats.latency, latency_seconds)
+            add_sample(stats.queue_wait, latency_seconds - seconds)
+
+    def _record_stream_end(
+        self, series: tuple[str, str, str, bool], upload: BodyStream | None, body: BodyStream
+    ) -> None:
+        stats = self._stats.get_series(series, self._clock.monotonic())
+        stats.requests += 1
+        if body.outcome is StreamOutcome.ABORTED and not (upload is not None and upload.error):
+            stats.failures += 1
+            stats.last_failure = "stream-aborted"
+
+
+def _is_excused(record: AttemptRecord) -> bool:
+    """Return whether the app is not to blame: it has not seen the message, or the caller has left."""
+    decision = record.decision
+    return (
+        isinstance(decision, Requeue | DropRequest)
+        or (isinstance(decision, Republish) and decision.reason is not RepublishReason.RETRY)
+        or (isinstance(decision, RetryAfterDelay) and (record.outcome is None or decision.request is record.request))
+        or (record.upload is not None and record.upload.error != "")
+    )
+
+
+def _describe_failure(outcome: HttpResponse | RequestFailure | None, decision: object) -> str:
+    if outcome is not None:
+        return describe_failure(outcome)
+    if isinstance(decision, Problem):
+        return decision.code.value
+    return decision.reason if isinstance(decision, SendToDeadLetters) else "not started"
