@@ -153,6 +153,7 @@ nav:
   - Internals:
       - Contributing: internals/contributing.md
       - Code tour: internals/code-tour.md
+      - Design notes: internals/design-notes.md
       - Compiled build: internals/compiled-build.md
       - Broker topology: internals/broker-topology.md
       - Call recovery: internals/call-recovery.md
