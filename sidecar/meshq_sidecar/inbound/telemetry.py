@@ -1,10 +1,9 @@
 """The one record of each attempt, and the recorders that read it."""
 
 import logging
-from collections.abc import Hashable
 from functools import partial
 from http import HTTPStatus
-from typing import NamedTuple
+from typing import Any, NamedTuple
 
 from meshq.core.delivery.decisions import (
     Completion,
@@ -37,7 +36,7 @@ logger = logging.getLogger(__name__)
 class AttemptRecord(NamedTuple):
     """What happened to a call, a job or an event. `Message` and `Attempt` document the fields."""
 
-    span_key: Hashable
+    span_key: Any
     request: Request
     source: QueueSource
     sender: SenderIdentity
@@ -45,7 +44,7 @@ class AttemptRecord(NamedTuple):
     started_at: float | None
     duration_seconds: float
     outcome: HttpResponse | RequestFailure | None
-    decision: object
+    decision: Any
     served_by: str = ""
     upload: BodyStream | None = None
     """The streamed body of a request-reply call. If it breaks off, the app is not to blame."""
