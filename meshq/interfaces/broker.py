@@ -26,7 +26,7 @@ class Publication(NamedTuple):
     native_properties: dict[str, Any] | None = None
     """The AMQP properties of a native AMQP message for an external AMQP client; None for a meshq message.
 
-    The keys are AMQP property names, including `headers` (see core/interop/amqp_mapping.py). Properties that have their
+    The keys are AMQP property names, including `headers` (see interop/amqp_mapping.py). Properties that have their
     own field in this class need not be included.
     """
     deadline_ms: int | None = None
@@ -110,7 +110,7 @@ class Delivery(Protocol):
 
     @property
     def encoded_properties(self) -> bytes:
-        """The AMQP properties in wire format (see core/interop/amqp_properties.py)."""
+        """The AMQP properties in wire format (see interop/amqp_properties.py)."""
 
     def properties(self) -> dict[str, Any]:
         """Decode all AMQP properties, including the `headers` table. Used for native AMQP messages.

@@ -7,11 +7,11 @@ from secrets import token_hex
 from typing import Any
 
 from meshq.core.http import Headers
-from meshq.core.interop.amqp_mapping import to_http_headers
-from meshq.core.interop.amqp_properties import AmqpProperties
 from meshq.core.protocol.message import NativeMessage, Request, is_valid_message_id
 from meshq.core.protocol.message_codec import CONTENT_TYPE, DecodeError
 from meshq.interfaces import Delivery
+from meshq.interop.amqp_mapping import to_http_headers
+from meshq.interop.amqp_properties import AmqpProperties
 
 
 def to_request(delivery: Delivery, external_queue: str = "", error: str = "") -> Request:

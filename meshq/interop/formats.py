@@ -3,23 +3,23 @@
 from meshq.core.delivery.decisions import SendToDeadLetters
 from meshq.core.errors import Code, Problem, problem_error
 from meshq.core.http import HttpResponse, filter_response_headers
-from meshq.core.interop import celery
-from meshq.core.interop.amqp_mapping import (
-    CORRELATION_ID_HEADER,
-    MAX_TOTAL_HEADER_BYTES,
-    STATUS_HEADER,
-    MissingFieldError,
-    PathTemplate,
-    is_within_header_limit,
-    to_amqp_properties,
-)
 from meshq.core.protocol.message import Request, is_valid_message_id
 from meshq.core.protocol.message_codec import CONTENT_TYPE
 from meshq.core.protocol.topology import NAME_PREFIX, parse_queue_name
 from meshq.core.subscriptions.model import Subscription
-from meshq.core.traffic.sinks import to_native_dead_letter
 from meshq.interfaces import Publication
 from meshq.interfaces.format import Format
+from meshq.interop import celery
+from meshq.interop.amqp_mapping import (
+    CORRELATION_ID_HEADER,
+    MAX_TOTAL_HEADER_BYTES,
+    STATUS_HEADER,
+    MissingFieldError,
+    is_within_header_limit,
+    render_path,
+    to_amqp_properties,
+)
+from meshq.interop.dead_letters import to_native_dead_letter
 
 
 def create_format(subscription: Subscription) -> Format:
@@ -32,14 +32,14 @@ class AmqpFormat:
 
     def __init__(self, subscription: Subscription) -> None:
         self._subscription = subscription
-        self._path = PathTemplate(subscription.path)
 
     def unwrap(self, request: Request) -> tuple[Request, str]:
         return request, "" if request.native is None else request.native.error
 
     def route(self, request: Request) -> Request:
         try:
-            return request._replace(method=self._subscription.method, target=self._path.render(request.headers))
+            target = render_path(self._subscription.path, request.headers)
+            return request._replace(method=self._subscription.method, target=target)
         except MissingFieldError as error:
             raise problem_error(Code.BAD_REQUEST, str(error)) from None
 

@@ -7,23 +7,22 @@ from typing import Any
 
 from meshq.core.errors import Code, Problem, ProblemError, problem_error
 from meshq.core.http import HttpResponse
-from meshq.core.interop.amqp_mapping import MissingFieldError, to_http_response
-from meshq.core.interop.celery import decode_task_result, wrap_task
 from meshq.core.protocol.call import DurableOptions, without_headers_and_body
 from meshq.core.protocol.cloudevents import EncodedEvent
 from meshq.core.protocol.message_codec import DecodeError
 from meshq.core.protocol.topology import Destination
-from meshq.core.traffic.sinks import (
+from meshq.core.traffic.sinks import EventSink, ExternalWorker
+from meshq.interfaces import Delivery, Publication
+from meshq.interop.amqp_mapping import MissingFieldError, to_http_response
+from meshq.interop.celery import decode_task_result, wrap_task
+from meshq.interop.publications import (
     DISCARD_REPLY_TO,
     ORDERING_KEY_HEADER,
-    EventSink,
-    ExternalWorker,
     describe_target,
     explain_unroutable_worker_call,
     to_native_event,
     to_native_request,
 )
-from meshq.interfaces import Delivery, Publication
 from meshq.messaging.durable.send import DurableSender
 from meshq.messaging.durable.submit import ASYNC_APPLIED_HEADER
 from meshq.messaging.message import (

@@ -17,9 +17,11 @@ from typing import NamedTuple
 
 from pika.spec import BasicProperties
 
-from meshq.core.interop.amqp_mapping import MAX_EXPIRATION_MS
 from meshq.core.protocol.message_codec import CONTENT_TYPE
 from meshq.interfaces import Publication
+
+MAX_EXPIRATION_MS = 2**32 - 1
+"""The maximum message TTL. RabbitMQ closes the channel on a larger one (rabbitmq.com/docs/ttl)."""
 
 FRAME_METHOD, FRAME_HEADER, FRAME_BODY = 1, 2, 3
 FRAME_END = 0xCE

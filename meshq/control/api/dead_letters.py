@@ -19,7 +19,6 @@ from meshq.control.api.parameters import (
 )
 from meshq.control.api.routers import change_router, error_responses, operator_router
 from meshq.control.dead_letters.manager import ChangeResult
-from meshq.control.dead_letters.replay_plan import is_external_queue
 from meshq.control.dead_letters.views import DeadLetterFilter, format_short_id_hint
 from meshq.control.mesh import ControlledMesh
 from meshq.core import names
@@ -28,6 +27,7 @@ from meshq.core.http import problem_response
 from meshq.core.protocol.call import parse_call_address
 from meshq.formats.model import StrictModel
 from meshq.formats.types import integer
+from meshq.interop.dead_letters import is_external_queue
 from meshq.web.apis import to_response
 
 MAX_SELECTED_IDS = 1000

@@ -16,11 +16,9 @@ replayed only if the dead letter shows where they came from.
 A native AMQP message can also be returned: the original message is published to the external queue that it came from.
 """
 
-from hashlib import sha256
 from typing import NamedTuple
 
 from meshq.core.delivery.results import get_serving_service
-from meshq.core.interop.amqp_properties import DELIVERY_HEADERS, ROUTING_HEADERS, AmqpProperties
 from meshq.core.names import format_topic
 from meshq.core.protocol import topology
 from meshq.core.protocol.dead_letters import MAX_REPLAYS, REPLAY_LOOP, UNDECODABLE, UNSENDABLE, DeadLetterEntry
@@ -29,6 +27,7 @@ from meshq.core.protocol.message_codec import encode_error_reply, encode_request
 from meshq.core.protocol.topology import parse_partition, parse_queue_name, parse_results_service
 from meshq.core.registry.views import format_unix_ms
 from meshq.core.traffic.routing import Route
+from meshq.interop.dead_letters import encode_return
 
 KIND_REPLAY, KIND_RESULT, KIND_RETURN = "replay", "result", "return"
 
@@ -280,39 +279,8 @@ def _plan_reply_replay(
 
 def plan_return(dead_letter: DeadLetterEntry, queue: str) -> ReplayMessage | ReplaySkipped:
     """Decide how to return a native AMQP message to `queue`, or to its original queue if `queue` is empty."""
-    native_message = dead_letter.native
-    if dead_letter.truncated:
-        return ReplaySkipped("cannot return: the message was too large for the broker and was truncated")
-    if native_message is None:
-        return ReplaySkipped("the message is not from an external AMQP client: use `meshq dead replay`")
-    queue = queue or native_message.queue
-    if not queue:
-        return ReplaySkipped(
-            "it came from an exchange, a stream or a mesh queue, not from an external queue: name one with --queue"
-        )
-    # The queue name may come from the service that wrote the dead letter. That service must not reach other services'
-    # queues through the operator's permissions.
-    if not is_external_queue(queue):
-        return ReplaySkipped(f"it names {queue}, which is not an external queue: name one with --queue")
     try:
-        properties = AmqpProperties(native_message.properties)
-        properties.remove("user_id")  # the broker rejects a user_id other than the publisher's
-        properties.edit_headers(DELIVERY_HEADERS)
-        encoded_properties = properties.encode()
+        exchange, queue, properties, body = encode_return(dead_letter, queue)
     except ValueError as error:
-        return ReplaySkipped(f"cannot return: {error}")
-    # The default exchange would also deliver it to every queue that CC names. A fanout exchange ignores routing keys.
-    exchange = _fanout_exchange(queue) if properties.header_names() & ROUTING_HEADERS else ""
-    return ReplayMessage(exchange, queue, native_message.body or b"", KIND_RETURN, "", queue, "", encoded_properties)
-
-
-def is_external_queue(name: str) -> bool:
-    return (
-        0 < len(name.encode("utf-8", "replace")) <= 255
-        and name.isprintable()
-        and not name.startswith(topology.NAME_PREFIX)
-    )
-
-
-def _fanout_exchange(queue: str) -> str:
-    return f"{topology.RETURN_EXCHANGE}.{sha256(queue.encode()).hexdigest()[:16]}"
+        return ReplaySkipped(str(error))
+    return ReplayMessage(exchange, queue, body, KIND_RETURN, "", queue, "", properties)

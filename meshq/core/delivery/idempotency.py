@@ -24,9 +24,9 @@ from contextlib import suppress
 from hashlib import blake2b
 from typing import NamedTuple
 
+from meshq.core.amqp_fields import header_aliases
 from meshq.core.delivery.completion import is_completed
 from meshq.core.http import Headers, HttpResponse, get_header
-from meshq.core.interop.amqp_mapping import header_aliases
 from meshq.core.names import parse_topic
 from meshq.core.protocol.message import Request, Response
 from meshq.core.protocol.message_codec import DecodeError, decode, encode_response

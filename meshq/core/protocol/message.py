@@ -42,7 +42,7 @@ class NativeMessage(NamedTuple):
     queue: str
     """The external queue that the message came from; "" if it came from an exchange, a stream or a mesh queue."""
     properties: bytes
-    """The message's AMQP properties, encoded as on the wire (see core/interop/amqp_properties.py)."""
+    """The message's AMQP properties, encoded as on the wire (see interop/amqp_properties.py)."""
     error: str = ""
     """The error from decoding the properties, or "". A request with such an error must not reach the app."""
     body: bytes | None = None

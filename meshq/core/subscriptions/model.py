@@ -12,7 +12,7 @@ from datetime import UTC, datetime
 from enum import Enum
 from typing import Any, Literal, NamedTuple
 
-from meshq.core.interop.amqp_mapping import header_aliases
+from meshq.core.amqp_fields import header_aliases
 from meshq.core.names import parse_major, topic_name
 from meshq.core.protocol import topology
 from meshq.core.protocol.cloudevents import percent_encode
@@ -91,7 +91,7 @@ class Subscription:
     """The subscription's name. The service, name and `source` together identify it across major versions."""
     events: EventPattern | ExternalSource
     path: str
-    """The app's path that receives the events. For an `ExternalSource` it is a `PathTemplate`."""
+    """The app's path that receives the events. For an `ExternalSource` it is a path template."""
     mode: SubscriptionMode = SubscriptionMode.SHARED
     filter: tuple[tuple[str, str], ...] = ()
     """Lower-case header names and values. The app receives only events that match them all."""
@@ -106,7 +106,7 @@ class Subscription:
     sends_replies: bool = True
     """Whether the app's response is sent as the reply to a message with `reply_to`."""
     celery: bool = False
-    """Whether the messages are Celery tasks (core/interop/celery.py)."""
+    """Whether the messages are Celery tasks (interop/celery.py)."""
     dead_letters: ExternalSource | None = None
     """An external exchange or queue that receives the dead letters instead of the mesh's dead-letter queue.
 

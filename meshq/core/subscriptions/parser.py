@@ -9,9 +9,9 @@ from typing import NoReturn
 from zlib import crc32
 
 from meshq.core import names
+from meshq.core.amqp_fields import validate_path_placeholders
 from meshq.core.delivery.timeouts import parse_app_timeout
 from meshq.core.http import are_valid_header_names, is_valid_path
-from meshq.core.interop.amqp_mapping import PathTemplate
 from meshq.core.names import InvalidNameError, parse_event
 from meshq.core.protocol import topology
 from meshq.core.subscriptions.model import (
@@ -175,7 +175,7 @@ def _parse_offset(value: Mapping[str, object]) -> ReplayStart | None:
 
 
 def validate_path_template(value: object) -> str:
-    return PathTemplate(validate_path(value)).text
+    return validate_path_placeholders(validate_path(value))
 
 
 def parse_subscriptions(raw_subscriptions: object) -> tuple[Subscription, ...]:

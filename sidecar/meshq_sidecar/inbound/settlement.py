@@ -20,9 +20,9 @@ from meshq.core.protocol.declarations import DELIVERY_LIMIT
 from meshq.core.protocol.message import DeadLetter, Request, is_valid_message_id
 from meshq.core.protocol.message_codec import CONTENT_TYPE, DecodeError, encode_dead_letter, encode_request
 from meshq.core.traffic.limits import MAX_BATCH_REPLIES, shrink_to_fit
-from meshq.core.traffic.sinks import describe_destination
 from meshq.interfaces import Broker, Delivery, Publication, PublishOutcome
 from meshq.interop.deliveries import to_request
+from meshq.interop.publications import DIRECT_REPLY_TO_PREFIX, describe_destination
 from meshq.messaging.batcher import BatchedOperation
 from meshq.messaging.publisher import RetryWindow
 from meshq.messaging.sender import Sender
@@ -47,9 +47,6 @@ REPUBLISH_AFTER_DELIVERIES = DELIVERY_LIMIT // 2
 Before RabbitMQ 4.3, a requeue counts toward the broker's delivery limit. The limit of an external queue is unknown, so
 the threshold for such a queue is one delivery.
 """
-
-DIRECT_REPLY_TO_PREFIX = "amq.rabbitmq.reply-to."
-"""Prefix of RabbitMQ's direct reply-to addresses. The broker reports such replies as unroutable even if delivered."""
 
 
 class Settlement:

@@ -31,14 +31,14 @@ from typing import NamedTuple
 
 from meshq.aio.tasks import BackgroundTasks, TimeLimit, wait_for_event
 from meshq.core.backoff import backoff_seconds
-from meshq.core.interop.amqp_mapping import to_http_headers
 from meshq.core.names import parse_topic
 from meshq.core.protocol import dead_letters, topology
-from meshq.core.protocol.message import DeadLetter, Request, is_valid_message_id
-from meshq.core.protocol.message_codec import DecodeError, decode, encode_dead_letter, encode_request
+from meshq.core.protocol.message import DeadLetter, is_valid_message_id
+from meshq.core.protocol.message_codec import encode_dead_letter
 from meshq.core.traffic.limits import shrink_to_fit
-from meshq.core.traffic.sinks import ORDERING_KEY_HEADER
 from meshq.interfaces import Clock, Metrics, Publication, PublishOutcome, Spool, SpoolOutcome, SpoolRecord
+from meshq.interop.dead_letters import to_replayable_body
+from meshq.interop.publications import OrderingScope, get_ordering_scopes, may_be_unroutable
 from meshq.messaging.durable.send import DEADLINE_PASSED_DETAIL
 from meshq.messaging.publisher import Publisher, RetryWindow
 from meshq_sidecar.outbound.spool_counts import SpoolCounts
@@ -82,8 +82,6 @@ SUSPENSION_SECONDS = 60.0
 """How long a destination is suspended when its messages can be neither forwarded nor dead-lettered."""
 
 ExchangeAndKey = tuple[str, str]
-OrderingScope = tuple[str, str, str]
-"""Exchange, routing key and ordering key. Messages that share all three are sent one at a time."""
 
 
 class _Attempt(NamedTuple):
@@ -236,7 +234,7 @@ class SpoolForwarder:
                 while (record := self._spool.read_next()) is None:
                     self._spool_changed.set()  # for `drain`: the last records may have been suspended or corrupt
                     await _cleared(self._spool_changed).wait()
-                await self._send(_Attempt(record, _get_ordering_scopes(record.publication)))
+                await self._send(_Attempt(record, get_ordering_scopes(record.publication)))
             await asyncio.sleep(0)
 
     async def _send(self, attempt: _Attempt) -> None:
@@ -299,7 +297,7 @@ class SpoolForwarder:
     def _settle_success(self, attempt: _Attempt, outcome: PublishOutcome) -> bool:
         """Complete the attempt if it has succeeded, and return whether it has."""
         if outcome is not PublishOutcome.CONFIRMED:
-            is_event = not attempt.dead_letter_detail and _may_be_unroutable(attempt.record.publication)
+            is_event = not attempt.dead_letter_detail and may_be_unroutable(attempt.record.publication)
             if outcome is not PublishOutcome.UNROUTABLE or not is_event:
                 return False
             self._metrics.count("event_unrouted")
@@ -353,7 +351,7 @@ class SpoolForwarder:
         original, now_ms = record.publication, self._clock.mesh_ms()
         message_id = original.message_id if is_valid_message_id(original.message_id) else "unknown"
         reason = dead_letters.DEADLINE_EXCEEDED if detail == DEADLINE_PASSED_DETAIL else dead_letters.UNSENDABLE
-        content = _to_replayable_body(original, message_id, self._service, now_ms)
+        content = to_replayable_body(original, message_id, self._service, now_ms)
         queue = original.routing_key[:MAX_QUEUE_NAME_LENGTH]
         letter = DeadLetter(message_id, reason, detail, queue, now_ms, self._identity, content, sender=self._service)
         body, max_bytes = encode_dead_letter(letter), self._publisher.broker.max_message_bytes
@@ -374,39 +372,3 @@ def _cleared(event: asyncio.Event) -> asyncio.Event:
 
 def _get_destination(publication: Publication) -> ExchangeAndKey:
     return publication.exchange, publication.routing_key
-
-
-# --- differences between meshq's format and native AMQP ---------------------------------------------------------------
-
-
-def _may_be_unroutable(publication: Publication) -> bool:
-    """Return whether the message is an event published to an exchange, which may have no subscribers."""
-    if publication.native_properties is None:
-        return publication.exchange == topology.EVENTS_EXCHANGE
-    return publication.kind == "event" and bool(publication.exchange)
-
-
-def _get_ordering_scopes(publication: Publication) -> frozenset[OrderingScope]:
-    """Return the (exchange, routing key, ordering key) tuples of a publication; none if it has no ordering key."""
-    exchange, routing_key = publication.exchange, publication.routing_key
-    if publication.native_properties is not None:
-        ordering_key = publication.native_properties.get("headers", {}).get(ORDERING_KEY_HEADER)
-        return frozenset() if ordering_key is None else frozenset([(exchange, routing_key, ordering_key)])
-    if exchange != topology.EVENTS_EXCHANGE and not (exchange == topology.CALLS_EXCHANGE and ".key." in routing_key):
-        return frozenset()
-    try:
-        messages = decode(publication.body)
-    except DecodeError:
-        return frozenset()
-    return frozenset(
-        (exchange, routing_key, message.key) for message in messages if isinstance(message, Request) and message.key
-    )
-
-
-def _to_replayable_body(publication: Publication, message_id: str, service: str, now_ms: int) -> bytes:
-    """Return the message as an encoded request, which operators can read and replay to a service."""
-    if publication.native_properties is None:
-        return publication.body
-    address = {"exchange": publication.exchange, "routing_key": publication.routing_key}
-    headers = to_http_headers({**publication.native_properties, **address})
-    return encode_request(Request(message_id, "POST", b"/", headers, publication.body, service, accepted_ms=now_ms))

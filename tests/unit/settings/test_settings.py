@@ -6,7 +6,6 @@ from typing import Any
 import pytest
 
 from meshq import settings
-from meshq.core.interop.amqp_mapping import KeyTemplate
 from meshq.core.names import EventAddress, parse_version, validate_instance_id
 from meshq.core.registry.route_policy import RetryPolicy
 from meshq.core.selectors import parse_address
@@ -107,12 +106,12 @@ VALID_SETTINGS: list[tuple[str, str, Any]] = [
     (
         "PUBLISH",
         '[{"event": "orders.placed", "to": {"exchange": "shop"}}]',
-        (EventSink(EventAddress("orders.placed"), "shop", KeyTemplate("{type}")),),
+        (EventSink(EventAddress("orders.placed"), "shop", "{type}"),),
     ),
     (
         "CALL",
         '[{"service": "thumbnails", "to": {"queue": "images"}}]',
-        (ExternalWorker("thumbnails", "", KeyTemplate("images")),),
+        (ExternalWorker("thumbnails", "", "images"),),
     ),
     ("SPOOL_DIR", "/var/spool/meshq", Path("/var/spool/meshq")),
     ("SPOOL_LIMIT", "1GiB", 2**30),

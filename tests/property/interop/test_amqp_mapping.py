@@ -8,10 +8,11 @@ import pika
 from hypothesis import given
 from hypothesis import strategies as st
 
+from meshq.core.amqp_fields import validate_path_placeholders
 from meshq.core.http import are_valid_header_names, get_header, has_control_chars, is_valid_path
-from meshq.core.interop.amqp_mapping import (
+from meshq.interop.amqp_mapping import (
     MissingFieldError,
-    PathTemplate,
+    render_path,
     to_amqp_properties,
     to_http_headers,
     to_http_response,
@@ -48,7 +49,7 @@ def test_any_amqp_reply_maps_to_valid_http_response(message: dict[str, Any], sta
 def test_path_template_values_cannot_cause_path_traversal(message: dict[str, Any], tenant: str, text: str) -> None:
     headers = to_http_headers({**message, "headers": {"tenant": tenant}})
     with suppress(MissingFieldError):
-        path = PathTemplate(text).render(headers)
+        path = render_path(validate_path_placeholders(text), headers)
         assert is_valid_path(path)
         route = path.partition(b"?")[0]
         assert route.count(b"/") == text.count("/")

@@ -7,9 +7,9 @@ import pytest
 
 from meshq.core.errors import ProblemError
 from meshq.core.http import Headers, HttpResponse, get_header
-from meshq.core.interop import celery
-from meshq.core.interop.amqp_mapping import MissingFieldError, to_http_headers
 from meshq.core.protocol.message import Request
+from meshq.interop import celery
+from meshq.interop.amqp_mapping import MissingFieldError, to_http_headers
 
 TASK_ID = "42b870ea-acb6-4b17-8b63-08dddb86f9f2"
 HEADERS: dict[str, Any] = {

@@ -5,7 +5,6 @@ from typing import Any
 import pytest
 
 from meshq.core.errors import ProblemError
-from meshq.core.interop.amqp_mapping import KeyTemplate
 from meshq.core.names import EventAddress
 from meshq.core.protocol.cloudevents import EncodedEvent
 from meshq.core.protocol.message import NativeMessage, Request
@@ -13,16 +12,14 @@ from meshq.core.subscriptions.model import ExternalSource
 from meshq.core.traffic.sinks import (
     EventSink,
     ExternalWorker,
-    NativeEvent,
     parse_sinks,
     parse_workers,
-    to_native_dead_letter,
-    to_native_event,
-    to_native_request,
 )
+from meshq.interop.dead_letters import to_native_dead_letter
+from meshq.interop.publications import NativeEvent, to_native_event, to_native_request
 from tests.support.amqp_fields import encode_header_properties, length_prefixed
 
-PLACED = EventSink(EventAddress("orders.placed"), "shop", KeyTemplate("order.{type}"))
+PLACED = EventSink(EventAddress("orders.placed"), "shop", "order.{type}")
 TO = {"exchange": "shop", "key": "order.{type}"}
 NOW_MS = 1_700_000_000_123
 
@@ -42,7 +39,7 @@ def convert_event(*more: tuple[bytes, bytes], sink: EventSink = PLACED) -> Nativ
 def test_sinks_are_parsed_from_list_or_json() -> None:
     assert parse_sinks([{"event": "orders.placed", "to": TO}]) == (PLACED,)
     shortest = parse_sinks('[{"event": "orders.placed@2", "to": {"exchange": "shop"}, "cloudEvents": true}]')
-    assert shortest == (EventSink(EventAddress("orders.placed", 2), "shop", KeyTemplate("{type}"), True),)
+    assert shortest == (EventSink(EventAddress("orders.placed", 2), "shop", "{type}", True),)
 
 
 @pytest.mark.parametrize(
@@ -73,8 +70,8 @@ def test_invalid_sink_is_rejected_with_reason(raw: Any, message: str) -> None:
 def test_external_worker_setting_accepts_a_queue_or_an_exchange() -> None:
     raw = [{"service": "thumbnails", "to": {"queue": "images"}}, {"service": "mail", "to": {"exchange": "shop"}}]
     images, mail = (
-        ExternalWorker("thumbnails", "", KeyTemplate("images")),
-        ExternalWorker("mail", "shop", KeyTemplate("{type}")),
+        ExternalWorker("thumbnails", "", "images"),
+        ExternalWorker("mail", "shop", "{type}"),
     )
     assert parse_workers(raw) == (images, mail)
 
@@ -142,7 +139,7 @@ def test_cloudevents_option_adds_attributes_to_headers() -> None:
 
 
 def test_event_is_rejected_if_routing_key_template_cannot_be_rendered() -> None:
-    by_tenant = PLACED._replace(key=KeyTemplate("{header:X-Tenant}.{type}"))
+    by_tenant = PLACED._replace(key="{header:X-Tenant}.{type}")
     assert convert_event((b"x-tenant", b"berlin"), sink=by_tenant).key == "berlin.placed"
     with pytest.raises(ProblemError, match="to the exchange shop: the message has no header X-Tenant"):
         convert_event(sink=by_tenant)
@@ -158,7 +155,7 @@ def test_native_event_headers_are_size_limited() -> None:
     assert [len(properties["headers"][name].encode()) for name in ("X-Latin", "cloudEvents:latin")] == [30_000, 30_000]
 
 
-MAIL = ExternalWorker("mail", "shop", KeyTemplate("mail.{type}"))
+MAIL = ExternalWorker("mail", "shop", "mail.{type}")
 
 
 def test_call_path_becomes_the_amqp_message_type_for_an_external_worker() -> None:

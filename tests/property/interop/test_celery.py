@@ -6,9 +6,9 @@ from typing import Any
 from hypothesis import given
 from hypothesis import strategies as st
 
-from meshq.core.interop import celery
-from meshq.core.interop.amqp_mapping import to_http_headers
 from meshq.core.protocol.message import Request
+from meshq.interop import celery
+from meshq.interop.amqp_mapping import to_http_headers
 
 names = st.sampled_from(["args", "kwargs", "0"]) | st.text(max_size=6)
 values = st.recursive(

@@ -15,9 +15,9 @@ from typing import Any
 from meshq.core.delivery.completion import is_completed
 from meshq.core.errors import Code, problem_error
 from meshq.core.http import Headers, HttpResponse, get_error_code, get_header
-from meshq.core.interop.amqp_mapping import CORRELATION_ID_HEADER, MissingFieldError
 from meshq.core.protocol.message import MAX_RESPONSE_EXCERPT_BYTES, Request, is_valid_message_id
 from meshq.core.protocol.topology import MAX_DELAY_SECONDS
+from meshq.interop.amqp_mapping import CORRELATION_ID_HEADER, MissingFieldError
 
 JSON_CONTENT_TYPE = (b"Content-Type", b"application/json")
 _FOLLOW_UP_KEYS = ("callbacks", "errbacks", "chain", "chord")

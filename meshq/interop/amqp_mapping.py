@@ -8,14 +8,14 @@ import json
 import math
 import re
 from base64 import b64decode, b64encode
-from collections.abc import Callable, Mapping
-from dataclasses import dataclass
+from collections.abc import Mapping
 from datetime import date
 from decimal import Decimal
 from functools import lru_cache
 from typing import Any
 from urllib.parse import quote, unquote_to_bytes
 
+from meshq.core.amqp_fields import HEADER_PREFIX, PLACEHOLDER, header_aliases, quote_name
 from meshq.core.http import (
     HOP_BY_HOP_HEADERS,
     TRACE_CONTEXT_HEADERS,
@@ -33,11 +33,7 @@ MAX_HEADER_VALUE_BYTES = 8000
 """The maximum size of a header value. Many HTTP servers reject longer lines."""
 MAX_TOTAL_HEADER_BYTES = 64 * 1024
 """The maximum total size of the mapped HTTP headers. A message with larger headers could not be retried."""
-MAX_EXPIRATION_MS = 2**32 - 1
-"""The maximum message TTL. RabbitMQ closes the channel on a larger one (rabbitmq.com/docs/ttl)."""
 
-HEADER_PREFIX = b"Amqp-Header-"
-"""The prefix for an AMQP header whose name is reserved or invalid in HTTP. The percent-encoded name follows."""
 OMITTED_LIST_HEADER = b"Amqp-Omitted-Headers"
 """The HTTP header that lists the AMQP headers which were omitted because they exceeded a size or count limit."""
 _RESERVED_NAMES = re.compile(
@@ -104,7 +100,7 @@ def to_http_headers(properties: Mapping[str, Any], *, rename_request_headers: bo
             remaining_bytes -= size
             headers.append(pair)
         else:
-            omitted_names.append(_quote_name(name))
+            omitted_names.append(quote_name(name))
     return (
         [*headers, (OMITTED_LIST_HEADER, b",".join(omitted_names)[:MAX_HEADER_VALUE_BYTES])]
         if omitted_names
@@ -122,7 +118,7 @@ def _to_http_header_name(name: bytes, rename_request_headers: bool) -> bytes:
     is_reserved_in_http = _RESERVED_NAMES.fullmatch(normalised_name) or (
         rename_request_headers and _HTTP_REQUEST_HEADER_NAMES.fullmatch(normalised_name)
     )
-    return name if are_valid_header_names([name]) and not is_reserved_in_http else HEADER_PREFIX + _quote_name(name)
+    return name if are_valid_header_names([name]) and not is_reserved_in_http else HEADER_PREFIX + quote_name(name)
 
 
 def _to_amqp_header_name(name: bytes) -> str:
@@ -137,18 +133,6 @@ def _to_amqp_header_name(name: bytes) -> str:
     return (lowercase_name if lowercase_name in TRACE_CONTEXT_HEADERS or lowercase_name == b"baggage" else name).decode(
         "latin-1"
     )
-
-
-def _quote_name(name: bytes) -> bytes:
-    return quote(name, safe="").encode()
-
-
-def header_aliases(name: bytes) -> tuple[bytes, ...]:
-    """Return the lower-case HTTP header names under which the AMQP header `name` may have been mapped."""
-    lowercase_name, prefixed_name = name.lower(), (HEADER_PREFIX + _quote_name(name)).lower()
-    if lowercase_name.startswith(b"amqp-"):  # a header must not impersonate a broker-validated property
-        return (lowercase_name,)
-    return (prefixed_name,) if lowercase_name == b"host" else (lowercase_name, prefixed_name)
 
 
 _HTTP_CONTENT_CODINGS = frozenset(("gzip", "x-gzip", "deflate", "compress", "x-compress", "br", "zstd", "identity"))
@@ -321,39 +305,14 @@ class MissingFieldError(ValueError):
     """A native AMQP message cannot be converted, for example because it lacks a value that a template needs."""
 
 
-_PLACEHOLDER = re.compile(r"\{([^{}]*)\}")
-_KEY_PLACEHOLDER, _KEY_WORD_PREFIX, _TYPE_PLACEHOLDER, _ID_PLACEHOLDER, _HEADER_PLACEHOLDER_PREFIX = (
-    "key",
-    "key:",
-    "type",
-    "id",
-    "header:",
-)
-_KEY_WORD_PATTERN = re.compile("key:[1-9][0-9]?", re.ASCII)
-_PLACEHOLDER_EXAMPLES = "{key} (the routing key), {key:2} (its second word), {type}, {id} or {header:x-tenant}"
-
-
-@dataclass(frozen=True, slots=True)
-class PathTemplate:
-    """A request path with placeholders, such as `/orders/{key:2}`, filled from a native AMQP message.
-
-    Raises:
-        ValueError: The template has an unknown placeholder or an unmatched brace.
-    """
-
-    text: str
-
-    def __post_init__(self) -> None:
-        _validate_template(self.text, _is_path_placeholder, _PLACEHOLDER_EXAMPLES)
-
-    def render(self, headers: Headers) -> bytes:
-        """Return the path for a message's HTTP headers. Raise MissingFieldError if they yield no valid path."""
-        path = self.text
-        if "{" in path:
-            path = _PLACEHOLDER.sub(
-                lambda match: quote(decode_value(_resolve_placeholder(match[1], headers, "path")), safe=""), path
-            )
-        return _validate_path(path, self.text)
+def render_path(template: str, headers: Headers) -> bytes:
+    """Return the path for a message's HTTP headers. Raise MissingFieldError if they yield no valid path."""
+    path = template
+    if "{" in path:
+        path = PLACEHOLDER.sub(
+            lambda match: quote(decode_value(_resolve_placeholder(match[1], headers, "path")), safe=""), path
+        )
+    return _validate_path(path, template)
 
 
 @lru_cache(maxsize=64)
@@ -366,66 +325,29 @@ def _validate_path(path: str, template: str) -> bytes:
     return encoded_path
 
 
-@dataclass(frozen=True, slots=True)
-class KeyTemplate:
-    """A routing key with placeholders, such as `order.{type}`, for publishing a native AMQP message.
-
-    Raises:
-        ValueError: The template has an unknown placeholder or an unmatched brace.
-    """
-
-    text: str
-
-    def __post_init__(self) -> None:
-        _validate_template(self.text, _is_property_placeholder, "{type}, {id} or {header:x-tenant}")
-
-    def render(self, headers: Headers) -> str:
-        """Return the routing key for these HTTP headers. Raise MissingFieldError if they yield no valid key."""
-        key = _PLACEHOLDER.sub(
-            lambda match: _resolve_placeholder(match[1], headers, "routing key").decode("utf-8", "replace"), self.text
-        )
-        if len(key.encode()) > 255:
-            raise MissingFieldError(f"template {self.text} produces a routing key of more than 255 bytes")
-        return key
-
-
-def _validate_template(text: str, is_known: Callable[[str], bool], examples: str) -> None:
-    for placeholder in _PLACEHOLDER.findall(text):
-        if not is_known(placeholder):
-            raise ValueError(f"{{{placeholder[:80]}}} is not a known placeholder: choose from {examples}")
-    if "{" in (rest := _PLACEHOLDER.sub("", text)) or "}" in rest:
-        raise ValueError(f"the template has an unmatched brace: use placeholders such as {examples}")
-
-
-def _is_path_placeholder(placeholder: str) -> bool:
-    return (
-        placeholder == _KEY_PLACEHOLDER
-        or _KEY_WORD_PATTERN.fullmatch(placeholder) is not None
-        or _is_property_placeholder(placeholder)
+def render_key(template: str, headers: Headers) -> str:
+    """Return the routing key for these HTTP headers. Raise MissingFieldError if they yield no valid key."""
+    key = PLACEHOLDER.sub(
+        lambda match: _resolve_placeholder(match[1], headers, "routing key").decode("utf-8", "replace"), template
     )
-
-
-def _is_property_placeholder(placeholder: str) -> bool:
-    """Return whether the placeholder names a property or header, not the routing key."""
-    return placeholder in (_TYPE_PLACEHOLDER, _ID_PLACEHOLDER) or (
-        placeholder.startswith(_HEADER_PLACEHOLDER_PREFIX)
-        and are_valid_header_names([placeholder.removeprefix(_HEADER_PLACEHOLDER_PREFIX).encode()])
-    )
+    if len(key.encode()) > 255:
+        raise MissingFieldError(f"template {template} produces a routing key of more than 255 bytes")
+    return key
 
 
 def _resolve_placeholder(placeholder: str, headers: Headers, template_kind: str) -> bytes:
-    if placeholder.startswith(_HEADER_PLACEHOLDER_PREFIX):
-        name = placeholder.removeprefix(_HEADER_PLACEHOLDER_PREFIX)
+    if placeholder.startswith("header:"):
+        name = placeholder.removeprefix("header:")
         value = next(filter(None, (get_header(headers, alias) for alias in header_aliases(name.encode()))), None)
         description = f"header {name}"
-    elif placeholder == _TYPE_PLACEHOLDER:
+    elif placeholder == "type":
         value, description = get_header(headers, b"amqp-type"), "type"
-    elif placeholder == _ID_PLACEHOLDER:
+    elif placeholder == "id":
         value, description = get_header(headers, b"amqp-message-id"), "message_id"
     else:
         value, description = get_header(headers, b"amqp-routing-key"), "routing key"
-        if value and placeholder != _KEY_PLACEHOLDER:
-            number = int(placeholder.removeprefix(_KEY_WORD_PREFIX))
+        if value and placeholder != "key":
+            number = int(placeholder.removeprefix("key:"))
             description = f"word {number} in its routing key"
             value = (value.split(b".") + [b""] * number)[number - 1]
     if not value:

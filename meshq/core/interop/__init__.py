@@ -1,1 +1,0 @@
-"""Interoperability with native AMQP clients and Celery."""
