@@ -76,7 +76,8 @@ class SharedTimeLimit:
 
     def _expire(self, due_at: float) -> None:
         loop, self._timer = asyncio.get_running_loop(), None
-        for task, deadline in list(self._deadlines.items()):
+        while self._deadlines:
+            task, deadline = next(iter(self._deadlines.items()))
             if deadline > max(due_at, loop.time()):
                 self._timer = loop.call_at(deadline, self._expire, deadline)
                 return

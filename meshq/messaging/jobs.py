@@ -86,6 +86,8 @@ class JobWriter:
                 cancellations |= await self._store.update_jobs(service, caller, batch)
         except StoreUnavailableError as error:
             logger.debug("failed to check jobs for cancellation: %s", error)
+        except Exception:  # the jobs are not to blame, so they continue as during an outage
+            logger.exception("failed to check jobs for cancellation")
         return cancellations
 
     async def _flush(self) -> bool:

@@ -33,7 +33,6 @@ as the broker began to block publishers.
 
 DEADLINE_PASSED_DETAIL = "the deadline passed before the broker accepted the message"
 _OVERLOADED_PROBLEM = Problem(Code.OVERLOADED, "messages are being sent faster than the broker accepts them")
-_ACCEPTANCES = {PublishOutcome.CONFIRMED: Acceptance.CONFIRMED, PublishOutcome.UNROUTABLE: Acceptance.UNROUTABLE}
 
 
 class StoreAndForward(Protocol):
@@ -150,7 +149,11 @@ class DurableSender:
                     outcomes = await self._publisher.publish(publication, self._retry, on_confirm)
         except TimeoutError:
             pass
-        return _ACCEPTANCES.get(outcomes[-1]) or self._explain_failure(publication, outcomes)
+        if outcomes[-1] is PublishOutcome.CONFIRMED:
+            return Acceptance.CONFIRMED
+        if outcomes[-1] is PublishOutcome.UNROUTABLE:
+            return Acceptance.UNROUTABLE
+        return self._explain_failure(publication, outcomes)
 
     def _explain_failure(self, publication: Publication, outcomes: list[PublishOutcome]) -> Problem:
         outcome, may_be_delivered = outcomes[-1], PublishOutcome.UNKNOWN in outcomes

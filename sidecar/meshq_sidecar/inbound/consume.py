@@ -5,6 +5,7 @@ import asyncio
 from meshq.core.delivery.decisions import (
     CancelRequest,
     Completion,
+    DropRequest,
     Forward,
     Requeue,
     RetryAfterDelay,
@@ -28,10 +29,10 @@ async def consume(settlement: Settlement, make_attempt: Serve, message: Message)
     # An ordered message is retried in place. In a delay queue, later messages with its key would overtake it.
     while message.source.ordered and isinstance(retry := attempt.decision, RetryAfterDelay):
         del attempt  # frees the response
-        await lease.deactivate()
+        await lease.deactivate()  # a pause or a drain may requeue it during the backoff
         attempt = await make_attempt(message._replace(request=retry.request, backoff_seconds=retry.delay_seconds))
 
-    lease.activate()
+    lease.activate()  # from here on, a pause or a drain waits for the message instead of requeueing it
     decision = attempt.decision
     if isinstance(decision, Completion):
         if message.reply_to:
@@ -51,5 +52,7 @@ async def consume(settlement: Settlement, make_attempt: Serve, message: Message)
         if settlement.try_requeue(message):
             return attempt
         await settlement.republish(message, message.request)
+    else:
+        assert isinstance(decision, DropRequest)  # filtered out, or a duplicate
     lease.ack()
     return attempt

@@ -86,6 +86,7 @@ class QueueConsumer:
     async def close(self) -> None:
         """Cancel all tasks. The broker requeues their messages when the connection closes."""
         self._serve = None
+        self._unsubscribe()
         await self._result_tasks.close()
         tasks = [task for _, task in self._held.values() if task is not None and task.cancel()]
         self._held.clear()
@@ -167,7 +168,7 @@ class QueueConsumer:
 
     def _receive(self, delivery: Delivery, request: Request, selector: Selector | None, is_wanted: bool) -> None:
         context = self._context
-        if request.accepted_ms is None and not request.key:  # from an external AMQP client
+        if request.accepted_ms is None and not (request.key and self._source.holds_calls):  # from an external client
             request = request._replace(id=get_stable_message_id(request), accepted_ms=context.clock.mesh_ms())
         lease = Lease(delivery, request.attempt_key, self._lost_acks, self._continue_handover)
         if delivery.redelivered and self._resume_lease(lease):

@@ -32,7 +32,7 @@ def build_stack(context: InboundContext, jobs: JobTracker, bodies: StoredBodies,
         partial(ordering.resume_attempts, context) if source.ordered else None,
         partial(decide, context),
         # The remaining layers can reject a message by raising `ProblemError`.
-        partial(authorize, context),
+        None if source.holds_results else partial(authorize, context),
         partial(deduplicate, context),
         partial(admit, context),
         partial(check_deadline, context),

@@ -17,7 +17,12 @@ def deduplicate(context: InboundContext, inner: Serve, message: Message) -> Awai
 
 async def _run_once(context: InboundContext, inner: Serve, message: Message) -> Attempt:
     guard, request, source = context.idempotency_guard, message.request, message.source
-    is_long_job = source.get_timeout(request, context.app_client.timeouts) > DEFAULT_APP_TIMEOUT_SECONDS
+    # A key claimed long before its message can start would block other instances. The slot is given up again, so that
+    # duplicates and store outages cannot occupy the app.
+    with context.admission.request_slot(message) as slot:
+        if slot.decided is not None:
+            await slot.decided
+    is_long_job = slot.timeout > DEFAULT_APP_TIMEOUT_SECONDS
     claim = await guard.claim(request, source.topic, message.sender.idempotency_scope, source.subscriber, is_long_job)
     if isinstance(claim, Problem):
         raise ProblemError(claim)
