@@ -65,6 +65,7 @@ EVENT_COUNTERS = {
     "expired": ("expired", "Messages not started because their deadline had passed"),
     "redelivered": ("redelivered", "Messages redelivered after their consumer was lost"),
     "requeued": ("requeued", "Messages returned to their queue, by reason: not-ready, selector or repeat (a retry)"),
+    "copy_dropped": ("copies_dropped", "Copies of jobs and events that were already running or settled"),
     "deduplicated": ("deduplicated", "Messages not handled because their idempotency key was already used"),
     "key_reprocessed": (
         "idempotency_reprocessed",

@@ -7,9 +7,10 @@ background and can arrive in any order, so `merge_update` decides which of them 
 
 import re
 from collections.abc import Iterable, Mapping
-from enum import StrEnum
+from enum import Enum, StrEnum
 from typing import Any, NamedTuple
 
+from meshq.core.delivery.idempotency import KEY_TTL_SECONDS
 from meshq.core.registry.views import format_unix_ms
 
 MAX_PATH_LENGTH = 200
@@ -46,9 +47,9 @@ class JobRecord(NamedTuple):
     state: str = JobState.QUEUED
     """The state that was last reported. `get_state` returns the current one."""
     instance: str = ""
-    """The instance that last received the job's message."""
+    """The instance that last claimed the job."""
     lease_until_ms: int = 0
-    """Nonzero while `instance` holds the message, whether or not it has started. The instance renews this time."""
+    """Nonzero while `instance` runs the job or publishes its outcome. The instance renews this time."""
     cancelled_by: str = ""
     """Who requested a cancellation that no instance has carried out yet."""
     attempt: int = 0
@@ -74,7 +75,21 @@ class JobRecord(NamedTuple):
     replays: int = 0
     """How often the job was replayed from the dead-letter queue."""
     received_ms: int = 0
-    """When `instance` received the message, which orders the reports of successive holders."""
+    """When `instance` claimed the job, which orders the reports of successive holders."""
+    holder: str = ""
+    """The process that has the lease. An instance's name can outlive its process."""
+    submission: str = ""
+    """The `Request.submission` of the message that was last claimed."""
+    is_alone: bool = False
+    """Whether no other message could be blamed if the holder died now."""
+    next_attempt: int = 0
+    """The lowest number that the next attempt can have, whichever copy of the message makes it."""
+    crashes: int = 0
+    """How many starts have ended with the holder's death."""
+    cause: str = ""
+    """The type and location of the latest attempt's exception."""
+    restarts: int = 0
+    """How often a replay or a new submission has reopened the finished job."""
 
     @property
     def is_finished(self) -> bool:
@@ -114,6 +129,8 @@ class JobRecord(NamedTuple):
         }
         if state is JobState.RETRYING:
             fields["lastStatus"] = self.status or None
+        if self.cause:
+            fields["lastError"] = self.cause
         if self.due_ms and state in (JobState.SCHEDULED, JobState.RETRYING):
             fields["nextAt"] = format_unix_ms(self.due_ms)
         if self.cancelled_by and not self.is_finished:
@@ -125,6 +142,7 @@ class JobUpdate(NamedTuple):
     """A change to a `JobRecord`, with the same fields. None leaves a field unchanged.
 
     An update with a `state` is an instance's report if it has an `instance`, and otherwise the caller's acceptance.
+    The state `CLAIM` asks to start an attempt. A dead-letter replay is reported like an acceptance.
     An update without a `state` requests a cancellation if it has `cancelled_by`, and otherwise changes nothing.
     """
 
@@ -145,6 +163,69 @@ class JobUpdate(NamedTuple):
     progress: list[Any] | int | None = None
     replays: int | None = None
     received_ms: int | None = None
+    holder: str | None = None
+    submission: str | None = None
+    is_alone: bool | None = None
+    next_attempt: int | None = None
+    crashes: int | None = None
+    cause: str | None = None
+    restarts: int | None = None
+
+
+CLAIM = "claim"
+
+SUCCESSOR_GRACE_MS = 5000
+"""How long after a retry is due an outdated copy still yields to the retry's own message, which has the retry state."""
+
+
+class ClaimAnswer(Enum):
+    """Whether an instance may start an attempt. Only a finished job's message may be dropped, so none can be lost."""
+
+    START = "start"
+    ELSEWHERE = "elsewhere"  # another message stands for the job: it is running, or waiting for its retry
+    FINISHED = "finished"
+    CANCELLED = "cancelled"
+
+
+def answer_claim(stored: JobRecord | None, claim: JobUpdate, now_ms: int) -> ClaimAnswer:
+    """The state table that decides whether a job runs. lua/store/update_jobs.lua implements the same rules."""
+    if stored is None or _is_restart(stored, claim):
+        return ClaimAnswer.START
+    if stored.state in (JobState.SUCCEEDED, JobState.FAILED):
+        return ClaimAnswer.FINISHED
+    if stored.lease_until_ms > now_ms and stored.holder != claim.holder:
+        return ClaimAnswer.ELSEWHERE
+    if stored.cancelled_by or stored.state == JobState.CANCELLED:
+        return ClaimAnswer.CANCELLED
+    if (claim.attempt or 0) < stored.next_attempt and now_ms < stored.due_ms + SUCCESSOR_GRACE_MS:
+        return ClaimAnswer.ELSEWHERE
+    return ClaimAnswer.START
+
+
+def _is_restart(stored: JobRecord, update: JobUpdate) -> bool:
+    """Return whether a claim or an acceptance is for a replay, or for a submission made after the job had finished."""
+    if stored.state == JobState.FAILED and (update.replays or 0) > stored.replays:
+        return True
+    # The new submission of a successful job gets the stored response. It is claimed only once its key has expired.
+    may_restart = stored.is_finished and (stored.state != JobState.SUCCEEDED or update.state == CLAIM)
+    is_new = bool(update.submission) and update.submission != stored.submission
+    # A cancellation covers the submissions that follow it, for as long as the key lasts.
+    reopens_ms = stored.finished_ms + (KEY_TTL_SECONDS * 1000 if stored.state == JobState.CANCELLED else 0)
+    return may_restart and is_new and (update.created_ms or 0) >= reopens_ms
+
+
+def _apply_claim(stored: JobRecord, claim: JobUpdate) -> JobUpdate:
+    has_crashed = stored.lease_until_ms > 0 and stored.holder != claim.holder
+    attempt = max(claim.attempt or 0, stored.next_attempt, stored.attempt + stored.is_alone if has_crashed else 0)
+    return claim._replace(state=JobState.RUNNING, attempt=attempt, crashes=stored.crashes + has_crashed)
+
+
+def is_noteworthy(record: JobRecord, update: JobUpdate) -> bool:
+    """Return whether the writer of `update` needs the resulting record, because it is not what the writer expects."""
+    if record.cancelled_by or record.state == JobState.CANCELLED or update.cancelled_by:
+        return True
+    granted = record.holder, record.lease_until_ms, record.attempt, record.crashes
+    return update.state == CLAIM and granted != (update.holder, update.lease_until_ms, update.attempt, 0)
 
 
 def merge_update(stored: JobRecord | None, update: JobUpdate, now_ms: int) -> JobRecord | None:
@@ -155,9 +236,18 @@ def merge_update(stored: JobRecord | None, update: JobUpdate, now_ms: int) -> Jo
     if update.state is None:
         if update.cancelled_by is None or (stored is not None and stored.is_finished):
             return None
+    elif stored is not None and (update.state == CLAIM or update.instance is None) and _is_restart(stored, update):
+        stored = JobRecord(
+            created_ms=stored.created_ms, labels=stored.labels, path=stored.path, restarts=stored.restarts + 1
+        )
+        update = _apply_claim(stored, update) if update.state == CLAIM else update
+    elif update.state == CLAIM:
+        if answer_claim(stored, update, now_ms) is not ClaimAnswer.START:
+            return None
+        update = update._replace(state=JobState.RUNNING) if stored is None else _apply_claim(stored, update)
     elif stored is not None:
         if update.instance is None:  # an instance was faster than the caller
-            return stored._replace(labels=update.labels or "", path=update.path or stored.path)
+            return stored._replace(labels=update.labels or stored.labels, path=update.path or stored.path)
         if _is_superseded(stored, update, now_ms):
             return None
     record = JobRecord(*(old if new is None else new for old, new in zip(stored or JobRecord(), update, strict=True)))  # type: ignore[arg-type]
@@ -174,6 +264,10 @@ def _is_superseded(stored: JobRecord, report: JobUpdate, now_ms: int) -> bool:
         return True
     if stored.state == JobState.CANCELLED:
         return report.state not in (JobState.CANCELLED, JobState.SUCCEEDED)
+    if report.holder:  # only its holder may renew a valid lease, or return a job to its queue
+        has_lease = stored.lease_until_ms > 0 and stored.holder == report.holder
+        if not has_lease and (report.state == JobState.QUEUED or stored.lease_until_ms > now_ms):
+            return True
     if report.instance == stored.instance or report.state in (JobState.SUCCEEDED, JobState.CANCELLED):
         return False
     # The previous holder can report after the next one: its write was delayed, or it has lost its broker connection.

@@ -134,7 +134,7 @@ class Store(Protocol):
             lost_until_ms: The creation time of the newest job of which an update was lost, in mesh time; or 0.
 
         Returns:
-            The new record of each of these jobs that is cancelled or whose cancellation was requested, by job ID.
+            The new record of each of these jobs for which `meshq.core.jobs.is_noteworthy` holds, by job ID.
         """
 
     async def get_job(self, service: str, caller: str, job_id: str) -> JobRecord | None:

@@ -25,7 +25,6 @@ FLUSH_INTERVAL_SECONDS = 0.1
 """The minimum time between two writes. A job that starts and finishes within it needs only one update."""
 CANCELLATION_CHECK_SECONDS = 0.5
 """How often an instance asks the store whether a job that it holds was cancelled."""
-_CONFIRMATION_POLL_SECONDS = 0.1
 
 
 class JobWriter:
@@ -62,6 +61,7 @@ class JobWriter:
             JobState.SCHEDULED if delay_ms else JobState.QUEUED,
             created_ms=created_ms,
             labels=labels,
+            submission=request.submission,
             path=get_job_path(request.target),
             due_ms=created_ms + delay_ms if delay_ms else None,
         )
@@ -72,47 +72,41 @@ class JobWriter:
         return self._unwritten.get((service, caller), {}).get(job_id)
 
     async def write_now(self, service: str, caller: str, updates: Mapping[str, JobUpdate]) -> dict[str, JobRecord]:
-        """Write updates ahead of the queue, and return the result of `Store.update_jobs`.
+        """Write at most `MAX_UPDATES_PER_WRITE` updates ahead of other jobs, and return the result of `Store.update_jobs`.
 
-        If the store is unavailable, the result is empty and the updates are not retried.
+        Raises:
+            StoreUnavailableError: The updates are not retried.
         """
-        if unwritten := self._unwritten.get((service, caller)):
-            for job_id, update in updates.items():
-                if update.state is not None and job_id in unwritten:
-                    unwritten[job_id] = update
-        cancellations: dict[str, JobRecord] = {}
-        try:
-            for batch in _split(updates):
-                cancellations |= await self._store.update_jobs(service, caller, batch)
-        except StoreUnavailableError as error:
-            logger.debug("failed to check jobs for cancellation: %s", error)
-        except Exception:  # the jobs are not to blame, so they continue as during an outage
-            logger.exception("failed to check jobs for cancellation")
-        return cancellations
+        unwritten = self._unwritten.get((service, caller), {})
+        if earlier_ids := [job_id for job_id, update in updates.items() if update.state and job_id in unwritten]:
+            await self._write((service, caller), earlier_ids)
+        return await self._store.update_jobs(service, caller, updates)
 
     async def _flush(self) -> bool:
         """Write the updates that are waiting now. Return False if any history could not be written."""
         return all([await self._flush_history(history) for history in list(self._unwritten)])
 
     async def _flush_history(self, history: tuple[str, str]) -> bool:
-        updates = self._unwritten[history]
-        job_ids = list(updates)
-        for start in range(0, len(job_ids), MAX_UPDATES_PER_WRITE):
-            batch = {job_id: updates[job_id] for job_id in job_ids[start : start + MAX_UPDATES_PER_WRITE]}
-            lost_until_ms = self._lost_until_ms.get(history, 0)
-            try:
-                await self._store.update_jobs(*history, batch, lost_until_ms)
-            except StoreUnavailableError as error:
-                logger.debug("failed to write the job history: %s", error)
-                return False
-            if self._lost_until_ms.get(history) == lost_until_ms:
-                del self._lost_until_ms[history]
-            for job_id, update in batch.items():
-                if updates[job_id] is update:
-                    del updates[job_id]
-        if not updates:
+        job_ids = list(self._unwritten[history])
+        try:
+            for start in range(0, len(job_ids), MAX_UPDATES_PER_WRITE):
+                await self._write(history, job_ids[start : start + MAX_UPDATES_PER_WRITE])
+        except StoreUnavailableError as error:
+            logger.debug("failed to write the job history: %s", error)
+            return False
+        if not self._unwritten[history]:
             del self._unwritten[history]
         return True
+
+    async def _write(self, history: tuple[str, str], job_ids: list[str]) -> None:
+        updates, lost_until_ms = self._unwritten[history], self._lost_until_ms.get(history, 0)
+        batch = {job_id: updates[job_id] for job_id in job_ids if job_id in updates}
+        await self._store.update_jobs(*history, batch, lost_until_ms)
+        if self._lost_until_ms.get(history) == lost_until_ms:
+            del self._lost_until_ms[history]
+        for job_id, update in batch.items():
+            if updates.get(job_id) is update:
+                del updates[job_id]
 
 
 def _split(updates: Mapping[str, JobUpdate]) -> Iterable[Mapping[str, JobUpdate]]:
@@ -126,12 +120,12 @@ class CancelOutcome(Enum):
     """The result of `cancel_job`."""
 
     CANCELLED = "cancelled"  # the job is not running, and will not run
-    REQUESTED = "requested"  # an instance holds the job, and will abort it unless it finishes first
+    REQUESTED = "requested"  # an instance is running the job, and will abort it unless it finishes first
     FINISHED = "finished"  # the job had already succeeded or failed
 
 
 async def cancel_job(store: Store, service: str, caller: str, job_id: str, cancelled_by: str) -> CancelOutcome:
-    """Cancel a job. If an instance has prefetched it, wait up to 1.5 s for that instance to drop it.
+    """Cancel a job.
 
     Args:
         store: The store.
@@ -144,17 +138,10 @@ async def cancel_job(store: Store, service: str, caller: str, job_id: str, cance
         StoreUnavailableError: The store is unavailable.
     """
     records = await store.update_jobs(service, caller, {job_id: JobUpdate(cancelled_by=cancelled_by)})
-    record = initial = records.get(job_id)
-    if initial is not None and initial.state in (JobState.SUCCEEDED, JobState.FAILED):
-        return CancelOutcome.FINISHED
-    for _ in range(round(3 * CANCELLATION_CHECK_SECONDS / _CONFIRMATION_POLL_SECONDS)):
-        if record is None or record.state == JobState.RUNNING or record.is_finished:
-            break
-        await asyncio.sleep(_CONFIRMATION_POLL_SECONDS)
-        record = await store.get_job(service, caller, job_id)
-    if record and initial and record.state == JobState.CANCELLED and record.started_ms == initial.started_ms:
-        return CancelOutcome.CANCELLED
-    return CancelOutcome.REQUESTED
+    record = records.get(job_id)
+    if record is None or not record.is_finished:
+        return CancelOutcome.REQUESTED
+    return CancelOutcome.CANCELLED if record.state == JobState.CANCELLED else CancelOutcome.FINISHED
 
 
 async def record_purged(store: Store, callee: str, calls: Iterable[Request]) -> None:

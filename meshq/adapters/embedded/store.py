@@ -48,6 +48,7 @@ from meshq.core.jobs import (
     JobState,
     JobUpdate,
     build_listing,
+    is_noteworthy,
     merge_update,
 )
 from meshq.interfaces import ClaimState, Clock, IdempotencyClaim, RequestRecord, StoreUnavailableError
@@ -322,7 +323,7 @@ class EmbeddedStore:
                 if not (index.put(name, Job(job_id, service, caller, record)) or stored or record.lease_until_ms):
                     self._drop(name)
             record = record or stored
-            if record and (record.cancelled_by or record.state == JobState.CANCELLED or update.cancelled_by):
+            if record and is_noteworthy(record, update):
                 cancellations[job_id] = record
         for name, job in index.evict():
             if not job.record.cancelled_by:

@@ -207,6 +207,7 @@ def _format_state_detail(job: dict[str, Any], now: datetime) -> str:
     details = [job.get("reason")]
     if status := job.get("status") or job.get("lastStatus"):
         details.append(f"status {status}")
+    details.append(job.get("lastError"))
     if "nextAt" in job:
         seconds = (datetime.fromisoformat(job["nextAt"]) - now).total_seconds()
         details.append(f"due in {format_duration(seconds)}" if seconds > 0 else "due now")

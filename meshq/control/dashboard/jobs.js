@@ -254,6 +254,7 @@ function drawDetails(job) {
     ["Progress", drawProgress(job)],
     ["Reason", job.reason && (REASON_LABELS[job.reason] ?? job.reason)],
     ["App response", job.status ?? job.lastStatus],
+    ["Exception", job.lastError],
     ["Service", [serviceLink(job.service), job.version && ` ${job.version}`]],
     ["Caller", job.caller && serviceLink(job.caller)],
     ["Labels", drawLabels(job)],

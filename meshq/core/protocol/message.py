@@ -118,6 +118,10 @@ class Request(NamedTuple):
     streamed_body: StreamedBody | None = None
     blob: BlobRef | None = None
     """The body of a durable message, if it is in the object store. `body` is then None."""
+    submission: str = ""
+    """A random value that tells apart the submissions of a job with an idempotency key; "" for any other message."""
+    hops: int = 0
+    """How often a durable message was republished for the same attempt, which distinguishes it from a copy."""
 
     @property
     def durable(self) -> bool:

@@ -49,6 +49,8 @@ have the same meaning in every version.
       q   bool  the caller named no version, so the topic is the current major version or its fallback; default false
       y   word  durable message: the `Meshq-Retry-State` of its last attempt, at most MAX_RETRY_STATE_LENGTH characters
       dl  uint  durable message: the delay that its sender requested, in seconds; default 0
+      su  word  job with an idempotency key: a random value for each submission, at most 32 characters
+      hp  uint  durable message: how often it was republished for the same attempt; default 0
       am  array the original native AMQP message: its external queue (str), its encoded properties (bin), their
                 decoding error (str), and the size of its body (uint) if that differs from the HTTP body, else nil.
                 That body is then the end of the payload
@@ -183,7 +185,7 @@ _REQUEST_FIELDS = _optional_fields(
 )  # fmt: skip
 _DURABLE_FIELDS = _optional_fields(
     Request, a="accepted_ms", v="event", b="callback", r="reply_copy_to", j="replays", y="retry_state",
-    dl="delay_seconds",
+    dl="delay_seconds", su="submission", hp="hops",
 )  # fmt: skip
 _RESPONSE_FIELDS = _optional_fields(
     Response, n="attempt", f="failure_reason", b="callback", p="traceparent", g="tracestate", a="baggage"
@@ -415,6 +417,8 @@ def _decode_request(message_id: str, fields: dict[str, Any], payload: bytes) -> 
         _decode_blob(fields["bl"], accepted_ms is not None and not (payload or native_message))
         if "bl" in fields
         else None,
+        _decode_token(fields["su"], "su", 32) if accepted_ms is not None and "su" in fields else "",
+        _decode_uint(fields["hp"], "hp") or 0 if accepted_ms is not None and "hp" in fields else 0,
     )
 
 

@@ -16,10 +16,9 @@ from meshq_sidecar.inbound.admission.memory import BODY_COPIES_IN_MEMORY, RESULT
 from meshq_sidecar.inbound.batch_delivery import share_delivery
 from meshq_sidecar.inbound.context import InboundContext
 from meshq_sidecar.inbound.decode import decode_or_settle
-from meshq_sidecar.inbound.lease import Lease
+from meshq_sidecar.inbound.lease import Lease, SettledMessages
 from meshq_sidecar.inbound.message import Message, Serve
 from meshq_sidecar.inbound.queue_source import QueueSource
-from meshq_sidecar.inbound.recent_messages import RecentMessages
 from meshq_sidecar.inbound.request_reply import RequestReplyPipeline
 from meshq_sidecar.inbound.results import ResultWriter
 
@@ -35,13 +34,13 @@ class QueueConsumer:
         context: InboundContext,
         calls: RequestReplyPipeline,
         results: ResultWriter,
-        lost_acks: RecentMessages,
+        settled: SettledMessages,
         source: QueueSource,
     ) -> None:
         self._context = context
         self._calls = calls
         self._results = results
-        self._lost_acks = lost_acks
+        self._settled = settled
         self._source = source
         self._serve: Serve | None = None
         self._memory = context.admission.result_memory if source.holds_results else context.admission.memory
@@ -49,6 +48,7 @@ class QueueConsumer:
         self._prefetch = Prefetch(0)
         self._held: dict[Lease, tuple[Message, asyncio.Task[None] | None]] = {}
         """The unsettled messages, in arrival order."""
+        self._by_fingerprint: dict[int, Lease] = {}
         self._key_locks = KeyLocks()
         self._is_handing_over = False
         """Whether this ordered queue is released as soon as no message is active. No message starts until then."""
@@ -153,8 +153,8 @@ class QueueConsumer:
                 shared_delivery.requeue()
 
     async def _receive_result(self, delivery: Delivery, result: Response | ErrorReply) -> None:
-        lease = Lease(delivery, (result.id, 0, 0, 0), self._lost_acks, noop)
-        if delivery.redelivered and lease.repeat_lost_ack():
+        lease = Lease(self._source.queue, delivery, (result.id, 0, 0, 0), False, self._settled, noop)
+        if lease.ack_if_settled():
             return
         try:
             callback = await self._results.store(result, delivery.user_id, self._source.topic)
@@ -168,11 +168,21 @@ class QueueConsumer:
 
     def _receive(self, delivery: Delivery, request: Request, selector: Selector | None, is_wanted: bool) -> None:
         context = self._context
+        # External clients may send identical messages, and a replayed job may fail again in the same way.
+        is_unique = request.accepted_ms is not None and request.native is None and not request.id.endswith("-failed")
         if request.accepted_ms is None and not (request.key and self._source.holds_calls):  # from an external client
             request = request._replace(id=get_stable_message_id(request), accepted_ms=context.clock.mesh_ms())
-        lease = Lease(delivery, request.attempt_key, self._lost_acks, self._continue_handover)
+        lease = Lease(
+            self._source.queue, delivery, request.attempt_key, is_unique, self._settled, self._continue_handover
+        )
         if delivery.redelivered and self._resume_lease(lease):
             return
+        original = self._by_fingerprint.get(lease.fingerprint)
+        if lease.ack_if_settled() or (original is not None and original.adopt(lease)):
+            context.metrics.count("copy_dropped")
+            return
+        if is_unique:
+            self._by_fingerprint[lease.fingerprint] = lease
         sender = context.identify_sender(request, delivery)
         reply_to = "" if request.event or request.mirrored else sender.authorize_reply_to(delivery.reply_to)
         message = Message(request, selector, sender, self._source, lease, context.clock.monotonic(), reply_to)
@@ -187,9 +197,9 @@ class QueueConsumer:
             self._start(message, self._serve)
 
     def _resume_lease(self, lease: Lease) -> bool:
-        """Hand a redelivery to the lease that has started or settled its message. Return whether there is one."""
+        """Hand a redelivery to the lease that has started its message. Return whether there is one."""
         self._context.metrics.count("redelivered")
-        is_resumed = lease.repeat_lost_ack()
+        is_resumed = False
         for message in [message for message, _ in self._held.values() if not message.lease.delivery.can_settle]:
             if not message.lease.was_active:  # it starts afresh when it is redelivered, which keeps the queue's order
                 self._requeue(message)
@@ -219,8 +229,13 @@ class QueueConsumer:
         self._forget(message.lease)
 
     def _forget(self, lease: Lease) -> None:
-        self._held.pop(lease, None)
+        self._remove(lease)
         self._continue_handover()
+
+    def _remove(self, lease: Lease) -> None:
+        self._held.pop(lease, None)
+        if self._by_fingerprint.get(lease.fingerprint) is lease:
+            del self._by_fingerprint[lease.fingerprint]
 
     def _cancel_task(self, message: Message) -> None:
         if (task := self._held[message.lease][1]) is not None:
@@ -230,7 +245,7 @@ class QueueConsumer:
     def _requeue(self, message: Message) -> None:
         """Return an inactive message to its queue, which does not count as an attempt."""
         self._cancel_task(message)
-        del self._held[message.lease]
+        self._remove(message.lease)
         if not message.request.durable:
             self._calls.requeue_ordered(message)
         elif not self._context.settlement.try_requeue(message):
@@ -256,7 +271,7 @@ class DurableConsumers:
         self._calls = calls
         self._results = results
         self._build_stack = build_stack
-        self._lost_acks = RecentMessages(context.clock)
+        self._settled = SettledMessages()
         self._consumers: dict[str, QueueConsumer] = {}
         context.admission.on_change(self._reconcile)
 
@@ -276,7 +291,7 @@ class DurableConsumers:
         self.remove(source.queue)
         if source.queue not in self._consumers:
             self._consumers[source.queue] = QueueConsumer(
-                self._context, self._calls, self._results, self._lost_acks, source
+                self._context, self._calls, self._results, self._settled, source
             )
         self._consumers[source.queue].start(source, self._build_stack(source))
 

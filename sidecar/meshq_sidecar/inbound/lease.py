@@ -7,38 +7,72 @@ from meshq.aio.tasks import noop
 from meshq.core.protocol.message import AttemptKey
 from meshq.interfaces import Delivery
 from meshq.interop.deliveries import hash_content
-from meshq_sidecar.inbound.recent_messages import RecentMessages
+
+REMEMBERED_MESSAGES = 20_000
+"""The minimum number of settled messages whose copies are recognized. Twice as many take about 5 MB."""
+
+
+class SettledMessages:
+    """The fingerprints of the messages that this instance has settled most recently."""
+
+    def __init__(self) -> None:
+        self._recent: set[int] = set()
+        self._older: set[int] = set()
+
+    def __contains__(self, fingerprint: int) -> bool:
+        return fingerprint in self._recent or fingerprint in self._older
+
+    def add(self, fingerprint: int) -> None:
+        if len(self._recent) >= REMEMBERED_MESSAGES:
+            self._older, self._recent = self._recent, set()
+        self._recent.add(fingerprint)
+
+    def discard(self, fingerprint: int) -> None:
+        self._recent.discard(fingerprint)
+        self._older.discard(fingerprint)
 
 
 class Lease:
-    """A delivery that can be replaced by its redelivery, so that a lost connection does not repeat work.
+    """A delivery that a redelivery or a copy can replace, so that neither repeats work.
 
     Until a lease is active, its consumer may cancel the message's task at any time, and requeue the message.
 
     Args:
+        queue: The consumed queue.
         delivery: The message's first delivery to this instance.
         attempt_key: Identifies the message as delivered.
-        lost_acks: The messages whose acknowledgement could not be sent.
+        is_unique: Whether an identical message can only be a copy, made by a publisher that got no confirm.
+        settled: The messages whose leases have ended.
         on_inactive: Called when the message can be requeued again.
     """
 
     __slots__ = (
-        "_lost_acks",
         "_on_inactive",
+        "_settled",
         "abort",
         "attempt_key",
         "delivery",
+        "fingerprint",
         "is_active",
+        "is_unique",
         "may_have_run_elsewhere",
         "was_active",
     )
 
     def __init__(
-        self, delivery: Delivery, attempt_key: AttemptKey, lost_acks: RecentMessages, on_inactive: Callable[[], None]
+        self,
+        queue: str,
+        delivery: Delivery,
+        attempt_key: AttemptKey,
+        is_unique: bool,
+        settled: SettledMessages,
+        on_inactive: Callable[[], None],
     ) -> None:
         self.delivery = delivery
         self.attempt_key = attempt_key
-        self._lost_acks = lost_acks
+        self.is_unique = is_unique
+        self.fingerprint = hash((queue, attempt_key, delivery.user_id, delivery.reply_to, hash_content(delivery)))
+        self._settled = settled
         self._on_inactive = on_inactive
         self.is_active = False
         """Whether the message is in flight or being settled."""
@@ -59,30 +93,27 @@ class Lease:
 
     def ack(self) -> None:
         """Acknowledge the message now or, if the connection is lost, when it is redelivered."""
-        if self.delivery.can_settle:
-            self.delivery.ack()
-        else:
-            self._lost_acks.put(self._fingerprint())
+        if self.is_unique:
+            self._settled.add(self.fingerprint)
+        elif not self.delivery.can_settle:
+            self._settled.add(~self.fingerprint)  # stands for one lost acknowledgement
+        self.delivery.ack()
 
-    def repeat_lost_ack(self) -> bool:
-        """Acknowledge a redelivered message that an earlier lease has settled. Return whether this is one."""
-        fingerprint = self._fingerprint()
-        if self._lost_acks.get(fingerprint) is None:
+    def ack_if_settled(self) -> bool:
+        """Acknowledge a message that an earlier lease has settled. Return whether this is one."""
+        if self.delivery.redelivered and ~self.fingerprint in self._settled:
+            self._settled.discard(~self.fingerprint)
+        elif self.fingerprint not in self._settled:
             return False
-        self._lost_acks.discard(fingerprint)
         self.ack()
         return True
 
     def adopt(self, other: "Lease") -> bool:
-        """Take over the delivery of `other` if it replaces this lease's lost one. Return whether it does."""
-        if (
-            self.attempt_key != other.attempt_key
-            or self.delivery.can_settle
-            or self._fingerprint() != other._fingerprint()
-        ):
+        """Take over the delivery of `other` if it is this message's redelivery or copy. Return whether it is."""
+        is_redelivery = other.delivery.redelivered and not self.delivery.can_settle
+        if self.fingerprint != other.fingerprint or not (self.is_unique or is_redelivery):
             return False
-        self.delivery, self.may_have_run_elsewhere = other.delivery, True
+        self.delivery.ack()  # keep the newer one: the broker may have taken the older one back without notice
+        self.delivery = other.delivery
+        self.may_have_run_elsewhere |= other.delivery.redelivered
         return True
-
-    def _fingerprint(self) -> tuple[object, ...]:
-        return self.attempt_key, self.delivery.queue, self.delivery.reply_to, hash_content(self.delivery)

@@ -34,7 +34,7 @@ class Receiver:
     ) -> None:
         self._context = context
         self.admission = context.admission
-        self.jobs = JobTracker(context.store, context.clock, context.metrics, context.identity)
+        self.jobs = JobTracker(context)
         self.calls = RequestReplyPipeline(context, topics, settings.max_stream_body)
         bodies = StoredBodies(context, claim_check, settings.max_stream_body)
         results = ResultWriter(context, claim_check, settings.result_ttl)

@@ -6,7 +6,7 @@ from meshq.messaging.handler import stack
 from meshq_sidecar.inbound.consume import consume
 from meshq_sidecar.inbound.context import InboundContext
 from meshq_sidecar.inbound.layers import external, ordering, subscription
-from meshq_sidecar.inbound.layers.admit import admit, check_deadline
+from meshq_sidecar.inbound.layers.admit import admit, check_deadline, commit
 from meshq_sidecar.inbound.layers.authorize import authorize
 from meshq_sidecar.inbound.layers.bodies import StoredBodies
 from meshq_sidecar.inbound.layers.decide import decide
@@ -20,10 +20,11 @@ from meshq_sidecar.inbound.queue_source import QueueSource
 def build_stack(context: InboundContext, jobs: JobTracker, bodies: StoredBodies, source: QueueSource) -> Serve:
     return stack(
         bodies.delete_when_finished if bodies.is_enabled else None,
+        jobs.hold if source.holds_calls else None,
         partial(consume, context.settlement),
         # The remaining layers run once per attempt.
         partial(observe, context),
-        jobs.track if source.holds_calls else None,
+        jobs.watch if source.holds_calls else None,
         partial(subscription.split, context, source.event_splitter) if source.event_splitter else None,
         partial(external.unwrap, source.format) if source.format else None,
         subscription.limit_deliveries if source.enforces_delivery_limit else None,
@@ -36,8 +37,8 @@ def build_stack(context: InboundContext, jobs: JobTracker, bodies: StoredBodies,
         partial(deduplicate, context),
         partial(admit, context),
         partial(check_deadline, context),
-        # The app now gets the message.
-        jobs.mark_running if source.holds_calls else None,
+        jobs.claim if source.holds_calls else None,
+        commit,
         partial(ordering.count_attempt, context) if source.ordered else None,
         partial(trace, context.tracer) if context.tracer else None,
         bodies.load_body,

@@ -5,7 +5,7 @@ import random
 from typing import Any
 
 from meshq.core.delivery.idempotency import RetentionLimits
-from meshq.core.jobs import HistoryGaps, JobQuery, JobRecord, JobState, JobUpdate, merge_update
+from meshq.core.jobs import CLAIM, HistoryGaps, JobQuery, JobRecord, JobState, JobUpdate, merge_update
 from meshq.interfaces import Store
 from tests.contract.store.backends import SHORT_TTL_SECONDS, StoreBackend
 
@@ -93,11 +93,19 @@ async def test_random_updates_follow_the_merge_rules(stores: StoreBackend) -> No
     expected: dict[str, JobRecord | None] = {}
     for step in range(1500):
         job_id, instance, received_ms = f"j{step // 6}", rng.choice("ab"), rng.choice([1, 2])
+        run: dict[str, Any] = {"submission": rng.choice(["", "s", "t"]), "replays": rng.choice([0, 0, 1])}
+        created_ms, lease_ms = rng.choice([1, 2 * NOW_MS]), rng.choice([1, LEASE_MS])
+        claim = JobUpdate(CLAIM, instance, lease_ms, None, rng.choice([1, 2]), created_ms, holder=instance, **run)
         update = rng.choice(
             [
                 accepted(labels=",a=b,", path="/x"),
                 CANCEL,
                 JobUpdate(),
+                accepted(created_ms, **run),
+                claim,
+                claim._replace(is_alone=True),
+                released(JobState.QUEUED, instance, holder=instance),
+                released(JobState.RETRYING, instance, holder=instance, next_attempt=2, due_ms=lease_ms),
                 held(rng.choice([JobState.QUEUED, JobState.RUNNING]), instance, received_ms=received_ms),
                 released(rng.choice(list(JobState)[1:]), instance, received_ms=received_ms),
             ]

@@ -21,10 +21,15 @@ async def admit(context: InboundContext, inner: Serve, message: Message) -> Atte
             return Attempt(message.request, Requeue())
         if not slot.is_granted:  # a callback: any other waiting message is requeued when its consumer stops
             raise problem_error(Code.UNAVAILABLE, "the app is not taking messages")
-        message.lease.activate()
         attempt = await inner(message)
         slot.outcome = attempt.outcome
         return attempt
+
+
+def commit(inner: Serve, message: Message) -> Awaitable[Attempt]:
+    """From here on, a pause or a drain waits for the attempt instead of requeueing the message."""
+    message.lease.activate()
+    return inner(message)
 
 
 def check_deadline(context: InboundContext, inner: Serve, message: Message) -> Awaitable[Attempt]:

@@ -10,6 +10,7 @@ from meshq.core.delivery.claim_check import MIRRORED_SUFFIX, BlobKey, BlobKind
 from meshq.core.delivery.completion import is_completed
 from meshq.core.delivery.decisions import (
     DEFERRAL_SECONDS,
+    CancelRequest,
     Completion,
     DropRequest,
     DurableDecision,
@@ -54,7 +55,11 @@ class StoredBodies:
     async def delete_when_finished(self, inner: Serve, message: Message) -> Attempt:
         """Delete the stored body of a message that has completed or was cancelled, unless other messages share it."""
         attempt, request = await inner(message), message.request
-        if request.blob is not None and not request.mirrored and isinstance(attempt.decision, Completion | DropRequest):
+        if (
+            request.blob is not None
+            and not request.mirrored
+            and isinstance(attempt.decision, Completion | CancelRequest)
+        ):
             key = self._authorize(message, request.blob)
             if key is not None and key.kind != BlobKind.EVENT:
                 self._claim_check.start_cleanup(self._mark_and_delete(key))

@@ -1,170 +1,313 @@
-"""Reports the state of the jobs that this instance holds to the store, and learns from it which were cancelled.
+"""Lets a job's record decide whether it runs (`meshq.core.jobs.answer_claim`), and keeps the record up to date.
 
 A job has no connected caller, and any replica of the caller or an operator can cancel it. So a cancellation travels
 through the job's record, where it also outlasts a retry or a crash, instead of through this instance's queue.
 """
 
 import asyncio
-from collections.abc import Awaitable
+import logging
+from contextlib import suppress
 from dataclasses import dataclass
+from secrets import token_hex
 from typing import Any
 
 from meshq.aio.tasks import BackgroundTasks
-from meshq.core.delivery.decisions import CancelRequest, Completion, DropRequest, RetryAfterDelay, SendToDeadLetters
-from meshq.core.http import HttpResponse
-from meshq.core.jobs import CANCELLED_BY_CALLER, JobState, JobUpdate, get_job_path
-from meshq.interfaces import Clock, Metrics, Store
+from meshq.core.delivery.decisions import (
+    DEFERRAL_SECONDS,
+    CancelRequest,
+    Completion,
+    DropRequest,
+    DurableDecision,
+    RetryAfterDelay,
+    SendToDeadLetters,
+)
+from meshq.core.http import HttpResponse, RequestFailure
+from meshq.core.jobs import (
+    CANCELLED_BY_CALLER,
+    CLAIM,
+    SUCCESSOR_GRACE_MS,
+    ClaimAnswer,
+    JobRecord,
+    JobState,
+    JobUpdate,
+    answer_claim,
+    get_job_path,
+)
+from meshq.core.protocol import dead_letters
+from meshq.core.protocol.cause import parse_cause, truncate_middle
+from meshq.core.protocol.message import Request
+from meshq.interfaces import StoreUnavailableError
 from meshq.messaging.batcher import BatchedOperation
 from meshq.messaging.jobs import CANCELLATION_CHECK_SECONDS, MAX_UPDATES_PER_WRITE, JobWriter
-from meshq_sidecar.inbound.identity import InstanceIdentity
+from meshq_sidecar.inbound.context import InboundContext
 from meshq_sidecar.inbound.lease import Lease
 from meshq_sidecar.inbound.message import Attempt, Message, Serve
 
-LEASE_MS = 30_000
-"""How long a job counts as held by this instance without a renewal. It is renewed after a third of this time."""
+logger = logging.getLogger(__name__)
+
+LEASE_MS = 10_000
+"""How long the job of a dead holder waits. A lease is renewed after a third of this time."""
+
+OUTAGE_CLAIM_SECONDS = 0.05
+"""How long a claim may take after the previous one has failed, so that an unresponsive store cannot stop delivery."""
 
 _NO_CHANGE = JobUpdate()
 
 
 @dataclass(slots=True, eq=False)
-class _HeldJob:
+class _Job:
     message: Message
-    report: JobUpdate
     task: Any
+    report: JobUpdate | None = None
+    """The latest report, while this message has the record's lease."""
+    final_report: JobUpdate | None = None
     cancelled_by: str = ""
     is_interrupted: bool = False
 
 
 class JobTracker:
-    """The layers that keep a job's record up to date. During a store outage, every job may start."""
+    """The layers `hold`, `watch` and `claim`. During a store outage, every job may start."""
 
-    def __init__(self, store: Store, clock: Clock, metrics: Metrics, identity: InstanceIdentity) -> None:
-        self._writer = JobWriter(store)
-        self._clock = clock
-        self._metrics = metrics
+    def __init__(self, context: InboundContext) -> None:
+        self._context = context
+        self._writer = JobWriter(context.store)
+        self._clock = context.clock
+        identity = context.identity
         self._service, self._version, self._instance = identity.service, str(identity.version), identity.instance
-        self._held: dict[Lease, _HeldJob] = {}
+        self._holder = token_hex(4)
+        self._jobs: dict[Lease, _Job] = {}
+        self._claimed: dict[tuple[str, str], _Job] = {}
+        """By caller and job ID. The record cannot tell two messages in one process apart."""
+        self._is_store_unavailable = False
         self._tasks = BackgroundTasks()
-        self._watcher: asyncio.Task[None] | None = None
-        self._updates = BatchedOperation(self._synchronize, MAX_UPDATES_PER_WRITE, self._tasks)
+        self._poller: asyncio.Task[None] | None = None
+        self._updates = BatchedOperation(self._write, MAX_UPDATES_PER_WRITE, self._tasks)
+        self._reads = BatchedOperation(self._write, MAX_UPDATES_PER_WRITE, self._tasks)
 
     async def close(self) -> None:
         await self._tasks.close()
         await self._writer.close()
 
-    async def track(self, inner: Serve, message: Message) -> Attempt:
-        """Hold the job's record during an attempt, and cancel the attempt if the record says so."""
+    async def hold(self, inner: Serve, message: Message) -> Attempt:
+        """Record a job as finished only after its result is confirmed, because its other messages are then dropped."""
         if not message.reply_to:  # a mirrored copy, or a message from an external client
             return await inner(message)
-        caller, attempt = message.sender.name, None
-        job = self._held[message.lease] = _HeldJob(message, self._build_first_report(message), asyncio.current_task())
-        if self._watcher is None or self._watcher.done():
-            self._watcher = self._tasks.start(self._watch(), "watch jobs for cancellation")
+        job = self._jobs[message.lease] = _Job(message, asyncio.current_task())
+        if self._poller is None or self._poller.done():
+            self._poller = self._tasks.start(self._poll(), "watch jobs for cancellation")
         try:
-            try:
-                await self._updates.submit(caller, (job, True))
-                if not job.cancelled_by:
-                    attempt = await inner(message)
-                    if isinstance(attempt.decision, SendToDeadLetters) and attempt.outcome is not None:
-                        await self._updates.submit(caller, (job, False))  # it may have been cancelled just now
-            except asyncio.CancelledError:
-                if not job.is_interrupted or job.task.uncancel():
-                    raise
-            if attempt is None:
-                attempt = Attempt(message.request, None, None, self._clock.monotonic())
-            if job.cancelled_by and not isinstance(attempt.decision, Completion):
-                self._metrics.count("cancelled")
-                attempt.decision = CancelRequest()
-                if job.cancelled_by == CANCELLED_BY_CALLER:  # it needs no callback for what it has requested itself
-                    attempt.request = attempt.request._replace(callback=b"")
+            attempt = await inner(message)
+            self._release(job, job.final_report)
             return attempt
         finally:
-            del self._held[message.lease]
-            self._report(job, self._build_last_report(job, attempt))
+            del self._jobs[message.lease]
+            if job.report is not None:
+                self._release(job, job.report._replace(state=JobState.QUEUED, lease_until_ms=0))
 
-    def mark_running(self, inner: Serve, message: Message) -> Awaitable[Attempt]:
-        if (job := self._held.get(message.lease)) is not None:
-            last, now_ms = job.report, self._clock.mesh_ms()
-            # Positional, because `_replace` takes three times as long.
-            report = JobUpdate(
-                JobState.RUNNING, last.instance, now_ms + LEASE_MS, None, message.request.attempt, last.created_ms, None,
-                None, last.path, last.version, now_ms, 0, last.status, "", 0, last.replays, last.received_ms,
-            )  # fmt: skip
-            self._report(job, report)
-        return inner(message)
+    async def watch(self, inner: Serve, message: Message) -> Attempt:
+        """End an attempt if the job is cancelled, and report how the attempt has ended."""
+        if (job := self._jobs.get(message.lease)) is None:
+            return await inner(message)
+        try:
+            attempt = await inner(message)
+            if isinstance(attempt.decision, SendToDeadLetters):  # it may be a copy, or have been cancelled just now
+                message.lease.activate()
+                with suppress(StoreUnavailableError):
+                    record = await self._context.store.get_job(self._service, message.sender.name, message.request.id)
+                    if (refusal := self._refuse(job, attempt.request, record)) is not None:
+                        attempt.decision = refusal
+        except asyncio.CancelledError:
+            if not job.is_interrupted or job.task.uncancel():
+                raise
+            attempt = Attempt(message.request)
+        if job.cancelled_by and not isinstance(attempt.decision, Completion):
+            self._context.metrics.count("cancelled")
+            attempt.decision, attempt.started_at = CancelRequest(), attempt.started_at or self._clock.monotonic()
+            if job.cancelled_by == CANCELLED_BY_CALLER:  # it needs no callback for what it has requested itself
+                attempt.request = attempt.request._replace(callback=b"")
+        self._report_attempt(job, attempt)
+        return attempt
+
+    async def claim(self, inner: Serve, message: Message) -> Attempt:
+        """Start an attempt only if the record allows it, and with the attempt number that the record assigns."""
+        if (job := self._jobs.get(message.lease)) is None:
+            return await inner(message)
+        request, caller = message.request, message.sender.name
+        if self._claimed.setdefault((caller, request.id), job) is not job:
+            return Attempt(request, RetryAfterDelay(request, DEFERRAL_SECONDS))
+        claim = self._build_claim(request)
+        try:
+            records = await self._updates.submit(caller, (request.id, claim))
+        except asyncio.CancelledError:  # the claim may have been granted, and must not look like a crash
+            self._release(job, claim._replace(state=JobState.QUEUED, lease_until_ms=0, attempt=request.attempt - 1))
+            raise
+        record = None if records is None else records.get(request.id)
+        if record is not None and (record.holder != self._holder or not record.lease_until_ms or record.cancelled_by):
+            self._release(job, None)
+            refusal = self._refuse(job, request, record)  # None if the other lease has expired since
+            return Attempt(request, RetryAfterDelay(request, 1) if refusal is None else refusal)
+        job.report = JobUpdate(JobState.RUNNING, *claim[1:])
+        if records is None:
+            self._report(job, job.report)
+        elif record is not None:
+            request = request._replace(attempt=record.attempt)
+            if record.crashes and (decision := self._decide_after_crash(request)) is not None:
+                job.report = job.report._replace(attempt=max(1, record.attempt - 1))
+                return Attempt(request, decision)
+            message, job.report = message._replace(request=request), job.report._replace(attempt=record.attempt)
+        return await inner(message)
 
     def on_progress(self, message_id: str, progress: list[Any]) -> None:
         """Record the progress of the running job with this ID, if there is one."""
-        for job in self._held.values():
-            if job.message.request.id == message_id and job.report.state == JobState.RUNNING:
+        for job in self._claimed.values():
+            if job.message.request.id == message_id and job.report is not None:
                 self._report(job, job.report._replace(progress=progress))
 
-    def _build_first_report(self, message: Message) -> JobUpdate:
-        request, now_ms = message.request, self._clock.mesh_ms()
-        # This report replaces the previous attempt's, if that is still unwritten.
-        last = self._writer.get(self._service, message.sender.name, request.id) or _NO_CHANGE
+    def _refuse(self, job: _Job, request: Request, record: JobRecord | None) -> DurableDecision | None:
+        """Return what to do with a message that the record does not allow to run, or None if it does."""
+        now_ms = self._clock.mesh_ms()
+        if self._claimed.get((job.message.sender.name, request.id), job) is not job:
+            return RetryAfterDelay(request, DEFERRAL_SECONDS)
+        answer = answer_claim(record, self._build_claim(request), now_ms)
+        if record is None or answer is ClaimAnswer.START:
+            return None
+        if answer is ClaimAnswer.CANCELLED:
+            job.cancelled_by = record.cancelled_by or CANCELLED_BY_CALLER
+            return CancelRequest()
+        if answer is ClaimAnswer.FINISHED:
+            self._context.metrics.count("copy_dropped")
+            return DropRequest()
+        # The message must outlast the other one, whose holder may yet die. A job that has just started may end soon.
+        wait_ms = min(record.lease_until_ms - now_ms, now_ms - record.started_ms)
+        if not record.lease_until_ms:
+            wait_ms = record.due_ms + SUCCESSOR_GRACE_MS - now_ms
+        return RetryAfterDelay(request, max(0, wait_ms) // 1000 + 1)
+
+    def _decide_after_crash(self, request: Request) -> DurableDecision | None:
+        if request.attempt > self._context.policy.retry_policy.attempts:
+            detail = (
+                f"the instance died during the last of {request.attempt - 1} attempts: check its memory and disk limits"
+            )
+            return SendToDeadLetters(dead_letters.DELIVERY_LIMIT, detail)
+        return None if request.crash_count else RetryAfterDelay(request._replace(crash_count=1), 0)  # into quarantine
+
+    # --- reports ------------------------------------------------------------------------------------------------------
+
+    def _is_alone(self, request: Request) -> bool:
+        return request.crash_count > 0 or self._context.admission.slots.in_flight <= 1  # suspects run one at a time
+
+    def _build_claim(self, request: Request) -> JobUpdate:
+        now_ms = self._clock.mesh_ms()
+        # Positional, because `_replace` and keywords are much slower.
         return JobUpdate(
-            _get_waiting_state(message), self._instance, now_ms + LEASE_MS, None, last.attempt, request.accepted_ms,
-            None, None, get_job_path(request.target), self._version, last.started_ms, last.due_ms, last.status, "",
-            last.progress, request.replays, now_ms,
+            CLAIM, self._instance, now_ms + LEASE_MS, None, request.attempt, request.accepted_ms, None, None,
+            get_job_path(request.target), self._version, now_ms, 0, None, "", 0, request.replays, now_ms,
+            self._holder, request.submission, self._is_alone(request),
         )  # fmt: skip
 
-    def _build_last_report(self, job: _HeldJob, attempt: Attempt | None) -> JobUpdate:
-        last, now_ms, decision = job.report, self._clock.mesh_ms(), None if attempt is None else attempt.decision
-        status, reason = 0, ""
+    def _report_attempt(self, job: _Job, attempt: Attempt) -> None:
+        decision, outcome, now_ms = attempt.decision, attempt.outcome, self._clock.mesh_ms()
+        status, reason, cause = None if outcome is None else outcome.status or 0, "", None
         if isinstance(decision, Completion):
-            state, status = (
-                JobState.SUCCEEDED,
-                decision.response.status if isinstance(decision.response, HttpResponse) else 0,
-            )
+            state, cause = JobState.SUCCEEDED, ""
+            status = decision.response.status if isinstance(decision.response, HttpResponse) else 0
         elif isinstance(decision, SendToDeadLetters):
-            state, status, reason = JobState.FAILED, decision.status or 0, decision.reason
-        elif isinstance(decision, DropRequest):
-            state = JobState.CANCELLED if isinstance(decision, CancelRequest) else JobState.SUCCEEDED
-        elif isinstance(decision, RetryAfterDelay) and attempt is not None and attempt.outcome is not None:
-            due_ms, status = now_ms + decision.delay_seconds * 1000, attempt.outcome.status or 0
-            return last._replace(state=JobState.RETRYING, lease_until_ms=0, due_ms=due_ms, status=status)
+            state, reason, cause = JobState.FAILED, decision.reason, _describe_cause(outcome)
+        elif isinstance(decision, CancelRequest):
+            state = JobState.CANCELLED
+        elif job.report is None:
+            return
+        elif isinstance(decision, DropRequest):  # its stored body was deleted when an earlier copy succeeded
+            state = JobState.SUCCEEDED
         else:
-            return last._replace(state=_get_waiting_state(job.message), lease_until_ms=0)
+            report = job.report._replace(
+                state=JobState.QUEUED, lease_until_ms=0, status=status, cause=_describe_cause(outcome)
+            )
+            if isinstance(decision, RetryAfterDelay):
+                next_attempt = None if job.message.source.ordered else decision.request.attempt
+                report = report._replace(
+                    state=JobState.RETRYING, due_ms=now_ms + decision.delay_seconds * 1000, next_attempt=next_attempt
+                )
+            self._release(job, report)
+            return
+        last = job.report or self._build_claim(attempt.request)._replace(attempt=None, started_ms=None, progress=None)
         finished_ms = None if state is JobState.CANCELLED else now_ms  # a cancellation keeps the time of its request
-        return JobUpdate(
+        job.final_report = JobUpdate(
             state, last.instance, 0, "", last.attempt, last.created_ms, finished_ms, None, last.path, last.version,
             last.started_ms, 0, status, reason, last.progress, last.replays, last.received_ms,
+            "", last.submission, False, None, None, cause,
         )  # fmt: skip
 
-    def _report(self, job: _HeldJob, report: JobUpdate) -> None:
+    def _report(self, job: _Job, report: JobUpdate) -> None:
         job.report = report
         self._writer.put(self._service, job.message.sender.name, job.message.request.id, report)
 
-    async def _synchronize(self, caller: str, batch: list[tuple[_HeldJob, bool]]) -> None:
-        """Read the jobs' cancellations, and write the reports of those that are marked, in one store request."""
-        updates = {job.message.request.id: job.report if has_changed else _NO_CHANGE for job, has_changed in batch}
-        if cancellations := await self._writer.write_now(self._service, caller, updates):
-            for job, _ in batch:
-                if (record := cancellations.get(job.message.request.id)) is not None:
-                    job.cancelled_by = record.cancelled_by or CANCELLED_BY_CALLER
+    def _release(self, job: _Job, report: JobUpdate | None) -> None:
+        if report is not None:
+            self._report(job, report)
+        job.report, key = None, (job.message.sender.name, job.message.request.id)
+        if self._claimed.get(key) is job:
+            del self._claimed[key]
 
-    async def _watch(self) -> None:
-        while self._held:
+    async def _write(self, caller: str, batch: list[tuple[str, JobUpdate]]) -> dict[str, JobRecord] | None:
+        """Return the noteworthy records, or None if the store is unavailable."""
+        if not self._is_store_unavailable:
+            return await self._try_write(caller, dict(batch))
+        write = self._tasks.start(self._try_write(caller, dict(batch)), "claim jobs")
+        await asyncio.wait([write], timeout=OUTAGE_CLAIM_SECONDS)
+        return write.result() if write.done() else None
+
+    async def _try_write(self, caller: str, updates: dict[str, JobUpdate]) -> dict[str, JobRecord] | None:
+        records = None
+        try:
+            records = await self._writer.write_now(self._service, caller, updates)
+        except StoreUnavailableError as error:
+            logger.debug("failed to read job records: %s", error)
+        except Exception:  # the jobs are not to blame, so they continue as during an outage
+            logger.exception("failed to read job records")
+        self._is_store_unavailable = records is None
+        return records
+
+    # --- renewals and cancellations -----------------------------------------------------------------------------------
+
+    async def _poll(self) -> None:
+        while self._jobs:
             await asyncio.sleep(CANCELLATION_CHECK_SECONDS)
-            await asyncio.gather(*[self._renew(job) for job in self._held.values()])
-            self._interrupt_cancelled_jobs()
+            self._renew_leases()
+            await self._interrupt_cancelled_jobs()
 
-    def _renew(self, job: _HeldJob) -> Awaitable[None]:
+    def _renew_leases(self) -> None:
         now_ms = self._clock.mesh_ms()
-        is_due = (job.report.lease_until_ms or 0) < now_ms + LEASE_MS * 2 // 3
-        if is_due:
-            job.report = job.report._replace(lease_until_ms=now_ms + LEASE_MS)
-        return self._updates.submit(job.message.sender.name, (job, is_due))
+        for job in self._claimed.values():
+            report, is_alone = job.report, job.final_report is None and self._is_alone(job.message.request)
+            if report and (report.is_alone != is_alone or (report.lease_until_ms or 0) < now_ms + LEASE_MS * 2 // 3):
+                self._report(job, report._replace(lease_until_ms=now_ms + LEASE_MS, is_alone=is_alone))
 
-    def _interrupt_cancelled_jobs(self) -> None:
-        for lease, job in self._held.items():
-            if job.cancelled_by and lease.is_active:
+    async def _interrupt_cancelled_jobs(self) -> None:
+        cutoff = (
+            self._clock.monotonic() - CANCELLATION_CHECK_SECONDS / 2
+        )  # a job that moves quickly needs only its claim
+        jobs = [job for job in self._jobs.values() if job.message.received_at <= cutoff]
+        reads = [self._reads.submit(job.message.sender.name, (job.message.request.id, _NO_CHANGE)) for job in jobs]
+        for job, read in zip(jobs, reads, strict=True):
+            request, lease = job.message.request, job.message.lease
+            record = (await read or {}).get(request.id)
+            if (
+                record is None
+                or lease not in self._jobs
+                or not isinstance(self._refuse(job, request, record), CancelRequest)
+            ):
+                continue
+            if lease.is_active:
                 lease.abort()
-            elif job.cancelled_by and not job.task.cancelling():
+            elif not job.task.cancelling():
                 lease.activate()
                 job.is_interrupted = job.task.cancel()
 
 
-def _get_waiting_state(message: Message) -> JobState:
-    return JobState.RETRYING if message.request.attempt > 1 or message.backoff_seconds else JobState.QUEUED
+def _describe_cause(outcome: HttpResponse | RequestFailure | None) -> str | None:
+    """Leave out the exception's message, which may hold user data: the calling service can read the record."""
+    if outcome is None:
+        return None
+    cause = parse_cause(outcome.headers) if isinstance(outcome, HttpResponse) else None
+    return "" if cause is None else truncate_middle(cause.summary, 100)

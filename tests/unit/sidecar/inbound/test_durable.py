@@ -117,7 +117,7 @@ async def test_call_without_reply_address_has_no_result_and_no_cancellation_chec
 async def test_caller_cannot_direct_results_to_another_service(harness: Harness, address: str) -> None:
     orders = await harness.start("orders")
     for status in (200, 400):
-        await publish(harness, encode(CALL._replace(reply_copy_to=address)), reply_to=address)
+        await publish(harness, encode(CALL._replace(id=f"m{status}", reply_copy_to=address)), reply_to=address)
         (await orders.app.next_request()).respond(status)
 
     assert await harness.depth(WORK) == (0, 0)
@@ -747,49 +747,6 @@ async def test_prefetched_call_is_not_started_after_the_broker_connection_is_los
     await asyncio.sleep(2)
 
     assert (await harness.depth(WORK), orders.app.requests) == ((5, 0), running)
-
-
-@pytest.mark.parametrize("first_is_running", [True, False], ids=["running", "waiting for confirm"])
-async def test_message_published_twice_is_not_mistaken_for_a_redelivery_of_the_first_copy(
-    harness: Harness, first_is_running: bool
-) -> None:
-    orders = await harness.start("orders")
-    await publish(harness, encode(CALL))
-    first = await orders.app.next_request()
-    confirms = harness.faults.hold_confirms(orders)
-    if not first_is_running:
-        first.respond()
-    await pause(orders)
-    other = await harness.start("orders")
-    await publish(harness, encode(CALL))
-    await other.app.next_request()
-
-    await other.kill()
-    await resume(orders)
-
-    await orders.app.next_request()
-    assert await harness.depth(WORK) == (0, 2)
-    confirms.end()
-    for request in orders.app.in_flight:
-        request.respond()
-    assert await harness.depth(WORK) == (0, 0)
-
-
-@pytest.mark.parametrize("change", [{"body": encode(CALL._replace(body=b"other"))}, {"reply_to": "checkout.i.1"}])
-async def test_different_message_with_id_of_running_call_is_not_treated_as_redelivery(
-    harness: Harness, change: dict[str, Any]
-) -> None:
-    orders = await harness.start("orders")
-    await publish(harness, encode(CALL))
-    await orders.app.next_request()
-
-    with harness.faults.outage("broker", orders):
-        await publish(harness, **{"body": encode(CALL), **change})
-        first, second = (await (await harness.broker_client()).browse(WORK, 2)).deliveries
-        first.ack()  # as if another instance had processed the first message, and requeued the second
-        second.requeue()
-
-    assert (await harness.depth(WORK), len(orders.app.in_flight)) == ((0, 1), 2)
 
 
 # --- batches ----------------------------------------------------------------------------------------------------------

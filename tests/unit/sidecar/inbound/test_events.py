@@ -91,7 +91,7 @@ async def test_event_is_dead_lettered_if_the_subscriber_responds_with_400_or_404
 async def test_publisher_cannot_choose_the_http_path_or_method_that_the_subscriber_receives(harness: Harness) -> None:
     orders, _ = await start(harness)
     for status in (200, 400):
-        await publish_raw(harness, EVENT._replace(target=b"/admin"))
+        await publish_raw(harness, EVENT._replace(id=f"e{status}", target=b"/admin"))
         (await orders.app.next_request()).respond(status)
     await harness.settle()
     await publish_raw(harness, EVENT._replace(method="DELETE"))

@@ -244,7 +244,7 @@ async def test_requeued_call_releases_its_idempotency_key(harness: Harness, seco
     orders, checkout = await start(harness)
     with harness.faults.latency("store", 1, orders):
         call_id = await pay_durably(checkout)
-        await asyncio.sleep(1.5)  # the cancellation check is over, and the claim is under way
+        await asyncio.sleep(0.5)  # the claim is under way
     for _ in range(3):
         await checkout.send("orders")
     await asyncio.sleep(seconds)

@@ -326,14 +326,11 @@ async def test_attempt_count_persists_when_another_instance_takes_over_the_parti
     assert [(item["reason"], item["attempts"]) for item in await harness.dead_letters("orders.v1")] == [("attempts", 3)]
 
 
-async def test_call_that_kills_every_instance_is_dead_lettered_at_delivery_limit(
-    harness: Harness, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    monkeypatch.setattr("meshq_sidecar.inbound.layers.ordering.DELIVERY_LIMIT", 4)
+async def test_call_that_kills_every_instance_is_dead_lettered_after_its_attempts(harness: Harness) -> None:
     orders, checkout = await start(harness)
     await send(checkout, "a1", "a2")
 
-    for attempt in (1, 1, 2, 3, 4):
+    for attempt in (1, 2, 3, 4, 5):
         await expect(orders, "a1", attempt)
         await orders.kill()
         orders = await start_orders(harness)

@@ -317,17 +317,16 @@ async def test_retry_is_published_even_if_another_instance_took_the_redelivery(h
         await asyncio.sleep(2)
     await asyncio.sleep(15)
 
-    assert sorted(item.attempt for item in orders.app.requests + other.app.requests) == [1, 1, 2]
+    assert sorted(item.attempt for item in orders.app.requests + other.app.requests) == [1, 2]
     assert await harness.depth(WORK) == (0, 0)
 
 
-@pytest.mark.parametrize("has_result", [True, False])
-@pytest.mark.parametrize("second", [CALL, CALL._replace(body=b"other"), CALL._replace(attempt=2)])
+@pytest.mark.parametrize("second", [CALL._replace(body=b"other"), CALL._replace(attempt=2)])
 async def test_lost_ack_does_not_cause_a_second_message_with_the_same_id_to_be_dropped(
-    harness: Harness, second: Request, has_result: bool
+    harness: Harness, second: Request
 ) -> None:
     orders, _ = await start(harness, MESHQ_APP_CONCURRENCY="1")
-    await publish(harness, CALL, reply_to="checkout.results" if has_result else "")
+    await publish(harness, CALL, reply_to="")  # no job record is involved
     request = await orders.app.next_request()
     await publish(harness, second, priority=9)  # is delivered before the first message comes again
 

@@ -3,9 +3,11 @@
 --   An index is a sorted set of `Job.cursor` values. The key of a record is in the same hash slot.
 -- ARGS: key prefix of the records, map of job ID to `JobUpdate`, an empty `JobRecord`, maximum number of indexed jobs,
 --   creation time up to which updates were lost (or 0), TTL of an unfinished, a finished and an evicted record.
--- Returns: {number of indexed jobs, a flat list of ID and record for each job with a cancellation}.
+-- Returns: {number of indexed jobs, a flat list of ID and record for each job that `is_noteworthy`}.
 local STATE, INSTANCE, LEASE, CANCELLED_BY, CREATED, FINISHED, LABELS, PATH = 1, 2, 3, 4, 6, 7, 8, 9
-local RECEIVED = 17
+local ATTEMPT, DUE, REPLAYS, RECEIVED, HOLDER, SUBMISSION = 5, 12, 16, 17, 18, 19
+local IS_ALONE, NEXT_ATTEMPT, CRASHES, RESTARTS = 20, 21, 22, 24
+local SUCCESSOR_GRACE_MS, KEY_TTL_MS = 5000, 86400000
 local IS_FINISHED = {succeeded = true, failed = true, cancelled = true}
 local CURSOR_TIME_DIGITS = 13
 local EXTRA_CLEANUP = 100 -- index entries removed per call beyond the number added, so that a lower limit takes effect
@@ -18,6 +20,10 @@ local function is_superseded(stored, report)
   if stored[STATE] == 'cancelled' then
     return report[STATE] ~= 'cancelled' and report[STATE] ~= 'succeeded'
   end
+  if (report[HOLDER] or '') ~= '' and not (stored[LEASE] > 0 and stored[HOLDER] == report[HOLDER])
+    and (report[STATE] == 'queued' or stored[LEASE] > now) then
+    return true
+  end
   if report[INSTANCE] == stored[INSTANCE] or report[STATE] == 'succeeded' or report[STATE] == 'cancelled' then
     return false
   end
@@ -26,24 +32,64 @@ local function is_superseded(stored, report)
   return is_earlier and (stored[LEASE] > now or stored[STATE] == 'failed')
 end
 
+local function is_restart(stored, update)
+  if stored[STATE] == 'failed' and (update[REPLAYS] or 0) > stored[REPLAYS] then
+    return true
+  end
+  return IS_FINISHED[stored[STATE]] and (stored[STATE] ~= 'succeeded' or update[STATE] == 'claim')
+    and (update[SUBMISSION] or '') ~= '' and update[SUBMISSION] ~= stored[SUBMISSION]
+    and (update[CREATED] or 0) >= stored[FINISHED] + (stored[STATE] == 'cancelled' and KEY_TTL_MS or 0)
+end
+
+-- Whether `answer_claim` in core/jobs.py returns START for a job that is not being restarted.
+local function may_start(stored, claim)
+  return not (IS_FINISHED[stored[STATE]] or stored[CANCELLED_BY] ~= ''
+    or (stored[LEASE] > now and stored[HOLDER] ~= claim[HOLDER])
+    or (claim[ATTEMPT] < stored[NEXT_ATTEMPT] and now < stored[DUE] + SUCCESSOR_GRACE_MS))
+end
+
+local function is_noteworthy(record, update)
+  return record[CANCELLED_BY] ~= '' or record[STATE] == 'cancelled' or (update[CANCELLED_BY] or '') ~= ''
+    or (update[STATE] == 'claim' and (record[HOLDER] ~= update[HOLDER] or record[LEASE] ~= update[LEASE]
+      or record[ATTEMPT] ~= update[ATTEMPT] or record[CRASHES] > 0))
+end
+
 -- Follows `merge_update` in core/jobs.py, but changes `stored` in place.
 local function merge_update(stored, update, empty_record)
+  local is_claim = update[STATE] == 'claim'
   if not update[STATE] then
     if not update[CANCELLED_BY] or (stored and IS_FINISHED[stored[STATE]]) then
       return nil
     end
+  elseif stored and (is_claim or not update[INSTANCE]) and is_restart(stored, update) then
+    local old = stored
+    stored = {unpack(empty_record)}
+    stored[CREATED], stored[LABELS], stored[PATH], stored[RESTARTS] = old[CREATED], old[LABELS], old[PATH], old[RESTARTS] + 1
+  elseif is_claim then
+    if stored and not may_start(stored, update) then
+      return nil
+    end
   elseif stored and not update[INSTANCE] then
-    stored[LABELS], stored[PATH] = update[LABELS] or '', update[PATH] or stored[PATH]
+    stored[LABELS], stored[PATH] = (update[LABELS] or '') ~= '' and update[LABELS] or stored[LABELS],
+      update[PATH] or stored[PATH]
     return stored
   elseif stored and is_superseded(stored, update) then
     return nil
   end
   local record = stored or {unpack(empty_record)}
   local created = stored and stored[CREATED] or update[CREATED] or now
+  local min_attempt = record[NEXT_ATTEMPT]
+  if is_claim and record[LEASE] > 0 and record[HOLDER] ~= update[HOLDER] then -- the holder has died
+    min_attempt = math.max(min_attempt, record[ATTEMPT] + (record[IS_ALONE] and 1 or 0))
+    record[CRASHES] = record[CRASHES] + 1
+  end
   for field, value in pairs(update) do
     record[field] = value
   end
   record[CREATED] = created
+  if is_claim then
+    record[STATE], record[ATTEMPT] = 'running', math.max(update[ATTEMPT], min_attempt)
+  end
   if record[CANCELLED_BY] ~= '' and record[LEASE] == 0 and not IS_FINISHED[record[STATE]] then
     record[STATE] = 'cancelled'
   end
@@ -125,7 +171,7 @@ return for_each_item(3, 8, function(key_offset, arg_offset)
       end
     end
     record = record or stored
-    if record and (record[CANCELLED_BY] ~= '' or record[STATE] == 'cancelled' or (update[CANCELLED_BY] or '') ~= '') then
+    if record and is_noteworthy(record, update) then
       cancellations[#cancellations + 1] = id
       cancellations[#cancellations + 1] = value
     end

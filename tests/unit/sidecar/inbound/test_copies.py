@@ -1,0 +1,103 @@
+"""A job or an event that exists as more than one message."""
+
+import asyncio
+
+import pytest
+
+from meshq.core.protocol.cause import Cause
+from meshq.interfaces import Publication
+from tests.support.harness import Harness, Pod
+
+WORK = "meshq.orders.v1.work"
+
+
+def publish_again(pod: Pod, publication: Publication) -> None:
+    pod.broker.publish(publication, lambda _: None)
+
+
+async def test_copy_of_an_event_is_dropped_while_it_runs_and_after_it_is_settled(harness: Harness) -> None:
+    orders = await harness.start("orders", MESHQ_SUBSCRIBE="a:paid@1=/a,b:paid@1=/b")
+    shop = await harness.start_client("shop")
+    await shop.publish("paid")
+    (event,) = shop.broker.published
+    publish_again(shop, event)
+    await harness.settle()
+    for request in orders.app.in_flight:
+        request.respond()
+    await harness.settle()
+    publish_again(shop, event)
+    await asyncio.sleep(1)
+
+    assert sorted(request.target for request in orders.app.requests) == ["/a", "/b"]
+    assert await orders.metric("meshq_copies_dropped_total") == 4
+
+
+@pytest.mark.parametrize("status", [200, 400])
+async def test_copy_on_another_instance_waits_for_the_running_job_and_is_then_dropped(
+    harness: Harness, status: int
+) -> None:
+    first, shop = await harness.start("orders"), await harness.start_client("shop")
+    job_id = await shop.send("orders")
+    request = await first.app.next_request()
+    second = await harness.start("orders")
+    with harness.faults.outage("broker", first):
+        await asyncio.sleep(40)
+    request.respond(status)
+    await asyncio.sleep(30)
+
+    assert (len(first.app.requests), second.app.requests, (await shop.result(job_id)).status) == (1, [], status)
+    assert (await harness.depth(WORK), len(await harness.dead_letters("orders.v1"))) == ((0, 0), status == 400)
+
+
+async def test_job_runs_again_if_its_holder_dies_before_the_result_is_confirmed(harness: Harness) -> None:
+    first, shop = await harness.start("orders"), await harness.start_client("shop")
+    harness.faults.hold_publishes(first)
+    first.app.respond_with(200)
+    job_id = await shop.send("orders")
+    await asyncio.sleep(2)
+    await first.kill()
+    (await harness.start("orders")).app.respond_with(201)
+    await asyncio.sleep(15)
+
+    assert (await shop.result(job_id)).status == 201
+
+
+async def test_pod_death_counts_as_an_attempt_only_for_a_job_that_ran_alone(harness: Harness) -> None:
+    orders, shop = await harness.start("orders", MESHQ_RETRY="2:1s"), await harness.start_client("shop")
+    poison, innocent = [await shop.send("orders", f"POST /{path}") for path in ("poison", "innocent")]
+    starts = []
+    for _ in range(3):
+        await asyncio.sleep(1)
+        await orders.kill()
+        orders = await harness.start("orders", MESHQ_RETRY="2:1s")
+        for _ in range(20):
+            await asyncio.sleep(1)
+            assert len(orders.app.in_flight) <= 1
+            for request in orders.app.in_flight:
+                if request.id == innocent:
+                    request.respond()
+        starts += [(request.target, request.attempt) for request in orders.app.requests]
+
+    assert sorted(starts) == [("/innocent", 1), ("/poison", 1), ("/poison", 2)]
+    assert (await shop.result(poison)).headers["Meshq-Job-State"] == "failed"
+
+
+async def test_unresponsive_store_delays_only_the_first_claims(harness: Harness) -> None:
+    orders, shop = await harness.start("orders", MESHQ_APP_CONCURRENCY="1"), await harness.start_client("shop")
+    orders.app.respond_with(200)
+    with harness.faults.outage("store", orders), harness.faults.latency("store", 2, orders):
+        for _ in range(20):
+            await shop.send("orders")
+        await asyncio.sleep(4)
+        assert len(orders.app.requests) == 20
+
+
+async def test_retrying_job_shows_its_exception(harness: Harness) -> None:
+    orders, shop = await harness.start("orders", MESHQ_RETRY="2:10m"), await harness.start_client("shop")
+    job_id = await shop.send("orders")
+    cause = Cause("KeyError", "secret", "ocr.py:6 in read").as_header()[1].decode()
+    (await orders.app.next_request()).respond(500, headers={"Meshq-Cause": cause})
+    await asyncio.sleep(1)
+
+    assert "KeyError at ocr.py:6" in (await harness.cli("jobs", "show", job_id)).out
+    assert b"secret" not in (await shop.result(job_id)).body
