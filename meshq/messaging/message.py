@@ -42,12 +42,14 @@ def build_request(
     message: OutboundCall, caller: str, now_ms: int, timeout_ms: int = 0, permit: bytes | None = None
 ) -> Request:
     """Return the record that crosses the mesh. `timeout_ms` and `permit` apply only to a request-reply call."""
-    call, job = message.call, message.call.durable
+    call, job, headers = message.call, message.call.durable, message.call.headers
+    if job is not None and job.callback:  # the result becomes a request body, which few servers decompress
+        headers = [header for header in headers if header[0].lower() != b"accept-encoding"]
     return Request(
         message.id,
         call.method,
         call.target,
-        call.headers,
+        headers,
         call.body,
         caller,
         message.route.selector,
