@@ -154,9 +154,9 @@ def describe_destination(exchange: str, key: str) -> str:
 
 
 def may_be_unroutable(publication: Publication) -> bool:
-    """Return whether the message is an event published to an exchange, which may have no subscribers."""
+    """Return whether the message is an event, which may have no subscribers, or a result, whose caller may be gone."""
     if publication.native_properties is None:
-        return publication.exchange == topology.EVENTS_EXCHANGE
+        return publication.exchange in (topology.EVENTS_EXCHANGE, topology.REPLIES_EXCHANGE)
     return publication.kind == "event" and bool(publication.exchange)
 
 

@@ -240,7 +240,7 @@ class Sidecar:
             idempotency_guard=IdempotencyGuard(
                 self._store, clock, self.metrics, name, settings.app_timeout + LEASE_MARGIN_SECONDS
             ),
-            settlement=Settlement(sender, name),
+            settlement=Settlement(sender, name, self._spool_forwarder),
             telemetry=Telemetry(sender, self._counters, self._admission),
             counters=self._counters,
             journal=sender.journal,

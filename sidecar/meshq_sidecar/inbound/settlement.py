@@ -2,14 +2,18 @@
 
 Each coroutine returns once the broker has confirmed, however long that takes. It continues after the message's
 connection is lost, because the app has processed the message, and the redelivery may go to another instance.
+
+During a broker alarm, a result goes to the spool instead, so that its job can leave the queue. A retry or a dead letter
+never does: it is the only copy of unfinished work, and the spool's disk may not outlive the pod.
 """
 
 import asyncio
 import logging
 from collections.abc import Awaitable
+from functools import partial
 from math import inf
 
-from meshq.aio.tasks import BackgroundTasks
+from meshq.aio.tasks import BackgroundTasks, resolve_future
 from meshq.core.backoff import backoff_seconds
 from meshq.core.delivery import results
 from meshq.core.delivery.decisions import SendToDeadLetters, get_retry_state, is_expired, is_safe_to_retry
@@ -20,10 +24,11 @@ from meshq.core.protocol.declarations import DELIVERY_LIMIT
 from meshq.core.protocol.message import DeadLetter, Request, is_valid_message_id
 from meshq.core.protocol.message_codec import CONTENT_TYPE, DecodeError, encode_dead_letter, encode_request
 from meshq.core.traffic.limits import MAX_BATCH_REPLIES, shrink_to_fit
-from meshq.interfaces import Broker, Delivery, Publication, PublishOutcome
+from meshq.interfaces import Broker, Delivery, Publication, PublishOutcome, SpoolOutcome
 from meshq.interop.deliveries import to_request
 from meshq.interop.publications import DIRECT_REPLY_TO_PREFIX, describe_destination
 from meshq.messaging.batcher import BatchedOperation
+from meshq.messaging.durable.send import StoreAndForward
 from meshq.messaging.publisher import RetryWindow
 from meshq.messaging.sender import Sender
 from meshq_sidecar.inbound.batch_delivery import is_unbatched
@@ -52,7 +57,8 @@ the threshold for such a queue is one delivery.
 class Settlement:
     """Publishes results, retries and dead letters on behalf of the instance `identity`."""
 
-    def __init__(self, sender: Sender, identity: str) -> None:
+    def __init__(self, sender: Sender, identity: str, spool: StoreAndForward | None) -> None:
+        self._spool = spool
         self._sender = sender
         self._broker = sender.broker
         self._publisher = sender.publisher
@@ -104,7 +110,26 @@ class Settlement:
 
     async def _publish_results(self, reply_to: str, batch: list[tuple[str, bytes]]) -> PublishOutcome:
         body = b"".join([result for _, result in batch])
-        return await self.publish_reply(Publication(topology.REPLIES_EXCHANGE, reply_to, body, batch[0][0], "result"))
+        reply = Publication(topology.REPLIES_EXCHANGE, reply_to, body, batch[0][0], "result")
+        if self._spool is None:
+            return await self.publish_reply(reply)
+        publishing = self.tasks.start(self.publish_reply(reply), "publish results")
+        try:
+            while not publishing.done():  # RabbitMQ reports an alarm only after the first publish that it blocks
+                if await self._spool_if_blocked(self._spool, reply):
+                    return PublishOutcome.CONFIRMED
+                await asyncio.wait([publishing], timeout=MIN_BACKOFF_SECONDS)
+            return publishing.result()
+        finally:
+            publishing.cancel()
+
+    async def _spool_if_blocked(self, spool: StoreAndForward, reply: Publication) -> bool:
+        state = self._broker.state
+        if state.can_publish or not state.can_consume:
+            return False
+        outcome: asyncio.Future[SpoolOutcome] = asyncio.get_running_loop().create_future()
+        spool.accept(self._shrink(reply), partial(resolve_future, outcome))
+        return await outcome is SpoolOutcome.WRITTEN
 
     async def publish_reply(self, reply: Publication) -> PublishOutcome:
         """Publish to a recipient that may be gone or forbidden. Only a reply to an external client can be too large."""

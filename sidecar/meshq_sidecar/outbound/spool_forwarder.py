@@ -12,7 +12,7 @@ are therefore scored per destination, and a message goes to this service's dead-
 `MAX_REJECTION_SCORE`. Further messages for that destination get one attempt each, until it accepts one. If
 dead-lettering fails too, the destination is suspended: its messages stay on disk for a while and the others continue. A
 message that fails again after the suspension no longer holds back the others for its destination. An unroutable event
-has no subscriber, so it is counted and dropped.
+or result has no recipient, so it is counted and dropped.
 
 Delays are implemented by the broker and start when a message is forwarded: after an hour in the spool, a delayed
 message arrives an hour late. A deadline starts when the app sends the message, and is checked by the receiver. For a
@@ -297,10 +297,12 @@ class SpoolForwarder:
     def _settle_success(self, attempt: _Attempt, outcome: PublishOutcome) -> bool:
         """Complete the attempt if it has succeeded, and return whether it has."""
         if outcome is not PublishOutcome.CONFIRMED:
-            is_event = not attempt.dead_letter_detail and may_be_unroutable(attempt.record.publication)
-            if outcome is not PublishOutcome.UNROUTABLE or not is_event:
+            is_optional = not attempt.dead_letter_detail and may_be_unroutable(attempt.record.publication)
+            if outcome is not PublishOutcome.UNROUTABLE or not is_optional:
                 return False
-            self._metrics.count("event_unrouted")
+            self._metrics.count(
+                "result_unroutable" if attempt.record.publication.kind == "result" else "event_unrouted"
+            )
             self._remove(attempt.record)
         if self._rejection_scores:
             self._rejection_scores.pop(self._get_attempted_destination(attempt), None)
