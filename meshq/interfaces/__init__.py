@@ -49,6 +49,7 @@ from meshq.interfaces.store import (
     IdempotencyClaim,
     RequestRecord,
     Store,
+    StoreFullError,
     StoreUnavailableError,
 )
 from meshq.interfaces.telemetry import Metrics, Tracer
@@ -93,6 +94,7 @@ __all__ = [
     "SpoolOutcome",
     "SpoolRecord",
     "Store",
+    "StoreFullError",
     "StoreUnavailableError",
     "Tracer",
     "UpgradedConnection",

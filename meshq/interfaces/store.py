@@ -12,6 +12,10 @@ class StoreUnavailableError(Exception):
     """The store is unreachable or did not respond in time."""
 
 
+class StoreFullError(StoreUnavailableError):
+    """The store has no space for this write. Reads, and writes that free space, still work."""
+
+
 class ClaimState(Enum):
     """The state of an idempotency key, as returned by `Store.claim_key`."""
 
@@ -100,7 +104,14 @@ class Store(Protocol):
         """Record durable calls as accepted. Each record lasts for `ttl_seconds` or until a result replaces it."""
 
     async def put_result(
-        self, caller: str, message_id: str, callee: str, result: bytes, status: int, ttl_seconds: float | None = None
+        self,
+        caller: str,
+        message_id: str,
+        callee: str,
+        result: bytes,
+        status: int,
+        ttl_seconds: float | None = None,
+        quota_factor: float | None = None,
     ) -> None:
         """Store the result of a durable call for `ttl_seconds`, and a tombstone for another day.
 
@@ -114,6 +125,8 @@ class Store(Protocol):
             result: The encoded `Response` or `ErrorReply`.
             status: The HTTP status of the result.
             ttl_seconds: The lifetime of the result. None selects `RetentionLimits.result_ttl`.
+            quota_factor: Raise `StoreFullError` unless the result fits in this multiple of the quota. With None, only
+                the status of a result beyond the quota is stored.
         """
 
     async def get_request(self, caller: str, message_id: str) -> RequestRecord | None:

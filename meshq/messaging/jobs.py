@@ -5,6 +5,7 @@ import logging
 import re
 from collections import defaultdict
 from collections.abc import Iterable, Mapping
+from contextlib import suppress
 from enum import Enum
 from itertools import islice
 
@@ -13,7 +14,7 @@ from meshq.core.jobs import JobRecord, JobState, JobUpdate, get_job_path
 from meshq.core.names import SERVICE_PATTERN
 from meshq.core.protocol.message import Request
 from meshq.core.protocol.message_codec import encode_error_reply
-from meshq.interfaces import Store, StoreUnavailableError
+from meshq.interfaces import Store, StoreFullError, StoreUnavailableError
 from meshq.messaging.flush_loop import FlushLoop
 
 logger = logging.getLogger(__name__)
@@ -166,7 +167,10 @@ async def record_purged(store: Store, callee: str, calls: Iterable[Request]) -> 
     for caller, caller_updates in updates.items():
         for batch in _split(caller_updates):
             # A job that is not returned has already succeeded: its message was a duplicate.
-            results = map(make_cancelled_result, await store.update_jobs(callee, caller, batch))
-            await asyncio.gather(
-                *(store.put_result(caller, result.id, callee, encode_error_reply(result), 410) for result in results)
-            )
+            job_ids = await store.update_jobs(callee, caller, batch)
+            await asyncio.gather(*(_put_cancelled_result(store, caller, callee, job_id) for job_id in job_ids))
+
+
+async def _put_cancelled_result(store: Store, caller: str, callee: str, job_id: str) -> None:
+    with suppress(StoreFullError):  # a full store must not prevent a purge
+        await store.put_result(caller, job_id, callee, encode_error_reply(make_cancelled_result(job_id)), 410)

@@ -195,7 +195,9 @@ class Sidecar:
         self.watcher.on_change(self._activate_dependencies)
         if settings.access_log:
             sender.journal.listeners.append(access_log.log_entry)
-        self.requests_api = self._own(RequestsApi(self._store, clock, settings.service, claim_check, broker.secret))
+        self.requests_api = self._own(
+            RequestsApi(self._store, clock, settings.service, claim_check, broker.secret, settings.result_ttl)
+        )
         self._spool_forwarder = forwarder = (
             None
             if self.spool is None

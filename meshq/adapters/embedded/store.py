@@ -51,7 +51,7 @@ from meshq.core.jobs import (
     is_noteworthy,
     merge_update,
 )
-from meshq.interfaces import ClaimState, Clock, IdempotencyClaim, RequestRecord, StoreUnavailableError
+from meshq.interfaces import ClaimState, Clock, IdempotencyClaim, RequestRecord, StoreFullError, StoreUnavailableError
 
 log = logging.getLogger(__name__)
 _SCHEMA = """
@@ -281,15 +281,26 @@ class EmbeddedStore:
         await self._sync()
 
     async def put_result(
-        self, caller: str, message_id: str, callee: str, result: bytes, status: int, ttl_seconds: float | None = None
+        self,
+        caller: str,
+        message_id: str,
+        callee: str,
+        result: bytes,
+        status: int,
+        ttl_seconds: float | None = None,
+        quota_factor: float | None = None,
     ) -> None:
         name, retention = f"req:{caller}:{message_id}", self._retention
         result_ttl = ttl_seconds or retention.result_ttl
         existing_entry = self._get(name, _CallEntry)
         if existing_entry is None or not is_completed(existing_entry.status):
             self._drop(f"result:{caller}:{message_id}")
-            if is_storable(result) and self._has_quota_for(result, caller, retention.max_bytes):
+            if is_storable(result) and self._has_quota_for(
+                result, caller, int(retention.max_bytes * (quota_factor or 1))
+            ):
                 self._put(f"result:{caller}:{message_id}", result, result_ttl, on_disk=True)
+            elif quota_factor:
+                raise StoreFullError("the storage quota is used up: lower MESHQ_RESULT_TTL")
             tombstone_seconds = retention.tombstone_ttl if self._tombstone_count < retention.max_tombstones else 0.0
             until_ms = self._to_expiry_ms(result_ttl)
             self._put(name, _CallEntry(callee, status, until_ms), result_ttl + tombstone_seconds, on_disk=True)

@@ -19,13 +19,14 @@ from dataclasses import dataclass
 from typing import Any
 
 import msgpack
+from redis.exceptions import OutOfMemoryError
 
 from meshq.adapters.redis.connection import RedisCommand, TlsContextFactory, connect
 from meshq.adapters.redis.errors import REDIS_ERRORS, describe_error
 from meshq.adapters.redis.scripts import FunctionCall, call_functions
 from meshq.adapters.redis.url import RedisUrl
 from meshq.aio.tasks import BackgroundTasks
-from meshq.interfaces import StoreUnavailableError
+from meshq.interfaces import StoreFullError, StoreUnavailableError
 
 log = logging.getLogger(__name__)
 
@@ -172,14 +173,17 @@ class RedisBatcher:
             raise
         for group, reply in zip(groups, replies, strict=True):
             if isinstance(reply, Exception):
-                self._fail_calls(group, self._describe_error(reply))
+                error_type = StoreFullError if isinstance(reply, OutOfMemoryError) else StoreUnavailableError
+                self._fail_calls(group, self._describe_error(reply), error_type)
             else:
                 _distribute_replies(group, msgpack.unpackb(reply, raw=True))
 
-    def _fail_calls(self, calls: list[_PendingCall], reason: str) -> None:
+    def _fail_calls(
+        self, calls: list[_PendingCall], reason: str, error_type: type[Exception] = StoreUnavailableError
+    ) -> None:
         for call in calls:
             if call.reply_future is not None and not call.reply_future.done():
-                call.reply_future.set_exception(StoreUnavailableError(reason))
+                call.reply_future.set_exception(error_type(reason))
 
     def _describe_error(self, error: BaseException) -> str:
         return describe_error(error, self._url, self._round_trip_timeout)

@@ -128,12 +128,12 @@ class _RedisChecker:
 
     async def _call_functions(self, prefix: str) -> dict[str, RedisError]:
         key = self._test_keys[-1]
-        put_function, get_function = (
-            function_name(f"store/{name}").replace(library_name(), prefix) for name in ("put", "get")
+        write_function, get_function = (
+            function_name(f"store/{name}").replace(library_name(), prefix) for name in ("add_usage", "get")
         )
         return await self._collect_errors(
             [
-                RedisCommand(key, ("FCALL", put_function, 1, key, msgpack.packb(["1", 60_000]))),
+                RedisCommand(key, ("FCALL", write_function, 1, key, msgpack.packb([60_000]))),
                 RedisCommand(key, ("FCALL_RO", get_function, 1, key, msgpack.packb([]))),
                 RedisCommand(key, ("DEL", key)),
             ]

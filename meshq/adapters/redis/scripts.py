@@ -40,19 +40,12 @@ READ_ONLY_FUNCTIONS = frozenset(
     ),
 )
 """Functions flagged `no-writes`, which read-only users can call."""
-ALLOW_OOM_FUNCTIONS = frozenset(
-    (
-        "mesh/read_changes",
-        "mesh/append_change",
-        "mesh/finish_sweep",
-        "mesh/new_epoch",
-        "service/heartbeat",
-        "service/mark_reported",
-        "service/deregister",
-        "store/release_key",
-    ),
-)
-"""Functions flagged `allow-oom`, which run even when Redis is full. They free memory or need almost none."""
+DENY_OOM_FUNCTIONS = frozenset(("store/record_accepted", "store/add_usage"))
+"""Functions that a full Redis rejects.
+
+All others are flagged `allow-oom`, so that a full mesh can be operated and can drain. A function whose data grows with
+traffic must therefore check `get_memory` in lua/store/common.lua.
+"""
 
 
 class FunctionCall(NamedTuple):
@@ -80,7 +73,7 @@ def function_name(name: str) -> str:
 
 
 def _get_flags(name: str) -> str:
-    return "'no-writes'" if name in READ_ONLY_FUNCTIONS else "'allow-oom'" if name in ALLOW_OOM_FUNCTIONS else ""
+    return "'no-writes'" if name in READ_ONLY_FUNCTIONS else "" if name in DENY_OOM_FUNCTIONS else "'allow-oom'"
 
 
 @cache

@@ -12,6 +12,7 @@ Keys, all prefixed with `meshq:<mesh>:`, and the scripts in lua/store/ that desc
     rate:{<service>}:<name>                  a rate-limit bucket: the time at which it is empty (add_usage.lua)
     {quota}:bytes, {quota}:bytes:<service>   quota counters for stored bytes (reserve_quota.lua)
     {quota}:tombstones                       quota counter for tombstones
+    {quota}:pending                          quota counter for the records of calls without a result
 
 The keys of the job history are described in jobs.py.
 
@@ -45,7 +46,7 @@ from meshq.core.delivery.idempotency import (
     response_quota,
 )
 from meshq.core.jobs import JobListing, JobQuery, JobRecord, JobState, JobUpdate
-from meshq.interfaces import ClaimState, IdempotencyClaim, RequestRecord, StoreUnavailableError
+from meshq.interfaces import ClaimState, IdempotencyClaim, RequestRecord, StoreFullError, StoreUnavailableError
 
 logger = logging.getLogger(__name__)
 
@@ -59,6 +60,8 @@ LARGE_VALUE_TIMEOUT_FACTOR = 10
 LARGE_RESPONSE_REF_PREFIX = b"@"
 """Marks a stored value as a reference to a large response. Inline responses start with a hex digit instead."""
 BYTES_QUOTA_KIND = "bytes"
+FULL_MESSAGE = "Redis is full and rejects writes: raise its maxmemory"
+QUOTA_MESSAGE = "the storage quota in Redis is used up: raise its maxmemory"
 KEYS_EVICTED_MESSAGE = (
     "Redis was full and evicted keys, so meshq cannot determine whether this call is a duplicate: set the server's "
     "maxmemory-policy to noeviction"
@@ -116,6 +119,8 @@ class RedisStore:
         ((state, *details),) = await self._batcher.call("claim_key", key.service, self._idempotency_keys(key), args)
         if state == b"evicted":
             raise StoreUnavailableError(KEYS_EVICTED_MESSAGE)
+        if state == b"full":
+            raise StoreFullError(FULL_MESSAGE)
         match ClaimState(state.decode()):
             case ClaimState.DONE if details[0].startswith(LARGE_RESPONSE_REF_PREFIX):
                 status, _, response_id = details[0].removeprefix(LARGE_RESPONSE_REF_PREFIX).decode().partition(":")
@@ -148,10 +153,10 @@ class RedisStore:
         if len(payload) > LARGE_RESPONSE_BYTES:
             response_id = uuid4().hex
             try:
-                await self._call_for_large_value(
+                (is_written,) = await self._call_for_large_value(
                     "put", key.service, [self._response_key(key, response_id)], (payload, _to_ms(ttl_seconds))
                 )
-                payload = b"%b%d:%b" % (LARGE_RESPONSE_REF_PREFIX, status, response_id.encode())
+                payload = b"%b%d:%b" % (LARGE_RESPONSE_REF_PREFIX, status, response_id.encode()) if is_written else b""
             except StoreUnavailableError as error:
                 # Complete the key anyway; otherwise a duplicate request would be processed again.
                 logger.warning(
@@ -179,23 +184,41 @@ class RedisStore:
         await self._batcher.call("release_key", key.service, self._idempotency_keys(key), args)
 
     async def record_accepted(self, caller: str, callee: str, message_ids: Sequence[str], ttl_seconds: float) -> None:
-        if message_ids:
-            keys = [f"{self._key_prefix}:req:{{{caller}}}:{message_id}" for message_id in message_ids]
-            await self._batcher.call(
-                "record_accepted", caller, keys, [callee, _to_ms(ttl_seconds)] * len(message_ids), len(message_ids)
-            )
+        if not (count := len(message_ids)):
+            return
+        limit = self._retention_limits.max_pending_calls
+        if await self._reserve_quota([("pending", count, ttl_seconds, limit)], caller) != [True]:
+            raise StoreFullError(QUOTA_MESSAGE)
+        keys = [f"{self._key_prefix}:req:{{{caller}}}:{message_id}" for message_id in message_ids]
+        args, new_count = [callee, _to_ms(ttl_seconds)] * count, 0
+        try:
+            new_count = sum(await self._batcher.call("record_accepted", caller, keys, args, count))
+        finally:
+            self._release_quota([("pending", count - new_count, ttl_seconds, 0)], [new_count < count], caller)
 
     async def put_result(
-        self, caller: str, message_id: str, callee: str, result: bytes, status: int, ttl_seconds: float | None = None
+        self,
+        caller: str,
+        message_id: str,
+        callee: str,
+        result: bytes,
+        status: int,
+        ttl_seconds: float | None = None,
+        quota_factor: float | None = None,
     ) -> None:
         retention = self._retention_limits
         result_ttl = ttl_seconds or retention.result_ttl
         tombstone_ttl = result_ttl + retention.tombstone_ttl
         quota_requests = [("tombstones", 1, tombstone_ttl, retention.max_tombstones)]
         if is_storable(result):
-            quota_requests.append((BYTES_QUOTA_KIND, len(result), result_ttl, retention.max_bytes))
+            quota_requests.append(
+                (BYTES_QUOTA_KIND, len(result), result_ttl, int(retention.max_bytes * (quota_factor or 1)))
+            )
         quota_grants = await self._reserve_quota(quota_requests, caller)
         payload = result if quota_grants[1:] == [True] else b""
+        if quota_factor and not payload:
+            self._release_quota(quota_requests, quota_grants, caller)
+            raise StoreFullError(QUOTA_MESSAGE)
         args = (
             callee,
             status,
@@ -205,9 +228,13 @@ class RedisStore:
             int(is_completed(status)),
         )
         call = self._call_for_large_value if len(payload) > LARGE_RESPONSE_BYTES else self._batcher.call
-        (is_stored,) = await call("put_result", caller, self._request_keys(caller, message_id), args)
-        if not is_stored:
+        ((outcome, pending_ms),) = await call("put_result", caller, self._request_keys(caller, message_id), args)
+        if pending_ms > 0:
+            self._release_quota([("pending", 1, pending_ms / 1000, 0)], [True], caller)
+        if outcome != b"stored":
             self._release_quota(quota_requests, quota_grants, caller)
+        if outcome == b"full":
+            raise StoreFullError(FULL_MESSAGE)
 
     async def get_request(self, caller: str, message_id: str) -> RequestRecord | None:
         keys = self._request_keys(caller, message_id)
@@ -243,7 +270,8 @@ class RedisStore:
 
     async def put_offset(self, name: str, offset: int, ttl_seconds: float | None = None) -> None:
         args = (str(offset), 0 if ttl_seconds is None else _to_ms(ttl_seconds))
-        await self._batcher.call("put", name, [f"{self._key_prefix}:offset:{{{name}}}"], args)
+        if await self._batcher.call("put", name, [f"{self._key_prefix}:offset:{{{name}}}"], args) != [True]:
+            raise StoreFullError(FULL_MESSAGE)
 
     async def get_offset(self, name: str) -> int | None:
         (raw_offset,) = await self._batcher.call("get", name, [f"{self._key_prefix}:offset:{{{name}}}"])

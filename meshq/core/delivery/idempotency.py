@@ -6,16 +6,6 @@ the same credentials as the original.
 
 An SDK-generated key must not make a retry fail, because the app never requested deduplication. If its stored response
 is not available, the request is processed again under the key from `derive_retry_key`.
-
-All `interfaces.Store` adapters apply the same `RetentionLimits` per mesh. Large entries (stored responses and results)
-count against `max_bytes`, and when that quota is exhausted only the status is stored. Small entries do not count. On
-Redis an idempotency key takes 200 bytes, a durable call 230, and its start marker 200. So in addition to `max_bytes`, a
-mesh needs memory for:
-
-- the idempotency keys of the last day,
-- the durable calls that are in flight or completed in the last hour,
-- up to `max_tombstones` expired calls of the last day,
-- the start markers of calls without a result.
 """
 
 import json
@@ -41,19 +31,21 @@ MAX_OVERHEAD_BYTES = 128 * 1024
 
 
 class RetentionLimits(NamedTuple):
-    """The store's size limit and retention times for one mesh. All times are in seconds."""
+    """The store's size limit and retention times for one mesh. All times are in seconds.
+
+    The quotas suit a Redis with a `maxmemory` of 512 MiB, and scale with it (docs/concepts/jobs.md, "A full Redis").
+    """
 
     max_bytes: int = 256 * 1024 * 1024
-    """The storage quota for responses and results, shared by all services (see `is_within_quota`).
-
-    Set Redis's `maxmemory` higher than this, because idempotency keys and call records do not count against the quota.
-    """
+    """The storage quota for responses and results, shared by all services (see `is_within_quota`)."""
     result_ttl: float = 3600.0
     """How long a result is stored, unless the caller sets MESHQ_RESULT_TTL."""
     tombstone_ttl: float = DAY_SECONDS
     """How long the store keeps a tombstone, which lets it report a result as expired instead of unknown."""
     max_tombstones: int = 200_000
     """The maximum number of tombstones for expired results. An expired call without one is reported as unknown."""
+    max_pending_calls: int = 1_000_000
+    """The number of calls without a result that Redis keeps a record of. The embedded store keeps them all."""
     max_jobs: int = 200_000
     """The number of jobs in the history, shared by all services (see `job_history_share`)."""
     min_jobs_per_history: int = 1000

@@ -114,6 +114,11 @@ class ClaimCheck:
 
     # --- results ------------------------------------------------------------------------------------------------------
 
+    async def put_result(self, body: bytes, call_id: str) -> BlobRef:
+        """Store the result of one of this service's calls. Raises `BlobError`."""
+        key = self.make_key(BlobKind.RESULT, self._service, call_id)
+        return await self.store.put(str(key), BodyStream.from_bytes(body))
+
     async def open_result(self, ref: BlobRef, callee: str, call_id: str) -> BodyStream:
         """Open the stored result that `callee` sent for one of this service's calls. Raises `BlobError`."""
         if not self._is_own_result(ref, callee, call_id):
@@ -126,7 +131,10 @@ class ClaimCheck:
             self.delete_later(ref.key)
 
     def _is_own_result(self, ref: BlobRef, callee: str, call_id: str) -> bool:
-        return BlobKey.parse(ref.key).belongs_to(callee, BlobKind.RESULT, self._service, call_id)
+        key = BlobKey.parse(ref.key)
+        return any(
+            key.belongs_to(writer, BlobKind.RESULT, self._service, call_id) for writer in (callee, self._service)
+        )
 
     # --- deleting -----------------------------------------------------------------------------------------------------
 

@@ -11,7 +11,7 @@ import logging
 from collections import OrderedDict, defaultdict
 from collections.abc import Awaitable
 from contextlib import suppress
-from itertools import islice
+from itertools import islice, takewhile
 from typing import Any
 
 from meshq.aio.streams import wait_writable
@@ -42,6 +42,7 @@ from meshq.interfaces import (
     HttpExchange,
     RequestRecord,
     Store,
+    StoreFullError,
     StoreUnavailableError,
 )
 from meshq.messaging.durable.claim_check import ClaimCheck
@@ -90,9 +91,13 @@ class RequestsApi:
         service: Name of this service.
         claim_check: Provides the bodies that are in the object store.
         secret: The key from which the object keys of calls are derived (`Broker.secret`).
+        result_ttl: The lifetime of a result, in seconds.
     """
 
-    def __init__(self, store: Store, clock: Clock, service: str, claim_check: ClaimCheck, secret: bytes) -> None:
+    def __init__(
+        self, store: Store, clock: Clock, service: str, claim_check: ClaimCheck, secret: bytes, result_ttl: float
+    ) -> None:
+        self._result_ttl = result_ttl
         self._store = store
         self._clock = clock
         self._job_writer = JobWriter(store)
@@ -101,8 +106,8 @@ class RequestsApi:
         self._claim_check = claim_check
         self._secret = secret
         self._service = service
-        self._unrecorded_calls: OrderedDict[str, str] = OrderedDict()
-        """Maps call ids to the called service, for accepted calls that are not yet written to the store."""
+        self._unrecorded_calls: OrderedDict[str, tuple[str, int]] = OrderedDict()
+        """Maps call ids to the called service and the acceptance time, for calls that are not yet in the store."""
         self._recorded_calls: OrderedDict[str, str] = OrderedDict()
         self._read_semaphore = asyncio.Semaphore(MAX_CONCURRENT_READS)
         self._flush_loop = FlushLoop(
@@ -125,14 +130,14 @@ class RequestsApi:
     def on_accepted(self, request: Request, callee: str, labels: str) -> None:
         """Record a durable call that the broker or the spool has accepted."""
         self._job_writer.put_accepted(request, callee, labels)
-        self._unrecorded_calls[request.id] = callee
+        self._unrecorded_calls[request.id] = callee, request.accepted_ms or 0
         if len(self._unrecorded_calls) > MAX_UNRECORDED_CALLS:
             self._unrecorded_calls.popitem(last=False)
         self._flush_loop.wake()
 
     def get_callee(self, call_id: str) -> str:
         """Return the service that a call was sent to, or "" if this sidecar did not accept the call."""
-        return self._unrecorded_calls.get(call_id) or self._recorded_calls.get(call_id, "")
+        return self._unrecorded_calls.get(call_id, ("", 0))[0] or self._recorded_calls.get(call_id, "")
 
     def handle(self, exchange: HttpExchange, parsed_headers: SplitHeaders, target: bytes) -> None:
         method = exchange.request.method
@@ -306,20 +311,31 @@ class RequestsApi:
         for _ in range(0, len(self._unrecorded_calls), FLUSH_BATCH_SIZE):
             batch = dict(islice(self._unrecorded_calls.items(), FLUSH_BATCH_SIZE))
             call_ids_by_service: defaultdict[str, list[str]] = defaultdict(list)
-            for call_id, callee in batch.items():
+            for call_id, (callee, _) in batch.items():
                 call_ids_by_service[callee].append(call_id)
             try:
                 for callee, call_ids in call_ids_by_service.items():
                     await self._store.record_accepted(self._service, callee, call_ids, PENDING_CALL_TTL_SECONDS)
+            except StoreFullError:
+                # Results are still stored. A record that is written after its result has expired would stay pending.
+                cutoff_ms = self._clock.mesh_ms() - self._result_ttl * 1000 / 2
+                self._stop_recording(self._list_unrecorded_before(cutoff_ms))
+                return False
             except StoreUnavailableError as store_error:
                 logger.debug("failed to record accepted calls in the store: %s", store_error)
                 return False
-            for call_id, callee in batch.items():
-                self._unrecorded_calls.pop(call_id, None)
-                self._recorded_calls[call_id] = callee
-            while len(self._recorded_calls) > MAX_RECORDED_CALLS:
-                self._recorded_calls.popitem(last=False)
+            self._stop_recording(batch)
         return True
+
+    def _list_unrecorded_before(self, cutoff_ms: float) -> dict[str, tuple[str, int]]:
+        return dict(takewhile(lambda item: item[1][1] < cutoff_ms, self._unrecorded_calls.items()))
+
+    def _stop_recording(self, calls: dict[str, tuple[str, int]]) -> None:
+        for call_id, (callee, _) in calls.items():
+            self._unrecorded_calls.pop(call_id, None)
+            self._recorded_calls[call_id] = callee
+        while len(self._recorded_calls) > MAX_RECORDED_CALLS:
+            self._recorded_calls.popitem(last=False)
 
 
 def _is_finished(record: RequestRecord) -> bool:

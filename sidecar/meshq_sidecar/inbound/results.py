@@ -1,7 +1,7 @@
 """Stores the results of this service's durable calls, and builds the callback requests for the app.
 
-While the store is unavailable, a result stays unacknowledged and the write is retried every second. Requeueing it would
-count toward the broker's delivery limit. The consumer's prefetch bounds the number of pending results.
+While the store is unavailable or full, a result stays unacknowledged and the write is retried every second. Requeueing
+it would count toward the broker's delivery limit. The consumer's prefetch bounds the number of pending results.
 """
 
 import asyncio
@@ -18,7 +18,7 @@ from meshq.core.delivery.results import (
 from meshq.core.names import OPERATOR_NAME
 from meshq.core.protocol.message import ErrorReply, Request, Response
 from meshq.core.protocol.message_codec import encode
-from meshq.interfaces import StoreUnavailableError
+from meshq.interfaces import BlobError, StoreFullError, StoreUnavailableError
 from meshq.messaging.durable.claim_check import ClaimCheck
 from meshq_sidecar.inbound.context import InboundContext
 
@@ -27,6 +27,8 @@ logger = logging.getLogger(__name__)
 MAX_CONCURRENT_WRITES = 64
 """Maximum number of call results written to the store concurrently. The Redis adapter batches the commands."""
 RETRY_INTERVAL_SECONDS = 1.0
+REFERENCE_QUOTA_FACTOR = 1.25
+"""A result without a body may exceed the quota, because its body moves to the object store when that is used up."""
 
 
 class ResultWriter:
@@ -60,6 +62,7 @@ class ResultWriter:
         is_from_callee = self._context.verifies_callers and user_id != OPERATOR_NAME
         callee = user_id if is_from_callee else get_serving_service(message)
         is_authentic = verify_call_id(self._context.broker.secret, message.id, callee, message.callback)
+        stored = message
         while True:
             try:
                 if not is_authentic and not await self._is_known_call(message.id, callee):
@@ -71,11 +74,13 @@ class ResultWriter:
                     )
                     self._context.metrics.count("forged_reply")
                     return None
-                status = as_result_response(message, "GET").status
-                await self._store.put_result(
-                    self._service, message.id, callee, encode(message), status, self._result_ttl
-                )
-            except StoreUnavailableError as error:
+                if not await self._try_put(stored, callee):
+                    assert isinstance(stored, Response)
+                    stored = stored._replace(
+                        body=b"", blob=await self._claim_check.put_result(stored.body or b"", stored.id)
+                    )
+                    continue
+            except (StoreUnavailableError, BlobError) as error:
                 if not self._store_unavailable:
                     logger.warning("cannot store results: %s; they stay in their queue until the store recovers", error)
                 self._store_unavailable = True
@@ -83,8 +88,9 @@ class ResultWriter:
             else:
                 self._store_unavailable = False
                 break
-        if (blob := get_result_blob(message)) is not None and not (message.callback and is_authentic):
-            self._claim_check.expire_result(blob, callee, message.id)  # otherwise the callback needs it first
+        is_needed_by_callback = stored is message and message.callback and is_authentic
+        if (blob := get_result_blob(stored)) is not None and not is_needed_by_callback:
+            self._claim_check.expire_result(blob, callee, message.id)
         if not message.callback:
             return None
         if not is_authentic:
@@ -94,6 +100,21 @@ class ResultWriter:
             return None
         callback_request = as_callback_request(message, callee, self._context.clock.mesh_ms())
         return callback_request._replace(verified_caller=callee) if user_id == OPERATOR_NAME else callback_request
+
+    async def _try_put(self, result: Response | ErrorReply, callee: str) -> bool:
+        """Write a result to the store. Return False if its body must move to the object store first."""
+        has_object_store, status = self._claim_check.is_enabled, as_result_response(result, "GET").status
+        can_move = has_object_store and isinstance(result, Response) and bool(result.body)
+        quota_factor = 1.0 if can_move else REFERENCE_QUOTA_FACTOR if has_object_store else None
+        try:
+            await self._store.put_result(
+                self._service, result.id, callee, encode(result), status, self._result_ttl, quota_factor
+            )
+        except StoreFullError:
+            if can_move:
+                return False
+            raise
+        return True
 
     async def _is_known_call(self, call_id: str, callee: str) -> bool:
         """Return whether the store has a record of this call.

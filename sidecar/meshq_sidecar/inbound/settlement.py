@@ -113,7 +113,7 @@ class Settlement:
         reply = Publication(topology.REPLIES_EXCHANGE, reply_to, body, batch[0][0], "result")
         if self._spool is None:
             return await self.publish_reply(reply)
-        publishing = self.tasks.start(self.publish_reply(reply), "publish results")
+        publishing: asyncio.Task[PublishOutcome] = self.tasks.start(self.publish_reply(reply), "publish results")
         try:
             while not publishing.done():  # RabbitMQ reports an alarm only after the first publish that it blocks
                 if await self._spool_if_blocked(self._spool, reply):

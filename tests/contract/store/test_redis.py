@@ -12,8 +12,8 @@ from meshq.adapters.redis.batching import MAX_ITEMS_PER_CALL, MAX_PENDING_BYTES
 from meshq.adapters.redis.registry import RedisRegistry
 from meshq.adapters.redis.store import RedisStore
 from meshq.core.delivery.idempotency import LARGE_RESPONSE_BYTES, IdempotencyKey, RetentionLimits
-from meshq.core.jobs import JobQuery, JobUpdate
-from meshq.interfaces import ClaimState, IdempotencyClaim, RequestRecord, Store, StoreUnavailableError
+from meshq.core.jobs import JobQuery, JobState, JobUpdate
+from meshq.interfaces import ClaimState, IdempotencyClaim, RequestRecord, Store, StoreFullError, StoreUnavailableError
 from tests.contract.broker.backends import eventually
 from tests.contract.store.backends import LONG_TTL_SECONDS, TIMEOUT_SECONDS, RedisStoreBackend
 from tests.support.fakes.doubles import run_loop_once
@@ -182,25 +182,56 @@ async def test_lua_functions_are_reloaded_after_function_flush(stores: RedisStor
     assert outcomes[5] == RequestRecord(b"result", "orders")
 
 
-async def test_redis_at_maxmemory_rejects_new_results_but_allows_reads_and_key_release(
-    fault_redis: RedisServer,
-) -> None:
-    backend = RedisStoreBackend(fault_redis.url)
+async def test_full_redis_rejects_new_data_but_lets_work_finish(fault_redis: RedisServer) -> None:
+    backend, key = RedisStoreBackend(fault_redis.url), IdempotencyKey("orders", "k", "d")
     store = await backend.connect()
     try:
-        await store.put_result("shop", "r", "orders", b"result", 200)
-        assert await store.claim_key(IdempotencyKey("orders", "k", "d"), "a", LONG_TTL_SECONDS) == NEW
+        await store.record_accepted("shop", "orders", ["r"], LONG_TTL_SECONDS)
+        assert await store.claim_key(key, "a", LONG_TTL_SECONDS) == NEW
         async with backend.redis() as client:
             await client.config_set("maxmemory", 1)
-            with pytest.raises(
-                StoreUnavailableError,
-                match=r"is full and rejects writes: raise its maxmemory$",
+            for write in (
+                store.record_accepted("shop", "orders", ["r2"], LONG_TTL_SECONDS),
+                store.put_result("shop", "r2", "orders", b"result", 200),
+                store.put_result("shop", "r", "orders", bytes(2**20), 200),
+                store.claim_key(key._replace(scope="new"), "a", LONG_TTL_SECONDS),
+                store.put_offset("new", 1, LONG_TTL_SECONDS),
             ):
-                await store.put_result("shop", "r2", "orders", b"result", 200)
+                with pytest.raises(StoreFullError, match=r"is full and rejects writes: raise its maxmemory$"):
+                    await write
+            operations = all_operations(store)
+            del operations[3]  # record_accepted
+            for operation in operations:
+                await operation()
             assert await store.get_request("shop", "r") == RequestRecord(b"result", "orders")
-            await store.release_key(IdempotencyKey("orders", "k", "d"), "a")
+            assert await store.claim_key(key, "b", LONG_TTL_SECONDS) == IdempotencyClaim(ClaimState.DONE, b"yes")
+
+            await store.update_jobs("ocr", "shop", {f"j{n}": JobUpdate(JobState.QUEUED) for n in range(200)})
+            assert sum((await store.count_jobs(JobQuery(service="ocr"), 0)).values()) == 100
+            running = {"held": JobUpdate(JobState.RUNNING, "a", 4_000_000_000_000)}
+            await store.update_jobs("ocr", "shop", running)
+            await store.update_jobs("ocr", "shop", {"held": JobUpdate(cancelled_by="caller")})
+            assert (await store.update_jobs("ocr", "shop", running))["held"].cancelled_by == "caller"
             await client.config_set("maxmemory", 0)
-        assert await store.claim_key(IdempotencyKey("orders", "k", "d"), "b", LONG_TTL_SECONDS) == NEW
+    finally:
+        await backend.close()
+
+
+async def test_quotas_follow_maxmemory_and_a_result_frees_its_record(fault_redis: RedisServer) -> None:
+    backend = RedisStoreBackend(fault_redis.url)
+    backend.retention = RetentionLimits(max_bytes=1000, max_pending_calls=1)
+    store = await backend.connect()
+    try:
+        await store.record_accepted("shop", "orders", ["r"], LONG_TTL_SECONDS)
+        with pytest.raises(StoreFullError):
+            await store.record_accepted("shop", "orders", ["r2"], LONG_TTL_SECONDS)
+        with pytest.raises(StoreFullError):
+            await store.put_result("shop", "r", "orders", bytes(1000), 200, quota_factor=1)
+        async with backend.redis() as client:
+            await client.config_set("maxmemory", "1gb")
+            await store.put_result("shop", "r", "orders", bytes(1000), 200, quota_factor=1)
+            await client.config_set("maxmemory", 0)
+        await store.record_accepted("shop", "orders", ["r2"], LONG_TTL_SECONDS)
     finally:
         await backend.close()
 
@@ -261,7 +292,7 @@ async def test_concurrent_operations_of_the_same_kind_are_batched_into_one_funct
         accepts = (store.record_accepted("shop", "orders", [f"r{n}"], LONG_TTL_SECONDS) for n in range(100))
         results = (store.put_result("shop", f"t{n}", "orders", b"result", 200) for n in range(100))
         await asyncio.gather(*starts, *accepts, *results)
-        # update_jobs, record_accepted, reserve_quota; then report_history and put_result.
+        # update_jobs, reserve_quota; then report_history, record_accepted and put_result.
         assert await count_function_calls(client) == 5
 
 
@@ -329,7 +360,14 @@ async def test_store_keys_have_hash_tags_and_only_offset_and_quota_keys_lack_a_t
         lasting = {key for key in keys if await client.pttl(key) < 0}
     of_services = {"dedup:{orders}:k", "req:{shop}:r", "result:{shop}:r", "leader:{copy}"}
     of_services |= {"job:{orders/shop}:r", "jobs:{orders/shop}:finished", "{quota}:jobs"}
-    counts = {"{quota}:bytes", "{quota}:bytes:orders", "{quota}:bytes:shop", "{quota}:tombstones", "offset:{copy}"}
+    counts = {
+        "{quota}:bytes",
+        "{quota}:bytes:orders",
+        "{quota}:bytes:shop",
+        "{quota}:tombstones",
+        "{quota}:pending",
+        "offset:{copy}",
+    }
     assert keys == {f"meshq:test:{name}" for name in of_services | counts}
     assert lasting == {f"meshq:test:{name}" for name in counts}
 

@@ -15,6 +15,7 @@ import pytest
 from meshq.adapters import sqlite
 from meshq.adapters.embedded.registry import EmbeddedRegistry
 from meshq.interfaces import (
+    BrokerState,
     Delivery,
     Publication,
     PublishOutcome,
@@ -152,6 +153,12 @@ class FaultInjector:
                 fault.held.pop(0).complete()
 
         fault.on_end.append(forward_rest)
+        return fault
+
+    def broker_alarm(self) -> InjectedFault:
+        """Report that the broker blocks publishers, and withhold the publishes that wait for a confirm."""
+        fault = self._add("alarm", None)
+        fault.on_end.append(self.hold_publishes().end)
         return fault
 
     def block_sends(self, pod: "Pod | None" = None) -> InjectedFault:
@@ -314,6 +321,11 @@ class BrokerProxy:
 
     def __getattr__(self, name: str) -> Any:
         return getattr(self._client, name)
+
+    @property
+    def state(self) -> BrokerState:
+        state: BrokerState = self._client.state
+        return state._replace(can_publish=False) if self._faults.hit("alarm", self._pod) else state
 
     async def open(self) -> None:
         if outage := self._faults.hit("broker outage", self._pod):

@@ -8,6 +8,7 @@
 --   {'not stored', status}     the request has completed, but its response was not stored
 --   {'reused'}                 the key was used for a request with a different digest
 --   {'evicted'}                the key is missing, but Redis may have evicted it
+--   {'full'}                   the key is new, and Redis has no space for it
 local evicted
 
 -- Returns whether this server has evicted keys and its maxmemory-policy still allows eviction.
@@ -33,6 +34,9 @@ return for_each_item(3, 5, function(key_offset, arg_offset)
   end
   if not digest and has_evicted_keys() then
     return {'evicted'}
+  end
+  if not digest and get_memory().fill > KEYS_FILL then
+    return {'full'}
   end
   local expires_ms = now_ms() + ARGS[arg_offset + 4]
   local claim = ARGS[arg_offset + 1] .. ' ' .. ARGS[arg_offset + 3] .. ' ' .. format_int(expires_ms)

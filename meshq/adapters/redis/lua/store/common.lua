@@ -36,6 +36,30 @@ local function format_int(number)
   return string.format('%.0f', number)
 end
 
+-- The fractions of maxmemory at which each kind of data stops growing. The history shrinks from HISTORY_FILL on. Results
+-- have more space than the records of waiting jobs, because only a result frees such a record.
+local HISTORY_FILL, RECORDS_FILL, RESULTS_FILL, KEYS_FILL = 0.7, 0.8, 0.9, 1
+local DEFAULT_MAXMEMORY, MIN_MAXMEMORY = 512 * 2^20, 2^20
+local memory
+
+-- Returns `fill`, the used fraction of maxmemory (0 if the server evicts keys instead of filling up), and `scale`, the
+-- factor for the quotas in `RetentionLimits`.
+local function get_memory()
+  if not memory then
+    local info = tostring(redis.pcall('INFO', 'memory')) -- an error if the user cannot run INFO
+    local function get_field(name)
+      local _, name_end = info:find('\n' .. name .. ':', 1, true)
+      return tonumber(name_end and info:match('^%d+', name_end + 1) or 0)
+    end
+    local max_bytes, used_bytes = get_field('maxmemory'), get_field('used_memory') - get_field('mem_not_counted_for_evict')
+    memory = max_bytes == 0 and {fill = 0, scale = 1} or {
+      fill = info:find('maxmemory_policy:noeviction', 1, true) and used_bytes / max_bytes or 0,
+      scale = math.max(max_bytes, MIN_MAXMEMORY) / DEFAULT_MAXMEMORY,
+    }
+  end
+  return memory
+end
+
 -- Looks up an idempotency key.
 -- The stored value is "<digest> <owner> <claim expiry>" while the request is in flight, and
 -- "<digest>=<status><response>" afterwards. The response is omitted if it was not stored.

@@ -1,7 +1,7 @@
 -- Records the size of one job history, and removes the entries of the histories that have expired.
 -- KEYS: the mesh-wide hash that maps `<service>/<caller>` to `<number of jobs> <expiry time>`.
 -- ARGS: the history's name, its number of jobs, its TTL.
--- Returns: the number of jobs in all other histories.
+-- Returns: the number of jobs in all other histories, divided by the scale that update_jobs.lua applies to its limit.
 return for_each_item(1, 3, function(key_offset, arg_offset)
   local key, now = KEYS[key_offset + 1], now_ms()
   local name, size, ttl_ms = unpack(ARGS, arg_offset + 1, arg_offset + 3)
@@ -16,5 +16,5 @@ return for_each_item(1, 3, function(key_offset, arg_offset)
   end
   redis.call('HSET', key, name, format_int(size) .. ' ' .. format_int(now + ttl_ms))
   redis.call('PEXPIRE', key, ttl_ms)
-  return other_jobs
+  return math.ceil(other_jobs / math.min(1, get_memory().scale))
 end)

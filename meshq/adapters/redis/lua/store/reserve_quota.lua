@@ -1,7 +1,7 @@
 -- Reserves or releases storage quota.
 -- KEYS: the mesh-wide counter, and the service's counter. A service is limited to a share of the quota, by the same
 --   rule as in core/delivery/idempotency.py. For a quota without shares, both keys are the same.
--- ARGS: amount (negative to release), TTL of the stored data, mesh-wide limit.
+-- ARGS: amount (negative to release), TTL of the stored data, mesh-wide limit before scaling (see get_memory()).
 -- Returns: whether the reservation was granted.
 --
 -- Usage is counted in 10-minute buckets by expiry time, and past buckets are subtracted. Data therefore counts for up
@@ -47,7 +47,7 @@ end
 
 local replies = for_each_item(2, 3, function(key_offset, arg_offset)
   local mesh_key, service_key, amount = KEYS[key_offset + 1], KEYS[key_offset + 2], ARGS[arg_offset + 1]
-  local free = ARGS[arg_offset + 3] - get_usage(mesh_key) - amount
+  local free = ARGS[arg_offset + 3] * get_memory().scale - get_usage(mesh_key) - amount
   if amount > 0
     and (free < 0 or (service_key ~= mesh_key and get_usage(service_key) + amount > SHARE_FACTOR * free)) then
     return false

@@ -11,7 +11,15 @@ local SUCCESSOR_GRACE_MS, KEY_TTL_MS = 5000, 86400000
 local IS_FINISHED = {succeeded = true, failed = true, cancelled = true}
 local CURSOR_TIME_DIGITS = 13
 local EXTRA_CLEANUP = 100 -- index entries removed per call beyond the number added, so that a lower limit takes effect
+local MIN_SCALED_LIMIT = 100
 local now = now_ms()
+
+-- Lowers the limit on a small server, and as memory fills up. It is never raised, because it bounds the cost of a scan.
+local function scale_limit(limit)
+  local headroom = (RECORDS_FILL - get_memory().fill) / (RECORDS_FILL - HISTORY_FILL)
+  local scaled = math.floor(limit * math.min(1, get_memory().scale) * math.min(1, headroom))
+  return math.max(scaled, math.min(limit, MIN_SCALED_LIMIT))
+end
 
 local function is_superseded(stored, report)
   if stored[STATE] == 'succeeded' then
@@ -142,6 +150,7 @@ return for_each_item(3, 8, function(key_offset, arg_offset)
     unpack(ARGS, arg_offset + 1, arg_offset + 8)
   -- Redis converts a number argument to a string on every call, which is slow.
   unfinished_ttl, finished_ttl, evicted_ttl = format_int(unfinished_ttl), format_int(finished_ttl), format_int(evicted_ttl)
+  limit = scale_limit(limit)
   local room = limit - redis.call('ZCARD', unfinished_index)
   local added, finished, replayed, cancellations = {}, {}, {}, {}
 
@@ -168,6 +177,11 @@ return for_each_item(3, 8, function(key_offset, arg_offset)
         value = cmsgpack.pack(record)
         -- A cancellation must last until the message is delivered.
         redis.call('SET', key, value, 'PX', is_finished and record[CANCELLED_BY] == '' and finished_ttl or unfinished_ttl)
+        -- A released job outside the index counts against no limit, so a backlog of retries could fill Redis.
+        if #added >= room and stored and not (is_finished or was_finished) and record[LEASE] == 0
+          and not redis.call('ZSCORE', unfinished_index, string.format('%013d', record[CREATED]) .. id) then
+          redis.call('PEXPIRE', key, evicted_ttl)
+        end
       end
     end
     record = record or stored
