@@ -175,7 +175,7 @@ def _decode_records(ids_and_values: list[bytes]) -> Iterator[tuple[str, JobRecor
             yield job_id.decode(errors="replace"), record
 
 
-_FIELD_TYPES = [str if isinstance(default, str) else int for default in _EMPTY_RECORD]
+_FIELD_TYPES = [str if isinstance(default, str) else bool if default is False else int for default in _EMPTY_RECORD]
 _PROGRESS_INDEX = JobRecord._fields.index("progress")
 
 
