@@ -92,7 +92,8 @@ class OtelTracer:
         self._messaging_system = messaging_system
         self._mesh_offset_seconds = 0.0
         """Offset from the monotonic clock to mesh time, in seconds."""
-        self._send_spans: dict[str, Span] = {}
+        self._send_spans: dict[str, list[Span]] = {}
+        """By message ID, oldest first. The submissions of a job share one ID."""
         """Open sender-side spans by message ID."""
         self._attempt_spans: dict[Hashable, Span] = {}
         self._stream_spans: dict[Hashable, Span] = {}
@@ -146,7 +147,7 @@ class OtelTracer:
         span = self._start_span(parent, name, kind, attributes)
         if span is None:
             return self._build_unsampled_headers(headers, parent)
-        self._send_spans[message_id] = span
+        self._send_spans.setdefault(message_id, []).append(span)
         return _inject_span(headers, parent, span)
 
     def _is_sampled(self, parent: SpanParent) -> bool:
@@ -162,9 +163,11 @@ class OtelTracer:
         return _replace_parent(headers, parent, _format_traceparent(parent, self._id_generator.generate_span_id(), 0))
 
     def end_send(self, message_id: str, topic: str, code: str, *, has_stream: bool = False) -> None:
-        span = self._send_spans.pop(message_id, None)
-        if span is None:
+        if message_id not in self._send_spans:
             return
+        span, *others = self._send_spans.pop(message_id)
+        if others:
+            self._send_spans[message_id] = others
         if topic:
             span.set_attribute("messaging.destination.name", topic)
         if code.isdigit():

@@ -7,10 +7,12 @@ from typing import Any
 
 from meshq.control.dead_letters.views import MIN_ID_PREFIX_LENGTH, format_short_id_hint, shorten_id
 from meshq.control.errors import ConflictError, NotFoundError
+from meshq.core.delivery.idempotency import RetentionLimits
 from meshq.core.delivery.results import CANCELLED_REASON
 from meshq.core.errors import Code, problem_error
 from meshq.core.jobs import CANCELLED_BY_OPERATOR, HistoryGaps, Job, JobQuery, JobState
 from meshq.core.labels import split_labels
+from meshq.core.protocol.job_ids import is_job_between
 from meshq.core.protocol.message import ErrorReply, Response
 from meshq.core.protocol.message_codec import DecodeError, decode
 from meshq.core.registry.views import format_unix_ms
@@ -56,7 +58,10 @@ class JobAdmin:
         """
         if len(id_or_prefix) < MIN_ID_PREFIX_LENGTH:
             raise NotFoundError(f"job {id_or_prefix} not found{format_short_id_hint([id_or_prefix])}")
-        jobs, gaps = await self.get_store().list_jobs(JobQuery(id_prefix=id_or_prefix, limit=2), self.clock.mesh_ms())
+        # A service can put any ID into its own histories, any number of times.
+        query = JobQuery(id_prefix=id_or_prefix, limit=RetentionLimits().max_jobs)
+        jobs, gaps = await self.get_store().list_jobs(query, self.clock.mesh_ms())
+        jobs = [job for job in jobs if is_job_between(job.id, job.caller, job.service)] or jobs
         if not jobs:
             message = f"job {id_or_prefix} is not in the job history, which holds no calls or events."
             raise NotFoundError(" ".join([message, *_describe_gaps(gaps)]))
@@ -91,8 +96,10 @@ class JobAdmin:
     async def _resolve_stale(self, jobs: Sequence[Job]) -> list[Job]:
         now_ms = self.clock.mesh_ms()
         stale_jobs = [job for job in jobs if job.record.is_stale(now_ms)][:MAX_RESULT_LOOKUPS]
-        resolved = {job.id: job for job in await asyncio.gather(*map(self._apply_result, stale_jobs))}
-        return [resolved.get(job.id, job) for job in jobs]
+        resolved = {
+            (job.id, job.service, job.caller): job for job in await asyncio.gather(*map(self._apply_result, stale_jobs))
+        }
+        return [resolved.get((job.id, job.service, job.caller), job) for job in jobs]
 
     async def _apply_result(self, job: Job) -> Job:
         """Finish the job if its caller has a result. An instance can stop before its last update is written."""
@@ -103,8 +110,8 @@ class JobAdmin:
             result = next(iter(decode(request.result)), None)
         except DecodeError:
             return job
-        # The failure of a replayed job may date from before the replay.
-        if not isinstance(result, Response | ErrorReply) or (result.failure_reason and job.record.replays):
+        # The failure of a reopened job may be that of an earlier run.
+        if not isinstance(result, Response | ErrorReply) or (result.failure_reason and job.record.is_reopened):
             return job
         states = {"": JobState.SUCCEEDED, CANCELLED_REASON: JobState.CANCELLED}
         record = job.record._replace(

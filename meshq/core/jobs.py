@@ -90,6 +90,13 @@ class JobRecord(NamedTuple):
     """The type and location of the latest attempt's exception."""
     restarts: int = 0
     """How often a replay or a new submission has reopened the finished job."""
+    resubmitted_ms: int = 0
+    """When another submission was made during the latest lease. A caller can see a failure before the record does."""
+
+    @property
+    def is_reopened(self) -> bool:
+        """Whether a failure that the caller has stored may be outdated."""
+        return bool(self.replays or self.restarts or self.resubmitted_ms)
 
     @property
     def is_finished(self) -> bool:
@@ -170,12 +177,16 @@ class JobUpdate(NamedTuple):
     crashes: int | None = None
     cause: str | None = None
     restarts: int | None = None
+    resubmitted_ms: int | None = None
 
 
 CLAIM = "claim"
 
 SUCCESSOR_GRACE_MS = 5000
 """How long after a retry is due an outdated copy still yields to the retry's own message, which has the retry state."""
+
+CLOCK_TOLERANCE_MS = 1000
+"""How far a caller's mesh time may lag, without its reaction to a failure being dropped as an earlier submission."""
 
 
 class ClaimAnswer(Enum):
@@ -206,18 +217,30 @@ def _is_restart(stored: JobRecord, update: JobUpdate) -> bool:
     """Return whether a claim or an acceptance is for a replay, or for a submission made after the job had finished."""
     if stored.state == JobState.FAILED and (update.replays or 0) > stored.replays:
         return True
-    # The new submission of a successful job gets the stored response. It is claimed only once its key has expired.
-    may_restart = stored.is_finished and (stored.state != JobState.SUCCEEDED or update.state == CLAIM)
-    is_new = bool(update.submission) and update.submission != stored.submission
-    # A cancellation covers the submissions that follow it, for as long as the key lasts.
-    reopens_ms = stored.finished_ms + (KEY_TTL_SECONDS * 1000 if stored.state == JobState.CANCELLED else 0)
-    return may_restart and is_new and (update.created_ms or 0) >= reopens_ms
+    if not stored.is_finished or not _is_new_submission(stored, update):
+        return False
+    elapsed_ms = (update.created_ms or 0) - stored.finished_ms
+    if stored.state == JobState.FAILED:
+        return bool(update.replays) or elapsed_ms >= (-CLOCK_TOLERANCE_MS if update.state == CLAIM else 0)
+    # A success or a cancellation covers later submissions while the key lasts. After a success, they get the stored
+    # response, so a claim shows that the key is gone.
+    return elapsed_ms >= (0 if (stored.state, update.state) == (JobState.SUCCEEDED, CLAIM) else KEY_TTL_SECONDS * 1000)
+
+
+def _is_new_submission(stored: JobRecord, update: JobUpdate) -> bool:
+    return bool(update.submission) and update.submission != stored.submission
+
+
+def _reopen(record: JobRecord) -> JobRecord:
+    return JobRecord(created_ms=record.created_ms, labels=record.labels, path=record.path, restarts=record.restarts + 1)
 
 
 def _apply_claim(stored: JobRecord, claim: JobUpdate) -> JobUpdate:
     has_crashed = stored.lease_until_ms > 0 and stored.holder != claim.holder
     attempt = max(claim.attempt or 0, stored.next_attempt, stored.attempt + stored.is_alone if has_crashed else 0)
-    return claim._replace(state=JobState.RUNNING, attempt=attempt, crashes=stored.crashes + has_crashed)
+    return claim._replace(
+        state=JobState.RUNNING, attempt=attempt, crashes=stored.crashes + has_crashed, resubmitted_ms=0
+    )
 
 
 def is_noteworthy(record: JobRecord, update: JobUpdate) -> bool:
@@ -237,20 +260,22 @@ def merge_update(stored: JobRecord | None, update: JobUpdate, now_ms: int) -> Jo
         if update.cancelled_by is None or (stored is not None and stored.is_finished):
             return None
     elif stored is not None and (update.state == CLAIM or update.instance is None) and _is_restart(stored, update):
-        stored = JobRecord(
-            created_ms=stored.created_ms, labels=stored.labels, path=stored.path, restarts=stored.restarts + 1
-        )
+        stored = _reopen(stored)
         update = _apply_claim(stored, update) if update.state == CLAIM else update
     elif update.state == CLAIM:
         if answer_claim(stored, update, now_ms) is not ClaimAnswer.START:
             return None
         update = update._replace(state=JobState.RUNNING) if stored is None else _apply_claim(stored, update)
     elif stored is not None:
-        if update.instance is None:  # an instance was faster than the caller
+        if update.instance is None:  # an instance was faster than the caller, or the job was submitted again
+            if stored.lease_until_ms and _is_new_submission(stored, update):
+                stored = stored._replace(resubmitted_ms=max(stored.resubmitted_ms, update.created_ms or 0))
             return stored._replace(labels=update.labels or stored.labels, path=update.path or stored.path)
         if _is_superseded(stored, update, now_ms):
             return None
     record = JobRecord(*(old if new is None else new for old, new in zip(stored or JobRecord(), update, strict=True)))  # type: ignore[arg-type]
+    if stored is not None and record.state == JobState.FAILED and 0 < record.finished_ms <= record.resubmitted_ms:
+        record = _reopen(record)._replace(cancelled_by=stored.cancelled_by)
     if record.cancelled_by and not record.lease_until_ms and not record.is_finished:
         record = record._replace(state=JobState.CANCELLED)
     return record._replace(

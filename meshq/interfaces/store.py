@@ -101,7 +101,7 @@ class Store(Protocol):
         """
 
     async def record_accepted(self, caller: str, callee: str, message_ids: Sequence[str], ttl_seconds: float) -> None:
-        """Record durable calls as accepted. Each record lasts for `ttl_seconds` or until a result replaces it."""
+        """Record durable calls as accepted, for `ttl_seconds` or until they have a result. It replaces tombstones."""
 
     async def put_result(
         self,
@@ -115,8 +115,8 @@ class Store(Protocol):
     ) -> None:
         """Store the result of a durable call for `ttl_seconds`, and a tombstone for another day.
 
-        An existing result is replaced only if it is a failure (status 400 or above), because a failed call may be
-        replayed.
+        An existing result is replaced only if it has expired or is a failure (status 400 or above), because a job may
+        be replayed or submitted again.
 
         Args:
             caller: The calling service.

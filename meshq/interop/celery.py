@@ -15,7 +15,8 @@ from typing import Any
 from meshq.core.delivery.completion import is_completed
 from meshq.core.errors import Code, problem_error
 from meshq.core.http import Headers, HttpResponse, get_error_code, get_header
-from meshq.core.protocol.message import MAX_RESPONSE_EXCERPT_BYTES, Request, is_valid_message_id
+from meshq.core.protocol.job_ids import is_valid_external_id
+from meshq.core.protocol.message import MAX_RESPONSE_EXCERPT_BYTES, Request
 from meshq.core.protocol.topology import MAX_DELAY_SECONDS
 from meshq.interop.amqp_mapping import CORRELATION_ID_HEADER, MissingFieldError
 
@@ -85,7 +86,7 @@ def chained_task_ids(body: bytes | None) -> list[str]:
         elif isinstance(item, dict):
             options, kwargs = item.get("options"), item.get("kwargs")
             task_id = options.get("task_id") if isinstance(options, dict) else None
-            if isinstance(task_id, str) and is_valid_message_id(task_id):
+            if isinstance(task_id, str) and is_valid_external_id(task_id):
                 ids[task_id] = None
             if item.get("subtask_type") and isinstance(kwargs, dict):  # a nested chain, group or chord
                 unvisited_items += [kwargs.get(name) for name in ("tasks", "header", "body")]

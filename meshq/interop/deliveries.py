@@ -7,7 +7,8 @@ from secrets import token_hex
 from typing import Any
 
 from meshq.core.http import Headers
-from meshq.core.protocol.message import NativeMessage, Request, is_valid_message_id
+from meshq.core.protocol.job_ids import is_valid_external_id
+from meshq.core.protocol.message import NativeMessage, Request
 from meshq.core.protocol.message_codec import CONTENT_TYPE, DecodeError
 from meshq.interfaces import Delivery
 from meshq.interop.amqp_mapping import to_http_headers
@@ -37,7 +38,7 @@ def to_request(delivery: Delivery, external_queue: str = "", error: str = "") ->
     headers = [(b"Host", b"localhost"), *to_http_headers(properties, rename_request_headers=True)]
     message_id = (
         delivery.message_id
-        if is_valid_message_id(delivery.message_id)
+        if is_valid_external_id(delivery.message_id)
         else f"{NATIVE_ID_PREFIX}{_PROCESS_NONCE}{next(_id_counter)}"
     )
     return Request(

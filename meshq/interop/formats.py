@@ -3,7 +3,8 @@
 from meshq.core.delivery.decisions import SendToDeadLetters
 from meshq.core.errors import Code, Problem, problem_error
 from meshq.core.http import HttpResponse, filter_response_headers
-from meshq.core.protocol.message import Request, is_valid_message_id
+from meshq.core.protocol.job_ids import is_valid_external_id
+from meshq.core.protocol.message import Request
 from meshq.core.protocol.message_codec import CONTENT_TYPE
 from meshq.core.protocol.topology import NAME_PREFIX, parse_queue_name
 from meshq.core.subscriptions.model import Subscription
@@ -109,7 +110,7 @@ class CeleryFormat(AmqpFormat):
         native = request.native
         if native is None or native.body is not None:  # an earlier attempt has unwrapped it
             return request, ""
-        if is_valid_message_id(task_id := celery.get_task_id(request.headers)):
+        if is_valid_external_id(task_id := celery.get_task_id(request.headers)):
             request = request._replace(id=task_id)
         if native.error:
             return request, native.error

@@ -78,10 +78,14 @@ class JobWriter:
         Raises:
             StoreUnavailableError: The updates are not retried.
         """
-        unwritten = self._unwritten.get((service, caller), {})
-        if earlier_ids := [job_id for job_id, update in updates.items() if update.state and job_id in unwritten]:
-            await self._write((service, caller), earlier_ids)
+        await self.write_earlier(service, caller, [job_id for job_id, update in updates.items() if update.state])
         return await self._store.update_jobs(service, caller, updates)
+
+    async def write_earlier(self, service: str, caller: str, job_ids: list[str]) -> None:
+        """Write the queued updates of these jobs now. Raises `StoreUnavailableError`."""
+        unwritten = self._unwritten.get((service, caller), {})
+        if earlier_ids := [job_id for job_id in job_ids if job_id in unwritten]:
+            await self._write((service, caller), earlier_ids)
 
     async def _flush(self) -> bool:
         """Write the updates that are waiting now. Return False if any history could not be written."""

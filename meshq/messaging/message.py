@@ -25,6 +25,8 @@ class OutboundCall(NamedTuple):
     """Monotonic time at which the call arrived, in seconds."""
     mirror_topic: str = ""
     """The topic that receives a copy, if any."""
+    proof: str = ""
+    submission: str = ""
 
 
 def get_timeout_ms(message: OutboundCall, now_ms: int) -> int:
@@ -65,6 +67,8 @@ def build_request(
         delay_seconds=0 if job is None else job.delay_seconds,
         permit=permit,
         sent_ms=now_ms if job is None and call.accepts_stream else None,
+        submission=message.submission,
+        proof=message.proof,
     )
 
 

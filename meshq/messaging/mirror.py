@@ -107,7 +107,7 @@ def build_mirror_request(request: Request, message_id: str, delay: int = 0) -> R
         deadline_ms = request.accepted_ms + remaining_ms
     return request._replace(
         id=message_id, selector="", attempt=1, selector_misses=0, crash_count=0, verified_caller="", callback=b"",
-        reply_copy_to="", mirrored=True, unversioned=False, sent_ms=None,
+        reply_copy_to="", mirrored=True, unversioned=False, sent_ms=None, submission="", proof="",
         deadline_ms=deadline_ms, remaining_ms=remaining_ms,
         key_generated=False,  # the response is discarded, so a copy is never reprocessed to obtain it
     )  # fmt: skip

@@ -5,14 +5,16 @@ from collections.abc import Awaitable, Callable, Coroutine, Iterable
 from typing import Any
 
 from meshq.aio.tasks import BackgroundTasks
+from meshq.core.delivery.idempotency import derive_job_proof, should_deduplicate
 from meshq.core.delivery.results import make_call_id
 from meshq.core.errors import Problem, ProblemError
-from meshq.core.http import HttpResponse, get_error_code
+from meshq.core.http import HttpResponse, get_error_code, get_header
 from meshq.core.protocol.call import Call, without_headers_and_body
+from meshq.core.protocol.job_ids import make_nonce
 from meshq.core.registry.instances import EMPTY_SNAPSHOT
 from meshq.core.traffic.routing import NoInstanceProblem, Route, RouteTable, add_deprecation_headers
 from meshq.core.traffic.sinks import ExternalWorker
-from meshq.messaging.message import OutboundCall, SendCall
+from meshq.messaging.message import OutboundCall, SendCall, build_request
 from meshq.messaging.mirror import send_copy
 from meshq.messaging.request_reply import RequestReplyClient
 from meshq.messaging.route_lookup import RouteLookup
@@ -87,23 +89,35 @@ class Caller:
     def _start(self, call: Call, client: _Client, lookup_problem: Problem | None = None) -> Coroutine[Any, Any, None]:
         sender = self.sender
         random_bytes, now = sender.random_bytes(16), sender.clock.monotonic()
-        if call.durable is None:
-            call_id = random_bytes.hex()
-        else:
-            call_id = make_call_id(sender.broker.secret, random_bytes, call.address.service, call.durable.callback)
+        route = lookup_problem or self._routes.find(call, sender.snapshots.snapshot, random_bytes)
+        call_id, proof, submission = random_bytes.hex(), "", ""
+        if call.durable is not None and not isinstance(route, Problem) and route.worker is None:
+            call_id, proof, submission = self._identify_job(call, route, call.durable.callback)
         if sender.tracer is not None:
             call = sender.tracer.start_call(call, call_id)
-        route = lookup_problem or self._routes.find(call, sender.snapshots.snapshot, random_bytes)
         if isinstance(route, Problem):
             if isinstance(route, NoInstanceProblem) and route.topic_to_activate:
                 sender.activate(route.topic_to_activate)
             return self._finish(call, call_id, None, now, route, client)
         mirror_topic = route.mirror.topic if route.mirror and route.mirror.should_mirror(random_bytes) else ""
         try:
-            pending = client.pending = self._send(OutboundCall(call_id, call, route, now, mirror_topic))
+            pending = client.pending = self._send(
+                OutboundCall(call_id, call, route, now, mirror_topic, proof, submission)
+            )
         except ProblemError as error:
             return self._finish(call, call_id, None, now, error.problem, client)
         return self._finish(without_headers_and_body(call), call_id, route, now, pending, client)
+
+    def _identify_job(self, call: Call, route: Route, callback: bytes) -> tuple[str, str, str]:
+        """Return the ID, the proof and the `Request.submission` of a job."""
+        caller, callee, secret = self.sender.service, call.address.service, self.sender.broker.secret
+        proof, submission = self.sender.random_bytes(16).hex(), ""
+        # The content of a stream is still unknown, so it cannot be told from a reuse of its key.
+        if call.stream is None and get_header(call.headers, b"idempotency-key") is not None:
+            request = build_request(OutboundCall("", call, route, 0.0), caller, 0)
+            if should_deduplicate(request):
+                proof, submission = derive_job_proof(secret, request, route.topic), proof
+        return make_call_id(secret, make_nonce(proof, caller, callee), callee, callback), proof, submission
 
     async def _finish(
         self,

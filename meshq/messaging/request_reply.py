@@ -90,7 +90,9 @@ class RequestReplyClient:
         self._load_shedders: dict[str, LoadShedder] | None = None
         self._max_pending_calls = MAX_PENDING_CALLS
         self._deadline_timer = DeadlineTimer(sender.clock, self._pending_calls, self._on_call_timeout)
-        self._expected_replies: dict[str, tuple[str, asyncio.Queue[Response | ErrorReply]]] = {}
+        self._expected_replies: dict[str, tuple[str, set[asyncio.Queue[Response | ErrorReply]]]] = {}
+        """By message ID: the called service, and a queue for each waiting submission."""
+        self._expected_reply_count = 0
         self._call_counts = CallCounts()
         # If each service has a broker user named after it, a reply's validated user-id authenticates the sender.
         self._verifies_sender = sender.broker.user == sender.service
@@ -111,7 +113,7 @@ class RequestReplyClient:
 
     def __len__(self) -> int:
         """Return the number of callers that are waiting for a reply."""
-        return len(self._pending_calls) + len(self._expected_replies)
+        return len(self._pending_calls) + self._expected_reply_count
 
     def set_limits(self, max_calls: int, max_bytes: int) -> None:
         """Override `MAX_PENDING_CALLS` and `MAX_PENDING_BYTES`, and enable load shedding.
@@ -219,11 +221,20 @@ class RequestReplyClient:
 
     def expect_replies(self, message_id: str, service: str) -> ExpectedReplies:
         """Collect the replies of `service` to a message. Raise `ProblemError` if too many are expected already."""
-        if len(self._expected_replies) >= MAX_EXPECTED_REPLIES:
+        if self._expected_reply_count >= MAX_EXPECTED_REPLIES:
             raise problem_error(Code.OVERLOADED, "too many calls are already waiting for a reply")
         replies: asyncio.Queue[Response | ErrorReply] = asyncio.Queue()
-        self._expected_replies[message_id] = service, replies
-        return ExpectedReplies(replies.get, partial(self._expected_replies.pop, message_id))
+        _, queues = self._expected_replies.setdefault(message_id, (service, set()))
+        queues.add(replies)
+        self._expected_reply_count += 1
+
+        def close() -> None:
+            queues.remove(replies)
+            self._expected_reply_count -= 1
+            if not queues:
+                del self._expected_replies[message_id]
+
+        return ExpectedReplies(replies.get, close)
 
     def on_reply(self, correlation_id: str, delivery: Delivery) -> None:
         if delivery.content_type != CONTENT_TYPE:
@@ -341,7 +352,7 @@ class RequestReplyClient:
         if (pending_call := self._pending_calls.get(message.id)) is not None:
             service = pending_call.call.address.service
         elif (expected_reply := self._expected_replies.get(message.id)) is not None:
-            service, replies = expected_reply
+            service, queues = expected_reply
         else:
             self._metrics.count("late_reply")
             return
@@ -352,7 +363,8 @@ class RequestReplyClient:
             self._metrics.count("forged_reply")
             return
         if pending_call is None:
-            replies.put_nowait(message)
+            for replies in queues:
+                replies.put_nowait(message)
             return
         if self.streams.get(message.id) is not None:  # it is about a copy: the instance that has the stream uses that
             self._metrics.count("late_reply")

@@ -276,7 +276,7 @@ class EmbeddedStore:
     async def record_accepted(self, caller: str, callee: str, message_ids: Sequence[str], ttl_seconds: float) -> None:
         for message_id in message_ids:
             name = f"req:{caller}:{message_id}"
-            if self._get(name, _CallEntry) is None:  # otherwise the result arrived first
+            if self._get_unexpired_call(name) is None:  # otherwise the result arrived first
                 self._put(name, _CallEntry(callee), ttl_seconds, on_disk=True)
         await self._sync()
 
@@ -292,7 +292,7 @@ class EmbeddedStore:
     ) -> None:
         name, retention = f"req:{caller}:{message_id}", self._retention
         result_ttl = ttl_seconds or retention.result_ttl
-        existing_entry = self._get(name, _CallEntry)
+        existing_entry = self._get_unexpired_call(name)
         if existing_entry is None or not is_completed(existing_entry.status):
             self._drop(f"result:{caller}:{message_id}")
             if is_storable(result) and self._has_quota_for(
@@ -305,6 +305,10 @@ class EmbeddedStore:
             until_ms = self._to_expiry_ms(result_ttl)
             self._put(name, _CallEntry(callee, status, until_ms), result_ttl + tombstone_seconds, on_disk=True)
         await self._sync()
+
+    def _get_unexpired_call(self, name: str) -> _CallEntry | None:
+        entry = self._get(name, _CallEntry)
+        return entry if entry and (entry.status is None or self._clock.mesh_ms() < entry.until_ms) else None
 
     async def get_request(self, caller: str, message_id: str) -> RequestRecord | None:
         existing_entry = self._get(f"req:{caller}:{message_id}", _CallEntry)

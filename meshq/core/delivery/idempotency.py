@@ -177,6 +177,15 @@ def build_key(request: Request, caller: str, topic: str, subscription_id: str = 
     return IdempotencyKey(service, scope, _digest(query, *content)[:16], request.key_forwarded)
 
 
+def derive_job_proof(secret: bytes, request: Request, topic: str) -> str:
+    """Return the `Request.proof`, and thereby the ID, that the submissions of one job share.
+
+    A duplicate with other content or credentials is another job, because it must not get the original's result.
+    """
+    key = build_key(request, request.caller, topic)
+    return _digest(secret, (key.scope + key.digest + hash_credentials(request.headers)).encode(), request.callback)
+
+
 def derive_retry_key(key: IdempotencyKey, credentials_digest: str) -> IdempotencyKey:
     """Derive a second key for reprocessing a request that cannot be given the response stored under `key`.
 

@@ -135,16 +135,15 @@ MAC_BYTES = 8
 """The length of the MAC in a call id. Forging one would take 2^63 broker messages on average."""
 
 
-def make_call_id(secret: bytes, random_bytes: bytes, callee: str, callback: bytes) -> str:
+def make_call_id(secret: bytes, nonce: str, callee: str, callback: bytes) -> str:
     """Create the id of a durable call: a nonce followed by a MAC.
 
     Args:
         secret: The calling service's MAC key, at most 64 bytes.
-        random_bytes: 16 random bytes.
+        nonce: The result of `meshq.core.protocol.job_ids.make_nonce`.
         callee: The name of the called service.
         callback: The callback path, or b"".
     """
-    nonce = random_bytes.hex()
     return nonce + _compute_mac(secret, nonce, callee, callback)
 
 

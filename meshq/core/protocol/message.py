@@ -122,6 +122,8 @@ class Request(NamedTuple):
     """A random value that tells apart the submissions of a job with an idempotency key; "" for any other message."""
     hops: int = 0
     """How often a durable message was republished for the same attempt, which distinguishes it from a copy."""
+    proof: str = ""
+    """The secret that entitles a job's message to its ID (`job_ids`). It must not be shown to apps or logged."""
 
     @property
     def durable(self) -> bool:

@@ -51,6 +51,7 @@ have the same meaning in every version.
       dl  uint  durable message: the delay that its sender requested, in seconds; default 0
       su  word  job with an idempotency key: a random value for each submission, at most 32 characters
       hp  uint  durable message: how often it was republished for the same attempt; default 0
+      pf  word  job: the proof of its ID, at most 32 characters; required if `i` is 48 hex digits (see `job_ids`)
       am  array the original native AMQP message: its external queue (str), its encoded properties (bin), their
                 decoding error (str), and the size of its body (uint) if that differs from the HTTP body, else nil.
                 That body is then the end of the payload
@@ -127,6 +128,7 @@ from meshq.core.http import (
     is_valid_target,
 )
 from meshq.core.protocol.cause import Cause
+from meshq.core.protocol.job_ids import may_use_id
 from meshq.core.protocol.message import (
     MAX_ORDERING_KEY_LENGTH,
     MAX_RESPONSE_EXCERPT_BYTES,
@@ -185,7 +187,7 @@ _REQUEST_FIELDS = _optional_fields(
 )  # fmt: skip
 _DURABLE_FIELDS = _optional_fields(
     Request, a="accepted_ms", v="event", b="callback", r="reply_copy_to", j="replays", y="retry_state",
-    dl="delay_seconds", su="submission", hp="hops",
+    dl="delay_seconds", su="submission", hp="hops", pf="proof",
 )  # fmt: skip
 _RESPONSE_FIELDS = _optional_fields(
     Response, n="attempt", f="failure_reason", b="callback", p="traceparent", g="tracestate", a="baggage"
@@ -384,6 +386,9 @@ def _decode_request(message_id: str, fields: dict[str, Any], payload: bytes) -> 
     permit = get_field("pm")
     if permit is not None and not isinstance(permit, bytes):
         raise DecodeError("record field pm is not a digest")
+    proof = _decode_token(fields["pf"], "pf", 32) if accepted_ms is not None and "pf" in fields else ""
+    if not may_use_id(message_id, proof):
+        raise DecodeError("the request has the ID of a job, but record field pf is not its proof: it may be forged")
     return Request(
         message_id,
         method,
@@ -419,6 +424,7 @@ def _decode_request(message_id: str, fields: dict[str, Any], payload: bytes) -> 
         else None,
         _decode_token(fields["su"], "su", 32) if accepted_ms is not None and "su" in fields else "",
         _decode_uint(fields["hp"], "hp") or 0 if accepted_ms is not None and "hp" in fields else 0,
+        proof,
     )
 
 

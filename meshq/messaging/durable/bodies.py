@@ -47,4 +47,6 @@ class StoreLargeBody:
         if message.request.event:
             return self._claim_check.make_key(BlobKind.EVENT, message.topic, message.request.id)
         key = make_call_key(self._sender.service, self._sender.broker.secret, message.service, message.request.id)
+        if message.request.submission:  # deleting its body must not affect the job's other submissions
+            key = key._replace(token=message.request.submission)
         return key._replace(token=key.token + MIRRORED_SUFFIX) if message.mirror_topic else key

@@ -176,8 +176,10 @@ class RequestsApi:
         return record
 
     async def _read_record(self, call_id: str) -> RequestRecord | None:
+        is_new = call_id in self._unrecorded_calls  # an expired result then belongs to an earlier submission
         async with self._read_semaphore:
-            return await self._store.get_request(self._service, call_id)
+            record = await self._store.get_request(self._service, call_id)
+        return record._replace(expired=False) if record is not None and is_new else record
 
     async def get_status(self, call_id: str, accept: bytes) -> HttpResponse:
         """Return `get_outcome`, or a stream of server-sent events if the Accept header asks for one.
@@ -237,16 +239,19 @@ class RequestsApi:
 
     async def _read_pending_job(self, call_id: str, callee: str, record: RequestRecord | None) -> JobRecord | None:
         """Return the job's record, or None if the call's stored result is its current outcome."""
-        if record is not None and _is_finished(record):
-            if not (record.expired or _is_dead_lettered(record)):
-                return None
-            job = await self._store.get_job(callee, self._service, call_id)
-            if job is None or not job.replays or job.state == JobState.FAILED or (record.expired and job.is_finished):
-                return None
-            return job
+        if record is None or not _is_finished(record):
+            return await self._read_job(call_id, callee)
+        if not (record.expired or _is_dead_lettered(record)):
+            return None
+        job = await self._read_job(call_id, callee)
+        if not job.is_reopened or job.state == JobState.FAILED or (record.expired and job.is_finished):
+            return None
+        return job
+
+    async def _read_job(self, call_id: str, callee: str) -> JobRecord:
         acceptance = self._job_writer.get(callee, self._service, call_id)
         job = await self._store.get_job(callee, self._service, call_id)
-        return job or (acceptance and merge_update(None, acceptance, 0)) or JobRecord()
+        return (acceptance and merge_update(job, acceptance, self._clock.mesh_ms())) or job or JobRecord()
 
     async def _read_outcome(self, call_id: str, *, with_stored_body: bool) -> HttpResponse:
         record = await self._look_up_record(call_id)
@@ -297,6 +302,7 @@ class RequestsApi:
             was_cancelled = record.result and _decode_result(record.result).failure_reason == CANCELLED_REASON
             outcome = CancelOutcome.CANCELLED if was_cancelled else CancelOutcome.FINISHED
         else:
+            await self._job_writer.write_earlier(callee, self._service, [call_id])  # it may reopen a failed job
             outcome = await cancel_job(self._store, callee, self._service, call_id, CANCELLED_BY_CALLER)
         if outcome is CancelOutcome.FINISHED:
             return conflict_response("the job has finished and cannot be cancelled")

@@ -8,7 +8,8 @@ from functools import partial
 
 from meshq.aio.tasks import BackgroundTasks
 from meshq.core.protocol import topology
-from meshq.core.protocol.message import Request, is_valid_message_id
+from meshq.core.protocol.job_ids import is_valid_external_id
+from meshq.core.protocol.message import Request
 from meshq.core.protocol.message_codec import CONTENT_TYPE, DecodeError, decode, encode_request
 from meshq.core.subscriptions.model import ReplayStart
 from meshq.interfaces import Clock, Delivery, Publication, PublishOutcome
@@ -116,7 +117,7 @@ class LogReader:
 
     def _on_delivery(self, delivery: Delivery) -> None:
         offset = self._last_offset = _get_offset(delivery, self._last_offset + 1)
-        message_id = delivery.message_id if is_valid_message_id(delivery.message_id) else f"log-{offset}"
+        message_id = delivery.message_id if is_valid_external_id(delivery.message_id) else f"log-{offset}"
         body = _build_copy_body(
             delivery, message_id, self._replay_spec.event_topic, self._clock.mesh_ms(), self._replay_started_ms
         )

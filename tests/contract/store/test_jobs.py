@@ -104,6 +104,7 @@ async def test_random_updates_follow_the_merge_rules(stores: StoreBackend) -> No
                 accepted(created_ms, **run),
                 claim,
                 claim._replace(is_alone=True),
+                released(JobState.FAILED, instance)._replace(finished_ms=rng.choice([500, 5000])),
                 released(JobState.QUEUED, instance, holder=instance),
                 released(JobState.RETRYING, instance, holder=instance, next_attempt=2, due_ms=lease_ms),
                 held(rng.choice([JobState.QUEUED, JobState.RUNNING]), instance, received_ms=received_ms),

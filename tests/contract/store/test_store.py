@@ -281,6 +281,17 @@ async def test_accepted_call_is_visible_only_to_calling_service(stores: StoreBac
     assert await b.get_request("other", "r1") is None, "only the caller's own service may see it"
 
 
+async def test_expired_result_is_replaced_by_a_new_submission_or_its_result(stores: StoreBackend) -> None:
+    store = await stores.connect()
+    for call_id in ("r1", "r2"):
+        await store.put_result("shop", call_id, "orders", b"old", 200, SHORT_TTL_SECONDS)
+    await stores.advance(2 * SHORT_TTL_SECONDS)
+    await store.put_result("shop", "r2", "orders", b"new", 200)
+    await store.record_accepted("shop", "orders", ["r1", "r2"], LONG_TTL_SECONDS)
+    assert await store.get_request("shop", "r1") == RequestRecord(None, "orders")
+    assert await store.get_request("shop", "r2") == RequestRecord(b"new", "orders")
+
+
 async def test_accepted_call_without_result_expires(stores: StoreBackend) -> None:
     store = await stores.connect()
     await store.record_accepted("shop", "orders", ["r1"], SHORT_TTL_SECONDS)

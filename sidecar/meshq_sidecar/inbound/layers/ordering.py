@@ -64,4 +64,5 @@ async def _write(context: InboundContext, key: str, count: int) -> None:
 
 
 def _get_key(message: Message) -> str:
-    return ":".join(("attempts", message.lease.delivery.queue, *map(str, message.lease.attempt_key)))
+    parts = message.sender.idempotency_scope, message.request.submission, *map(str, message.lease.attempt_key)
+    return ":".join(("attempts", message.lease.delivery.queue, *parts))

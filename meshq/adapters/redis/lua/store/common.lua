@@ -88,3 +88,11 @@ local function find_claim(key_offset, arg_offset)
   local completed_digest, rest = value:match('^(%w+)=(.*)$')
   return key, completed_digest, false, rest
 end
+
+-- Deletes a call's record if its result has expired, because a new submission of the job gets a new result.
+local function remove_tombstone(key)
+  local until_ms = redis.call('HGET', key, 'until')
+  if until_ms and now_ms() >= tonumber(until_ms) then
+    redis.call('DEL', key)
+  end
+end

@@ -7,6 +7,7 @@
 local SMALL_RESULT_BYTES = 512
 local now = now_ms()
 return for_each_item(2, 6, function(key_offset, arg_offset)
+  remove_tombstone(KEYS[key_offset + 1])
   local key, result_ttl_ms = KEYS[key_offset + 1], ARGS[arg_offset + 4]
   local succeeded, until_ms = unpack(redis.call('HMGET', key, 'succeeded', 'until'))
   if succeeded == '1' then

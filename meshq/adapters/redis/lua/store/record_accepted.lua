@@ -8,6 +8,7 @@ if get_memory().fill > RECORDS_FILL then
 end
 local now = now_ms()
 return for_each_item(1, 2, function(key_offset, arg_offset)
+  remove_tombstone(KEYS[key_offset + 1])
   local is_new = redis.call('HSETNX', KEYS[key_offset + 1], 'called', ARGS[arg_offset + 1]) == 1
   if is_new then -- otherwise the result arrived first
     redis.call('HSET', KEYS[key_offset + 1], 'until', format_int(now + ARGS[arg_offset + 2]))

@@ -6,8 +6,8 @@
 -- Returns: {number of indexed jobs, a flat list of ID and record for each job that `is_noteworthy`}.
 local STATE, INSTANCE, LEASE, CANCELLED_BY, CREATED, FINISHED, LABELS, PATH = 1, 2, 3, 4, 6, 7, 8, 9
 local ATTEMPT, DUE, REPLAYS, RECEIVED, HOLDER, SUBMISSION = 5, 12, 16, 17, 18, 19
-local IS_ALONE, NEXT_ATTEMPT, CRASHES, RESTARTS = 20, 21, 22, 24
-local SUCCESSOR_GRACE_MS, KEY_TTL_MS = 5000, 86400000
+local IS_ALONE, NEXT_ATTEMPT, CRASHES, RESTARTS, RESUBMITTED = 20, 21, 22, 24, 25
+local SUCCESSOR_GRACE_MS, CLOCK_TOLERANCE_MS, KEY_TTL_MS = 5000, 1000, 86400000
 local IS_FINISHED = {succeeded = true, failed = true, cancelled = true}
 local CURSOR_TIME_DIGITS = 13
 local EXTRA_CLEANUP = 100 -- index entries removed per call beyond the number added, so that a lower limit takes effect
@@ -40,13 +40,28 @@ local function is_superseded(stored, report)
   return is_earlier and (stored[LEASE] > now or stored[STATE] == 'failed')
 end
 
+local function is_new_submission(stored, update)
+  return (update[SUBMISSION] or '') ~= '' and update[SUBMISSION] ~= stored[SUBMISSION]
+end
+
 local function is_restart(stored, update)
   if stored[STATE] == 'failed' and (update[REPLAYS] or 0) > stored[REPLAYS] then
     return true
   end
-  return IS_FINISHED[stored[STATE]] and (stored[STATE] ~= 'succeeded' or update[STATE] == 'claim')
-    and (update[SUBMISSION] or '') ~= '' and update[SUBMISSION] ~= stored[SUBMISSION]
-    and (update[CREATED] or 0) >= stored[FINISHED] + (stored[STATE] == 'cancelled' and KEY_TTL_MS or 0)
+  if not IS_FINISHED[stored[STATE]] or not is_new_submission(stored, update) then
+    return false
+  end
+  local elapsed, is_claim = (update[CREATED] or 0) - stored[FINISHED], update[STATE] == 'claim'
+  if stored[STATE] == 'failed' then
+    return (update[REPLAYS] or 0) > 0 or elapsed >= (is_claim and -CLOCK_TOLERANCE_MS or 0)
+  end
+  return elapsed >= (stored[STATE] == 'succeeded' and is_claim and 0 or KEY_TTL_MS)
+end
+
+local function reopen(old, empty_record)
+  local record = {unpack(empty_record)}
+  record[CREATED], record[LABELS], record[PATH], record[RESTARTS] = old[CREATED], old[LABELS], old[PATH], old[RESTARTS] + 1
+  return record
 end
 
 -- Whether `answer_claim` in core/jobs.py returns START for a job that is not being restarted.
@@ -70,14 +85,15 @@ local function merge_update(stored, update, empty_record)
       return nil
     end
   elseif stored and (is_claim or not update[INSTANCE]) and is_restart(stored, update) then
-    local old = stored
-    stored = {unpack(empty_record)}
-    stored[CREATED], stored[LABELS], stored[PATH], stored[RESTARTS] = old[CREATED], old[LABELS], old[PATH], old[RESTARTS] + 1
+    stored = reopen(stored, empty_record)
   elseif is_claim then
     if stored and not may_start(stored, update) then
       return nil
     end
   elseif stored and not update[INSTANCE] then
+    if stored[LEASE] > 0 and is_new_submission(stored, update) then
+      stored[RESUBMITTED] = math.max(stored[RESUBMITTED], update[CREATED] or 0)
+    end
     stored[LABELS], stored[PATH] = (update[LABELS] or '') ~= '' and update[LABELS] or stored[LABELS],
       update[PATH] or stored[PATH]
     return stored
@@ -86,7 +102,7 @@ local function merge_update(stored, update, empty_record)
   end
   local record = stored or {unpack(empty_record)}
   local created = stored and stored[CREATED] or update[CREATED] or now
-  local min_attempt = record[NEXT_ATTEMPT]
+  local min_attempt, cancelled_by = record[NEXT_ATTEMPT], record[CANCELLED_BY]
   if is_claim and record[LEASE] > 0 and record[HOLDER] ~= update[HOLDER] then -- the holder has died
     min_attempt = math.max(min_attempt, record[ATTEMPT] + (record[IS_ALONE] and 1 or 0))
     record[CRASHES] = record[CRASHES] + 1
@@ -96,7 +112,10 @@ local function merge_update(stored, update, empty_record)
   end
   record[CREATED] = created
   if is_claim then
-    record[STATE], record[ATTEMPT] = 'running', math.max(update[ATTEMPT], min_attempt)
+    record[STATE], record[ATTEMPT], record[RESUBMITTED] = 'running', math.max(update[ATTEMPT], min_attempt), 0
+  elseif record[STATE] == 'failed' and 0 < record[FINISHED] and record[FINISHED] <= record[RESUBMITTED] then
+    record = reopen(record, empty_record)
+    record[CANCELLED_BY] = cancelled_by
   end
   if record[CANCELLED_BY] ~= '' and record[LEASE] == 0 and not IS_FINISHED[record[STATE]] then
     record[STATE] = 'cancelled'

@@ -1,0 +1,41 @@
+"""The public parts of a job's ID, which tie the job's state to the service that submitted it.
+
+An ID appears in headers, logs and listings, so knowing it must grant nothing. Its 48 hex digits are:
+
+- 12 for a hash of the caller, the callee and the next part, which shows whose job a record with this ID must be;
+- 20 for a hash of the job's proof, a secret that travels only in the job's message;
+- 16 for the MAC with which the caller verifies the result (`meshq.core.delivery.results`).
+
+Unlike the publisher's broker user, the proof survives retries and dead-letter replays, and needs no per-service users.
+"""
+
+import re
+from hashlib import blake2b
+
+from meshq.core.protocol.message import is_valid_message_id
+
+_JOB_ID = re.compile("[0-9a-f]{48}")
+
+
+def make_nonce(proof: str, caller: str, callee: str) -> str:
+    """Return the first 32 digits of a job's ID."""
+    proof_hash = _hash(proof, 20)
+    return _hash(f"{caller} {callee} {proof_hash}", 12) + proof_hash
+
+
+def is_job_between(job_id: str, caller: str, callee: str) -> bool:
+    return job_id[:12] == _hash(f"{caller} {callee} {job_id[12:32]}", 12)
+
+
+def may_use_id(message_id: str, proof: str) -> bool:
+    """Return whether a request with this proof may have this ID. Only the ID of a job needs one."""
+    return len(message_id) != 48 or message_id[12:32] == _hash(proof, 20) or not _JOB_ID.fullmatch(message_id)
+
+
+def is_valid_external_id(text: str) -> bool:
+    """Return whether an ID that an external AMQP client has chosen can serve as the message ID."""
+    return is_valid_message_id(text) and not _JOB_ID.fullmatch(text)
+
+
+def _hash(text: str, digits: int) -> str:
+    return blake2b(text.encode(), digest_size=digits // 2).hexdigest()
