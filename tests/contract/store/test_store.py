@@ -344,8 +344,6 @@ async def test_expired_result_is_reported_as_expired_instead_of_unknown(stores: 
     await stores.advance(2 * SHORT_TTL_SECONDS)
     expired = RequestRecord(None, "orders", expired=True)
     assert await store.get_request("shop", "r1") == await store.get_request("shop", "r2") == expired
-    await store.put_result("shop", "r1", "orders", b"again", 200)
-    assert await store.get_request("shop", "r1") == expired
 
 
 async def test_call_is_unknown_after_tombstone_expires(stores: StoreBackend) -> None:

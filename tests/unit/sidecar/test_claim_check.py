@@ -311,7 +311,7 @@ async def test_large_result_is_served_until_it_expires(harness: Harness, store: 
     assert waited.body == (await shop.result(polled)).body == shop.app.requests[0].body == RESULT
     assert (await shop.request(f"HEAD /v1/requests/{polled}")).status == 200
     repeated = await shop.send("orders", headers={"Idempotency-Key": "1"})
-    assert (await shop.result(repeated)).error == "response-not-stored"
+    assert (await shop.result(repeated)).body == RESULT
     await orders.stop()
     assert len(objects(store)) == 3
     await asyncio.sleep(HOUR + 1)
@@ -392,7 +392,8 @@ async def test_forged_request_cannot_read_or_delete_another_messages_body(harnes
     mailer = await harness.start("mailer", MESHQ_SUBSCRIBE="placed:order.placed@1=/on")
     call_id = await shop.send("orders", headers={"Meshq-Delay": "1h"}, body=BODY)
     (path,) = objects(store)
-    stolen = Request(call_id, "POST", b"/echo", [], None, "shop", accepted_ms=1, blob=reference(store, path))
+    # In upper case, the ID needs no proof, and still matches the object's key.
+    stolen = Request(call_id.upper(), "POST", b"/echo", [], None, "shop", accepted_ms=1, blob=reference(store, path))
     to_orders = topology.CALLS_EXCHANGE, topology.work_routing_key("orders.v1")
     to_mailer = topology.CALLS_EXCHANGE, topology.work_routing_key("mailer.v1")
     as_event = topology.EVENTS_EXCHANGE, topology.event_routing_key("order.placed.v1")

@@ -160,7 +160,7 @@ async def test_cancelling_a_running_job_closes_the_connection_and_frees_the_inst
     ocr, front = await start_pods(harness, MESHQ_APP_CONCURRENCY="1", MESHQ_ORDERED="1")
     job_id = await front.send("ocr", headers=headers)
     request = await ocr.app.next_request()
-    next_id = await front.send("ocr", headers=headers)
+    next_id = await front.send("ocr", "POST /next", headers=headers)
 
     assert await cancel(front, job_id) == 202
     assert (await get_final_state(front, job_id), request.disconnected) == ("cancelled", True)

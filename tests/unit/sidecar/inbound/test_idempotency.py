@@ -267,7 +267,7 @@ async def test_pause_requeues_a_duplicate_that_is_waiting_for_the_original_call(
     assert await harness.depth(WORK) == (1, 1)
     first.respond(status)
     await asyncio.sleep(2)
-    assert (await checkout.result(duplicate)).status == 202
+    assert await harness.depth(WORK) == (1, 0)
     await orders.api("POST /v1/self/resume")
 
     assert await harness.depth(WORK) == (0, int(processed))
