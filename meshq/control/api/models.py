@@ -387,8 +387,9 @@ class Job(_Model):
     reason: str | None = optional_field()
     """The dead-letter reason of a failed job."""
     last_status: int | None = optional_field()
-    last_error: str | None = optional_field()
     """The HTTP status of a retrying job's latest attempt, if the application responded."""
+    last_error: str | None = optional_field()
+    """The type and location of the latest attempt's exception."""
     next_at: Timestamp | None = optional_field()
     """When a scheduled or retrying job is due."""
     cancel_requested: bool | None = optional_field()

@@ -33,7 +33,7 @@ class JobClaims(RuleBasedStateMachine):
         assert self.record is not None
         assert (self.record.holder == claim.holder) == (answer is ClaimAnswer.START)
         if answer is ClaimAnswer.START:
-            assert not (self.running or self.is_over)
+            assert (self.running, self.is_over) == ([], False)
             assert self.record.attempt == self.next_attempt
             self.running.append(claim._replace(state=JobState.RUNNING, attempt=self.record.attempt))
         else:  # the claimant was paused before it saw the answer

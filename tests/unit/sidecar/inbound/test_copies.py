@@ -101,3 +101,19 @@ async def test_retrying_job_shows_its_exception(harness: Harness) -> None:
 
     assert "KeyError at ocr.py:6" in (await harness.cli("jobs", "show", job_id)).out
     assert b"secret" not in (await shop.result(job_id)).body
+
+
+async def test_ordered_event_that_kills_every_instance_is_dead_lettered_at_the_delivery_limit(
+    harness: Harness, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("meshq_sidecar.inbound.layers.ordering.DELIVERY_LIMIT", 2)
+    subscription = '[{"name": "a", "event": "paid", "path": "/a", "mode": "ordered"}]'
+    orders = await harness.start("orders", MESHQ_SUBSCRIBE=subscription, MESHQ_RETRY="2:1s")
+    await orders.publish("paid")
+    for attempt in (1, 1, 2):  # an event has no record, and its first start is not counted
+        assert (await orders.app.next_request()).attempt == attempt
+        await harness.settle()
+        await orders.kill()
+        orders = await harness.start("orders", MESHQ_SUBSCRIBE=subscription, MESHQ_RETRY="2:1s")
+
+    assert [dead_letter["reason"] for dead_letter in await harness.dead_letters("orders.v1")] == ["delivery-limit"]

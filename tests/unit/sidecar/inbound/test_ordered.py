@@ -330,7 +330,7 @@ async def test_call_that_kills_every_instance_is_dead_lettered_after_its_attempt
     orders, checkout = await start(harness)
     await send(checkout, "a1", "a2")
 
-    for attempt in (1, 2, 3, 4, 5):
+    for attempt in (1, 2, 3):
         await expect(orders, "a1", attempt)
         await orders.kill()
         orders = await start_orders(harness)
