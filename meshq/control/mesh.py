@@ -158,7 +158,7 @@ class ControlledMesh:
                 return await durable_sender.send(publication)
 
             self._dead_letter_manager = DeadLetterManager(
-                broker, clock, replay, self.registry_cache.fetch, self._list_queues_or_empty, self._claim_check
+                broker, clock, replay, self.registry_cache.fetch, self._list_queues_or_empty, self._claim_check, store
             )
 
     def set_tracer(self, tracer: Tracer | None) -> None:

@@ -200,7 +200,7 @@ class ClaimAnswer(Enum):
 
 def answer_claim(stored: JobRecord | None, claim: JobUpdate, now_ms: int) -> ClaimAnswer:
     """The state table that decides whether a job runs. lua/store/update_jobs.lua implements the same rules."""
-    if stored is None or _is_restart(stored, claim):
+    if stored is None or _is_restart(stored, claim, now_ms):
         return ClaimAnswer.START
     if stored.state in (JobState.SUCCEEDED, JobState.FAILED):
         return ClaimAnswer.FINISHED
@@ -213,9 +213,11 @@ def answer_claim(stored: JobRecord | None, claim: JobUpdate, now_ms: int) -> Cla
     return ClaimAnswer.START
 
 
-def _is_restart(stored: JobRecord, update: JobUpdate) -> bool:
+def _is_restart(stored: JobRecord, update: JobUpdate, now_ms: int) -> bool:
     """Return whether a claim or an acceptance is for a replay, or for a submission made after the job had finished."""
-    if stored.state == JobState.FAILED and (update.replays or 0) > stored.replays:
+    # A dead letter can be replayed before its failure is recorded.
+    is_idle = not (stored.is_finished or stored.cancelled_by) and stored.lease_until_ms <= now_ms
+    if (stored.state == JobState.FAILED or is_idle) and (update.replays or 0) > stored.replays:
         return True
     if not stored.is_finished or not _is_new_submission(stored, update):
         return False
@@ -259,7 +261,11 @@ def merge_update(stored: JobRecord | None, update: JobUpdate, now_ms: int) -> Jo
     if update.state is None:
         if update.cancelled_by is None or (stored is not None and stored.is_finished):
             return None
-    elif stored is not None and (update.state == CLAIM or update.instance is None) and _is_restart(stored, update):
+    elif (
+        stored is not None
+        and (update.state == CLAIM or update.instance is None)
+        and _is_restart(stored, update, now_ms)
+    ):
         stored = _reopen(stored)
         update = _apply_claim(stored, update) if update.state == CLAIM else update
     elif update.state == CLAIM:

@@ -164,7 +164,7 @@ async def record_purged(store: Store, callee: str, calls: Iterable[Request]) -> 
     """
     updates: defaultdict[str, dict[str, JobUpdate]] = defaultdict(dict)
     for call in calls:
-        if call.durable and re.fullmatch(SERVICE_PATTERN, call.caller) and not (call.event or call.mirrored):
+        if call.is_job and re.fullmatch(SERVICE_PATTERN, call.caller):
             updates[call.caller][call.id] = JobUpdate(
                 JobState.CANCELLED, "", 0, "", created_ms=call.accepted_ms, path=get_job_path(call.target)
             )

@@ -13,9 +13,9 @@ from contextlib import AsyncExitStack
 from typing import Any, Self, TypeVar, overload
 from unittest.mock import ANY
 
-from meshq.control.dead_letters.views import decode_delivery
 from meshq.core.names import topic_name, validate_service_name
 from meshq.core.protocol.topology import dead_letter_queue
+from meshq.messaging.dead_letters import decode_delivery
 from meshq.sdk import context as sdk_context
 from meshq.sdk.bodies import decode, encode
 from meshq.sdk.errors import Problem

@@ -11,10 +11,11 @@ from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Sequen
 from contextlib import asynccontextmanager, suppress
 from typing import Any, NamedTuple
 
+from meshq.control.dead_letters.job_records import DeadLetterJobs
 from meshq.control.dead_letters.replay_plan import ReplayMessage, ReplaySkipped, plan_replay, plan_return
 from meshq.control.dead_letters.replayer import DeadLetterReplayer, outcome_row
 from meshq.control.dead_letters.stored_bodies import DeadLetterBodies
-from meshq.control.dead_letters.views import DeadLetterFilter, decode_delivery, detail_row, matches_topic, summary_row
+from meshq.control.dead_letters.views import DeadLetterFilter, detail_row, matches_topic, summary_row
 from meshq.control.errors import UnavailableError, broker_not_ready_error
 from meshq.core import names
 from meshq.core.diagnostics.findings import suggest_name
@@ -26,7 +27,17 @@ from meshq.core.protocol.topology import parse_queue_name
 from meshq.core.registry.instances import EMPTY_SNAPSHOT, Snapshot
 from meshq.core.selectors import Address
 from meshq.core.traffic.routing import Route, resolve_route
-from meshq.interfaces import Broker, BrokerUnavailableError, Clock, Delivery, Publication, QueueStats
+from meshq.interfaces import (
+    Broker,
+    BrokerUnavailableError,
+    Clock,
+    Delivery,
+    Publication,
+    QueueStats,
+    Store,
+    StoreUnavailableError,
+)
+from meshq.messaging.dead_letters import decode_delivery
 from meshq.messaging.durable.claim_check import ClaimCheck
 from meshq.messaging.handler import Handler
 from meshq.messaging.message import Acceptance
@@ -93,6 +104,7 @@ class DeadLetterManager:
         get_snapshot: Returns the registry snapshot, or raises `UnavailableError`.
         list_queues: Returns all queues of the broker.
         claim_check: Provides the stored bodies of dead letters; None if there is no object store.
+        store: Holds the job records; None if there is no registry.
     """
 
     def __init__(
@@ -103,6 +115,7 @@ class DeadLetterManager:
         get_snapshot: Callable[[], Awaitable[Snapshot]],
         list_queues: Callable[[], Awaitable[list[QueueStats]]],
         claim_check: ClaimCheck | None = None,
+        store: Store | None = None,
     ) -> None:
         self._broker = broker
         self._clock = clock
@@ -110,6 +123,7 @@ class DeadLetterManager:
         self._list_queues = list_queues
         self._publish = publish
         self._bodies = DeadLetterBodies(claim_check or ClaimCheck(), broker.user == names.OPERATOR_NAME)
+        self._jobs = DeadLetterJobs(store, broker.user == names.OPERATOR_NAME)
         self._lock = asyncio.Lock()
 
     async def list_summaries(self, topic: str | None, selection: DeadLetterFilter) -> DeadLetterListing:
@@ -228,7 +242,15 @@ class DeadLetterManager:
         force: bool = False,
     ) -> ChangeResult:
         replayer = DeadLetterReplayer(
-            self._broker, self._clock, self._publish, self._list_queues, plan_action, self._bodies, dry_run, force
+            self._broker,
+            self._clock,
+            self._publish,
+            self._list_queues,
+            plan_action,
+            self._bodies,
+            self._jobs,
+            dry_run,
+            force,
         )
         return await self._apply_change(topic, selection, replayer.replay)
 
@@ -241,6 +263,10 @@ class DeadLetterManager:
     async def _drop_delivery(self, delivery: Delivery, dry_run: bool) -> dict[str, Any]:
         dead_letter = decode_delivery(delivery)
         if not dry_run:
+            try:
+                await self._jobs.record_drop(dead_letter)
+            except StoreUnavailableError as error:
+                return outcome_row(dead_letter, "skipped", f"cannot mark its job as cancelled: {error}. Try again")
             if not delivery.can_settle:
                 return outcome_row(dead_letter, "skipped", "the connection to the broker was lost")
             delivery.ack()

@@ -10,14 +10,16 @@ from contextlib import asynccontextmanager
 from dataclasses import dataclass
 from typing import Any, NamedTuple
 
+from meshq.control.dead_letters.job_records import DeadLetterJobs
 from meshq.control.dead_letters.replay_plan import KIND_RETURN, ReplayMessage, ReplaySkipped
 from meshq.control.dead_letters.stored_bodies import DeadLetterBodies
-from meshq.control.dead_letters.views import decode_delivery, summary_row
+from meshq.control.dead_letters.views import summary_row
 from meshq.core.errors import Problem, ProblemError
 from meshq.core.protocol import topology
 from meshq.core.protocol.dead_letters import DeadLetterEntry
 from meshq.core.protocol.declarations import Binding, ExchangeSpec, Topology
 from meshq.interfaces import Broker, Clock, Delivery, Publication, QueueStats
+from meshq.messaging.dead_letters import decode_delivery
 from meshq.messaging.handler import Handler
 from meshq.messaging.message import Acceptance
 
@@ -42,6 +44,7 @@ class DeadLetterReplayer:
         list_queues: Returns all queues of the broker.
         plan_action: `plan_replay` or `plan_return`, bound to the request's options.
         bodies: Copies the stored bodies that a receiver may not read.
+        jobs: Reopens the records of replayed jobs.
         dry_run: Report the expected outcomes without publishing or deleting anything.
         force: Copy a stored body even if it may belong to another message.
     """
@@ -52,6 +55,7 @@ class DeadLetterReplayer:
     list_queues: Callable[[], Awaitable[list[QueueStats]]]
     plan_action: Callable[[DeadLetterEntry], ReplayMessage | ReplaySkipped]
     bodies: DeadLetterBodies
+    jobs: DeadLetterJobs
     dry_run: bool
     force: bool
 
@@ -115,12 +119,14 @@ class DeadLetterReplayer:
         finally:
             await self.broker.undeclare(fanout_topology)
 
+    async def _build_plan(self, delivery: Delivery) -> _ReplayPlan:
+        action = self.plan_action(dead_letter := decode_delivery(delivery))
+        if isinstance(action, ReplayMessage):
+            action = await self.jobs.prepare_replay(dead_letter, action)
+        return _ReplayPlan(dead_letter, delivery, action)
+
     async def _build_plans(self, deliveries: Sequence[Delivery]) -> list[_ReplayPlan]:
-        dead_letters = [decode_delivery(delivery) for delivery in deliveries]
-        plans = [
-            _ReplayPlan(dead_letter, delivery, self.plan_action(dead_letter))
-            for dead_letter, delivery in zip(dead_letters, deliveries, strict=True)
-        ]
+        plans = await asyncio.gather(*map(self._build_plan, deliveries))
         # The broker confirms a delayed message even if its target queue does not exist, and the message would then be
         # dead-lettered again. So check those targets first.
         delayed_targets = {
@@ -160,9 +166,12 @@ class DeadLetterReplayer:
         if action.encoded_properties is not None:
             publication = publication._replace(native_properties={}, encoded_properties=action.encoded_properties)
         try:
-            return await self.publish(publication)
+            acceptance = await self.publish(publication)
         except ProblemError as error:
             return error.problem
+        if acceptance is not Acceptance.UNROUTABLE:
+            await self.jobs.record_replay(plan.dead_letter, action)
+        return acceptance
 
 
 def outcome_row(

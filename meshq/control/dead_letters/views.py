@@ -11,13 +11,11 @@ from typing import Any, NamedTuple
 
 from meshq.core.blobs import BlobRef
 from meshq.core.http import get_header
-from meshq.core.protocol.dead_letters import LOST_TOPIC, DeadLetterEntry, parse_dead_letter
+from meshq.core.protocol.dead_letters import LOST_TOPIC, DeadLetterEntry
 from meshq.core.protocol.message import DeadLetter, ErrorReply, Request, Response
-from meshq.core.protocol.message_codec import CONTENT_TYPE, DecodeError
 from meshq.core.protocol.topology import delayed_event_topic
 from meshq.core.registry.views import format_unix_ms
 from meshq.core.units import parse_duration_ms
-from meshq.interfaces import Delivery
 
 MAX_BODY_PREVIEW_BYTES = 64 * 1024
 """The size at which a dead letter's body is truncated for display, unless the full body is requested."""
@@ -30,24 +28,6 @@ _GENERATED_ID = re.compile(r"[0-9a-f]{32}([0-9a-f]{16})?")
 
 _CONTROL_CHARS = re.compile(r"[\x00-\x08\x0b\x0c\x0e-\x1f\x7f-\x9f]")
 """Control characters other than tab and line breaks. A terminal would interpret them."""
-
-
-def decode_delivery(delivery: Delivery) -> DeadLetterEntry:
-    try:
-        headers = delivery.properties().get("headers")
-    except DecodeError:  # parsing the body reports the message as undecodable
-        headers = None
-    dead_letter = parse_dead_letter(
-        delivery.body,
-        delivery.queue,
-        delivery.content_type,
-        delivery.message_id,
-        delivery.user_id,
-        delivery.reply_to,
-        headers if isinstance(headers, dict) else {},
-    )
-    is_native = delivery.content_type != CONTENT_TYPE
-    return dead_letter._replace(encoded_properties=delivery.encoded_properties) if is_native else dead_letter
 
 
 class DeadLetterFilter(NamedTuple):

@@ -127,7 +127,7 @@ def build_permissions(
         resource.queue or resource.exchange or resource.stream for resource in external_sources
     )
     external_write_regexes = _escape_names(resource.exchange or "amq.default" for resource in external_destinations)
-    dead_letter_key_regex = rf"^meshq\.{service_name}\.{_MAJOR_VERSION_REGEX}\.dead$"
+    dead_letter_key_regex = rf"^meshq\.{service_name}\.({_MAJOR_VERSION_REGEX}\.(dead|unreported)|\*\.unreported)$"
     return UserPermissions(
         service_name,
         _prefix_match_regex(own_queue_regex, event_log_regex),

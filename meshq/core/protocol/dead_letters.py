@@ -176,14 +176,15 @@ def _entry_from_record(record: DeadLetter, stored_in: str, reply_to: str) -> Dea
     inner_records, _ = _decode_records(record.body, CONTENT_TYPE)
     # Pick the dead-lettered record out of its batch.
     records = tuple(message for message in inner_records if message.id == record.id) or inner_records
+    # A message that never reached a queue records its routing key instead.
+    has_routing_key = record.reason == UNSENDABLE and parse_queue_name(record.queue) is None
     return DeadLetterEntry(
         _choose_entry_id(record.id, records, record.body),
         _get_queue_topic(stored_in) or _get_queue_topic(record.queue),
         record.reason,
         record.detail,
         record.at_ms or None,
-        # A message that never reached a queue records its routing key instead.
-        resolve_destination(record.queue) if record.reason == UNSENDABLE else record.queue,
+        resolve_destination(record.queue) if has_routing_key else record.queue,
         stored_in,
         record.body,
         records,

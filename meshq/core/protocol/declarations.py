@@ -39,6 +39,7 @@ from meshq.core.protocol.topology import (
     results_queue,
     results_routing_key,
     route_lookup_routing_key,
+    unreported_dead_letter_key,
     work_queue,
     work_routing_key,
 )
@@ -183,7 +184,8 @@ def dead_letter_topology(topic: str) -> Topology:
     An app that only sends messages needs this queue too, for messages that the broker permanently rejects.
     """
     queue = _quorum_queue(dead_letter_queue(topic), UNLIMITED_DELIVERIES, OVERFLOW_REJECT_PUBLISH)
-    return Topology(queues=(queue,), bindings=(Binding(DEAD_LETTER_EXCHANGE, queue.name, queue.name),))
+    keys = queue.name, unreported_dead_letter_key(topic)
+    return Topology(queues=(queue,), bindings=tuple(Binding(DEAD_LETTER_EXCHANGE, queue.name, key) for key in keys))
 
 
 def call_topology(topic: str) -> Topology:
@@ -201,7 +203,7 @@ def service_topology(topic: str, ordered: bool = False) -> Topology:
     topology = dead_letter_topology(topic)
     work_queue_name, dead_letter_key_argument = (
         work_queue(topic),
-        ("x-dead-letter-routing-key", dead_letter_queue(topic)),
+        ("x-dead-letter-routing-key", unreported_dead_letter_key(topic)),
     )
     topology += Topology(
         queues=(
@@ -240,7 +242,8 @@ def results_topology(service: str) -> Topology:
     """
     queue = _quorum_queue(results_queue(service), UNLIMITED_DELIVERIES, OVERFLOW_REJECT_PUBLISH, CONSUMER_TIMEOUT)
     binding = Binding(REPLIES_EXCHANGE, queue.name, results_routing_key(service))
-    return Topology(queues=(queue,), bindings=(binding, _delay_return_binding(queue.name, queue.name)))
+    unreported = Binding(DEAD_LETTER_EXCHANGE, queue.name, unreported_dead_letter_key(f"{service}.*"))
+    return Topology(queues=(queue,), bindings=(binding, unreported, _delay_return_binding(queue.name, queue.name)))
 
 
 SINGLE_ACTIVE_CONSUMER = ("x-single-active-consumer", True)

@@ -126,6 +126,10 @@ class Request(NamedTuple):
     """The secret that entitles a job's message to its ID (`job_ids`). It must not be shown to apps or logged."""
 
     @property
+    def is_job(self) -> bool:
+        return self.durable and not (self.event or self.mirrored)
+
+    @property
     def durable(self) -> bool:
         return self.accepted_ms is not None
 

@@ -49,6 +49,14 @@ def dead_letter_queue(topic: str) -> str:
     return f"meshq.{topic}.dead"
 
 
+def unreported_dead_letter_key(topic: str) -> str:
+    """Return the routing key for the dead letter of a job whose caller has not been sent a result.
+
+    It routes to the dead-letter queue, and also to the service's results queue, whose consumer reports the failure.
+    """
+    return f"meshq.{topic}.unreported"
+
+
 def reply_queue(service: str, instance: str, epoch: str) -> str:
     return f"meshq.{service}.reply.{instance}.{epoch}"
 
@@ -363,6 +371,12 @@ def parse_delay_destination(key: str) -> str | None:
     """Return the destination in a delay routing key (a queue or `event.<event key>`), or None for other keys."""
     match = _DELAY_KEY_REGEX.fullmatch(key)
     return None if match is None else match["destination"]
+
+
+def parse_job_service(queue: str) -> str | None:
+    """Return the service whose jobs `queue` holds, or None if it is another kind of queue."""
+    name = parse_queue_name(queue)
+    return queue.split(".")[1] if name is not None and name.kind in ("work", "key") else None
 
 
 def resolve_destination(key: str) -> str:

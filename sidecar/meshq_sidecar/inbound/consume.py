@@ -27,7 +27,9 @@ async def consume(settlement: Settlement, make_attempt: Serve, message: Message)
     """
     lease, attempt = message.lease, await make_attempt(message)
     # An ordered message is retried in place. In a delay queue, later messages with its key would overtake it.
-    while message.source.ordered and isinstance(retry := attempt.decision, RetryAfterDelay):
+    while (message.source.ordered or attempt.retries_in_place) and isinstance(
+        retry := attempt.decision, RetryAfterDelay
+    ):
         del attempt  # frees the response
         await lease.deactivate()  # a pause or a drain may requeue it during the backoff
         attempt = await make_attempt(message._replace(request=retry.request, backoff_seconds=retry.delay_seconds))

@@ -6,6 +6,7 @@ from functools import partial
 
 from meshq.aio.tasks import BackgroundTasks, noop, run_with_timeout
 from meshq.core.protocol.message import ErrorReply, Request, Response
+from meshq.core.protocol.topology import DEAD_LETTER_EXCHANGE
 from meshq.core.selectors import Selector
 from meshq.interfaces import ConsumerHandle, Delivery
 from meshq.interop.deliveries import get_stable_message_id
@@ -21,6 +22,7 @@ from meshq_sidecar.inbound.message import Message, Serve
 from meshq_sidecar.inbound.queue_source import QueueSource
 from meshq_sidecar.inbound.request_reply import RequestReplyPipeline
 from meshq_sidecar.inbound.results import ResultWriter
+from meshq_sidecar.inbound.unreported import report_dead_letter
 
 RESULT_FLUSH_TIMEOUT_SECONDS = 2.0
 """Time allowed in a drain to write the received results to the store. The unwritten ones are then requeued."""
@@ -142,6 +144,12 @@ class QueueConsumer:
         copies = RESULT_COPIES_IN_MEMORY if source.holds_results else BODY_COPIES_IN_MEMORY
         # Without a subscription, the message was in transit when the consumer was cancelled.
         is_wanted = self._subscription is not None and self._memory.try_reserve(delivery, copies)
+        if source.holds_results and delivery.published_to[0] == DEAD_LETTER_EXCHANGE:
+            if is_wanted:
+                self._result_tasks.start(report_dead_letter(self._context, delivery), "report a dead letter")
+            else:
+                delivery.requeue()
+            return
         records = decode_or_settle(self._context, source, delivery, is_wanted)
         shared_delivery = share_delivery(delivery, len(records))
         for record, selector in records:
@@ -225,7 +233,7 @@ class QueueConsumer:
         except asyncio.CancelledError:  # not raised again: the task would keep the traceback, and so the body, alive
             return
         except Exception as error:  # noqa: BLE001 - it is logged with the dead letter
-            self._context.settlement.dead_letter_undecodable(message.lease.delivery, message.source, error)
+            self._context.settlement.dead_letter_undecodable(message.lease.delivery, message.source, error, message)
         self._forget(message.lease)
 
     def _forget(self, lease: Lease) -> None:

@@ -28,7 +28,7 @@ class Message(NamedTuple):
     reply_to: str
     """The authorized address for the result; "" if the sender expects none."""
     backoff_seconds: int = 0
-    """How long an ordered message waits in the sidecar before this attempt."""
+    """How long the message waits in the sidecar before this attempt."""
     body_stream: BodyStream | None = None
     """The request's body, if it is read from the object store."""
     accepts_stream: bool = False
@@ -52,6 +52,8 @@ class Attempt:
     """The instance that produced the response, if it was stored for an idempotency key."""
     result_blob: BlobRef | None = None
     """The response's body, if it is in the object store."""
+    retries_in_place: bool = False
+    """Whether the message waits for its retry in the sidecar, like an ordered one."""
 
 
 Serve = Handler[Message, Attempt]

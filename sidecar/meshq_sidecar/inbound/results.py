@@ -59,7 +59,9 @@ class ResultWriter:
 
     async def _store_result(self, message: Response | ErrorReply, user_id: str) -> Request | None:
         # The operator replays a dead-lettered result only after checking that it is from the service that it names.
-        is_from_callee = self._context.verifies_callers and user_id != OPERATOR_NAME
+        # This service itself reports the jobs that its spool could not forward.
+        is_relayed = user_id in (OPERATOR_NAME, self._service)
+        is_from_callee = self._context.verifies_callers and not is_relayed
         callee = user_id if is_from_callee else get_serving_service(message)
         is_authentic = verify_call_id(self._context.broker.secret, message.id, callee, message.callback)
         stored = message
@@ -99,7 +101,7 @@ class ResultWriter:
             )
             return None
         callback_request = as_callback_request(message, callee, self._context.clock.mesh_ms())
-        return callback_request._replace(verified_caller=callee) if user_id == OPERATOR_NAME else callback_request
+        return callback_request._replace(verified_caller=callee) if is_relayed else callback_request
 
     async def _try_put(self, result: Response | ErrorReply, callee: str) -> bool:
         """Write a result to the store. Return False if its body must move to the object store first."""

@@ -99,7 +99,9 @@ class Settlement:
                 message.lease.delivery,
             )
             record = self._build_dead_letter(delivery, request.id, result, decision, request.attempt)
-            await self._publish_dead_letter(delivery, message.source, record._replace(queue=message.reply_to))
+            await self._publish_dead_letter(
+                delivery, message.source, record._replace(queue=message.reply_to), is_reported=True
+            )
 
     def _send(self, message: Message, result: bytes) -> Awaitable[PublishOutcome]:
         request, exchange = message.request, topology.REPLIES_EXCHANGE
@@ -215,9 +217,11 @@ class Settlement:
         record = self._build_dead_letter(delivery, request.id, body, decision, attempts, message.sender.verified_name)
         external = None if source.format is None else source.format.encode_dead_letter(request, decision, attempts)
         if external is None or not await self._dead_letter_externally(external, source):
-            await self._publish_dead_letter(delivery, source, record)
+            await self._publish_dead_letter(delivery, source, record, is_reported=True)
 
-    def dead_letter_undecodable(self, delivery: Delivery, source: QueueSource, error: Exception) -> None:
+    def dead_letter_undecodable(
+        self, delivery: Delivery, source: QueueSource, error: Exception, message: Message | None = None
+    ) -> None:
         """Settle a delivery that could not be processed, whatever the error. It would otherwise occupy the prefetch."""
         detail = str(error)
         if not isinstance(error, DecodeError):
@@ -225,7 +229,10 @@ class Settlement:
             detail = f"processing failed: {type(error).__name__}: {detail[:200]}"
         # A dead-letter replay would take the bare body of an external message for a mesh record.
         request = None if delivery.content_type == CONTENT_TYPE else to_request(delivery, source.external_queue, detail)
-        self.reject(delivery, source, SendToDeadLetters(dead_letters.UNDECODABLE, detail), request)
+        request, sender = (
+            (request, "") if message is None else (request or message.request, message.sender.verified_name)
+        )
+        self.reject(delivery, source, SendToDeadLetters(dead_letters.UNDECODABLE, detail), request, sender)
 
     def reject(
         self,
@@ -263,11 +270,15 @@ class Settlement:
             body, decision.status, decision.excerpt, attempts, sender, cause=decision.cause,
         )  # fmt: skip
 
-    async def _publish_dead_letter(self, delivery: Delivery, source: QueueSource, record: DeadLetter) -> None:
+    async def _publish_dead_letter(
+        self, delivery: Delivery, source: QueueSource, record: DeadLetter, is_reported: bool = False
+    ) -> None:
         if self._sender.has_durable_queues():  # otherwise the service has only calls, and the log entry must do
-            exchange, queue = topology.DEAD_LETTER_EXCHANGE, topology.dead_letter_queue(source.topic)
+            exchange, key = topology.DEAD_LETTER_EXCHANGE, topology.dead_letter_queue(source.topic)
+            if delivery.reply_to and topology.parse_job_service(delivery.queue) and not is_reported:
+                key = topology.unreported_dead_letter_key(source.topic)
             await self._publish(
-                Publication(exchange, queue, encode_dead_letter(record), record.id, "dead", delivery.reply_to)
+                Publication(exchange, key, encode_dead_letter(record), record.id, "dead", delivery.reply_to)
             )
 
     async def _dead_letter_externally(self, publication: Publication, source: QueueSource) -> bool:

@@ -152,6 +152,7 @@ class SpoolForwarder:
         self._clock = clock
         self._metrics = metrics
         self._service = parse_topic(own_topic)[0]
+        self._unreported_key = topology.unreported_dead_letter_key(own_topic)
         self._dead_letter_queue = topology.dead_letter_queue(own_topic)
         self._identity = identity
         self.spool_counts = SpoolCounts(spool)
@@ -359,7 +360,8 @@ class SpoolForwarder:
         body, max_bytes = encode_dead_letter(letter), self._publisher.broker.max_message_bytes
         if max_bytes is not None and len(body) > max_bytes:
             body = shrink_to_fit(body, max_bytes)
-        publication = Publication(topology.DEAD_LETTER_EXCHANGE, self._dead_letter_queue, body, message_id, "dead")
+        key = self._unreported_key if original.reply_to else self._dead_letter_queue
+        publication = Publication(topology.DEAD_LETTER_EXCHANGE, key, body, message_id, "dead", original.reply_to)
         *_, outcome = await self._publisher.publish(publication, UNTIL_SENT, partial(self._remove, record))
         if outcome is PublishOutcome.CONFIRMED:
             logger.error("dead-lettered message %s for %s: %s", original.message_id, original.routing_key, detail)

@@ -315,6 +315,7 @@ async def test_message_that_exceeds_the_brokers_delivery_limit_can_be_replayed(h
         "1",
     )
     assert (details["sender"], details["at"] is None) == (checkout.broker.user, False)
+    assert (await wait_for_result(harness, checkout, call_id)).headers["Meshq-Request-Reason"] == "delivery-limit"
     await resume(orders)
     await post_action(harness, "replay")
     assert (await wait_for_result(harness, checkout, call_id)).status == 200

@@ -109,6 +109,9 @@ class JobTracker:
         if (job := self._jobs.get(message.lease)) is None:
             return await inner(message)
         try:
+            if message.backoff_seconds:
+                await asyncio.sleep(message.backoff_seconds)
+                message = message._replace(backoff_seconds=0)
             attempt = await inner(message)
             if isinstance(attempt.decision, SendToDeadLetters):  # it may be a copy, or have been cancelled just now
                 message.lease.activate()
@@ -145,7 +148,7 @@ class JobTracker:
         if record is not None and (record.holder != self._holder or not record.lease_until_ms or record.cancelled_by):
             self._release(job, None)
             refusal = self._refuse(job, request, record)  # None if the other lease has expired since
-            return Attempt(request, RetryAfterDelay(request, 1) if refusal is None else refusal)
+            return self._turn_away(message, request, RetryAfterDelay(request, 1) if refusal is None else refusal)
         job.report = JobUpdate(JobState.RUNNING, *claim[1:])
         if records is None:
             self._report(job, job.report)
@@ -153,7 +156,7 @@ class JobTracker:
             request = request._replace(attempt=record.attempt)
             if record.crashes and (decision := self._decide_after_crash(request)) is not None:
                 job.report = job.report._replace(attempt=max(1, record.attempt - 1))
-                return Attempt(request, decision)
+                return self._turn_away(message, request, decision)
             message, job.report = message._replace(request=request), job.report._replace(attempt=record.attempt)
         return await inner(message)
 
@@ -162,6 +165,14 @@ class JobTracker:
         for job in self._claimed.values():
             if job.message.request.id == message_id and job.report is not None:
                 self._report(job, job.report._replace(progress=progress))
+
+    def _turn_away(self, message: Message, request: Request, decision: DurableDecision) -> Attempt:
+        """A redelivered job waits here for one lease period, and so keeps its turn and its delivery count."""
+        has_time = self._clock.monotonic() < message.received_at + LEASE_MS / 1000
+        is_immediate = isinstance(decision, RetryAfterDelay) and not decision.delay_seconds
+        is_brief = isinstance(decision, RetryAfterDelay) and decision.delay_seconds <= LEASE_MS // 1000 + 1
+        stays = message.lease.delivery.redelivered and (is_immediate or (has_time and is_brief))
+        return Attempt(request, decision, retries_in_place=stays)
 
     def _refuse(self, job: _Job, request: Request, record: JobRecord | None) -> DurableDecision | None:
         """Return what to do with a message that the record does not allow to run, or None if it does."""

@@ -37,7 +37,7 @@ WORK_QUEUE_ARGUMENTS = CONSUMER_TIMEOUT | {
     "x-dead-letter-exchange": "meshq.dead",
     "x-dead-letter-strategy": "at-least-once",
     "x-overflow": "reject-publish",
-    "x-dead-letter-routing-key": "meshq.orders.v2.dead",
+    "x-dead-letter-routing-key": "meshq.orders.v2.unreported",
 }
 """Arguments of a queue whose messages are handled at least once."""
 REJECT_PUBLISH_ARGUMENTS = {"x-queue-type": "quorum", "x-delivery-limit": 1_000_000, "x-overflow": "reject-publish"}
@@ -81,6 +81,7 @@ def test_service_topology_has_call_work_and_dead_letter_queues() -> None:
         ("meshq.calls", "orders.v2.work", "meshq.orders.v2.work"),
         ("meshq.return", f"{BITS}meshq.orders.v2.work", "meshq.orders.v2.work"),
         DEAD_LETTER_BINDING,
+        ("meshq.dead", "meshq.orders.v2.unreported", "meshq.orders.v2.dead"),
     }
     assert all(queue.durable and not queue.exclusive for queue in declared.queues)
 
@@ -109,6 +110,7 @@ def test_results_queue_is_shared_by_all_versions_of_a_service() -> None:
     assert queue_arguments(declared) == {"meshq.orders.results": CONSUMED_QUEUE_ARGUMENTS}
     assert binding_tuples(declared) == {
         ("meshq.replies", "orders.results", "meshq.orders.results"),
+        ("meshq.dead", "meshq.orders.*.unreported", "meshq.orders.results"),
         ("meshq.return", f"{BITS}meshq.orders.results", "meshq.orders.results"),
     }
 
@@ -246,7 +248,7 @@ def test_every_quorum_queue_sets_delivery_limit() -> None:
 
 def test_adding_topologies_removes_duplicates() -> None:
     both = service_topology("orders.v1") + service_topology("orders.v2") + service_topology("orders.v1")
-    assert (len(both.queues), len(both.bindings)) == (6, 8)
+    assert (len(both.queues), len(both.bindings)) == (6, 10)
     assert both + Topology() == both
 
 

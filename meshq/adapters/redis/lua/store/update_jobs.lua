@@ -45,7 +45,8 @@ local function is_new_submission(stored, update)
 end
 
 local function is_restart(stored, update)
-  if stored[STATE] == 'failed' and (update[REPLAYS] or 0) > stored[REPLAYS] then
+  local is_idle = not IS_FINISHED[stored[STATE]] and stored[CANCELLED_BY] == '' and stored[LEASE] <= now
+  if (stored[STATE] == 'failed' or is_idle) and (update[REPLAYS] or 0) > stored[REPLAYS] then
     return true
   end
   if not IS_FINISHED[stored[STATE]] or not is_new_submission(stored, update) then

@@ -1,0 +1,63 @@
+"""Updates the records of the jobs whose dead letters are replayed or dropped."""
+
+import re
+from collections.abc import Sequence
+from contextlib import suppress
+from dataclasses import dataclass
+
+from meshq.control.dead_letters.replay_plan import ReplayMessage, ReplaySkipped
+from meshq.core.jobs import JobState, JobUpdate, get_job_path
+from meshq.core.names import OPERATOR_NAME, SERVICE_PATTERN
+from meshq.core.protocol import topology
+from meshq.core.protocol.dead_letters import DeadLetterEntry
+from meshq.core.protocol.message import Message, Request
+from meshq.core.protocol.message_codec import decode, encode
+from meshq.interfaces import Store, StoreUnavailableError
+from meshq.messaging.jobs import record_purged
+
+
+@dataclass(frozen=True, slots=True)
+class DeadLetterJobs:
+    """The job records behind dead letters. `verifies_senders` is set if each service has its own broker user."""
+
+    store: Store | None
+    verifies_senders: bool
+
+    async def prepare_replay(self, letter: DeadLetterEntry, replay: ReplayMessage) -> ReplayMessage | ReplaySkipped:
+        """Number the replay after the job's latest one, or skip it, so that its receiver does not drop it as a copy."""
+        callee = topology.parse_job_service(replay.queue)
+        if not (self.store and callee and replay.reply_to and (job := self._find_job(letter, decode(replay.body)))):
+            return replay
+        try:
+            record = await self.store.get_job(callee, job.caller, job.id)
+        except StoreUnavailableError:
+            note = "the job's record is unavailable: the job will not run if it has finished again since this failure"
+            return replay._replace(note="; ".join(filter(None, (replay.note, note))))
+        if record is None:
+            return replay
+        if record.state in (JobState.SUCCEEDED, JobState.CANCELLED):
+            return ReplaySkipped(f"the job's state is now {record.state}, so it would not run: drop the dead letter")
+        return replay._replace(body=encode(job._replace(replays=max(job.replays, record.replays + 1))))
+
+    async def record_replay(self, letter: DeadLetterEntry, replay: ReplayMessage) -> None:
+        callee = topology.parse_job_service(replay.queue)
+        if self.store and callee and replay.reply_to and (job := self._find_job(letter, decode(replay.body))):
+            acceptance = JobUpdate(
+                JobState.QUEUED, created_ms=job.accepted_ms, path=get_job_path(job.target), replays=job.replays
+            )
+            with suppress(StoreUnavailableError):  # the receiver's claim reopens the record too
+                await self.store.update_jobs(callee, job.caller, {job.id: acceptance})
+
+    async def record_drop(self, letter: DeadLetterEntry) -> None:
+        """Cancel an unroutable job, whose failure no sidecar has seen. May raise `StoreUnavailableError`."""
+        callee, job = topology.parse_job_service(letter.queue), self._find_job(letter, letter.records)
+        if self.store and callee and job and letter.stored_in == topology.LOST_QUEUE:
+            await record_purged(self.store, callee, [job])
+
+    def _find_job(self, letter: DeadLetterEntry, records: Sequence[Message]) -> Request | None:
+        """Return the job in `records`, unless its sender may have claimed another caller's name."""
+        if letter.request is None or not isinstance(job := records[0], Request) or not job.is_job:
+            return None
+        is_republished = letter.sender in (topology.parse_job_service(letter.queue), OPERATOR_NAME)
+        is_genuine = job.caller == ((is_republished and letter.request.verified_caller) or letter.sender)
+        return job if re.fullmatch(SERVICE_PATTERN, job.caller) and (is_genuine or not self.verifies_senders) else None

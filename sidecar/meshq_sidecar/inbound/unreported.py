@@ -1,0 +1,72 @@
+"""Fails the jobs that were dead-lettered without a result (`topology.unreported_dead_letter_key`)."""
+
+import asyncio
+import logging
+from contextlib import suppress
+
+from meshq.core.delivery import results
+from meshq.core.delivery.decisions import SendToDeadLetters
+from meshq.core.jobs import CANCELLED_BY_OPERATOR, ClaimAnswer, JobState, JobUpdate, answer_claim, get_job_path
+from meshq.core.protocol import topology
+from meshq.core.protocol.dead_letters import DeadLetterEntry
+from meshq.core.protocol.message import Request
+from meshq.interfaces import Delivery, Publication, StoreUnavailableError
+from meshq.messaging.dead_letters import decode_delivery
+from meshq_sidecar.inbound.context import InboundContext
+from meshq_sidecar.inbound.results import RETRY_INTERVAL_SECONDS
+
+logger = logging.getLogger(__name__)
+
+
+async def report_dead_letter(context: InboundContext, delivery: Delivery) -> None:
+    """Settle the copy of a dead letter. The original is in the dead-letter queue, so the copy is never kept or run."""
+    letter = decode_delivery(delivery)
+    # Only this service's own sidecars may name the sender, and a spooled job's target.
+    is_own = bool(letter.served_by) and delivery.user_id == context.broker.user
+    callee = topology.parse_job_service(letter.queue) if is_own else context.identity.service
+    try:
+        for record in letter.records:
+            if callee and isinstance(record, Request) and record.is_job:
+                request = record._replace(verified_caller=letter.sender) if is_own else record
+                sender = context.identify_sender(request, delivery)
+                if (sender.verified or not context.verifies_callers) and sender.authorize_reply_to(letter.reply_to):
+                    while not await _try_report(context, letter, request, callee, sender.name):  # noqa: ASYNC110
+                        await asyncio.sleep(RETRY_INTERVAL_SECONDS)
+    except asyncio.CancelledError:
+        delivery.requeue()
+        raise
+    except Exception:  # the copy would otherwise occupy the prefetch
+        logger.exception("failed to report the dead letter of job %s to its caller", letter.id)
+    delivery.ack()
+
+
+async def _try_report(
+    context: InboundContext, letter: DeadLetterEntry, request: Request, callee: str, caller: str
+) -> bool:
+    """Return False if the store is unavailable, or if the job's holder may be alive and still finish it."""
+    now_ms, identity = context.clock.mesh_ms(), context.identity
+    report = JobUpdate(
+        JobState.FAILED, identity.instance, 0, "", created_ms=request.accepted_ms, path=get_job_path(request.target),
+        reason=letter.reason, replays=request.replays, received_ms=now_ms, holder="dead-letter",
+        submission=request.submission,
+    )  # fmt: skip
+    with suppress(StoreUnavailableError):
+        record = await context.store.get_job(callee, caller, request.id)
+        answer = answer_claim(record, report._replace(attempt=request.attempt), now_ms)
+        if answer is ClaimAnswer.ELSEWHERE and record and record.lease_until_ms:
+            return False
+        if answer in (ClaimAnswer.FINISHED, ClaimAnswer.ELSEWHERE) or (record and record.replays > request.replays):
+            return True  # the job has finished, or continues as a retry or a replay
+        served_by = str(identity) if callee == identity.service else callee
+        if record and answer is ClaimAnswer.CANCELLED:
+            report = report._replace(state=JobState.CANCELLED, reason="")
+            request = request if record.cancelled_by == CANCELLED_BY_OPERATOR else request._replace(callback=b"")
+            result = results.encode_result(request, results.CANCELLED_PROBLEM, served_by, results.CANCELLED_REASON)
+        else:
+            result = results.encode_failed_result(request, SendToDeadLetters(letter.reason, letter.detail), served_by)
+        await context.settlement.publish_reply(
+            Publication(topology.REPLIES_EXCHANGE, letter.reply_to, result, request.id, "result")
+        )
+        await context.store.update_jobs(callee, caller, {request.id: report})
+        return True
+    return False

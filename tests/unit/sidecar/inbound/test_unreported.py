@@ -1,0 +1,150 @@
+"""Whatever dead-letters, replays or drops a job, its record and its caller follow."""
+
+import asyncio
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from meshq.core.protocol import topology
+from meshq.core.protocol.message import DeadLetter, Request
+from meshq.core.protocol.message_codec import encode
+from meshq.interfaces import Publication, PublishOutcome
+from tests.support.harness import Harness, Pod
+
+WORK = "meshq.ocr.v1.work"
+CALLBACK = {"Meshq-Callback": "/done"}
+
+
+async def start(harness: Harness, **settings: str) -> tuple[Pod, Pod]:
+    ocr, front = await harness.start("ocr"), await harness.start("front", **settings)
+    front.app.respond_with(200)
+    return ocr, front
+
+
+async def start_healthy_instance(harness: Harness) -> None:
+    ocr = harness.create("ocr")
+    ocr.app.respond_with(200)
+    await ocr.app.start()
+    await ocr.start()
+
+
+async def observe(harness: Harness, front: Pod, job_id: str) -> tuple[str, str, list[str | None]]:
+    """Return the record's state, the status at the status URL, and the failure reason of each callback."""
+    await asyncio.sleep(20)
+    record = await harness.store.get_job("ocr", "front", job_id)
+    assert record is not None
+    reasons = [request.headers.get("Meshq-Request-Reason") for request in front.app.requests]
+    return record.state, (await front.result(job_id)).headers["Meshq-Request-Status"], reasons
+
+
+async def exceed_delivery_limit(harness: Harness) -> None:
+    consumer = (await harness.broker_client()).subscribe(WORK, 1, lambda delivery: delivery.requeue())
+    await harness.until(lambda: harness.dead_letters("ocr.v1"))
+    consumer.cancel()
+
+
+async def replay(harness: Harness, **options: Any) -> str:
+    response = await harness.control("POST /v1/dead/ocr.v1/replay", json={"all": True, "limit": 1, **options})
+    return str(response.json()["deadLetters"][0]["outcome"])
+
+
+@pytest.mark.parametrize(
+    ("action", "expected"),
+    [
+        ("", ("failed", "failed", ["delivery-limit"])),
+        ("replay", ("succeeded", "done", [None])),
+        ("cancel", ("cancelled", "failed", [])),
+    ],
+)
+async def test_next_instance_reports_the_brokers_dead_letter(harness: Harness, action: str, expected: object) -> None:
+    ocr, front = await start(harness)
+    job_id = await front.send("ocr", headers=CALLBACK)
+    await ocr.app.next_request()
+    await ocr.kill()
+    await exceed_delivery_limit(harness)
+    await asyncio.sleep(11)
+    if action == "replay":
+        await replay(harness)
+    elif action == "cancel":
+        await front.api(f"DELETE /v1/requests/{job_id}")
+    await start_healthy_instance(harness)
+    assert await observe(harness, front, job_id) == expected
+
+
+async def test_job_that_outlives_its_dead_letter_succeeds_and_is_not_replayed(harness: Harness) -> None:
+    ocr, front = await start(harness)
+    job_id = await front.send("ocr", headers=CALLBACK)
+    request = await ocr.app.next_request()
+    with harness.faults.outage("broker", ocr):
+        await exceed_delivery_limit(harness)
+    assert await observe(harness, front, job_id) == ("running", "pending", [])
+    request.respond(200)
+    assert await observe(harness, front, job_id) == ("succeeded", "done", [None])
+    assert await replay(harness) == "skipped"
+
+
+async def test_retry_that_is_too_large_fails_the_job(harness: Harness) -> None:
+    ocr, front = await start(harness)
+    ocr.app.respond_with(500)
+    harness.faults.fail_publishes(PublishOutcome.TOO_LARGE, ocr, exchange=topology.DELAY_EXCHANGE)
+    job_id = await front.send("ocr", headers=CALLBACK)
+    assert await observe(harness, front, job_id) == ("failed", "failed", ["unsendable"])
+
+
+async def test_unexpected_exception_fails_the_job(harness: Harness) -> None:
+    ocr, front = await start(harness)
+    ocr.app.respond_with(422)
+    harness.faults.raise_error("store", "get_job", RuntimeError("a bug")).remaining = 1
+    job_id = await front.send("ocr", headers=CALLBACK)
+    assert await observe(harness, front, job_id) == ("failed", "failed", ["undecodable"])
+    assert str(harness.exceptions.pop()) == "a bug"
+
+
+async def test_spooled_job_that_cannot_be_forwarded_fails(harness: Harness, tmp_path: Path) -> None:
+    _, front = await start(harness, MESHQ_SPOOL_DIR=str(tmp_path), MESHQ_ACK="spool")
+    harness.faults.fail_publishes(PublishOutcome.TOO_LARGE, front, exchange=topology.CALLS_EXCHANGE)
+    job_id = await front.send("ocr", headers=CALLBACK)
+    assert await observe(harness, front, job_id) == ("failed", "failed", ["unsendable"])
+
+
+async def test_forged_dead_letter_does_not_fail_a_job(harness: Harness) -> None:
+    _, front = await start(harness)
+    job_id = await front.send("ocr", headers={**CALLBACK, "Meshq-Delay": "1h"})
+    job = encode(Request(job_id, "POST", b"/", [], b"", "front", accepted_ms=1, callback=b"/done"))
+    key = topology.unreported_dead_letter_key("ocr.v1")
+    for body in job, encode(DeadLetter(job_id, "rejected", "", WORK, 1, "ocr/1.0.0/a", job, sender="front")):
+        forgery = Publication(topology.DEAD_LETTER_EXCHANGE, key, body, job_id, "dead", "front.results")
+        await harness.publish_raw(forgery, "mallory")
+    assert await observe(harness, front, job_id) == ("scheduled", "pending", [])
+
+
+@pytest.mark.parametrize("options", [{}, {"to": "ocr@1"}])
+async def test_older_dead_letter_of_a_job_reopens_it_and_runs(harness: Harness, options: dict[str, str]) -> None:
+    ocr, front = await start(harness)
+    ocr.app.respond_with(422)
+    job_id = await front.send("ocr")
+    await harness.until(lambda: harness.dead_letters("ocr.v1"))
+    batch = await (await harness.broker_client()).browse(queue := "meshq.ocr.v1.dead", 1)
+    (letter,) = batch.deliveries
+    await batch.release()
+    copy = Publication(topology.DEAD_LETTER_EXCHANGE, queue, letter.body, job_id, "dead", letter.reply_to)
+    await harness.publish_raw(copy, "ocr")
+    await replay(harness)
+    assert await observe(harness, front, job_id) == ("failed", "failed", [])
+    await ocr.terminate()
+
+    await replay(harness, **options)
+    assert await observe(harness, front, job_id) == ("queued", "pending", [])
+    await start_healthy_instance(harness)
+    assert await observe(harness, front, job_id) == ("succeeded", "done", [])
+
+
+async def test_dropping_an_unroutable_job_cancels_it(harness: Harness) -> None:
+    ocr, front = await start(harness)
+    job_id = await front.send("ocr", headers={"Meshq-Delay": "5s"})
+    await ocr.terminate()
+    await (await harness.broker_client()).delete_queue(WORK)
+    await harness.until(lambda: harness.dead_letters("lost"))
+    await harness.control("POST /v1/dead/lost/drop", json={"all": True})
+    assert await observe(harness, front, job_id) == ("cancelled", "failed", [])
