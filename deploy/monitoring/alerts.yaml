@@ -77,6 +77,14 @@ groups:
         annotations:
           summary: "{{ $labels.instance }} cannot use the broker"
           description: "`/readyz` on the sidecar's port 3601 shows the cause, and `meshq check` diagnoses the broker."
+      - alert: MeshqDelayQueueStalled
+        # A message that is due counts toward the queue's total, but is no longer ready. RabbitMQ forwards 32 at a time.
+        expr: rabbitmq_detailed_queue_messages{queue=~"meshq[.]delay[.][0-9]+"} - rabbitmq_detailed_queue_messages_ready >= 32
+        for: 5m
+        labels: {severity: critical}
+        annotations:
+          summary: "{{ $labels.queue }} cannot deliver {{ $value }} messages that are due"
+          description: "A queue is rejecting delayed messages, which holds up the retries of all services. Follow 'Stalled delay queues' in the security model."
       - alert: MeshqRegistryUnavailable
         expr: meshq_registry_stale == 1
         for: 5m

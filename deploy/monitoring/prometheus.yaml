@@ -1,4 +1,4 @@
-# Prometheus configuration for Kubernetes: scrapes every sidecar and `meshq signals`. The alert rules are in
+# Prometheus configuration for Kubernetes: scrapes every sidecar, `meshq signals` and RabbitMQ. The alert rules are in
 # alerts.yaml.
 #
 # With the Prometheus Operator, use a PodMonitor for the port `meshq-admin` and a ServiceMonitor for the Service
@@ -15,3 +15,10 @@ scrape_configs:
   - job_name: meshq-signals
     # The part after the dot is the namespace in which meshq is installed.
     dns_sd_configs: [{names: [meshq-signals.meshq], type: A, port: 3592}]
+  - job_name: meshq-rabbitmq
+    # Every node of the bundled RabbitMQ, for MeshqDelayQueueStalled. For your own RabbitMQ, change the targets.
+    metrics_path: /metrics/detailed
+    params: {family: [queue_coarse_metrics]}
+    kubernetes_sd_configs: [{role: pod, namespaces: {names: [meshq]}}]
+    relabel_configs:
+      - {source_labels: [__meta_kubernetes_pod_container_port_number], regex: "15692", action: keep}

@@ -74,6 +74,7 @@ EVENT_COUNTERS = {
     "store_unavailable": ("store_unavailable", "Idempotency store operations that failed because it was unavailable"),
     "dead_lettered": ("dead_lettered", "Messages moved to the dead-letter queue"),
     "retried": ("retries", "Retries scheduled for jobs and events"),
+    "deferred": ("deferrals", "Attempts at jobs and events that the app deferred"),
     "cancelled": ("cancelled", "Jobs dropped or aborted because they were cancelled"),
     "circuit_opened": (
         "circuit_openings",

@@ -209,7 +209,9 @@ class OtelTracer:
         now = self._to_mesh_ns(self._clock.monotonic())
         if isinstance(outcome, HttpResponse):
             span.set_attribute("http.response.status_code", outcome.status)
-            if outcome.status >= 500 or isinstance(decision, RetryAfterDelay | SendToDeadLetters):
+            if isinstance(decision, RetryAfterDelay) and decision.is_deferral:
+                span.set_attribute("meshq.deferred", True)
+            elif outcome.status >= 500 or isinstance(decision, RetryAfterDelay | SendToDeadLetters):
                 _set_error(span, str(outcome.status))
         elif isinstance(decision, CancelRequest):
             span.set_attribute("meshq.cancelled", True)

@@ -47,13 +47,18 @@ class PublishOutcome(Enum):
 
     CONFIRMED = "confirmed"  # the broker has taken responsibility for the message
     UNROUTABLE = "unroutable"  # the message was not routed to any queue
-    REJECTED = "refused"  # the broker rejected it because of a limit or a missing permission
+    REJECTED = "refused"  # a nack, because of a limit, a leader change or a missing permission
     UNKNOWN = "unknown"  # confirm timeout or lost connection: the broker may or may not have the message
     UNAVAILABLE = "away"  # not sent: there is no connection, or the broker is blocking publishers
     FULL = "full"  # not sent: too many messages are in flight
     TOO_LARGE = "too large"  # not sent, and not retryable: it exceeds `Broker.max_message_bytes`
     DENIED = "denied"  # not sent by `Publisher`: the broker has recently denied permission for the destination
     EXPIRED = "expired"  # not sent by `Publisher`: the message's deadline has passed
+
+    @property
+    def is_unknown(self) -> bool:
+        """Whether the message may or may not be delivered. After a nack, another queue or a new leader may have it."""
+        return self in (PublishOutcome.UNKNOWN, PublishOutcome.REJECTED)
 
 
 class Delivery(Protocol):

@@ -18,7 +18,7 @@ if TYPE_CHECKING:
     from meshq.sdk.mesh import Mesh
     from meshq.sdk.sync import SyncMesh
 
-RETRY_STATUS = 503
+RETRY_STATUS, DEFERRAL_STATUS = 503, 429
 
 
 class Event(NamedTuple):
@@ -190,9 +190,11 @@ class Context:
     def retry(self, after: Seconds | None = None, reason: str = "") -> NoReturn:
         """End the handler and request another attempt.
 
-        A job or event is redelivered if it has attempts left. In the next attempt, the handler's most recent call is
-        executed again, while its other calls return their stored responses. A request-reply caller receives a retryable
-        503 error.
+        With `after`, a job or event is deferred: for up to 24 hours, neither the retry limit nor the circuit breaker
+        counts the attempt. Without it, the attempt has failed. A request-reply caller receives a retryable 503 error.
+
+        In the next attempt, the handler's most recent call is executed again, while its other calls return their stored
+        responses.
 
         Args:
             after: The delay before the next attempt. Default: the configured retry delay.
@@ -202,7 +204,8 @@ class Context:
             Problem: Always.
         """
         detail = reason or "the handler requested a retry"
-        problem = Problem("retry", detail, status=RETRY_STATUS, retryable=True, retry_after=after)
+        status = DEFERRAL_STATUS if after is not None and "meshq-durable" in self.headers else RETRY_STATUS
+        problem = Problem("retry", detail, status=status, retryable=True, retry_after=after)
         problem.retry_state = self.nested.build_retry_state()
         self.raised_problem = problem
         raise problem

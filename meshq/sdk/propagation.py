@@ -29,6 +29,8 @@ T = TypeVar("T")
 _TRACE_HEADERS = ("traceparent", "tracestate", "baggage")
 MAX_TRACKED_CALLS = 100
 """Length at which the list of calls tracked for a missing `await` is pruned, by removing the calls already awaited."""
+MAX_UNUSED_RETRY_KEYS = 8
+"""How many calls that the latest attempt did not make stay in the retry state. A call may differ in every attempt."""
 
 
 class NestedCalls:
@@ -111,7 +113,8 @@ class NestedCalls:
     @cached_property
     def _retry_counts(self) -> Counter[str]:
         """Maps the idempotency key of a nested call to how often `Context.retry` has discarded that call's response."""
-        return Counter(self._headers.get("meshq-retry-state", "").split(","))
+        entries = (entry.partition("+") for entry in self._headers.get("meshq-retry-state", "").split(","))
+        return Counter({key: int(count) for key, _, count in entries if count.isdecimal()})
 
     def on_call_started(self, key: str) -> None:
         """Record the start of a request-reply call. `key` is its derived idempotency key, or empty."""
@@ -125,7 +128,13 @@ class NestedCalls:
 
     def build_retry_state(self) -> str:
         """Return the `Meshq-Retry-State` value that `Context.retry` passes to the next attempt."""
-        return ",".join(filter(None, (self._headers.get("meshq-retry-state"), self._last_call_key)))
+        counts = self._retry_counts.copy()
+        if self._last_call_key:
+            counts[self._last_call_key] = counts.pop(self._last_call_key, 0) + 1
+            unused_keys = [key for key in counts if key.partition("-")[0] not in self._identical_call_counts]
+            for key in unused_keys[:-MAX_UNUSED_RETRY_KEYS]:
+                del counts[key]
+        return ",".join(f"{key}+{count}" for key, count in counts.items())
 
     def track_call(self, call: "CoroutineType[Any, Any, Any]") -> None:
         """Register a call that the handler must await before it returns."""

@@ -11,16 +11,20 @@ import random
 import time
 from collections import Counter
 from collections.abc import Callable, Iterator, Sequence
-from contextlib import contextmanager
+from contextlib import ExitStack, contextmanager, suppress
 from pathlib import Path
 from typing import TypeVar
 
 import pytest
+from redis import OutOfMemoryError, Redis
 
 from tests.fault.call_paths import call_path, wait_for_fast_path
-from tests.fault.deployment import deploy, wait_seconds
+from tests.fault.deployment import ORDERED_SENDERS, Deployment, assert_in_order, deploy, list_dead_letters, wait_seconds
+from tests.fault.durable_load import DRAIN_TIMEOUT_SECONDS, History, Target, list_delivered_ids
+from tests.fault.lifecycle import Exemption, FinalStates, count_outcomes, find_repeated_runs, group_runs
 from tests.support.processes.load import BackgroundLoad, assert_no_duplicate_posts, background_load
-from tests.support.processes.pods import ProcessPod, SidecarProcess
+from tests.support.processes.pods import AppProcess, ProcessPod, SidecarProcess
+from tests.support.servers.processes import wait_for
 from tests.support.servers.rabbitmq import Cluster, Node
 from tests.support.servers.redis import RedisServer
 
@@ -28,6 +32,11 @@ DURATION_SECONDS = float(os.environ.get("SOAK_SECONDS") or 20)
 MAX_SUCCESS_GAP_SECONDS = 15.0
 """The longest time that a sender may go without a success, whatever fails."""
 SEED = int(os.environ.get("SOAK_SEED") or random.randrange(10**6))
+APP_TIMEOUT_SECONDS = 5
+REDIS_RECONNECT_SECONDS = 5.0
+REDIS_MEMORY_BYTES, BALLAST_BYTES = 128 * 2**20, 40 * 2**20
+SLOW_JOBS = Target("/v1/call/orders/sleep/1", {"Prefer": "respond-async"}, interval=0.5)
+"""Jobs that run for long enough to be interrupted, or to overlap with a copy."""
 
 pytestmark = [pytest.mark.rabbitmq, pytest.mark.redis, pytest.mark.timeout(DURATION_SECONDS * 3 + 900)]
 
@@ -48,19 +57,23 @@ class ChaosMonkey:
         services: Sequence[Sequence[ProcessPod]],
         cluster: Cluster,
         redis: RedisServer,
+        final_states: FinalStates,
         seed: int,
     ) -> None:
         self._shop = shop
         self._services = services
         self._cluster = cluster
         self._redis = redis
+        self._final_states = final_states
         self._random = random.Random(seed)
+        self._until = 0.0
+        self.exemptions: list[Exemption] = []
         self.injected: list[tuple[float, float, str]] = []
         """(start, end, name) of each failure, with times from `time.monotonic()`."""
 
     def run(self, seconds: float) -> None:
-        until = time.monotonic() + seconds
-        while time.monotonic() < until:
+        self._until = time.monotonic() + seconds
+        while time.monotonic() < self._until:
             broker, pod = self._inject_random(self._broker_failures()), self._inject_random(self._pod_failures())
             try:
                 with pod, broker:  # the broker recovers first, because a stopping sidecar waits for it
@@ -72,7 +85,11 @@ class ChaosMonkey:
 
     @contextmanager
     def _inject_random(self, injectors: dict[str, FailureInjector]) -> Iterator[None]:
-        name, since = self._random.choice(sorted(injectors)), time.monotonic()
+        unused = injectors.keys() - {
+            "nothing",
+            *(name for _, _, name in self.injected),
+        }  # each occurs before any repeats
+        name, since = self._random.choice(sorted(unused or injectors)), time.monotonic()
         restore = injectors[name]()
         try:
             yield
@@ -90,6 +107,8 @@ class ChaosMonkey:
             "node cut off": lambda: _inject(node.isolate, node.reconnect),
             "majority frozen": self._freeze_majority,
             "channels closed": lambda: self._close_channels(node),
+            "slow confirms": lambda: self._delay_confirms(node),
+            "broker alarm": lambda: self._raise_alarm(node),
         }
 
     def _pod_failures(self) -> dict[str, FailureInjector]:
@@ -98,15 +117,85 @@ class ChaosMonkey:
         mode = self._random.choice(("garbage", "half", "slow", "503"))
         return {
             "nothing": lambda: _noop,
-            "receiving sidecar killed": lambda: _inject_each(sidecars, SidecarProcess.kill, SidecarProcess.start),
+            "receiving sidecar killed": lambda: _inject_each(
+                pods, lambda pod: self._kill(pod, pod.sidecar), lambda pod: pod.sidecar.start()
+            ),
             "receiving sidecar told to stop": lambda: _inject_each(sidecars, SidecarProcess.terminate, _restart),
             "sending sidecar killed": lambda: _inject(self._shop.kill, self._shop.start),
-            "app killed": lambda: _inject_each(apps, lambda app: app.kill(), lambda app: app.start().wait_ready()),
+            "app killed": lambda: _inject_each(
+                pods, lambda pod: self._kill(pod, pod.app), lambda pod: pod.app.start().wait_ready()
+            ),
             "app unhealthy": lambda: _inject_each(
                 apps, lambda app: app.set_mode(mode), lambda app: app.set_mode("healthy")
             ),
-            "redis killed": lambda: _inject(self._redis.kill, self._redis.start),
+            "redis killed": lambda: self._lose_redis_data(self._redis.kill, REDIS_RECONNECT_SECONDS),
+            "redis flushed": self._flush_redis,
+            "redis full": self._fill_redis,
         }
+
+    def _kill(self, pod: ProcessPod, process: AppProcess | SidecarProcess) -> None:
+        since = time.monotonic()
+        process.kill()
+        # The app may still read a request that its killed sidecar has sent.
+        self.exemptions.append(Exemption("holder killed", since, time.monotonic() + 0.5, pod.app.port))
+
+    def _lose_redis_data(self, lose: Callable[[], object], recovery_seconds: float) -> Callable[[], None]:
+        """Collect the jobs' final states first, or the loss would hide every job that an earlier failure left stuck."""
+        paused_at = time.monotonic()
+        self._final_states.collect()
+        self._final_states.collect()  # the jobs that were accepted in the meantime
+        since = time.monotonic()
+        self._until += since - paused_at
+        lose()
+
+        def restore() -> None:
+            self._redis.start()
+            self._final_states.exempt()
+            self.exemptions.append(Exemption("redis data lost", since, time.monotonic() + recovery_seconds))
+
+        return restore
+
+    def _flush_redis(self) -> Callable[[], None]:
+        restore = self._lose_redis_data(lambda: self._execute("FLUSHALL"), 0.0)
+        wait_seconds(1)  # for the senders to record the jobs that were accepted before the flush
+        restore()
+        return _noop
+
+    def _fill_redis(self) -> Callable[[], None]:
+        since = time.monotonic()
+        self._execute("CONFIG", "SET", "maxmemory", REDIS_MEMORY_BYTES)  # less to fill
+        keys = [f"ballast:{number}" for number in range(REDIS_MEMORY_BYTES // BALLAST_BYTES + 1)]
+        with suppress(OutOfMemoryError):
+            for key in keys:
+                self._execute("SETRANGE", key, BALLAST_BYTES, "x")
+
+        def restore() -> None:
+            self._execute("DEL", *keys)
+            self.exemptions.append(Exemption("redis full", since, time.monotonic()))
+
+        return restore
+
+    def _execute(self, *command: object) -> None:
+        with Redis.from_url(self._redis.url, socket_timeout=60) as client:
+            client.execute_command(*command)
+
+    def _raise_alarm(self, node: Node) -> Callable[[], None]:
+        """The node ends the alarm itself, because starting `rabbitmqctl` again can take long on a busy machine."""
+        node.rabbitmqctl(
+            "eval",
+            "Limit = rabbit_disk_monitor:get_disk_free_limit(), rabbit_disk_monitor:set_disk_free_limit(1 bsl 60), "
+            "timer:sleep(6000), rabbit_disk_monitor:set_disk_free_limit(Limit).",
+        )
+        return _noop
+
+    def _delay_confirms(self, node: Node) -> Callable[[], None]:
+        """Suspend the cluster's channels for longer than the confirm timeout. Connections and heartbeats continue."""
+        node.rabbitmqctl(
+            "eval",
+            "Channels = rabbit_channel:list(), [catch sys:suspend(P) || P <- Channels], timer:sleep(5500), "
+            "[catch sys:resume(P) || P <- Channels].",
+        )
+        return _noop
 
     def _freeze_majority(self) -> Callable[[], None]:
         for node in self._cluster.nodes[:2]:
@@ -155,37 +244,90 @@ def print_side_by_side(shared: BackgroundLoad, fast: BackgroundLoad) -> None:
         print("chaos: {:<24}{:>14}{:>14}".format(*row))
 
 
+def check_lifecycles(
+    deployment: Deployment, history: History, final_states: FinalStates, exemptions: Sequence[Exemption]
+) -> dict[str, object]:
+    """Drain the queues, print the report, and return the violations by kind."""
+    app, dead_ids, dead = deployment.one.app, list[str](), list[str]()
+
+    def count_lost() -> int:
+        outcomes = count_outcomes(history, group_runs(app.runs(), APP_TIMEOUT_SECONDS), dead)
+        return sum(counts["lost"] for counts in outcomes.values())
+
+    try:
+        final_states.collect()
+        with suppress(TimeoutError):
+            wait_for(lambda: not count_lost(), DRAIN_TIMEOUT_SECONDS, "the full drain", poll=2)
+        dead_ids += [str(row["id"]) for row in list_dead_letters(deployment)]
+        dead += [history.ids_by_message_id.get(key, "") for key in dead_ids]
+    finally:
+        runs = group_runs(app.runs(), APP_TIMEOUT_SECONDS)
+        jobs = {key: runs[key] for key in history.requests}
+        repeats = [(key, *repeat) for key, group in jobs.items() for repeat in find_repeated_runs(group, exemptions)]
+        for kind, counts in count_outcomes(history, runs, dead).items():
+            print(f"chaos: {kind}: {', '.join(f'{count} {name}' for name, count in counts.items())}")
+        causes = Counter(f"{how} ({fault or 'VIOLATION'})" for _, how, fault in repeats)
+        print(f"chaos: jobs that ran again: {dict(causes)}")
+        print(f"chaos: last job states: {dict(Counter(final_states.states.values()))}")
+
+    def count_kills(key: str) -> int:
+        return sum(each.covers(run, run.ended_at) for run in jobs.get(key, ()) for each in exemptions if each.app_port)
+
+    violations = {
+        "lost": count_lost(),
+        "never sent": set(list_delivered_ids(app)) - history.attempted,
+        "ran again": [jobs[key] for key, _, fault in repeats if not fault][:5],
+        "no final state": [(state, jobs[key]) for key, state in final_states.unfinished.items()][:5],
+        "dead-lettered without repeated kills": [key for key in dead_ids if count_kills(key) < 2][:5],
+    }
+    return {kind: examples for kind, examples in violations.items() if examples}
+
+
 @pytest.mark.long
 def test_no_message_is_lost_under_random_overlapping_failures(
     fault_cluster: Cluster, vhost: str, fault_redis: RedisServer, tmp_path: Path
 ) -> None:
     print(f"chaos: SEED={SEED} SECONDS={DURATION_SECONDS:g}")
     with deploy(
-        fault_cluster.url(vhost), fault_redis.url, tmp_path / "mesh", settings={"retry": "50:1s"}
+        fault_cluster.url(vhost),
+        fault_redis.url,
+        tmp_path / "mesh",
+        settings={"retry": "50:1s", "app_timeout": f"{APP_TIMEOUT_SECONDS}s"},
     ) as deployment:
         mesh, extra_senders = deployment.mesh, deployment.start_extra_senders()
         twins = {name: [mesh.pod(name, app_timeout="5s") for _ in deployment.pods] for name in ("shared", "fast")}
         caller = mesh.sidecar("caller").wait_ready()
         for name, pods in twins.items():
             caller.wait_for_instances(name, len(pods))
-        monkey = ChaosMonkey(deployment.shop, [deployment.pods, *twins.values()], fault_cluster, fault_redis, SEED)
         with (
             call_path(mesh, caller, "fast", fast_path=True),
-            background_load(caller, "shared", fixed_rate=True) as shared_calls,
-            background_load(caller, "fast", fixed_rate=True) as fast_calls,
-            deployment.load(extra_senders=extra_senders) as history,
+            ExitStack() as load,
         ):
-            history.wait_for_each_sender(1, timeout=90)
-            print(f"chaos: seconds until the first success: {history.reset_gaps()}")
-            monkey.run(DURATION_SECONDS)
-            history.wait_for_each_sender(10, timeout=MAX_SUCCESS_GAP_SECONDS)
-        print_side_by_side(shared_calls, fast_calls)
+            shared_calls = load.enter_context(background_load(caller, "shared", fixed_rate=True))
+            fast_calls = load.enter_context(background_load(caller, "fast", fixed_rate=True))
+            extra_senders["slow"] = deployment.shop, SLOW_JOBS
+            history = load.enter_context(deployment.load(extra_senders=extra_senders))
+            final_states, services = FinalStates(history, deployment.shop), [deployment.pods, *twins.values()]
+            monkey = ChaosMonkey(deployment.shop, services, fault_cluster, fault_redis, final_states, SEED)
+            try:
+                history.wait_for_each_sender(1, timeout=90)
+                print(f"chaos: seconds until the first success: {history.reset_gaps()}")
+                monkey.run(DURATION_SECONDS)
+                history.wait_for_each_sender(10, timeout=MAX_SUCCESS_GAP_SECONDS)
+            finally:
+                load.close()
+                for since, until, name in monkey.injected:
+                    print(f"chaos fault: {since:.1f} to {until:.1f}: {name}")
+                print(f"chaos: responses: {dict(history.responses)}")
+                print_side_by_side(shared_calls, fast_calls)
+                violations = check_lifecycles(deployment, history, final_states, monkey.exemptions)
+        assert not violations, str(violations)
+        for sender in ORDERED_SENDERS:
+            assert_in_order(history.order[sender], list_delivered_ids(deployment.one.app))
         wait_for_fast_path(caller, "fast")  # the policy has outlasted the failures, and the caller has recovered
         for pods in twins.values():
             assert_no_duplicate_posts(pods[0].app)
         assert [call for call in (*shared_calls.calls, *fast_calls.calls) if call.error] == []
-        report = deployment.assert_guarantees(history, duplicates=True, results=False)
-    print(f"chaos: {len(monkey.injected)} faults {dict(Counter(name for _, _, name in monkey.injected))}; {report}")
     gaps = {sender: round(gap.seconds, 1) for sender, gap in history.longest_gaps.items()}
     print(f"chaos: seconds without a success, at most: {gaps}")
     too_long = {

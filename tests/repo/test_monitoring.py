@@ -26,7 +26,7 @@ def exported_series() -> dict[str, set[str]]:
 def test_promql_queries_use_only_exported_metrics_and_labels(query_name: str) -> None:
     exported, query = exported_series(), load_queries()[query_name]
     selected = re.findall(r"(meshq_\w+)(?:\{([^}]*)\})?", query)
-    assert selected
+    assert selected or query.startswith("rabbitmq_")
     for series, matchers in selected:
         assert series in exported
         assert set(re.findall(r"(\w+)\s*(?:=|!=|=~|!~)\"", matchers)) <= exported[series]

@@ -329,7 +329,7 @@ class Publisher:
         self._unconfirmed_bytes -= len(publication.body)
         if not self._unconfirmed_count:
             self._all_confirmed.set()
-        if outcome in (PublishOutcome.REJECTED, PublishOutcome.UNKNOWN):
+        if outcome.is_unknown:
             self._record_destination_failure(publication[:2], channel)
             if publication.native_properties is not None and publication.exchange and publication.kind == "call":
                 outcome = PublishOutcome.UNKNOWN  # one bound queue nacked it, but another may have it

@@ -175,6 +175,8 @@ def _reset_request(request: Request, target_route: Route | None, now_ms: int, se
         deadline_ms = None
     reset_request = request._replace(
         attempt=1,
+        deferrals=0,
+        first_deferred_ms=0,
         crash_count=0,
         selector_misses=0,
         replays=request.replays + 1,

@@ -174,7 +174,7 @@ def _find_topic_problems(overview: Overview) -> Iterator[MeshProblem]:
             yield from _find_delivery_problems(name, topic, unconsumed)
         else:
             yield from _find_unavailable(name, topic, versions, bool(unconsumed))
-        if topic["retrying"] and topic["service"]:
+        if topic["retrying"] and topic["failures"]:  # without a failure, the messages are deferred
             summary = f"{_format_waiting(topic['retrying'], 'message')} for a retry at {format_topic(name)}."
             yield MeshProblem(f"retrying:{name}", WARNING, summary, _describe_failures(topic["failures"]), topic=name)
         if topic["dead"]:

@@ -77,6 +77,7 @@ class RetryAfterDelay(NamedTuple):
 
     request: Request
     delay_seconds: int
+    is_deferral: bool = False
 
 
 class Requeue(NamedTuple):
@@ -283,7 +284,7 @@ def decide_after_durable(
         return Completion(too_large_problem) if isinstance(decision, Completion) else decision
     if shared_failure and not request.crash_count and retry_policy.attempts > 1:
         return RetryAfterDelay(request._replace(crash_count=1), _backoff_seconds(request, retry_policy, jitter))
-    if request.attempt >= retry_policy.attempts:
+    if request.counted_attempts >= retry_policy.attempts:
         return SendToDeadLetters(
             dead_letters.ATTEMPTS_EXHAUSTED, f"{outcome.detail} (the last of {request.attempt} attempts)"
         )
@@ -308,19 +309,30 @@ def _decide_after_response(
         return SendToDeadLetters(
             dead_letters.REJECTED, f"the app rejected the message with status {response.status}", response
         )
-    if request.attempt >= retry_policy.attempts:
+    retry = request._replace(attempt=request.attempt + 1, retry_state=get_retry_state(response) or request.retry_state)
+    delay = _get_retry_after(response, now_ms)
+    if is_deferral(request, response, now_ms) and not request.mirrored:
+        retry = retry._replace(
+            deferrals=request.deferrals + 1, first_deferred_ms=request.first_deferred_ms or now_ms, selector_misses=0
+        )
+        return RetryAfterDelay(retry, delay or 1, is_deferral=True)
+    if request.counted_attempts >= retry_policy.attempts:
         detail = f"the app returned {response.status} on the last of {request.attempt} attempts"
         return SendToDeadLetters(dead_letters.ATTEMPTS_EXHAUSTED, detail, response)
-    retry_after = get_header(response.headers, b"retry-after")
-    wait_seconds = None if retry_after is None else _parse_retry_after(retry_after.decode("latin-1"), now_ms)
-    delay = (
-        _backoff_seconds(request, retry_policy, jitter)
-        if wait_seconds is None
-        else min(int(wait_seconds + 0.5), MAX_DELAY_SECONDS)
-    )
-    return RetryAfterDelay(
-        request._replace(attempt=request.attempt + 1, retry_state=get_retry_state(response) or request.retry_state),
-        delay,
+    return RetryAfterDelay(retry, _backoff_seconds(request, retry_policy, jitter) if delay is None else delay)
+
+
+MAX_DEFERRED_MS = 24 * 3600 * 1000
+"""The time from a message's first deferral after which further ones count as failed attempts."""
+
+
+def is_deferral(request: Request, outcome: HttpResponse | RequestFailure, now_ms: int) -> bool:
+    """Return whether the app has postponed a durable message, which is neither a success nor a failure."""
+    return (
+        isinstance(outcome, HttpResponse)
+        and outcome.status == 429
+        and _get_retry_after(outcome, now_ms) is not None
+        and now_ms - (request.first_deferred_ms or now_ms) < MAX_DEFERRED_MS
     )
 
 
@@ -341,15 +353,19 @@ MAX_RETRY_AFTER_SECONDS = 24 * 3600
 
 def _backoff_seconds(request: Request, retry_policy: RetryPolicy, jitter: float) -> int:
     """Return the delay before the next attempt."""
-    delay = retry_policy.delays[min(request.attempt, len(retry_policy.delays)) - 1] if retry_policy.delays else 0.0
+    delays = retry_policy.delays
+    delay = delays[min(request.counted_attempts, len(delays)) - 1] if delays else 0.0
     # Up to 20 % of jitter, so that messages that failed together are not retried together.
     return int(min(delay * (1 + jitter / 5) + 0.5, MAX_DELAY_SECONDS))
 
 
-def _parse_retry_after(text: str, now_ms: int) -> float | None:
-    """Parse a `Retry-After` number or date (RFC 9110 section 10.2.3) into seconds, or None if it is invalid."""
+def _get_retry_after(response: HttpResponse, now_ms: int) -> int | None:
+    """Return the `Retry-After` number or date (RFC 9110 section 10.2.3) in seconds; None if absent or invalid."""
+    text = (get_header(response.headers, b"retry-after") or b"").decode("latin-1")
+    if not text:
+        return None
     if text.isascii() and text.isdigit():
-        return float(min(int(text[:9]), MAX_RETRY_AFTER_SECONDS))
+        return min(int(text[:9]), MAX_RETRY_AFTER_SECONDS)
     from email.utils import parsedate_to_datetime  # imported lazily: uses 1 MB and is rarely needed
 
     try:
@@ -359,4 +375,4 @@ def _parse_retry_after(text: str, now_ms: int) -> float | None:
     if retry_at.tzinfo is None:
         retry_at = retry_at.replace(tzinfo=UTC)
     seconds = (retry_at - datetime.fromtimestamp(now_ms / 1000, UTC)).total_seconds()
-    return min(max(seconds, 0.0), MAX_RETRY_AFTER_SECONDS)
+    return min(max(int(seconds + 0.5), 0), MAX_RETRY_AFTER_SECONDS)

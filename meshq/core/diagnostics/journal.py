@@ -189,7 +189,8 @@ class Journal:
         decision_type = type(decision)
         if isinstance(outcome, HttpResponse):
             code: int | str | None = outcome.status
-            has_failed = outcome.status >= 400 or decision_type is SendToDeadLetters
+            is_deferral = isinstance(decision, RetryAfterDelay) and decision.is_deferral
+            has_failed = (outcome.status >= 400 and not is_deferral) or decision_type is SendToDeadLetters
             entries = self._failed_attempts if has_failed else self._successful_attempts
         else:
             code = None if outcome is None else outcome.kind.label

@@ -124,10 +124,18 @@ class Request(NamedTuple):
     """How often a durable message was republished for the same attempt, which distinguishes it from a copy."""
     proof: str = ""
     """The secret that entitles a job's message to its ID (`job_ids`). It must not be shown to apps or logged."""
+    deferrals: int = 0
+    """How many earlier attempts the app has deferred."""
+    first_deferred_ms: int = 0
 
     @property
     def is_job(self) -> bool:
         return self.durable and not (self.event or self.mirrored)
+
+    @property
+    def counted_attempts(self) -> int:
+        """The number of attempts that count against the retry limit, including this one."""
+        return max(1, self.attempt - self.deferrals)
 
     @property
     def durable(self) -> bool:

@@ -52,6 +52,8 @@ have the same meaning in every version.
       su  word  job with an idempotency key: a random value for each submission, at most 32 characters
       hp  uint  durable message: how often it was republished for the same attempt; default 0
       pf  word  job: the proof of its ID, at most 32 characters; required if `i` is 48 hex digits (see `job_ids`)
+      df  uint  durable message: how many of its attempts the app has deferred, default 0
+      dt  uint  durable message: when it was first deferred, mesh time in Unix milliseconds; default 0
       am  array the original native AMQP message: its external queue (str), its encoded properties (bin), their
                 decoding error (str), and the size of its body (uint) if that differs from the HTTP body, else nil.
                 That body is then the end of the payload
@@ -187,7 +189,7 @@ _REQUEST_FIELDS = _optional_fields(
 )  # fmt: skip
 _DURABLE_FIELDS = _optional_fields(
     Request, a="accepted_ms", v="event", b="callback", r="reply_copy_to", j="replays", y="retry_state",
-    dl="delay_seconds", su="submission", hp="hops", pf="proof",
+    dl="delay_seconds", su="submission", hp="hops", pf="proof", df="deferrals", dt="first_deferred_ms",
 )  # fmt: skip
 _RESPONSE_FIELDS = _optional_fields(
     Response, n="attempt", f="failure_reason", b="callback", p="traceparent", g="tracestate", a="baggage"
@@ -425,6 +427,8 @@ def _decode_request(message_id: str, fields: dict[str, Any], payload: bytes) -> 
         _decode_token(fields["su"], "su", 32) if accepted_ms is not None and "su" in fields else "",
         _decode_uint(fields["hp"], "hp") or 0 if accepted_ms is not None and "hp" in fields else 0,
         proof,
+        _decode_uint(fields["df"], "df") or 0 if accepted_ms is not None and "df" in fields else 0,
+        _decode_uint(fields["dt"], "dt") or 0 if accepted_ms is not None and "dt" in fields else 0,
     )
 
 

@@ -156,17 +156,18 @@ class DurableSender:
         return self._explain_failure(publication, outcomes)
 
     def _explain_failure(self, publication: Publication, outcomes: list[PublishOutcome]) -> Problem:
-        outcome, may_be_delivered = outcomes[-1], PublishOutcome.UNKNOWN in outcomes
+        outcome, may_be_delivered = outcomes[-1], any(each.is_unknown for each in outcomes)
         if denial := self._publisher.denials.find(publication.exchange, publication.routing_key):
             return replace(denial, may_be_delivered=may_be_delivered)
-        if outcome is PublishOutcome.TOO_LARGE:
+        if outcome is PublishOutcome.TOO_LARGE and not may_be_delivered:
             return request_too_large(len(publication.body), self._broker.max_message_bytes or 0)
         if may_be_delivered:
-            return self._unavailable("the broker did not confirm the message in time; its outcome is unknown", True)
+            cause = (
+                "rejected the message" if outcome is PublishOutcome.REJECTED else "did not confirm the message in time"
+            )
+            return self._unavailable(f"the broker {cause}; its outcome is unknown", True)
         if outcome is PublishOutcome.EXPIRED:
             return Problem(Code.DEADLINE, DEADLINE_PASSED_DETAIL, retryable=False)
-        if outcome is PublishOutcome.REJECTED:
-            return self._unavailable("the broker rejected the message several times", False)
         if self._broker.state.can_publish:
             return _OVERLOADED_PROBLEM
         return Problem(Code.UNAVAILABLE, self._broker.state.error or "the connection to the broker is not ready")

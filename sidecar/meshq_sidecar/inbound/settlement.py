@@ -291,7 +291,7 @@ class Settlement:
             outcome = (await self._publisher.publish(publication, UNTIL_SENT))[-1]
             if outcome is PublishOutcome.CONFIRMED:
                 return True
-            if not attempts_left or outcome not in (PublishOutcome.UNKNOWN, PublishOutcome.REJECTED):
+            if not attempts_left or not outcome.is_unknown:
                 break
             await asyncio.sleep(MIN_BACKOFF_SECONDS)
         logger.error(

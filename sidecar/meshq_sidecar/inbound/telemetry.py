@@ -83,7 +83,7 @@ class Telemetry:
     def _record_failure(self, record: AttemptRecord, now: float) -> None:
         request, topic, outcome, decision = record.request, record.source.topic, record.outcome, record.decision
         if isinstance(decision, RetryAfterDelay):
-            self._metrics.count("retried")
+            self._metrics.count("deferred" if decision.is_deferral else "retried")
         elif isinstance(decision, SendToDeadLetters):
             description = f"{decision.reason}: {decision.detail}"
             self._journal.record_event(request.id, now, "dead", topic, description)
@@ -91,15 +91,17 @@ class Telemetry:
                 self._tracer.record_event(request.headers, "dead", topic, request.id, description)
         if outcome is None or isinstance(decision, HttpResponse) or _is_excused(record):
             return
-        self._counters.record_failure(topic, outcome)
         if isinstance(decision, RetryAfterDelay):
             if not record.source.ordered:  # an ordered message stays in its queue, where the autoscaler counts it
                 self._counters.record_retry(topic, now + decision.delay_seconds)
+            if decision.is_deferral:
+                return
             logger.warning(
                 "%s (%s) %s; attempt %d follows in %d s",
                 request.event or f"{request.method} {request.target.decode('latin-1')}",
                 request.id, self._describe_outcome(record, outcome), decision.request.attempt, decision.delay_seconds,
             )  # fmt: skip
+        self._counters.record_failure(topic, outcome)
 
     def _describe_outcome(self, record: AttemptRecord, outcome: HttpResponse | RequestFailure) -> str:
         if isinstance(outcome, HttpResponse) or outcome.status is not None:
@@ -117,7 +119,7 @@ class Telemetry:
         """Count the attempt for `meshq stat`.
 
         A request-reply call fails if it gets no response, a 5xx status or a truncated stream. A durable message fails
-        if it is retried or dead-lettered.
+        if it is retried or dead-lettered. A deferral is not counted.
         """
         _, request, source, sender, received_at, _, seconds, outcome, decision, _, _ = record
         result = decision.response if isinstance(decision, Completion) else decision
@@ -129,7 +131,7 @@ class Telemetry:
             failure = describe_failure(result) if result.status >= _SERVER_ERROR else ""
             if not (failure or is_durable):
                 stream = result.stream  # whether the call succeeds is known only when its stream ends
-        elif _is_excused(record):
+        elif _is_excused(record) or (isinstance(decision, RetryAfterDelay) and decision.is_deferral):
             return
         else:
             failure = _describe_failure(outcome, result)

@@ -152,6 +152,7 @@ VALID: list[tuple[str, list[Message]]] = [
         "stream frame: all fields",
         [StreamFrame("m1", FrameType.END, STREAM_ADDRESS, True, 3, 0, b"x", "failed", [(b"grpc-status", b"0")])],
     ),
+    ("request: deferred", [DURABLE_REQUEST._replace(attempt=3, deferrals=2, first_deferred_ms=1_800_000_000_000)]),
 ]
 
 

@@ -1,9 +1,11 @@
 """An app whose requests the test holds and releases: `python -m tests.support.processes.held_app PORT JOURNAL`.
 
 Every request is written to the journal before it is processed, so the requests that a killed app had started are known.
-The apps of one service may share a journal. The path selects the behaviour:
+The apps of one service may share a journal. The start and end of each job and event are also written to JOURNAL.runs.
+The path selects the behaviour:
 
     /hold/<name>       respond after the test has requested /release/<name>
+    /sleep/<seconds>   work for that long, then continue as for any other path
     /status/<number>   respond with that status
     /bytes/<number>    respond with that many bytes
     /garbage           send invalid HTTP
@@ -23,6 +25,7 @@ import json
 import os
 import sys
 import threading
+import time
 from collections import defaultdict
 from collections.abc import Iterator
 from http.client import parse_headers
@@ -41,6 +44,7 @@ class App(ThreadingHTTPServer):
 
     def __init__(self, port: int, journal: str) -> None:
         self._journal = os.open(journal, os.O_WRONLY | os.O_APPEND | os.O_CREAT)
+        self._runs = os.open(f"{journal}.runs", os.O_WRONLY | os.O_APPEND | os.O_CREAT)
         self.released: dict[str, threading.Event] = defaultdict(threading.Event)
         self.open_streams: set[Handler] = set()
         self._mode_changed = threading.Condition()
@@ -50,6 +54,9 @@ class App(ThreadingHTTPServer):
     def write_journal(self, record: dict[str, object]) -> None:
         """Append a record in a single write, so that the lines of apps that share the journal do not interleave."""
         os.write(self._journal, json.dumps(record).encode() + b"\n")
+
+    def write_run(self, *fields: object) -> None:
+        os.write(self._runs, json.dumps([self.server_port, *fields]).encode() + b"\n")
 
     def set_mode(self, mode: str) -> None:
         with self._mode_changed:
@@ -96,6 +103,10 @@ class Handler(BaseHTTPRequestHandler):
         headers = {header.lower(): value for header, value in self.headers.items()}
         self.server.write_journal({"method": self.command, "path": path, "pid": os.getpid(), "headers": headers})
 
+    def record_run(self, *fields: object) -> None:
+        if "Meshq-Durable" in self.headers:
+            self.server.write_run(self.headers["Meshq-Message-Id"], self.headers.get("X-Id", ""), *fields)
+
     def handle_stream(self, action: str, name: str) -> None:
         self.record(self.path)
         self.server.open_streams.add(self)
@@ -131,10 +142,15 @@ class Handler(BaseHTTPRequestHandler):
 
     def handle_app_request(self, action: str, name: str, body: bytes) -> None:
         self.record(self.path)
+        self.record_run(started_at := time.monotonic())
+        if action == "sleep":
+            threading.Event().wait(float(name))
         if action == "hold":
             self.server.released[name].wait()
         elif action not in ("status", "bytes", "garbage", "half"):
             action, name = _apply_mode(self.server.wait_for_mode(), action, name)
+        has_succeeded = name.startswith("2") if action == "status" else action not in ("garbage", "half")
+        self.record_run(started_at, time.monotonic(), has_succeeded)
         match action:
             case "status":
                 self.send_reply(int(name), b"as asked")

@@ -230,6 +230,17 @@ class HandledRequest(NamedTuple):
     """By lower-case name."""
 
 
+class Run(NamedTuple):
+    """One execution of a job or an event, as the app recorded it. Times are from `time.monotonic()`."""
+
+    app_port: int
+    message_id: str
+    x_id: str
+    started_at: float
+    ended_at: float = float("inf")
+    has_succeeded: bool = False
+
+
 class AppProcess:
     """A process that runs held_app.py. The apps of one service share a journal."""
 
@@ -260,6 +271,12 @@ class AppProcess:
         complete_lines, _, _ = self._journal.read_text().rpartition("\n")  # the last line may still be incomplete
         records = (HandledRequest(**json.loads(line)) for line in complete_lines.splitlines())
         return [record for record in records if path in ("", record.path)]
+
+    def runs(self) -> list[Run]:
+        """Return the runs of all of this service's apps."""
+        complete_lines, _, _ = Path(f"{self._journal}.runs").read_text().rpartition("\n")
+        records = (Run(*json.loads(line)) for line in complete_lines.splitlines())
+        return list({(run.message_id, run.started_at): run for run in records}.values())  # an end replaces its start
 
     def wait_handled(self, path: str, times: int = 1) -> HandledRequest:
         """Wait until a request for `path` has begun `times` times; returns the last."""

@@ -116,7 +116,12 @@ RETRYING, DEAD = _queue("meshq.delay", "delay", 2), _queue("meshq.shop.v1.dead",
             "1 instance of shop@1 cannot consume a queue with long jobs. The broker's consumer timeout is too short: ",
         ),
         ([DEAD], {"failures": ["404"]}, "shop@1 has 3 dead letters. Latest failure: 404."),
-        ([RETRYING, DEAD], {}, "2 messages are waiting for a retry at shop@1. shop@1 has 3 dead letters."),
+        (
+            [RETRYING | {"failures": ["503"]}, DEAD],
+            {},
+            "2 messages are waiting for a retry at shop@1. Latest failure: 503. shop@1 has 3 dead letters.",
+        ),
+        ([RETRYING], {}, None),
         (
             [UNCONSUMED, RETRYING, DEAD],
             {"failedRate": 1.4, "failures": ["503", "timeout"]},

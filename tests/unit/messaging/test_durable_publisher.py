@@ -244,7 +244,12 @@ async def test_number_and_size_of_unconfirmed_messages_are_limited(
 
 
 @pytest.mark.parametrize(
-    ("outcome", "error"), [(PublishOutcome.REJECTED, "deadline"), (PublishOutcome.UNKNOWN, "unavailable")]
+    ("outcome", "error"),
+    [
+        (PublishOutcome.FULL, "deadline"),
+        (PublishOutcome.REJECTED, "unavailable"),
+        (PublishOutcome.UNKNOWN, "unavailable"),
+    ],
 )
 async def test_native_amqp_event_is_retried_until_its_deadline_with_a_shrinking_expiration(
     harness: Harness, outcome: PublishOutcome, error: str

@@ -87,6 +87,25 @@ async def test_ctx_retry_repeats_the_last_nested_call_but_deduplicates_earlier_o
     assert billing.call_counts == {"charge": 1, "pack": 3}
 
 
+@pytest.mark.parametrize("distinct_calls", [1, 2, 100])
+@run
+async def test_retry_state_does_not_grow_with_deferrals(distinct_calls: int) -> None:
+    billing, orders, sizes = Billing(), Service("orders"), list[int]()
+
+    @orders.post("/create")
+    async def create(ctx: Context) -> None:
+        sizes.append(len(ctx.headers.get("meshq-retry-state", "")))
+        if (await ctx.mesh.call("billing", "POST /pack", {"part": ctx.attempt % distinct_calls}))["time"] < 15:
+            ctx.retry(after=1)
+
+    async with TestMesh() as mesh:
+        await mesh.serve(billing.service)
+        await mesh.serve(orders)
+        await mesh.client("shop").send("orders", "POST /create")
+        await mesh.advance(20)
+    assert sizes[10:] == [sizes[10]] * 5
+
+
 @run
 async def test_retried_request_reply_call_deduplicates_all_nested_calls_except_the_last() -> None:
     billing, orders = Billing(), Service("orders")

@@ -94,15 +94,18 @@ async def test_bodies_that_cannot_be_stored_are_rejected(harness: Harness, store
     assert (await shop.call("orders", "POST /", headers=ASYNC, body=BODY)).error == "unavailable"
 
 
-@pytest.mark.parametrize(("outcome", "kept"), [(PublishOutcome.REJECTED, 0), (PublishOutcome.UNKNOWN, 2)])
+@pytest.mark.parametrize(
+    ("outcome", "kept"), [(PublishOutcome.TOO_LARGE, 0), (PublishOutcome.REJECTED, 2), (PublishOutcome.UNKNOWN, 2)]
+)
 async def test_object_is_deleted_only_if_publishing_definitely_failed(
     harness: Harness, store: Path, outcome: PublishOutcome, kept: int
 ) -> None:
     shop, _ = await start_pair(harness)
     harness.faults.fail_publishes(outcome, shop)
 
-    assert (await shop.call("orders", "POST /", headers=ASYNC, body=BODY)).error == "unavailable"
-    assert (await shop.publish("order.placed@1", body=BODY)).error == "unavailable"
+    error = "unavailable" if kept else "too-large"
+    assert (await shop.call("orders", "POST /", headers=ASYNC, body=BODY)).error == error
+    assert (await shop.publish("order.placed@1", body=BODY)).error == error
 
     await harness.settle()
     assert len(objects(store)) == kept

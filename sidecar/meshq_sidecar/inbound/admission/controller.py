@@ -8,6 +8,7 @@ from typing import NamedTuple, Self
 
 from meshq.aio.tasks import TimerGroup, resolve_future
 from meshq.core.delivery.circuit_breaker import CircuitBreaker, CircuitState, is_breaker_failure
+from meshq.core.delivery.decisions import is_deferral
 from meshq.core.delivery.timeouts import DEFAULT_APP_TIMEOUT_SECONDS, AppTimeouts
 from meshq.core.http import FailureKind, HttpResponse, RequestFailure
 from meshq.core.traffic.adaptive_concurrency import INITIAL_LIMIT, AdaptiveConcurrencyLimit
@@ -262,7 +263,7 @@ class Admission:
             self.adaptive_limit.on_finish(slot.concurrency, None)
         else:
             self.adaptive_limit.on_cancel()
-        if outcome is not None:
+        if outcome is not None and not is_deferral(slot.message.request, outcome, self._clock.mesh_ms()):
             self._update_circuit(outcome)
         # Resubscribing is expensive, so it waits for the next sample unless there is no consumer, or no next sample.
         if slot in self._slow_jobs and (

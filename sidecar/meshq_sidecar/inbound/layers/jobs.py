@@ -195,7 +195,7 @@ class JobTracker:
         return RetryAfterDelay(request, max(0, wait_ms) // 1000 + 1)
 
     def _decide_after_crash(self, request: Request) -> DurableDecision | None:
-        if request.attempt > self._context.policy.retry_policy.attempts:
+        if request.counted_attempts > self._context.policy.retry_policy.attempts:
             detail = (
                 f"the instance died during the last of {request.attempt - 1} attempts: check its memory and disk limits"
             )

@@ -1,4 +1,4 @@
-"""Keeps the attempt count of an ordered message in the store, for an instance that takes over its queue.
+"""Keeps the attempt count and deferrals of an ordered message in the store, for an instance that takes over its queue.
 
 An ordered message is retried in place, so no republished copy carries the count. The broker's delivery count cannot be
 used, because it includes requeues of messages that never started.
@@ -16,6 +16,7 @@ from meshq.core.delivery.decisions import (
 )
 from meshq.core.protocol import dead_letters
 from meshq.core.protocol.declarations import DELIVERY_LIMIT
+from meshq.core.protocol.message import Request
 from meshq.interfaces import StoreUnavailableError
 from meshq_sidecar.inbound.context import InboundContext
 from meshq_sidecar.inbound.message import Attempt, Message, Serve
@@ -28,11 +29,10 @@ async def resume_attempts(context: InboundContext, inner: Serve, message: Messag
     """Wait for the backoff, then continue from the attempts that any instance has made."""
     if message.backoff_seconds:
         await asyncio.sleep(message.backoff_seconds)
-    request, count = message.request, 0
+    count = 0
     if message.lease.may_have_run_elsewhere:
         with suppress(StoreUnavailableError):
-            count = await context.store.get_offset(_get_key(message)) or 0
-        message = message._replace(request=request._replace(attempt=max(request.attempt, count + 1)))
+            message, count = await _take_over(context, message)
     if count >= max(DELIVERY_LIMIT, context.policy.retry_policy.attempts):
         detail = f"{count} attempts ended without an outcome: the instance crashed or disconnected each time"
         attempt = Attempt(message.request, SendToDeadLetters(dead_letters.DELIVERY_LIMIT, detail))
@@ -40,22 +40,40 @@ async def resume_attempts(context: InboundContext, inner: Serve, message: Messag
         attempt = await inner(message)
     if isinstance(attempt.decision, Requeue):
         if attempt.outcome is not None:  # the app refused the connection. Retry until a health check stops the consumer
-            _store_count(context, message, message.request.attempt - 1)
+            _store_count(context, message, message.request, message.request.attempt - 1)
             attempt.decision = RetryAfterDelay(attempt.request, 1)
-    elif message.source.format is not None and not isinstance(attempt.decision, RetryAfterDelay):
-        _store_count(context, message, 0)  # an external client's next message may be identical
+    elif isinstance(retry := attempt.decision, RetryAfterDelay):
+        if retry.is_deferral:
+            due_ms = context.clock.mesh_ms() + retry.delay_seconds * 1000
+            _store_count(context, message, retry.request, message.request.attempt, due_ms)
+    elif message.source.format is not None:  # an external client's next message may be identical
+        _store_count(context, message, message.request._replace(deferrals=0, first_deferred_ms=0), 0)
     return attempt
 
 
+async def _take_over(context: InboundContext, message: Message) -> tuple[Message, int]:
+    """Wait until a deferral is due. Return the updated message, and how many earlier attempts were not deferred."""
+    stored = await asyncio.gather(*[context.store.get_offset(key) for key in _get_keys(message)])
+    count, deferrals, first_deferred_ms, due_ms = [value or 0 for value in stored]
+    if count >= message.request.attempt:
+        request = message.request._replace(attempt=count + 1, deferrals=deferrals, first_deferred_ms=first_deferred_ms)
+        message = message._replace(request=request)
+        await asyncio.sleep(max(0, due_ms - context.clock.mesh_ms()) / 1000)
+    return message, count - deferrals
+
+
 def count_attempt(context: InboundContext, inner: Serve, message: Message) -> Awaitable[Attempt]:
-    _store_count(context, message, message.request.attempt)
+    _store_count(context, message, message.request, message.request.attempt)
     return inner(message)
 
 
-def _store_count(context: InboundContext, message: Message, count: int) -> None:
+def _store_count(context: InboundContext, message: Message, request: Request, count: int, due_ms: int = 0) -> None:
     # Most messages succeed at once, and should not cost a write.
-    if message.lease.delivery.redelivered or message.request.attempt > 1:
-        context.tasks.start(_write(context, _get_key(message), count), "store an attempt count")
+    if message.lease.delivery.redelivered or request.attempt > 1:
+        values = count, request.deferrals, request.first_deferred_ms, due_ms
+        was_deferred = request.deferrals or message.request.deferrals
+        for key, value in zip(_get_keys(message), values if was_deferred else [count], strict=False):
+            context.tasks.start(_write(context, key, value), "store an attempt count")
 
 
 async def _write(context: InboundContext, key: str, count: int) -> None:
@@ -63,6 +81,7 @@ async def _write(context: InboundContext, key: str, count: int) -> None:
         await context.store.put_offset(key, count, ATTEMPT_COUNT_TTL_SECONDS)
 
 
-def _get_key(message: Message) -> str:
+def _get_keys(message: Message) -> list[str]:
     parts = message.sender.idempotency_scope, message.request.submission, *map(str, message.lease.attempt_key)
-    return ":".join(("attempts", message.lease.delivery.queue, *parts))
+    key = ":".join(("attempts", message.lease.delivery.queue, *parts))
+    return [key, f"{key}:deferrals", f"{key}:first-deferred", f"{key}:due"]

@@ -49,6 +49,8 @@ request_reply_requests = st.builds(
     retry_state=empty_string,
     native=natives,
     delay_seconds=st.just(0),
+    deferrals=st.just(0),
+    first_deferred_ms=st.just(0),
     sent_ms=st.none() | numbers,
     **no_detached_body,
 )
@@ -60,6 +62,8 @@ durable_requests = st.builds(
     retry_state=tokens,
     native=natives,
     delay_seconds=numbers,
+    deferrals=numbers,
+    first_deferred_ms=numbers,
     sent_ms=st.none(),
     **no_detached_body,
 )

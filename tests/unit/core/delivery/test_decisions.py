@@ -404,9 +404,8 @@ def http_date(seconds: int) -> str:
         ("Sunday, 06-Nov-94 08:49:37 GMT", 0),
     ],
 )
-@pytest.mark.parametrize("status", [429, 503])
-def test_retry_after_is_honoured(value: str, expected: int, status: int) -> None:
-    retry_decision = decide(HttpResponse(status, [(b"RETRY-after", value.encode())]), 2, jitter=1.0)
+def test_retry_after_is_honoured(value: str, expected: int) -> None:
+    retry_decision = decide(HttpResponse(503, [(b"RETRY-after", value.encode())]), 2, jitter=1.0)
     assert retry_decision == RetryAfterDelay(DURABLE_REQUEST._replace(attempt=3), expected)
 
 
@@ -479,3 +478,14 @@ def test_durable_message_with_mismatched_selector_is_retried_three_times_then_de
         dead_letters.NO_SUCH_VERSION, "no instance that satisfies '^2.2' accepted the message"
     )
     assert decide_before_durable(request, parse_selector("^2.1"), LOCAL_VERSION, None) == StartAttempt()
+
+
+def test_deferrals_count_as_failed_attempts_after_24_hours() -> None:
+    request, response = DURABLE_REQUEST, HttpResponse(429, [(b"Retry-After", b"3600")])
+    counted = []
+    for hour in range(26):
+        decision = decide_after_durable(request, response, RETRY, 0.0, NOW_MS + hour * 3_600_000)
+        assert isinstance(decision, RetryAfterDelay)
+        request = decision.request
+        counted.append(request.counted_attempts)
+    assert counted == [1] * 24 + [2, 3]

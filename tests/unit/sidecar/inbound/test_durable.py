@@ -781,3 +781,21 @@ async def test_pause_republishes_only_unstarted_calls_of_a_batch(harness: Harnes
 
     assert await harness.depth(WORK) == (0, 0)
     assert [(request.id, request.attempt) for request in orders.app.requests] == [("m0", 1), ("m1", 1), ("m2", 1)]
+
+
+async def test_deferrals_count_toward_neither_the_retry_limit_nor_the_circuit_breaker(harness: Harness) -> None:
+    orders, checkout = await start(harness, MESHQ_RETRY="2:1s,1m")
+    await checkout.send("orders")
+    started_at = harness.now
+    for _ in range(12):
+        (await orders.app.next_request()).respond(429, headers={"Retry-After": "0"})
+    await harness.settle()
+    counters = [await orders.metric(f"meshq_{name}_total") for name in ("deferrals", "retries", "circuit_openings")]
+    assert counters == [12, 0, 0]
+    assert [record for record in harness.logs if "429" in record.getMessage()] == []
+
+    for headers in ({}, {"Retry-After": "soon"}):
+        (await orders.app.next_request()).respond(429, headers=headers)
+    assert harness.now - started_at == pytest.approx(13, abs=0.5)
+    await harness.settle()
+    assert [item["attempts"] for item in await harness.dead_letters("orders.v1")] == [14]

@@ -6,6 +6,7 @@ from collections import defaultdict
 import pytest
 
 from meshq.core.protocol import topology
+from meshq.core.protocol.declarations import DELIVERY_LIMIT
 from meshq.core.protocol.message import Request
 from meshq.core.protocol.message_codec import encode
 from meshq.interfaces import Publication
@@ -476,3 +477,21 @@ async def test_request_reply_calls_run_once_after_reconnect(
         (0, 0),
         ["a1", "a2", "a3"],
     )
+
+
+async def test_deferrals_persist_when_another_instance_takes_over_the_partition(harness: Harness) -> None:
+    holder, checkout = await start(harness)
+    other = await start_orders(harness)
+    await send(checkout, "a1", "a2")
+    for attempt in range(1, DELIVERY_LIMIT + 1):
+        (await expect(holder, "a1", attempt)).respond(429, headers={"Retry-After": "1"})
+    (await expect(holder, "a1", DELIVERY_LIMIT + 1)).respond(429, headers={"Retry-After": "9"})
+    deferred_at = harness.now
+    await harness.settle()
+
+    harness.faults.outage("broker", holder)
+
+    (await expect(other, "a1", DELIVERY_LIMIT + 2)).respond(500)
+    assert harness.now - deferred_at == pytest.approx(9, abs=0.1)
+    (await expect(other, "a1", DELIVERY_LIMIT + 3)).respond()
+    await expect(other, "a2")

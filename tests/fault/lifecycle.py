@@ -1,0 +1,102 @@
+"""Checks the lifecycle of jobs and events, from the apps' own logs and the job states that the caller sees."""
+
+import http.client
+import time
+from collections import Counter, defaultdict
+from collections.abc import Collection, Iterable, Sequence
+from contextlib import closing, suppress
+from itertools import combinations
+from typing import NamedTuple
+
+from tests.fault.deployment import wait_seconds
+from tests.fault.durable_load import History
+from tests.support.processes.pods import KeepAliveConnection, Run, SidecarProcess
+
+FINAL_STATE_TIMEOUT_SECONDS = 60.0
+"""How long to wait for the next job to finish. It exceeds the lease of a killed holder plus any backoff."""
+
+
+class Exemption(NamedTuple):
+    """A period (monotonic seconds) in which a fault permits a job to run again."""
+
+    name: str
+    since: float
+    until: float
+    app_port: int | None = None
+    """Identifies the killed pod. None for a Redis fault, which affects all pods."""
+
+    def covers(self, run: Run, until: float) -> bool:
+        return self.app_port in (None, run.app_port) and run.started_at <= self.until and self.since <= until
+
+
+def group_runs(runs: Iterable[Run], app_timeout: float) -> dict[str, list[Run]]:
+    """Return the runs by message ID. A run fails at its timeout, even if the app continues."""
+    limit = app_timeout - 0.5  # the sidecar's timer starts before the app logs the start
+    grouped = defaultdict[str, list[Run]](list)
+    for run in sorted(runs, key=lambda run: run.started_at):
+        timed_out = run._replace(ended_at=run.started_at + limit, has_succeeded=False)
+        grouped[run.message_id].append(run if run.ended_at < timed_out.ended_at else timed_out)
+    return grouped
+
+
+def find_repeated_runs(runs: Sequence[Run], exemptions: Sequence[Exemption]) -> set[tuple[str, str]]:
+    """Return how one job ran concurrently or after a success, each with the fault that permits it, or ""."""
+    return {
+        (
+            "concurrently" if second.started_at < first.ended_at else "after a success",
+            next((each.name for each in exemptions if each.covers(first, second.started_at)), ""),
+        )
+        for first, second in combinations(runs, 2)
+        if first.has_succeeded or second.started_at < first.ended_at
+    }
+
+
+def count_outcomes(history: History, runs: dict[str, list[Run]], dead: Collection[str]) -> dict[str, dict[str, int]]:
+    """Count jobs and events separately. A duplicate is a second success: a retry after a failure is not one.
+
+    `dead` has the history IDs of the dead letters.
+    """
+    successes = Counter((run.x_id, key) for key, group in runs.items() for run in group if run.has_succeeded)
+    succeeded = Counter(x_id for x_id, _ in successes)  # the events of a batch share a history ID
+    job_ids = {history.ids_by_message_id[message_id] for message_id in history.requests}
+    outcomes = {}
+    for kind, ids in {"jobs": job_ids, "events": history.acknowledged - job_ids}.items():
+        accepted = Counter({x_id: history.accepted_events.get(x_id, 1) for x_id in ids})
+        outcomes[kind] = {
+            "accepted": accepted.total(),
+            "dead-lettered": len(ids.intersection(dead)),
+            "lost": (accepted - succeeded - Counter(dead)).total(),
+            "duplicated": sum(count > 1 and x_id in ids for (x_id, _), count in successes.items()),
+        }
+    return outcomes
+
+
+class FinalStates:
+    """Collects the state in which each accepted job ends, as `caller` reports it."""
+
+    def __init__(self, history: History, caller: SidecarProcess) -> None:
+        self._history = history
+        self._caller = caller
+        self.states: dict[str, str] = {}
+
+    @property
+    def unfinished(self) -> dict[str, str]:
+        return {key: state for key, state in self.states.items() if state not in ("done", "failed", "exempt")}
+
+    def collect(self) -> None:
+        """Wait for the jobs that were accepted since the previous call."""
+        pending = dict.fromkeys(self._history.requests[len(self.states) :], "unknown")
+        progressed_at = time.monotonic()
+        while pending and time.monotonic() < progressed_at + FINAL_STATE_TIMEOUT_SECONDS:
+            wait_seconds(0.5)
+            with suppress(OSError, http.client.HTTPException), closing(KeepAliveConnection(self._caller.port)) as api:
+                for message_id in list(pending):
+                    response = api.request("GET", f"/v1/requests/{message_id}")
+                    pending[message_id] = response.headers.get("Meshq-Request-Status", str(response.status))
+                    if pending[message_id] in ("done", "failed"):
+                        self.states[message_id], progressed_at = pending.pop(message_id), time.monotonic()
+        self.states |= pending
+
+    def exempt(self) -> None:
+        """Skip the jobs that were accepted since `collect`, because Redis has lost their records."""
+        self.states |= dict.fromkeys(self._history.requests[len(self.states) :], "exempt")
