@@ -91,7 +91,7 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: "{{ $labels.instance }} is using a stale registry snapshot"
-          description: "Messages are still delivered, but the sidecar misses changes to instances and routes. `meshq check` diagnoses Redis."
+          description: "The sidecar misses changes to instances and routes. Messages with an idempotency key, job results and stream replays wait for Redis. `meshq check` diagnoses Redis."
       - alert: MeshqSpoolGrowing
         expr: deriv(meshq_spool_messages[10m]) > 0 and meshq_spool_messages > 1000
         for: 5m

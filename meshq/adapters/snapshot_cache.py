@@ -1,15 +1,16 @@
-"""Caches the registry snapshot on disk, for a sidecar that starts while the registry is unavailable.
+"""Caches the registry snapshot and replay offsets on disk, for a sidecar that starts while Redis is down or empty.
 
 The file is optional and is not synced. An invalid file is logged and ignored. The snapshot controls routing, so a file
 that other users can write is not read.
 """
 
 import hashlib
+import json
 import logging
 import os
 import stat
 import threading
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
 from contextlib import suppress
 from pathlib import Path
 
@@ -61,7 +62,7 @@ class SnapshotCache:
     def load(self) -> CachedSnapshot | None:
         """Return the cached snapshot, or None if there is no usable file."""
         try:
-            return decode_snapshot(self._read())
+            return decode_snapshot(self._read(self._path))
         except FileNotFoundError:
             return None
         except (OSError, ValueError) as error:
@@ -70,9 +71,29 @@ class SnapshotCache:
 
     def save(self, snapshot: Snapshot, saved_ms: int) -> None:
         """Write the snapshot to the cache file, with `saved_ms` as its timestamp. A failure is logged, not raised."""
+        self._save(self._path, lambda: encode_snapshot(snapshot, saved_ms))
+
+    def load_offsets(self, name: str) -> dict[str, int]:
+        """Return the offsets that were saved under `name`, if there is a usable file."""
+        path = self._get_offsets_path(name)
+        try:
+            return {key: int(offset) for key, offset in dict(json.loads(self._read(path))).items()}
+        except FileNotFoundError:
+            return {}
+        except (OSError, ValueError, TypeError) as error:
+            logger.warning("ignoring the cached replay offsets %s: %s", path, error)
+            return {}
+
+    def save_offsets(self, name: str, offsets: dict[str, int]) -> None:
+        self._save(self._get_offsets_path(name), json.dumps(offsets).encode)
+
+    def _get_offsets_path(self, name: str) -> Path:
+        return self._path.with_suffix(f".offsets-{hashlib.sha256(name.encode()).hexdigest()[:32]}")
+
+    def _save(self, path: Path, encode: Callable[[], bytes]) -> None:
         try:
             with _WRITE_LOCK:
-                self._write(encode_snapshot(snapshot, saved_ms))
+                self._write(path, encode())
         except (OSError, ValueError) as error:
             previous_error, self._last_error = self._last_error, getattr(error, "strerror", None) or str(error)
             if self._last_error != previous_error:
@@ -85,10 +106,10 @@ class SnapshotCache:
         else:
             self._last_error = ""
 
-    def _read(self) -> bytes:
+    def _read(self, path: Path) -> bytes:
         """Read the file. Raise `ValueError` if it is untrusted or too large, and `OSError` if reading fails."""
         self._check_folder()
-        descriptor = os.open(self._path, os.O_RDONLY | os.O_NOFOLLOW | os.O_NONBLOCK | os.O_CLOEXEC)
+        descriptor = os.open(path, os.O_RDONLY | os.O_NOFOLLOW | os.O_NONBLOCK | os.O_CLOEXEC)
         with os.fdopen(descriptor, "rb") as file:
             file_stat = os.fstat(descriptor)
             _check_ownership(file_stat, "the file")
@@ -96,7 +117,7 @@ class SnapshotCache:
                 raise ValueError(f"the file is not a regular file, or it is larger than {MAX_SNAPSHOT_BYTES} bytes")
             return file.read(MAX_SNAPSHOT_BYTES)
 
-    def _write(self, data: bytes) -> None:
+    def _write(self, path: Path, data: bytes) -> None:
         """Replace the file atomically. May raise `OSError` or `ValueError`."""
         if len(data) > MAX_SNAPSHOT_BYTES:
             raise ValueError(f"the snapshot has {len(data)} bytes, more than the limit of {MAX_SNAPSHOT_BYTES}")
@@ -108,7 +129,7 @@ class SnapshotCache:
         try:
             with os.fdopen(descriptor, "wb") as file:
                 file.write(data)
-            temp_path.replace(self._path)
+            temp_path.replace(path)
         except BaseException:
             with suppress(OSError):
                 temp_path.unlink()

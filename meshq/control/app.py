@@ -175,7 +175,7 @@ class ControlServer:
         port = await self._server.listen(host, port, self._api)
         self._mesh.set_tracer(factory.create_tracer(os.environ, {"service.name": SERVICE}, self._mesh.clock))
         await self._mesh.open()
-        self._mesh.registry_cache.start_polling()
+        self._mesh.start_polling_registry()
         self._mesh.start_reporting_queue_depths()
         # Each replica sweeps for itself: it runs for long enough, and the operator writes few objects.
         self._mesh.start_sweeping(factory.create_store("embedded:", "", self._mesh.clock))

@@ -170,6 +170,9 @@ class ControlledMesh:
         if self._broker is not None:
             await self._broker.open()
 
+    def start_polling_registry(self) -> None:
+        self.registry_cache.start_polling(self._sender)
+
     def start_reporting_queue_depths(self) -> None:
         if self._list_queues is not None and self._registry is not None:
             reporter = report_all_queues(self._list_queues, self._registry, lambda: self.registry_cache.snapshot)

@@ -5,7 +5,7 @@ While the registry is unavailable, the latest snapshot is used and marked as sta
 
 import asyncio
 from collections.abc import Awaitable, Callable, Iterator
-from contextlib import contextmanager, suppress
+from contextlib import contextmanager
 from dataclasses import replace
 
 from meshq.aio.tasks import BackgroundTasks
@@ -15,10 +15,14 @@ from meshq.core.errors import Code, problem_error
 from meshq.core.registry.instances import EMPTY_SNAPSHOT, Snapshot
 from meshq.core.registry.recovery import SnapshotRecovery
 from meshq.interfaces import Registry, RegistryUnavailableError
+from meshq.messaging.route_lookup import reply_to_lookups
+from meshq.messaging.sender import Sender
 from meshq.registry.restorer import RegistryRestorer
 
 POLL_INTERVAL_SECONDS = 5.0
 """The timeout of one long poll for a registry change, and the interval between background polls of the registry."""
+MIN_POLL_INTERVAL_SECONDS = 1.0
+"""The interval between background polls while the registry changes."""
 RETRY_INTERVAL_SECONDS = 1.0
 """The retry interval while the registry is unavailable."""
 MAX_BLOCKING_QUERIES = 1000
@@ -106,26 +110,40 @@ class RegistryCache:
         self._recovery = SnapshotRecovery()
         """Tracks the polled snapshots to detect data that the registry has lost."""
         self._tasks = BackgroundTasks()
+        self._available, self._unavailable = asyncio.Event(), asyncio.Event()
 
-    def start_polling(self) -> None:
+    def start_polling(self, sender: Sender | None = None) -> None:
         """Start polling the registry in the background, even while there are no API requests.
 
         As a side effect, each read evicts expired instances, because it uses the operator's permissions. The poller
-        also restores data that the registry has lost.
+        also restores data that the registry has lost. During an outage, `sender` replies to route lookups.
         """
         if self._registry is not None:
             self._tasks.start(self._poll(self._registry), "poll the registry")
+        if sender is not None:
+            responder = reply_to_lookups(sender, lambda: self._recovery.snapshot, self._available, self._unavailable)
+            self._tasks.start(responder, "reply to route lookups")
 
     async def _poll(self, registry: Registry) -> None:
         clock = asyncio.get_running_loop().time
         recovery, restorer = self._recovery, RegistryRestorer(registry)
         while True:
-            with suppress(UnavailableError):
-                snapshot = await self.fetch()
-                if not snapshot.stale:
-                    recovery.on_snapshot(snapshot, clock())
-                    await restorer.restore(recovery.lost_data)
-            await asyncio.sleep(POLL_INTERVAL_SECONDS)
+            try:
+                await self._refresh(None)
+                self._unavailable.clear()
+                self._available.set()
+                recovery.on_snapshot(self.snapshot, clock())
+                await restorer.restore(recovery.lost_data)
+                await asyncio.sleep(MIN_POLL_INTERVAL_SECONDS)
+                await registry.wait_for_change(
+                    recovery.snapshot.revision, POLL_INTERVAL_SECONDS - MIN_POLL_INTERVAL_SECONDS
+                )
+            except RegistryUnavailableError:
+                self._available.clear()
+                self._unavailable.set()
+                if self.snapshot is not EMPTY_SNAPSHOT:
+                    self.snapshot = replace(self.snapshot, stale=True)
+                await asyncio.sleep(RETRY_INTERVAL_SECONDS)
 
     async def close(self) -> None:
         await self._tasks.close()

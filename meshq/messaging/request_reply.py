@@ -18,7 +18,7 @@ from meshq.core.delivery.decisions import is_idempotent_call
 from meshq.core.diagnostics.journal import matches_id
 from meshq.core.errors import Code, Problem, ProblemError, problem_error
 from meshq.core.http import HttpResponse
-from meshq.core.names import format_topic
+from meshq.core.names import OPERATOR_NAME, format_topic
 from meshq.core.protocol.call import as_response, without_headers_and_body
 from meshq.core.protocol.message import (
     ErrorReply,
@@ -220,7 +220,7 @@ class RequestReplyClient:
             self._untrack_call(pending_call)
 
     def expect_replies(self, message_id: str, service: str) -> ExpectedReplies:
-        """Collect the replies of `service` to a message. Raise `ProblemError` if too many are expected already."""
+        """Collect the replies of `service` or the control plane. Raise `ProblemError` if too many are expected."""
         if self._expected_reply_count >= MAX_EXPECTED_REPLIES:
             raise problem_error(Code.OVERLOADED, "too many calls are already waiting for a reply")
         replies: asyncio.Queue[Response | ErrorReply] = asyncio.Queue()
@@ -356,7 +356,7 @@ class RequestReplyClient:
         else:
             self._metrics.count("late_reply")
             return
-        if self._verifies_sender and user_id != service:
+        if self._verifies_sender and user_id != service and not (pending_call is None and user_id == OPERATOR_NAME):
             logger.warning(
                 "dropping a reply to a call to service %s: it was sent by unexpected broker user %r", service, user_id
             )

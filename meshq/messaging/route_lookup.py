@@ -1,38 +1,43 @@
-"""Route lookups: a caller without a registry snapshot asks the called service for its routing data.
+"""Route lookups: a sidecar without a registry snapshot requests a service's record, route policy and pauses.
 
-During a registry outage, every instance of a service replies to lookups from its last snapshot (see
-`meshq_sidecar.route_responder`). The reply holds the service's record and route policy, so the caller routes
-its calls like a sidecar that was running before the outage. A lookup needs only the permission to call the service.
+During a registry outage, that service's instances and the control plane reply from their last snapshots. A sidecar
+looks up the services that it calls, and its own. A lookup needs only the permission to call the service.
 """
 
 import asyncio
 import logging
+import secrets
+from collections.abc import Callable
 from contextlib import closing, suppress
-from functools import partial
 
-from meshq.aio.tasks import BackgroundTasks
+from meshq.aio.tasks import BackgroundTasks, wait_for_event
 from meshq.core.errors import Code, Problem, ProblemError
-from meshq.core.names import Version
+from meshq.core.protocol.declarations import route_lookup_topology
 from meshq.core.protocol.message import Response
-from meshq.core.protocol.topology import CALLS_EXCHANGE, route_lookup_routing_key
-from meshq.core.registry.instances import ServiceRecord, Snapshot
-from meshq.core.registry.snapshot_codec import decode_snapshot
+from meshq.core.protocol.message_codec import encode_response
+from meshq.core.protocol.topology import CALLS_EXCHANGE, REPLIES_EXCHANGE, parse_reply_service, route_lookup_routing_key
+from meshq.core.registry.instances import EMPTY_SNAPSHOT, Snapshot
+from meshq.core.registry.snapshot_codec import decode_snapshot, encode_snapshot
 from meshq.core.traffic.routing import RouteTable
-from meshq.interfaces import Publication, PublishOutcome
+from meshq.interfaces import Delivery, Publication, PublishOutcome
 from meshq.messaging.request_reply import RequestReplyClient
 from meshq.messaging.sender import Sender
 
 logger = logging.getLogger(__name__)
 
 LOOKUP_TIMEOUT_SECONDS = 2.0
-"""How long a lookup waits for a reply from an instance that has a snapshot."""
 MAX_WAITING_CALLS = 1000
-STATUS_FROM_SNAPSHOT, STATUS_OWN_VERSION_ONLY = 200, 203
-"""The reply status of an instance with a snapshot, and of one that also started during the outage."""
+MIN_OUTAGE_SECONDS = 10.0
+"""How long the registry must be unavailable before the lookup queue is declared.
+
+If the registry failed together with a broker node, a declaration would stall until the queues have new leaders. The
+delay is below the 20 s for which a new pod's app waits for the registry.
+"""
+PREFETCH = 16
 
 
 class RouteLookup:
-    """Fetches a service's routing data from its instances, and adds it to `routes`."""
+    """Fetches a service's routing data, and adds it to `routes`."""
 
     def __init__(self, sender: Sender, client: RequestReplyClient, tasks: BackgroundTasks, routes: RouteTable) -> None:
         self._sender = sender
@@ -53,42 +58,61 @@ class RouteLookup:
             return await asyncio.shield(self._lookups[service])
 
     async def _look_up(self, service: str) -> Problem | None:
-        find_denial = partial(self._sender.denials.find, CALLS_EXCHANGE, route_lookup_routing_key(service))
-        snapshot, majors = (None, {}) if find_denial() else await self._collect_replies(service)
-        if snapshot is None and len(majors) == 1:
-            logger.warning(
-                "no instance of %s has a registry snapshot, so its route policy is unknown; "
-                "routing calls to v%d, the only running major version, until the registry is available",
-                service,
-                *majors,
-            )
-            snapshot = Snapshot(0, {service: ServiceRecord(service, majors)}, stale=True)
-        if snapshot is None:
-            reason = "its running major versions have no snapshot either" if majors else "no instance of it replied"
-            return find_denial() or Problem(
+        snapshot = await fetch_snapshot(self._sender, self._client, service)
+        if snapshot is None or service not in snapshot.services:
+            return self._sender.denials.find(CALLS_EXCHANGE, route_lookup_routing_key(service)) or Problem(
                 Code.UNAVAILABLE,
-                f"the version for {service} is unknown: the registry has not responded yet, and {reason}; "
-                f"an address with a major version ({service}@{min(majors, default=1)}) needs no registry",
+                f"the version for {service} is unknown: the registry has not responded yet, and neither its instances "
+                f"nor the control plane sent its routes; an address with a major version ({service}@1) needs no registry",
             )
         self._routes.add_lookup_result(service, snapshot)
         return None
 
-    async def _collect_replies(self, service: str) -> tuple[Snapshot | None, dict[int, Version]]:
-        """Return the first snapshot that an instance sends, and the major versions of the instances without one."""
-        reply_to, lookup_id = self._sender.broker.reply_to, self._sender.random_bytes(16).hex()
-        majors: dict[int, Version] = {}
-        routing_key, expiration_ms = route_lookup_routing_key(service), round(LOOKUP_TIMEOUT_SECONDS * 1000)
-        lookup = Publication(CALLS_EXCHANGE, routing_key, b"", lookup_id, "lookup", reply_to, expiration_ms)
-        with suppress(TimeoutError, ProblemError), closing(self._client.expect_replies(lookup_id, service)) as replies:
-            async with asyncio.timeout(LOOKUP_TIMEOUT_SECONDS):
-                if not reply_to or await self._sender.publisher.publish_once(lookup) is not PublishOutcome.CONFIRMED:
-                    return None, majors
-                while isinstance(reply := await replies.get(), Response):
-                    try:
-                        snapshot = decode_snapshot(reply.body).snapshot
-                        majors.update(snapshot.services[service].majors)
-                        if reply.status == STATUS_FROM_SNAPSHOT:
-                            return snapshot, majors
-                    except (ValueError, KeyError) as error:
-                        logger.warning("ignoring an invalid route lookup reply from %s: %r", reply.served_by, error)
-        return None, majors
+
+async def fetch_snapshot(sender: Sender, client: RequestReplyClient, service: str) -> Snapshot | None:
+    """Send a route lookup, and return the first reply: a snapshot that is limited to `service`."""
+    reply_to, lookup_id = sender.broker.reply_to, sender.random_bytes(16).hex()
+    routing_key, expiration_ms = route_lookup_routing_key(service), round(LOOKUP_TIMEOUT_SECONDS * 1000)
+    lookup = Publication(CALLS_EXCHANGE, routing_key, b"", lookup_id, "lookup", reply_to, expiration_ms)
+    with suppress(TimeoutError, ProblemError), closing(client.expect_replies(lookup_id, service)) as replies:
+        async with asyncio.timeout(LOOKUP_TIMEOUT_SECONDS):
+            if not reply_to or await sender.publisher.publish_once(lookup) is not PublishOutcome.CONFIRMED:
+                return None
+            while isinstance(reply := await replies.get(), Response):
+                try:
+                    return decode_snapshot(reply.body).snapshot
+                except ValueError as error:
+                    logger.warning("ignoring an invalid route lookup reply from %s: %r", reply.served_by, error)
+    return None
+
+
+async def reply_to_lookups(
+    sender: Sender, get_snapshot: Callable[[], Snapshot], available: asyncio.Event, unavailable: asyncio.Event
+) -> None:
+    """Reply to route lookups while the registry is unavailable. The queue for them exists only during that time."""
+    broker = sender.broker
+    while True:
+        await unavailable.wait()
+        if await wait_for_event(available, MIN_OUTAGE_SECONDS):
+            continue
+        topology = route_lookup_topology(sender.service, sender.instance, secrets.token_hex(4))
+        await broker.declare(topology)
+        consumer = broker.subscribe(
+            topology.queues[0].name, PREFETCH, lambda lookup: _reply(sender, get_snapshot(), lookup)
+        )
+        await available.wait()
+        consumer.cancel()
+        await broker.undeclare(topology)
+
+
+def _reply(sender: Sender, snapshot: Snapshot, lookup: Delivery) -> None:
+    lookup.ack()
+    service, reply_to = lookup.published_to[1].partition(".")[0], lookup.reply_to
+    caller = parse_reply_service(reply_to)
+    # Otherwise a caller could use this service's broker permissions to publish to another service.
+    is_own_address = caller == lookup.user_id or sender.broker.user != sender.service
+    if snapshot is EMPTY_SNAPSHOT or not (caller and is_own_address) or sender.denials.find(REPLIES_EXCHANGE, reply_to):
+        return
+    body = encode_snapshot(snapshot.select_service(service), sender.clock.mesh_ms())
+    reply = encode_response(Response(lookup.message_id, 200, [], body, f"{sender.service}/{sender.instance}"))
+    sender.broker.send(Publication(REPLIES_EXCHANGE, reply_to, reply, lookup.message_id, "reply"))

@@ -33,6 +33,7 @@ from meshq.messaging.durable.send import DurableSender
 from meshq.messaging.outbound import Caller
 from meshq.messaging.queue_depths import QueueDepths
 from meshq.messaging.request_reply import RequestReplyClient
+from meshq.messaging.route_lookup import fetch_snapshot, reply_to_lookups
 from meshq.messaging.sender import Sender
 from meshq.messaging.stacks import build_call_stack, build_event_stack
 from meshq.settings import Settings
@@ -66,7 +67,6 @@ from meshq_sidecar.outbound.passthrough import PassthroughProxy
 from meshq_sidecar.outbound.proxy import OutboundProxy
 from meshq_sidecar.outbound.resolver import HostResolver, build_zone
 from meshq_sidecar.outbound.spool_forwarder import SpoolForwarder
-from meshq_sidecar.route_responder import RouteResponder
 from meshq_sidecar.subscriptions.manager import SubscriptionManager
 from meshq_sidecar.subscriptions.orphans import OrphanCleaner
 
@@ -135,11 +135,12 @@ class Sidecar:
                 self._own(resource)
         self._counters = InboundCounters()
         self._admission = Admission(settings, broker, clock, self.metrics, self._counters)
+        self._cache = _create_snapshot_cache(settings)
         self._membership = Membership(
             settings,
             registry,
             clock,
-            _create_snapshot_cache(settings),
+            self._cache,
             set_stop_reason=self._admission.set_stop_reason,
             begin_drain=self.begin_drain,
             get_load=lambda: self._status.get_load(),
@@ -235,7 +236,7 @@ class Sidecar:
             identity=self._identity,
             verifies_callers=verifies_callers,
             policy=InboundPolicy(
-                settings.service, self.watcher, settings.retry, settings.max_body, verifies_callers=verifies_callers
+                settings.service, self._membership, settings.retry, settings.max_body, verifies_callers=verifies_callers
             ),
             admission=self._admission,
             app_client=self._app_client,
@@ -271,7 +272,16 @@ class Sidecar:
         broker, publisher, registry, clock = self._broker, self._sender.publisher, self._registry, self._clock
         consumers, states = self._receiver.consumers, self._membership.state_machine
         manager = SubscriptionManager(
-            broker, publisher, registry, self._store, clock, consumers, self.watcher, self._identity, rng
+            broker,
+            publisher,
+            registry,
+            self._store,
+            clock,
+            consumers,
+            self._membership,
+            self._identity,
+            rng,
+            self._cache,
         )
         self._subscription_manager = self._own(manager)
         self._orphan_cleaner = OrphanCleaner(
@@ -404,9 +414,8 @@ class Sidecar:
         self._tasks.start(self._backlog_limiter.watch(), "monitor queue backlogs")
         self._tasks.start(self._shovel.run(), "move messages from stopped versions")
         self._tasks.start(self._admission.run(), "measure the app's service time")
-        route_responder = RouteResponder(self._sender, self.watcher, self._identity)
-        self._tasks.start(route_responder.run(self.app.serving), "reply to route lookups")
         await self._broker.open()
+        self._tasks.start(self._share_policy(), "look up the route policy and reply to route lookups")
         self._tasks.start(
             self._service_queues.report_depths(self._registry, self._store, settings.instance, self.app.serving),
             "report queue depths",
@@ -434,13 +443,19 @@ class Sidecar:
         if settings.app_port is None:
             self._tasks.start(self.app.serve_over_links(self._service_queues), "serve the app's links")
         else:
-            await self._membership.wait_for_first_snapshot()
             self._tasks.start(self.app.health.run(), "probe the app")
         logger.info(
             "started %s %s as instance %s: listening on port %d, admin port %d, %s",
             settings.service, settings.service_version, settings.instance, settings.port, settings.admin_port,
             "no mesh DNS" if self._listeners.dns_error else f"DNS port {settings.dns_port}",
         )  # fmt: skip
+
+    async def _share_policy(self) -> None:
+        sender, membership, watcher = self._sender, self._membership, self.watcher
+        await self.app.serving.wait()
+        await membership.learn_policy(partial(fetch_snapshot, sender, self.caller.request_reply_client, sender.service))
+        self._subscription_manager.on_snapshot(membership.snapshot)
+        await reply_to_lookups(sender, lambda: membership.snapshot, watcher.available_event, watcher.unavailable_event)
 
     @property
     def in_flight(self) -> int:

@@ -75,7 +75,6 @@ class LocalApp:
         self._membership.registration.set_majors(self._settings.served_majors)
         self._membership.state_machine.update(serves=True)
         await queues.serve()
-        await self._membership.wait_for_first_snapshot()
         await self.health.run()
 
     @property

@@ -138,7 +138,6 @@ ALLOWED_IMPORTS = {
         "meshq_sidecar.membership",
     ),
     "meshq_sidecar.drain": (*SHARED_LAYER, "meshq_sidecar.inbound"),
-    "meshq_sidecar.route_responder": (*SHARED_LAYER, "meshq_sidecar.inbound", "meshq_sidecar.membership"),
     "meshq_sidecar.api": (*SHARED_LAYER, "meshq_sidecar"),
     "meshq_sidecar.load_report": (*SHARED_LAYER, "meshq_sidecar.api.status", "meshq_sidecar.inbound"),
 }

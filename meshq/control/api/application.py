@@ -67,7 +67,8 @@ _ERROR_RESPONSES: dict[type[Exception], Callable[[Any], HttpResponse]] = {
     ).as_response(),
     StoreUnavailableError: lambda error: Problem(
         Code.UNAVAILABLE,
-        "the job history is unavailable, so any listing would be incomplete. Jobs are still delivered. Try again once "
+        "the job history is unavailable, so any listing would be incomplete. Jobs with an idempotency key, which the "
+        "SDK adds to those that a job or event handler sends, wait for Redis and can delay other jobs. Try again once "
         f"this is resolved: {error}",
     ).as_response(),
 }

@@ -15,6 +15,7 @@ from dataclasses import dataclass
 from typing import TypeVar
 
 from meshq.core.delivery.timeouts import QUEUE_CONSUMER_TIMEOUT_SECONDS
+from meshq.core.names import OPERATOR_NAME
 from meshq.core.protocol.topology import (
     CALLS_EXCHANGE,
     DEAD_LETTER_EXCHANGE,
@@ -329,11 +330,16 @@ def reply_queue_topology(service: str, instance: str, epoch: str, call_keys: Seq
 
 
 def route_lookup_topology(service: str, instance: str, epoch: str) -> Topology:
-    """Return the topology for an instance's route lookup queue, which is exclusive and named like a reply queue."""
+    """Return the topology for an instance's route lookup queue, which is exclusive and named like a reply queue.
+
+    The control plane receives the lookups for all services.
+    """
     name = reply_queue(service, instance, f"lookup-{epoch}")
     return Topology(
         queues=(QueueSpec(name, (OVERFLOW_DROP_HEAD,), durable=False, exclusive=True),),
-        bindings=(Binding(CALLS_EXCHANGE, name, route_lookup_routing_key(service)),),
+        bindings=(
+            Binding(CALLS_EXCHANGE, name, route_lookup_routing_key("*" if service == OPERATOR_NAME else service)),
+        ),
     )
 
 

@@ -248,6 +248,16 @@ class Snapshot:
         """Return the service's route policy, or an empty policy if it has none."""
         return self.policies.get(service) or Policy(service)
 
+    def select_service(self, service: str) -> "Snapshot":
+        """Return a snapshot with only this service's record, route policy and pauses."""
+        return Snapshot(
+            0,
+            {name: record for name, record in self.services.items() if name == service},
+            policies={name: policy for name, policy in self.policies.items() if name == service},
+            policy_updated_ms={name: at_ms for name, at_ms in self.policy_updated_ms.items() if name == service},
+            pauses={name: pauses for name, pauses in self.pauses.items() if name == service},
+        )
+
 
 EMPTY_SNAPSHOT = Snapshot(-1, MappingProxyType({}))
 """The placeholder used until the registry first responds. A real but empty mesh has revision 0."""
@@ -359,6 +369,8 @@ class ReadinessInputs(NamedTuple):
     """Whether the instance is waiting for the services in MESHQ_WAIT_FOR."""
     fenced: bool = False
     """Whether another process has registered with the same id."""
+    policy_unknown: bool = False
+    """Whether the instance has yet to learn its service's route policy and pauses, or that there are none."""
 
 
 class Readiness(NamedTuple):
@@ -383,7 +395,7 @@ def evaluate_readiness(inputs: ReadinessInputs) -> Readiness:
 def _get_reported_state(inputs: ReadinessInputs) -> InstanceState:
     if inputs.draining:
         return InstanceState.DRAINING
-    if inputs.waiting or (inputs.serves and not inputs.ever_healthy):
+    if inputs.waiting or (inputs.serves and (inputs.policy_unknown or not inputs.ever_healthy)):
         return InstanceState.STARTING
     return InstanceState.READY if inputs.healthy or not inputs.serves else InstanceState.UNHEALTHY
 

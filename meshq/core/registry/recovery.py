@@ -70,10 +70,9 @@ class SnapshotRecovery:
         """Per service, the subscriptions known before the data loss, for major versions without an instance since."""
 
     def seed(self, cached_snapshot: Snapshot) -> None:
-        """Initialise the recovery state from a snapshot that an earlier process cached on disk.
+        """Initialise the recovery state from a snapshot that was cached on disk or by another process.
 
-        The cached route policies and pauses stay in effect until there are newer ones, unless the registry was reset
-        in the meantime.
+        The cached route policies and pauses stay in effect until there are newer ones.
         """
         self._policy_snapshot = cached_snapshot
         self._current_version_records = _latest_current_version_records({}, cached_snapshot)
@@ -98,10 +97,6 @@ class SnapshotRecovery:
             self._lost_subscriptions = {name: service.subscriptions for name, service in self.snapshot.services.items()}
         elif self._pre_loss_snapshot is not None and now >= self.recovery_deadline:
             self._pre_loss_snapshot, self.recovery_deadline = None, math.inf
-        if self._registry_snapshot is EMPTY_SNAPSHOT and _epoch_prefix(self._policy_snapshot) != _epoch_prefix(
-            snapshot
-        ):
-            self._policy_snapshot, self._current_version_records = EMPTY_SNAPSHOT, {}
         self._registry_snapshot = snapshot
         self._lost_majors = _still_missing_majors(self._lost_majors, snapshot)
         self._policy_snapshot = _with_newer_pauses(
@@ -146,11 +141,6 @@ class SnapshotRecovery:
                     pauses=lost_pauses
                 )
         return lost_data_by_service
-
-
-def _epoch_prefix(snapshot: Snapshot) -> str:
-    """Return the part of the registry epoch that changes only when the registry loses all its data."""
-    return snapshot.epoch.partition("-")[0]
 
 
 def _still_missing_majors(lost_majors: Mapping[str, MajorVersions], snapshot: Snapshot) -> dict[str, MajorVersions]:

@@ -38,6 +38,7 @@ NOT_READY_STATES = frozenset({InstanceState.STARTING, InstanceState.UNHEALTHY})
 _STATES_BY_ADMISSION_REASON: Mapping[AdmissionReason, Collection[InstanceState]] = {
     AdmissionReason.DRAINING: (InstanceState.DRAINING,),
     AdmissionReason.PAUSED: (InstanceState.PAUSED,),
+    AdmissionReason.POLICY_UNKNOWN: (InstanceState.STARTING,),
     AdmissionReason.NOT_READY: NOT_READY_STATES,
 }
 

@@ -7,15 +7,17 @@ The snapshot also provides operator commands, the readiness of the services in M
 of this service are unhealthy (panic mode).
 """
 
+import asyncio
 import logging
 import secrets
-from collections.abc import Callable
+from collections.abc import Awaitable, Callable
 from typing import Any
 
 from meshq.aio.tasks import BackgroundTasks, wait_for_event
 from meshq.core.names import format_host_port
 from meshq.core.registry.instances import (
     ADMIN_ENDPOINT,
+    EMPTY_SNAPSHOT,
     Instance,
     InstanceLoad,
     InstanceState,
@@ -28,7 +30,7 @@ from meshq.core.registry.instances import (
     select_pauses,
 )
 from meshq.core.registry.load_reports import LoadReport
-from meshq.core.traffic.admission import AdmissionReason
+from meshq.core.traffic.admission import AdmissionReason, describe_reasons
 from meshq.core.traffic.routing import find_unready_addresses, get_awaited_topics
 from meshq.interfaces import Clock, Registry
 from meshq.messaging.topic_usage import TopicUsage
@@ -45,6 +47,8 @@ FIRST_SNAPSHOT_TIMEOUT_SECONDS = 3.0
 
 It exceeds the 2 s after which an unresponsive registry times out and the snapshot cached on disk is used.
 """
+LOOKUP_INTERVAL_SECONDS = 2.0
+POLICY_UNKNOWN_MESSAGE = f"not consuming, because {describe_reasons([AdmissionReason.POLICY_UNKNOWN])}"
 
 
 class Membership:
@@ -77,7 +81,9 @@ class Membership:
         self._begin_drain = begin_drain
         self.inbox = secrets.randbits(52) | 2**52  # the wire format's largest integers
         self.topic_usage = TopicUsage()
-        initial_inputs = ReadinessInputs(serves=bool(settings.majors), waiting=bool(settings.wait_for))
+        initial_inputs = ReadinessInputs(
+            serves=bool(settings.majors), waiting=bool(settings.wait_for), policy_unknown=True
+        )
         self.state_machine = InstanceStateMachine(
             initial_inputs, set_stop_reason, lambda state: self.registration.set_state(state)
         )
@@ -110,6 +116,8 @@ class Membership:
 
         It stays empty once all have been ready, so a later outage of a dependency does not stop this instance.
         """
+        self.snapshot = EMPTY_SNAPSHOT
+        """The latest snapshot that covers this service: the watcher's, or until then the result of a route lookup."""
         self.in_panic_mode = False
         self.operator_commands = OperatorCommands()
         self.watcher = RegistryWatcher(registry, clock, snapshot_cache, settings.service)
@@ -131,8 +139,21 @@ class Membership:
         return get_awaited_topics(self.missing_dependencies, self.watcher.snapshot)
 
     async def wait_for_first_snapshot(self) -> None:
-        """Wait briefly for the first registry snapshot, whose route policy lists the allowed callers."""
+        """Wait briefly for the first registry snapshot."""
         await wait_for_event(self.watcher.first_read_attempted, FIRST_SNAPSHOT_TIMEOUT_SECONDS)
+
+    async def learn_policy(self, look_up: Callable[[], Awaitable[Snapshot | None]]) -> None:
+        """Return once this service's route policy is known. If the registry and the cache fail, use route lookups."""
+        await self.wait_for_first_snapshot()
+        if not self.watcher.has_snapshot:
+            logger.warning("%s; querying the other instances and the control plane", POLICY_UNKNOWN_MESSAGE)
+        while not self.watcher.has_snapshot:
+            if (snapshot := await look_up()) is not None and not self.watcher.has_snapshot:
+                logger.info("using the route policy from a route lookup until the registry is available")
+                self.watcher.remember(snapshot)
+                self.on_snapshot(snapshot)
+                return
+            await asyncio.sleep(LOOKUP_INTERVAL_SECONDS)
 
     async def close(self) -> None:
         """Stop the pause timers and save the snapshot. Call this after the background tasks are closed."""
@@ -146,6 +167,7 @@ class Membership:
         self.state_machine.update(paused=app_pause is not None, paused_by_operator=operator_pause is not None)
 
     def on_snapshot(self, snapshot: Snapshot) -> None:
+        self.snapshot = snapshot
         service = snapshot.services.get(self._settings.service)
         instances = () if service is None else service.instances
         own_record = next((instance for instance in instances if instance.id == self._settings.instance), None)
@@ -160,6 +182,7 @@ class Membership:
             if not self.missing_dependencies:
                 logger.info("every service in MESHQ_WAIT_FOR is ready")
                 self.state_machine.update(waiting=False)
+        self.state_machine.update(policy_unknown=False)
 
     def _apply_commands(self, own_record: Instance, stale: bool) -> None:
         # A pause applies to the instance id. A drain applies only to the process that was registered when it was
@@ -191,7 +214,8 @@ class Membership:
         disk.
         """
         if not self.watcher.has_snapshot:
-            return self.watcher.error
+            is_blocked = self.state_machine.stop_reason is AdmissionReason.POLICY_UNKNOWN
+            return f"{self.watcher.error}; {POLICY_UNKNOWN_MESSAGE}" if is_blocked else self.watcher.error
         if self.registration.fenced or not (self.registration.was_registered or self.watcher.is_snapshot_from_disk):
             return self.registration.error
         return ""
@@ -252,6 +276,7 @@ class InstanceStateMachine:
         self._set_stop_reason = set_stop_reason
         self._report_state = report_state
         self.status = evaluate_readiness(initial_inputs)._replace(should_consume=False)
+        self.stop_reason = AdmissionReason.NOT_READY
 
     def update(self, **changes: bool) -> None:
         """Update fields of `ReadinessInputs` by name, and re-evaluate the state."""
@@ -259,9 +284,16 @@ class InstanceStateMachine:
         previous_status, self.status = self.status, evaluate_readiness(self.readiness_inputs)
         if self.status.reported_state is not previous_status.reported_state:
             self._report_state(self.status.reported_state)
-        if self.status != previous_status:
-            reason = _STOP_REASONS.get(self.status.state, AdmissionReason.NOT_READY)
-            self._set_stop_reason(AdmissionReason.NONE if self.status.should_consume else reason)
+        if (reason := self._get_stop_reason()) is not self.stop_reason:
+            self.stop_reason = reason
+            self._set_stop_reason(reason)
+
+    def _get_stop_reason(self) -> AdmissionReason:
+        if self.status.state in _STOP_REASONS:
+            return _STOP_REASONS[self.status.state]
+        if self.readiness_inputs.serves and self.readiness_inputs.policy_unknown:
+            return AdmissionReason.POLICY_UNKNOWN
+        return AdmissionReason.NONE if self.status.should_consume else AdmissionReason.NOT_READY
 
 
 _STOP_REASONS = {InstanceState.DRAINING: AdmissionReason.DRAINING, InstanceState.PAUSED: AdmissionReason.PAUSED}

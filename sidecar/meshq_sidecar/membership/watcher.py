@@ -96,6 +96,10 @@ class RegistryWatcher:
         """Register a callback for every new snapshot, including one that has only been marked stale."""
         self._callbacks.append(callback)
 
+    def remember(self, snapshot: Snapshot) -> None:
+        """Keep the result of a route lookup in effect if the registry returns without its data."""
+        self._recovery.seed(snapshot)
+
     async def watch(self) -> None:
         if self._cache is not None and (cached_snapshot := await asyncio.to_thread(self._cache.load)) is not None:
             self._cached_snapshot = cached_snapshot

@@ -86,9 +86,8 @@ class LogReader:
         return not self._unacked_copies
 
     async def flush(self) -> None:
-        """Wait for the outcome of all in-flight publications. Call this after `close`."""
-        if self._in_flight_copies:
-            await asyncio.wait(self._in_flight_copies)
+        """Finish copying the messages that were read before `close`, so that one offset describes the progress."""
+        await self._publish_copies()
 
     @property
     def confirmed_offset(self) -> int | None:
@@ -116,6 +115,8 @@ class LogReader:
             self._progress_event.set()
 
     def _on_delivery(self, delivery: Delivery) -> None:
+        if self.closed:
+            return
         offset = self._last_offset = _get_offset(delivery, self._last_offset + 1)
         message_id = delivery.message_id if is_valid_external_id(delivery.message_id) else f"log-{offset}"
         body = _build_copy_body(
@@ -139,7 +140,7 @@ class LogReader:
         overloaded broker.
         """
         in_flight, limit = self._in_flight_copies, MAX_UNCONFIRMED_COPIES
-        while True:
+        while not self.closed or in_flight or self._unsent_copies:
             while self._unsent_copies and len(in_flight) < limit:
                 copy = self._unsent_copies.popleft()
                 outcome = self._publisher.publish_once(copy.publication, partial(self._mark_confirmed, copy))

@@ -40,6 +40,7 @@ from meshq_sidecar.subscriptions.active import (
 )
 from meshq_sidecar.subscriptions.reconciler import QueueReconciler
 from meshq_sidecar.subscriptions.replay import ReplayCopier
+from meshq_sidecar.subscriptions.replay_position import OffsetCache
 from meshq_sidecar.subscriptions.replay_spec import ReplaySpec
 
 logger = logging.getLogger(__name__)
@@ -78,6 +79,7 @@ class SubscriptionManager:
     snapshot_source: SnapshotSource
     identity: InstanceIdentity
     rng: Callable[[], float]
+    offset_cache: OffsetCache | None
 
     def __post_init__(self) -> None:
         self.service, self.major = self.identity.service, self.identity.version.major
@@ -254,7 +256,9 @@ class SubscriptionManager:
 
     def _create_copier(self, replay_spec: ReplaySpec) -> ReplayCopier:
         on_progress = partial(self.registry.put_replay_progress, self.service)
-        return ReplayCopier(self.publisher, self.store, self.clock, replay_spec, self.identity.instance, on_progress)
+        return ReplayCopier(
+            self.publisher, self.store, self.clock, replay_spec, self.identity.instance, on_progress, self.offset_cache
+        )
 
     async def _remove(self, active: ActiveSubscription) -> None:
         await active.stop()

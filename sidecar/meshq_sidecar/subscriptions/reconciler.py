@@ -7,7 +7,7 @@ from dataclasses import dataclass, field, replace
 
 from meshq.aio.tasks import run_with_timeout
 from meshq.core.protocol.declarations import subscription_topology
-from meshq.core.registry.instances import ServiceRecord
+from meshq.core.registry.instances import EMPTY_SNAPSHOT, ServiceRecord
 from meshq.core.subscriptions.routing import EventRoutes, StoppedVersions
 from meshq.interfaces import Broker, Clock
 from meshq.messaging.sender import SnapshotSource
@@ -45,7 +45,7 @@ class QueueReconciler:
 
     async def reconcile(self, subscriptions: Sequence[ActiveSubscription]) -> None:
         """Declare the queues of new major versions, consume the assigned ones, and remove those of retired versions."""
-        if not subscriptions:
+        if not subscriptions or self.snapshot_source.snapshot is EMPTY_SNAPSHOT:
             return
         while missing_queues := self._find_missing_queues(subscriptions):  # the snapshot may change during each round
             topologies = map(subscription_topology, missing_queues)

@@ -25,6 +25,7 @@ from meshq.core.units import format_timestamp
 from meshq.interfaces import Clock, RegistryUnavailableError, Store, StoreUnavailableError
 from meshq.messaging.publisher import Publisher
 from meshq_sidecar.subscriptions.log_reader import LogReader
+from meshq_sidecar.subscriptions.replay_position import OffsetCache, ReplayPosition
 from meshq_sidecar.subscriptions.replay_spec import ReplaySpec
 
 logger = logging.getLogger(__name__)
@@ -37,17 +38,18 @@ It takes the subscription's queue, and a mapping from each event log to the numb
 """
 
 LEASE_SECONDS = 15.0
-RENEW_INTERVAL_SECONDS = 5.0
-"""Interval between lease renewals. A leader that cannot renew stops copying when its lease expires."""
+"""A leader that cannot renew its lease stops copying when it expires."""
+STANDBY_INTERVAL_SECONDS = 5.0
+"""Interval between attempts to take over the lease."""
 POLL_INTERVAL_SECONDS = 1.0
-"""Interval between checks of whether the store is available, the event log exists, and the log has grown.
+"""Interval between lease renewals, and between checks of the store and the event log.
 
 Messages published before one check are assumed to have been read by the next check.
 """
-RELEASE_TIMEOUT_SECONDS = 0.5
-"""Time allowed for releasing the lease that makes this instance the one that copies the event log."""
-FLUSH_TIMEOUT_SECONDS = 2.0
-"""Time allowed for awaiting outstanding confirms and storing the offset, before the lease is released."""
+RELEASE_TIMEOUT_SECONDS = 2.0
+"""Time allowed for storing the offset and releasing the lease."""
+FLUSH_TIMEOUT_SECONDS = 10.0
+"""Time allowed for outstanding confirms at a handover. It ends before the lease expires."""
 
 NO_OFFSET = -1
 """The value stored as the event log offset while no message has been copied.
@@ -72,6 +74,7 @@ class ReplayCopier:
         replay_spec: The stream replay to perform.
         lease_owner: This instance's id, used as the lease holder.
         on_progress: Reports the progress to the registry.
+        cache: Keeps the position on disk, if there is a cache directory.
     """
 
     def __init__(
@@ -82,6 +85,7 @@ class ReplayCopier:
         replay_spec: ReplaySpec,
         lease_owner: str,
         on_progress: CopyProgressCallback,
+        cache: OffsetCache | None,
     ) -> None:
         self._publisher = publisher
         self._broker = publisher.broker
@@ -90,6 +94,9 @@ class ReplayCopier:
         self._replay_spec = replay_spec
         self._lease_owner = lease_owner
         self._on_progress = on_progress
+        self._position = ReplayPosition(store, replay_spec, cache)
+        self._was_leader = False
+        """Whether the latest attempt to acquire the lease succeeded. The lease may have expired since."""
         self._reported_count: int | None = None
         self._lease_expires_at = clock.monotonic()
         self._changed_event = asyncio.Event()
@@ -104,30 +111,45 @@ class ReplayCopier:
         self._changed_event.set()
 
     async def run(self) -> None:
+        await self._position.load()
+        had_outage = False
         while True:
             try:
+                lost_keys = await self._position.refresh(was_leader=self._was_leader)
+                if (lost_keys or had_outage) and not self._was_leader:
+                    # The lease may be lost too. Let the leader take it back, because it has the latest offset.
+                    await asyncio.sleep(STANDBY_INTERVAL_SECONDS)
+                had_outage = False
                 if await self._acquire_lease(LEASE_SECONDS):
                     await self._run_as_leader()
                     self._set_status("another instance took over copying")
                 else:
                     self._set_status("another instance is copying")
-                await self._wait_for_change(RENEW_INTERVAL_SECONDS)
+                await self._wait_for_change(STANDBY_INTERVAL_SECONDS)
             except StoreUnavailableError as error:
+                had_outage = True
                 self._set_status(f"waiting for the store: {error}")
                 await self._wait_for_change(POLL_INTERVAL_SECONDS)
 
     async def release_lease(self) -> None:
         """Store the event log offset and release the lease, so that another instance can resume copying immediately."""
+        if self._is_leader and self._reader is not None and self._broker.state.can_consume:
+            await run_with_timeout(self._reader.flush(), FLUSH_TIMEOUT_SECONDS)
         if self._is_leader:
             with suppress(StoreUnavailableError):
-                if self._reader is not None:
-                    await run_with_timeout(self._store_position(self._reader), FLUSH_TIMEOUT_SECONDS)
-                await run_with_timeout(self._acquire_lease(0.1), RELEASE_TIMEOUT_SECONDS)
+                await run_with_timeout(self._hand_over(), RELEASE_TIMEOUT_SECONDS)
+        await self._position.save()
 
-    async def _store_position(self, reader: LogReader) -> None:
-        await reader.flush()
+    async def _hand_over(self) -> None:
+        if self._reader is not None:
+            await self._store_offset(self._reader)
+        await self._position.restore()
+        await self._acquire_lease(0.1)
+
+    async def _store_offset(self, reader: LogReader) -> None:
         if (last_offset := reader.confirmed_offset) is not None:
-            await self._store.put_offset(self._replay_spec.store_key, last_offset + 1)
+            await self._position.put(self._replay_spec.store_key, last_offset + 1)
+            reader.acknowledge(last_offset)
 
     async def clear_position(self) -> None:
         """Clear the stored offset, so that a new subscription with this name begins at its start position.
@@ -145,8 +167,9 @@ class ReplayCopier:
             await self._acquire_lease(0.1)
 
     async def _reset_position(self) -> None:
-        await self._store.put_offset(self._replay_spec.store_key, NO_OFFSET)
-        await self._store.put_offset(self._replay_spec.started_at_key, NO_START_TIME)
+        await self._position.put(self._replay_spec.store_key, NO_OFFSET)
+        await self._position.put(self._replay_spec.started_at_key, NO_START_TIME)
+        await self._position.save()
 
     async def _reset_if_start_changed(self) -> None:
         """Restart the stream replay if this major version's subscription now has a different start position.
@@ -155,11 +178,11 @@ class ReplayCopier:
         not repeat events.
         """
         key, checksum = self._replay_spec.start_position_key, crc32(str(self._replay_spec.start_position).encode())
-        stored_checksum = await self._store.get_offset(key)
+        stored_checksum = self._position.get(key)
         if stored_checksum != checksum:
             if stored_checksum is not None:
                 await self._reset_position()
-            await self._store.put_offset(key, checksum)
+            await self._position.put(key, checksum)
 
     @property
     def _is_leader(self) -> bool:
@@ -169,6 +192,7 @@ class ReplayCopier:
         requested_at = self._clock.monotonic()
         acquired = await self._store.acquire_lease(self._replay_spec.store_key, self._lease_owner, lease_seconds)
         self._lease_expires_at = requested_at + lease_seconds if acquired else requested_at
+        self._was_leader = acquired
         return acquired
 
     async def _run_as_leader(self) -> None:
@@ -190,6 +214,7 @@ class ReplayCopier:
     async def _copy_log(self) -> None:
         """Copy the event log, starting at the stored offset, until the broker connection or the lease is lost."""
         self._reader = None
+        await self._position.restore()
         log_stats = await self._broker.stats([self._replay_spec.log_stream])
         if not log_stats:
             if self._broker.state.can_consume:
@@ -203,12 +228,12 @@ class ReplayCopier:
                 self._set_status("waiting for the broker")
             return
         await self._reset_if_start_changed()
-        offset = await self._store.get_offset(self._replay_spec.store_key)
+        offset = self._position.get(self._replay_spec.store_key)
         start_position = (
             self._replay_spec.start_position if offset is None or offset == NO_OFFSET else _decode_position(offset)
         )
         if start_position == "next":
-            await self._store.put_offset(self._replay_spec.store_key, -self._clock.mesh_ms())
+            await self._position.put(self._replay_spec.store_key, -self._clock.mesh_ms())
         started_ms = await self._get_start_time_ms()
         log_length = log_stats[0].ready if start_position == "next" or log_stats[0].ready == 0 else None
         await self._report_progress(COPY_INCOMPLETE_MARKER if log_length is None else log_length)
@@ -227,8 +252,8 @@ class ReplayCopier:
         The time identifies the stream replay, so events that were handled in an earlier replay are not deduplicated in
         this one.
         """
-        started_ms = await self._store.get_offset(self._replay_spec.started_at_key) or self._clock.mesh_ms()
-        await self._store.put_offset(self._replay_spec.started_at_key, started_ms)
+        started_ms = self._position.get(self._replay_spec.started_at_key) or self._clock.mesh_ms()
+        await self._position.put(self._replay_spec.started_at_key, started_ms)
         return started_ms
 
     async def _track_progress(self, reader: LogReader, log_length: int | None) -> None:
@@ -237,22 +262,17 @@ class ReplayCopier:
         `log_length` is the number of messages in the event log if all of them are copied, otherwise None.
         """
         get_time = self._clock.monotonic
-        renew_at, poll_at = get_time() + RENEW_INTERVAL_SECONDS, get_time() + POLL_INTERVAL_SECONDS
+        poll_at = get_time() + POLL_INTERVAL_SECONDS
         while self._is_leader and not reader.closed:
-            confirmed_offset = reader.confirmed_offset
-            if confirmed_offset is not None:
-                await self._store.put_offset(self._replay_spec.store_key, confirmed_offset + 1)
-                reader.acknowledge(confirmed_offset)
-            remaining_seconds = renew_at - get_time()
-            if remaining_seconds <= 0:
-                renew_at += RENEW_INTERVAL_SECONDS
+            await self._store_offset(reader)
+            if get_time() >= poll_at:
+                poll_at = get_time() + POLL_INTERVAL_SECONDS
                 if not await self._acquire_lease(LEASE_SECONDS):
                     return
+                await self._position.restore()
+                log_length = await self._poll_log_length(log_length) if reader.is_idle else None
             elif reader.confirmed_offset is None:
-                if get_time() >= poll_at:
-                    poll_at = get_time() + POLL_INTERVAL_SECONDS
-                    log_length = await self._poll_log_length(log_length) if reader.is_idle else None
-                await self._wait_for_change(min(remaining_seconds, poll_at - get_time()))
+                await self._wait_for_change(poll_at - get_time())
 
     async def _poll_log_length(self, previous_length: int | None) -> int | None:
         """Return the event log's length. If it is unchanged since the previous poll, report it as fully copied."""

@@ -2,6 +2,7 @@
 
 import asyncio
 from datetime import UTC, datetime
+from pathlib import Path
 from typing import Any
 
 import pytest
@@ -256,7 +257,7 @@ async def test_graceful_handover_neither_repeats_nor_skips_events_in_transit(har
     exited = leader.terminate()
     await wait_for_consumers(harness, f"meshq.log.{EVENT}.v1", 0)
     for confirm in confirms:
-        await asyncio.sleep(0.4)
+        await asyncio.sleep(3)
         confirm()
     await exited
     await publish_numbers(payments, [5])
@@ -265,14 +266,14 @@ async def test_graceful_handover_neither_repeats_nor_skips_events_in_transit(har
     assert sorted(get_numbers(leader, standby)) == list(range(6))
 
 
-async def test_leader_hands_over_promptly_although_the_broker_confirms_nothing(harness: Harness) -> None:
+async def test_leader_hands_over_although_the_broker_confirms_nothing(harness: Harness) -> None:
     payments = await start_publisher(harness, 2)
     leader, standby = [await start_subscriber(harness, replay_subscription()) for _ in range(2)]
     harness.faults.hold_publishes(leader)
     await publish_numbers(payments, [2, 3])
 
     leader.terminate()
-    await asyncio.sleep(10)
+    await asyncio.sleep(16)
 
     assert sorted(get_numbers(leader, standby)) == [0, 1, 2, 3]
 
@@ -334,3 +335,50 @@ async def test_recreated_replay_subscription_starts_promptly_at_its_offset_in_an
         await asyncio.sleep(6)
         assert get_numbers(pod) == [2]
         await pod.api(f"DELETE {URL}")
+
+
+@pytest.mark.parametrize("survivor", ["leader", "standby", "cache"])
+async def test_stream_replay_keeps_its_offset_when_the_store_loses_its_data(
+    harness: Harness, tmp_path: Path, survivor: str
+) -> None:
+    cache = {"MESHQ_REGISTRY_URL": "redis://127.0.0.1", "MESHQ_SPOOL_DIR": str(tmp_path)} if survivor == "cache" else {}
+    payments = await start_publisher(harness, 3)
+    pods = [await start_subscriber(harness, replay_subscription(), **cache)]
+    if survivor == "standby":
+        pods.append(await start_subscriber(harness, replay_subscription()))
+    await asyncio.sleep(6)
+    if survivor != "leader":
+        await pods[0].kill()
+
+    harness.faults.lose_store_data()
+    await asyncio.sleep(12)
+    await asyncio.gather(*(pod.kill() for pod in pods if pod.running))
+    successor = await start_subscriber(harness, replay_subscription(), **cache)
+    await publish_numbers(payments, [3])
+
+    assert await wait_for_numbers(harness, 1, successor) == [3]
+
+
+@pytest.mark.parametrize("is_empty", [True, False])
+async def test_new_instance_lets_the_leader_restore_the_offset_after_an_outage(
+    harness: Harness, is_empty: bool
+) -> None:
+    payments = await start_publisher(harness, 3)
+    leader = await start_subscriber(harness, replay_subscription())
+    await asyncio.sleep(1)
+
+    with harness.faults.outage("store", leader):
+        with harness.faults.outage("store"):
+            new = await start_subscriber(harness, replay_subscription())
+            await asyncio.sleep(20)
+            if is_empty:
+                harness.faults.lose_store_data()
+            else:  # an old backup
+                (key,) = [f"replay:{stats.queue}" for stats in await harness.list_queues() if ".again." in stats.queue]
+                assert await harness.store.get_offset(key) == 3
+                await harness.store.put_offset(key, 1)
+        await asyncio.sleep(2)
+    await publish_numbers(payments, [3])
+    await asyncio.sleep(10)
+
+    assert sorted(get_numbers(leader, new)) == [0, 1, 2, 3]

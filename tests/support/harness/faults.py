@@ -14,6 +14,7 @@ import pytest
 
 from meshq.adapters import sqlite
 from meshq.adapters.embedded.registry import EmbeddedRegistry
+from meshq.adapters.embedded.store import EmbeddedStore
 from meshq.interfaces import (
     BrokerState,
     Delivery,
@@ -231,6 +232,10 @@ class FaultInjector:
         empty = vars(EmbeddedRegistry(self._harness.clock, rng=random.Random(random.random())))
         vars(registry).update({name: value for name, value in empty.items() if name not in preserved})
         registry.tick()
+
+    def lose_store_data(self) -> None:
+        """Empty the store, like a Redis without persistence that restarts."""
+        vars(self._harness.store).update(vars(EmbeddedStore(self._harness.clock)))
 
     def hit(self, kind: str, pod: "Pod | None", target: str | None = None) -> InjectedFault | None:
         """Return the active fault that affects this operation, and count the hit."""

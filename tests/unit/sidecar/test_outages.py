@@ -87,14 +87,46 @@ async def test_caller_without_a_snapshot_follows_the_route_policy_of_the_called_
     assert [stats for stats in await harness.list_queues() if "lookup" in stats.queue] == []
 
 
-@pytest.mark.parametrize(("versions", "status"), [(["2.0.0", "2.1.0"], 200), (["1.0.0", "2.0.0"], 503)])
-async def test_service_without_any_snapshot_gets_unversioned_calls_only_if_one_major_version_runs(
-    harness: Harness, versions: list[str], status: int
-) -> None:
-    with harness.faults.outage("registry"):
-        for version in versions:
-            await start_in_outage(harness, "orders", version)
-        await asyncio.sleep(LOOKUP_QUEUE_SECONDS)
-        batch = await start_in_outage(harness, "batch")
+async def test_instance_with_an_unknown_policy_makes_calls_but_does_not_consume(harness: Harness) -> None:
+    shop = await harness.start("shop")
+    shop.app.respond_with(200)
 
-        assert (await batch.call("orders")).status == status
+    with harness.faults.outage("registry"):
+        pods = [await start_in_outage(harness, "orders") for _ in range(2)]
+        await pods[0].send("orders@1")
+        await asyncio.sleep(LOOKUP_QUEUE_SECONDS)
+
+        status = await pods[0].status()
+        assert status["admission"] == {"reason": "policy-unknown", "limit": 0}
+        assert "the route policy is unknown" in status["checks"]["registry"]
+        assert (await pods[0].call("shop")).status == 200
+        assert not any(pod.app.requests for pod in pods)
+
+    await harness.until(lambda: any(pod.app.requests for pod in pods))
+
+
+@pytest.mark.parametrize("source", ["peer", "control plane"])
+async def test_instance_without_a_snapshot_looks_up_its_policy_and_pause(harness: Harness, source: str) -> None:
+    peer = await harness.start("vault")
+    if source == "control plane":
+        await peer.terminate()
+        await harness.control_port()
+    await harness.registry.put_policy("vault", Policy("vault", allow=frozenset({"shop"})))
+    await harness.registry.pause_service("vault", None, "migration", 30_000)
+    await asyncio.sleep(2)
+
+    with harness.faults.outage("registry"):
+        vault = await start_in_outage(harness, "vault", MESHQ_SUBSCRIBE="paid:paid@1=/paid")
+        shop, intruder = [await start_in_outage(harness, name) for name in ("shop", "intruder")]
+        await asyncio.sleep(LOOKUP_QUEUE_SECONDS)
+        assert (await vault.status())["state"] == "paused"
+        if peer.running:
+            await peer.terminate()
+        await shop.publish("paid")
+        await harness.until(lambda: vault.app.requests)
+
+        assert [(await pod.call("vault@1")).status for pod in (shop, intruder)] == [200, 403]
+        harness.faults.lose_registry_data()
+    await asyncio.sleep(10)
+
+    assert (await harness.registry.snapshot()).policies["vault"].allow == {"shop"}

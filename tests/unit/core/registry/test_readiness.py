@@ -32,7 +32,7 @@ def test_instance_state_follows_readiness_inputs(inputs: ReadinessInputs) -> Non
     reported, state, consumes = evaluate_readiness(inputs)
     if inputs.draining:
         assert reported is InstanceState.DRAINING
-    elif inputs.waiting or (inputs.serves and not inputs.ever_healthy):
+    elif inputs.waiting or (inputs.serves and (inputs.policy_unknown or not inputs.ever_healthy)):
         assert reported is InstanceState.STARTING
     elif inputs.serves and not inputs.healthy:
         assert reported is InstanceState.UNHEALTHY

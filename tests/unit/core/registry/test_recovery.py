@@ -101,12 +101,12 @@ def test_newest_policy_survives_registry_data_loss(
     assert (recovery.snapshot.policies, recovery.lost_data) == ({"orders": OLD}, {})
 
 
-@pytest.mark.parametrize(("epoch", "applies"), [("first", True), ("first-2", True), ("second", False)])
-def test_cached_policy_applies_unless_registry_was_reset(epoch: str, applies: bool) -> None:
+@pytest.mark.parametrize("epoch", ["first", "second"])
+def test_cached_policy_applies_until_the_registry_has_a_newer_one(epoch: str) -> None:
     recovery = SnapshotRecovery()
     recovery.seed(make_snapshot(9, "first", make_service("gone"), put=(5, NEW)))
     assert not recovery.on_snapshot(make_snapshot(10, epoch, make_service("orders", "a"), put=(3, OLD)), 100.0)
-    assert recovery.snapshot.policies == {"orders": NEW if applies else OLD}
+    assert recovery.snapshot.policies == {"orders": NEW}
     assert instance_counts(recovery) == {"orders": 1}
 
 

@@ -59,7 +59,8 @@ async def test_sidecar_without_a_snapshot_is_not_ready_until_the_registry_respon
         assert harness.now - started_at < 0.1, "a failed read ends the wait for the first snapshot"
         await asyncio.sleep(10)
         readiness = await orders.admin("GET /readyz")
-        assert (readiness.status, readiness.json()["checks"]["registry"]) == (503, "injected registry outage")
+        assert readiness.status == 503
+        assert readiness.json()["checks"]["registry"].startswith("injected registry outage")
         assert (await orders.status())["snapshot"] is None
     await asyncio.sleep(MAX_RETRY_SECONDS)
 
@@ -86,7 +87,7 @@ async def test_first_message_is_checked_against_the_route_policy_even_if_the_reg
 async def test_startup_waits_at_most_three_seconds_for_the_first_snapshot(harness: Harness) -> None:
     harness.faults.latency("registry", 60)
     started_at = harness.now
-    await harness.create("orders").start()
+    await harness.create("orders", MESHQ_SUBSCRIBE="paid:paid@1=/paid").start()
 
     assert harness.now - started_at == pytest.approx(3, abs=0.1)
 
@@ -246,9 +247,9 @@ async def test_route_policy_still_applies_after_registry_data_loss_if_restoring_
     assert (await checkout.call("orders")).error == "denied"
 
 
-@pytest.mark.parametrize(("same_epoch", "status"), [(True, 403), (False, 200)])
-async def test_saved_route_policy_applies_after_a_registry_rollback_but_not_to_a_new_registry(
-    harness: Harness, tmp_path: Path, same_epoch: bool, status: int
+@pytest.mark.parametrize("same_epoch", [True, False])
+async def test_saved_route_policy_applies_after_a_registry_rollback_or_data_loss(
+    harness: Harness, tmp_path: Path, same_epoch: bool
 ) -> None:
     orders = await harness.start("orders", **disk_cache_settings(tmp_path))
     await deny_all_callers(harness, "orders")
@@ -258,7 +259,7 @@ async def test_saved_route_policy_applies_after_a_registry_rollback_but_not_to_a
     await restart_orders(harness, tmp_path)
     checkout = await harness.start_client("checkout")
 
-    assert (await checkout.call("orders")).status == status
+    assert (await checkout.call("orders")).status == 403
 
 
 async def test_snapshot_is_saved_at_most_every_five_seconds_and_at_shutdown(harness: Harness, tmp_path: Path) -> None:

@@ -1,0 +1,64 @@
+"""The position of a stream replay, which survives the loss of the store's data."""
+
+import asyncio
+import logging
+from typing import Protocol
+
+from meshq.interfaces import Store
+from meshq_sidecar.subscriptions.replay_spec import ReplaySpec
+
+logger = logging.getLogger(__name__)
+
+
+class OffsetCache(Protocol):
+    """Saves offsets for the next start. Both methods block, run in a thread, and never raise."""
+
+    def load_offsets(self, name: str) -> dict[str, int]: ...
+    def save_offsets(self, name: str, offsets: dict[str, int]) -> None: ...
+
+
+class ReplayPosition:
+    """This instance's copy of a stream replay's keys in the store. Only the lease holder may `put` and `restore`."""
+
+    def __init__(self, store: Store, spec: ReplaySpec, cache: OffsetCache | None) -> None:
+        self._store = store
+        self._spec = spec
+        self._cache = cache
+        self._values: dict[str, int] = {}
+        self._saved_values: dict[str, int] = {}
+
+    def get(self, key: str) -> int | None:
+        return self._values.get(key)
+
+    async def put(self, key: str, value: int) -> None:
+        self._values[key] = value
+        await self._store.put_offset(key, value)
+
+    async def refresh(self, *, was_leader: bool) -> list[str]:
+        """Update the copy from the store, and return the keys that the store has lost.
+
+        Only the latest leader can tell that a lower offset is outdated, because a recreated event log also lowers it.
+        """
+        spec = self._spec
+        keys = spec.store_key, spec.started_at_key, spec.start_position_key
+        stored = {key: value for key in keys if (value := await self._store.get_offset(key)) is not None}
+        is_same_replay = stored.get(spec.started_at_key) == self.get(spec.started_at_key)
+        if was_leader and is_same_replay and stored.get(spec.store_key, 0) < self._values.get(spec.store_key, -1):
+            stored.pop(spec.store_key, None)
+        self._values |= stored
+        await self.save()
+        return [key for key in keys if key in self._values and key not in stored]
+
+    async def restore(self) -> None:
+        for key in await self.refresh(was_leader=True):
+            await self.put(key, self._values[key])
+            logger.warning("the store lost %s; restored from this process's copy", key)
+
+    async def load(self) -> None:
+        if self._cache is not None:
+            self._values = await asyncio.to_thread(self._cache.load_offsets, self._spec.queue)
+
+    async def save(self) -> None:
+        if self._cache is not None and self._values != self._saved_values:
+            self._saved_values = dict(self._values)
+            await asyncio.to_thread(self._cache.save_offsets, self._spec.queue, self._saved_values)
