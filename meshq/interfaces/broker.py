@@ -40,6 +40,8 @@ class Publication(NamedTuple):
 
     If set, they are sent instead of all other properties, and `native_properties` is empty.
     """
+    reports_late_confirm: bool = False
+    """Whether a confirm that arrives after its timeout is reported as a second outcome, following UNKNOWN."""
 
 
 class PublishOutcome(Enum):
@@ -296,7 +298,7 @@ class Broker(Protocol):
 
         Args:
             publication: The message.
-            on_done: Called exactly once with the outcome, possibly before this method returns.
+            on_done: Called once with the outcome, possibly before this method returns. See `reports_late_confirm`.
         """
 
     async def undeclare(self, topology: Topology) -> None:

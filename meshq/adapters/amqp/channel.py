@@ -13,8 +13,9 @@ import pika.exceptions
 from pika.channel import Channel as PikaChannel
 
 from meshq.adapters.amqp import frames
+from meshq.adapters.amqp.confirm_timeout import MAX_CONFIRM_TIMEOUT_SECONDS
 from meshq.adapters.amqp.connection import FastConnection, forget_consumers
-from meshq.aio.tasks import TimeLimit, noop, resolve_future
+from meshq.aio.tasks import TimeLimit, call_logging_errors, noop, resolve_future
 from meshq.interfaces import Publication, PublishOutcome
 
 T = TypeVar("T")
@@ -136,6 +137,8 @@ class ConfirmedChannel:
         self.close = channel.close
         self.unconfirmed_messages: dict[int, UnconfirmedMessage] = {}
         """Unconfirmed messages by delivery tag, oldest first."""
+        self._overdue_messages: dict[int, UnconfirmedMessage] = {}
+        """Timed-out messages whose late confirm is still reported."""
         self._last_delivery_tag = 0
         self._last_returned_tag = 0
         self._on_confirm = on_confirm
@@ -152,6 +155,10 @@ class ConfirmedChannel:
         await channel.call(channel.pika_channel.confirm_delivery, ack_nack_callback=lambda _: None)
         return cls(connection, channel, on_confirm)
 
+    @property
+    def expects_confirms(self) -> bool:
+        return bool(self.unconfirmed_messages or self._overdue_messages)
+
     def track(self, message: UnconfirmedMessage) -> None:
         """Track a published message. Must be called for every message on this channel, in publishing order."""
         self._last_delivery_tag += 1
@@ -164,6 +171,13 @@ class ConfirmedChannel:
         )
         for tag, _ in overdue_entries:
             del self.unconfirmed_messages[tag]
+        self._overdue_messages = {
+            tag: message
+            for tag, message in [*self._overdue_messages.items(), *overdue_entries]
+            if message.publication.reports_late_confirm
+            and not message.returned
+            and message.sent_at > sent_before - MAX_CONFIRM_TIMEOUT_SECONDS
+        }
         return [message for _, message in overdue_entries]
 
     def _on_return(self, method: bytes, header: bytes) -> None:
@@ -172,6 +186,7 @@ class ConfirmedChannel:
         Messages are returned in publishing order, so the search resumes after the previous match. The destination is
         compared too, because a message, its dead letter and its result have the same ID.
         """
+        self._overdue_messages.clear()  # it may be one of these, whose confirm then means nothing
         message_id, destination = frames.parse_header(header).message_id, frames.parse_return(method)
         for tag in range(
             max(self._last_returned_tag + 1, next(iter(self.unconfirmed_messages), 1)), self._last_delivery_tag + 1
@@ -188,6 +203,11 @@ class ConfirmedChannel:
                 return
 
     def _on_confirm_frame(self, tag: int, multiple: bool, is_ack: bool) -> None:
+        if self._overdue_messages:
+            for late_tag in [sent for sent in self._overdue_messages if sent == tag or (multiple and sent < tag)]:
+                on_done = self._overdue_messages.pop(late_tag).on_done
+                if is_ack:
+                    call_logging_errors(on_done, PublishOutcome.CONFIRMED)
         tags = list(takewhile(lambda sent_tag: sent_tag <= tag, self.unconfirmed_messages)) if multiple else [tag]
         settled_messages = [
             self.unconfirmed_messages.pop(settled_tag)

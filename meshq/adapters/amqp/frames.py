@@ -305,6 +305,7 @@ def encode_publication(
         native_properties,
         _,
         encoded_properties,
+        _,
     ) = publication
     if native_properties is not None:
         if encoded_properties is None:

@@ -362,7 +362,7 @@ class Publisher:
         for channel in [
             candidate
             for candidate in self._channels
-            if candidate not in channels_in_use and not candidate.unconfirmed_messages
+            if candidate not in channels_in_use and not candidate.expects_confirms
         ]:
             self._channels.remove(channel)
             channel.close()

@@ -38,6 +38,7 @@ class _PendingCopy:
     offset: int
     publication: Publication
     confirmed: bool = False
+    may_be_queued: bool = False
 
 
 class LogReader:
@@ -126,7 +127,13 @@ class LogReader:
             delivery,
             offset,
             Publication(
-                topology.DELAY_EXCHANGE, self._routing_key, body, message_id, "event", priority=delivery.priority
+                topology.DELAY_EXCHANGE,
+                self._routing_key,
+                body,
+                message_id,
+                "event",
+                priority=delivery.priority,
+                reports_late_confirm=True,
             ),
         )
         self._unacked_copies.append(pending_copy)
@@ -137,12 +144,14 @@ class LogReader:
         """Publish each copy until it is confirmed, with a limit on the number in flight.
 
         Each failure halves the limit and each success adds one, because resending a full window would further slow an
-        overloaded broker.
+        overloaded broker. A late confirm cancels a resend, and a closed reader only waits for it.
         """
         in_flight, limit = self._in_flight_copies, MAX_UNCONFIRMED_COPIES
-        while not self.closed or in_flight or self._unsent_copies:
+        while not self.closed or not all(copy.confirmed for copy in self._unacked_copies):
             while self._unsent_copies and len(in_flight) < limit:
                 copy = self._unsent_copies.popleft()
+                if copy.confirmed or (self.closed and copy.may_be_queued):
+                    continue
                 outcome = self._publisher.publish_once(copy.publication, partial(self._mark_confirmed, copy))
                 outcome.add_done_callback(lambda _: self._wakeup.set())
                 in_flight[outcome] = copy
@@ -163,11 +172,13 @@ class LogReader:
                     limit = min(MAX_UNCONFIRMED_COPIES, limit + 1)
                 else:
                     limit = max(1, limit // 2)
+                    copy.may_be_queued |= outcome.result() is PublishOutcome.UNKNOWN
                     self._unsent_copies.append(copy)
 
     def _mark_confirmed(self, copy: _PendingCopy) -> None:
         copy.confirmed = True
-        if copy is self._unacked_copies[0]:
+        self._wakeup.set()
+        if self._unacked_copies and copy is self._unacked_copies[0]:
             self._progress_event.set()
 
 

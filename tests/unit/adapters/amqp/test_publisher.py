@@ -296,6 +296,21 @@ def test_blocked_publisher_rejects_new_messages_and_keeps_unconfirmed_ones() -> 
 # --- shutdown ---------------------------------------------------------------------------------------------------------
 
 
+def test_late_confirm_is_reported_on_request() -> None:
+    async def test(harness: ConnectedPublisher) -> None:
+        copy = Publication(CALLS_EXCHANGE, "work", b"", "a", "event", reports_late_confirm=True)
+        harness.publisher.publish(copy, lambda outcome: harness.outcomes.append(("a", outcome)))
+        harness.publish("b")
+        await harness.broker.wait_for_publishes(2)
+        harness.clock.now += MIN_CONFIRM_TIMEOUT_SECONDS + 0.1
+        await harness.wait_for_outcomes(2)
+        harness.publish("c")
+        harness.broker.send_method(CONFIRM_CHANNEL, spec.Basic.Ack(3, True))
+        assert (await harness.wait_for_outcomes(4))[2:] == [(name, PublishOutcome.CONFIRMED) for name in "ac"]
+
+    run(test)
+
+
 def test_only_messages_past_the_confirm_timeout_get_unknown_outcome() -> None:
     async def test(harness: ConnectedPublisher) -> None:
         harness.publish("dumb")

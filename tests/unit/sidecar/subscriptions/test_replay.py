@@ -269,5 +269,22 @@ async def test_stream_replay_stops_when_the_subscription_is_deleted(harness: Har
     await payments.publish("payments.settled@1")
     await asyncio.sleep(2)
 
-    assert copied_events(shop) == []
+    assert payments.broker.published[-1].message_id not in [copy.message_id for copy in copied_events(shop)]
     assert (await (await harness.broker_client()).stats([LOG]))[0].consumers == 0
+
+
+async def test_handover_awaits_late_confirms_instead_of_copying_events_again(harness: Harness) -> None:
+    await log_events(harness, 3)
+    shop = await harness.start("shop")
+    pending: list[Callable[[PublishOutcome], None]] = []
+    shop.broker.publish = lambda publication, done: pending.append(done)  # type: ignore[method-assign]
+    await subscribe(shop)
+
+    exited = shop.terminate()
+    for outcome in (PublishOutcome.UNKNOWN, PublishOutcome.CONFIRMED):
+        await asyncio.sleep(4)
+        for report in pending:
+            report(outcome)
+    await exited
+
+    assert (len(pending), await take_over(harness, shop)) == (3, [])
