@@ -5,7 +5,7 @@ from collections.abc import Awaitable, Callable
 from typing import Generic, TypeVar
 
 from meshq.aio.tasks import BackgroundTasks, call_logging_errors, resolve_future
-from meshq.core.traffic.limits import MAX_BATCH_BYTES
+from meshq.core.traffic.limits import MAX_BATCH_BYTES, split_into_batches
 
 KeyT = TypeVar("KeyT")
 ItemT = TypeVar("ItemT")
@@ -84,31 +84,44 @@ class Batcher(Generic[KeyT, ItemT]):
 
 
 class BatchedOperation(Generic[KeyT, ItemT, ResultT]):
-    """A `Batcher` whose callers wait for the result of their batch. Each batch runs as one of `tasks`."""
+    """Batches items whose callers wait for the result.
+
+    While a destination's batches are in flight, its next items collect. Batches therefore grow with the load, without
+    a timer that would delay a single item.
+    """
 
     def __init__(
         self, run: Callable[[KeyT, list[ItemT]], Awaitable[ResultT]], max_items: int, tasks: BackgroundTasks
     ) -> None:
         self._run = run
         self._tasks = tasks
-        self._batcher: Batcher[KeyT, tuple[ItemT, asyncio.Future[ResultT]]] = Batcher(self._start, max_items)
+        self._max_items = max_items
+        self._unsent: dict[KeyT, list[tuple[ItemT, int, asyncio.Future[ResultT]]]] = {}
 
     def submit(self, destination: KeyT, item: ItemT, size_bytes: int = 0) -> asyncio.Future[ResultT]:
         """Add an item. It is left out if the returned future is cancelled before its batch starts."""
         result: asyncio.Future[ResultT] = asyncio.get_running_loop().create_future()
-        self._batcher.add(destination, (item, result), size_bytes)
+        if destination not in self._unsent:
+            self._unsent[destination] = []
+            self._tasks.start(self._send_all(destination), "send batches")
+        self._unsent[destination].append((item, size_bytes, result))
         return result
 
-    def _start(self, destination: KeyT, batch: list[tuple[ItemT, asyncio.Future[ResultT]]]) -> None:
-        self._tasks.start(self._complete(destination, batch), "send a batch")
+    async def _send_all(self, destination: KeyT) -> None:
+        while entries := self._unsent[destination]:
+            self._unsent[destination] = []
+            batches = split_into_batches(entries, lambda entry: entry[1], self._max_items)
+            sends = [self._complete(destination, batch) for batch in batches]
+            await (sends[0] if len(sends) == 1 else asyncio.gather(*sends))
+        del self._unsent[destination]
 
-    async def _complete(self, destination: KeyT, batch: list[tuple[ItemT, asyncio.Future[ResultT]]]) -> None:
+    async def _complete(self, destination: KeyT, batch: list[tuple[ItemT, int, asyncio.Future[ResultT]]]) -> None:
         try:
-            if items := [item for item, future in batch if not future.done()]:
+            if items := [item for item, _, future in batch if not future.done()]:
                 result = await self._run(destination, items)
-                for _, future in batch:
+                for _, _, future in batch:
                     resolve_future(future, result)
         except Exception as error:  # noqa: BLE001 - it is raised in each caller
-            for _, future in batch:
+            for _, _, future in batch:
                 if not future.done():
                     future.set_exception(error)

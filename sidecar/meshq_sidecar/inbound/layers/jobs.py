@@ -48,9 +48,6 @@ logger = logging.getLogger(__name__)
 LEASE_MS = 10_000
 """How long the job of a dead holder waits. A lease is renewed after a third of this time."""
 
-OUTAGE_CLAIM_SECONDS = 0.05
-"""How long a claim may take after the previous one has failed, so that an unresponsive store cannot stop delivery."""
-
 _NO_CHANGE = JobUpdate()
 
 
@@ -78,7 +75,6 @@ class JobTracker:
         self._jobs: dict[Lease, _Job] = {}
         self._claimed: dict[tuple[str, str], _Job] = {}
         """By caller and job ID. The record cannot tell two messages in one process apart."""
-        self._is_store_unavailable = False
         self._tasks = BackgroundTasks()
         self._poller: asyncio.Task[None] | None = None
         self._updates = BatchedOperation(self._write, MAX_UPDATES_PER_WRITE, self._tasks)
@@ -262,22 +258,13 @@ class JobTracker:
 
     async def _write(self, caller: str, batch: list[tuple[str, JobUpdate]]) -> dict[str, JobRecord] | None:
         """Return the noteworthy records, or None if the store is unavailable."""
-        if not self._is_store_unavailable:
-            return await self._try_write(caller, dict(batch))
-        write = self._tasks.start(self._try_write(caller, dict(batch)), "claim jobs")
-        await asyncio.wait([write], timeout=OUTAGE_CLAIM_SECONDS)
-        return write.result() if write.done() else None
-
-    async def _try_write(self, caller: str, updates: dict[str, JobUpdate]) -> dict[str, JobRecord] | None:
-        records = None
         try:
-            records = await self._writer.write_now(self._service, caller, updates)
+            return await self._writer.write_now(self._service, caller, dict(batch))
         except StoreUnavailableError as error:
             logger.debug("failed to read job records: %s", error)
         except Exception:  # the jobs are not to blame, so they continue as during an outage
             logger.exception("failed to read job records")
-        self._is_store_unavailable = records is None
-        return records
+        return None
 
     # --- renewals and cancellations -----------------------------------------------------------------------------------
 

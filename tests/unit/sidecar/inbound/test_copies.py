@@ -82,16 +82,6 @@ async def test_pod_death_counts_as_an_attempt_only_for_a_job_that_ran_alone(harn
     assert (await shop.result(poison)).headers["Meshq-Job-State"] == "failed"
 
 
-async def test_unresponsive_store_delays_only_the_first_claims(harness: Harness) -> None:
-    orders, shop = await harness.start("orders", MESHQ_APP_CONCURRENCY="1"), await harness.start_client("shop")
-    orders.app.respond_with(200)
-    with harness.faults.outage("store", orders), harness.faults.latency("store", 2, orders):
-        for _ in range(20):
-            await shop.send("orders")
-        await asyncio.sleep(4)
-        assert len(orders.app.requests) == 20
-
-
 async def test_retrying_job_shows_its_exception(harness: Harness) -> None:
     orders, shop = await harness.start("orders", MESHQ_RETRY="2:10m"), await harness.start_client("shop")
     job_id = await shop.send("orders")

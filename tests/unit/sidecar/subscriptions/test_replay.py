@@ -81,7 +81,7 @@ async def test_stream_replay_does_not_treat_a_forged_publisher_in_a_batch_as_aut
     harness: Harness, fields: dict[str, str]
 ) -> None:
     await log_events(harness, 0)
-    await log_raw(harness, event(**fields) + event("mallory", id="second"), "mallory")
+    await log_raw(harness, event(**fields) + event("mallory", attempt=2), "mallory")
     shop = await harness.start("shop")
     await subscribe(shop)
 
