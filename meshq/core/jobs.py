@@ -92,6 +92,8 @@ class JobRecord(NamedTuple):
     """How often a replay or a new submission has reopened the finished job."""
     resubmitted_ms: int = 0
     """When another submission was made during the latest lease. A caller can see a failure before the record does."""
+    deferrals: int = 0
+    """How many of the attempts before `next_attempt` were deferred."""
 
     @property
     def is_reopened(self) -> bool:
@@ -178,6 +180,7 @@ class JobUpdate(NamedTuple):
     cause: str | None = None
     restarts: int | None = None
     resubmitted_ms: int | None = None
+    deferrals: int | None = None
 
 
 CLAIM = "claim"
@@ -295,6 +298,8 @@ def _is_superseded(stored: JobRecord, report: JobUpdate, now_ms: int) -> bool:
         return True
     if stored.state == JobState.CANCELLED:
         return report.state not in (JobState.CANCELLED, JobState.SUCCEEDED)
+    if stored.state == JobState.FAILED and report.holder and not _is_restart(stored, report, now_ms):
+        return True  # a copy has started without a claim, and its retry may have been dropped already
     if report.holder:  # only its holder may renew a valid lease, or return a job to its queue
         has_lease = stored.lease_until_ms > 0 and stored.holder == report.holder
         if not has_lease and (report.state == JobState.QUEUED or stored.lease_until_ms > now_ms):

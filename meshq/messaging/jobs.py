@@ -46,9 +46,11 @@ class JobWriter:
         await self._flush_loop.close()
 
     def put(self, service: str, caller: str, job_id: str, update: JobUpdate) -> None:
-        """Queue an update, replacing an unwritten one for the same job."""
+        """Queue an update, replacing an unwritten one for the same job unless that is a success."""
         history = service, caller
         updates = self._unwritten[history]
+        if job_id in updates and updates[job_id].state == JobState.SUCCEEDED:
+            return
         if len(updates) < MAX_UNWRITTEN_UPDATES or job_id in updates:
             updates[job_id] = update
         else:

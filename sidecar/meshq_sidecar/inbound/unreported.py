@@ -48,7 +48,7 @@ async def _try_report(
     report = JobUpdate(
         JobState.FAILED, identity.instance, 0, "", created_ms=request.accepted_ms, path=get_job_path(request.target),
         reason=letter.reason, replays=request.replays, received_ms=now_ms, holder="dead-letter",
-        submission=request.submission,
+        submission=request.submission, finished_ms=now_ms,
     )  # fmt: skip
     with suppress(StoreUnavailableError):
         record = await context.store.get_job(callee, caller, request.id)

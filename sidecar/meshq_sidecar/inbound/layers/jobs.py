@@ -54,7 +54,8 @@ _NO_CHANGE = JobUpdate()
 @dataclass(slots=True, eq=False)
 class _Job:
     message: Message
-    task: Any
+    task: Any = None
+    """The message's task, while `watch` can handle its interruption."""
     report: JobUpdate | None = None
     """The latest report, while this message has the record's lease."""
     final_report: JobUpdate | None = None
@@ -88,7 +89,7 @@ class JobTracker:
         """Record a job as finished only after its result is confirmed, because its other messages are then dropped."""
         if not message.reply_to:  # a mirrored copy, or a message from an external client
             return await inner(message)
-        job = self._jobs[message.lease] = _Job(message, asyncio.current_task())
+        job = self._jobs[message.lease] = _Job(message)
         if self._poller is None or self._poller.done():
             self._poller = self._tasks.start(self._poll(), "watch jobs for cancellation")
         try:
@@ -104,6 +105,7 @@ class JobTracker:
         """End an attempt if the job is cancelled, and report how the attempt has ended."""
         if (job := self._jobs.get(message.lease)) is None:
             return await inner(message)
+        job.message, job.task = message, asyncio.current_task()
         try:
             if message.backoff_seconds:
                 await asyncio.sleep(message.backoff_seconds)
@@ -113,12 +115,14 @@ class JobTracker:
                 message.lease.activate()
                 with suppress(StoreUnavailableError):
                     record = await self._context.store.get_job(self._service, message.sender.name, message.request.id)
-                    if (refusal := self._refuse(job, attempt.request, record)) is not None:
+                    has_failed_too = job.report is not None and record is not None and record.state == JobState.FAILED
+                    if not has_failed_too and (refusal := self._refuse(job, attempt.request, record)) is not None:
                         attempt.decision = refusal
         except asyncio.CancelledError:
             if not job.is_interrupted or job.task.uncancel():
                 raise
             attempt = Attempt(message.request)
+        job.task = None
         if job.cancelled_by and not isinstance(attempt.decision, Completion):
             self._context.metrics.count("cancelled")
             attempt.decision, attempt.started_at = CancelRequest(), attempt.started_at or self._clock.monotonic()
@@ -149,7 +153,7 @@ class JobTracker:
         if records is None:
             self._report(job, job.report)
         elif record is not None:
-            request = request._replace(attempt=record.attempt)
+            request = request._replace(attempt=record.attempt, deferrals=max(request.deferrals, record.deferrals))
             if record.crashes and (decision := self._decide_after_crash(request)) is not None:
                 job.report = job.report._replace(attempt=max(1, record.attempt - 1))
                 return self._turn_away(message, request, decision)
@@ -231,10 +235,10 @@ class JobTracker:
                 state=JobState.QUEUED, lease_until_ms=0, status=status, cause=_describe_cause(outcome)
             )
             if isinstance(decision, RetryAfterDelay):
-                next_attempt = None if job.message.source.ordered else decision.request.attempt
-                report = report._replace(
-                    state=JobState.RETRYING, due_ms=now_ms + decision.delay_seconds * 1000, next_attempt=next_attempt
-                )
+                report = report._replace(state=JobState.RETRYING, due_ms=now_ms + decision.delay_seconds * 1000)
+                if not job.message.source.ordered:
+                    retry = decision.request
+                    report = report._replace(next_attempt=retry.attempt, deferrals=retry.deferrals)
             self._release(job, report)
             return
         last = job.report or self._build_claim(attempt.request)._replace(attempt=None, started_ms=None, progress=None)
@@ -298,7 +302,7 @@ class JobTracker:
                 continue
             if lease.is_active:
                 lease.abort()
-            elif not job.task.cancelling():
+            elif job.task is not None and not job.task.cancelling():
                 lease.activate()
                 job.is_interrupted = job.task.cancel()
 

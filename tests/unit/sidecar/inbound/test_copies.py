@@ -1,14 +1,19 @@
 """A job or an event that exists as more than one message."""
 
 import asyncio
+from typing import Any
 
 import pytest
 
 from meshq.core.protocol.cause import Cause
+from meshq.core.protocol.message import Request
+from meshq.core.protocol.message_codec import decode, encode
+from meshq.core.protocol.topology import DELAY_EXCHANGE
 from meshq.interfaces import Publication
 from tests.support.harness import Harness, Pod
 
 WORK = "meshq.orders.v1.work"
+KEY = {"Idempotency-Key": "order-7"}
 
 
 def publish_again(pod: Pod, publication: Publication) -> None:
@@ -107,3 +112,108 @@ async def test_ordered_event_that_kills_every_instance_is_dead_lettered_at_the_d
         orders = await harness.start("orders", MESHQ_SUBSCRIBE=subscription, MESHQ_RETRY="2:1s")
 
     assert [dead_letter["reason"] for dead_letter in await harness.dead_letters("orders.v1")] == ["delivery-limit"]
+
+
+async def get_state(harness: Harness, job_id: str) -> str:
+    await asyncio.sleep(20)
+    record = await harness.store.get_job("orders", "shop", job_id)
+    assert record is not None
+    return record.state
+
+
+async def test_job_that_fails_on_both_sides_of_a_partition_stays_failed(harness: Harness) -> None:
+    first, shop = await harness.start("orders"), await harness.start_client("shop")
+    job_id = await shop.send("orders")
+    request = await first.app.next_request()
+    (await harness.start("orders")).app.respond_with(400)
+    with harness.faults.outage("broker", first), harness.faults.outage("store", first):
+        assert await get_state(harness, job_id) == "failed"
+    request.respond(400)
+
+    assert await get_state(harness, job_id) == "failed"
+
+
+async def test_copy_that_takes_over_a_deferred_job_keeps_its_attempts(harness: Harness) -> None:
+    orders, shop = await harness.start("orders", MESHQ_RETRY="2:1s"), await harness.start_client("shop")
+    job_id = await shop.send("orders", headers=KEY)
+    await shop.send("orders", headers=KEY | {"Meshq-Delay": "10s"})
+    with harness.faults.hold_publishes(orders, exchange=DELAY_EXCHANGE):
+        (await orders.app.next_request()).respond(429, headers={"Retry-After": "1"})
+        await asyncio.sleep(10)
+        (await orders.app.next_request()).respond(500)
+        await asyncio.sleep(1)
+        orders.app.respond_with(200)
+
+    assert await get_state(harness, job_id) == "succeeded"
+
+
+async def test_copy_does_not_replace_a_success_that_is_not_yet_recorded(harness: Harness) -> None:
+    orders, shop = await harness.start("orders"), await harness.start_client("shop")
+    job_id = await shop.send("orders")
+    (job,) = shop.broker.published
+    (request,) = decode(job.body)
+    assert isinstance(request, Request)
+    with harness.faults.outage("store", orders):
+        (await orders.app.next_request()).respond(200)
+        await asyncio.sleep(1)
+        orders.app.respond_with(409)
+        publish_again(shop, job._replace(body=encode(request._replace(hops=1))))
+        await asyncio.sleep(1)
+
+    assert await get_state(harness, job_id) == "succeeded"
+
+
+async def test_pod_death_counts_for_a_crash_suspect_on_a_busy_instance(harness: Harness) -> None:
+    orders, shop = await harness.start("orders", MESHQ_RETRY="2:1s"), await harness.start_client("shop")
+    job_id = await shop.send("orders")
+    for is_busy in (False, True):
+        await asyncio.sleep(15)
+        if is_busy:
+            await shop.send("orders")
+            await asyncio.sleep(2)
+        await orders.kill()
+        orders = await harness.start("orders", MESHQ_RETRY="2:1s")
+    orders.app.respond_with(200)
+
+    assert await get_state(harness, job_id) == "failed"
+
+
+@pytest.mark.parametrize("iterations", range(5))
+async def test_cancellation_that_arrives_between_two_attempts_settles_the_job(
+    harness: Harness, monkeypatch: pytest.MonkeyPatch, iterations: int
+) -> None:
+    orders, shop = await harness.start("orders", MESHQ_ORDERED="1"), await harness.start_client("shop")
+    job_id = await shop.send("orders", headers={"Meshq-Key": "a"})
+    request, update_jobs = await orders.app.next_request(), harness.store.update_jobs
+    await asyncio.sleep(1.2)
+    await shop.api(f"DELETE /v1/requests/{job_id}")
+
+    async def fail_during_read(*args: Any) -> object:
+        records = await update_jobs(*args)
+        if not request.responded:
+            request.respond(500)
+            for _ in range(iterations):
+                await asyncio.sleep(0)
+        return records
+
+    monkeypatch.setattr(harness.store, "update_jobs", fail_during_read)
+    await asyncio.sleep(5)
+
+    assert [publication.kind for publication in orders.broker.published] == ["result"]
+
+
+async def test_late_report_of_an_unclaimed_copy_does_not_reopen_a_failed_job(harness: Harness) -> None:
+    first, shop = await harness.start("orders"), await harness.start_client("shop")
+    first.app.respond_with(400)
+    job_id = await shop.send("orders")
+    second = await harness.start("orders", MESHQ_RETRY="2:5s")
+    await asyncio.sleep(1)
+    with harness.faults.outage("store", second):
+        with harness.faults.outage("broker", first):
+            publish_again(shop, shop.broker.published[0])
+            (await second.app.next_request()).respond(500)
+            await asyncio.sleep(1)
+        with harness.faults.outage("broker", second):
+            await asyncio.sleep(10)
+
+    assert await get_state(harness, job_id) == "failed"

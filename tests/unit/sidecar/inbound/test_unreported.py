@@ -148,3 +148,16 @@ async def test_dropping_an_unroutable_job_cancels_it(harness: Harness) -> None:
     await harness.until(lambda: harness.dead_letters("lost"))
     await harness.control("POST /v1/dead/lost/drop", json={"all": True})
     assert await observe(harness, front, job_id) == ("cancelled", "failed", [])
+
+
+async def test_submission_after_a_reported_failure_runs_although_the_confirm_is_late(harness: Harness) -> None:
+    ocr, front = await start(harness)
+    await ocr.terminate()
+    job_id = await front.send("ocr", headers={"Idempotency-Key": "7"})
+    await exceed_delivery_limit(harness)
+    with harness.faults.hold_confirms(exchange=topology.REPLIES_EXCHANGE):
+        await start_healthy_instance(harness)
+        assert (await front.result(job_id)).headers["Meshq-Request-Status"] == "failed"
+        await front.send("ocr", headers={"Idempotency-Key": "7", "Meshq-Delay": "5s"})
+        await asyncio.sleep(2)
+    assert await observe(harness, front, job_id) == ("succeeded", "done", [])

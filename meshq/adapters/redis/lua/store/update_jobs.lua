@@ -21,25 +21,6 @@ local function scale_limit(limit)
   return math.max(scaled, math.min(limit, MIN_SCALED_LIMIT))
 end
 
-local function is_superseded(stored, report)
-  if stored[STATE] == 'succeeded' then
-    return true
-  end
-  if stored[STATE] == 'cancelled' then
-    return report[STATE] ~= 'cancelled' and report[STATE] ~= 'succeeded'
-  end
-  if (report[HOLDER] or '') ~= '' and not (stored[LEASE] > 0 and stored[HOLDER] == report[HOLDER])
-    and (report[STATE] == 'queued' or stored[LEASE] > now) then
-    return true
-  end
-  if report[INSTANCE] == stored[INSTANCE] or report[STATE] == 'succeeded' or report[STATE] == 'cancelled' then
-    return false
-  end
-  local received = report[RECEIVED] or 0
-  local is_earlier = received < stored[RECEIVED] or (received == stored[RECEIVED] and (report[LEASE] or 0) == 0)
-  return is_earlier and (stored[LEASE] > now or stored[STATE] == 'failed')
-end
-
 local function is_new_submission(stored, update)
   return (update[SUBMISSION] or '') ~= '' and update[SUBMISSION] ~= stored[SUBMISSION]
 end
@@ -57,6 +38,28 @@ local function is_restart(stored, update)
     return (update[REPLAYS] or 0) > 0 or elapsed >= (is_claim and -CLOCK_TOLERANCE_MS or 0)
   end
   return elapsed >= (stored[STATE] == 'succeeded' and is_claim and 0 or KEY_TTL_MS)
+end
+
+local function is_superseded(stored, report)
+  if stored[STATE] == 'succeeded' then
+    return true
+  end
+  if stored[STATE] == 'cancelled' then
+    return report[STATE] ~= 'cancelled' and report[STATE] ~= 'succeeded'
+  end
+  if stored[STATE] == 'failed' and (report[HOLDER] or '') ~= '' and not is_restart(stored, report) then
+    return true
+  end
+  if (report[HOLDER] or '') ~= '' and not (stored[LEASE] > 0 and stored[HOLDER] == report[HOLDER])
+    and (report[STATE] == 'queued' or stored[LEASE] > now) then
+    return true
+  end
+  if report[INSTANCE] == stored[INSTANCE] or report[STATE] == 'succeeded' or report[STATE] == 'cancelled' then
+    return false
+  end
+  local received = report[RECEIVED] or 0
+  local is_earlier = received < stored[RECEIVED] or (received == stored[RECEIVED] and (report[LEASE] or 0) == 0)
+  return is_earlier and (stored[LEASE] > now or stored[STATE] == 'failed')
 end
 
 local function reopen(old, empty_record)
