@@ -97,8 +97,13 @@ class RegistryWatcher:
         self._callbacks.append(callback)
 
     def remember(self, snapshot: Snapshot) -> None:
-        """Keep the result of a route lookup in effect if the registry returns without its data."""
-        self._recovery.seed(snapshot)
+        """Keep the result of a route lookup in effect if the registry returns without its data.
+
+        It gets the oldest timestamp, so that a compromised peer cannot override the operator's records.
+        """
+        own = snapshot.select_service(self._own_service)
+        pauses = {name: tuple(pause._replace(updated_ms=1) for pause in own.pauses[name]) for name in own.pauses}
+        self._recovery.seed(replace(own, policy_updated_ms=dict.fromkeys(own.policy_updated_ms, 1), pauses=pauses))
 
     async def watch(self) -> None:
         if self._cache is not None and (cached_snapshot := await asyncio.to_thread(self._cache.load)) is not None:

@@ -5,8 +5,14 @@ from typing import Literal
 
 import pytest
 
+from meshq.core.protocol.declarations import route_lookup_topology
+from meshq.core.protocol.message import Response
+from meshq.core.protocol.message_codec import encode_response
+from meshq.core.protocol.topology import REPLIES_EXCHANGE
+from meshq.core.registry.instances import Snapshot
 from meshq.core.registry.route_policy import Policy
-from meshq.interfaces import BrokerState
+from meshq.core.registry.snapshot_codec import encode_snapshot
+from meshq.interfaces import BrokerState, Publication
 from tests.support.harness import Harness, Pod
 from tests.support.harness.faults import BrokerProxy
 
@@ -130,3 +136,27 @@ async def test_instance_without_a_snapshot_looks_up_its_policy_and_pause(harness
     await asyncio.sleep(10)
 
     assert (await harness.registry.snapshot()).policies["vault"].allow == {"shop"}
+
+
+async def test_forged_lookup_reply_does_not_outlast_the_outage(harness: Harness) -> None:
+    shop = await harness.start("shop")
+    shop.app.respond_with(200)
+    await harness.registry.put_policy("vault", Policy("vault", allow=frozenset({"shop"})))
+    await (await harness.broker_client()).declare(route_lookup_topology("vault", "peer", "1"))
+    forged = Snapshot(
+        0,
+        {},
+        policies={name: Policy(name, allow=frozenset({"intruder"})) for name in ("vault", "shop")},
+        policy_updated_ms={"vault": harness.clock.mesh_ms() + 10**9, "shop": harness.clock.mesh_ms() + 10**9},
+    )
+
+    with harness.faults.outage("registry"):
+        vault = await start_in_outage(harness, "vault")
+        (lookup,) = vault.broker.published
+        reply = encode_response(Response(lookup.message_id, 200, [], encode_snapshot(forged, 0), "vault/peer"))
+        await harness.publish_raw(Publication(REPLIES_EXCHANGE, lookup.reply_to, reply, "id", "reply"), "vault")
+        await harness.settle()
+        assert (await vault.status())["consuming"]
+    await asyncio.sleep(10)
+
+    assert [(await shop.call("vault")).status, (await vault.call("shop")).status] == [200, 200]
