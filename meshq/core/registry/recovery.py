@@ -19,7 +19,6 @@ from meshq.core.registry.instances import (
     ServicePause,
     ServiceRecord,
     Snapshot,
-    select_pauses,
 )
 from meshq.core.registry.route_policy import Policy
 from meshq.core.subscriptions.model import SubscriptionDeclaration
@@ -117,14 +116,13 @@ class SnapshotRecovery:
         """The lost data to write back to the registry, per service.
 
         Major versions and current-version records are included only after the re-registration window has ended.
+        Removed policies and ended pauses are included, so that an older cache cannot revive them.
         """
         lost_majors = {} if self.is_recovering else self._lost_majors
         lost_data_by_service = {name: LostServiceData(majors) for name, majors in lost_majors.items()}
         for name, updated_ms in self._policy_snapshot.policy_updated_ms.items():
             policy = self._policy_snapshot.policies.get(name)
-            if updated_ms > self._registry_snapshot.policy_updated_ms.get(
-                name, 0
-            ) and policy != self._registry_snapshot.policies.get(name):
+            if updated_ms > self._registry_snapshot.policy_updated_ms.get(name, 0):
                 lost_data_by_service[name] = LostServiceData(lost_majors.get(name, {}), policy, updated_ms)
         for name, current_version_record in self._current_version_records.items():
             service = self._registry_snapshot.services.get(name)
@@ -135,8 +133,8 @@ class SnapshotRecovery:
                     current_version_record=current_version_record
                 )
         for name, records in self._policy_snapshot.pauses.items():
-            stored_pauses = select_pauses(self._registry_snapshot.pauses.get(name, ()))
-            if lost_pauses := tuple(record for record in records if record.pause != stored_pauses.get(record.major)):
+            stored_pauses = self._registry_snapshot.pauses.get(name, ())
+            if lost_pauses := tuple(record for record in records if record not in stored_pauses):
                 lost_data_by_service[name] = lost_data_by_service.get(name, LostServiceData({}))._replace(
                     pauses=lost_pauses
                 )

@@ -95,8 +95,7 @@ def test_newest_policy_survives_registry_data_loss(
             make_snapshot(revision, "first", make_service("orders", "a"), put=in_registry), 100.0 + revision
         )
         assert recovery.snapshot.policies.get("orders") == newest
-        lost = newest != (in_registry and in_registry[1])
-        assert recovery.lost_data == ({"orders": LostServiceData({}, newest, 5)} if lost else {})
+        assert recovery.lost_data == {"orders": LostServiceData({}, newest, 5)}
     recovery.on_snapshot(make_snapshot(12, "first", make_service("orders", "a"), put=(6, OLD)), 130.0)
     assert (recovery.snapshot.policies, recovery.lost_data) == ({"orders": OLD}, {})
 
