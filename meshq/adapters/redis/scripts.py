@@ -40,11 +40,16 @@ READ_ONLY_FUNCTIONS = frozenset(
     ),
 )
 """Functions flagged `no-writes`, which read-only users can call."""
-DENY_OOM_FUNCTIONS = frozenset(("store/record_accepted", "store/add_usage"))
+DENY_OOM_FUNCTIONS = frozenset(("store/record_accepted", "store/add_usage", "store/claim_key"))
 """Functions that a full Redis rejects.
 
 All others are flagged `allow-oom`, so that a full mesh can be operated and can drain. A function whose data grows with
 traffic must therefore check `get_memory` in lua/store/common.lua.
+"""
+ALIASES = {"claim_key_when_full": "claim_key"}
+"""Second names for scripts, with their own flags.
+
+Idempotency keys have no quota, so their limit must not depend on INFO, which a managed Redis may withhold.
 """
 
 
@@ -92,6 +97,7 @@ def _read_sources() -> Iterator[tuple[str, str]]:
         folder = files(__package__) / "lua" / group
         sources = {file.name.removesuffix(".lua"): file.read_text("utf-8") for file in folder.iterdir()}
         prelude = sources.pop(prelude_name)
+        sources |= {alias: sources[name] for alias, name in ALIASES.items() if name in sources}
         for name, source in sorted(sources.items()):
             yield f"{group}/{name}", (prelude + source).replace("redis.call(", "checked_call(")
 

@@ -116,7 +116,11 @@ class RedisStore:
         self, key: IdempotencyKey, owner: str, lease_seconds: float, lost_claim_expiry_ms: int = 0
     ) -> IdempotencyClaim:
         args = (key.digest, key.is_scoped_by_digest, owner, _to_ms(lease_seconds), lost_claim_expiry_ms)
-        ((state, *details),) = await self._batcher.call("claim_key", key.service, self._idempotency_keys(key), args)
+        keys = self._idempotency_keys(key)
+        try:
+            ((state, *details),) = await self._batcher.call("claim_key", key.service, keys, (*args, False))
+        except StoreFullError:
+            ((state, *details),) = await self._batcher.call("claim_key_when_full", key.service, keys, (*args, True))
         if state == b"evicted":
             raise StoreUnavailableError(KEYS_EVICTED_MESSAGE)
         if state == b"full":

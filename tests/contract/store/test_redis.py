@@ -212,6 +212,10 @@ async def test_full_redis_rejects_new_data_but_lets_work_finish(fault_redis: Red
             await store.update_jobs("ocr", "shop", running)
             await store.update_jobs("ocr", "shop", {"held": JobUpdate(cancelled_by="caller")})
             assert (await store.update_jobs("ocr", "shop", running))["held"].cancelled_by == "caller"
+
+            await client.execute_command("ACL", "SETUSER", "default", "-info")
+            with pytest.raises(StoreFullError):
+                await store.claim_key(key._replace(scope="new"), "a", LONG_TTL_SECONDS)
             await client.config_set("maxmemory", 0)
     finally:
         await backend.close()
@@ -409,7 +413,8 @@ async def test_storage_quota_is_released_after_stored_data_expires(stores: Redis
             "it counts until then"
         )
         await client.delete(ledger)
-        await client.hset(ledger, mapping={"total": 900, str(present - 1): 900, "first": present - 2})
+        released = {str(present - 2): 0}  # every reservation in this bucket was released
+        await client.hset(ledger, mapping={"total": 900, str(present - 1): 900, "first": present - 2, **released})
         await store.put_result("shop", "r3", "orders", bytes(200), 200)
         assert await store.get_request("shop", "r3") == RequestRecord(bytes(200), "orders")
         assert int(await client.hget(ledger, "total")) == 200

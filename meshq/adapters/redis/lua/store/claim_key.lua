@@ -1,6 +1,7 @@
 -- Claims an idempotency key, or returns its state.
 -- KEYS: those of find_claim(), then the key of the retry state.
--- ARGS: those of find_claim(), then the claim's TTL, and the expiry time of an abandoned claim that can be taken over.
+-- ARGS: those of find_claim(), then the claim's TTL, the expiry time of an abandoned claim that can be taken over, and
+--   whether Redis is full (see ALIASES in scripts.py).
 -- Returns one of:
 --   {'new', retry state}       the caller now holds the claim
 --   {'running', claim expiry}  another owner holds it
@@ -21,7 +22,7 @@ local function has_evicted_keys()
   return evicted
 end
 
-return for_each_item(3, 5, function(key_offset, arg_offset)
+return for_each_item(3, 6, function(key_offset, arg_offset)
   local key, digest, owner, rest = find_claim(key_offset, arg_offset)
   if digest and digest ~= ARGS[arg_offset + 1] then
     return {'reused'}
@@ -35,7 +36,7 @@ return for_each_item(3, 5, function(key_offset, arg_offset)
   if not digest and has_evicted_keys() then
     return {'evicted'}
   end
-  if not digest and get_memory().fill > KEYS_FILL then
+  if not digest and ARGS[arg_offset + 6] then
     return {'full'}
   end
   local expires_ms = now_ms() + ARGS[arg_offset + 4]

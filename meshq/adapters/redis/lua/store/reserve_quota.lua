@@ -23,7 +23,7 @@ local function prune_expired(key)
     for i = 1, #fields, 2 do
       local bucket = tonumber(fields[i])
       if bucket and bucket < current then
-        redis.call('HINCRBY', key, 'total', format_int(-tonumber(fields[i + 1])))
+        redis.call('HINCRBY', key, 'total', format_int(0 - fields[i + 1])) -- negating 0 gives -0, which Redis rejects
         redis.call('HDEL', key, fields[i])
       end
     end
