@@ -94,10 +94,11 @@ def succeeds_after(attempts: int) -> Callable[[History], None]:
 def is_dead_after(attempts: int) -> Callable[[History], None]:
     def check(history: History) -> None:
         for call_id, result in history.results.items():
-            # A crash between publishing the retry and acknowledging the original leaves two copies.
-            assert history.is_within(history.processed, attempts, 2 * attempts)
+            # A start that ends with the pod's death is an attempt, even if the app has not received it yet.
+            assert history.is_within(history.processed, max(1, attempts - history.crashed), attempts + 1)
             assert history.is_within(history.dead, 1, 2)
-            assert {(dead_letter.id, dead_letter.attempts) for dead_letter in history.dead} == {(call_id, attempts)}
+            assert {dead_letter.id for dead_letter in history.dead} == {call_id}
+            assert {dead_letter.attempts for dead_letter in history.dead} <= {attempts, attempts + history.crashed}
             assert result.headers["Meshq-Request-Status"] == "failed"
 
     return check
@@ -182,7 +183,9 @@ def check_nothing_is_lost(history: History, scenario: Scenario) -> None:
         assert message_id in ended or history.results[message_id].status == 200  # a duplicate gets the stored response
     for result in history.results.values():
         assert result.headers.get("Meshq-Request-Status") in ("done", "failed")
-    assert {dead_letter.reason for dead_letter in history.dead} <= set(scenario.dead_reasons)
+    may_die_in_last_attempt = history.crashed and "attempts" in scenario.dead_reasons
+    reasons = {*scenario.dead_reasons, *(["delivery-limit"] if may_die_in_last_attempt else [])}
+    assert {dead_letter.reason for dead_letter in history.dead} <= reasons
     if not history.crashed or history.victim == "receiver":
         assert all(history.responses)
 

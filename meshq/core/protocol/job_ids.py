@@ -10,7 +10,6 @@ Unlike the publisher's broker user, the proof survives retries and dead-letter r
 """
 
 import re
-from hashlib import blake2b
 
 from meshq.core.protocol.message import is_valid_message_id
 
@@ -38,4 +37,6 @@ def is_valid_external_id(text: str) -> bool:
 
 
 def _hash(text: str, digits: int) -> str:
-    return blake2b(text.encode(), digest_size=digits // 2).hexdigest()
+    import hashlib  # the SDK imports the codec, but never needs OpenSSL
+
+    return hashlib.blake2b(text.encode(), digest_size=digits // 2).hexdigest()

@@ -82,10 +82,10 @@ async def test_broker_outage_shows_in_readiness_checks_gauges_and_load_report(ha
 
 @pytest.mark.parametrize("direction", ["can_publish", "can_consume"])
 async def test_sidecar_is_not_ready_if_only_one_of_its_two_broker_connections_is_up(
-    harness: Harness, direction: str
+    harness: Harness, direction: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     orders = await harness.start("orders")
-    vars(orders.broker)["state"] = orders.broker.state._replace(**{direction: False})
+    monkeypatch.setattr(type(orders.broker), "state", orders.broker.state._replace(**{direction: False}))
 
     assert not await orders.is_ready()
     assert await gauges(orders, "broker_publishing", "broker_consuming") == [
