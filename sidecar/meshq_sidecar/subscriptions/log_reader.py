@@ -5,6 +5,7 @@ import logging
 from collections import deque
 from dataclasses import dataclass
 from functools import partial
+from zlib import crc32
 
 from meshq.aio.tasks import BackgroundTasks
 from meshq.core.protocol import topology
@@ -12,7 +13,7 @@ from meshq.core.protocol.job_ids import is_valid_external_id
 from meshq.core.protocol.message import Request
 from meshq.core.protocol.message_codec import CONTENT_TYPE, DecodeError, decode, encode_request
 from meshq.core.subscriptions.model import ReplayStart
-from meshq.interfaces import Clock, Delivery, Publication, PublishOutcome
+from meshq.interfaces import Broker, Clock, Delivery, Publication, PublishOutcome
 from meshq.interop.deliveries import to_request
 from meshq.messaging.publisher import Publisher
 from meshq_sidecar.inbound.version_skew import wrap_delivery
@@ -28,6 +29,8 @@ RETRY_DELAY_SECONDS, CONFIRM_WINDOW_FULL_RETRY_SECONDS = 1.0, 0.05
 The shorter delay applies if it failed only because too many messages were awaiting a publisher confirm.
 """
 FINAL_OUTCOMES = {PublishOutcome.CONFIRMED, PublishOutcome.TOO_LARGE}
+VERIFY_TIMEOUT_SECONDS = 5.0
+"""Time after which an event counts as missing. The broker reports no error for an offset beyond the end of a log."""
 
 
 @dataclass(slots=True, eq=False)
@@ -102,6 +105,10 @@ class LogReader:
                 break
             last_offset = pending_copy.offset
         return last_offset
+
+    def get_fingerprint(self, offset: int) -> int:
+        """Return the fingerprint of an unacknowledged message, for `log_contains`."""
+        return next(_fingerprint(copy.delivery, offset) for copy in self._unacked_copies if copy.offset == offset)
 
     def acknowledge(self, last_offset: int) -> None:
         """Acknowledge messages up to and including `last_offset`, so that the broker delivers more from the log."""
@@ -180,6 +187,30 @@ class LogReader:
         self._wakeup.set()
         if self._unacked_copies and copy is self._unacked_copies[0]:
             self._progress_event.set()
+
+
+async def log_contains(broker: Broker, log_stream: str, fingerprint: int) -> bool:
+    """Return whether the event log still has the message with this fingerprint, at the same offset."""
+    offset = fingerprint >> 32
+    deliveries: asyncio.Queue[Delivery] = asyncio.Queue()
+
+    def receive(delivery: Delivery) -> None:
+        deliveries.put_nowait(delivery)
+        delivery.ack()  # also after the timeout, because an unsettled delivery keeps the channel open
+
+    consumer = broker.subscribe(log_stream, 1, receive, offset=offset)
+    try:
+        delivery = await asyncio.wait_for(deliveries.get(), VERIFY_TIMEOUT_SECONDS)
+    except TimeoutError:
+        return False
+    finally:
+        consumer.cancel()
+    return _fingerprint(delivery, _get_offset(delivery, offset)) == fingerprint
+
+
+def _fingerprint(delivery: Delivery, offset: int) -> int:
+    """Combine a message's offset and checksum in one number, so that the store updates them atomically."""
+    return offset << 32 | crc32(delivery.body, crc32(ascii(delivery.message_id).encode()))
 
 
 def _get_offset(delivery: Delivery, default: int) -> int:

@@ -24,7 +24,7 @@ from meshq.core.subscriptions.model import ReplayStart
 from meshq.core.units import format_timestamp
 from meshq.interfaces import Clock, RegistryUnavailableError, Store, StoreUnavailableError
 from meshq.messaging.publisher import Publisher
-from meshq_sidecar.subscriptions.log_reader import LogReader
+from meshq_sidecar.subscriptions.log_reader import LogReader, log_contains
 from meshq_sidecar.subscriptions.replay_position import OffsetCache, ReplayPosition
 from meshq_sidecar.subscriptions.replay_spec import ReplaySpec
 
@@ -143,12 +143,13 @@ class ReplayCopier:
     async def _hand_over(self) -> None:
         if self._reader is not None:
             await self._store_offset(self._reader)
-        await self._position.restore()
+            await self._position.restore()
         await self._acquire_lease(0.1)
 
     async def _store_offset(self, reader: LogReader) -> None:
         if (last_offset := reader.confirmed_offset) is not None:
             await self._position.put(self._replay_spec.store_key, last_offset + 1)
+            await self._position.put(self._replay_spec.fingerprint_key, reader.get_fingerprint(last_offset))
             reader.acknowledge(last_offset)
 
     async def clear_position(self) -> None:
@@ -214,7 +215,6 @@ class ReplayCopier:
     async def _copy_log(self) -> None:
         """Copy the event log, starting at the stored offset, until the broker connection or the lease is lost."""
         self._reader = None
-        await self._position.restore()
         log_stats = await self._broker.stats([self._replay_spec.log_stream])
         if not log_stats:
             if self._broker.state.can_consume:
@@ -227,6 +227,12 @@ class ReplayCopier:
             else:
                 self._set_status("waiting for the broker")
             return
+        if not await self._can_trust_offset():
+            if not (self._broker.state.can_consume and self._is_leader):
+                return
+            logger.warning("the restored offset does not match %s; copying the whole log", self._replay_spec.log_stream)
+            await self._position.put(self._replay_spec.store_key, 0)
+        await self._position.restore()
         await self._reset_if_start_changed()
         offset = self._position.get(self._replay_spec.store_key)
         start_position = (
@@ -245,6 +251,14 @@ class ReplayCopier:
             await self._track_progress(reader, log_length)
         finally:
             reader.close()
+
+    async def _can_trust_offset(self) -> bool:
+        """Check an offset that the store has lost against the event log, which may have been recreated too."""
+        spec, position = self._replay_spec, self._position
+        if spec.store_key not in await position.refresh(was_leader=True) or (position.get(spec.store_key) or 0) <= 0:
+            return True
+        fingerprint = position.get(spec.fingerprint_key)
+        return fingerprint is not None and await log_contains(self._broker, spec.log_stream, fingerprint)
 
     async def _get_start_time_ms(self) -> int:
         """Return the mesh time at which the stream replay started, storing it so that later leaders use the same value.

@@ -40,11 +40,12 @@ class ReplayPosition:
         Only the latest leader can tell that a lower offset is outdated, because a recreated event log also lowers it.
         """
         spec = self._spec
-        keys = spec.store_key, spec.started_at_key, spec.start_position_key
+        keys = spec.store_key, spec.started_at_key, spec.start_position_key, spec.fingerprint_key
         stored = {key: value for key in keys if (value := await self._store.get_offset(key)) is not None}
         is_same_replay = stored.get(spec.started_at_key) == self.get(spec.started_at_key)
         if was_leader and is_same_replay and stored.get(spec.store_key, 0) < self._values.get(spec.store_key, -1):
             stored.pop(spec.store_key, None)
+            stored.pop(spec.fingerprint_key, None)
         self._values |= stored
         await self.save()
         return [key for key in keys if key in self._values and key not in stored]

@@ -28,6 +28,11 @@ class ReplaySpec(NamedTuple):
         return f"{self.store_key}:start:{self.major}"
 
     @property
+    def fingerprint_key(self) -> str:
+        """Store key of the last copied event's fingerprint, which identifies the event log."""
+        return f"{self.store_key}:fingerprint"
+
+    @property
     def source_name(self) -> str:
         return self.event_topic or self.log_stream
 

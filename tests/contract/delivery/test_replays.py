@@ -359,6 +359,22 @@ async def test_stream_replay_keeps_its_offset_when_the_store_loses_its_data(
     assert await wait_for_numbers(harness, 1, successor) == [3]
 
 
+@pytest.mark.parametrize("count", [3, 8])
+async def test_cached_offset_skips_no_event_of_a_recreated_log(harness: Harness, tmp_path: Path, count: int) -> None:
+    cache = {"MESHQ_REGISTRY_URL": "redis://127.0.0.1", "MESHQ_SPOOL_DIR": str(tmp_path)}
+    payments = await start_publisher(harness, 5)
+    shop = await start_subscriber(harness, replay_subscription(), **cache)
+    await wait_for_numbers(harness, 5, shop)
+    await asyncio.gather(shop.terminate(), payments.terminate())
+    await (await harness.broker_client()).delete_queue(f"meshq.log.{EVENT}.v1")
+    harness.faults.lose_store_data()
+
+    await start_publisher(harness, count)
+    successor = await start_subscriber(harness, replay_subscription(), **cache)
+
+    assert await wait_for_numbers(harness, count, successor) == list(range(count))
+
+
 @pytest.mark.parametrize("is_empty", [True, False])
 async def test_new_instance_lets_the_leader_restore_the_offset_after_an_outage(
     harness: Harness, is_empty: bool
