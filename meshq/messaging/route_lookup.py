@@ -2,6 +2,7 @@
 
 During a registry outage, that service's instances and the control plane reply from their last snapshots. A sidecar
 looks up the services that it calls, and its own. A lookup needs only the permission to call the service.
+Instances also reply while they hold a route policy that the registry has lost.
 """
 
 import asyncio

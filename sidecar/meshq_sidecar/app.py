@@ -453,9 +453,16 @@ class Sidecar:
     async def _share_policy(self) -> None:
         sender, membership, watcher = self._sender, self._membership, self.watcher
         await self.app.serving.wait()
-        await membership.learn_policy(partial(fetch_snapshot, sender, self.caller.request_reply_client, sender.service))
-        self._subscription_manager.on_snapshot(membership.snapshot)
-        await reply_to_lookups(sender, lambda: membership.snapshot, watcher.available_event, watcher.unavailable_event)
+        look_up = partial(fetch_snapshot, sender, self.caller.request_reply_client, sender.service)
+        await membership.learn_policy(look_up)
+        responder = reply_to_lookups(
+            sender, lambda: membership.snapshot, watcher.available_event, watcher.unavailable_event
+        )
+        self._tasks.start(responder, "reply to route lookups")
+        while True:
+            self._subscription_manager.on_snapshot(membership.snapshot)
+            await membership.policy_unknown.wait()
+            await membership.learn_policy(look_up)
 
     @property
     def in_flight(self) -> int:

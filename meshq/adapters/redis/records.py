@@ -44,6 +44,7 @@ class InstanceRecord(NamedTuple):
     ttl_ms: int
     workload: str
     inbox: int
+    holds_policy: bool
 
 
 class InstanceEntry(NamedTuple):
@@ -78,6 +79,7 @@ def encode_instance(instance: Instance, process: str = "") -> bytes:
             "process": process,
             "workload": instance.workload,
             "inbox": instance.inbox,
+            "holds_policy": instance.holds_policy,
         }
     )
 
@@ -206,6 +208,7 @@ def decode_instance(
         commands,
         record.workload,
         record.inbox,
+        record.holds_policy,
     )
     has_unlogged_expiry = has_pause_ended or (is_expired and not is_evicted and expiry_marker == 0)
     return InstanceEntry(
@@ -248,6 +251,7 @@ def _decode_record(packed: bytes) -> InstanceRecord:
         _share(ttl),
         _share(workload),
         inbox,
+        bool(content.get("holds_policy")),
     )
 
 

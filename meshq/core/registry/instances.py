@@ -143,6 +143,8 @@ class Instance:
     """The instance's Deployment or equivalent; "" if unknown. Major versions of one workload replace each other."""
     inbox: int = 0
     """A random number that identifies the sidecar's process to callers; 0 for an instance without a sidecar."""
+    holds_policy: bool = False
+    """Whether it had a route policy for its service when it registered. This reveals a policy that the registry lost."""
 
     @property
     def pausable_majors(self) -> tuple[int, ...]:

@@ -73,8 +73,11 @@ class SnapshotRecovery:
 
         The cached route policies and pauses stay in effect until there are newer ones.
         """
-        self._policy_snapshot = cached_snapshot
-        self._current_version_records = _latest_current_version_records({}, cached_snapshot)
+        self._policy_snapshot = _with_newer_records(self._policy_snapshot, cached_snapshot)
+        if self.snapshot is EMPTY_SNAPSHOT:
+            self._current_version_records = _latest_current_version_records({}, cached_snapshot)
+        else:
+            self.snapshot = _with_newer_records(self.snapshot, cached_snapshot)
 
     @property
     def is_recovering(self) -> bool:
@@ -98,9 +101,7 @@ class SnapshotRecovery:
             self._pre_loss_snapshot, self.recovery_deadline = None, math.inf
         self._registry_snapshot = snapshot
         self._lost_majors = _still_missing_majors(self._lost_majors, snapshot)
-        self._policy_snapshot = _with_newer_pauses(
-            _with_newer_policies(snapshot, self._policy_snapshot), self._policy_snapshot
-        )
+        self._policy_snapshot = _with_newer_records(snapshot, self._policy_snapshot)
         self.snapshot = _with_lost_majors(self._policy_snapshot, self._lost_majors)
         if self._pre_loss_snapshot is not None:
             self.snapshot = _carry_over_instances(self._pre_loss_snapshot, self.snapshot)
@@ -151,6 +152,10 @@ def _still_missing_majors(lost_majors: Mapping[str, MajorVersions], snapshot: Sn
         if missing_majors:
             missing_by_service[name] = missing_majors
     return missing_by_service
+
+
+def _with_newer_records(snapshot: Snapshot, previous_snapshot: Snapshot) -> Snapshot:
+    return _with_newer_pauses(_with_newer_policies(snapshot, previous_snapshot), previous_snapshot)
 
 
 def _with_newer_policies(snapshot: Snapshot, previous_snapshot: Snapshot) -> Snapshot:

@@ -157,6 +157,7 @@ _INSTANCE_COLUMNS: dict[str, Callable[[Any], Any]] = {
     "commands": lambda row: OperatorCommands(_decode_pause(row[0]), row[1]),
     "workload": str,
     "inbox": int,
+    "holds_policy": bool,
 }
 """The `Instance` attributes in the order in which they are stored, each with its decoder."""
 

@@ -118,6 +118,9 @@ class Membership:
         """
         self.snapshot = EMPTY_SNAPSHOT
         """The latest snapshot that covers this service: the watcher's, or until then the result of a route lookup."""
+        self.policy_unknown = asyncio.Event()
+        """Set while there is no snapshot, or another instance holds a route policy that the snapshot lacks."""
+        self.policy_unknown.set()
         self.in_panic_mode = False
         self.operator_commands = OperatorCommands()
         self.watcher = RegistryWatcher(registry, clock, snapshot_cache, settings.service)
@@ -145,15 +148,16 @@ class Membership:
     async def learn_policy(self, look_up: Callable[[], Awaitable[Snapshot | None]]) -> None:
         """Return once this service's route policy is known. If the registry and the cache fail, use route lookups."""
         await self.wait_for_first_snapshot()
-        if not self.watcher.has_snapshot:
+        if self.policy_unknown.is_set():
             logger.warning("%s; querying the other instances and the control plane", POLICY_UNKNOWN_MESSAGE)
-        while not self.watcher.has_snapshot:
-            if (snapshot := await look_up()) is not None and not self.watcher.has_snapshot:
-                logger.info("using the route policy from a route lookup until the registry is available")
+        while self.policy_unknown.is_set():
+            if (snapshot := await look_up()) is not None and self.policy_unknown.is_set():
+                logger.info("using the route policy from a route lookup until the registry provides one")
                 self.watcher.remember(snapshot)
-                self.on_snapshot(snapshot)
-                return
-            await asyncio.sleep(LOOKUP_INTERVAL_SECONDS)
+                if not self.watcher.has_snapshot:
+                    self.on_snapshot(snapshot)
+            if self.policy_unknown.is_set():
+                await asyncio.sleep(LOOKUP_INTERVAL_SECONDS)
 
     async def close(self) -> None:
         """Stop the pause timers and save the snapshot. Call this after the background tasks are closed."""
@@ -182,7 +186,14 @@ class Membership:
             if not self.missing_dependencies:
                 logger.info("every service in MESHQ_WAIT_FOR is ready")
                 self.state_machine.update(waiting=False)
-        self.state_machine.update(policy_unknown=False)
+        self.registration.set_holds_policy(
+            self._settings.service in snapshot.policies, is_lost=self.watcher.holds_lost_policy
+        )
+        is_unknown = self._settings.service not in snapshot.policy_updated_ms and any(
+            peer.holds_policy and peer.majors and peer.state is not InstanceState.DOWN for peer in instances
+        )
+        (self.policy_unknown.set if is_unknown else self.policy_unknown.clear)()
+        self.state_machine.update(policy_unknown=is_unknown)
 
     def _apply_commands(self, own_record: Instance, stale: bool) -> None:
         # A pause applies to the instance id. A drain applies only to the process that was registered when it was
@@ -216,6 +227,8 @@ class Membership:
         if not self.watcher.has_snapshot:
             is_blocked = self.state_machine.stop_reason is AdmissionReason.POLICY_UNKNOWN
             return f"{self.watcher.error}; {POLICY_UNKNOWN_MESSAGE}" if is_blocked else self.watcher.error
+        if self.state_machine.stop_reason is AdmissionReason.POLICY_UNKNOWN:
+            return f"the registry lost data; {POLICY_UNKNOWN_MESSAGE}"
         if self.registration.fenced or not (self.registration.was_registered or self.watcher.is_snapshot_from_disk):
             return self.registration.error
         return ""

@@ -80,7 +80,8 @@ class Registration:
             None,
             initial_record.metadata,
         )
-        self._registered_majors = initial_record.majors
+        self._registered_record = initial_record
+        self._is_policy_lost = False
         self._changed_event = asyncio.Event()
         self._request_lock = asyncio.Lock()
         self._is_deregistering = False
@@ -110,6 +111,13 @@ class Registration:
     def set_commands(self, commands: OperatorCommands) -> None:
         """Remember an operator's latest pause and drain commands, to restore them if the registry loses its data."""
         self.instance = replace(self.instance, commands=commands)
+
+    def set_holds_policy(self, holds_policy: bool, *, is_lost: bool) -> None:
+        """Set `holds_policy` for the next registration, which is immediate only if the registry lost the policy."""
+        self.instance = replace(self.instance, holds_policy=holds_policy)
+        if is_lost and not self._is_policy_lost:
+            self.request_sync()
+        self._is_policy_lost = is_lost
 
     def _set_desired_record(self, desired_record: Instance) -> None:
         if desired_record != self.instance:
@@ -170,7 +178,8 @@ class Registration:
 
     async def _sync_with_registry(self) -> None:
         generation = self.generation
-        if generation is None or self._registered_majors != self.instance.majors:
+        must_announce_policy = self._is_policy_lost and not self._registered_record.holds_policy
+        if generation is None or self._registered_record.majors != self.instance.majors or must_announce_policy:
             await asyncio.sleep(self._registration_rate_limiter.reserve(self.clock.monotonic()))
             if self._is_deregistering:  # `deregister` may have been called during the sleep
                 return
@@ -197,7 +206,7 @@ class Registration:
         # The registry's clock determines when the pause expires, so `_push_changes` sends the remaining duration.
         record = replace(desired_record, load=self.get_load(), pause=None if pause is None else Pause(pause.reason))
         generation = self.generation = await self.registry.register(record)
-        self._registered_majors = desired_record.majors
+        self._registered_record = desired_record
         self.was_registered = True
         indefinite_pause = None if pause is None else ActivePause(pause.reason, None)
         self._last_reported_values = (desired_record.state, indefinite_pause, desired_record.metadata)

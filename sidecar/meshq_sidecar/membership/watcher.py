@@ -62,7 +62,7 @@ class RegistryWatcher:
         self.error = "no connection to the registry yet"
         """The registry error because of which the snapshot may be out of date; "" if the snapshot is current."""
         self.available_event, self.unavailable_event = asyncio.Event(), asyncio.Event()
-        """Exactly one of these is set, depending on `error`."""
+        """Exactly one of these is set, depending on whether the registry can provide this service's route policy."""
         self.unavailable_event.set()
         self.is_snapshot_from_disk = False
         self.first_read_attempted = asyncio.Event()
@@ -92,18 +92,27 @@ class RegistryWatcher:
         """Seconds since the registry last confirmed that the snapshot is current."""
         return self._clock.monotonic() - self._snapshot_confirmed_at
 
+    @property
+    def holds_lost_policy(self) -> bool:
+        """Whether this process has a route policy for its service that the registry has lost."""
+        lost_data = self._recovery.lost_data.get(self._own_service)
+        return lost_data is not None and lost_data.policy is not None
+
     def on_change(self, callback: Callable[[Snapshot], None]) -> None:
         """Register a callback for every new snapshot, including one that has only been marked stale."""
         self._callbacks.append(callback)
 
     def remember(self, snapshot: Snapshot) -> None:
-        """Keep the result of a route lookup in effect if the registry returns without its data.
+        """Keep the result of a route lookup in effect while the registry lacks that data.
 
         It gets the oldest timestamp, so that a compromised peer cannot override the operator's records.
         """
         own = snapshot.select_service(self._own_service)
         pauses = {name: tuple(pause._replace(updated_ms=1) for pause in own.pauses[name]) for name in own.pauses}
         self._recovery.seed(replace(own, policy_updated_ms=dict.fromkeys(own.policy_updated_ms, 1), pauses=pauses))
+        if self.has_snapshot:
+            self._set_snapshot(replace(self._recovery.snapshot, stale=self.snapshot.stale))
+            self._set_error(self.error)
 
     async def watch(self) -> None:
         if self._cache is not None and (cached_snapshot := await asyncio.to_thread(self._cache.load)) is not None:
@@ -200,5 +209,6 @@ class RegistryWatcher:
         elif self.error and not error:
             logger.info("the registry is available (%d services)", len(self.snapshot.services))
         self.error = error
-        (self.unavailable_event if error else self.available_event).set()
-        (self.available_event if error else self.unavailable_event).clear()
+        is_unavailable = error or self.holds_lost_policy
+        (self.unavailable_event if is_unavailable else self.available_event).set()
+        (self.available_event if is_unavailable else self.unavailable_event).clear()

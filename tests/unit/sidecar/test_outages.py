@@ -12,7 +12,7 @@ from meshq.core.protocol.topology import REPLIES_EXCHANGE
 from meshq.core.registry.instances import Snapshot
 from meshq.core.registry.route_policy import Policy
 from meshq.core.registry.snapshot_codec import encode_snapshot
-from meshq.interfaces import BrokerState, Publication
+from meshq.interfaces import BrokerState, Publication, RegistryPermissionError
 from tests.support.harness import Harness, Pod
 from tests.support.harness.faults import BrokerProxy
 
@@ -136,6 +136,29 @@ async def test_instance_without_a_snapshot_looks_up_its_policy_and_pause(harness
     await asyncio.sleep(10)
 
     assert (await harness.registry.snapshot()).policies["vault"].allow == {"shop"}
+
+
+@pytest.mark.parametrize("is_peer_late", [False, True])
+async def test_new_instances_get_a_lost_policy_from_their_peers(harness: Harness, is_peer_late: bool) -> None:
+    peer = await harness.start("vault")
+    await harness.registry.put_policy("vault", Policy("vault", allow=frozenset({"shop"})))
+    await harness.sync()
+    harness.faults.raise_error("registry", "restore", RegistryPermissionError("NOPERM"))  # a per-service Redis user
+    with harness.faults.outage("registry", peer):
+        harness.faults.lose_registry_data()
+        early = await start_in_outage(harness, "vault") if is_peer_late else None
+    await asyncio.sleep(7)
+    new = early or await start_in_outage(harness, "vault")
+    assert (await new.status())["admission"]["reason"] == "policy-unknown"
+
+    await asyncio.sleep(2 * LOOKUP_QUEUE_SECONDS)
+    await peer.terminate()
+    await start_in_outage(harness, "vault")
+    await asyncio.sleep(3)
+    await new.terminate()
+
+    callers = [await harness.start_client(name) for name in ("shop", "intruder")]
+    assert [(await pod.call("vault")).status for pod in callers] == [200, 403]
 
 
 async def test_forged_lookup_reply_does_not_outlast_the_outage(harness: Harness) -> None:
