@@ -307,7 +307,10 @@ def test_no_message_is_lost_under_random_overlapping_failures(
             fast_calls = load.enter_context(background_load(caller, "fast", fixed_rate=True))
             extra_senders["slow"] = deployment.shop, SLOW_JOBS
             history = load.enter_context(deployment.load(extra_senders=extra_senders))
-            final_states, services = FinalStates(history, deployment.shop), [deployment.pods, *twins.values()]
+            final_states, services = (
+                FinalStates(history, deployment.shop, fault_redis.url),
+                [deployment.pods, *twins.values()],
+            )
             monkey = ChaosMonkey(deployment.shop, services, fault_cluster, fault_redis, final_states, SEED)
             try:
                 history.wait_for_each_sender(1, timeout=90)
