@@ -197,6 +197,7 @@ def check_order(history: History, scenario: Scenario) -> None:
     may rewind the sequence once.
     """
     max_rewinds = (history.victim == "everything") + (scenario.spooled and history.victim != "receiver")
+    died_in_last_attempt = {dead_letter.id for dead_letter in history.dead if dead_letter.reason == "delivery-limit"}
     for key in "ab":
         deliveries = [entry for entry in history.processed if entry[0].headers.get("Meshq-Key") == key]
         names = sorted({request.body for request, _ in deliveries})
@@ -205,7 +206,7 @@ def check_order(history: History, scenario: Scenario) -> None:
             if (index := names.index(request.body)) != position:
                 assert index < position or (has_ended and index == position + 1), deliveries
                 position, has_ended, rewinds = index, False, rewinds + (index < position)
-            has_ended |= status < 500 or request.attempt >= ATTEMPTS
+            has_ended |= status < 500 or request.attempt >= ATTEMPTS - (request.id in died_in_last_attempt)
         assert rewinds <= max_rewinds, deliveries
 
 

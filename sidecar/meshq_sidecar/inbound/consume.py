@@ -19,8 +19,8 @@ async def consume(settlement: Settlement, make_attempt: Serve, message: Message)
     """Deliver a message to the app, carry out the decision about it, and return the last attempt.
 
     After a 5xx, 408, 425 or 429, a timeout or a broken connection, the decision is a retry with backoff, until the retry
-    policy's attempts are used up. Then, or after any other error status, it is a dead letter. A deferral is a retry
-    that uses up none of them. `decide_after_durable` has the details.
+    policy's attempts are used up. Then, or after any other error status, it is a dead letter. A 429 with `Retry-After`
+    uses no attempt. `decide_after_durable` has the details.
 
     The message is acknowledged only after the broker has confirmed whatever replaces it. A crash in between can
     therefore repeat the message, but cannot lose it.
