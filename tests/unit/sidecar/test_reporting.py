@@ -92,7 +92,6 @@ async def test_sidecar_is_not_ready_if_only_one_of_its_two_broker_connections_is
         direction != "can_publish",
         direction != "can_consume",
     ]
-    del vars(orders.broker)["state"]
 
 
 async def test_calls_beyond_the_observed_app_connection_limit_are_left_to_other_instances(
