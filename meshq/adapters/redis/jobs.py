@@ -80,12 +80,12 @@ class RedisJobHistory:
         limit, report_due_at = self._shares.get(name) or (job_history_share(self._retention, 0), 0.0)
         keys = [self._index_key(name, kind) for kind in ("unfinished", "finished", "gaps")]
         args = (self._record_prefix(name), updates, _EMPTY_RECORD, limit, lost_until_ms, *self._ttls_ms)
-        ((size, cancellations),) = await self._batcher.call("update_jobs", name, keys, args)
+        ((size, noteworthy),) = await self._batcher.call("update_jobs", name, keys, args)
         # A history that is no larger than this update may be new, because Redis has lost its data.
         if time.monotonic() >= report_due_at or size <= len(updates):
-            with suppress(StoreUnavailableError):  # the cancellations matter more, and the next update tries again
+            with suppress(StoreUnavailableError):  # the records matter more, and the next update tries again
                 await self._report_size(name, size)
-        return dict(_decode_records(cancellations))
+        return dict(_decode_records(noteworthy))
 
     async def _report_size(self, name: str, size: int) -> None:
         args = (name, size, max(self._ttls_ms))

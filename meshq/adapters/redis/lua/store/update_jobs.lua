@@ -173,9 +173,12 @@ return for_each_item(3, 8, function(key_offset, arg_offset)
     unpack(ARGS, arg_offset + 1, arg_offset + 8)
   -- Redis converts a number argument to a string on every call, which is slow.
   unfinished_ttl, finished_ttl, evicted_ttl = format_int(unfinished_ttl), format_int(finished_ttl), format_int(evicted_ttl)
-  limit = scale_limit(limit)
-  local room = limit - redis.call('ZCARD', unfinished_index)
-  local added, finished, replayed, cancellations = {}, {}, {}, {}
+  local added, finished, replayed, noteworthy = {}, {}, {}, {}
+  local room -- read on demand: a job waits for its claim, which does not need it, and INFO is slow
+  local function has_room()
+    room = room or scale_limit(limit) - redis.call('ZCARD', unfinished_index)
+    return #added < room
+  end
 
   for id, update in pairs(updates) do
     local key = prefix .. id
@@ -190,7 +193,7 @@ return for_each_item(3, 8, function(key_offset, arg_offset)
       elseif was_finished or not stored then
         local cursor = string.format('%013d', record[CREATED]) .. id
         replayed[#replayed + 1] = was_finished and cursor or nil
-        if #added < room then
+        if has_room() then
           added[#added + 1] = cursor
         else -- a job that an instance holds needs its record, which receives cancellations
           missed_ms, must_store = math.max(missed_ms, record[CREATED]), stored or record[LEASE] > 0
@@ -201,7 +204,7 @@ return for_each_item(3, 8, function(key_offset, arg_offset)
         -- A cancellation must last until the message is delivered.
         redis.call('SET', key, value, 'PX', is_finished and record[CANCELLED_BY] == '' and finished_ttl or unfinished_ttl)
         -- A released job outside the index counts against no limit, so a backlog of retries could fill Redis.
-        if #added >= room and stored and not (is_finished or was_finished) and record[LEASE] == 0
+        if stored and not (is_finished or was_finished) and record[LEASE] == 0 and not has_room()
           and not redis.call('ZSCORE', unfinished_index, string.format('%013d', record[CREATED]) .. id) then
           redis.call('PEXPIRE', key, evicted_ttl)
         end
@@ -209,8 +212,8 @@ return for_each_item(3, 8, function(key_offset, arg_offset)
     end
     record = record or stored
     if record and is_noteworthy(record, update) then
-      cancellations[#cancellations + 1] = id
-      cancellations[#cancellations + 1] = value
+      noteworthy[#noteworthy + 1] = id
+      noteworthy[#noteworthy + 1] = value
     end
   end
 
@@ -226,6 +229,10 @@ return for_each_item(3, 8, function(key_offset, arg_offset)
   end
 
   local size = redis.call('ZCARD', unfinished_index) + redis.call('ZCARD', finished_index)
+  if #added + #finished == 0 then
+    return {size, noteworthy}
+  end
+  limit = scale_limit(limit)
   local evicted = size > limit and redis.call('ZRANGE', finished_index, 0, math.min(size - limit, max_removals) - 1) or {}
   for _, cursor in ipairs(evicted) do
     local key = prefix .. cursor:sub(CURSOR_TIME_DIGITS + 1)
@@ -239,5 +246,5 @@ return for_each_item(3, 8, function(key_offset, arg_offset)
     remove_from_index(finished_index, evicted)
     record_gap(gaps, 'evicted', tonumber(evicted[#evicted]:sub(1, CURSOR_TIME_DIGITS)), finished_ttl)
   end
-  return {size - #evicted, cancellations}
+  return {size - #evicted, noteworthy}
 end)
