@@ -14,6 +14,7 @@ from typing import NamedTuple
 
 import pytest
 
+from meshq.core.jobs import JobQuery
 from meshq.core.protocol import topology
 from meshq.core.protocol.message import DeadLetter
 from meshq.core.protocol.message_codec import decode
@@ -266,6 +267,8 @@ class CrashRunner:
         if all(message.operation != EVENT for message in self._scenario.messages):
             history.results = {call_id: await self._pods[SENDER].result(call_id) for call_id in history.accepted}
         await self._collect_dead_letters()
+        jobs = (await self._harness.store.list_jobs(JobQuery(), self._harness.now_ms)).jobs
+        assert [job for job in jobs if not job.record.is_finished] == [], "its message is gone"
         return history
 
     async def has_used_fast_path(self) -> bool:

@@ -1,6 +1,7 @@
 """The life of a job, an event or a callback, from its first attempt until it leaves this instance."""
 
 import asyncio
+from collections.abc import Awaitable, Callable
 
 from meshq.core.delivery.decisions import (
     CancelRequest,
@@ -15,15 +16,17 @@ from meshq_sidecar.inbound.message import Attempt, Message, Serve
 from meshq_sidecar.inbound.settlement import Settlement
 
 
-async def consume(settlement: Settlement, make_attempt: Serve, message: Message) -> Attempt:
+async def consume(
+    settlement: Settlement, record_outcome: Callable[[Message], Awaitable[None]], make_attempt: Serve, message: Message
+) -> Attempt:
     """Deliver a message to the app, carry out the decision about it, and return the last attempt.
 
     After a 5xx, 408, 425 or 429, a timeout or a broken connection, the decision is a retry with backoff, until the retry
     policy's attempts are used up. Then, or after any other error status, it is a dead letter. A 429 with `Retry-After`
     uses no attempt. `decide_after_durable` has the details.
 
-    The message is acknowledged only after the broker has confirmed whatever replaces it. A crash in between can
-    therefore repeat the message, but cannot lose it.
+    The message is acknowledged only after the broker has confirmed whatever replaces it, and a job's record has its
+    outcome. A crash in between can therefore repeat the message, but can neither lose it nor leave a job unfinished.
     """
     lease, attempt = message.lease, await make_attempt(message)
     # An ordered message is retried in place. In a delay queue, later messages with its key would overtake it.
@@ -56,5 +59,7 @@ async def consume(settlement: Settlement, make_attempt: Serve, message: Message)
         await settlement.republish(message, message.request)
     else:
         assert isinstance(decision, DropRequest)  # filtered out, or a duplicate
+    if message.reply_to:
+        await record_outcome(message)
     lease.ack()
     return attempt

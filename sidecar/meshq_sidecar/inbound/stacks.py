@@ -21,7 +21,7 @@ def build_stack(context: InboundContext, jobs: JobTracker, bodies: StoredBodies,
     return stack(
         bodies.delete_when_finished if bodies.is_enabled else None,
         jobs.hold if source.holds_calls else None,
-        partial(consume, context.settlement),
+        partial(consume, context.settlement, jobs.record_outcome),
         # The remaining layers run once per attempt.
         partial(observe, context),
         jobs.watch if source.holds_calls else None,

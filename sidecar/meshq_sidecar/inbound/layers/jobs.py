@@ -86,20 +86,29 @@ class JobTracker:
         await self._writer.close()
 
     async def hold(self, inner: Serve, message: Message) -> Attempt:
-        """Record a job as finished only after its result is confirmed, because its other messages are then dropped."""
+        """Renew a job's lease while its message is in this instance, and give the lease up if the message leaves."""
         if not message.reply_to:  # a mirrored copy, or a message from an external client
             return await inner(message)
         job = self._jobs[message.lease] = _Job(message)
         if self._poller is None or self._poller.done():
             self._poller = self._tasks.start(self._poll(), "watch jobs for cancellation")
         try:
-            attempt = await inner(message)
-            self._release(job, job.final_report)
-            return attempt
+            return await inner(message)
         finally:
             del self._jobs[message.lease]
             if job.report is not None:
                 self._release(job, job.report._replace(state=JobState.QUEUED, lease_until_ms=0))
+
+    async def record_outcome(self, message: Message) -> None:
+        """Record a job as finished. Its result must have been confirmed, because its other messages are then dropped."""
+        if (job := self._jobs.get(message.lease)) is None:
+            return
+        report, job.report = job.final_report, None
+        try:
+            if report and await self._updates.submit(message.sender.name, (message.request.id, report)) is not None:
+                report = None
+        finally:
+            self._release(job, report)  # after an outage or at shutdown, it is written in the background
 
     async def watch(self, inner: Serve, message: Message) -> Attempt:
         """End an attempt if the job is cancelled, and report how the attempt has ended."""

@@ -234,7 +234,7 @@ async def test_response_is_stored_before_the_message_is_acknowledged(harness: Ha
     await asyncio.sleep(1)
     harness.faults.outage("broker", orders).end()
     assert (await harness.depth(WORK), (await checkout.result(call_id)).status) == ((0, 1), 202)
-    await asyncio.sleep(1)
+    await asyncio.sleep(3)  # the job's record is written too
 
     assert (await harness.depth(WORK), (await checkout.result(call_id)).status) == ((0, 0), 201)
 
