@@ -105,8 +105,8 @@ class HttpClient(Protocol):
                 whenever the request's stream makes progress.
             on_done: Called exactly once, with the response or the failure. With `request.accepts_stream`, the response
                 has a `stream` if it is an unfinished event stream, too large to buffer, incomplete
-                `STREAM_DELAY_SECONDS` after its head, or a WebSocket connection. Cancelling that stream stops the app's
-                response.
+                `STREAM_DELAY_SECONDS` after its head, followed by trailers, or a WebSocket connection. Cancelling that
+                stream stops the app's response.
 
         Returns:
             A function that cancels the request, until `on_done` is called. `on_done` then receives a failure of kind

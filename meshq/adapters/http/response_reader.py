@@ -261,6 +261,8 @@ class ResponseReader:
         self._append(bytes(chunked_decoder.body))
         chunked_decoder.body.clear()
         if chunked_decoder.done:
+            if chunked_decoder.trailers and self._accepts_stream:
+                self.start_stream()  # only a stream carries trailers
             self._complete(bytes(self._body), self._keep_alive and not remaining_data)
         else:
             self._unparsed_data = remaining_data
