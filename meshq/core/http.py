@@ -39,7 +39,7 @@ class HttpRequest(NamedTuple):
     The app receives the request with the same distinction.
     """
     stream: BodyStream | None = None
-    """A body that is too large to buffer, or the client's side of a WebSocket connection. `body` is then None."""
+    """A body that is large or arrives slowly, or the client's side of a WebSocket connection. `body` is then None."""
     accepts_stream: bool = False
     """For a request to an `HttpClient`: whether the response may have a `stream`. Otherwise it is buffered."""
 

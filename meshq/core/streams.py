@@ -14,7 +14,7 @@ HIGH_WATER_BYTES = 64 * 1024
 SMALL_CHUNK_BYTES = 256
 """Unread writes are joined up to this size. Each costs about 40 bytes more than the flow control counts."""
 STREAM_DELAY_SECONDS = 0.1
-"""A response whose body is incomplete this long after its headers is streamed.
+"""A request or response whose body is incomplete this long after its headers is streamed.
 
 A small body that is written in several pieces arrives well within this time, and so needs only one broker message.
 """

@@ -33,7 +33,15 @@ from meshq.interfaces.broker import (
 )
 from meshq.interfaces.clock import Clock
 from meshq.interfaces.dns import NameServer
-from meshq.interfaces.http import HttpClient, HttpExchange, HttpHandler, HttpServer, RejectionFilter, UpgradedConnection
+from meshq.interfaces.http import (
+    HttpClient,
+    HttpExchange,
+    HttpHandler,
+    HttpServer,
+    RejectionFilter,
+    StreamFilter,
+    UpgradedConnection,
+)
 from meshq.interfaces.registry import (
     BROADCAST_START,
     MAX_RETAINED_BROADCASTS,
@@ -96,6 +104,7 @@ __all__ = [
     "Store",
     "StoreFullError",
     "StoreUnavailableError",
+    "StreamFilter",
     "Tracer",
     "UpgradedConnection",
 ]

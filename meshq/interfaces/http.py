@@ -67,6 +67,12 @@ class UpgradedConnection(Protocol):
 
 RejectionFilter = Callable[[HttpRequest, HttpResponse], HttpResponse]
 """Changes the error with which the server itself rejects a request's body. The request has only its head."""
+StreamFilter = Callable[[HttpRequest], bool]
+"""Returns whether to stream a small body that is incomplete `STREAM_DELAY_SECONDS` after its head.
+
+If so, the handler immediately receives the request with the same `stream`. Otherwise, or if the filter raises
+`ProblemError`, the server keeps buffering the body.
+"""
 HttpHandler = Callable[[HttpExchange], None]
 """A request handler. It may raise `ProblemError` instead of responding."""
 
@@ -74,8 +80,10 @@ HttpHandler = Callable[[HttpExchange], None]
 class HttpServer(Protocol):
     """An HTTP server that can listen on several addresses."""
 
-    async def listen(self, host: str, port: int, handler: HttpHandler) -> int:
-        """Start serving on an additional address.
+    async def listen(
+        self, host: str, port: int, handler: HttpHandler, *, stream_filter: StreamFilter | None = None
+    ) -> int:
+        """Start serving on an additional address. Without `stream_filter`, only large bodies are streamed.
 
         Returns:
             The bound port, which is a free port if `port` is 0.

@@ -71,6 +71,17 @@ class Caller:
             self._tasks.start(self._start(call, client), "send a call")
         return client.disconnect
 
+    def should_stream(self, call: Call) -> bool:
+        """Return whether to send a call before its small body is complete.
+
+        Jobs, external workers and mirrored copies need the whole body in a message. An idempotency key is claimed with
+        the body's hash, which must not depend on how fast a duplicate arrives.
+        """
+        if call.durable is not None or get_header(call.headers, b"idempotency-key") is not None:
+            return False
+        route = self._routes.find(call, self.sender.snapshots.snapshot, self.sender.random_bytes(16))
+        return isinstance(route, Problem) or (route.worker is None and route.mirror is None)
+
     def mirror(self, call: Call) -> None:
         """Send a mirrored request to `call.address`, like a route policy's `mirror`."""
         route = self._routes.find(call, self.sender.snapshots.snapshot, self.sender.random_bytes(16))

@@ -167,8 +167,8 @@ class Settings:
     request-reply queue and one reply queue per instance, instead of five queues.
     """
     max_body: int = 4 * 2**20
-    """The maximum size of a body that is sent in one message. Larger bodies of request-reply calls are streamed. A
-    smaller `max_message_size` on the broker lowers the limit.
+    """The maximum size of a body that is sent in one message. Larger or slow bodies of request-reply calls are
+    streamed. A smaller `max_message_size` on the broker lowers the limit.
     """
     max_stream_body: int = 10 * 2**30
     """The maximum size of a request body that is streamed, and of a body that is stored at `MESHQ_BLOB_URL`."""

@@ -13,11 +13,11 @@ from functools import partial
 from typing import Any, TypeVar
 
 from meshq.adapters.http.http1 import Http1Connection
-from meshq.adapters.http.server import Limits, Server
+from meshq.adapters.http.server import ClientContext, Limits, Server
 from meshq.aio.streams import StreamAbortedError, iterate_stream, wait_writable
 from meshq.core.http import HttpRequest, HttpResponse
 from meshq.core.streams import BodyStream
-from meshq.interfaces import HttpHandler
+from meshq.interfaces import HttpHandler, StreamFilter
 from meshq.sdk.mesh import Mesh
 from meshq.sdk.transport.loop_thread import THREAD_TASK_PREFIX
 from meshq.sdk.transport.upload import Upload
@@ -159,10 +159,18 @@ class MemoryServer(Server):
         super().__init__(
             Limits(max_body=max_body, max_stream_body=max_stream_body, sweep_interval=DISABLED_SWEEP_INTERVAL_SECONDS)
         )
-        self._handler: HttpHandler | None = None
+        self._context: ClientContext | None = None
 
-    async def listen(self, host: str, port: int, handler: HttpHandler, tls: object = None) -> int:
-        self._handler = handler
+    async def listen(
+        self,
+        host: str,
+        port: int,
+        handler: HttpHandler,
+        tls: object = None,
+        *,
+        stream_filter: StreamFilter | None = None,
+    ) -> int:
+        self._context = ClientContext(handler, stream_filter=stream_filter)
         return port
 
     def connect(self, client: asyncio.BaseProtocol) -> InMemoryTransport:
@@ -171,9 +179,9 @@ class MemoryServer(Server):
         Raises:
             ConnectionRefusedError: The server is not listening.
         """
-        if self._handler is None or self.closing:
+        if (context := self._context) is None or self.closing:
             raise ConnectionRefusedError("the sidecar is not listening")
-        return connect_protocols(client, Http1Connection(self, self._handler))[0]
+        return connect_protocols(client, Http1Connection(self, context.handler, lambda _: context))[0]
 
 
 class RelayConnection:

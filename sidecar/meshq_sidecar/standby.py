@@ -13,6 +13,7 @@ from meshq.adapters.http.server import Limits, Server
 from meshq.adapters.metrics import CONTENT_TYPE, PrometheusMetrics
 from meshq.aio.tasks import wait_for_event
 from meshq.core.errors import Code, Problem
+from meshq.core.http import HttpRequest
 from meshq.core.registry.instances import EMPTY_SNAPSHOT
 from meshq.dns.resolv import DNS_PORT, filter_upstream_servers
 from meshq.dns.server import DnsServer, read_system_resolv_conf
@@ -109,6 +110,9 @@ class Standby:
 
     def make_intercept_handler(self, port: int) -> HttpHandler:
         return self._reject
+
+    def should_stream(self, port: int, request: HttpRequest) -> bool:
+        return False
 
     def _reject(self, exchange: HttpExchange) -> None:
         exchange.respond(Problem(Code.UNAVAILABLE, self._reason).as_response())

@@ -5,11 +5,12 @@ from abc import ABC, abstractmethod
 from collections.abc import Callable
 from typing import NamedTuple, Protocol
 
-from meshq.adapters.http.request import Limits, RequestHead
-from meshq.core.errors import Code, Problem
+from meshq.adapters.http.request import CHUNKED, Limits, RequestHead
+from meshq.core.errors import Code, Problem, ProblemError
 from meshq.core.http import HttpRequest, HttpResponse
+from meshq.core.streams import BodyStream
 from meshq.core.traffic.memory_budget import MemoryBudget, ResponseBufferBudget
-from meshq.interfaces import HttpHandler, RejectionFilter, UpgradedConnection
+from meshq.interfaces import HttpHandler, RejectionFilter, StreamFilter, UpgradedConnection
 
 LARGE_BODY_BYTES = 256 * 1024
 """A body of this size or more needs a reservation in the server's memory budget before it is read."""
@@ -104,6 +105,16 @@ class ClientContext(NamedTuple):
     idle_timeout: float | None = None
     """How long the connection stays open between requests, in seconds. None selects `Limits.idle_timeout`."""
     rejection_filter: RejectionFilter | None = None
+    stream_filter: StreamFilter | None = None
+
+    def offer_stream(self, head: RequestHead) -> BodyStream | None:
+        """Return a stream for a body that arrives slowly, or None if the handler needs the complete body."""
+        stream = BodyStream(None if head.body_length == CHUNKED else head.body_length)
+        request = HttpRequest(head.method, head.target, head.headers, None, stream)
+        try:
+            return stream if self.stream_filter is not None and self.stream_filter(request) else None
+        except ProblemError:
+            return None
 
     def filter_rejection(self, head: RequestHead | None, response: HttpResponse) -> HttpResponse:
         """Apply `rejection_filter`, unless the request was rejected before it had a valid head."""

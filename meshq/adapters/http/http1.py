@@ -2,6 +2,7 @@
 
 - A request is parsed only when it can be dispatched. Until then it stays in the read buffer, and reading pauses when
   that is full.
+- A body is streamed if it exceeds `Limits.max_body`, or if it arrives slowly and the `StreamFilter` accepts it.
 - Pipelined requests run concurrently only if all of them have safe methods (RFC 9112 section 9.3.2). Any other request
   waits for the preceding responses.
 - One event-loop iteration handles at most about `max_pipelined_requests` requests per connection, however many are buffered.
@@ -62,7 +63,7 @@ from meshq.adapters.http.sockets import (
 from meshq.aio.tasks import call_logging_errors, call_soon_if_open
 from meshq.core.errors import Code, Problem, ProblemError
 from meshq.core.http import BaseHttpExchange, HttpRequest, HttpResponse, internal_error_response, method_only_request
-from meshq.core.streams import BodyStream, StreamOutcome
+from meshq.core.streams import STREAM_DELAY_SECONDS, BodyStream, StreamOutcome
 from meshq.core.traffic.memory_budget import SMALL_BODY_BYTES, MemoryReservation
 from meshq.interfaces import HttpHandler, UpgradedConnection
 
@@ -471,6 +472,15 @@ class Http1Connection(HttpConnection):
             stream.on_writable = stream.on_cancel = self._on_stream_event
         self._deferred_exchange = exchange
 
+    def _stream_slow_body(self, head: RequestHead) -> None:
+        """Stream the body of `head` if it is still being buffered, unless the server itself is holding it up."""
+        reader = self._reader
+        if reader.incomplete_head is not head or not reader.is_reading_body or self._read_paused or self._is_closed:
+            return
+        if (stream := self._context.offer_stream(head)) is not None:
+            self._on_streamed_request(head, reader.start_stream(stream))
+            self.advance_state_machine()
+
     def _forward_request_stream(self, stream: BodyStream) -> None:
         """Move the received bytes to the request's stream if its reader wants them."""
         if self._deferred_exchange is not None:
@@ -485,7 +495,7 @@ class Http1Connection(HttpConnection):
         if stream.expects_continue and stream.is_started and not self._has_sent_continue and exchange.response is None:
             self._has_sent_continue = True
             self._output_buffers.append(CONTINUE_RESPONSE)
-        self._body_reservation = None  # the start of a chunked body, which was buffered, has been read
+        self._body_reservation = None  # the start of the body, which was buffered, has been read
         try:
             self._reader.fill_stream()
         except MalformedRequestError as error:
@@ -837,6 +847,9 @@ class Http1Connection(HttpConnection):
             self._timeout_phase = phase
             self._phase_started_at = self._server.now()
             self._phase_received_bytes = 0
+            head = self._reader.incomplete_head
+            if phase is _BODY and head is not None and self._reader.is_reading_body:
+                self._server.call_later(STREAM_DELAY_SECONDS, partial(self._stream_slow_body, head))
 
     def check_timeouts(self, now: float) -> None:
         """Enforce the timeout that currently applies: idle, request head, request body, write or lingering close."""

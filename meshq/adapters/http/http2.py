@@ -4,7 +4,8 @@ http2_session.py turns bytes into events with the h2 library. This module implem
 
 - A body of up to 64 KiB fits the stream's initial window. For a larger body, the window opens once memory is reserved
   for all of it.
-- A body above `Limits.max_body` is streamed (an "upload"), and its window opens only as the handler reads it.
+- A body is streamed (an "upload") if it exceeds `Limits.max_body`, or if it arrives slowly and the `StreamFilter`
+  accepts it. Its window opens only as the handler reads it.
 - Requests are dispatched after the frames of an event-loop iteration are read, so a request that the client has reset
   by then never reaches the handler.
 - Responses are interleaved frame by frame, as far as the client's windows and the transport allow.
@@ -62,7 +63,7 @@ from meshq.core.http import (
     internal_error_response,
     method_only_request,
 )
-from meshq.core.streams import BodyStream, StreamOutcome
+from meshq.core.streams import STREAM_DELAY_SECONDS, BodyStream, StreamOutcome
 from meshq.core.traffic.memory_budget import SMALL_BODY_BYTES, MemoryReservation
 from meshq.interfaces import UpgradedConnection
 
@@ -305,8 +306,10 @@ class Http2Connection(HttpConnection):
         stream.max_body_bytes = self._limits.max_body + 1 if head.body_length == CHUNKED else head.body_length or 0
         if head.body_length is not None and head.body_length > self._limits.max_body:
             self._begin_upload(stream, BodyStream(head.body_length, expects_continue=head.expects_continue))
-        elif head.expects_continue:
-            self._session.send_headers(stream.id, [(b":status", b"100")])
+        elif head.body_length:
+            if head.expects_continue:
+                self._session.send_headers(stream.id, [(b":status", b"100")])
+            self._server.call_later(STREAM_DELAY_SECONDS, partial(self._stream_slow_body, stream.id))
         elif head.method == b"CONNECT":  # a CONNECT client sends no data until it has a response
             stream.is_receiving = False
             self._ready_streams.append(stream)
@@ -351,6 +354,15 @@ class Http2Connection(HttpConnection):
             self._reserve_body_memory(stream)
             self._flush()
 
+    def _stream_slow_body(self, stream_id: int) -> None:
+        """Stream a body that is still being buffered, unless the server itself is holding it up."""
+        stream = self._streams.get(stream_id)
+        if stream is None or stream.incomplete_head is None or stream.upload is not None:
+            return
+        if self._is_waiting_for_body(stream) and (upload := self._context.offer_stream(stream.incomplete_head)):
+            self._begin_upload(stream, upload)
+            self._dispatch_ready_streams()
+
     def _begin_upload(self, stream: _Stream, upload: BodyStream) -> None:
         """Dispatch a request whose body is streamed, beginning with the bytes that have already arrived."""
         method, target, headers, *_ = stream.request
@@ -382,7 +394,12 @@ class Http2Connection(HttpConnection):
         if not stream.upload_window_bytes:
             if upload.expects_continue and not stream.has_response:
                 self._session.send_headers(stream.id, [(b":status", b"100")])
-            stream.body_reservation, stream.upload_window_bytes = None, STREAM_WINDOW_BYTES
+            stream.upload_window_bytes = STREAM_WINDOW_BYTES
+            # A window that was opened for buffering cannot be taken back, so its reservation may have to stay.
+            if self._session.get_receive_window(stream.id) <= STREAM_WINDOW_BYTES:
+                stream.body_reservation = None
+            else:
+                stream.upload_window_bytes = min(UPLOAD_WINDOW_BYTES, stream.max_body_bytes)
         if stream.body_reservation is None and self._server.body_budget.has_capacity(UPLOAD_WINDOW_BYTES, self.client):
             stream.body_reservation = MemoryReservation(self._server.body_budget, UPLOAD_WINDOW_BYTES, self.client)
             stream.upload_window_bytes = UPLOAD_WINDOW_BYTES

@@ -56,7 +56,7 @@ class Limits:
     max_body: int = 4 * 1024 * 1024
     """Maximum size of a request body after chunked decoding. A larger one is streamed, or gets a 413."""
     max_stream_body: int = 0
-    """Maximum size of a streamed request body. With 0, handlers receive neither streamed bodies nor WebSockets."""
+    """Maximum size of a streamed request body. With 0, handlers receive neither large bodies nor WebSockets."""
     max_buffered_bytes: int = 64 * 1024 * 1024
     """Memory budget for the large bodies of all requests in flight. When it is exhausted, further uploads wait.
 

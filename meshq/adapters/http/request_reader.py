@@ -268,11 +268,11 @@ class RequestReader:
             limits = self._limits
             if not head.body_length:
                 if head.is_websocket and limits.max_stream_body:
-                    return self._start_stream(head._replace(keep_alive=False), BodyStream(is_tunnel=True))
+                    return head._replace(keep_alive=False), self.start_stream(BodyStream(is_tunnel=True))
                 return self._finish_request(head, None if head.body_length is None else b"")
             self.incomplete_head = head
             if head.body_length > limits.max_body:
-                return self._start_stream(head, BodyStream(head.body_length, expects_continue=head.expects_continue))
+                return head, self.start_stream(BodyStream(head.body_length, expects_continue=head.expects_continue))
             self._head = head
             if head.body_length == CHUNKED:
                 self._chunked_decoder = ChunkedBodyDecoder(
@@ -283,7 +283,7 @@ class RequestReader:
         else:
             self._position = self._chunked_decoder.feed(self._data, self._position)
             if len(self._chunked_decoder.body) > self._limits.max_body:
-                return self._start_stream(self._head, BodyStream())
+                return self._head, self.start_stream(BodyStream())
             body = bytes(self._chunked_decoder.body) if self._chunked_decoder.done else None
         if body is None:
             return None
@@ -308,12 +308,16 @@ class RequestReader:
         self._position += len(data)
         self._write_to_stream(stream, data, is_last=stream.written_bytes + len(data) == stream.length)
 
-    def _start_stream(self, head: RequestHead, stream: BodyStream) -> tuple[RequestHead, BodyStream]:
+    def start_stream(self, stream: BodyStream) -> BodyStream:
+        """Stop buffering the current request's body, and return `stream` with the part that has arrived."""
         self.stream, self._head, self._has_skipped_blank_line = stream, None, False
         if (decoder := self._chunked_decoder) is not None:
             self._write_to_stream(stream, bytes(decoder.body), is_last=decoder.done)
             decoder.body.clear()
-        return head, stream
+        else:
+            stream.write(bytes(self._body))
+            self._body = bytearray()
+        return stream
 
     def _write_to_stream(self, stream: BodyStream, data: bytes, *, is_last: bool) -> None:
         if self._position == len(self._data):

@@ -24,7 +24,7 @@ from meshq.adapters.http.http1 import Http1Connection
 from meshq.adapters.http.request import Limits
 from meshq.aio.tasks import noop, wait_for_event
 from meshq.core.traffic.memory_budget import MemoryBudget, ResponseBufferBudget
-from meshq.interfaces import HttpHandler, UpgradedConnection
+from meshq.interfaces import HttpHandler, StreamFilter, UpgradedConnection
 
 __all__ = ["ClientContext", "ConnectionTracker", "Limits", "Server"]
 
@@ -83,9 +83,17 @@ class Server:
         self._sweep_timer: asyncio.TimerHandle | None = None
         self._all_closed_event = asyncio.Event()
 
-    async def listen(self, host: str, port: int, handler: HttpHandler, tls: ssl.SSLContext | None = None) -> int:
+    async def listen(
+        self,
+        host: str,
+        port: int,
+        handler: HttpHandler,
+        tls: ssl.SSLContext | None = None,
+        *,
+        stream_filter: StreamFilter | None = None,
+    ) -> int:
         """Start serving `handler` on an address, over HTTPS if `tls` is given, and return the bound port."""
-        context = ClientContext(handler)
+        context = ClientContext(handler, stream_filter=stream_filter)
         return await self.listen_with_context(host, port, lambda *_: context, None if tls is None else lambda: tls)
 
     async def listen_with_context(

@@ -7,8 +7,10 @@ import asyncio
 import logging
 import socket
 from collections.abc import Awaitable, Callable
+from functools import partial
 from typing import Protocol
 
+from meshq.core.http import HttpRequest
 from meshq.interfaces import HttpExchange, HttpHandler, HttpServer, NameServer
 from meshq.settings import DEFAULT_DNS_PORT, Settings
 from meshq_sidecar.api.routes import AdminApi
@@ -30,6 +32,7 @@ class AppPortHandlers(Protocol):
     def handle(self, exchange: HttpExchange) -> None: ...
     def handle_host_port(self, exchange: HttpExchange) -> None: ...
     def make_intercept_handler(self, port: int) -> HttpHandler: ...
+    def should_stream(self, port: int, request: HttpRequest) -> bool: ...
 
 
 class SidecarPorts(Protocol):
@@ -61,16 +64,18 @@ class SidecarListeners:
         self.dns_error = ""
 
     async def open(self, settings: Settings, outbound_proxy: AppPortHandlers, admin_api: AdminApi) -> None:
+        async def serve(handler: HttpHandler, port: int, setting_name: str) -> None:
+            stream_filter = partial(outbound_proxy.should_stream, port)
+            await _listen_on_loopback(
+                partial(self._server.listen, handler=handler, stream_filter=stream_filter), port, setting_name
+            )
+
         try:
-            await _listen_on_loopback(self._make_listener(outbound_proxy.handle), settings.port, "MESHQ_PORT")
+            await serve(outbound_proxy.handle, settings.port, "MESHQ_PORT")
             for port in settings.intercept:
-                await _listen_on_loopback(
-                    self._make_listener(outbound_proxy.make_intercept_handler(port)), port, "MESHQ_INTERCEPT"
-                )
+                await serve(outbound_proxy.make_intercept_handler(port), port, "MESHQ_INTERCEPT")
             for port in settings.host_ports:
-                await _listen_on_loopback(
-                    self._make_listener(outbound_proxy.handle_host_port), port, "MESHQ_HOST_PORTS"
-                )
+                await serve(outbound_proxy.handle_host_port, port, "MESHQ_HOST_PORTS")
             await self._listen_for_dns(settings)
             await listen_for_admin(self._admin_server, settings.admin_port, admin_api)
         except PortUnavailableError:
@@ -97,9 +102,6 @@ class SidecarListeners:
 
     async def close(self, timeout: float) -> None:
         await asyncio.gather(self._server.close(timeout), self._admin_server.close(timeout), self._dns_server.close())
-
-    def _make_listener(self, handler: HttpHandler) -> ListenFunction:
-        return lambda host, port: self._server.listen(host, port, handler)
 
 
 async def listen_for_admin(server: HttpServer, port: int, admin_api: AdminApi) -> None:

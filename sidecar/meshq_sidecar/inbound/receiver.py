@@ -35,7 +35,7 @@ class Receiver:
         self._context = context
         self.admission = context.admission
         self.jobs = JobTracker(context)
-        self.calls = RequestReplyPipeline(context, topics, settings.max_stream_body)
+        self.calls = RequestReplyPipeline(context, topics, max(settings.max_body, settings.max_stream_body))
         bodies = StoredBodies(context, claim_check, settings.max_stream_body)
         results = ResultWriter(context, claim_check, settings.result_ttl)
         self.consumers = DurableConsumers(

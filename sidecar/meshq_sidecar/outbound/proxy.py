@@ -19,7 +19,7 @@ from meshq.core.hosts import (
     is_foreign_origin,
     is_preflight,
 )
-from meshq.core.http import SplitHeaders, get_header, split_headers, to_origin_form
+from meshq.core.http import HttpRequest, SplitHeaders, get_header, split_headers, to_origin_form
 from meshq.core.names import bare_host
 from meshq.core.protocol.call import PATH_PREFIX, parse_call, parse_deadline_header, split_path
 from meshq.core.protocol.message import Request
@@ -94,6 +94,7 @@ class OutboundProxy:
         self._resolver = resolver
         self._passthrough_proxy = passthrough_proxy
         self._passthrough_hosts = frozenset(settings.passthrough)
+        self._port = settings.port
         self._domain = settings.domain
         self._api_token = settings.api_token.encode()
         self._addresses_by_intercept_port = settings.intercept
@@ -172,6 +173,19 @@ class OutboundProxy:
                 target,
                 lambda: self._call_scaled_to_zero_service(exchange, destination, target),
             )
+
+    def should_stream(self, port: int, request: HttpRequest) -> bool:
+        """The `StreamFilter` of `port`. It finds the destination as the handlers do, and leaves all checks to them."""
+        parsed_headers, target = split_headers(request.headers), to_origin_form(request.target)
+        host = (parsed_headers.inspected_headers.get(b"host") or b"localhost").decode("latin-1")
+        if port == self._port and request.target.startswith(_HOST_INDEPENDENT_PREFIXES):
+            host = "localhost"
+        destination = self._addresses_by_intercept_port.get(port) or self._resolve_host(host)
+        if destination is HostKind.LOCAL and target.startswith(PATH_PREFIX):
+            destination = split_path(target).address
+        if not isinstance(destination, Address):
+            return destination is HostKind.EXTERNAL  # the sidecar's own API needs complete bodies
+        return self._caller.should_stream(parse_call(request, destination, target, b"", parsed_headers))
 
     def _call_scaled_to_zero_service(self, exchange: HttpExchange, address: Address, target: bytes) -> None:
         """Call a service that is scaled to zero. The call waits in its queue and activates the service."""
