@@ -124,6 +124,11 @@ class BodyStream:
         return 0 if self.outcome is not None else self.written_bytes - self.read_bytes
 
     @property
+    def is_starved(self) -> bool:
+        """Whether the reader is waiting for the writer."""
+        return self.is_started and not self.is_closed and not self.buffered_bytes
+
+    @property
     def has_outcome(self) -> bool:
         """Whether `outcome` is set. Unlike a comparison, it does not make mypyc assume that `outcome` stays None."""
         return self.outcome is not None

@@ -110,7 +110,8 @@ class HttpClient(Protocol):
                 ends. After a failure, a stream that was not started still belongs to the caller, who can retry the
                 request. If the stream is aborted, the request fails with `CANCELLED`, or the response is aborted.
             timeout: Time allowed for the response, or for the head of a streamed response, in seconds. It restarts
-                whenever the request's stream makes progress.
+                whenever the request's stream makes progress. It does not expire while that stream is starved, so the
+                stream's writer needs a timeout of its own.
             on_done: Called exactly once, with the response or the failure. With `request.accepts_stream`, the response
                 has a `stream` if it is an unfinished event stream, too large to buffer, incomplete
                 `STREAM_DELAY_SECONDS` after its head, followed by trailers, or a WebSocket connection. Cancelling that

@@ -364,7 +364,9 @@ class Link(asyncio.Protocol):
 
     def _on_timeout(self, pending_request: _PendingRequest, timeout: float) -> None:
         stream = pending_request.sent_stream
-        if stream is not None and (remaining_seconds := stream.last_sent_at + timeout - self._loop.time()) > 0.001:
+        if stream is not None and stream.body.is_starved:
+            pending_request.timeout_timer = self._loop.call_later(timeout, self._on_timeout, pending_request, timeout)
+        elif stream is not None and (remaining_seconds := stream.last_sent_at + timeout - self._loop.time()) > 0.001:
             timer = self._loop.call_later(remaining_seconds, self._on_timeout, pending_request, timeout)
             pending_request.timeout_timer = timer
         elif pending_request.request_id in self._queued_requests:

@@ -140,6 +140,7 @@ class StreamMultiplexer:
             stream.last_sent_at = self._loop.time()
             self._write(frames.encode_data(stream.id, data))
         if body.outcome is not None:
+            stream.last_sent_at = self._loop.time()
             self._write(_encode_outcome(stream.id, body))
             del self._sent[stream.id]
             self._on_stream_closed()

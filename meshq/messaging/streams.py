@@ -339,9 +339,10 @@ class Stream:
         self._ticks_since_sent += 1
         self._ticks_since_acked = self._ticks_since_acked + 1 if self._unacked_frames else 0
         idle_timeout = self._endpoint.idle_timeout
+        awaits_data = self.has_head or (self._incoming_body is not None and self._incoming_body.is_starved)
         if self._ticks_since_received > PEER_TIMEOUT_TICKS:
             self.time_out(f"the other sidecar has been silent for {PEER_TIMEOUT_TICKS * TICK_SECONDS:g} s")
-        elif self.has_head and now - self.last_progress_at >= idle_timeout:
+        elif awaits_data and now - self.last_progress_at >= idle_timeout:
             self.time_out(f"no data has moved for {idle_timeout:g} s (MESHQ_STREAM_IDLE_TIMEOUT)")
         elif self._ticks_since_acked > RETRANSMIT_TICKS:
             self._endpoint.metrics.count("stream_retransmitted")
@@ -392,7 +393,7 @@ class StreamEndpoint:
         is_caller: Whether these are the streams of outbound calls.
 
     Attributes:
-        idle_timeout: The time after which a response stream is aborted if no data has moved, in seconds.
+        idle_timeout: The time after which a stream is aborted if no data has moved, in seconds.
     """
 
     def __init__(

@@ -322,6 +322,8 @@ class Sidecar:
             max_buffered_bytes=settings.max_memory // 4,
             max_body=settings.max_body,
             max_stream_body=settings.max_stream_body,
+            body_timeout=settings.stream_idle_timeout,
+            min_body_bytes_per_second=0,
             stream_write_timeout=settings.stream_idle_timeout,
             max_header_bytes=settings.max_header,
         )

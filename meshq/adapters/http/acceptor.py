@@ -18,8 +18,6 @@ from meshq.core.ip import get_client_id
 
 log = logging.getLogger(__name__)
 
-HANDSHAKE_TIMEOUT_SECONDS = 10.0
-"""Timeout for the PROXY header and, separately, for the TLS handshake."""
 LISTEN_BACKLOG = 1024
 ACCEPT_RETRY_SECONDS = 0.1
 """Delay before the next `accept` call after one has failed, usually because no file descriptors are left."""
@@ -60,6 +58,7 @@ class Acceptor:
         port: The port to bind; 0 selects a free port.
         protocol_factory: Creates the protocol for each connection.
         handshakes: The limit on concurrent handshakes.
+        get_timeout: Returns the seconds allowed for the PROXY header and, separately, for the TLS handshake.
         tls: Returns the TLS context, or is None for plaintext. It is called for each connection, so that certificates
             can be rotated without a new listener.
         proxy_protocol: Whether each connection starts with a PROXY header.
@@ -74,12 +73,14 @@ class Acceptor:
         port: int,
         protocol_factory: ProtocolFactory,
         handshakes: PendingHandshakes,
+        get_timeout: Callable[[], float],
         *,
         tls: Callable[[], ssl.SSLContext] | None,
         proxy_protocol: bool,
     ) -> None:
         self._protocol_factory = protocol_factory
         self._pending_handshakes = handshakes
+        self._get_timeout = get_timeout
         self._get_tls_context = tls
         self._expects_proxy_header = proxy_protocol
         self._tasks = BackgroundTasks()
@@ -110,7 +111,7 @@ class Acceptor:
     async def _perform_handshakes(self, client_socket: socket.socket) -> None:
         """Read the PROXY header and perform the TLS handshake. A failure closes only this connection."""
         try:
-            async with asyncio.timeout(HANDSHAKE_TIMEOUT_SECONDS):
+            async with asyncio.timeout(self._get_timeout()):
                 source_address = (
                     parse_client_address(await read_header(client_socket)) if self._expects_proxy_header else None
                 )
@@ -123,7 +124,7 @@ class Acceptor:
             client_socket.close()
             return
         tls_context = None if self._get_tls_context is None else self._get_tls_context()
-        handshake_timeout = None if tls_context is None else HANDSHAKE_TIMEOUT_SECONDS
+        handshake_timeout = None if tls_context is None else self._get_timeout()
         # Transfer ownership of the file descriptor to the event loop. Otherwise, closing `client_socket` after a cancellation
         # would close a descriptor that the loop is still using.
         detached_socket = socket.socket(fileno=client_socket.detach())

@@ -129,7 +129,9 @@ class _PendingRequest:
         self._abandon(RequestFailure(FailureKind.CANCELLED, "the caller cancelled the request"))
 
     def on_timeout(self) -> None:
-        if self.last_progress_at is not None:
+        if self.on_done is not None and self.request.stream is not None and self.request.stream.is_starved:
+            self.timeout_timer = asyncio.get_running_loop().call_later(self.timeout, self.on_timeout)
+        elif self.last_progress_at is not None:
             deadline, self.last_progress_at = self.last_progress_at + self.timeout, None
             self.timeout_timer = asyncio.get_running_loop().call_at(deadline, self.on_timeout)
         elif self.connection is None:

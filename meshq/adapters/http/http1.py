@@ -38,7 +38,7 @@ from meshq.adapters.http.connection import (
     HttpConnection,
     get_min_body_rate,
 )
-from meshq.adapters.http.request import MalformedRequestError, RequestHead
+from meshq.adapters.http.request import MalformedRequestError, RequestHead, describe_body_timeout
 from meshq.adapters.http.request_reader import RequestReader
 from meshq.adapters.http.response import (
     CHUNKED_FRAMING,
@@ -189,6 +189,7 @@ class Http1Connection(HttpConnection):
         "_is_advancing",
         "_is_tls",
         "_kernel_unread_bytes",
+        "_last_read_progress_at",
         "_last_write_progress_at",
         "_limits",
         "_output_buffers",
@@ -244,7 +245,7 @@ class Http1Connection(HttpConnection):
         self._phase_started_at = 0.0
         self._phase_received_bytes = 0  # bytes received since `_phase_started_at`
         self._unsent_bytes = 0  # smallest size of the write buffer since it filled
-        self._last_write_progress_at = 0.0
+        self._last_read_progress_at = self._last_write_progress_at = 0.0
         self._kernel_unread_bytes = 0
         self._reader = RequestReader(server.limits)
         self._has_sent_continue = False  # 100 Continue was sent for this request
@@ -292,6 +293,7 @@ class Http1Connection(HttpConnection):
             self._http2_factory = None
         self.advance_state_machine()
         if self._timeout_phase in (_HEAD, _BODY):
+            self._last_read_progress_at = self._server.now()
             send_quick_ack(self._transport)
 
     @property
@@ -768,7 +770,7 @@ class Http1Connection(HttpConnection):
         elif self._read_paused and not self._transport.is_closing():
             self._read_paused = False
             self._phase_received_bytes = 0
-            self._phase_started_at = self._server.now()
+            self._phase_started_at = self._last_read_progress_at = self._server.now()
             self._transport.resume_reading()
 
     def _is_waiting_for_memory(self) -> bool:
@@ -832,7 +834,7 @@ class Http1Connection(HttpConnection):
 
     def _update_timeout_phase(self, has_responded: bool) -> None:
         if self._exchanges:
-            # The minimum upload rate does not apply in full duplex, where the client may be waiting for the response.
+            # The body's timeouts do not apply in full duplex, where the client may be waiting for the response.
             is_uploading = self._reader.stream is not None and self._response_stream is None
             # A trusted client may pause, for example to produce the next part. The call's timeouts limit that.
             is_untrusted = self._limits.max_slow_request_bytes is not None
@@ -845,7 +847,7 @@ class Http1Connection(HttpConnection):
             phase = _IDLE
         if has_responded or phase is not self._timeout_phase:
             self._timeout_phase = phase
-            self._phase_started_at = self._server.now()
+            self._phase_started_at = self._last_read_progress_at = self._server.now()
             self._phase_received_bytes = 0
             head = self._reader.incomplete_head
             if phase is _BODY and head is not None and self._reader.is_reading_body:
@@ -877,7 +879,7 @@ class Http1Connection(HttpConnection):
             pass  # the handler has its own timeouts
         elif self._timeout_phase is _BODY:
             if not self._read_paused:
-                self._check_body_rate(now, elapsed)
+                self._check_body_progress(now, elapsed)
         elif self._timeout_phase is _HEAD:
             if elapsed >= limits.header_timeout:
                 detail = f"the request line and headers were still incomplete after {limits.header_timeout:g} s"
@@ -885,8 +887,12 @@ class Http1Connection(HttpConnection):
         elif elapsed >= (self._context.idle_timeout or limits.idle_timeout):
             self._close()
 
-    def _check_body_rate(self, now: float, elapsed: float) -> None:
+    def _check_body_progress(self, now: float, elapsed: float) -> None:
         limits = self._limits
+        if now - self._last_read_progress_at >= limits.body_timeout:
+            detail = describe_body_timeout(limits)
+            self._reject(rejection_response(408, detail), detail)
+            return
         if elapsed < limits.body_grace_period:
             return
         min_rate = get_min_body_rate(self._server, 0 if self._body_reservation is None else self._reader.max_body_bytes)
@@ -908,8 +914,8 @@ class Http1Connection(HttpConnection):
             self._unsent_bytes, self._kernel_unread_bytes = unsent_bytes, kernel_unread_bytes
             self._last_write_progress_at = now
             return
-        stream_timeout = None if self._response_stream is None else self._limits.stream_write_timeout
-        if now - self._last_write_progress_at >= (stream_timeout or self._limits.idle_timeout):
+        timeout = self._limits.get_write_timeout(is_streamed=self._response_stream is not None)
+        if now - self._last_write_progress_at >= timeout:
             self._transport.abort()
 
     @property

@@ -41,6 +41,7 @@ from meshq.adapters.http.request import (
     MalformedRequestError,
     RequestHead,
     body_too_large_error,
+    describe_body_timeout,
     join_cookie_headers,
     parse_http2_headers,
 )
@@ -108,6 +109,7 @@ class _Stream(BaseHttpExchange["Http2Connection"]):
         "incomplete_head",
         "is_receiving",
         "last_check_at",
+        "last_progress",
         "max_body_bytes",
         "opened_at",
         "rejection_response",
@@ -134,6 +136,7 @@ class _Stream(BaseHttpExchange["Http2Connection"]):
         self.last_check_at = last_check_at
         self.connection_bytes_at_check = connection_bytes_at_check
         self.stream_bytes_at_check = 0
+        self.last_progress = 0, opened_at  # the body bytes received, and the time since which the next are awaited
         self.request = _PLACEHOLDER_REQUEST
         self.incomplete_head: RequestHead | None = None  # kept while the body is being received
         self.rejection_response: HttpResponse | None = None
@@ -662,13 +665,13 @@ class Http2Connection(HttpConnection):
         else:
             for stream in list(self._streams.values()):
                 if stream.is_receiving:
-                    self._check_request_rate(stream, now)
+                    self._check_request_progress(stream, now)
                 if stream in self._sending_streams:
                     self._check_response_progress(stream, now)
             self._dispatch_ready_streams()
             self._send_pending_data()
 
-    def _check_request_rate(self, stream: _Stream, now: float) -> None:
+    def _check_request_progress(self, stream: _Stream, now: float) -> None:
         progress_bytes = len(stream.body) + self._session.count_partial_data_bytes(stream.id)
         reserved_bytes = 0 if stream.body_reservation is None else stream.max_body_bytes
         if stream.upload is not None:
@@ -676,7 +679,14 @@ class Http2Connection(HttpConnection):
             reserved_bytes = stream.upload_window_bytes
         elapsed = now - stream.last_check_at
         is_server_busy = self._session.has_unprocessed_input and self._is_processing_scheduled
-        if self._is_waiting_for_body(stream) and not is_server_busy:
+        # In full duplex, the client may be waiting for the response.
+        is_waiting = self._is_waiting_for_body(stream) and not (is_server_busy or stream.has_response)
+        if not is_waiting or progress_bytes != stream.last_progress[0]:
+            stream.last_progress = progress_bytes, now
+        elif now - stream.last_progress[1] >= self._limits.body_timeout:
+            self._reject(stream, rejection_response(408, describe_body_timeout(self._limits)))
+            return
+        if is_waiting:
             if elapsed < self._limits.body_grace_period:
                 return
             min_rate = get_min_body_rate(self._server, reserved_bytes)
@@ -702,10 +712,9 @@ class Http2Connection(HttpConnection):
         return stream.is_receiving and stream.upload.is_writable and self._session.get_receive_window(stream.id) > 0
 
     def _check_response_progress(self, stream: _Stream, now: float) -> None:
-        stream_timeout = None if stream.download is None else self._limits.stream_write_timeout
         if stream.stalled_since is None:
             stream.stalled_since = now
-        elif now - stream.stalled_since >= (stream_timeout or self._limits.idle_timeout):
+        elif now - stream.stalled_since >= self._limits.get_write_timeout(is_streamed=stream.download is not None):
             if self._get_max_frame_payload(stream):  # the client does not read the socket at all
                 self._transport.abort()
             else:

@@ -68,6 +68,8 @@ class Limits:
     """Maximum number of headers in a request. A request with more gets a 431."""
     header_timeout: float = 10.0
     """Time allowed from the first byte of a request to the end of its head. A slower request gets a 408."""
+    body_timeout: float = 60.0
+    """The longest pause in a request body that the server is waiting for. A longer one gets a 408."""
     min_body_bytes_per_second: int = 1024
     """Minimum upload rate in bytes per second, averaged over each `body_grace_period`. A slower body gets a 408.
 
@@ -76,9 +78,11 @@ class Limits:
     body_grace_period: float = 5.0
     """The period over which the upload rate is averaged. No upload is rejected as slow during its first period."""
     idle_timeout: float = 60.0
-    """Timeout for an idle keep-alive connection, and for a client that stops reading its response."""
+    """Timeout for an idle keep-alive connection."""
+    write_timeout: float | None = None
+    """Timeout for a client that stops reading its response. None selects `idle_timeout`."""
     stream_write_timeout: float | None = None
-    """Timeout for a client that stops reading a streamed response. None selects `idle_timeout`."""
+    """Timeout for a client that stops reading a streamed response. None selects `write_timeout`."""
     max_connections: int = 10_000
     """Maximum number of open connections across all listeners, capped at half of the file descriptor limit.
 
@@ -99,6 +103,9 @@ class Limits:
     """Maximum number of requests in flight on one HTTP/1 connection. Further requests wait in the read buffer."""
     sweep_interval: float = 1.0
     """Interval between timeout checks."""
+
+    def get_write_timeout(self, *, is_streamed: bool) -> float:
+        return (self.stream_write_timeout if is_streamed else None) or self.write_timeout or self.idle_timeout
 
     @property
     def max_request_body(self) -> int:
@@ -454,6 +461,10 @@ def _check_body_length(head: RequestHead, limits: Limits) -> None:
         error = body_too_large_error(limits.max_request_body, limits.max_body_setting)
         error.head = head
         raise error
+
+
+def describe_body_timeout(limits: Limits) -> str:
+    return f"no part of the request body arrived for {limits.body_timeout:g} s"
 
 
 def body_too_large_error(max_body: int, setting: str = "") -> MalformedRequestError:

@@ -97,6 +97,7 @@ class RequestStreamWriter:
                 self._write_last_chunk()
             elif stream.is_tunnel:
                 half_close(transport)
+            self._on_progress()
             self.stop()
 
     def _write_last_chunk(self) -> None:

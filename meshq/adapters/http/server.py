@@ -130,7 +130,13 @@ class Server:
         """
         if tls is not None or proxy_protocol:
             acceptor = Acceptor(
-                host, port, protocol_factory, self._pending_handshakes, tls=tls, proxy_protocol=proxy_protocol
+                host,
+                port,
+                protocol_factory,
+                self._pending_handshakes,
+                lambda: self.limits.header_timeout,
+                tls=tls,
+                proxy_protocol=proxy_protocol,
             )
             self._acceptors.append(acceptor)
             return acceptor.port

@@ -142,17 +142,19 @@ async def test_an_unstarted_request_stream_survives_a_failure() -> None:
 
 
 @in_virtual_time
-async def test_the_timeout_restarts_while_an_upload_makes_progress() -> None:
+async def test_the_timeout_counts_from_the_end_of_an_upload_that_pauses() -> None:
     peers, sent = Peers(), BodyStream()
     read_all((await peers.request(upload(sent), timeout=10)).request.stream)
     for _ in range(3):
         sent.write(b"x")
         await peers.settle()
-        await asyncio.sleep(9)
+        await asyncio.sleep(25)
+    sent.end()
+    await peers.settle()
+    await asyncio.sleep(9)
     assert not peers.outcomes
     await asyncio.sleep(2)
     assert peers.outcomes == [RequestFailure(FailureKind.TIMEOUT, "no response within 10 s")]
-    assert sent.outcome is StreamOutcome.CANCELLED
 
 
 @pytest.mark.parametrize("length", [None, 101])
