@@ -82,6 +82,10 @@ EVENT_COUNTERS = {
     ),
     "fallback": ("fallbacks", "Calls sent to a fallback version because the requested version had no ready instance"),
     "panic": ("panic_mode_calls", "Calls queued for a service whose instances are all unhealthy"),
+    "live_upload_buffered": (
+        "live_uploads_buffered",
+        "Slow request bodies that the gateway buffered because of limits.liveUploads",
+    ),
     "mirrored": ("mirrored", "Mirrored calls sent under a route policy"),
     "mirror_dropped": ("mirror_dropped", "Mirrored calls that could not be sent"),
     "mirror_failed": ("mirror_failed", "Mirrored calls that were received but could not be handled"),

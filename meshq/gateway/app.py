@@ -178,6 +178,7 @@ class Gateway:
         max_pending_requests = loaded_config.config.limits.waiting
         self.sidecar.caller.request_reply_client.set_limits(max_pending_requests, self._max_pending_bytes)
         self._proxy.set_max_pending(max_pending_requests)
+        self._proxy.live_uploads.limit = loaded_config.config.limits.live_uploads
         max_body_bytes = loaded_config.config.limits.max_body
         self._proxy.max_body_bytes = self._settings.max_body if max_body_bytes is None else max_body_bytes
 

@@ -50,6 +50,10 @@ class BackendClient:
             return Address(backend.service)
         return backend if backend in self.endpoints else None
 
+    def should_stream(self, destination: Address | ServicePort, call: Call) -> bool:
+        """Return whether a destination from `resolve` can take a small body early, like `Caller.should_stream`."""
+        return isinstance(destination, ServicePort) or self._caller.should_stream(call._replace(address=destination))
+
     def call(
         self, destination: Address | ServicePort, call: Call, on_response: Callable[[HttpResponse], None]
     ) -> Callable[[], None]:

@@ -3,6 +3,7 @@
 import asyncio
 import logging
 from collections.abc import Callable, Mapping, Sequence
+from dataclasses import replace
 from functools import partial
 from typing import NamedTuple
 
@@ -13,10 +14,10 @@ from meshq.aio.tasks import BackgroundTasks
 from meshq.core.errors import Code, Problem
 from meshq.core.ip import get_client_id
 from meshq.core.traffic.memory_budget import MemoryBudget, ResponseBufferBudget
-from meshq.gateway.config.model import LoadedConfig
+from meshq.gateway.config.model import GatewayLimits, LoadedConfig
 from meshq.gateway.forwarded_headers import Peer, build_network_matcher
 from meshq.gateway.tls import TlsContexts, format_client_certificate, load_tls_contexts
-from meshq.interfaces import HttpExchange, HttpHandler, HttpServer, RejectionFilter
+from meshq.interfaces import HttpExchange, HttpHandler, HttpServer, RejectionFilter, StreamFilter
 from meshq.settings import Settings
 from meshq_sidecar.api.listeners import PortUnavailableError, listen_at, listen_for_admin
 from meshq_sidecar.api.routes import AdminApi
@@ -31,12 +32,15 @@ PORT_DRAIN_TIMEOUT_SECONDS = 30.0
 IDLE_CLOSE_GRACE_SECONDS = 2.0
 """How long idle connections stay open after the gateway has stopped listening on their port."""
 
+DEFAULT_CLIENT_TIMEOUT_MS = 60_000
+"""It is the default of nginx's `client_header_timeout` and `client_body_timeout`."""
+
 TRUSTED_PROXY_IDLE_TIMEOUT_SECONDS = 960.0
 """It outlasts the idle timeouts of AWS (60 s and 350 s), Azure (240 s), Google Cloud (600 s) and Cloudflare (900 s)."""
 
 UNTRUSTED_PROXY_PROBLEM = Problem(Code.DENIED, "the sender of the PROXY header is not in the gateway's trustedProxies")
 
-HandlerFactory = Callable[[int, Peer], tuple[HttpHandler, RejectionFilter]]
+HandlerFactory = Callable[[int, Peer], tuple[HttpHandler, RejectionFilter, StreamFilter]]
 
 
 class PortSpec(NamedTuple):
@@ -54,9 +58,9 @@ class GatewayListeners:
     Args:
         addresses: IP addresses to bind each port to.
         loaded_config: The initial configuration.
-        limits: Limits of the HTTP servers.
+        limits: Limits of the HTTP servers, which the configuration's `limits` override.
         max_memory_bytes: Memory budget for request and response bodies.
-        handler_factory: Returns the request handler and rejection filter of a connection, given the local port and the peer.
+        handler_factory: Returns the request handler and the filters of a connection, given the local port and the peer.
 
     Raises:
         InvalidSettingsError: A listener's TLS files cannot be loaded.
@@ -78,6 +82,7 @@ class GatewayListeners:
         self._has_logged_untrusted_proxy = False
         self._tls_contexts = load_tls_contexts(loaded_config)
         self._limits = limits
+        self._configured_limits = _configure_limits(limits, loaded_config.config.limits)
         self._idle_timeout_ms = loaded_config.config.limits.idle_timeout
         # Half of the memory is for pending requests (see proxy.py), a quarter for requests that are still being read,
         # and a quarter for responses.
@@ -122,6 +127,9 @@ class GatewayListeners:
                 build_network_matcher(loaded_config.config.trusted_proxies),
             )
             self._idle_timeout_ms = loaded_config.config.limits.idle_timeout
+            self._configured_limits = _configure_limits(self._limits, loaded_config.config.limits)
+            for server in self._servers.values():
+                server.limits = self._configured_limits  # for new connections
             self._has_logged_untrusted_proxy = False
             self._tls_contexts |= tls_contexts  # merge: a draining port still needs its certificate
             if not self._started:
@@ -153,7 +161,7 @@ class GatewayListeners:
         """Listen on one port at every address, or raise PortUnavailableError."""
         http2_connection_class = Http2Connection if port_spec.http2 else None
         server = self._servers[port_spec] = Server(
-            self._limits, self._response_budget, self._connection_tracker, http2_connection_class
+            self._configured_limits, self._response_budget, self._connection_tracker, http2_connection_class
         )
         server.body_budget = self._body_budget
         get_tls_context = partial(self._tls_contexts.__getitem__, port_spec.port) if port_spec.is_tls else None
@@ -192,10 +200,10 @@ class GatewayListeners:
         client = Peer(address, port_spec.is_tls, *tls_info)
         if port_spec.proxy_protocol and proxied_address is None:
             client = client._replace(is_client_unknown=True)
-        handler, rejection_filter = self._handler_factory(port_spec.port, client)
+        handler, rejection_filter, stream_filter = self._handler_factory(port_spec.port, client)
         default_timeout = TRUSTED_PROXY_IDLE_TIMEOUT_SECONDS if is_trusted_proxy else None
         idle_timeout = default_timeout if self._idle_timeout_ms is None else self._idle_timeout_ms / 1000
-        return ClientContext(handler, client_id, idle_timeout, rejection_filter)
+        return ClientContext(handler, client_id, idle_timeout, rejection_filter, stream_filter)
 
     def _reject_untrusted_proxy(self, address: str, exchange: HttpExchange) -> None:
         if not self._has_logged_untrusted_proxy:
@@ -215,6 +223,18 @@ class GatewayListeners:
     async def close(self, timeout: float) -> None:
         await asyncio.gather(self.close_app_ports(timeout), self._admin_server.close(timeout))
         await self._tasks.close()
+
+
+def _configure_limits(limits: HttpLimits, config: GatewayLimits) -> HttpLimits:
+    send_timeout = None if config.send_timeout is None else config.send_timeout / 1000
+    return replace(
+        limits,
+        header_timeout=(config.header_timeout or DEFAULT_CLIENT_TIMEOUT_MS) / 1000,
+        body_timeout=(config.body_timeout or DEFAULT_CLIENT_TIMEOUT_MS) / 1000,
+        min_body_bytes_per_second=config.min_upload_rate or 0,
+        write_timeout=send_timeout,
+        stream_write_timeout=send_timeout or limits.stream_write_timeout,
+    )
 
 
 def _get_port_specs(loaded_config: LoadedConfig) -> set[PortSpec]:

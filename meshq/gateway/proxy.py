@@ -46,6 +46,7 @@ from meshq.gateway.external_auth import (
     select_headers,
 )
 from meshq.gateway.forwarded_headers import ForwardingInfo, Peer, set_forwarded_headers
+from meshq.gateway.live_uploads import LiveUploads
 from meshq.gateway.matching import MatchedRule, RequestAttributes, fold_path, normalize_path, normalize_path_leniently
 from meshq.gateway.rules import (
     Backend,
@@ -56,7 +57,7 @@ from meshq.gateway.rules import (
     rewrite_path,
 )
 from meshq.gateway.sanitize import redact_error, strip_internal_headers
-from meshq.interfaces import HttpExchange, HttpHandler, RejectionFilter
+from meshq.interfaces import HttpExchange, HttpHandler, RejectionFilter, StreamFilter
 from meshq.messaging.request_reply import MAX_SHARE_PER_SERVICE
 
 if TYPE_CHECKING:
@@ -102,12 +103,19 @@ class GatewayProxy:
         """The request body limit of rules that do not set their own."""
         self._backend_client = backend_client
         self.async_results = async_results
+        self.live_uploads = LiveUploads(backend_client.sender)
         self._memory_budget = MemoryBudget(max_pending_bytes)
         self._request_slots = MemoryBudget(0)  # counts requests instead of bytes
         self._slots_by_service: dict[str, MemoryBudget] = {}
         """Limits pending requests per service, so that one service or client cannot use the gateway's whole limit."""
-        self.get_handlers: Callable[[int, Peer], tuple[HttpHandler, RejectionFilter]] = lru_cache(maxsize=1024)(
-            lambda port, peer: (partial(self._handle, port, peer), partial(self._filter_rejection, port))
+        self.get_handlers: Callable[[int, Peer], tuple[HttpHandler, RejectionFilter, StreamFilter]] = lru_cache(
+            maxsize=1024
+        )(
+            lambda port, peer: (
+                partial(self._handle, port, peer),
+                partial(self._filter_rejection, port),
+                partial(self._should_stream, port, peer),
+            )
         )
         """Returns the handlers for a port and peer. Cached, so a load balancer's connections share them."""
         self._tasks = BackgroundTasks()
@@ -134,11 +142,32 @@ class GatewayProxy:
 
     def _filter_rejection(self, port: int, request: HttpRequest, response: HttpResponse) -> HttpResponse:
         """Apply the response policy of the request's rule, if it has one."""
+        rule = self._find_rule(port, request)
+        return response if rule is None else rule.apply_response_policy(response, request.headers)
+
+    def _find_rule(self, port: int, request: HttpRequest) -> CompiledRule | None:
         path, _, query = to_origin_form(request.target).partition(b"?")
         hostname = bare_host((get_header(request.headers, b"host") or b"localhost").decode("latin-1")) or ""
         attributes = RequestAttributes(request.method, normalize_path(path) or path, query, request.headers)
         match = self.rules.route_table.find(port, hostname, attributes)
-        return response if match is None else match.rule.apply_response_policy(response, request.headers)
+        return None if match is None else match.rule
+
+    def _should_stream(self, port: int, peer: Peer, request: HttpRequest) -> bool:
+        """The `StreamFilter`. The backend is chosen later, so each of the rule's backends must accept the upload."""
+        headers, _, inspected_headers = split_headers(request.headers)
+        host = inspected_headers.get(b"host") or b"localhost"
+        headers, client_address, _ = set_forwarded_headers(headers, peer, host, self.rules.is_trusted_proxy)
+        rule = self._find_rule(port, request._replace(headers=headers))
+        if rule is None or rule.is_durable or rule.mirrors or request.stream is None:
+            return False
+        call = parse_call(request, Address(""), request.target, b"", SplitHeaders(headers, {}, {}), transparent=True)
+        services: set[str] = set()
+        for backend in filter(None, rule.backends):
+            destination = self._backend_client.resolve(backend.address)
+            if destination is None or not self._backend_client.should_stream(destination, call):
+                return False
+            services.add(destination.service if isinstance(destination, Address) else str(destination))
+        return self.live_uploads.admit(request.stream, services, get_client_id(client_address))
 
     def _count_rejection(self, code: str) -> None:
         """Record a metric for a request that was rejected before it reached a service."""

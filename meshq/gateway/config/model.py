@@ -65,6 +65,19 @@ class GatewayLimits(StrictModel):
 
     A body above MESHQ_MAX_BODY is streamed.
     """
+    live_uploads: Annotated[int, integer(0, 1_000_000)] | None = None
+    """How many slowly arriving request bodies are streamed to one service at a time. Further ones are buffered.
+
+    One client may use half of them. Default: 8, or half of the service's concurrency limit if that is less.
+    """
+    header_timeout: Annotated[int, duration("24h", allow_zero=False)] | None = None
+    """The time allowed for each of the PROXY header, the TLS handshake and a request's headers. Default: 60s."""
+    body_timeout: Annotated[int, duration("24h", allow_zero=False)] | None = None
+    """The longest pause in a request body before the response begins. A longer one receives 408. Default: 60s."""
+    min_upload_rate: Size | None = None
+    """The minimum rate of a request body, as a size per second, averaged over 5 s. Default: no minimum."""
+    send_timeout: Annotated[int, duration("24h", allow_zero=False)] | None = None
+    """How long a client may stop reading its response. Default: 60s, and MESHQ_STREAM_IDLE_TIMEOUT for a stream."""
     idle_timeout: Annotated[int, duration("24h", allow_zero=False)] | None = None
     """How long a connection stays open between requests. Default: 60s, and 16m for `trustedProxies`.
 

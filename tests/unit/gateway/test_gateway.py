@@ -21,7 +21,7 @@ from meshq.gateway.config.loader import parse_config
 from meshq.gateway.config.model import LoadedConfig
 from meshq.gateway.forwarded_headers import Peer
 from meshq.gateway.listeners import GatewayListeners, PortSpec
-from meshq.interfaces import HttpExchange, HttpHandler, RejectionFilter
+from meshq.interfaces import HttpExchange, HttpHandler, RejectionFilter, StreamFilter
 from tests.support.fakes.doubles import until
 from tests.support.gateway import RunningGateway, poll_until, run
 from tests.support.http_tools import (
@@ -133,9 +133,9 @@ def test_gateway_accepts_a_connection_whose_peer_address_is_unavailable() -> Non
     """Load balancers probe ports like this, and uvloop cannot provide such a client's address."""
     peers: list[Peer] = []
 
-    def create_handler(port: int, peer: Peer) -> tuple[HttpHandler, RejectionFilter]:
+    def create_handler(port: int, peer: Peer) -> tuple[HttpHandler, RejectionFilter, StreamFilter]:
         peers.append(peer)
-        return echo, lambda _, response: response
+        return echo, lambda _, response: response, lambda _: False
 
     sources = LoadedConfig(Path(), parse_config("routes: [{rules: [{backendRefs: [orders]}]}]"))
     GatewayListeners([], sources, Limits(), 1024, create_handler)._on_connection(

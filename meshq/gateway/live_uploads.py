@@ -1,0 +1,45 @@
+"""Limits the live uploads to each service, so that slow clients cannot occupy all of its concurrency.
+
+A live upload is a request body that could be buffered, but is streamed because it arrives slowly. It occupies the app
+for as long as its client likes. Beyond the limit, the gateway buffers such bodies, as nginx does with all of them.
+"""
+
+from collections.abc import Collection
+from weakref import WeakValueDictionary
+
+from meshq.core.registry.instances import LIVE_STATES
+from meshq.core.streams import BodyStream
+from meshq.core.traffic.memory_budget import MemoryBudget, MemoryReservation
+from meshq.messaging.sender import Sender
+
+DEFAULT_MAX_LIVE_UPLOADS = 8
+
+
+class LiveUploads:
+    """Counts the live uploads per service and client."""
+
+    def __init__(self, sender: Sender) -> None:
+        self.limit: int | None = None
+        """The configured `limits.liveUploads`."""
+        self._sender = sender
+        self._slots_by_service = WeakValueDictionary[str, MemoryBudget]()  # they count uploads instead of bytes
+
+    def admit(self, upload: BodyStream, services: Collection[str], client_id: str) -> bool:
+        """Reserve a slot at each of `services` until `upload` ends, and return whether that succeeded."""
+        reservations = []
+        for service in services:
+            slots = self._slots_by_service.setdefault(service, MemoryBudget(0))
+            slots.max_bytes = self._get_limit(service)
+            if not (slots.max_bytes and slots.has_capacity(1, client_id)):
+                self._sender.metrics.count("live_upload_buffered")
+                return False
+            reservations.append(MemoryReservation(slots, 1, client_id))
+        upload.add_done_callback(lambda _: reservations)
+        return True
+
+    def _get_limit(self, service: str) -> int:
+        if self.limit is not None:
+            return self.limit
+        record = self._sender.snapshots.snapshot.services.get(service)
+        concurrency = 0 if record is None else sum(i.load.capacity for i in record.instances if i.state in LIVE_STATES)
+        return min(DEFAULT_MAX_LIVE_UPLOADS, concurrency // 2) if concurrency else DEFAULT_MAX_LIVE_UPLOADS
