@@ -133,7 +133,7 @@ def build_scope(request: HttpRequest, lifespan_state: dict[str, Any]) -> Scope:
             type="websocket", scheme="ws", subprotocols=subprotocols, extensions={"websocket.http.response": {}}
         )
         return scope
-    scope[UPLOAD_SCOPE_KEY] = True
+    scope[UPLOAD_SCOPE_KEY] = stream
     if stream.length is None:
         headers.append((b"transfer-encoding", b"chunked"))
     else:

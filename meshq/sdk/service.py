@@ -306,8 +306,10 @@ class Service(FastAPI):
                 problem = Problem("not-found", f"subscription {name} has no handler", status=404)
                 return await problem_response(problem)(scope, receive, send)
         is_durable = "meshq-durable" in message_context.headers
-        # A streamed file (`curl -T`) has no content type either. It stays unread, so that the handler can reject it.
-        default_type = "" if UPLOAD_SCOPE_KEY in scope and not is_durable else _FORM_CONTENT_TYPE
+        # A large file (`curl -T`) or a live stream has no content type either. Its client may be waiting for the handler.
+        upload = scope.get(UPLOAD_SCOPE_KEY)
+        may_wait = upload is not None and (upload.expects_continue or upload.length is None)
+        default_type = "" if may_wait and not is_durable else _FORM_CONTENT_TYPE
         content_type = message_context.headers.get("content-type", default_type)
         if message_context.message_id and content_type.startswith(_FORM_CONTENT_TYPE):
             receive = await _infer_json_content_type(scope, receive)
