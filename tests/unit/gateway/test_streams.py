@@ -60,11 +60,11 @@ class App:
 
 
 @asynccontextmanager
-async def serving(folder: Path, **settings: str) -> AsyncIterator[tuple[RunningGateway, App]]:
+async def serving(folder: Path, routes: str = ROUTES, **settings: str) -> AsyncIterator[tuple[RunningGateway, App]]:
     app, settings = App(), {"max_body": "4KiB", **settings}
     async with (
-        running_server(app, Limits(max_body=4096, max_stream_body=2**20)) as (_, port),
-        RunningGateway(folder, ROUTES, None, **settings) as gateway,
+        running_server(app, Limits(max_body=4, max_stream_body=2**20)) as (_, port),
+        RunningGateway(folder, routes, None, **settings) as gateway,
     ):
         await gateway.start_sidecar("app", port, **settings)
         yield gateway, app
@@ -93,6 +93,57 @@ def test_event_stream_is_filtered_holds_its_slot_and_is_cancelled_with_its_clien
                 peer.send(b"ping")
                 assert await peer.reader.readexactly(4) == b"ping"
             assert (await gateway.request(f"GET /jobs\n{WEBSOCKET}")).status == 400
+
+    run(scenario())
+
+
+def test_slow_bodies_are_streamed_up_to_the_limit_and_buffered_beyond_it(tmp_path: Path) -> None:
+    async def scenario() -> None:
+        routes = ROUTES.replace("waiting: 4", "waiting: 100")
+        async with serving(tmp_path, routes, app_concurrency="2") as (gateway, app):
+            metrics = gateway.gateway.sidecar.metrics
+            async with (
+                requesting(gateway, "POST /jobs", "Content-Length: 10") as job,
+                requesting(gateway, "POST /", "Content-Length: 10") as live,
+                requesting(gateway, "POST /", "Content-Length: 10") as buffered,
+            ):
+                for peer in (job, live, buffered):
+                    peer.send(b"hello")
+                await until(lambda: app.uploads and app.uploads[0].read_bytes == 5)
+                await until(lambda: b"meshq_live_uploads_buffered_total 1" in metrics.render())
+                buffered.send(b"world")
+                assert (await buffered.read_response()).body == b"helloworld"
+                job.send(b"world")
+                assert (await job.read_response()).status == 202
+            await until(lambda: len(app.uploads) == 3 and app.uploads[0].error)
+            async with requesting(gateway, "POST /", "Content-Length: 10"):  # it gets the free slot
+                await until(lambda: len(app.uploads) == 4)
+
+    run(scenario())
+
+
+def test_fast_response_keeps_its_trailers(tmp_path: Path) -> None:
+    def respond(exchange: HttpExchange) -> None:
+        body = BodyStream()
+        body.end([(b"X-Error", b"disk failed")])
+        exchange.respond(HttpResponse(200, [], stream=body))
+
+    async def scenario() -> None:
+        async with RunningGateway(tmp_path, ROUTES) as gateway:
+            await gateway.start_service("app", respond)
+            async with requesting(gateway, "GET /", "Connection: close") as peer:
+                assert (await peer.read_to_eof()).endswith(b"0\r\nX-Error: disk failed\r\n\r\n")
+
+    run(scenario())
+
+
+def test_stalled_upload_gets_408_after_the_configured_timeout(tmp_path: Path) -> None:
+    async def scenario() -> None:
+        async with (
+            serving(tmp_path, ROUTES.replace("waiting: 4", "bodyTimeout: 500ms")) as (gateway, _),
+            requesting(gateway, "POST /", "Content-Length: 10") as peer,
+        ):
+            assert b"arrived for 0.5 s" in (await peer.read_response()).body
 
     run(scenario())
 

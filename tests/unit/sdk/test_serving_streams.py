@@ -111,6 +111,16 @@ async def test_a_handler_streams_its_response_while_it_reads_the_request(service
         await anext(chunks)
 
 
+@in_real_time
+async def test_streamed_json_of_known_length_needs_no_content_type(service: Service) -> None:
+    @service.get("/")
+    async def count(numbers: list[int]) -> int:
+        return len(numbers)
+
+    response = await Sidecar(service).get("/", BodyStream.from_bytes(b"[1, 2]"), [(b"Meshq-Message-Id", b"1")])
+    assert response.body == b"2"
+
+
 @pytest.mark.usefixtures("_no_garbage_collection")
 @pytest.mark.parametrize("path", ["/idle", "/endless", "/sync", "/sse"])
 @pytest.mark.parametrize("has_middleware", [False, True])

@@ -47,6 +47,41 @@ class Streams:
         return b"".join(event.data for event in self.events(DataReceived, stream))
 
 
+@pytest.mark.parametrize("first_bytes", [5, 40_000], ids=["initial window", "opened window"])
+@pytest.mark.parametrize("is_accepted", [False, True])
+def test_slow_body_is_streamed_if_the_filter_accepts_it(is_accepted: bool, first_bytes: int) -> None:
+    exchanges: list[HttpExchange] = []
+    client = Http2Client(exchanges.append, LIMITS, stream_filter=lambda _: is_accepted)
+    timers: list[Any] = []
+    client.owner.call_later = lambda delay, callback: timers.append(callback)  # type: ignore[method-assign]
+    stream = client.start_request(request_headers(method=b"POST"))
+    client.send_body(stream, bytes(first_bytes), end=False)
+    timers.pop()()
+    assert len(exchanges) == is_accepted
+    upload = exchanges[0].request.stream if is_accepted else None
+    if upload is not None:
+        upload.start(upload.read)
+        assert upload.read_bytes == first_bytes
+    client.send_body(stream, bytes(50_000))
+    client.pump()
+    if upload is None:
+        assert exchanges[0].request.body == bytes(first_bytes + 50_000)
+    else:
+        assert (upload.outcome, upload.read_bytes) == (StreamOutcome.COMPLETED, first_bytes + 50_000)
+
+
+def test_body_gets_408_only_after_a_pause_of_the_body_timeout() -> None:
+    client = Http2Client(noop, Limits(min_body_bytes_per_second=0))
+    stream = client.start_request(request_headers(method=b"POST"))
+    for now in (59.0, 118.0, 177.0, 178.0):
+        assert client.response(stream) is None
+        client.owner.time = now
+        client.connection.check_timeouts(now)
+        if now < 100:
+            client.send_body(stream, b"x", end=False)
+    assert client.status(stream) == 408
+
+
 def test_response_is_sent_as_it_is_written_and_ends_with_its_trailers() -> None:
     streams = Streams()
     stream, body = streams.download()
