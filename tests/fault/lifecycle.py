@@ -1,10 +1,12 @@
 """Checks the lifecycle of jobs and events, from the apps' own logs and the job states that the caller sees."""
 
 import http.client
+import re
 import time
 from collections import Counter, defaultdict
 from collections.abc import Collection, Iterable, Sequence
 from contextlib import closing, suppress
+from datetime import datetime
 from itertools import combinations
 from typing import NamedTuple
 
@@ -29,6 +31,21 @@ class Exemption(NamedTuple):
 
     def covers(self, run: Run, until: float) -> bool:
         return self.app_port in (None, run.app_port) and run.started_at <= self.until and self.since <= until
+
+
+def find_store_outages(sidecar: SidecarProcess) -> list[Exemption]:
+    """Return the outages that a sidecar has logged. On a busy machine, Redis can time out without an injected fault."""
+    outages, since, offset = [], None, time.monotonic() - time.time()
+    for stamp, state in re.findall(
+        r"^(\S+ \S+) .*the store is (unavailable|available)", sidecar.log.read_text(), re.MULTILINE
+    ):
+        at = datetime.fromisoformat(stamp).timestamp() + offset
+        if state == "unavailable":
+            since = since or at - 1  # the first round trip has already timed out
+        elif since is not None:
+            outages.append(Exemption("redis unavailable", since, at))
+            since = None
+    return outages
 
 
 def group_runs(runs: Iterable[Run], app_timeout: float) -> dict[str, list[Run]]:

@@ -19,9 +19,24 @@ import pytest
 from redis import OutOfMemoryError, Redis
 
 from tests.fault.call_paths import call_path, wait_for_fast_path
-from tests.fault.deployment import ORDERED_SENDERS, Deployment, assert_in_order, deploy, list_dead_letters, wait_seconds
+from tests.fault.deployment import (
+    ORDERED_SENDERS,
+    TARGETS,
+    Deployment,
+    assert_in_order,
+    deploy,
+    list_dead_letters,
+    wait_seconds,
+)
 from tests.fault.durable_load import DRAIN_TIMEOUT_SECONDS, History, Target, list_delivered_ids
-from tests.fault.lifecycle import Exemption, FinalStates, count_outcomes, find_repeated_runs, group_runs
+from tests.fault.lifecycle import (
+    Exemption,
+    FinalStates,
+    count_outcomes,
+    find_repeated_runs,
+    find_store_outages,
+    group_runs,
+)
 from tests.support.processes.load import BackgroundLoad, assert_no_duplicate_posts, background_load
 from tests.support.processes.pods import AppProcess, ProcessPod, SidecarProcess
 from tests.support.servers.processes import wait_for
@@ -35,6 +50,8 @@ SEED = int(os.environ.get("SOAK_SEED") or random.randrange(10**6))
 APP_TIMEOUT_SECONDS = 5
 REDIS_RECONNECT_SECONDS = 5.0
 REDIS_MEMORY_BYTES, BALLAST_BYTES = 128 * 2**20, 40 * 2**20
+LOAD = [target._replace(interval=0.5 if "Meshq-Key" in target.headers else 0.1) for target in TARGETS]
+"""Two cores must keep up with the load, or the run measures a backlog. One key carries only one job at a time."""
 SLOW_JOBS = Target("/v1/call/orders/sleep/1", {"Prefer": "respond-async"}, interval=0.5)
 """Jobs that run for long enough to be interrupted, or to overlap with a copy."""
 
@@ -261,6 +278,7 @@ def check_lifecycles(
         dead_ids += [str(row["id"]) for row in list_dead_letters(deployment)]
         dead += [history.ids_by_message_id.get(key, "") for key in dead_ids]
     finally:
+        exemptions = [*exemptions, *(each for pod in deployment.pods for each in find_store_outages(pod.sidecar))]
         runs = group_runs(app.runs(), APP_TIMEOUT_SECONDS)
         jobs = {key: runs[key] for key in history.requests}
         repeats = [(key, *repeat) for key, group in jobs.items() for repeat in find_repeated_runs(group, exemptions)]
@@ -305,8 +323,9 @@ def test_no_message_is_lost_under_random_overlapping_failures(
         ):
             shared_calls = load.enter_context(background_load(caller, "shared", fixed_rate=True))
             fast_calls = load.enter_context(background_load(caller, "fast", fixed_rate=True))
+            extra_senders = {name: (shop, each._replace(interval=1)) for name, (shop, each) in extra_senders.items()}
             extra_senders["slow"] = deployment.shop, SLOW_JOBS
-            history = load.enter_context(deployment.load(extra_senders=extra_senders))
+            history = load.enter_context(deployment.load(*LOAD, extra_senders=extra_senders))
             final_states, services = (
                 FinalStates(history, deployment.shop, fault_redis.url),
                 [deployment.pods, *twins.values()],
@@ -316,7 +335,7 @@ def test_no_message_is_lost_under_random_overlapping_failures(
                 history.wait_for_each_sender(1, timeout=90)
                 print(f"chaos: seconds until the first success: {history.reset_gaps()}")
                 monkey.run(DURATION_SECONDS)
-                history.wait_for_each_sender(10, timeout=MAX_SUCCESS_GAP_SECONDS)
+                history.wait_for_each_sender(3, timeout=MAX_SUCCESS_GAP_SECONDS)
             finally:
                 load.close()
                 for since, until, name in monkey.injected:

@@ -18,7 +18,7 @@ from tests.support.servers.processes import wait_for
 ERROR_CODES = {code.value for code in Code}
 CALL_INTERVAL_SECONDS = 0.02
 """Pause between two calls of one caller, so that the load does not saturate the machine."""
-FIXED_RATE_INTERVAL_SECONDS = 0.1
+FIXED_RATE_INTERVAL_SECONDS = 0.25
 
 
 class CallRecord(NamedTuple):

@@ -96,6 +96,10 @@ class SidecarProcess:
         env = environment({"MESHQ_SERVICE_VERSION": "1.0.0", **settings, **ports, "MESHQ_SERVICE": service})
         self._process = ServerProcess([sys.executable, "-m", *module_args], log, env)
 
+    @property
+    def log(self) -> Path:
+        return self._process.log
+
     def start(self) -> "SidecarProcess":
         self._process.start()
         return self
