@@ -119,7 +119,8 @@ class HttpClient(Protocol):
 
         Returns:
             A function that cancels the request, until `on_done` is called. `on_done` then receives a failure of kind
-            `CANCELLED`.
+            `CANCELLED`. A client of the local app delays that until the app has responded or closed its side of the
+            connection, or `timeout` has passed, because the app may still be working on the request.
         """
 
     async def close(self) -> None:

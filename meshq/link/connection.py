@@ -62,7 +62,7 @@ _CANCELLED_FAILURE = RequestFailure(FailureKind.CANCELLED, "the caller cancelled
 class LinkExchange(BaseHttpExchange["Link"]):
     """Implementation of `interfaces.HttpExchange` for a request received over a link."""
 
-    __slots__ = ("_discard_request_stream", "accepts_stream", "max_buffered_body", "request_id")
+    __slots__ = ("_discard_request_stream", "accepts_stream", "handler_task", "max_buffered_body", "request_id")
 
     def __init__(self, link: "Link", request_id: int, request: HttpRequest) -> None:
         self.request = request
@@ -70,6 +70,8 @@ class LinkExchange(BaseHttpExchange["Link"]):
         self.accepts_stream = request.accepts_stream
         self.max_buffered_body = link.peer_max_body
         """The size of the largest response body that the peer accepts without a stream, in bytes."""
+        self.handler_task: asyncio.Task[None] | None = None
+        """The task that handles the request, if any. A cancellation is confirmed to the peer only when it has ended."""
         self._discard_request_stream: Callable[[], None] | None = None
         self._connection = link
         self._disconnect_callback = None
@@ -143,6 +145,7 @@ class _PendingRequest:
     on_done: ResponseCallback
     timeout_timer: asyncio.TimerHandle | None = None
     sent_stream: SentStream | None = None
+    is_cancelled: bool = False
 
 
 class Link(asyncio.Protocol):
@@ -299,7 +302,7 @@ class Link(asyncio.Protocol):
         """Send a request like `interfaces.HttpClient`, and return a function that cancels it.
 
         Unlike with that interface, `on_done` can be called before this method returns. A CONNECTION_REFUSED failure
-        means that the peer has not processed the request.
+        means that the peer has not processed the request. A cancelled request ends when the peer's handler has ended.
 
         A body that is too large for the peer to accept in one frame is streamed. `timeout` restarts whenever a part of
         the request's stream is sent. That stream is cancelled when the response ends. If it was never started, it stays
@@ -323,7 +326,14 @@ class Link(asyncio.Protocol):
             self._send_request(pending_request)
         else:
             self._queued_requests[pending_request.request_id] = pending_request
-        return lambda: self._abandon_request(pending_request, _CANCELLED_FAILURE)
+        return lambda: self._cancel_request(pending_request)
+
+    def _cancel_request(self, pending_request: _PendingRequest) -> None:
+        if pending_request.request_id not in self._in_flight_requests:
+            self._abandon_request(pending_request, _CANCELLED_FAILURE)
+        elif not pending_request.is_cancelled:
+            pending_request.is_cancelled = True
+            self._write(frames.encode_cancel(pending_request.request_id))
 
     async def ping(self, timeout: float) -> Pong | None:
         """Return the peer's health, or None if the link closes or no PONG arrives within `timeout` seconds."""
@@ -394,6 +404,10 @@ class Link(asyncio.Protocol):
     def _run_response_callback(self, pending_request: _PendingRequest, outcome: HttpResponse | RequestFailure) -> None:
         if pending_request.timeout_timer is not None:
             pending_request.timeout_timer.cancel()
+        if pending_request.is_cancelled:
+            if isinstance(outcome, HttpResponse) and outcome.stream is not None:
+                outcome.stream.cancel()
+            outcome = _CANCELLED_FAILURE
         if pending_request.request.stream is not None:
             if isinstance(outcome, HttpResponse) and outcome.stream is not None:
                 outcome.stream.add_done_callback(lambda _: self._end_request_stream(pending_request, outcome))
@@ -449,7 +463,7 @@ class Link(asyncio.Protocol):
 
     def _handle_response(self, frame: list[object]) -> None:
         pending_request = self._in_flight_requests.pop(frames.decode_id(frame), None)
-        if pending_request is None:  # already cancelled or timed out
+        if pending_request is None:  # it has timed out
             self._refuse_stream(frame)
             return
         try:
@@ -484,9 +498,15 @@ class Link(asyncio.Protocol):
 
     def _handle_cancel(self, frame: list[object]) -> None:
         exchange = self._inbound_exchanges.pop(frames.decode_id(frame), None)
-        if exchange is not None:
-            call_logging_errors(exchange.notify_disconnect)
-            self._close_if_drained()
+        if exchange is None:
+            return
+        call_logging_errors(exchange.notify_disconnect)
+        confirmation = frames.encode_failed_frame(exchange.request_id, _CANCELLED_FAILURE)
+        if exchange.handler_task is None:
+            self._write_response(confirmation)
+        else:
+            exchange.handler_task.add_done_callback(lambda _: self._write_response(confirmation))
+        self._close_if_drained()
 
     def _handle_goodbye(self, frame: list[object]) -> None:
         if self.is_peer_draining:

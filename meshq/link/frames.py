@@ -21,7 +21,8 @@ frame kind:
               Sent instead of a response. `failure` is a `FailureKind` value and `detail` an error message.
               `status` is the status of a response that was too large, otherwise nil.
     CANCEL    [4, id]
-              The response is no longer needed and can be omitted.
+              The response is no longer needed. Unless it has been sent, the receiver stops the request's handler,
+              and sends FAILED once the handler has ended.
     GOODBYE   [6]
               The sender accepts no new requests. Requests in flight still get responses.
     PING      [7, id]

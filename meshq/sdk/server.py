@@ -194,7 +194,7 @@ class LinkServer:
         is_unhandled = self._has_app_port and self._service is not None and not self._service.has_route(scope)
         if (stream := exchange.request.stream) is None or not stream.is_tunnel:
             cycle = AsgiRequestCycle(exchange, scope, cancels_handler=bool(self._service), is_unhandled=is_unhandled)
-            self._start_handler(cycle.run(self.handle, self._generator_collector))
+            self._start_handler(exchange, cycle.run(self.handle, self._generator_collector))
         elif is_unhandled:
             self._refuse_websocket(exchange, not_found_response("no WebSocket route matches"))
         else:
@@ -207,7 +207,7 @@ class LinkServer:
                 )
                 self._refuse_websocket(exchange, problem_response(501, "Not implemented", detail))
             else:
-                self._start_handler(WebSocketCycle(exchange, scope, stream).run(self.handle))
+                self._start_handler(exchange, WebSocketCycle(exchange, scope, stream).run(self.handle))
 
     def _refuse_websocket(self, exchange: LinkExchange, response: HttpResponse) -> None:
         """Send `response`, which the sidecar uses unless the app has a port to pass the request on to."""
@@ -215,9 +215,10 @@ class LinkServer:
             response.headers.append(UNHANDLED_HEADER)
         exchange.respond(response)
 
-    def _start_handler(self, handler: Coroutine[Any, Any, None]) -> None:
+    def _start_handler(self, exchange: LinkExchange, handler: Coroutine[Any, Any, None]) -> None:
         # Do not inherit the context variables of the task that opened the link, which may have been a handler.
         task = asyncio.get_running_loop().create_task(handler, context=self._base_contextvars.copy())
+        exchange.handler_task = task
         self._handler_tasks.add(task)
         task.add_done_callback(self._handler_tasks.discard)
 

@@ -44,6 +44,7 @@ class LocalApp:
                 max_header=settings.max_header,
                 max_connections=settings.app_max_open,
                 max_concurrency=settings.app_concurrency,
+                awaits_cancelled=True,
             )
             self._client.on_limit_change = self._report_connection_limit
         self.links = LinkPool(

@@ -23,7 +23,7 @@ from typing import cast
 from meshq.adapters.http.address import HttpAddress
 from meshq.adapters.http.request_writer import RequestStreamWriter, encode_stream_headers
 from meshq.adapters.http.response_reader import ResponseReader
-from meshq.adapters.http.sockets import is_accepted, is_reset, read_data_after_reset, send_quick_ack
+from meshq.adapters.http.sockets import half_close, is_accepted, is_reset, read_data_after_reset, send_quick_ack
 from meshq.aio.tasks import BackgroundTasks, noop
 from meshq.core.http import (
     FailureKind,
@@ -92,6 +92,8 @@ class _PendingRequest:
     send_count: int = 0
     """How many times the request has been sent."""
     timeout_timer: asyncio.TimerHandle | None = None
+    cancellation: RequestFailure | None = None
+    """Set when the request is cancelled. It replaces whatever outcome follows."""
 
     def detach(self) -> None:
         """Stop the timeout timer and unlink the connection, so that a timeout or cancellation cannot close it."""
@@ -105,6 +107,8 @@ class _PendingRequest:
             return
         if self.timeout_timer is not None:
             self.detach()
+        if self.cancellation is not None:
+            outcome = self.cancellation
         if self.send_count and isinstance(outcome, RequestFailure):
             failure_kind = (
                 FailureKind.CONNECTION_BROKEN if outcome.kind is FailureKind.CONNECTION_REFUSED else outcome.kind
@@ -125,8 +129,14 @@ class _PendingRequest:
     def fail(self, failure_kind: FailureKind, detail: str) -> None:
         self.finish(RequestFailure(failure_kind, detail))
 
-    def cancel(self) -> None:
-        self._abandon(RequestFailure(FailureKind.CANCELLED, "the caller cancelled the request"))
+    def cancel(self, detail: str = "the caller cancelled the request") -> None:
+        if self.on_done is None or self.cancellation is not None:
+            return
+        self.cancellation, connection = RequestFailure(FailureKind.CANCELLED, detail), self.connection
+        if connection is not None and self.client.awaits_cancelled and not connection.reader.headers_complete:
+            connection.stop_sending()
+        else:
+            self._abandon(self.cancellation)
 
     def on_timeout(self) -> None:
         if self.on_done is not None and self.request.stream is not None and self.request.stream.is_starved:
@@ -213,12 +223,21 @@ class _ClientConnection(asyncio.Protocol):
             self._transport.writelines([pending_request.encoded_head, body])
         if stream is not None:
             self._stream_writer = RequestStreamWriter(
-                stream,
-                self._transport,
-                self._record_progress,
-                lambda error: self.abort(f"the request body is incomplete: {error}"),
+                stream, self._transport, self._record_progress, self._on_request_body_broken
             )
             self._stream_writer.on_head_sent()
+
+    def _on_request_body_broken(self, error: str) -> None:
+        pending_request, detail = self._pending_request, f"the request body is incomplete: {error}"
+        if pending_request is not None and pending_request.on_done is not None:
+            pending_request.cancel(detail)
+        else:
+            self.abort(detail)
+
+    def stop_sending(self) -> None:
+        """Half-close the connection. An app that watches for a disconnect sees one, and any other still responds."""
+        self._stop_stream_writer()
+        half_close(self._transport)
 
     def pause_writing(self) -> None:
         if self._stream_writer is not None:
@@ -235,6 +254,10 @@ class _ClientConnection(asyncio.Protocol):
             return
         had_head = reader.headers_complete
         reader.feed(data)
+        if pending_request.cancellation is not None:
+            if reader.headers_complete or reader.outcome is not None:
+                self.abort(pending_request.cancellation.detail)
+            return
         if reader.outcome is not None:
             self._finish_request()
             return
@@ -302,6 +325,9 @@ class _ClientConnection(asyncio.Protocol):
     def _on_broken(self, was_reset: bool) -> None:
         pending_request = self._pending_request
         assert pending_request is not None
+        if pending_request.cancellation is not None:
+            self.abort(pending_request.cancellation.detail)
+            return
         if was_reset and pending_request.has_large_body:
             # Writing the body failed before the event loop had read the app's early response, so read it now.
             for data in read_data_after_reset(self._transport):
@@ -354,13 +380,16 @@ class _ClientConnection(asyncio.Protocol):
     def _take_request(self) -> _PendingRequest | None:
         """Return the request in flight, if any, and stop working on it."""
         pending_request, self._pending_request = self._pending_request, None
-        if self._stream_writer is not None:
-            self._stream_writer.stop()
-            self._stream_writer = None
+        self._stop_stream_writer()
         if self._stream_delay_timer is not None:
             self._stream_delay_timer.cancel()
             self._stream_delay_timer = None
         return pending_request
+
+    def _stop_stream_writer(self) -> None:
+        if self._stream_writer is not None:
+            self._stream_writer.stop()
+            self._stream_writer = None
 
     @property
     def is_usable(self) -> bool:
@@ -407,6 +436,8 @@ class Client:
         sibling: Another client of the same app. Its idle connections are closed when one of this client's connections
             is stuck in the app's listen backlog.
         is_local: Whether the server is on this host, which is the only case in which its listen backlog is visible.
+        awaits_cancelled: Whether cancelling a request only half-closes its connection. The request then ends when the
+            app responds or closes its side, or when it times out. Otherwise the connection is aborted.
     """
 
     def __init__(
@@ -422,7 +453,9 @@ class Client:
         idle_timeout: float = 1.0,
         sibling: "Client | None" = None,
         is_local: bool = True,
+        awaits_cancelled: bool = False,
     ) -> None:
+        self.awaits_cancelled = awaits_cancelled
         self._is_local = is_local
         self._address = HttpAddress(host, port)
         self._max_response_bytes = max_response

@@ -127,8 +127,8 @@ def show(job_id: JobIdArgument, output: FormatOption = OutputFormat.TABLE, contr
 def cancel(job_id: JobIdArgument, output: FormatOption = OutputFormat.TABLE, control: ControlOption = None) -> None:
     """Cancel a job.
 
-    A waiting job never starts. For a running job, the sidecar closes the connection to the application. A cancelled
-    job is neither retried nor dead-lettered.
+    A waiting job never starts. For a running job, the sidecar half-closes the connection to the application. A
+    cancelled job is neither retried nor dead-lettered.
 
     Exits with 1 if the job has already succeeded or failed.
     """

@@ -39,7 +39,7 @@ class ProgressApi:
             exchange.respond(method_not_allowed_response(b"PUT", "use PUT to report progress"))
         else:
             progress = _parse_body(exchange.request.body or b"")
-            if any(request.id == message_id for request in self.receiver.list_running_requests()):
+            if self.receiver.awaits_response(message_id):
                 self.receiver.jobs.on_progress(message_id, progress)
                 exchange.respond(HttpResponse(204, []))
             else:

@@ -45,6 +45,13 @@ class AppCrash:
         return self.reset_count > 1 and 4 * self.reset_count >= self.in_flight_count
 
 
+@dataclass(slots=True, eq=False)
+class _AppRequest:
+    message: Request
+    on_done: AppOutcomeCallback
+    is_done: bool = False
+
+
 _EVENTS_PATH = EVENTS_PATH.encode()
 
 
@@ -80,6 +87,11 @@ class AppClient:
         self.last_crash = AppCrash(-CRASH_WINDOW_SECONDS, 0)
         self._received_idempotency_keys = RecentMessages(clock)
         """Hashes of the idempotency keys recently sent to the app. Only hashes are stored, because keys can be long."""
+        self._cancelled_requests: set[_AppRequest] = set()
+
+    def is_cancelled(self, message_id: str) -> bool:
+        """Return whether the app is still working on a cancelled request with this ID."""
+        return any(request.message.id == message_id for request in self._cancelled_requests)
 
     def has_received_key(self, key: bytes) -> bool:
         """Return whether a recent request to the app carried this idempotency key.
@@ -137,11 +149,18 @@ class AppClient:
             headers.append((b"Meshq-Event", b"1"))  # lets the SDK distinguish events from calls to the same path
         http_request = HttpRequest(request.method.encode(), target, headers, request.body, stream, accepts_stream)
         timeout = source.get_timeout(request, self.timeouts)
-        return self._client.request(http_request, timeout, partial(self._on_outcome, request, on_done))
+        app_request = _AppRequest(request, on_done)
+        cancel = self._client.request(http_request, timeout, partial(self._on_outcome, app_request))
+        return partial(self._cancel, app_request, cancel)
 
-    def _on_outcome(
-        self, request: Request, on_done: AppOutcomeCallback, outcome: HttpResponse | RequestFailure
-    ) -> None:
+    def _cancel(self, app_request: _AppRequest, cancel: Callable[[], None]) -> None:
+        if not app_request.is_done:
+            self._cancelled_requests.add(app_request)
+            cancel()
+
+    def _on_outcome(self, app_request: _AppRequest, outcome: HttpResponse | RequestFailure) -> None:
+        request, app_request.is_done = app_request.message, True
+        self._cancelled_requests.discard(app_request)
         if isinstance(outcome, HttpResponse):
             if request.prefix and has_rewritable_headers(outcome.headers):
                 host = get_header(request.headers, b"host") or b""
@@ -153,7 +172,7 @@ class AppClient:
             self.last_crash.reset_count += 1
         elif outcome.kind is FailureKind.CONNECTION_REFUSED:
             self._on_connection_refused()
-        on_done(outcome)
+        app_request.on_done(outcome)
 
     def _build_headers(self, request: Request, topic: str, sender: SenderIdentity) -> Headers:
         mesh_headers = [

@@ -80,7 +80,7 @@ class Lease:
         self.may_have_run_elsewhere = delivery.redelivered
         """Whether the broker has redelivered the message since it last started here."""
         self.abort: Callable[[], object] = noop
-        """Aborts the request to the app, which ends the attempt as a failure."""
+        """Cancels the request to the app. The attempt ends as a failure once the app has stopped working on it."""
 
     def activate(self) -> None:
         self.is_active = self.was_active = True

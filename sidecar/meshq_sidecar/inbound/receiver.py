@@ -55,6 +55,11 @@ class Receiver:
             slot.message.request for slot in self.admission.list_running()
         ]
 
+    def awaits_response(self, message_id: str) -> bool:
+        """Return whether the app is processing a message with this ID that has not been cancelled."""
+        is_running = any(request.id == message_id for request in self.list_running_requests())
+        return is_running and not self._context.app_client.is_cancelled(message_id)
+
     def list_messages(self) -> Iterator[HeldMessage]:
         for job in self.calls.list_running():
             yield HeldMessage(job.request, job.source.topic, job.started_at, True, job.stream is not None)

@@ -121,6 +121,10 @@ class AppRequest:
         """Whether the connection closed before the response, for example because the sidecar timed out."""
         return not self.responded and self._connection.transport.is_closing()
 
+    def ignore_disconnect(self) -> None:
+        """Keep the connection open if the sidecar half-closes it, like a server whose handler blocks."""
+        self._connection.ignores_eof = True
+
     @property
     def transport(self) -> asyncio.Transport:
         """The connection, for writing a response piece by piece."""
@@ -212,6 +216,10 @@ class _AppConnection(asyncio.Protocol):
         self._on_request = on_request
         self._parser = h11.Connection(h11.SERVER, MAX_HEAD_BYTES)
         self._chunks: list[bytes] = []
+        self.ignores_eof = False
+
+    def eof_received(self) -> bool:
+        return self.ignores_eof
 
     def connection_made(self, transport: Any) -> None:
         self.transport = transport

@@ -272,8 +272,8 @@ def test_cancel_completes_request_once_and_notifies_peer() -> None:
         await joined.settle()
         cancel()
         cancel()
-        assert summarize_outcomes(outcomes) == [FailureKind.CANCELLED]
         await joined.settle()
+        assert summarize_outcomes(outcomes) == [FailureKind.CANCELLED]
         assert served.cancelled == [served.exchanges[0].request_id]
         served.exchanges[0].respond(ok())
         await joined.settle()

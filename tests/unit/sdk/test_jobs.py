@@ -148,6 +148,29 @@ async def test_progress_stops_a_cancelled_sync_handler_and_its_dependency_can_ro
         assert errors == ["cancelled"]
 
 
+@run
+async def test_cancelled_sync_handler_keeps_its_slot_until_it_returns() -> None:
+    documents, steps = Service("documents"), list[str]()
+
+    @documents.post("/")
+    def convert(ctx: SyncContext) -> None:
+        steps.append("start")
+        for _ in range(10):
+            ctx.mesh.call("ocr", "GET /")
+        steps.append("end")
+
+    async with TestMesh() as mesh:
+        await mesh.serve(documents, settings={"MESHQ_APP_CONCURRENCY": "1"})
+        await mesh.serve(build_slow_ocr())
+        shop = mesh.client("shop")
+        job = await shop.send("documents", "POST /")
+        await shop.send("documents", "POST /")
+        await mesh.advance(2)
+        await job.cancel()
+        await mesh.advance(30)
+        assert steps == ["start", "end", "start", "end"]
+
+
 def build_slow_ocr() -> Service:
     ocr = Service("ocr")
 

@@ -123,6 +123,33 @@ async def test_running_call_is_cancelled_when_its_caller_disconnects(harness: Ha
     await assert_nothing_is_open(harness, llm)
 
 
+@pytest.mark.parametrize("ending", ["response", "stream", "reset", "timeout"])
+async def test_cancelled_call_keeps_its_slot_until_the_app_stops(harness: Harness, ending: str) -> None:
+    llm, web = await start(harness, MESHQ_APP_CONCURRENCY="1", MESHQ_APP_TIMEOUT="20s")
+    warm_up = web.call("llm")  # a GET would be retried if the app reset a reused connection
+    (await llm.app.next_request()).respond(200)
+    await warm_up
+    call = web.call("llm", "GET /cancelled")
+    request = await llm.app.next_request()
+    request.ignore_disconnect()
+    call.cancel()
+    web.call("llm", "GET /next")
+    await asyncio.sleep(15)
+    assert llm.app.requests[-1] is request
+
+    if ending == "response":
+        request.respond(200)
+    elif ending == "stream":
+        request.transport.write(SSE_HEAD)
+    elif ending == "reset":
+        request.reset()
+    await asyncio.sleep(6 if ending == "timeout" else 1)
+
+    assert [request.target for request in llm.app.requests[1:]] == ["/cancelled", "/next"]
+    assert request.transport.is_closing()
+    assert await llm.metric("meshq_cancelled_calls_total") == 1
+
+
 @pytest.mark.parametrize("method", ["GET", "POST"])
 @pytest.mark.parametrize("sidecar_stops", [False, True])
 async def test_queued_call_is_not_started_after_its_caller_has_left(

@@ -311,6 +311,10 @@ class JobTracker:
                 continue
             if lease.is_active:
                 lease.abort()
+                if job.report is not None and self._context.app_client.is_cancelled(request.id):
+                    # The job keeps its slot until the app stops, but its outcome is already certain.
+                    self._report_attempt(job, Attempt(request, CancelRequest()))
+                    self._release(job, job.final_report)
             elif job.task is not None and not job.task.cancelling():
                 lease.activate()
                 job.is_interrupted = job.task.cancel()

@@ -170,6 +170,38 @@ async def test_cancelling_a_running_job_closes_the_connection_and_frees_the_inst
     assert (await harness.depth(WORK), await harness.dead_letters("ocr.v1")) == ((0, 0), [])
 
 
+async def test_running_job_is_cancelled_promptly_but_keeps_its_slot_until_the_app_responds(harness: Harness) -> None:
+    ocr, front = await start_pods(harness, MESHQ_APP_CONCURRENCY="1")
+    job_id = await front.send("ocr")
+    request = await ocr.app.next_request()
+    request.ignore_disconnect()
+    await front.send("ocr", "POST /next")
+
+    assert await cancel(front, job_id) == 202
+    cancelled_at = harness.now
+    assert await get_final_state(front, job_id) == "cancelled"
+    assert harness.now - cancelled_at < 3
+    await asyncio.sleep(30)
+    assert ocr.app.requests == [request]
+
+    request.respond(200)
+    assert (await ocr.app.next_request()).target == "/next"
+    assert await get_final_state(front, job_id) == "cancelled"
+
+
+async def test_shutdown_waits_for_a_cancelled_job_only_until_the_drain_timeout(harness: Harness) -> None:
+    ocr, front = await start_pods(harness, MESHQ_DRAIN_TIMEOUT="5s")
+    job_id = await front.send("ocr")
+    (await ocr.app.next_request()).ignore_disconnect()
+    await cancel(front, job_id)
+    await asyncio.sleep(2)
+
+    started_at = harness.now
+    await ocr.terminate()
+
+    assert harness.now - started_at < 10
+
+
 @pytest.mark.parametrize(("status", "state"), [(200, "succeeded"), (503, "cancelled"), (422, "cancelled")])
 async def test_job_that_ends_just_after_its_cancellation_is_neither_retried_nor_dead_lettered(
     harness: Harness, status: int, state: str
