@@ -40,7 +40,7 @@ class StreamSummary(NamedTuple):
     response_bytes: int
 
 
-def _ignore() -> None:
+def _ignore(*_: object) -> None:
     pass
 
 
@@ -59,6 +59,7 @@ class BodyStream:
     Attributes:
         on_writable: Called when `is_writable` may have become true. It is never called from within `write`.
         on_cancel: Called once if the reader cancels before `end` or `abort`.
+        on_memory_change: Called with `memory_bytes` when that changes. `MemoryBudget.charge` sets it.
         error: Why the stream was aborted, as a sentence without a full stop; "" if it was not.
         max_bytes: A size limit, which anyone may set. A write that would exceed it sets `is_too_large` and aborts.
         trailers: The trailers that were passed to `end`.
@@ -68,6 +69,7 @@ class BodyStream:
     __slots__ = (
         "_chunks",
         "_done_callbacks",
+        "_first_chunk_offset",
         "_is_notifying",
         "_must_notify",
         "_on_readable",
@@ -79,6 +81,7 @@ class BodyStream:
         "length",
         "max_bytes",
         "on_cancel",
+        "on_memory_change",
         "on_writable",
         "outcome",
         "read_bytes",
@@ -92,6 +95,7 @@ class BodyStream:
         self.expects_continue = expects_continue
         self.on_writable: Callable[[], object] = _ignore
         self.on_cancel: Callable[[], object] = _ignore
+        self.on_memory_change: Callable[[int], object] = _ignore
         self.error = ""
         self.max_bytes: int | None = None
         self.is_too_large = False
@@ -101,6 +105,7 @@ class BodyStream:
         """Whether nothing more can be written, because the stream was ended, aborted or cancelled."""
         self.written_bytes = self.read_bytes = 0
         self._chunks: deque[bytes] = deque()
+        self._first_chunk_offset = 0
         self._on_readable: Callable[[], object] | None = None
         self._is_notifying = self._must_notify = False
         self._done_callbacks: list[Callable[[BodyStream], object]] = []
@@ -127,6 +132,11 @@ class BodyStream:
     def is_starved(self) -> bool:
         """Whether the reader is waiting for the writer."""
         return self.is_started and not self.is_closed and not self.buffered_bytes
+
+    @property
+    def memory_bytes(self) -> int:
+        """The number of bytes held in memory. A chunk is freed only when all of it has been read."""
+        return self.buffered_bytes + self._first_chunk_offset
 
     @property
     def has_outcome(self) -> bool:
@@ -163,6 +173,7 @@ class BodyStream:
         else:
             self._chunks.append(data)
         self.written_bytes += len(data)
+        self.on_memory_change(self.memory_bytes)
         self._notify_reader()
 
     def end(self, trailers: Sequence[tuple[bytes, bytes]] = ()) -> None:
@@ -197,15 +208,16 @@ class BodyStream:
         """Remove and return up to `max_bytes` bytes, or b"" if there are none. Check `outcome` after each call."""
         chunks, parts, remaining = self._chunks, [], max_bytes
         while chunks and remaining > 0:
-            part = chunks.popleft()
-            if len(part) > remaining:  # a view, so that reading a large chunk in pieces does not copy it repeatedly
-                view = memoryview(part)
-                chunks.appendleft(view[remaining:])  # type: ignore[arg-type]
-                part = view[:remaining]  # type: ignore[assignment]
+            part = chunks[0][self._first_chunk_offset : self._first_chunk_offset + remaining]
+            self._first_chunk_offset += len(part)
+            if self._first_chunk_offset == len(chunks[0]):
+                chunks.popleft()
+                self._first_chunk_offset = 0
             parts.append(part)
             remaining -= len(part)
         data = b"".join(parts)
         self.read_bytes += len(data)
+        self.on_memory_change(self.memory_bytes)
         if self.is_closed and not chunks:
             self._finish(StreamOutcome.ABORTED if self.error else StreamOutcome.COMPLETED)
         elif data and not self._is_notifying and self.is_writable:
@@ -217,6 +229,8 @@ class BodyStream:
         on_cancel = _ignore if self.is_closed else self.on_cancel
         self.is_closed = True
         self._chunks.clear()
+        self._first_chunk_offset = 0
+        self.on_memory_change(0)
         self._finish(StreamOutcome.CANCELLED)
         on_cancel()
 

@@ -39,7 +39,9 @@ class OutboundStreams:
         on_reply: Callable[[Response | ErrorReply, BodyStream | None], None],
         reject: Callable[[str, Problem], None],
     ) -> None:
-        self.endpoint = StreamEndpoint(sender.broker, sender.clock, sender.metrics, sender.denials.find, is_caller=True)
+        self.endpoint = StreamEndpoint(
+            sender.broker, sender.clock, sender.metrics, sender.denials.find, is_caller=True, budget=None
+        )
         self._sender = sender
         self._pending_calls = calls
         self._on_opened = on_opened

@@ -17,6 +17,7 @@ from meshq.core.http import filter_response_headers
 from meshq.core.protocol.message import FrameType, StreamAddress, StreamFrame
 from meshq.core.protocol.message_codec import MAX_FRAME_ERROR_LENGTH, encode_frame
 from meshq.core.streams import BodyStream, StreamOutcome, StreamSummary
+from meshq.core.traffic.memory_budget import MemoryBudget, MemoryReservation
 from meshq.interfaces import Broker, BrokerState, Clock, Metrics, Publication
 from meshq.messaging.batcher import Batcher
 
@@ -113,6 +114,7 @@ class Stream:
     def send_body(self, body: BodyStream) -> None:
         """Send `body`. It is started once the peer has granted credit, and cancelled if the stream closes first."""
         self._outgoing_body = body
+        self._endpoint.charge(body)
         if self.is_closed:
             body.cancel()
         else:
@@ -121,6 +123,7 @@ class Stream:
     def receive_body(self, body: BodyStream, max_bytes: int | None = None) -> None:
         """Write the peer's data to `body`. It is aborted if the stream closes first, or if it exceeds `max_bytes`."""
         self._max_incoming_bytes = max_bytes
+        self._endpoint.charge(body)
         self._incoming_body, body.on_writable = body, self._grant_credit
         if self.is_closed:
             body.abort("the call has ended")
@@ -259,7 +262,7 @@ class Stream:
 
     def _add_retained(self, size: int) -> None:
         self._retained_bytes += size
-        self._endpoint.retained_bytes += size
+        self._endpoint.add_retained(size)
 
     def send_small_frames(self) -> bool:
         """Send frames until a bulk frame is next, and return whether that is the case."""
@@ -391,6 +394,7 @@ class StreamEndpoint:
         metrics: Exports the number, size and outcome of the streams.
         find_denial: Returns the cached denial of an exchange and routing key. Publishing there would close the channel.
         is_caller: Whether these are the streams of outbound calls.
+        budget: The memory budget to which the streams' bodies and unacknowledged frames are charged, if any.
 
     Attributes:
         idle_timeout: The time after which a stream is aborted if no data has moved, in seconds.
@@ -404,10 +408,13 @@ class StreamEndpoint:
         find_denial: Callable[[str, str], Problem | None],
         *,
         is_caller: bool,
+        budget: MemoryBudget | None,
     ) -> None:
         self.broker, self.clock, self.metrics, self.is_caller = broker, clock, metrics, is_caller
         self.idle_timeout = DEFAULT_IDLE_TIMEOUT_SECONDS
         self.window_growth_bytes = self.retained_bytes = 0
+        self._budget = budget
+        self._retained_reservation = None if budget is None else MemoryReservation(budget, 0)
         self._find_denial = find_denial
         self._streams: dict[Stream, None] = {}
         self._woken_streams: dict[Stream, None] = {}
@@ -475,6 +482,15 @@ class StreamEndpoint:
     def send_encoded(self, peer: Peer, encoded_frame: bytes) -> None:
         self._schedule_flush()  # first, so that the frames that it collects join this batch
         self._batcher.add(peer, encoded_frame, len(encoded_frame))
+
+    def charge(self, body: BodyStream) -> None:
+        if self._budget is not None:
+            self._budget.charge(body)
+
+    def add_retained(self, size: int) -> None:
+        self.retained_bytes += size
+        if self._retained_reservation is not None:
+            self._retained_reservation.resize(self.retained_bytes)
 
     def wake(self, stream: Stream) -> None:
         self._woken_streams[stream] = None

@@ -133,11 +133,20 @@ class InMemoryTransport(asyncio.Transport):
         self._delivery_scheduled = False
         while self._inbox and self._reading and not self._closing:
             data = self._inbox.popleft()
-            if data is not None:
+            if data is None:
+                if not self._protocol.eof_received():
+                    self.close()
+            elif isinstance(self._protocol, asyncio.BufferedProtocol):
+                buffer = memoryview(self._protocol.get_buffer(len(data)))
+                size = min(len(buffer), len(data))
+                buffer[:size] = data[:size]
+                if size < len(data):
+                    self._inbox.appendleft(data[size:])
+                self._inbox_bytes -= size
+                self._protocol.buffer_updated(size)
+            else:
                 self._inbox_bytes -= len(data)
                 self._protocol.data_received(data)
-            elif not self._protocol.eof_received():
-                self.close()
         self.peer.update_write_flow()
 
 

@@ -320,6 +320,7 @@ class Sidecar:
         settings = self.settings
         limits = HttpLimits(
             max_buffered_bytes=settings.max_memory // 4,
+            max_unread_stream_bytes=settings.max_memory // 2,
             max_body=settings.max_body,
             max_stream_body=settings.max_stream_body,
             body_timeout=settings.stream_idle_timeout,

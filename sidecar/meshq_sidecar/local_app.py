@@ -45,6 +45,7 @@ class LocalApp:
                 max_connections=settings.app_max_open,
                 max_concurrency=settings.app_concurrency,
                 awaits_cancelled=True,
+                budget=admission.memory.budget,
             )
             self._client.on_limit_change = self._report_connection_limit
         self.links = LinkPool(

@@ -17,7 +17,7 @@ class HttpAddress:
         self._hosts = list(_LOOPBACK_ADDRESSES) if host == LOCALHOST else [host]
         """The hosts to try, starting with the one that most recently accepted a connection."""
 
-    async def connect(self, protocol_factory: Callable[[], asyncio.Protocol]) -> tuple[asyncio.Transport, Any]:
+    async def connect(self, protocol_factory: Callable[[], asyncio.BaseProtocol]) -> tuple[asyncio.Transport, Any]:
         """Connect like `loop.create_connection`, trying each host. If all fail, raise the first `OSError`."""
         loop, first_error = asyncio.get_running_loop(), None
         for host in self._hosts:

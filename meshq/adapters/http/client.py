@@ -16,8 +16,10 @@ because code that runs for many messages in a row stays in the CPU caches, and a
 """
 
 import asyncio
+import threading
 from collections.abc import Callable
 from dataclasses import dataclass
+from functools import lru_cache
 from typing import cast
 
 from meshq.adapters.http.address import HttpAddress
@@ -37,7 +39,8 @@ from meshq.core.http import (
     is_valid_method,
     is_valid_target,
 )
-from meshq.core.streams import HIGH_WATER_BYTES, STREAM_DELAY_SECONDS, BodyStream
+from meshq.core.streams import HIGH_WATER_BYTES, STREAM_DELAY_SECONDS
+from meshq.core.traffic.memory_budget import MemoryBudget, MemoryReservation
 
 _IDEMPOTENT_METHODS = frozenset({b"GET", b"HEAD", b"PUT", b"DELETE", b"OPTIONS", b"TRACE"})
 CONNECT_TIMEOUT_SECONDS = 5.0
@@ -53,8 +56,9 @@ SHORT_KEEPALIVE_MODE_SECONDS = 60.0
 """How long the client shortens keep-alive after it finds a connection stuck in the app's listen backlog."""
 MIN_LIMIT_INCREASE_DELAY_SECONDS, MAX_LIMIT_INCREASE_DELAY_SECONDS = 0.2, 5.0
 """Bounds of the backoff between attempts to raise `Client.app_connection_limit`."""
-MAX_STREAM_BACKLOG_BYTES = 16 * 2**20
-"""The unread data that was buffered before its response became a stream, above which responses are streamed early."""
+DEFAULT_BUDGET_BYTES = 32 * 2**20
+READ_BYTES, LOW_MEMORY_READ_BYTES = 256 * 1024, 16 * 1024
+"""The size of one read from a socket, normally and while `Client.is_low_on_memory`."""
 _MAX_COALESCED_BODY_BYTES = 64 * 1024
 """Bodies up to this size are concatenated with the head, which is cheaper than writing two buffers."""
 _LARGE_BODY_BYTES = 64 * 1024
@@ -69,6 +73,12 @@ _CONNECTION_AUTH_SCHEMES = (b"ntlm", b"negotiate")
 _AUTH_CHALLENGE_HEADER_BY_STATUS = {401: b"www-authenticate", 407: b"proxy-authenticate"}
 
 ResponseCallback = Callable[[HttpResponse | RequestFailure], None]
+
+
+@lru_cache(maxsize=8)
+def _get_read_buffer(thread_id: int) -> memoryview:
+    """Return the buffer that all connections of a thread share. Its data is copied immediately after each read."""
+    return memoryview(bytearray(READ_BYTES))
 
 
 @dataclass(slots=True, eq=False)
@@ -168,7 +178,7 @@ class _PendingRequest:
         self.finish(outcome)
 
 
-class _ClientConnection(asyncio.Protocol):
+class _ClientConnection(asyncio.BufferedProtocol):
     """A connection to the app that carries one request at a time."""
 
     def __init__(self, client: "Client", max_response_bytes: int, max_header_bytes: int) -> None:
@@ -185,6 +195,8 @@ class _ClientConnection(asyncio.Protocol):
         self._is_accepted: bool | None = None
         self._stream_writer: RequestStreamWriter | None = None
         self._stream_delay_timer: asyncio.TimerHandle | None = None
+        self._read_buffer = _get_read_buffer(threading.get_ident())
+        self._reservation = MemoryReservation(client.budget, 0)
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
         self._transport = cast(asyncio.Transport, transport)
@@ -242,18 +254,28 @@ class _ClientConnection(asyncio.Protocol):
     def pause_writing(self) -> None:
         if self._stream_writer is not None:
             self._stream_writer.pause()
+            self._update_reservation()
 
     def resume_writing(self) -> None:
         if self._stream_writer is not None:
             self._stream_writer.resume()
+            self._update_reservation()
 
-    def data_received(self, data: bytes) -> None:
+    def _update_reservation(self) -> None:
+        """Charge the incomplete response and the unsent part of the request's stream to the budget."""
+        unsent_bytes = 0 if self._stream_writer is None else self._transport.get_write_buffer_size()
+        self._reservation.resize(0 if self._pending_request is None else self.reader.buffered_bytes + unsent_bytes)
+
+    def get_buffer(self, sizehint: int) -> memoryview:
+        return self._read_buffer[:LOW_MEMORY_READ_BYTES] if self._client.is_low_on_memory else self._read_buffer
+
+    def buffer_updated(self, nbytes: int) -> None:
         pending_request, reader = self._pending_request, self.reader
         if pending_request is None:
             self.close()  # unsolicited data from the app
             return
         had_head = reader.headers_complete
-        reader.feed(data)
+        reader.feed(self._read_buffer[:nbytes].tobytes())
         if pending_request.cancellation is not None:
             if reader.headers_complete or reader.outcome is not None:
                 self.abort(pending_request.cancellation.detail)
@@ -262,6 +284,7 @@ class _ClientConnection(asyncio.Protocol):
             self._finish_request()
             return
         send_quick_ack(self._transport)
+        self._update_reservation()
         if reader.stream is not None or (
             reader.buffered_bytes > HIGH_WATER_BYTES and self._client.must_stream_early(pending_request.request)
         ):
@@ -292,11 +315,15 @@ class _ClientConnection(asyncio.Protocol):
             if (idle_timeout := self._client.stream_idle_timeout) is not None:
                 pending_request.timeout = idle_timeout
                 pending_request.on_timeout()  # sets the timer, because progress was just recorded
-            self._client.add_stream_backlog(response.stream)
+            self._update_reservation()
+            self._client.budget.charge(response.stream)
             response.stream.on_writable = self._resume_reading
             response.stream.on_cancel = lambda: self.abort("the response was cancelled")
             on_done(response)
-        if not response.stream.is_writable and self.reader.outcome is None and self.is_usable:
+        is_full = not response.stream.is_writable or (
+            response.stream.buffered_bytes > 0 and self._client.is_low_on_memory
+        )
+        if is_full and self.reader.outcome is None and self.is_usable:
             self._transport.pause_reading()
 
     def _resume_reading(self) -> None:
@@ -381,6 +408,7 @@ class _ClientConnection(asyncio.Protocol):
         """Return the request in flight, if any, and stop working on it."""
         pending_request, self._pending_request = self._pending_request, None
         self._stop_stream_writer()
+        self._reservation.resize(0)
         if self._stream_delay_timer is not None:
             self._stream_delay_timer.cancel()
             self._stream_delay_timer = None
@@ -438,6 +466,8 @@ class Client:
         is_local: Whether the server is on this host, which is the only case in which its listen backlog is visible.
         awaits_cancelled: Whether cancelling a request only half-closes its connection. The request then ends when the
             app responds or closes its side, or when it times out. Otherwise the connection is aborted.
+        budget: The memory budget to which incomplete responses and the buffers of streams are charged. By default the
+            client has its own.
     """
 
     def __init__(
@@ -454,7 +484,9 @@ class Client:
         sibling: "Client | None" = None,
         is_local: bool = True,
         awaits_cancelled: bool = False,
+        budget: MemoryBudget | None = None,
     ) -> None:
+        self.budget = budget or MemoryBudget(DEFAULT_BUDGET_BYTES)
         self.awaits_cancelled = awaits_cancelled
         self._is_local = is_local
         self._address = HttpAddress(host, port)
@@ -488,21 +520,16 @@ class Client:
         self._idle_timer: asyncio.TimerHandle | None = None
         self._closed = False
         self._all_closed_event = asyncio.Event()
-        self._stream_backlogs: dict[BodyStream, int] = {}
-        """The open streams that began with a large buffer, and its size. It is freed only once it is fully read."""
 
-    def add_stream_backlog(self, stream: BodyStream) -> None:
-        if stream.buffered_bytes > HIGH_WATER_BYTES:
-            self._stream_backlogs[stream] = stream.buffered_bytes
-            stream.add_done_callback(self._stream_backlogs.pop)
+    @property
+    def is_low_on_memory(self) -> bool:
+        """Whether half of the budget is in use. Responses are then streamed early, and buffer only one small read."""
+        return 2 * self.budget.reserved_bytes > self.budget.max_bytes
 
     def must_stream_early(self, request: HttpRequest) -> bool:
-        """Return whether to stream an incomplete response now, because slow readers could pin too much memory."""
-        return request.accepts_stream and (
-            request.stream is not None  # the response to an upload waits for its reader even if it is buffered
-            or sum(size for stream, size in self._stream_backlogs.items() if stream.read_bytes < size)
-            >= MAX_STREAM_BACKLOG_BYTES
-        )
+        """Return whether to stream an incomplete response now, because buffering it could pin too much memory."""
+        # The response to an upload waits for its reader even if it is buffered.
+        return request.accepts_stream and (request.stream is not None or self.is_low_on_memory)
 
     def request(self, request: HttpRequest, timeout: float, on_done: ResponseCallback) -> Callable[[], None]:
         """Send a request; see `interfaces.HttpClient`. `on_done` is never called before this method returns."""

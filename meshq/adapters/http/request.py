@@ -95,7 +95,7 @@ class Limits:
     A request is slow if it has been incomplete for two sweep intervals and has no reservation in `max_buffered_bytes`.
     """
     max_unread_stream_bytes: int | None = None
-    """Memory limit for the unread parts of streamed responses, or None if clients are trusted.
+    """Memory limit for the unread parts of streamed responses, or None for no limit.
 
     Above it, connections of the client with the most unread bytes are aborted.
     """

@@ -9,6 +9,7 @@ from typing import Protocol
 
 from meshq.core.errors import Code, Problem
 from meshq.core.http import IDEMPOTENT_METHODS, HttpRequest, HttpResponse
+from meshq.core.streams import BodyStream
 
 SMALL_BODY_BYTES = 16 * 1024
 """Bodies below this size do not count against a memory budget; limits on the message count bound their total."""
@@ -25,6 +26,16 @@ class MemoryReservation:
         self._client = client
         budget.reserve(size, client)
 
+    def resize(self, size: int) -> None:
+        """Follow the size of a buffer. Its data has already arrived, so this can exceed the budget."""
+        budget, growth, self._size = self._budget, size - self._size, size
+        if growth < 0:
+            budget.release(-growth, self._client)
+        elif growth:
+            budget.reserve(growth, self._client)
+            if budget.reserved_bytes > budget.max_bytes:
+                budget.on_overflow()
+
     def __del__(self) -> None:
         self._budget.release(self._size, self._client)
 
@@ -34,10 +45,15 @@ class MemoryBudget:
 
     A few clients cannot exhaust the budget, because each client may reserve only as many bytes as then remain free. One
     client can reserve half, and a second one then a quarter. Over time, two competing clients get a third each.
+
+    Args:
+        max_bytes: The size of the budget.
+        on_overflow: Called whenever a buffer grows beyond the budget. It must only schedule work.
     """
 
-    def __init__(self, max_bytes: int) -> None:
+    def __init__(self, max_bytes: int, on_overflow: Callable[[], object] = lambda: None) -> None:
         self.max_bytes = max_bytes
+        self.on_overflow = on_overflow
         self.reserved_bytes = 0
         self._bytes_by_client: dict[str, int] = {}
         self._waiters: list[tuple[int, str, Callable[[], None]]] = []
@@ -54,6 +70,11 @@ class MemoryBudget:
         self.reserved_bytes += size
         if client:
             self._bytes_by_client[client] = self._bytes_by_client.get(client, 0) + size
+
+    def charge(self, stream: BodyStream) -> None:
+        """Count the stream's buffer against this budget from now on. Charging a stream again has no further effect."""
+        stream.on_memory_change = MemoryReservation(self, 0).resize
+        stream.on_memory_change(stream.memory_bytes)
 
     @property
     def has_waiters(self) -> bool:

@@ -137,7 +137,7 @@ class SidecarStatus:
         )
         register_gauge(
             "buffered_bytes",
-            "Bytes of fetched messages buffered in memory",
+            "Bytes of fetched messages, their responses and their streams buffered in memory",
             lambda: self.receiver.admission.memory.buffered_bytes,
         )
         register_gauge("links", "Open links (multiplexed SDK connections) from the app", lambda: len(self.app.links))

@@ -62,7 +62,7 @@ class AppClient:
         client: Transport to the app.
         clock: Clock used to time requests.
         settings: Provides MESHQ_APP_TOKEN and MESHQ_APP_HOST.
-        admission: Provides the timeouts and the number of requests in flight.
+        admission: Provides the timeouts, the memory budget and the number of requests in flight.
         on_connection_refused: Triggers a health check.
         on_unversioned_call: Receives the topic of each request whose caller did not specify a version.
     """
@@ -79,6 +79,7 @@ class AppClient:
         self._client = client
         self._clock = clock
         self._slots = admission.slots
+        self._budget = admission.memory.budget
         self.timeouts = admission.timeouts
         self._app_token = settings.app_token.encode()
         self._host_override = settings.app_host.encode()
@@ -162,6 +163,8 @@ class AppClient:
         request, app_request.is_done = app_request.message, True
         self._cancelled_requests.discard(app_request)
         if isinstance(outcome, HttpResponse):
+            if outcome.stream is not None:
+                self._budget.charge(outcome.stream)
             if request.prefix and has_rewritable_headers(outcome.headers):
                 host = get_header(request.headers, b"host") or b""
                 mount = PathMount(request.prefix, host, self._host_override or host, request.target)

@@ -137,7 +137,12 @@ class RequestReplyPipeline:
             self._on_claim_dropped,
         )
         self.stream_endpoint = StreamEndpoint(
-            self._broker, self._clock, self._metrics, context.publisher.denials.find, is_caller=False
+            self._broker,
+            self._clock,
+            self._metrics,
+            context.publisher.denials.find,
+            is_caller=False,
+            budget=self._intake_budget.budget,
         )
         self.caller_monitor = CallerMonitor(
             context,

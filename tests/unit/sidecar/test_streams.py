@@ -691,6 +691,52 @@ async def test_slow_readers_of_chunked_responses_do_not_each_pin_max_body(harnes
                 await asyncio.sleep(0.001)
 
 
+async def start_unread_downloads(llm: Pod, web: Pod, count: int) -> None:
+    start_of_response = b"HTTP/1.1 200 OK\r\nContent-Length: 100000000\r\n\r\n" + bytes(MIB)
+    llm.app.handler = lambda request: request.transport.write(start_of_response)
+    for _ in range(count):
+        (await Client.call(web)).writer.transport.pause_reading()  # type: ignore[attr-defined]
+    await asyncio.sleep(5)
+
+
+async def test_unread_downloads_buffer_little_once_half_of_the_budget_is_used(harness: Harness) -> None:
+    llm, web = await harness.start("llm", MESHQ_MAX_MEMORY="16MiB"), await harness.start_client("web")
+
+    await start_unread_downloads(llm, web, 100)
+
+    assert len(llm.app.in_flight) == 100
+    assert 2 * MIB < await llm.metric("meshq_buffered_bytes") < 8 * MIB
+
+
+async def test_streams_that_exhaust_the_memory_budget_delay_calls_until_they_end(harness: Harness) -> None:
+    llm, web = await start(harness, MESHQ_MAX_MEMORY="16MiB")
+    for number in range(200):
+        await send_forged_call(harness, f"m{number}", f"intruder.a.{number}")
+        (await llm.app.next_request()).transport.write(SSE_HEAD)
+    await harness.settle()
+    assert await llm.metric("meshq_buffered_bytes") < MIB  # idle streams are cheap
+
+    for request in llm.app.requests:
+        request.transport.write(chunk(bytes(200_000)))
+    await harness.settle()
+    llm.app.respond_with(200)
+    call = web.call("llm")
+    await asyncio.sleep(5)
+    assert not call.done()
+
+    assert (await call).status == 200  # the streams are aborted, because their callers are silent
+    await asyncio.sleep(5)
+    assert await llm.metric("meshq_buffered_bytes") == 0
+
+
+async def test_calling_sidecar_disconnects_slow_readers_above_its_memory_limit(harness: Harness) -> None:
+    llm, web = await harness.start("llm"), await harness.start_client("web", MESHQ_MAX_MEMORY="16MiB")
+
+    await start_unread_downloads(llm, web, 120)
+
+    assert 20 < len(llm.app.in_flight) < 120
+
+
 def test_unread_tiny_frames_take_little_more_memory_than_their_credit() -> None:
     body = BodyStream()
 

@@ -1,4 +1,4 @@
-"""The memory budget for fetched messages, which applies backpressure to the consumers."""
+"""The memory budget for fetched messages and open streams, which applies backpressure to the consumers."""
 
 import asyncio
 from collections.abc import Callable
@@ -24,7 +24,7 @@ QUEUE_SHARE_RECOVERY_FACTOR = 1.05
 
 
 class IntakeBudget:
-    """Limits the memory used by fetched messages.
+    """Limits the memory used by fetched messages and by the buffers of their streams.
 
     The broker's prefetch counts messages, not bytes, so the prefetch is derived from recent message sizes. If that
     estimate is too low, the excess messages are requeued immediately and fetching stops until memory is freed.
@@ -43,7 +43,8 @@ class IntakeBudget:
         self.max_prefetch = max_bytes // SMALL_BODY_BYTES
         """Maximum prefetch per queue, based on recent message sizes."""
         self._on_change = on_change
-        self._memory_budget = MemoryBudget(max_bytes)
+        self.budget = MemoryBudget(max_bytes, lambda: asyncio.get_running_loop().call_soon(self._check_overflow))
+        """The underlying budget, to which the HTTP client and the streams charge their buffers."""
         self._message_count = self._byte_count = 0
         """Number of messages and of bytes received since the prefetch limit was last updated."""
         self._estimated_message_bytes = 0.0
@@ -57,7 +58,7 @@ class IntakeBudget:
     @property
     def buffered_bytes(self) -> int:
         """Number of bytes currently reserved."""
-        return self._memory_budget.reserved_bytes
+        return self.budget.reserved_bytes
 
     def try_reserve(self, delivery: Delivery, body_copy_count: int = BODY_COPIES_IN_MEMORY) -> bool:
         """Reserve memory for `body_copy_count` copies of the delivery's body.
@@ -69,11 +70,11 @@ class IntakeBudget:
         self._message_count += 1
         self._byte_count += size
         reserved_bytes = 0 if size < SMALL_BODY_BYTES else body_copy_count * size
-        if not self._memory_budget.has_capacity(reserved_bytes):
+        if not self.budget.has_capacity(reserved_bytes):
             self._mark_full()
             return False
         if reserved_bytes:
-            delivery.attachment = MemoryReservation(self._memory_budget, reserved_bytes)
+            delivery.attachment = MemoryReservation(self.budget, reserved_bytes)
         return True
 
     def defer_settlement(self, delivery: Delivery) -> Delivery:
@@ -96,9 +97,9 @@ class IntakeBudget:
         if size >= SMALL_BODY_BYTES:
             delivery.attachment = (
                 delivery.attachment,
-                MemoryReservation(self._memory_budget, BODY_COPIES_IN_MEMORY * size),
+                MemoryReservation(self.budget, BODY_COPIES_IN_MEMORY * size),
             )
-            if self._memory_budget.reserved_bytes > self._memory_budget.max_bytes and not self.is_over_budget:
+            if self.budget.reserved_bytes > self.budget.max_bytes and not self.is_over_budget:
                 self.is_over_budget = True
                 self._mark_full()
 
@@ -107,13 +108,17 @@ class IntakeBudget:
         self._budget_share_per_queue = min(1.0, self._budget_share_per_queue * QUEUE_SHARE_RECOVERY_FACTOR)
         self._update_max_prefetch()
 
+    def _check_overflow(self) -> None:
+        if not self.is_full and self.budget.reserved_bytes > self.max_bytes:
+            self._mark_full()
+
     def _mark_full(self) -> None:
         if not self.is_full:
             self.is_full = True
             self._budget_share_per_queue /= 2
             self._update_max_prefetch()
-            self._memory_budget.call_when_available(
-                self._memory_budget.max_bytes // 2, partial(call_soon_if_open, asyncio.get_running_loop(), self._resume)
+            self.budget.call_when_available(
+                self.budget.max_bytes // 2, partial(call_soon_if_open, asyncio.get_running_loop(), self._resume)
             )
         self._on_change()
 
@@ -127,7 +132,7 @@ class IntakeBudget:
             1,
             int(
                 self._budget_share_per_queue
-                * self._memory_budget.max_bytes
+                * self.budget.max_bytes
                 / max(SMALL_BODY_BYTES, BODY_COPIES_IN_MEMORY * self._estimated_message_bytes)
             ),
         )
