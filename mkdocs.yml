@@ -156,8 +156,7 @@ nav:
       - Design notes: internals/design-notes.md
       - Compiled build: internals/compiled-build.md
       - Broker topology: internals/broker-topology.md
-      - Call recovery: internals/call-recovery.md
-      - Fast path: internals/fast-path.md
+      - The call protocol: internals/calls.md
       - Streaming: internals/streaming.md
       - Claim check: internals/claim-check.md
       - Wire formats: internals/wire-formats.md

@@ -11,15 +11,15 @@ from pathlib import Path
 from tempfile import TemporaryDirectory
 from typing import NamedTuple
 
-from benchmarks import baseline, mesh, stall
+from benchmarks import baseline, mesh, stall, unequal
 from benchmarks.measure import BODY, Host, Sample, expect_line, python_command, run_client, wait_until
 from benchmarks.mesh import SidecarProcess
 from benchmarks.rounds import (
-    FAST_PATH,
     MESH,
     MOLECULER,
     NGINX,
     PIKA,
+    QUEUED,
     SDK,
     STALL,
     BenchEnvironment,
@@ -36,7 +36,7 @@ from tests.support.servers.processes import LOOPBACK, free_port, is_listening
 
 MOLECULER_PACKAGES = ROOT / "build" / "moleculer" / "node_modules"
 MOLECULER_COMMAND = ("env", f"NODE_PATH={MOLECULER_PACKAGES}", "node", str(ROOT / "benchmarks/moleculer/peer.js"))
-ECHO, FASTAPI = "echo", "fastapi"
+ECHO, FASTAPI, UNEQUAL = "echo", "fastapi", "unequal"
 SHIPPED = "moleculer-shipped"
 
 
@@ -48,8 +48,12 @@ class Load(NamedTuple):
     body_bytes: int = len(BODY)
     app: str = ECHO
     has_stall: bool = False
+    slots: int = 0
+    """The receiving sidecar's MESHQ_APP_CONCURRENCY; 0 for the default, which does not limit calls."""
 
     def to_arguments(self, bench: BenchEnvironment, app_pid: int) -> list[str]:
+        if self.app == UNEQUAL:
+            return ["--poisson"]
         options = [f"--concurrency={self.concurrency}", f"--body-bytes={self.body_bytes}", f"--seconds={bench.seconds}"]
         return [*options, f"--stall={app_pid}"] if self.has_stall else options
 
@@ -75,12 +79,20 @@ def _measure_http(
 
 @cache
 def _start_app(bench: BenchEnvironment, name: str) -> App:
-    port = free_port()
     # The app is idle between its measurements, and must not close a connection just as the next one starts.
     uvicorn = ("uvicorn", "benchmarks.fastapi_app:app", "--log-level=warning", "--timeout-keep-alive=3600", "--port")
-    command = python_command(*(uvicorn if name == FASTAPI else ("benchmarks.echo",)), str(port))
-    process = bench.stack.enter_context(Host.start_process(command))
-    wait_until(partial(is_listening, port), f"the {name} app")
+    return _run_app(bench, uvicorn if name == FASTAPI else ("benchmarks.echo",))
+
+
+@cache
+def _start_workers(bench: BenchEnvironment) -> list[App]:
+    return [_run_app(bench, (unequal.__name__,), str(seconds)) for seconds in unequal.SERVICE_SECONDS]
+
+
+def _run_app(bench: BenchEnvironment, module: Sequence[str], *arguments: str) -> App:
+    port = free_port()
+    process = bench.stack.enter_context(Host.start_process(python_command(*module, str(port), *arguments)))
+    wait_until(partial(is_listening, port), module[0])
     return App(port, process.pid)
 
 
@@ -106,19 +118,21 @@ def _start_caller(bench: BenchEnvironment, number: int) -> SidecarProcess:
 
 
 @cache
-def _start_callee(bench: BenchEnvironment, service: str, app: App, has_fast_path: bool) -> SidecarProcess:
-    sidecar = _add_sidecar(bench, mesh.app_settings(app.port, service))
-    if has_fast_path:
-        mesh.enable_fast_path(_create_mesh(bench), service)
+def _start_callee(bench: BenchEnvironment, service: str, app: App, slots: int, is_queued: bool) -> SidecarProcess:
+    limit = {"MESHQ_APP_CONCURRENCY": str(slots)} if slots else {}
+    sidecar = _add_sidecar(bench, mesh.app_settings(app.port, service) | limit)
+    if is_queued:
+        mesh.disable_fast_path(_create_mesh(bench), service)
     _wait_for_call_queue(bench, service)
     return sidecar
 
 
-def _prepare_mesh(load: Load, bench: BenchEnvironment, has_fast_path: bool = False) -> Measurement:
-    app, service = _start_app(bench, load.app), f"{load.app}-fast" if has_fast_path else load.app
-    callee = _start_callee(bench, service, app, has_fast_path)
+def _prepare_mesh(load: Load, bench: BenchEnvironment, is_queued: bool = False) -> Measurement:
+    apps = _start_workers(bench) if load.app == UNEQUAL else [_start_app(bench, load.app)]
+    service = load.app + (f"-{load.slots}" if load.slots else "") + ("-queued" if is_queued else "")
+    callees = [_start_callee(bench, service, app, load.slots, is_queued) for app in apps]
     callers = [_start_caller(bench, number) for number in range(load.callers)]
-    pids = {"sidecars": [sidecar.pid for sidecar in (*callers, callee)], "apps": [app.pid]}
+    pids = {"sidecars": [sidecar.pid for sidecar in (*callers, *callees)], "apps": [app.pid for app in apps]}
     measure = partial(
         _measure_http, bench, load, [caller.port for caller in callers], f"/v1/call/{service}@1/echo", pids
     )
@@ -129,7 +143,7 @@ def _prepare_mesh(load: Load, bench: BenchEnvironment, has_fast_path: bool = Fal
         sample.fast_path_share = (sum(caller.count_fast_path_calls() for caller in callers) - before) / sample.messages
         return sample
 
-    return measure_fast_path if has_fast_path and not load.has_stall else measure
+    return measure if is_queued or load.has_stall else measure_fast_path
 
 
 @cache
@@ -161,7 +175,7 @@ def _start_gateway(bench: BenchEnvironment) -> App:
 
 def _prepare_gateway(options: Sequence[str], load: Load, bench: BenchEnvironment) -> Measurement:
     app = _start_app(bench, ECHO)
-    callee, gateway = _start_callee(bench, ECHO, app, False), _start_gateway(bench)
+    callee, gateway = _start_callee(bench, ECHO, app, 0, False), _start_gateway(bench)
     pids = {"sidecars": [gateway.pid, callee.pid], "apps": [app.pid]}
     return partial(_measure_http, bench, load, [gateway.port], "/echo", pids, *options)
 
@@ -195,7 +209,7 @@ def start_idle_sidecar(bench: BenchEnvironment) -> tuple[SidecarProcess, float]:
     """Start a sidecar whose app receives no calls. Return it, and the seconds until it was ready."""
     app = _start_app(bench, ECHO)
     # The first sidecar of a new environment writes bytecode caches, which takes time and memory. The image has them.
-    _start_callee(bench, ECHO, app, False)
+    _start_callee(bench, ECHO, app, 0, False)
     sidecar = bench.stack.enter_context(mesh.start_sidecar(_create_mesh(bench) | mesh.app_settings(app.port, "idle")))
     return sidecar, sidecar.wait_ready()
 
@@ -220,16 +234,23 @@ def _prepare_amqp_client(
 
 
 @cache
-def _start_nginx(bench: BenchEnvironment, upstream_port: int, number: int) -> Nginx:
+def _start_nginx(bench: BenchEnvironment, upstream_ports: tuple[int, ...], number: int) -> Nginx:
     folder = Path(bench.stack.enter_context(TemporaryDirectory()))
-    return bench.stack.enter_context(running_nginx(upstream_port, folder))
+    return bench.stack.enter_context(running_nginx(upstream_ports, folder))
 
 
 def _prepare_nginx(load: Load, bench: BenchEnvironment) -> Measurement:
     app = _start_app(bench, load.app)
-    callee = _start_nginx(bench, app.port, 0)
-    callers = [_start_nginx(bench, callee.port, number) for number in range(load.callers)]
+    callee = _start_nginx(bench, (app.port,), 0)
+    callers = [_start_nginx(bench, (callee.port,), number) for number in range(load.callers)]
     pids = {"sidecars": [proxy.pid for proxy in (*callers, callee)], "apps": [app.pid], "broker": []}
+    return partial(_measure_http, bench, load, [caller.port for caller in callers], "/echo", pids)
+
+
+def _prepare_least_conn(load: Load, bench: BenchEnvironment) -> Measurement:
+    workers = _start_workers(bench)
+    callers = [_start_nginx(bench, tuple(each.port for each in workers), number) for number in range(load.callers)]
+    pids = {"sidecars": [proxy.pid for proxy in callers], "apps": [each.pid for each in workers], "broker": []}
     return partial(_measure_http, bench, load, [caller.port for caller in callers], "/echo", pids)
 
 
@@ -243,11 +264,12 @@ def _prepare_direct(load: Load, bench: BenchEnvironment) -> Measurement:
 _CASES: dict[str, tuple[str, Callable[[Load, BenchEnvironment], Measurement]]] = {
     PIKA: ("Plain pika", partial(_prepare_amqp_client, python_command(baseline.__name__), [baseline.QUEUE])),
     MESH: ("meshq", _prepare_mesh),
-    FAST_PATH: ("meshq with `fastPath`", partial(_prepare_mesh, has_fast_path=True)),
+    QUEUED: ("meshq with `fastPath: false`", partial(_prepare_mesh, is_queued=True)),
     SDK: ("meshq, SDK at both ends", _prepare_sdk),
     SHIPPED: ("Moleculer as shipped", partial(_prepare_amqp_client, MOLECULER_COMMAND, [])),
     MOLECULER: ("Moleculer, tuned", partial(_prepare_amqp_client, (*MOLECULER_COMMAND, "--tuned"), [])),
     NGINX: ("nginx sidecars", _prepare_nginx),
+    "least-conn": ("nginx with `least_conn`", _prepare_least_conn),
     "direct": ("Direct HTTP", _prepare_direct),
     "http1": ("Gateway, HTTP/1.1", partial(_prepare_gateway, [])),
     "http2": ("Gateway, HTTP/2", partial(_prepare_gateway, ["--http2"])),
@@ -264,37 +286,44 @@ WORKLOADS = (
     Workload(
         "sequential",
         "Request-reply, sequential",
-        _build_cases(Load(1), PIKA, MESH, FAST_PATH, SDK, SHIPPED, MOLECULER, NGINX),
-        {MESH: 1.0, FAST_PATH: 2.4},
+        _build_cases(Load(1), PIKA, MESH, QUEUED, SDK, SHIPPED, MOLECULER, NGINX),
+        {MESH: 2.4, QUEUED: 1.0},
     ),
     Workload(
         "concurrent",
         "Request-reply, 32 concurrent, one caller",
-        _build_cases(Load(32), PIKA, MESH, FAST_PATH, SDK, SHIPPED, MOLECULER, NGINX),
-        {MESH: 1.1, FAST_PATH: 2.0},
+        _build_cases(Load(32), PIKA, MESH, QUEUED, SDK, SHIPPED, MOLECULER, NGINX),
+        {MESH: 2.0, QUEUED: 1.1},
     ),
     Workload(
         "callers",
         "Request-reply, 32 concurrent, eight callers",
-        _build_cases(Load(32, callers=8), PIKA, MESH, FAST_PATH, MOLECULER, NGINX),
-        {MESH: 0.6, FAST_PATH: 1.1},
+        _build_cases(Load(32, callers=8), PIKA, MESH, QUEUED, MOLECULER, NGINX),
+        {MESH: 1.1, QUEUED: 0.6},
     ),
-    Workload("saturated", "Request-reply, 256 concurrent, 16 slots", _build_cases(Load(256), PIKA, MESH, FAST_PATH)),
+    Workload(
+        "saturated", "Request-reply, 256 concurrent, 16 slots", _build_cases(Load(256, slots=16), PIKA, MESH, QUEUED)
+    ),
     Workload(
         STALL,
         f"Recovery after a {stall.STALL_SECONDS} s stall at {stall.UTILIZATION:.0%} load",
-        _build_cases(Load(stall.MAX_IN_FLIGHT, has_stall=True), PIKA, MESH, FAST_PATH),
+        _build_cases(Load(stall.MAX_IN_FLIGHT, has_stall=True, slots=16), PIKA, MESH, QUEUED),
+    ),
+    Workload(
+        UNEQUAL,
+        "Request-reply, four single-slot workers of unequal speed",
+        _build_cases(Load(0, callers=8, app=UNEQUAL, slots=1), "least-conn", MESH, QUEUED),
     ),
     Workload(
         "large",
         "Request-reply, 1 MB bodies",
-        _build_cases(Load(8, body_bytes=1_000_000), PIKA, MESH, FAST_PATH, MOLECULER, NGINX),
+        _build_cases(Load(8, body_bytes=1_000_000), PIKA, MESH, QUEUED, MOLECULER, NGINX),
         {MESH: 0.85},
     ),
     Workload(
         "fastapi",
         "Request-reply, FastAPI app",
-        _build_cases(Load(32, app=FASTAPI), PIKA, MESH, FAST_PATH, NGINX, "direct"),
+        _build_cases(Load(32, app=FASTAPI), PIKA, MESH, QUEUED, NGINX, "direct"),
     ),
     Workload("gateway", "Gateway", _build_cases(Load(32), MESH, "http1", "http2"), {"http1": 0.9}),
     Workload("tracing", "Tracing", _build_cases(Load(32), MESH, "sampled", "all"), {"sampled": 0.95}),

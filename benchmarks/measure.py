@@ -219,10 +219,14 @@ async def run_closed_loop(calls: Sequence[Callable[[], Awaitable[None]]], second
     warm_up = await repeat_for(calls, WARM_UP_SECONDS)
     print("measuring", flush=True)
     cpu, started_at = time.process_time(), time.perf_counter()
-    latencies = sorted(await repeat_for(calls, seconds))
-    elapsed, cpu_used = time.perf_counter() - started_at, time.process_time() - cpu
+    latencies = await repeat_for(calls, seconds)
+    print_latencies(latencies, len(warm_up), time.perf_counter() - started_at, time.process_time() - cpu, messages)
+
+
+def print_latencies(latencies: list[float], warm_up_calls: int, seconds: float, cpu: float, messages: int = 1) -> None:
+    latencies.sort()
     p50_ms, p99_ms = (latencies[int(len(latencies) * quantile)] * 1000 for quantile in (0.5, 0.99))
-    print_result(len(latencies) * messages, len(warm_up) * messages, elapsed, cpu_used, p50_ms, p99_ms)
+    print_result(len(latencies) * messages, warm_up_calls * messages, seconds, cpu, p50_ms, p99_ms)
 
 
 def wait_until(predicate: Callable[[], bool], description: str) -> float:

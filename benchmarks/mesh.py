@@ -48,10 +48,10 @@ def _build_environment(settings: Mapping[str, str]) -> dict[str, str]:
     }
 
 
-def enable_fast_path(settings: Mapping[str, str], service: str) -> None:
+def disable_fast_path(settings: Mapping[str, str], service: str) -> None:
     subprocess.run(
         python_command("meshq", "route", "set", service, "--file", "-"),
-        input=b'{"fastPath": true}',
+        input=b'{"fastPath": false}',
         env=_build_environment(settings),
         stdout=subprocess.DEVNULL,
         check=True,

@@ -16,7 +16,7 @@ from subprocess import run
 import redis
 
 from benchmarks import report
-from benchmarks.rounds import FAST_PATH, MESH, SDK, BenchEnvironment, Samples, Workload
+from benchmarks.rounds import MESH, QUEUED, SDK, BenchEnvironment, Samples, Workload
 from tests.support import ROOT
 
 PAGE = ROOT / "docs" / "reference" / "benchmarks.md"
@@ -81,7 +81,7 @@ def _write_plot(workload: Workload, samples: Samples) -> None:
         [case.label.replace("`", "") for case in workload.cases.values()],
         [median(each) for each in rates],
         xerr=[[median(each) - min(each) for each in rates], [max(each) - median(each) for each in rates]],
-        color=["#2f6fde" if name in (MESH, FAST_PATH, SDK) else "#9aa5b1" for name in workload.cases],
+        color=["#2f6fde" if name in (MESH, QUEUED, SDK) else "#9aa5b1" for name in workload.cases],
         capsize=3,
     )
     axes.invert_yaxis()

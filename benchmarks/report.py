@@ -4,7 +4,7 @@ from collections.abc import Iterable, Sequence
 from statistics import median
 from typing import NamedTuple
 
-from benchmarks.rounds import FAST_PATH, MESH, MOLECULER, NGINX, PIKA, STALL, Samples, Workload
+from benchmarks.rounds import MESH, MOLECULER, NGINX, PIKA, QUEUED, STALL, Samples, Workload
 from benchmarks.stall import AFTER_SECONDS
 
 IDLE_TARGET_MB = 33
@@ -79,7 +79,7 @@ def format_workload(workload: Workload, samples: Samples, show_targets: bool = F
         target = f", target {workload.targets[name]}" if show_targets and name in workload.targets else ""
         rows.append(
             (
-                case.label + (f" ({share} of calls)" if share else ""),
+                case.label + (f" ({share} of calls sent directly)" if share else ""),
                 _format_median((sample.rate for sample in rounds), ",.0f"),
                 "1" if name == workload.baseline else format_spread(_compute_ratios(workload, name, samples)) + target,
                 _format_median((sample.p50_ms for sample in rounds), ".1f"),
@@ -95,17 +95,17 @@ def format_workload(workload: Workload, samples: Samples, show_targets: bool = F
 
 
 def format_targets(workloads: Sequence[Workload], samples: Samples, idle: IdleSidecar) -> str:
-    """Format meshq's ratios to plain pika, without and with the fast path, next to their targets."""
+    """Format meshq's ratios to plain pika, with and without the fast path, next to their targets."""
     rows = []
     for workload in workloads:
         if workload.baseline == PIKA and workload.name != STALL:
             row = [workload.title]
-            for case in (MESH, FAST_PATH):
+            for case in (MESH, QUEUED):
                 row += [format_spread(_compute_ratios(workload, case, samples)), str(workload.targets.get(case, ""))]
             rows.append(row)
     memory = f"{idle.private_mb:.1f} MB ({idle.scraped_private_mb:.1f} once scraped)"
     rows.append(["Idle sidecar, private memory", memory, f"at most {IDLE_TARGET_MB} MB", "", ""])
-    return format_table(("Ratio to plain pika", "meshq", "Target", "With `fastPath`", "Target"), rows)
+    return format_table(("Ratio to plain pika", "meshq", "Target", "`fastPath: false`", "Target"), rows)
 
 
 def format_summary(workloads: Sequence[Workload], samples: Samples) -> str:
@@ -114,7 +114,7 @@ def format_summary(workloads: Sequence[Workload], samples: Samples) -> str:
     for workload in workloads:
         if workload.baseline == PIKA and workload.name != STALL:
             row = [workload.title]
-            for case in (PIKA, MESH, FAST_PATH, MOLECULER, NGINX):
+            for case in (PIKA, MESH, QUEUED, MOLECULER, NGINX):
                 rate = _format_median((sample.rate for sample in samples.get((workload.name, case), ())), ",.0f")
                 ratio = _format_median(_compute_ratios(workload, case, samples), ".2f")
                 row.append(f"{rate} ({ratio}×)" if rate and case != PIKA else rate)
@@ -127,7 +127,7 @@ def format_summary(workloads: Sequence[Workload], samples: Samples) -> str:
         "Messages/s",
         "Plain pika",
         "meshq",
-        "With `fastPath`",
+        "`fastPath: false`",
         "Moleculer, tuned",
         "nginx sidecars",
         "meshq p50, p99 (ms)",
@@ -137,7 +137,7 @@ def format_summary(workloads: Sequence[Workload], samples: Samples) -> str:
 
 def format_overview(samples: Samples) -> str:
     """Format the README's table: what meshq costs, compared with a pair of conventional proxies."""
-    labels = {NGINX: "nginx sidecars, no queue", MESH: "meshq", FAST_PATH: "meshq with `fastPath`"}
+    labels = {NGINX: "nginx sidecars, no queue", MESH: "meshq", QUEUED: "meshq with `fastPath: false`"}
     latency = {case: median(sample.p50_ms for sample in samples["sequential", case]) for case in labels}
     rows = [
         (

@@ -13,7 +13,7 @@ from tests.support.servers.processes import ServerUnavailableError
 from tests.support.servers.rabbitmq import Cluster
 from tests.support.servers.redis import RedisServer
 
-PIKA, MESH, FAST_PATH, SDK, MOLECULER, NGINX = "pika", "mesh", "fast-path", "sdk", "moleculer", "nginx"
+PIKA, MESH, QUEUED, SDK, MOLECULER, NGINX = "pika", "mesh", "queued", "sdk", "moleculer", "nginx"
 """The names of the cases that several workloads have."""
 STALL = "stall"
 """The name of the workload whose result is a `Recovery` instead of a rate."""

@@ -15,7 +15,7 @@ from benchmarks.measure import WARM_UP_SECONDS, Recovery, print_result, repeat_f
 
 UTILIZATION = 0.8
 STALL_SECONDS = 1.5
-BEFORE_SECONDS, AFTER_SECONDS = 2.0, 12.0
+BEFORE_SECONDS, AFTER_SECONDS = 2.0, 21.0
 """How long calls arrive before and after the stall. At a constant capacity, the backlog lasts 6 s."""
 WINDOW_SECONDS = 0.25
 CAPACITY_CONCURRENCY = 32

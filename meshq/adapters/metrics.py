@@ -42,29 +42,22 @@ EVENT_COUNTERS = {
         "Messages from a newer version of meshq, deferred for instances that can decode them",
     ),
     "unroutable": ("unroutable", "Calls that were not routed to any queue"),
-    "caller_checked": (
-        "caller_checks",
-        "Received calls that had waited so long that this instance asked whether their caller is still waiting",
-    ),
     "call_cancelled": (
         "cancelled_calls",
         "Request-reply calls whose caller left before the response, queued or running",
     ),
     "stream_retransmitted": ("stream_retransmissions", "Times that a stream resent frames that were not acknowledged"),
-    "permit_claimed": (
-        "permit_claims",
-        "Received calls for which this instance had to ask the caller for a start permit",
-    ),
-    "outbound_resent": ("outbound_resent", "Calls resent after a lost broker connection"),
+    "call_claimed": ("call_claims", "Queued calls for which this instance has asked the caller for a grant"),
+    "outbound_resent": ("outbound_resent", "Calls resent because the broker or an instance may have lost them"),
     "fast_path_sent": ("fast_path_sent", "Calls sent directly to an instance's own queue"),
     "fast_path_fallback": (
         "fast_path_fallbacks",
-        "Fast-path calls that were resent to the shared queue, by reason: returned, unroutable, retry or lost",
+        "Fast-path calls that were resent to the shared queue, by reason: not-ready, selector, retry, lost or unroutable",
     ),
     "forged_call": ("forged_calls", "Calls dropped because they reached this instance's own queue as replies"),
     "expired": ("expired", "Messages not started because their deadline had passed"),
     "redelivered": ("redelivered", "Messages redelivered after their consumer was lost"),
-    "requeued": ("requeued", "Messages returned to their queue, by reason: not-ready, selector or repeat (a retry)"),
+    "requeued": ("requeued", "Messages returned to their queue or caller, by reason: not-ready, selector or retry"),
     "copy_dropped": ("copies_dropped", "Copies of jobs and events that were already running or settled"),
     "deduplicated": ("deduplicated", "Messages not handled because their idempotency key was already used"),
     "key_reprocessed": (

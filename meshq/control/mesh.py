@@ -39,6 +39,7 @@ from meshq.core.selectors import Address
 from meshq.interfaces import BlobStore, Broker, Clock, Metrics, Publication, QueueStats, Registry, Store, Tracer
 from meshq.messaging.activator import Activator
 from meshq.messaging.blob_sweeper import BlobSweeper
+from meshq.messaging.calls.caller import RequestReplyClient
 from meshq.messaging.durable.claim_check import ClaimCheck
 from meshq.messaging.durable.events import EventPublisher
 from meshq.messaging.durable.send import DurableSender
@@ -46,7 +47,6 @@ from meshq.messaging.jobs import JobWriter
 from meshq.messaging.message import Acceptance
 from meshq.messaging.outbound import Caller
 from meshq.messaging.queue_depths import report_all_queues
-from meshq.messaging.request_reply import RequestReplyClient
 from meshq.messaging.sender import Sender
 from meshq.messaging.stacks import build_call_stack, build_event_stack
 from meshq.scaling.on_demand import OnDemandSampler
@@ -140,6 +140,7 @@ class ControlledMesh:
                 activate=activate,
             )
             durable_sender, client = DurableSender(sender.publisher), RequestReplyClient(sender)
+            client.open()
             # The control API has no result store, so a job returns its receipt but never its result.
             self._sender = sender
             record_job = None if self._job_writer is None else self._job_writer.put_accepted
@@ -250,7 +251,8 @@ class ControlledMesh:
         listed_names = {stats.queue for stats in listed_stats}
         queried_stats = await broker.stats([queue for queue in expected_queue_names if queue not in listed_names])
         pending_retries = queues.count_pending_retries(reports)
-        rows = queues.build_rows([*listed_stats, *queried_stats], include_all, pending_retries, snapshot)
+        all_stats = queues.add_unqueued_calls([*listed_stats, *queried_stats], reports)
+        rows = queues.build_rows(all_stats, include_all, pending_retries, snapshot)
         queues.add_admission_reasons(rows, snapshot, reports)
         return rows
 

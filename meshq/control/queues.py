@@ -95,6 +95,26 @@ def build_rows(
     return result
 
 
+def add_unqueued_calls(all_stats: Iterable[QueueStats], reports: Iterable[InstanceReport]) -> list[QueueStats]:
+    """Add to each call queue the calls that instances hold or have received directly, which the broker does not count."""
+    reported = defaultdict[str, list[InboundStats]](list)
+    for entry in reports:
+        for topic, inbound_stats in entry.report.inbound_stats.items():
+            if topic.rpartition(".v")[0] == entry.service:
+                reported[topology.call_queue(topic)].append(inbound_stats)
+
+    def add(stats: QueueStats) -> QueueStats:
+        count = sum(each.uncounted_in_flight for each in reported[stats.queue])
+        rate = sum(each.fast_path_rate for each in reported[stats.queue])
+        return stats._replace(
+            in_flight=None if stats.in_flight is None else stats.in_flight + count,
+            in_rate=(stats.in_rate or 0.0) + rate if rate else stats.in_rate,
+            out_rate=(stats.out_rate or 0.0) + rate if rate else stats.out_rate,
+        )
+
+    return [add(stats) if stats.queue in reported else stats for stats in all_stats]
+
+
 def add_admission_reasons(
     rows: Iterable[dict[str, Any]], snapshot: Snapshot, reports: Iterable[InstanceReport]
 ) -> None:

@@ -13,6 +13,8 @@ HIGH_WATER_BYTES = 64 * 1024
 """A writer pauses while this much is unread. It is the default of asyncio's transports."""
 SMALL_CHUNK_BYTES = 256
 """Unread writes are joined up to this size. Each costs about 40 bytes more than the flow control counts."""
+CLIENT_DISCONNECTED = "the client disconnected"
+"""The error of a request body whose client is gone."""
 STREAM_DELAY_SECONDS = 0.1
 """A request or response whose body is incomplete this long after its headers is streamed.
 

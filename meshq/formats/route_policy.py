@@ -282,7 +282,7 @@ class RoutePolicy(StrictModel):
             timeout_ms=self.timeout,
             retry=None if self.retry is None else self.retry.to_retry_policy(),
             backlog_limit=self.backlog_limit,
-            fast_path=bool(self.fast_path),
+            fast_path=self.fast_path is not False,
             allow=None if self.allow is None else frozenset(self.allow),
             scale=None if self.scale is None else self.scale.to_scaling_policies(),
         )

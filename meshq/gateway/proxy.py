@@ -58,7 +58,7 @@ from meshq.gateway.rules import (
 )
 from meshq.gateway.sanitize import redact_error, strip_internal_headers
 from meshq.interfaces import HttpExchange, HttpHandler, RejectionFilter, StreamFilter
-from meshq.messaging.request_reply import MAX_SHARE_PER_SERVICE
+from meshq.messaging.calls.caller import MAX_SHARE_PER_SERVICE
 
 if TYPE_CHECKING:
     from meshq.gateway.jwt_auth import JwksKeySet

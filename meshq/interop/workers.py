@@ -1,6 +1,5 @@
 """Sends calls, jobs and events to external AMQP clients (MESHQ_CALL and MESHQ_PUBLISH)."""
 
-import asyncio
 from collections.abc import Awaitable, Iterable
 from functools import partial
 from typing import Any
@@ -23,6 +22,8 @@ from meshq.interop.publications import (
     to_native_event,
     to_native_request,
 )
+from meshq.messaging.calls.caller import STREAMED_BODY_UNSUPPORTED_PROBLEM, RequestReplyClient
+from meshq.messaging.calls.pending import ExternalCall, PendingCall
 from meshq.messaging.durable.send import DurableSender
 from meshq.messaging.durable.submit import ASYNC_APPLIED_HEADER
 from meshq.messaging.message import (
@@ -34,8 +35,6 @@ from meshq.messaging.message import (
     accepted_response,
     get_timeout_ms,
 )
-from meshq.messaging.pending_calls import ExternalCall, PendingCall
-from meshq.messaging.request_reply import STREAMED_BODY_UNSUPPORTED_PROBLEM, RequestReplyClient
 from meshq.messaging.sender import Sender
 
 BODY_TOO_LARGE_PROBLEM = Problem(
@@ -85,9 +84,9 @@ class DivertToWorkers:
         external = ExternalCall(properties, partial(self._decode_reply, worker), unroutable)
         pending_call = PendingCall(
             message.id, without_headers_and_body(message.call), message.route, destination, body, now_ms + timeout_ms,
-            timeout_ms, asyncio.get_running_loop().create_future(), message.started_at, external,
+            timeout_ms, message.started_at, external,
         )  # fmt: skip
-        return self._client.send(pending_call, has_full_timeout=False)
+        return self._client.send(pending_call)
 
     def _decode_reply(self, worker: ExternalWorker, delivery: Delivery) -> HttpResponse | None:
         reason = f"the reply has {len(delivery.body)} bytes, and the limit is {self._max_reply_bytes} (MESHQ_MAX_BODY)"

@@ -40,10 +40,8 @@ def get_timeout_ms(message: OutboundCall, now_ms: int) -> int:
     return min(timeout_ms, call.deadline_ms - now_ms)
 
 
-def build_request(
-    message: OutboundCall, caller: str, now_ms: int, timeout_ms: int = 0, permit: bytes | None = None
-) -> Request:
-    """Return the record that crosses the mesh. `timeout_ms` and `permit` apply only to a request-reply call."""
+def build_request(message: OutboundCall, caller: str, now_ms: int, timeout_ms: int = 0, number: int = 0) -> Request:
+    """Return the record that crosses the mesh. `timeout_ms` and `number` apply only to a request-reply call."""
     call, job, headers = message.call, message.call.durable, message.call.headers
     if job is not None and job.callback:  # the result becomes a request body, which few servers decompress
         headers = [header for header in headers if header[0].lower() != b"accept-encoding"]
@@ -65,7 +63,7 @@ def build_request(
         key_generated=call.key_generated,
         unversioned=call.address.selector is None,
         delay_seconds=0 if job is None else job.delay_seconds,
-        permit=permit,
+        number=number,
         sent_ms=now_ms if job is None and call.accepts_stream else None,
         submission=message.submission,
         proof=message.proof,

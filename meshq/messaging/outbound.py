@@ -1,24 +1,27 @@
 """The entry point for every call and job from an app, the gateway, the control API or `meshq call`."""
 
 import asyncio
+import logging
 from collections.abc import Awaitable, Callable, Coroutine, Iterable
 from typing import Any
 
 from meshq.aio.tasks import BackgroundTasks
 from meshq.core.delivery.idempotency import derive_job_proof, should_deduplicate
 from meshq.core.delivery.results import make_call_id
-from meshq.core.errors import Problem, ProblemError
+from meshq.core.errors import Code, Problem, ProblemError
 from meshq.core.http import HttpResponse, get_error_code, get_header
 from meshq.core.protocol.call import Call, without_headers_and_body
 from meshq.core.protocol.job_ids import make_nonce
 from meshq.core.registry.instances import EMPTY_SNAPSHOT
 from meshq.core.traffic.routing import NoInstanceProblem, Route, RouteTable, add_deprecation_headers
 from meshq.core.traffic.sinks import ExternalWorker
+from meshq.messaging.calls.caller import RequestReplyClient
 from meshq.messaging.message import OutboundCall, SendCall, build_request
 from meshq.messaging.mirror import send_copy
-from meshq.messaging.request_reply import RequestReplyClient
 from meshq.messaging.route_lookup import RouteLookup
 from meshq.messaging.sender import Sender
+
+logger = logging.getLogger(__name__)
 
 
 class _Client:
@@ -27,12 +30,13 @@ class _Client:
     def __init__(self, on_response: Callable[[HttpResponse], None]) -> None:
         self.on_response = on_response
         self.is_connected = True
-        self.pending: Awaitable[HttpResponse] | None = None
+        self.task: asyncio.Task[None] | None = None
+        """The task that waits for a response. A job's acceptance continues without its client."""
 
     def disconnect(self) -> None:
         self.is_connected = False
-        if isinstance(self.pending, asyncio.Future):  # a job's acceptance is a plain coroutine, which continues
-            self.pending.cancel()
+        if self.task is not None:  # a task that is cancelled before its first step could not clean up
+            self.task.get_loop().call_soon(self.task.cancel)
 
 
 class Caller:
@@ -62,13 +66,14 @@ class Caller:
 
         Returns:
             A function to call if the client disconnects. `on_response` is then not called. A job is still delivered,
-            and a request-reply call that accepts a stream is cancelled.
+            and a request-reply call is cancelled.
         """
         client = _Client(on_response)
         if self.sender.snapshots.snapshot is EMPTY_SNAPSHOT and self._routes.needs_lookup(call.address):
-            self._tasks.start(self._start_after_lookup(call, client), "send a call")
+            task = self._tasks.start(self._start_after_lookup(call, client), "send a call")
         else:
-            self._tasks.start(self._start(call, client), "send a call")
+            task = self._tasks.start(self._start(call, client), "send a call")
+        client.task = task if call.durable is None or call.durable.wait_seconds else None
         return client.disconnect
 
     def should_stream(self, call: Call) -> bool:
@@ -112,9 +117,7 @@ class Caller:
             return self._finish(call, call_id, None, now, route, client)
         mirror_topic = route.mirror.topic if route.mirror and route.mirror.should_mirror(random_bytes) else ""
         try:
-            pending = client.pending = self._send(
-                OutboundCall(call_id, call, route, now, mirror_topic, proof, submission)
-            )
+            pending = self._send(OutboundCall(call_id, call, route, now, mirror_topic, proof, submission))
         except ProblemError as error:
             return self._finish(call, call_id, None, now, error.problem, client)
         return self._finish(without_headers_and_body(call), call_id, route, now, pending, client)
@@ -145,7 +148,10 @@ class Caller:
             response = error.problem.as_response()
         except asyncio.CancelledError:
             response = None
-        client.pending, topic = None, "" if route is None else route.topic
+        except Exception:
+            logger.exception("call %s failed unexpectedly", call_id)
+            response = Problem(Code.BAD_GATEWAY, "internal error; see the sidecar's log", retryable=False).as_response()
+        client.task, topic = None, "" if route is None else route.topic
         if response is None or not client.is_connected:
             self.sender.record_call_finished(call, call_id, topic, "client-closed", started_at)
             if response is not None and response.stream is not None:

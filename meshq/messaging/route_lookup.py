@@ -21,7 +21,7 @@ from meshq.core.registry.instances import EMPTY_SNAPSHOT, Snapshot
 from meshq.core.registry.snapshot_codec import decode_snapshot, encode_snapshot
 from meshq.core.traffic.routing import RouteTable
 from meshq.interfaces import Delivery, Publication, PublishOutcome
-from meshq.messaging.request_reply import RequestReplyClient
+from meshq.messaging.calls.caller import RequestReplyClient
 from meshq.messaging.sender import Sender
 
 logger = logging.getLogger(__name__)
@@ -75,7 +75,7 @@ async def fetch_snapshot(sender: Sender, client: RequestReplyClient, service: st
     reply_to, lookup_id = sender.broker.reply_to, sender.random_bytes(16).hex()
     routing_key, expiration_ms = route_lookup_routing_key(service), round(LOOKUP_TIMEOUT_SECONDS * 1000)
     lookup = Publication(CALLS_EXCHANGE, routing_key, b"", lookup_id, "lookup", reply_to, expiration_ms)
-    with suppress(TimeoutError, ProblemError), closing(client.expect_replies(lookup_id, service)) as replies:
+    with suppress(TimeoutError, ProblemError), closing(client.inbox.expect_replies(lookup_id, service)) as replies:
         async with asyncio.timeout(LOOKUP_TIMEOUT_SECONDS):
             if not reply_to or await sender.publisher.publish_once(lookup) is not PublishOutcome.CONFIRMED:
                 return None

@@ -5,6 +5,7 @@ from functools import partial
 
 from meshq.aio.tasks import BackgroundTasks
 from meshq.core.http import HttpResponse
+from meshq.messaging.calls.caller import RequestReplyClient
 from meshq.messaging.durable.bodies import StoreLargeBody
 from meshq.messaging.durable.layers import ActivateSubscribers, RecordJob, publish, record_job, resend_unroutable
 from meshq.messaging.durable.queue_lookup import RequireQueue
@@ -14,7 +15,6 @@ from meshq.messaging.handler import Layer, stack
 from meshq.messaging.message import Acceptance, DurableMessage, OutboundCall, SendCall, SendDurable
 from meshq.messaging.mirror import MirrorJob, mirror_call
 from meshq.messaging.queue_depths import GetQueueStats
-from meshq.messaging.request_reply import RequestReplyClient
 from meshq.messaging.sender import Sender
 
 

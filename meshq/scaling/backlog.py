@@ -132,14 +132,14 @@ def count_shared_messages(
     if not queues and any(instance.state is InstanceState.READY for instance in workload.instances):
         return UNKNOWN_COUNTS
     queues += [mesh_stats.other_queues[name] for name in external_queues if name in mesh_stats.other_queues]
-    fast_path_counts = [
-        stats.fast_path_in_flight
+    uncounted = [
+        stats.uncounted_in_flight
         for name in workload.served_topics
         for stats in mesh_stats.inbound_stats_by_topic[name].values()
     ]
     return SharedQueueCounts(
         _sum_if_known(queue.ready for queue in queues),
-        _sum_if_known([*(queue.in_flight for queue in queues), *fast_path_counts]),
+        _sum_if_known([*(queue.in_flight for queue in queues), *uncounted]),
         None
         if any(queue.dequeued_total is None for queue in queues)
         else {queue.queue: queue.dequeued_total or 0.0 for queue in queues},

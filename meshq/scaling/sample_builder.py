@@ -37,6 +37,7 @@ class _WorkloadTotals:
     failed_counter: CounterSum = field(default_factory=CounterSum)
     expired_counter: CounterSum = field(default_factory=CounterSum)
     fast_path_counter: CounterSum = field(default_factory=CounterSum)
+    uncounted_in_flight: int = 0
     requeued_counter: CounterSum = field(default_factory=CounterSum)
     dequeue_counter: DequeueCounter = field(default_factory=DequeueCounter)
     distribution: QueueDistribution = field(default_factory=QueueDistribution)
@@ -238,16 +239,17 @@ class SampleBuilder:
         }
         totals.requeued_counter.add({key: float(stats.requeued) for key, stats in all_stats.items()})
         totals.fast_path_counter.add({key: float(stats.fast_path_calls) for key, stats in all_stats.items()})
+        totals.uncounted_in_flight = sum(stats.uncounted_in_flight for stats in all_stats.values())
 
     def _count_dequeued(
         self, totals: _WorkloadTotals, counts: SharedQueueCounts, at: float, handled_count: float | None
     ) -> float | None:
         """Return the cumulative number of dequeued messages: those acknowledged, minus requeued, plus expired calls.
 
-        Expired and fast-path calls are added because they are never acknowledged. Returns None until their count is
-        known, because adding them later would look like a burst of traffic.
+        Expired and fast-path calls are added because they are never acknowledged, and a call counts only once it has
+        finished. Returns None until their count is known, because adding them later would look like a burst of traffic.
         """
-        fast_path_count = totals.fast_path_counter.total
+        fast_path_count = totals.fast_path_counter.total - totals.uncounted_in_flight
         handled_from_queues = None if handled_count is None else handled_count - fast_path_count
         dequeued_count = totals.dequeue_counter.update(at, counts.dequeued, handled_from_queues)
         if dequeued_count is None or not totals.expired_counter.has_readings:

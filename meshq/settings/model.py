@@ -89,9 +89,10 @@ class Settings:
     """The `Host` header of requests and probes to the app, for an app that accepts only one host name. By default,
     requests carry the caller's `Host`, and probes `localhost:<port>`.
     """
-    app_concurrency: int = DEFAULT_APP_CONCURRENCY
-    """The maximum number of concurrent requests to the app. Set it to the app's number of threads or workers: with a
-    higher value, requests queue inside the app.
+    app_concurrency: int | None = None
+    """The maximum number of concurrent calls, jobs and events at the app. Set it to the app's number of threads or
+    workers. If it is unset, the limit is 16, and it applies to request-reply calls only if the service has a scaling
+    policy.
     """
     app_max_open: int = 1024
     """The maximum number of open requests to the app, including streamed responses and WebSockets, which do not count
@@ -256,6 +257,10 @@ class Settings:
     """Whether to log a line for each call and event that the app sends, and for each attempt that it handles. The lines
     follow the log format.
     """
+
+    @property
+    def max_concurrency(self) -> int:
+        return self.app_concurrency or DEFAULT_APP_CONCURRENCY
 
     @property
     def majors(self) -> tuple[int, ...]:

@@ -27,12 +27,13 @@ from meshq.interop.workers import DivertToSinks, DivertToWorkers
 from meshq.messaging.activator import Activator
 from meshq.messaging.backlog_limiter import BacklogLimiter
 from meshq.messaging.blob_sweeper import BlobSweeper
+from meshq.messaging.calls.caller import RequestReplyClient
+from meshq.messaging.calls.holder import Holder
 from meshq.messaging.durable.claim_check import ClaimCheck
 from meshq.messaging.durable.events import EventPublisher
 from meshq.messaging.durable.send import DurableSender
 from meshq.messaging.outbound import Caller
 from meshq.messaging.queue_depths import QueueDepths
-from meshq.messaging.request_reply import RequestReplyClient
 from meshq.messaging.route_lookup import fetch_snapshot, reply_to_lookups
 from meshq.messaging.sender import Sender
 from meshq.messaging.stacks import build_call_stack, build_event_stack
@@ -208,7 +209,7 @@ class Sidecar:
             sender.publisher, forwarder, always_spool=settings.ack == "spool"
         )
         client = RequestReplyClient(sender)
-        self._exit_stack.callback(client.streams.endpoint.reset_all, "the calling sidecar is stopping")
+        self._exit_stack.callback(client.inbox.endpoint.reset_all, "the calling sidecar is stopping")
         workers = DivertToWorkers(sender, client, durable, settings.max_body) if settings.call else None
         sinks = DivertToSinks(durable, settings.publish) if settings.publish else None
         record_job = self.requests_api.on_accepted
@@ -236,10 +237,16 @@ class Sidecar:
             identity=self._identity,
             verifies_callers=verifies_callers,
             policy=InboundPolicy(
-                settings.service, self._membership, settings.retry, settings.max_body, verifies_callers=verifies_callers
+                settings.service,
+                self._membership,
+                settings.retry,
+                settings.max_body,
+                max(settings.max_body, settings.max_stream_body),
+                verifies_callers=verifies_callers,
             ),
             admission=self._admission,
             app_client=self._app_client,
+            has_app_died=app.health.has_died,
             idempotency_guard=IdempotencyGuard(
                 self._store, clock, self.metrics, name, settings.app_timeout + LEASE_MARGIN_SECONDS
             ),
@@ -248,19 +255,19 @@ class Sidecar:
             counters=self._counters,
             journal=sender.journal,
             tracer=sender.tracer,
-            snapshots=self.watcher,
             inbox=sender.inbox,
             rng=rng,
             tasks=self._tasks,
         )
         self._own(self._tasks)  # again, for the tasks that start during the shutdown
-        self._receiver = receiver = self._own(Receiver(context, settings, self._served_topics, sender.claim_check))
+        holder, client = Holder(sender, self._admission.memory.budget), self.caller.request_reply_client
+        client.inbox.endpoint.idle_timeout = holder.streams.idle_timeout = settings.stream_idle_timeout
+        self._receiver = receiver = self._own(
+            Receiver(context, settings, holder, self._served_topics, sender.claim_check)
+        )
         self._own(app.links)
-        client, calls = self.caller.request_reply_client, receiver.calls
-        self._exit_stack.callback(calls.stream_endpoint.reset_all, "the instance stopped before the call had finished")
-        client.on_caller_records, client.on_caller_frame = calls.on_caller_records, calls.caller_monitor.on_frame
-        client.on_fast_path_calls = calls.on_fast_path_calls
-        client.streams.endpoint.idle_timeout = calls.stream_endpoint.idle_timeout = settings.stream_idle_timeout
+        self._exit_stack.callback(holder.streams.reset_all, "the instance stopped before the call had finished")
+        self.watcher.on_change(self._admission.on_snapshot)
         topics = self._own_topic, self._served_topics
         self._service_queues = ServiceQueues(
             broker, receiver.consumers, settings.service, *topics, settings.durable, settings.ordered
@@ -407,6 +414,7 @@ class Sidecar:
         await self._listeners.open(settings, self._outbound_proxy, self._admin_api)
         if not self._listeners.dns_error:
             self._host_resolver.log_config_warnings(settings, self._upstream_resolvers)
+        self.caller.request_reply_client.open(self._receiver.calls.on_records)
         await self._service_queues.open()  # before opening the broker, so that its first connection declares everything
         if settings.app_port is not None:
             await self._service_queues.serve()

@@ -22,13 +22,14 @@ class LoadReporter:
         status = self.status
         slots = min(status.get_load().capacity, status.settings.app_max_open)
         slots = min(slots, status.receiver.admission.long_job_limit or slots)
-        pipeline = status.receiver.calls
         inbound_stats = dict.fromkeys(status.topics, InboundStats())
         inbound_stats |= self.inbound_counters.get_stats_by_topic(self.clock.monotonic())
         for topic, stats in inbound_stats.items():
+            count = status.receiver.calls.count_uncounted(topic)
             inbound_stats[topic] = stats._replace(
-                unacked_streams=min(stats.open_streams, pipeline.count_unacked_streams(topic)),
-                fast_path_in_flight=pipeline.count_fast_path_calls(topic),
+                unacked_streams=min(stats.open_streams, max(0, -count)),
+                uncounted_in_flight=max(0, count),
+                fast_path_rate=self.inbound_counters.measure_fast_path_rate(topic, self.clock.monotonic()),
             )
         admission = status.receiver.admission.status
         report = LoadReport(

@@ -60,7 +60,6 @@ class Standby:
         resolvers = [(server, DNS_PORT) for server in filter_upstream_servers(resolv_conf.servers, settings.dns_port)]
         limits = Limits(
             max_buffered_bytes=settings.max_memory // 4,
-            max_unread_stream_bytes=settings.max_memory // 2,
             max_body=settings.max_body,
             max_header_bytes=settings.max_header,
         )

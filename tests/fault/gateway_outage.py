@@ -15,7 +15,7 @@ from typing import NamedTuple
 
 import pytest
 
-from meshq.messaging.request_reply import MAX_PENDING_CALLS
+from meshq.messaging.calls.caller import MAX_PENDING_CALLS
 from tests.support.http_tools import connected
 from tests.support.processes.pods import WAIT_TIMEOUT_SECONDS, http_request, running_process_mesh
 from tests.support.servers.nginx import running_nginx
@@ -99,7 +99,7 @@ def test_each_request_is_handled_once_or_rejected_during_service_outage(
         wait_for(lambda: http_request(gateway.port, "/").status == 200, WAIT_TIMEOUT_SECONDS, "the first answer")
         generator = LoadGenerator(gateway.port)
         generators, direct = [generator], processes.app("direct").wait_ready()
-        generators.append(LoadGenerator(stack.enter_context(running_nginx(direct.port, tmp_path)).port))
+        generators.append(LoadGenerator(stack.enter_context(running_nginx([direct.port], tmp_path)).port))
         threads = stack.enter_context(ThreadPoolExecutor(len(generators)))
         running = [threads.submit(each.run) for each in generators]
         try:

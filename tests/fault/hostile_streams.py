@@ -1,7 +1,7 @@
 """The malicious service of hostile.py, as a legitimate caller of `files` that attacks the streams of `shop`.
 
 It is told more than it could learn: the reply addresses of all instances, the IDs of open streams, and the reference to a
-stored body. Its own calls show it the instance's inbox number and its sequential stream numbers.
+stored body. Its own calls show it the instance's inbox number.
 """
 
 import struct
@@ -9,6 +9,7 @@ import time
 from collections import deque
 from collections.abc import Callable, Sequence
 from contextlib import suppress
+from itertools import count
 from typing import Any
 
 import msgpack
@@ -68,6 +69,7 @@ class StreamAttacker(Fuzzer):
         self._uploads: deque[StreamFrame] = deque()
         self._opening_calls: dict[str, deque[StreamFrame]] = {}
         self._keepalive_at = 0.0
+        self._numbers = count(1)
         # Each address counts as a peer of its own.
         self._own_keys = [f"{HOSTILE_SERVICE}.streams.{number}" for number in range(MAX_HOARDED_DOWNLOADS)]
         self._channel.basic_consume(self._declare("streams", self._own_keys, {}), self._on_message, auto_ack=True)
@@ -99,7 +101,7 @@ class StreamAttacker(Fuzzer):
     # --- the victim's streams ---
 
     def _forge_frames(self) -> None:
-        """Send each type of frame to both sidecars, for all recent stream numbers."""
+        """Send each type of frame to both sidecars, for its own recent stream numbers."""
         frames = [self._build_forged_frame(frame_type, age) for frame_type in FrameType for age in range(-2, 20)]
         self._send_to_both_sidecars(b"".join(map(encode, self.rng.sample(frames, len(frames)))))
 
@@ -220,8 +222,8 @@ class StreamAttacker(Fuzzer):
             if record.type is FrameType.DATA and record.id in self._victim_ids and len(record.payload) >= 128:
                 # Its own calls use these IDs too, so only the content shows whose data this is.
                 assert any(pattern in record.payload[:128] for pattern in OWN_PATTERNS), "received the victim's data"
-            if record.type is FrameType.CHECK:
-                self._send_frames(record, record._replace(type=FrameType.WAITING))
+            if record.type is FrameType.CLAIM:
+                self._send_frames(record, record._replace(type=FrameType.GRANT, sequence=record.address.number))
             elif (
                 record.type is not FrameType.RUNNING
                 and (streams := self._opening_calls.pop(record.id, None)) is not None
@@ -252,7 +254,8 @@ class StreamAttacker(Fuzzer):
 
     def _build_request(self, path: str) -> Request:
         call_id, now_ms = f"{self.rng.getrandbits(128):032x}", int(time.time() * 1000)
-        return Request(call_id, "POST", path.encode(), HEADERS, None, HOSTILE_SERVICE, sent_ms=now_ms)
+        number = next(self._numbers)
+        return Request(call_id, "POST", path.encode(), HEADERS, None, HOSTILE_SERVICE, sent_ms=now_ms, number=number)
 
     def _call(self, body: bytes, reply_to: str) -> None:
         self._publish(topology.CALLS_EXCHANGE, topology.call_routing_key(TOPIC), body, reply_to)

@@ -141,8 +141,7 @@ def test_message_over_broker_size_limit_does_not_fail_other_calls(node: Cluster,
         orders = await harness.start("orders")
         orders.app.handler = lambda request: request.respond(200, bytes(10**6 if request.target == "/download" else 1))
         shop = await harness.start_client("shop")
-        if fast_path:
-            await harness.enable_fast_path(shop, "orders")
+        await harness.select_call_path(shop, "orders", fast_path)
 
         for path, size in [("/upload", 10**6), ("/download", 1)] * 2:
             requests = [("/small", 1)] * 10 + [(path, size)] + [("/small", 1)] * 9

@@ -1,7 +1,7 @@
 """Chaos test: random overlapping failures of the broker, sidecars, apps and registry, under load.
 
 Besides the durable load, two identical services receive request-reply calls and suffer the same failures. One of them
-has `fastPath`, and the test prints the failed calls of both.
+has `fastPath: false`, and the test prints the failed calls of both.
 
 `make soak SUITE=chaos SECONDS=600 SEED=7` is the long run; CI does a short one. A failure prints the seed that reproduces it.
 """
@@ -18,7 +18,8 @@ from typing import TypeVar
 import pytest
 from redis import OutOfMemoryError, Redis
 
-from tests.fault.call_paths import call_path, wait_for_fast_path
+from meshq.core.registry.route_policy import Policy
+from tests.fault.call_paths import call_path, wait_for_call_path
 from tests.fault.deployment import (
     ORDERED_SENDERS,
     TARGETS,
@@ -28,7 +29,7 @@ from tests.fault.deployment import (
     list_dead_letters,
     wait_seconds,
 )
-from tests.fault.durable_load import DRAIN_TIMEOUT_SECONDS, History, Target, list_delivered_ids
+from tests.fault.durable_load import DRAIN_TIMEOUT_SECONDS, History, SuccessGap, Target, list_delivered_ids
 from tests.fault.lifecycle import (
     Exemption,
     FinalStates,
@@ -39,6 +40,7 @@ from tests.fault.lifecycle import (
 )
 from tests.support.processes.load import BackgroundLoad, assert_no_duplicate_posts, background_load
 from tests.support.processes.pods import AppProcess, ProcessPod, SidecarProcess
+from tests.support.registries import put_policies
 from tests.support.servers.processes import wait_for
 from tests.support.servers.rabbitmq import Cluster, Node
 from tests.support.servers.redis import RedisServer
@@ -317,6 +319,8 @@ def test_no_message_is_lost_under_random_overlapping_failures(
         caller = mesh.sidecar("caller").wait_ready()
         for name, pods in twins.items():
             caller.wait_for_instances(name, len(pods))
+        put_policies(mesh.registry_url, "default", Policy("shared", fast_path=False))
+        wait_for_call_path(caller, "shared", fast_path=False)
         with (
             call_path(mesh, caller, "fast", fast_path=True),
             ExitStack() as load,
@@ -346,15 +350,22 @@ def test_no_message_is_lost_under_random_overlapping_failures(
         assert not violations, str(violations)
         for sender in ORDERED_SENDERS:
             assert_in_order(history.order[sender], list_delivered_ids(deployment.one.app))
-        wait_for_fast_path(caller, "fast")  # the policy has outlasted the failures, and the caller has recovered
+        wait_for_call_path(caller, "fast", fast_path=True)  # the caller has recovered
+        wait_for_call_path(caller, "shared", fast_path=False)  # the policy has outlasted the failures
         for pods in twins.values():
             assert_no_duplicate_posts(pods[0].app)
         assert [call for call in (*shared_calls.calls, *fast_calls.calls) if call.error] == []
     gaps = {sender: round(gap.seconds, 1) for sender, gap in history.longest_gaps.items()}
     print(f"chaos: seconds without a success, at most: {gaps}")
+
+    def count_silence(gap: SuccessGap) -> float:
+        """An alarm blocks all publishers, and clearing it can take long on a busy machine."""
+        alarms = [(since, until) for since, until, name in monkey.injected if name == "broker alarm"]
+        return gap.seconds - sum(max(0, min(end, gap.since + gap.seconds) - max(at, gap.since)) for at, end in alarms)
+
     too_long = {
         sender: [f"{since - gap.since:+.1f} to {until - gap.since:+.1f} s: {name}" for since, until, name in monkey.injected
                  if gap.since - MAX_SUCCESS_GAP_SECONDS < until and since < gap.since + gap.seconds]
-        for sender, gap in history.longest_gaps.items() if gap.seconds > MAX_SUCCESS_GAP_SECONDS
+        for sender, gap in history.longest_gaps.items() if count_silence(gap) > MAX_SUCCESS_GAP_SECONDS
     }  # fmt: skip
     assert too_long == {}, f"silent for too long, and the faults around its beginning: {too_long}"

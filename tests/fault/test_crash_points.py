@@ -247,8 +247,8 @@ class CrashRunner:
 
     async def run(self, crash_at: int) -> History:
         history = self._history = History(self._victim)
+        await self._harness.set_route(RECEIVER, fastPath=self._scenario.fast_path)
         if self._scenario.fast_path:
-            await self._harness.set_route(RECEIVER, fastPath=True)
             await asyncio.sleep(1)  # an instance that has just begun to consume returns fast-path calls
         victims = [self._pods[service] for service in VICTIMS[self._victim]]
         with self._harness.faults.crash(*victims, at=crash_at, on_crash=self._preserve_files) as crash:

@@ -52,8 +52,6 @@ It is longer than a leader election takes.
 RECENT_CONFIRM_SECONDS = 0.05
 """Time after a publisher confirm during which the queue's leader is assumed not to have changed."""
 CONFIRM_CHECK_INTERVAL_SECONDS = 1.0
-INITIAL_RESEND_DELAY_SECONDS, MAX_RESEND_DELAY_SECONDS = 0.1, 1.0
-"""Bounds of the exponential backoff for resending a nacked call, which gives the queue time to elect a leader."""
 INITIAL_REOPEN_BACKOFF_SECONDS, MAX_REOPEN_BACKOFF_SECONDS = 1.0, 8.0
 """Bounds of the exponential backoff for opening another channel to a destination that keeps failing.
 
@@ -225,7 +223,7 @@ class Publisher:
     def _is_writable(self) -> bool:
         return self._connection is not None and self._connection.is_writable
 
-    def send(self, publication: Publication, resend_delay: float = INITIAL_RESEND_DELAY_SECONDS) -> bool:
+    def send(self, publication: Publication) -> bool:
         if not (self.can_publish and self._is_writable):
             return False
         if publication.native_properties is not None and self._external_publisher is not None:
@@ -233,15 +231,13 @@ class Publisher:
         if publication.kind == "reply":
             self._write(publication, self._no_confirm_channel_number, mandatory=False)
         elif publication.kind == FAST_PATH_KIND:
-            # A classic queue may nack a message that it has delivered, so resending it could duplicate a call.
             self._write(publication, self._no_confirm_channel_number, mandatory=True)
             assert self._connection is not None
             self._connection.flush()  # the receiver can start while this process reads further calls
         elif publication[:2] in self._no_confirm_destinations or self._try_skip_confirms(publication[:2]):
             self._write(publication, self._no_confirm_channel_number, mandatory=True)
         else:  # Calls bypass the confirm window: the table of pending calls already limits their number.
-            on_done = partial(self._on_call_outcome, publication, self._clock.monotonic(), resend_delay)
-            self._write_with_confirm(publication, on_done)
+            self._write_with_confirm(publication, partial(self._on_call_outcome, publication))
         return True
 
     def publish(self, publication: Publication, on_done: Callable[[PublishOutcome], None]) -> None:
@@ -273,27 +269,15 @@ class Publisher:
         self._no_confirm_destinations.add(destination)
         return True
 
-    def _on_call_outcome(self, publication: Publication, sent_at: float, delay: float, outcome: PublishOutcome) -> None:
+    def _on_call_outcome(self, publication: Publication, outcome: PublishOutcome) -> None:
         if outcome is PublishOutcome.CONFIRMED:
             if len(self._confirmed_at) >= MAX_TRACKED_DESTINATIONS:
                 self._confirmed_at.clear()
             self._confirmed_at[publication[:2]] = self._clock.monotonic()
         elif outcome is PublishOutcome.UNROUTABLE:
             self._on_unroutable(publication.message_id)
-        elif outcome is PublishOutcome.UNKNOWN:
+        else:  # after a nack, another bound queue or a new leader may have the call
             self._on_unconfirmed(publication.message_id)
-        else:  # no queue has the call, so resending cannot duplicate it
-            asyncio.get_running_loop().call_later(delay, self._resend, publication, sent_at, delay)
-
-    def _resend(self, publication: Publication, sent_at: float, delay: float) -> None:
-        resent_publication, delay = publication, min(2 * delay, MAX_RESEND_DELAY_SECONDS)
-        if publication.expiration_ms is not None:
-            remaining_ms = publication.expiration_ms - int((self._clock.monotonic() - sent_at) * 1000)
-            if remaining_ms <= 0:
-                return
-            resent_publication = publication._replace(expiration_ms=remaining_ms)
-        if not self.send(resent_publication, delay) and self.can_publish:  # the write buffer is full
-            asyncio.get_running_loop().call_later(delay, self._resend, publication, sent_at, delay)
 
     def _write_with_confirm(self, publication: Publication, on_done: Callable[[PublishOutcome], None]) -> None:
         failure_state = self._failing_destinations.get(publication[:2]) if self._failing_destinations else None
@@ -331,8 +315,6 @@ class Publisher:
             self._all_confirmed.set()
         if outcome.is_unknown:
             self._record_destination_failure(publication[:2], channel)
-            if publication.native_properties is not None and publication.exchange and publication.kind == "call":
-                outcome = PublishOutcome.UNKNOWN  # one bound queue nacked it, but another may have it
         elif self._failing_destinations:
             self._record_destination_success(publication[:2], channel)
         call_logging_errors(message.on_done, outcome)

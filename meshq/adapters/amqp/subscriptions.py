@@ -7,9 +7,8 @@ from dataclasses import dataclass
 
 from meshq.adapters.amqp.channel import Channel, ChannelClosedError
 from meshq.adapters.amqp.connection import FastConnection
-from meshq.adapters.amqp.consumer import CONSUMER_STOP_TIMEOUT_SECONDS, ChannelConsumer
+from meshq.adapters.amqp.consumer import ChannelConsumer
 from meshq.adapters.amqp.topology import TopologyDeclarer, describe_channel_error
-from meshq.aio.tasks import run_with_timeout
 from meshq.core.protocol.declarations import SINGLE_ACTIVE_CONSUMER, DesiredTopology
 from meshq.core.subscriptions.model import Offset
 from meshq.interfaces import Delivery
@@ -103,7 +102,7 @@ class ConsumerManager:
         stop_waiters = (
             s.consumer.wait_stopped() for s in self._subscriptions if s.cancelled and s.consumer is not None
         )
-        await run_with_timeout(asyncio.gather(*stop_waiters), CONSUMER_STOP_TIMEOUT_SECONDS)
+        await asyncio.gather(*stop_waiters)
 
     def on_connection_lost(self) -> None:
         """Discard the consumers of the lost connection."""

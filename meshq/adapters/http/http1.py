@@ -63,7 +63,7 @@ from meshq.adapters.http.sockets import (
 from meshq.aio.tasks import call_logging_errors, call_soon_if_open
 from meshq.core.errors import Code, Problem, ProblemError
 from meshq.core.http import BaseHttpExchange, HttpRequest, HttpResponse, internal_error_response, method_only_request
-from meshq.core.streams import STREAM_DELAY_SECONDS, BodyStream, StreamOutcome
+from meshq.core.streams import CLIENT_DISCONNECTED, STREAM_DELAY_SECONDS, BodyStream, StreamOutcome
 from meshq.core.traffic.memory_budget import SMALL_BODY_BYTES, MemoryReservation
 from meshq.interfaces import HttpHandler, UpgradedConnection
 
@@ -818,7 +818,7 @@ class Http1Connection(HttpConnection):
             self._reset_write_timeout()
             self._transport.close()
 
-    def _abandon_exchanges(self, reason: str = "the client disconnected") -> None:
+    def _abandon_exchanges(self, reason: str = CLIENT_DISCONNECTED) -> None:
         """Drop the pending exchanges, notify their handlers and stop their streams. No further request is read."""
         exchanges, self._exchanges = self._exchanges, []
         self._deferred_exchange = self._response_stream = None

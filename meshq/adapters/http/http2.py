@@ -64,7 +64,7 @@ from meshq.core.http import (
     internal_error_response,
     method_only_request,
 )
-from meshq.core.streams import STREAM_DELAY_SECONDS, BodyStream, StreamOutcome
+from meshq.core.streams import CLIENT_DISCONNECTED, STREAM_DELAY_SECONDS, BodyStream, StreamOutcome
 from meshq.core.traffic.memory_budget import SMALL_BODY_BYTES, MemoryReservation
 from meshq.interfaces import UpgradedConnection
 
@@ -639,7 +639,7 @@ class Http2Connection(HttpConnection):
         self._server.response_budget.recipients.pop(self, None)
         for stream in streams.values():
             stream.unsent_body, stream.response_reservation = b"", None
-            self._disconnect_handler(stream, "the client disconnected")
+            self._disconnect_handler(stream, CLIENT_DISCONNECTED)
 
     def abort(self) -> None:
         self._transport.abort()

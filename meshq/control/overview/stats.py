@@ -68,7 +68,7 @@ class VersionKey(NamedTuple):
 
     topic: str
     version: str
-    """Empty for calls that got no reply while the topic had no instance, or instances of several versions."""
+    """Empty for calls that no instance has held while the topic had no instance, or instances of several versions."""
 
 
 class GoldenMetrics:
@@ -155,10 +155,11 @@ class GoldenMetrics:
             if versions is None:
                 continue
             if series.is_outbound:
-                key = VersionKey(series.topic, next(iter(versions)) if len(versions) == 1 else "")
+                only_version = next(iter(versions)) if len(versions) == 1 else ""
+                key = VersionKey(series.topic, series.peer if series.peer in versions else only_version)
                 caller = service
             elif series.topic.rpartition(".v")[0] == service:
-                key, caller = VersionKey(series.topic, version), series.caller
+                key, caller = VersionKey(series.topic, version), series.peer
                 self.attempts_by_version[key].add(stats, seconds)
             else:  # an instance cannot report the work of another service
                 continue

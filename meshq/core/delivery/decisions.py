@@ -5,9 +5,7 @@ handle durable messages. The receiver applies a decision in an order that cannot
 or the copy before it acknowledges the original. docs/internals/code-tour.md describes the whole path of a call.
 
 A request-reply call whose outcome is unknown is retried only if it is idempotent (guarantee 3 in
-docs/concepts/delivery-guarantees.md). The only evidence that a consumer died is the broker's `redelivered` flag. A
-non-idempotent call with that flag needs a new start permit (see `permits`), and is rejected if it uses no permits. An
-unstarted call is therefore republished as a new message instead of being requeued, which would set the flag.
+docs/concepts/delivery-guarantees.md). Only its caller retries it (see `appointments`).
 """
 
 from datetime import UTC, datetime
@@ -33,22 +31,25 @@ The first crash may be the instance's own problem. After the second, the call is
 """
 
 
-class RepublishReason(Enum):
-    """Why a request-reply call is returned to its queue."""
+class ReleaseReason(Enum):
+    """Why an instance returns a request-reply call to its caller."""
 
-    NOT_READY = "not-ready"  # the app did not accept the call; does not count as an attempt
+    NOT_READY = "not-ready"  # the app has no capacity, or did not accept the call; does not count as an attempt
     SELECTOR = "selector"  # this instance's version does not match the selector
-    RETRY = "repeat"  # the outcome is unknown and the call is idempotent; counts as an attempt
+    RETRY = "retry"  # the outcome is unknown and the call is idempotent; counts as an attempt
+    LOST = "lost"  # the instance has no copy of the call
+    REQUEUED = "requeued"  # the instance has put its copy back in the queue
 
 
-class Republish(NamedTuple):
-    """Decision: republish the call to its queue, where any instance can take it.
+class Release(NamedTuple):
+    """Decision: return the request-reply call, so that another instance can take it."""
 
-    `request` is the call with its attempt, crash and selector-miss counters already updated.
-    """
+    reason: ReleaseReason
+    crash_count: int = 0
+    """The call's new `Request.crash_count`, for a retry."""
 
-    request: Request
-    reason: RepublishReason
+
+NOT_READY = Release(ReleaseReason.NOT_READY)
 
 
 class DropRequest(NamedTuple):
@@ -122,6 +123,7 @@ class Forward(NamedTuple):
 
 
 DurableDecision = Completion | RetryAfterDelay | SendToDeadLetters | Requeue | Forward | DropRequest
+CallDecision = HttpResponse | Problem | Release | DropRequest
 
 DEFERRAL_SECONDS = 5
 """Delay before retrying a message that cannot start now, such as a callback to an app that is not ready."""
@@ -172,13 +174,12 @@ def get_remaining_ms(request: Request, mesh_ms: int, is_clock_synchronised: bool
 
 
 def decide_before_call(
-    request: Request, instance_lost: bool, selector: Selector | None, version: Version, remaining_ms: int | None
-) -> StartAttempt | DropRequest | Republish | Problem:
+    request: Request, selector: Selector | None, version: Version, remaining_ms: int | None
+) -> StartAttempt | DropRequest | Release | Problem:
     """Decide whether a request-reply call may start.
 
     Args:
         request: The received call.
-        instance_lost: Whether an instance that may have started the call was lost.
         selector: The version selector that this instance must match, if any.
         version: This instance's version.
         remaining_ms: The result of `get_remaining_ms`.
@@ -188,30 +189,17 @@ def decide_before_call(
     """
     if is_expired(remaining_ms):
         return DropRequest()
-    if instance_lost and not is_safe_to_retry(request):
-        return Problem(
-            Code.BAD_GATEWAY,
-            f"the instance handling this {request.method} was lost before it responded, so its outcome is unknown; "
-            "it is not retried, because the app might handle it twice (send an Idempotency-Key to allow retries)",
-            retryable=False,
-        )
-    if request.crash_count >= MAX_CRASHES_PER_CALL:
-        detail = (
-            f"{request.crash_count} instances crashed or were lost while handling this {request.method}; "
-            "it is not retried on another instance"
-        )
-        return Problem(Code.BAD_GATEWAY, detail, retryable=False)
     if selector is not None and not selector.matches(version):
         if request.selector_misses >= MAX_SELECTOR_MISSES:
             return Problem(Code.NO_SUCH_VERSION, f"no instance that satisfies {selector.text!r} accepted the call")
-        return Republish(request._replace(selector_misses=request.selector_misses + 1), RepublishReason.SELECTOR)
+        return Release(ReleaseReason.SELECTOR)
     return START_ATTEMPT
 
 
 def decide_after_call(
     request: Request, outcome: HttpResponse | RequestFailure, max_attempts: int, can_resend: bool = True
-) -> HttpResponse | Problem | Republish:
-    """Return the response to send to the caller after an attempt, or `Republish` to retry the call.
+) -> HttpResponse | Problem | Release:
+    """Return the response to send to the caller after an attempt, or `Release` to retry the call.
 
     Retries of an idempotent call are limited by both `max_attempts` and `MAX_CRASHES_PER_CALL`. `can_resend` is False
     once a streamed body has been started, which rules them out.
@@ -220,13 +208,13 @@ def decide_after_call(
         return outcome
     failure_kind, detail, _, possible_starts = outcome
     if failure_kind is FailureKind.CONNECTION_REFUSED and can_resend:
-        return Republish(request, RepublishReason.NOT_READY)
+        return NOT_READY
     if failure_kind is FailureKind.TOO_LARGE:
         return Problem(Code.BAD_GATEWAY, detail, retryable=False)
     is_idempotent = is_safe_to_retry(request)
     crash_count = request.crash_count + possible_starts
     if can_resend and is_idempotent and crash_count < MAX_CRASHES_PER_CALL and request.attempt < max_attempts:
-        return Republish(request._replace(attempt=request.attempt + 1, crash_count=crash_count), RepublishReason.RETRY)
+        return Release(ReleaseReason.RETRY, crash_count)
     if failure_kind is FailureKind.TIMEOUT:
         return Problem(Code.DEADLINE, detail, retryable=is_idempotent)
     return Problem(Code.BAD_GATEWAY, detail, retryable=is_idempotent and crash_count < MAX_CRASHES_PER_CALL)

@@ -37,7 +37,7 @@ class PoisonRequestDetector:
     has crashed the app twice is blocked, and admitted again after a pause. If the app responds to no request at all,
     the app itself is broken, and nothing is blocked.
 
-    A crash is a connection that the app resets or closes without a response. `now` is monotonic time in seconds.
+    A crash is a connection that ends without a response because the app has died. `now` is monotonic time in seconds.
     """
 
     def __init__(self) -> None:

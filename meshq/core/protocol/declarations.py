@@ -192,7 +192,8 @@ def dead_letter_topology(topic: str) -> Topology:
 def call_topology(topic: str) -> Topology:
     """Return the topology for a topic's request-reply queue."""
     # Request-reply calls are published without confirms, so their senders would not notice a rejection.
-    queue = _quorum_queue(call_queue(topic), DELIVERY_LIMIT, OVERFLOW_DROP_HEAD)
+    # Every busy instance may requeue a call once, and calls expire, so the queue needs no delivery limit.
+    queue = _quorum_queue(call_queue(topic), UNLIMITED_DELIVERIES, OVERFLOW_DROP_HEAD)
     return Topology(queues=(queue,), bindings=(Binding(CALLS_EXCHANGE, queue.name, call_routing_key(topic)),))
 
 

@@ -1,4 +1,4 @@
-"""The records that cross the mesh: requests, responses, error replies, dead letters, permit records and stream frames.
+"""The records that cross the mesh: requests, responses, error replies, dead letters and frames.
 
 `message_codec` defines their wire format, and documents each field.
 """
@@ -108,10 +108,10 @@ class Request(NamedTuple):
     native: NativeMessage | None = None
     delay_seconds: int = 0
     """The delay that the sender of a durable message requested, which does not count as queue wait."""
-    permit: bytes | None = None
-    """The digest of the instances that may start the call on its first delivery (see core/delivery/permits.py).
+    number: int = 0
+    """The caller's number for this copy of a request-reply call (see core/delivery/appointments.py).
 
-    It is empty if every instance must claim a permit, and None if the call needs no permit.
+    It is 0 if there is no caller to ask, as for a mirrored call or an external AMQP client.
     """
     sent_ms: int | None = None
     """When a request-reply call was first sent, in mesh time; None if its caller does not accept stream frames."""
@@ -210,35 +210,8 @@ class DeadLetter(NamedTuple):
     cause: Cause | None = None
 
 
-class PermitAction(Enum):
-    """The meaning of a `PermitRecord`."""
-
-    # from an instance to the caller
-    CLAIM = "claim"  # the instance has the call, and asks for a permit
-    CLAIM_FIRST = "claim-first"  # the same, and the instance received the call's first delivery
-    STARTED = "started"  # the call is in flight, or has a granted permit and waits for capacity
-    RELEASE = "release"  # the instance has not started the call, and never will with this permit
-    RETURN = "return"  # the instance hands back a fast-path call. `number` is its crash count if the app failed
-    # from the caller to an instance
-    GRANT = "grant"
-    DENY = "deny"  # the instance must drop its copy of the call
-    INQUIRE = "inquire"  # asks for the reply, `STARTED` or `RELEASE`
-
-
-class PermitRecord(NamedTuple):
-    """A record about the start permit of the call `id`. `service` and `inbox` identify the called instance."""
-
-    id: str
-    action: PermitAction
-    service: str
-    inbox: int
-    number: int = 0
-    history_ms: int = 0
-    """In a release: for how far back the instance remembers all calls that it has started."""
-
-
 class FrameType(Enum):
-    """The meaning of a `StreamFrame` (docs/internals/streaming.md)."""
+    """The meaning of a `StreamFrame` (docs/internals/calls.md and streaming.md)."""
 
     # numbered frames, which are acknowledged and retransmitted
     HEAD = "head"  # the payload is a response without its body, or an error reply
@@ -248,13 +221,14 @@ class FrameType(Enum):
     # other frames, which may be lost
     ACK = "ack"  # acknowledges frames, grants credit, and shows that the sender is alive
     RESET = "reset"  # the sender has ended the call
-    CHECK = "check"  # to the caller: the call is about to start. The response is `WAITING` or `RESET`
-    WAITING = "waiting"
-    RUNNING = "running"  # to the caller: the call is in flight. The response is `RESET` or nothing
+    CLAIM = "claim"  # to the caller: the instance has a queued copy. The answer is `GRANT` or `RESET`
+    GRANT = "grant"  # to the instance: it is the holder. The caller repeats this as a probe
+    RUNNING = "running"  # to the caller: the holder still has the call
+    RELEASE = "release"  # to the caller: the holder returns the call, and will not start it under this number
 
 
 class StreamAddress(NamedTuple):
-    """Identifies one attempt at a call: the called instance, and a number that is unique in that instance."""
+    """Identifies an instance, and the caller's number for its appointment or, in a claim, for its copy of the call."""
 
     service: str
     inbox: int
@@ -262,22 +236,26 @@ class StreamAddress(NamedTuple):
 
 
 class StreamFrame(NamedTuple):
-    """A record that the two sidecars of the request-reply call `id` exchange after an instance has taken the call."""
+    """A record that the two sidecars of the request-reply call `id` exchange."""
 
     id: str
     type: FrameType
     address: StreamAddress
     from_caller: bool
     sequence: int = 0
-    """The number of earlier numbered frames from the sender; in an `ACK`, the number of those it has received."""
+    """The number of earlier numbered frames from the sender; in an `ACK`, the number of those it has received.
+
+    In a `GRANT`, it is the number of the claimed copy, and in a `RELEASE` the call's crash count.
+    """
     size: int | None = None
     """In a head, the length of the body if it is known. In an `ACK`, the credit: the total bytes that may be sent."""
     payload: bytes = b""
     error: str = ""
+    """What went wrong. In a `RELEASE`, it is a `ReleaseReason`."""
     trailers: Sequence[tuple[bytes, bytes]] = ()
 
 
-Message = Request | Response | ErrorReply | DeadLetter | PermitRecord | StreamFrame
+Message = Request | Response | ErrorReply | DeadLetter | StreamFrame
 
 
 def is_valid_message_id(text: str) -> bool:

@@ -19,7 +19,7 @@ have the same meaning in every version.
 
     every record
       k   str   kind: "q" request, "r" response, "f" error reply (an error of meshq itself), "x" dead letter,
-                "p" permit record, which is sent only for a request that has pm, "s" stream frame, likewise for sm
+                "s" frame, which is sent only for a request that has cn
       i   str   message id, 1 to 64 characters of [A-Za-z0-9_-]; a reply has the id of its request
     request
       m   str   method
@@ -57,7 +57,7 @@ have the same meaning in every version.
       am  array the original native AMQP message: its external queue (str), its encoded properties (bin), their
                 decoding error (str), and the size of its body (uint) if that differs from the HTTP body, else nil.
                 That body is then the end of the payload
-      pm  bin   the call needs a start permit: the digest of the holders of permit 0, or empty if it has none
+      cn  uint  request-reply call: the caller's number for this copy; absent if there is no caller to ask
       sm  uint  request-reply call: the caller accepts stream frames; when it sent the call, mesh time in milliseconds
       sb  array the body follows in stream frames. Its length (uint or nil), whether it is a WebSocket
                 tunnel (bool), and whether the client expects 100 Continue (bool)
@@ -93,19 +93,14 @@ have the same meaning in every version.
       g   uint  the size of the broker message, if the payload is truncated; default 0, meaning complete
       x   array the cause that the app reported, if any: four str (type, message, location, traceback). A reader
                 ignores further items
-    permit record (meshq.core.delivery.permits)
-      a   word  action, as in PermitAction
-      s   word  the called service
-      b   uint  the inbox number of the called instance
-      n   uint  the number of the permit, default 0. In a return: the crash count, if the app failed on the call
-      h   uint  release: for how many milliseconds back the instance remembers all calls that it started, default 0
-    stream frame (docs/internals/streaming.md); its payload is body data, or the record of a response or error reply
+    frame (docs/internals/calls.md and streaming.md); its payload is body data, or the record of a response or error reply
       a   word  type, as in FrameType
-      s   array the called service (word), the inbox number of the called instance, and its number for the attempt
+      s   array the called service (word), the inbox number of the called instance, and the caller's number
       c   bool  sent by the caller, default false
-      n   uint  sequence number, or in an acknowledgement the number of frames received; default 0
+      n   uint  sequence number, or in an acknowledgement the number of frames received; in a grant the number
+                of the claimed copy, and in a release the crash count; default 0
       z   uint  head: the length of the body, absent if unknown. Acknowledgement: the credit, in bytes
-      t   str   end or reset: what went wrong; absent if nothing did
+      t   str   end or reset: what went wrong; absent if nothing did. Release: the reason
       h   array end: the trailers, like headers
 
 AMQP properties duplicate the values that brokers and operators need (message_id, type, reply_to, expiration, user_id).
@@ -142,8 +137,6 @@ from meshq.core.protocol.message import (
     FrameType,
     Message,
     NativeMessage,
-    PermitAction,
-    PermitRecord,
     Request,
     Response,
     StreamAddress,
@@ -185,7 +178,7 @@ def _optional_fields(record: type[Message], **keys: str) -> list[tuple[str, int,
 _REQUEST_FIELDS = _optional_fields(
     Request, s="selector", d="deadline_ms", w="remaining_ms", n="attempt", o="selector_misses", c="verified_caller",
     x="key", z="mirrored", l="replay_ms", g="key_forwarded", u="prefix", t="crash_count", q="unversioned",
-    gk="key_generated", sm="sent_ms", pm="permit",
+    gk="key_generated", sm="sent_ms", cn="number",
 )  # fmt: skip
 _DURABLE_FIELDS = _optional_fields(
     Request, a="accepted_ms", v="event", b="callback", r="reply_copy_to", j="replays", y="retry_state",
@@ -200,7 +193,6 @@ _ERROR_REPLY_FIELDS = _optional_fields(
 _DEAD_LETTER_FIELDS = _optional_fields(
     DeadLetter, s="status", e="excerpt", n="attempts", u="sender", g="original_size", x="cause"
 )
-_PERMIT_FIELDS = _optional_fields(PermitRecord, n="number", h="history_ms")
 _FRAME_FIELDS = _optional_fields(StreamFrame, n="sequence", z="size", t="error")
 
 
@@ -284,9 +276,6 @@ def encode(message: Message) -> bytes:
             return encode_error_reply(message)
         case DeadLetter():
             return encode_dead_letter(message)
-        case PermitRecord():
-            header = {"k": "p", "i": message.id, "a": message.action.value, "s": message.service, "b": message.inbox}
-            return _encode_record(_add_optional_fields(header, message, _PERMIT_FIELDS), b"")
         case StreamFrame():
             return encode_frame(message)
 
@@ -365,10 +354,8 @@ def _decode_record(header: bytes, payload: bytes) -> Message:
         return _decode_error_reply(message_id, fields)
     if kind == "x":
         return _decode_dead_letter(message_id, fields, payload)
-    if kind == "p":
-        return _decode_permit_record(message_id, fields)
     raise DecodeError(
-        f"record field k is {kind[:20]!r}, not q, r, f, x, p or s"
+        f"record field k is {kind[:20]!r}, not q, r, f, x or s"
         if isinstance(kind, str)
         else "record field k is not a str"
     )
@@ -385,9 +372,6 @@ def _decode_request(message_id: str, fields: dict[str, Any], payload: bytes) -> 
     native_message = None
     if "am" in fields:
         native_message, payload = _decode_native(fields["am"], payload)
-    permit = get_field("pm")
-    if permit is not None and not isinstance(permit, bytes):
-        raise DecodeError("record field pm is not a digest")
     proof = _decode_token(fields["pf"], "pf", 32) if accepted_ms is not None and "pf" in fields else ""
     if not may_use_id(message_id, proof):
         raise DecodeError("the request has the ID of a job, but record field pf is not its proof: it may be forged")
@@ -418,7 +402,7 @@ def _decode_request(message_id: str, fields: dict[str, Any], payload: bytes) -> 
         "gk" in fields and _decode_flag(fields["gk"], "gk"),
         native_message,
         _decode_uint(fields["dl"], "dl") or 0 if accepted_ms is not None and "dl" in fields else 0,
-        permit,
+        _decode_number(fields["cn"], "cn") if "cn" in fields else 0,
         _decode_uint(fields["sm"], "sm") if accepted_ms is None and "sm" in fields else None,
         _decode_streamed_body(fields, payload) if "sb" in fields else None,
         _decode_blob(fields["bl"], accepted_ms is not None and not (payload or native_message))
@@ -554,17 +538,6 @@ def _decode_cause(value: Any) -> Cause:
     raise DecodeError("record field x is not the cause of a failure")
 
 
-_PERMIT_ACTIONS_BY_VALUE = {action.value: action for action in PermitAction}
-
-
-def _decode_permit_record(message_id: str, fields: dict[str, Any]) -> PermitRecord:
-    action = _PERMIT_ACTIONS_BY_VALUE.get(_decode_token(fields.get("a"), "a", 63))
-    if action is None:
-        raise DecodeError("record field a is not a permit action")
-    numbers = (_decode_uint(fields.get(key), key) or 0 for key in "bnh")
-    return PermitRecord(message_id, action, _decode_token(fields.get("s"), "s", 63), *numbers)
-
-
 _FRAME_TYPES_BY_VALUE = {frame_type.value: frame_type for frame_type in FrameType}
 MAX_FRAME_ERROR_LENGTH = 1000
 
@@ -579,10 +552,10 @@ def _decode_frame(message_id: str, fields: dict[str, Any], payload: bytes) -> St
         message_id,
         frame_type,
         StreamAddress(
-            _decode_token(address[0], "s", 63), _decode_uint(address[1], "s") or 0, _decode_uint(address[2], "s") or 0
+            _decode_token(address[0], "s", 63), _decode_uint(address[1], "s") or 0, _decode_number(address[2], "s")
         ),
         "c" in fields and _decode_flag(fields["c"], "c"),
-        _decode_uint(fields["n"], "n") or 0 if "n" in fields else 0,
+        _decode_number(fields["n"], "n") if "n" in fields else 0,
         _decode_uint(fields["z"], "z") if "z" in fields else None,
         payload,
         _decode_text(fields["t"], "t", MAX_FRAME_ERROR_LENGTH) if "t" in fields else "",
@@ -637,6 +610,12 @@ def _decode_token(value: Any, name: str, max_length: int) -> str:
     if not text.isascii() or not text.isprintable() or " " in text:
         raise DecodeError(f"record field {name} contains a character that is not visible ASCII")
     return text
+
+
+def _decode_number(value: Any, name: str) -> int:
+    if type(value) is not int or not 0 <= value < 2**63:
+        raise DecodeError(f"record field {name} is not an integer from 0 to 2^63")
+    return value
 
 
 def _decode_uint(value: Any, name: str) -> int | None:

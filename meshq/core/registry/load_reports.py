@@ -49,7 +49,7 @@ class InboundStats(NamedTuple):
     failed: int = 0
     """Messages that failed: retried, dead-lettered or left without a response."""
     requeued: int = 0
-    """Request-reply calls that were republished before they reached the app.
+    """Request-reply calls that were taken from their queue, and then sent to it again.
 
     The broker counts each as one consumed and one newly published message.
     """
@@ -64,9 +64,11 @@ class InboundStats(NamedTuple):
     unacked_streams: int = 0
     """The number of those whose call is not acknowledged yet, so that the broker still counts it as in flight."""
     fast_path_calls: int = 0
-    """The number of finished calls that arrived on the fast path, and that no queue's counters include."""
-    fast_path_in_flight: int = 0
-    """The number of such calls that are in flight now."""
+    """The number of calls that arrived on the fast path, and that no queue's counters include."""
+    uncounted_in_flight: int = 0
+    """The number of calls that await the app's response now, and that the broker does not count as in flight."""
+    fast_path_rate: float = 0.0
+    """The number of fast-path calls per second since the previous report."""
 
 
 class OutboundStats(NamedTuple):

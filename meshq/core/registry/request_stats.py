@@ -50,8 +50,8 @@ class SeriesKey(NamedTuple):
     """Identifies the requests from one caller to one topic."""
 
     topic: str
-    caller: str
-    """The calling or publishing service; "" if it is unknown."""
+    peer: str
+    """The calling or publishing service or, if `is_outbound`, the version that held the calls; "" if it is unknown."""
     event: str = ""
     """The event topic; "" for calls."""
     is_outbound: bool = False
@@ -137,7 +137,7 @@ class StatsRecorder:
 def _find_or_add(series: dict[SeriesKey, RequestStats], key: SeriesKey) -> RequestStats:
     """Return the statistics of `key`. Beyond `MAX_SERIES`, new callers and events share one series per topic."""
     if key not in series and len(series) >= MAX_SERIES:
-        key = key._replace(caller="", event="")
+        key = key._replace(peer="", event="")
     return series.setdefault(key, RequestStats())
 
 

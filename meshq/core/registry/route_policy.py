@@ -83,7 +83,7 @@ class Policy:
     """The major version for unversioned calls if there are no weights; None selects it automatically."""
     managed_by: str = ""
     """The Kubernetes resource that defines this policy. If it is set, the control API rejects changes."""
-    fast_path: bool = False
+    fast_path: bool = True
     """Whether request-reply calls go directly to an instance's own queue while that instance has capacity."""
 
     def is_allowed(self, caller: str) -> bool:

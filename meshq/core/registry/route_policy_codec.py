@@ -67,8 +67,8 @@ def policy_as_json(policy: Policy) -> dict[str, Any]:
         result["retry"] = {"attempts": policy.retry.attempts, "delays": delays}
     if policy.backlog_limit is not None:
         result["backlogLimit"] = policy.backlog_limit
-    if policy.fast_path:
-        result["fastPath"] = True
+    if not policy.fast_path:
+        result["fastPath"] = False
     if policy.allow is not None:
         result["allow"] = sorted(policy.allow)
     if policy.scale is not None:
@@ -192,7 +192,7 @@ _DECODERS: dict[str, tuple[str, Callable[[Any], Any]]] = {
     "timeout": ("timeout_ms", lambda value: _decode_integer(parse_duration_ms(value), 1, MAX_TIMEOUT_MS)),
     "retry": ("retry", parse_retry_policy),
     "backlogLimit": ("backlog_limit", lambda value: _decode_integer(value, 0, MAX_BACKLOG_LIMIT)),
-    "fastPath": ("fast_path", lambda value: value is True),
+    "fastPath": ("fast_path", lambda value: value is not False),
     "allow": ("allow", lambda value: frozenset(_decode_list(value, validate_service_name))),
     "scale": ("scale", lambda value: _decode_scaling(**value)),
 }

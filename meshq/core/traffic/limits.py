@@ -9,10 +9,8 @@ from contextlib import suppress
 from typing import TypeVar
 
 from meshq.core.errors import Code, Problem
-from meshq.core.names import parse_topic
 from meshq.core.protocol.message import DeadLetter, ErrorReply, Message, Request, Response
 from meshq.core.protocol.message_codec import DecodeError, decode, encode
-from meshq.core.registry.instances import LIVE_STATES, Snapshot
 
 MESSAGE_GROWTH_MARGIN_BYTES = 16 * 1024
 """The space reserved for a durable message to grow when it is retried or dead-lettered."""
@@ -99,19 +97,6 @@ MAX_BATCH_BYTES = 64 * 1024
 MAX_BATCH_REPLIES = 50
 """The maximum number of replies or results in a batch."""
 MAX_BATCH_CALLS = 16
-CALL_PREFETCH_FACTOR = 4
-"""Maximum number of request-reply calls that an instance holds per concurrency slot.
-
-With more, calls would wait in one sidecar while other instances are idle.
-"""
-BATCH_CAPACITY_DIVISOR = 4
-"""A batch of calls holds at most the receiving instance's concurrency limit divided by this number.
-
-A whole batch goes to one instance. Small batches let concurrent calls still spread over instances, and an app with a
-low limit receives its calls one by one.
-"""
-FAST_PATH_BATCH_CAPACITY_DIVISOR = 2
-"""The divisor for a service with `fastPath`. Its batches can be larger, because the caller selects their instance."""
 
 
 def split_into_batches(items: Iterable[T], get_size: Callable[[T], int], max_items: int) -> Iterator[list[T]]:
@@ -130,15 +115,3 @@ def split_into_batches(items: Iterable[T], get_size: Callable[[T], int], max_ite
         batch_bytes += item_bytes
     if batch:
         yield batch
-
-
-def get_call_batch_size(topic: str, snapshot: Snapshot) -> int:
-    """Return how many calls to `topic` may share one message; 1 if the capacity of its instances is unknown."""
-    name, major = parse_topic(topic)
-    service = snapshot.services.get(name)
-    if service is None:
-        return 1
-    capacity = min((i.load.capacity for i in service.get_instances(major) if i.state in LIVE_STATES), default=0)
-    policy = snapshot.policies.get(name)
-    divisor = FAST_PATH_BATCH_CAPACITY_DIVISOR if policy is not None and policy.fast_path else BATCH_CAPACITY_DIVISOR
-    return max(1, min(capacity // divisor, MAX_BATCH_CALLS))

@@ -114,7 +114,7 @@ class Route(NamedTuple):
     """The topic that must be scaled up from zero, or "". The call is then reported to the autoscaling service."""
     worker: ExternalWorker | None = None
     """The external AMQP client that receives these calls, if any. `topic` is then the service name."""
-    fast_path: bool = False
+    fast_path: bool = True
 
 
 @dataclass(frozen=True, slots=True)

@@ -16,6 +16,8 @@ from meshq.core.protocol.call import without_headers_and_body
 from meshq.core.protocol.topology import work_destination
 from meshq.core.traffic.routing import check_destination_known, explain_unroutable
 from meshq.interfaces import BlobError
+from meshq.messaging.calls.caller import RequestReplyClient
+from meshq.messaging.calls.inbox import ExpectedReplies
 from meshq.messaging.durable.claim_check import WEBSOCKET_PROBLEM
 from meshq.messaging.message import (
     DEADLINE_PASSED_PROBLEM,
@@ -27,7 +29,6 @@ from meshq.messaging.message import (
     accepted_response,
     build_request,
 )
-from meshq.messaging.request_reply import ExpectedReplies, RequestReplyClient
 from meshq.messaging.sender import Sender
 
 REQUESTS_PATH = "/v1/requests/"
@@ -77,7 +78,7 @@ class JobSubmitter:
         )
         if not options.wait_seconds:
             return self._respond_when_accepted(message, job)
-        replies = self._client.expect_replies(message.id, service)
+        replies = self._client.inbox.expect_replies(message.id, service)
         job = job._replace(request=request._replace(reply_copy_to=sender.broker.reply_to))
         # The client can cancel its wait, but not the job, which therefore gets a task of its own.
         sending = self._tasks.start(self._accept(message, job), "send a job")

@@ -39,7 +39,7 @@ from meshq.interfaces import (
     Registry,
     RegistryUnavailableError,
 )
-from meshq.messaging.request_reply import RequestReplyClient
+from meshq.messaging.calls.caller import RequestReplyClient
 from meshq_sidecar.inbound.identity import InstanceIdentity
 from meshq_sidecar.inbound.receiver import Receiver
 

@@ -14,8 +14,8 @@ from meshq.core.http import SplitHeaders, json_response
 from meshq.core.registry.instance_updates import merge_metadata, parse_patch, parse_pause
 from meshq.core.registry.instances import InstanceLoad
 from meshq.interfaces import BlobStore, Broker, BrokerState, HttpExchange, Metrics, Spool
+from meshq.messaging.calls.caller import RequestReplyClient
 from meshq.messaging.durable.send import DurableSender
-from meshq.messaging.request_reply import RequestReplyClient
 from meshq.settings import Settings
 from meshq_sidecar.api.services import ServicesApi
 from meshq_sidecar.drain import DrainController
@@ -85,10 +85,10 @@ class SidecarStatus:
             **self.membership.as_json(),
             "topics": list(self.topics) if self.is_serving() else [],
             "inFlight": self.drain_controller.in_flight,
-            "openStreams": len(self.receiver.calls.stream_endpoint),
+            "openStreams": len(self.receiver.calls.holder.streams),
             "maxOpen": self.settings.app_max_open if self.is_serving() else 0,
             "capacity": self.get_load().capacity,
-            "maxCapacity": self.settings.app_concurrency if self.is_serving() else 0,
+            "maxCapacity": self.settings.max_concurrency if self.is_serving() else 0,
             "capacityLearned": self.get_learned_capacity(),
             "admission": self.receiver.admission.status._asdict() if self.is_serving() else None,
             "pending": len(self.request_reply_client) + len(self.durable_sender),

@@ -1,4 +1,4 @@
 """Delivers messages from the broker to the local app.
 
-For jobs, events and callbacks, start with `consume` and `stacks`. For request-reply calls, start with `request_reply`.
+For jobs, events and callbacks, start with `consume` and `stacks`. For request-reply calls, start with `calls.receiver`.
 """

@@ -2,9 +2,8 @@
 
 import asyncio
 from collections.abc import Awaitable, Callable
-from functools import partial
 
-from meshq.aio.tasks import BackgroundTasks, noop, run_with_timeout
+from meshq.aio.tasks import BackgroundTasks, run_with_timeout
 from meshq.core.protocol.message import ErrorReply, Request, Response
 from meshq.core.protocol.topology import DEAD_LETTER_EXCHANGE
 from meshq.core.selectors import Selector
@@ -15,12 +14,12 @@ from meshq_sidecar.inbound.admission.controller import Prefetch
 from meshq_sidecar.inbound.admission.limits import MAX_UNSTARTED_SECONDS
 from meshq_sidecar.inbound.admission.memory import BODY_COPIES_IN_MEMORY, RESULT_COPIES_IN_MEMORY
 from meshq_sidecar.inbound.batch_delivery import share_delivery
+from meshq_sidecar.inbound.calls.receiver import CallReceiver
 from meshq_sidecar.inbound.context import InboundContext
 from meshq_sidecar.inbound.decode import decode_or_settle
-from meshq_sidecar.inbound.lease import Lease, SettledMessages
+from meshq_sidecar.inbound.lease import Lease, SettledMessages, get_fingerprint
 from meshq_sidecar.inbound.message import Message, Serve
 from meshq_sidecar.inbound.queue_source import QueueSource
-from meshq_sidecar.inbound.request_reply import RequestReplyPipeline
 from meshq_sidecar.inbound.results import ResultWriter
 from meshq_sidecar.inbound.unreported import report_dead_letter
 
@@ -34,7 +33,7 @@ class QueueConsumer:
     def __init__(
         self,
         context: InboundContext,
-        calls: RequestReplyPipeline,
+        calls: CallReceiver,
         results: ResultWriter,
         settled: SettledMessages,
         source: QueueSource,
@@ -161,7 +160,8 @@ class QueueConsumer:
                 shared_delivery.requeue()
 
     async def _receive_result(self, delivery: Delivery, result: Response | ErrorReply) -> None:
-        lease = Lease(self._source.queue, delivery, (result.id, 0, 0, 0), False, self._settled, noop)
+        key = result.id, 0, 0, 0
+        lease = Lease(delivery, key, get_fingerprint(self._source.queue, delivery, key), False, self._settled)
         if lease.ack_if_settled():
             return
         try:
@@ -180,9 +180,8 @@ class QueueConsumer:
         is_unique = request.accepted_ms is not None and request.native is None and not request.id.endswith("-failed")
         if request.accepted_ms is None and not (request.key and self._source.holds_calls):  # from an external client
             request = request._replace(id=get_stable_message_id(request), accepted_ms=context.clock.mesh_ms())
-        lease = Lease(
-            self._source.queue, delivery, request.attempt_key, is_unique, self._settled, self._continue_handover
-        )
+        fingerprint = get_fingerprint(self._source.queue, delivery, request.attempt_key)
+        lease = Lease(delivery, request.attempt_key, fingerprint, is_unique, self._settled, self._continue_handover)
         if delivery.redelivered and self._resume_lease(lease):
             return
         original = self._by_fingerprint.get(lease.fingerprint)
@@ -200,7 +199,7 @@ class QueueConsumer:
         elif self._is_handing_over:
             self._held[lease] = message, None
         elif request.accepted_ms is None:
-            self._start(message, partial(self._calls.serve_ordered, partial(self._forget, lease)))
+            self._start(message, self._calls.serve_ordered)
         else:
             self._start(message, self._serve)
 
@@ -255,7 +254,7 @@ class QueueConsumer:
         self._cancel_task(message)
         self._remove(message.lease)
         if not message.request.durable:
-            self._calls.requeue_ordered(message)
+            self._calls.requeue(message)
         elif not self._context.settlement.try_requeue(message):
             message.lease.activate()
             self._start(message, self._republish)
@@ -271,7 +270,7 @@ class DurableConsumers:
     def __init__(
         self,
         context: InboundContext,
-        calls: RequestReplyPipeline,
+        calls: CallReceiver,
         results: ResultWriter,
         build_stack: Callable[[QueueSource], Serve],
     ) -> None:

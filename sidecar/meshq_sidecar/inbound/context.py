@@ -1,6 +1,6 @@
-"""The components that the inbound layers and the request-reply pipeline share."""
+"""The components that the inbound layers share."""
 
-from collections.abc import Callable
+from collections.abc import Awaitable, Callable
 from dataclasses import dataclass
 
 from meshq.aio.tasks import BackgroundTasks
@@ -11,7 +11,6 @@ from meshq.core.protocol.topology import REPLIES_EXCHANGE
 from meshq.interfaces import Broker, Clock, Delivery, Metrics, Store, Tracer
 from meshq.messaging.denial_cache import UNVERIFIED_CALLER_KEY
 from meshq.messaging.publisher import Publisher
-from meshq.messaging.sender import SnapshotSource
 from meshq_sidecar.inbound.admission.controller import Admission
 from meshq_sidecar.inbound.app_client import AppClient
 from meshq_sidecar.inbound.idempotency import IdempotencyGuard
@@ -37,13 +36,14 @@ class InboundContext:
     policy: InboundPolicy
     admission: Admission
     app_client: AppClient
+    has_app_died: Callable[[], Awaitable[bool]]
+    """Checks the app after it has dropped a connection."""
     idempotency_guard: IdempotencyGuard
     settlement: Settlement
     telemetry: Telemetry
     counters: InboundCounters
     journal: Journal
     tracer: Tracer | None
-    snapshots: SnapshotSource
     inbox: int
     """This instance's `Instance.inbox`."""
     rng: Callable[[], float]

@@ -32,15 +32,23 @@ class SettledMessages:
         self._older.discard(fingerprint)
 
 
+_NO_MESSAGES = SettledMessages()
+
+
+def get_fingerprint(queue: str, delivery: Delivery, attempt_key: AttemptKey) -> int:
+    return hash((queue, attempt_key, delivery.user_id, delivery.reply_to, hash_content(delivery)))
+
+
 class Lease:
     """A delivery that a redelivery or a copy can replace, so that neither repeats work.
 
-    Until a lease is active, its consumer may cancel the message's task at any time, and requeue the message.
+    Until a lease is active, its consumer may cancel the message's task at any time, and requeue the message. The lease of
+    a request-reply call has only a delivery, because its caller tells the copies apart.
 
     Args:
-        queue: The consumed queue.
         delivery: The message's first delivery to this instance.
         attempt_key: Identifies the message as delivered.
+        fingerprint: The result of `get_fingerprint`.
         is_unique: Whether an identical message can only be a copy, made by a publisher that got no confirm.
         settled: The messages whose leases have ended.
         on_inactive: Called when the message can be requeued again.
@@ -61,17 +69,17 @@ class Lease:
 
     def __init__(
         self,
-        queue: str,
         delivery: Delivery,
-        attempt_key: AttemptKey,
-        is_unique: bool,
-        settled: SettledMessages,
-        on_inactive: Callable[[], None],
+        attempt_key: AttemptKey = ("", 0, 0, 0),
+        fingerprint: int = 0,
+        is_unique: bool = False,
+        settled: SettledMessages = _NO_MESSAGES,
+        on_inactive: Callable[[], None] = noop,
     ) -> None:
         self.delivery = delivery
         self.attempt_key = attempt_key
         self.is_unique = is_unique
-        self.fingerprint = hash((queue, attempt_key, delivery.user_id, delivery.reply_to, hash_content(delivery)))
+        self.fingerprint = fingerprint
         self._settled = settled
         self._on_inactive = on_inactive
         self.is_active = False

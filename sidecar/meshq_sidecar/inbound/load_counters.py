@@ -36,6 +36,7 @@ class InboundCounters:
         self._pending_retries: defaultdict[str, Counter[int]] = defaultdict(Counter)
         """Maps each topic to the number of its scheduled retries per second in which they are due."""
         self._streams_counted_at = 0.0
+        self._fast_path_readings: dict[str, tuple[float, int]] = {}
 
     def record_duration(self, topic: str, seconds: float) -> None:
         counters = self._counters_by_topic[topic]
@@ -65,6 +66,13 @@ class InboundCounters:
 
     def record_fast_path_call(self, topic: str) -> None:
         self._counters_by_topic[topic].fast_path_count += 1
+
+    def measure_fast_path_rate(self, topic: str, now: float) -> float:
+        """Return the direct calls per second since the previous measurement."""
+        count = self._counters_by_topic[topic].fast_path_count if topic in self._counters_by_topic else 0
+        since, previous_count = self._fast_path_readings.get(topic, (now, 0))
+        self._fast_path_readings[topic] = now, count
+        return (count - previous_count) / max(1.0, now - since)
 
     def record_retry(self, topic: str, due_at: float) -> None:
         """Count a retry that waits in the broker's delay queues until `due_at` (monotonic seconds)."""

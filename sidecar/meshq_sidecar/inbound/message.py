@@ -4,19 +4,20 @@ from dataclasses import dataclass
 from typing import NamedTuple
 
 from meshq.core.blobs import BlobRef
-from meshq.core.delivery.decisions import DurableDecision
+from meshq.core.delivery.decisions import CallDecision, DurableDecision
 from meshq.core.http import HttpResponse, RequestFailure
 from meshq.core.protocol.message import Request
 from meshq.core.selectors import Selector
 from meshq.core.streams import BodyStream
 from meshq.messaging.handler import Handler
+from meshq_sidecar.inbound.calls.call import InboundCall
 from meshq_sidecar.inbound.identity import SenderIdentity
 from meshq_sidecar.inbound.lease import Lease
 from meshq_sidecar.inbound.queue_source import QueueSource
 
 
 class Message(NamedTuple):
-    """A job, an event or a callback. A layer that changes it passes on a copy."""
+    """A call, a job, an event or a callback. A layer that changes it passes on a copy."""
 
     request: Request
     selector: Selector | None
@@ -26,13 +27,15 @@ class Message(NamedTuple):
     received_at: float
     """Monotonic time, in seconds."""
     reply_to: str
-    """The authorized address for the result; "" if the sender expects none."""
+    """The authorized address for the reply or the result; "" if the sender expects none."""
     backoff_seconds: int = 0
     """How long the message waits in the sidecar before this attempt."""
     body_stream: BodyStream | None = None
-    """The request's body, if it is read from the object store."""
+    """The request's body, if it is uploaded or read from the object store."""
     accepts_stream: bool = False
     """Whether the app's response may exceed MESHQ_MAX_BODY."""
+    call: InboundCall | None = None
+    """Set for a request-reply call."""
 
 
 @dataclass(slots=True)
@@ -41,7 +44,7 @@ class Attempt:
 
     request: Request
     """The request as the innermost layer saw it."""
-    decision: DurableDecision | None = None
+    decision: DurableDecision | CallDecision | None = None
     """How to settle the message. If it is None, the layer `decide` derives it from `outcome`."""
     outcome: HttpResponse | RequestFailure | None = None
     """The app's response, or why there is none. None if the request was not sent."""

@@ -45,8 +45,6 @@ class QueueSource(NamedTuple):
     """
     timeout: float | None = None
     """The subscription's own app timeout, in seconds."""
-    is_fast_path: bool = False
-    """Whether the calls bypass `queue`, and arrive in this instance's reply queue without acknowledgements."""
 
     def get_timeout(self, request: Request, timeouts: AppTimeouts) -> float:
         """Return the time that the app has for a message, in seconds."""

@@ -5,15 +5,16 @@ from functools import partial
 from typing import NamedTuple
 
 from meshq.core.protocol.message import Request
+from meshq.messaging.calls.holder import Holder
 from meshq.messaging.durable.claim_check import ClaimCheck
 from meshq.settings import Settings
+from meshq_sidecar.inbound.calls.receiver import CallReceiver
 from meshq_sidecar.inbound.consumers import DurableConsumers
 from meshq_sidecar.inbound.context import InboundContext
 from meshq_sidecar.inbound.layers.bodies import StoredBodies
 from meshq_sidecar.inbound.layers.jobs import JobTracker
-from meshq_sidecar.inbound.request_reply import RequestReplyPipeline
 from meshq_sidecar.inbound.results import ResultWriter
-from meshq_sidecar.inbound.stacks import build_stack
+from meshq_sidecar.inbound.stacks import build_call_stack, build_stack
 
 
 class HeldMessage(NamedTuple):
@@ -30,12 +31,17 @@ class Receiver:
     """Receives the calls to `topics`, and the jobs, events and results in the queues that are added to `consumers`."""
 
     def __init__(
-        self, context: InboundContext, settings: Settings, topics: tuple[str, ...], claim_check: ClaimCheck
+        self,
+        context: InboundContext,
+        settings: Settings,
+        holder: Holder,
+        topics: tuple[str, ...],
+        claim_check: ClaimCheck,
     ) -> None:
         self._context = context
         self.admission = context.admission
         self.jobs = JobTracker(context)
-        self.calls = RequestReplyPipeline(context, topics, max(settings.max_body, settings.max_stream_body))
+        self.calls = CallReceiver(context, holder, topics, build_call_stack(context, self._list_running_calls))
         bodies = StoredBodies(context, claim_check, settings.max_stream_body)
         results = ResultWriter(context, claim_check, settings.result_ttl)
         self.consumers = DurableConsumers(
@@ -51,9 +57,10 @@ class Receiver:
         return self.calls.is_idle and self.consumers.is_idle
 
     def list_running_requests(self) -> list[Request]:
-        return [job.request for job in self.calls.list_running()] + [
-            slot.message.request for slot in self.admission.list_running()
-        ]
+        return self._list_running_calls() + [slot.message.request for slot in self.admission.list_running()]
+
+    def _list_running_calls(self) -> list[Request]:
+        return [message.request for call, message in self.calls.list_calls() if call.started_at is not None]
 
     def awaits_response(self, message_id: str) -> bool:
         """Return whether the app is processing a message with this ID that has not been cancelled."""
@@ -61,10 +68,10 @@ class Receiver:
         return is_running and not self._context.app_client.is_cancelled(message_id)
 
     def list_messages(self) -> Iterator[HeldMessage]:
-        for job in self.calls.list_running():
-            yield HeldMessage(job.request, job.source.topic, job.started_at, True, job.stream is not None)
-        for job in self.calls.list_waiting():
-            yield HeldMessage(job.request, job.source.topic, job.received_at, False)
+        for call, message in self.calls.list_calls():
+            since, is_running = call.started_at or message.received_at, call.started_at is not None
+            is_streaming = call.is_streaming or (message.body_stream is not None and message.body_stream.is_started)
+            yield HeldMessage(message.request, message.source.topic, since, is_running, is_streaming)
         for slot in self.admission.list_running():
             yield HeldMessage(slot.message.request, slot.message.source.topic, slot.started_at, True)
         for message in self.consumers.list_waiting():

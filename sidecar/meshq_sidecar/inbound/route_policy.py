@@ -24,6 +24,7 @@ class InboundPolicy:
         service: Name of this service.
         snapshot_source: Provides the registry snapshot with the current route policy.
         max_body_bytes: MESHQ_MAX_BODY.
+        max_stream_bytes: MESHQ_MAX_STREAM_BODY.
         default_retry_policy: Retry policy to use if the route policy has none.
         verifies_callers: Whether the broker authenticates callers.
     """
@@ -34,11 +35,16 @@ class InboundPolicy:
         snapshot_source: SnapshotSource,
         default_retry_policy: RetryPolicy,
         max_body_bytes: int,
+        max_stream_bytes: int,
         *,
         verifies_callers: bool,
     ) -> None:
         self._service = service
         self.max_body_bytes = max_body_bytes
+        self.max_stream_bytes = max_stream_bytes
+        self.stream_too_large = Problem(
+            Code.TOO_LARGE, f"the body exceeds the limit of {max_stream_bytes} bytes (MESHQ_MAX_STREAM_BODY)"
+        )
         self._snapshot_source = snapshot_source
         self._default_retry_policy = default_retry_policy
         self._verifies_callers = verifies_callers
@@ -52,6 +58,10 @@ class InboundPolicy:
         """Return the error for a message whose sender is not allowed, or whose body is too large."""
         if source.holds_calls and (problem := self.check_caller(sender)):
             return problem
+        if request.streamed_body is not None:
+            if not request.number:
+                return Problem(Code.BAD_REQUEST, "the call has a streamed body, but no caller that could send it")
+            return self.stream_too_large if (request.streamed_body.length or 0) > self.max_stream_bytes else None
         if request.body is None or len(request.body) <= self.max_body_bytes:
             return None
         return Problem(Code.TOO_LARGE, f"the body exceeds the limit of {self.max_body_bytes} bytes (MESHQ_MAX_BODY)")

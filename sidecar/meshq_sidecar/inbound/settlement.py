@@ -16,7 +16,7 @@ from math import inf
 from meshq.aio.tasks import BackgroundTasks, resolve_future
 from meshq.core.backoff import backoff_seconds
 from meshq.core.delivery import results
-from meshq.core.delivery.decisions import SendToDeadLetters, get_retry_state, is_expired, is_safe_to_retry
+from meshq.core.delivery.decisions import SendToDeadLetters, get_retry_state
 from meshq.core.errors import Code, Problem
 from meshq.core.http import HttpResponse
 from meshq.core.protocol import dead_letters, topology
@@ -24,7 +24,7 @@ from meshq.core.protocol.declarations import DELIVERY_LIMIT
 from meshq.core.protocol.message import DeadLetter, Request, is_valid_message_id
 from meshq.core.protocol.message_codec import CONTENT_TYPE, DecodeError, encode_dead_letter, encode_request
 from meshq.core.traffic.limits import MAX_BATCH_REPLIES, shrink_to_fit
-from meshq.interfaces import Broker, Delivery, Publication, PublishOutcome, SpoolOutcome
+from meshq.interfaces import Delivery, Publication, PublishOutcome, SpoolOutcome
 from meshq.interop.deliveries import to_request
 from meshq.interop.publications import DIRECT_REPLY_TO_PREFIX, describe_destination
 from meshq.messaging.batcher import BatchedOperation
@@ -346,36 +346,3 @@ def _get_message_id(delivery: Delivery) -> str:
 def _get_replayable_body(delivery: Delivery, source: QueueSource, request: Request) -> bytes:
     """Return the delivered body, unless a dead-letter replay could not restore `request` from it."""
     return encode_request(request) if request.native or request.retry_state or source.holds_results else delivery.body
-
-
-def republish_call(broker: Broker, topic: str, delivery: Delivery, request: Request) -> bool:
-    """Return a request-reply call to its queue by publishing a copy and acknowledging the original.
-
-    A requeue would set the `redelivered` flag, which suggests that the call may have started. The copy also carries
-    the attempt counts. If publishing is not possible, a call that is idempotent or needs a start permit is requeued
-    instead. An expired call is acknowledged and dropped.
-
-    Args:
-        broker: The broker to publish to.
-        topic: The destination topic.
-        delivery: The original delivery.
-        request: The copy to publish, with `remaining_ms` updated.
-
-    Returns:
-        False if the call could be neither published nor requeued. The delivery is then still unsettled.
-    """
-    if is_expired(request.remaining_ms):
-        delivery.ack()
-        return True
-    routing_key = topology.call_destination(topic, request.key).key
-    body = encode_request(request)
-    publication = Publication(
-        topology.CALLS_EXCHANGE, routing_key, body, request.id, "call", delivery.reply_to, request.remaining_ms
-    )
-    if broker.send(publication):
-        delivery.ack()
-    elif is_safe_to_retry(request) or request.permit is not None:
-        delivery.requeue()
-    else:
-        return False
-    return True

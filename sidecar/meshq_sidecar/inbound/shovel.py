@@ -14,7 +14,7 @@ from contextlib import AsyncExitStack, suppress
 from enum import Enum
 
 from meshq.aio.tasks import wait_for_event
-from meshq.core.delivery.decisions import get_remaining_ms, is_safe_to_retry
+from meshq.core.delivery.decisions import get_remaining_ms, is_expired, is_safe_to_retry
 from meshq.core.errors import ProblemError
 from meshq.core.names import format_topic, topic_name
 from meshq.core.protocol import topology
@@ -33,7 +33,6 @@ from meshq_sidecar.inbound.batch_delivery import share_delivery
 from meshq_sidecar.inbound.identity import InstanceIdentity, identify_sender
 from meshq_sidecar.inbound.message_parser import decode_delivery, parse_request
 from meshq_sidecar.inbound.queue_source import QueueSource
-from meshq_sidecar.inbound.settlement import republish_call
 
 logger = logging.getLogger(__name__)
 
@@ -195,7 +194,7 @@ class StoppedVersionShovel:
         )
         if not near_delivery_limit and not any(request.unversioned for request in requests):
             return _Outcome.KEPT
-        if delivery.redelivered and not all(request.durable or is_safe_to_retry(request) for request in requests):
+        if delivery.redelivered and not all(each.durable or each.number or is_safe_to_retry(each) for each in requests):
             return _Outcome.KEPT  # an instance may have started one
         shared_delivery = share_delivery(delivery, len(requests))
         for request in requests:
@@ -211,7 +210,12 @@ class StoppedVersionShovel:
         if request.durable:
             return await self._republish_durable(request, target_topic, delivery)
         remaining_ms = get_remaining_ms(request, self._clock.mesh_ms(), self._clock.is_synchronized, 0)
-        return republish_call(self._broker, target_topic, delivery, request._replace(remaining_ms=remaining_ms))
+        exchange, key, _ = topology.call_destination(target_topic, request.key)
+        body = encode_request(request._replace(remaining_ms=remaining_ms))
+        copy = Publication(exchange, key, body, request.id, "call", delivery.reply_to, remaining_ms)
+        if is_moved := is_expired(remaining_ms) or self._broker.send(copy):
+            delivery.ack()
+        return is_moved
 
     async def _republish_durable(self, request: Request, target_topic: str, delivery: Delivery) -> bool:
         """Publish a copy of a durable request, and acknowledge the original once the broker confirms the copy.

@@ -1,8 +1,12 @@
-"""The layers through which a job, an event or a callback passes, in order. Each queue has its own stack."""
+"""The layers through which a message passes, in order. Calls have one stack, and so does each durable queue."""
 
+from collections.abc import Callable
 from functools import partial
 
+from meshq.core.protocol.message import Request
 from meshq.messaging.handler import stack
+from meshq_sidecar.inbound.calls import layers as calls
+from meshq_sidecar.inbound.calls.deduplicate import DeduplicateCalls
 from meshq_sidecar.inbound.consume import consume
 from meshq_sidecar.inbound.context import InboundContext
 from meshq_sidecar.inbound.layers import external, ordering, subscription
@@ -15,6 +19,20 @@ from meshq_sidecar.inbound.layers.jobs import JobTracker
 from meshq_sidecar.inbound.layers.observe import observe, trace
 from meshq_sidecar.inbound.message import Serve
 from meshq_sidecar.inbound.queue_source import QueueSource
+
+
+def build_call_stack(context: InboundContext, list_running: Callable[[], list[Request]]) -> Serve:
+    return stack(
+        partial(observe, context),
+        partial(calls.decide, context),
+        # The remaining layers can reject a call by raising `ProblemError`.
+        partial(authorize, context),
+        DeduplicateCalls(context),
+        calls.IsolatePoisonRequests(context, list_running),
+        partial(calls.admit, context),
+        partial(trace, context.tracer) if context.tracer else None,
+        to=context.app_client.deliver,
+    )
 
 
 def build_stack(context: InboundContext, jobs: JobTracker, bodies: StoredBodies, source: QueueSource) -> Serve:

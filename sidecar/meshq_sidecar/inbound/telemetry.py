@@ -8,8 +8,8 @@ from typing import Any, NamedTuple
 from meshq.core.delivery.decisions import (
     Completion,
     DropRequest,
-    Republish,
-    RepublishReason,
+    Release,
+    ReleaseReason,
     Requeue,
     RetryAfterDelay,
     SendToDeadLetters,
@@ -174,7 +174,7 @@ def _is_excused(record: AttemptRecord) -> bool:
     decision = record.decision
     return (
         isinstance(decision, Requeue | DropRequest)
-        or (isinstance(decision, Republish) and decision.reason is not RepublishReason.RETRY)
+        or (isinstance(decision, Release) and decision.reason is not ReleaseReason.RETRY)
         or (isinstance(decision, RetryAfterDelay) and (record.outcome is None or decision.request is record.request))
         or (record.upload is not None and record.upload.error != "")
     )

@@ -26,6 +26,8 @@ UNHEALTHY_PROBE_INTERVAL_SECONDS = 0.25
 THROTTLED_PROBE_INTERVAL_SECONDS = 1.0
 """Health probe interval while the app's concurrency limit is reduced. Each successful probe raises the limit."""
 HEALTHY_PROBE_INTERVAL_SECONDS = 5.0
+EXIT_SECONDS = 0.02
+"""How long a dying process may take to close its listening socket after its connections."""
 FAILURE_THRESHOLD = 3
 """Consecutive failed probes that mark the app unhealthy. One successful probe marks it healthy again."""
 
@@ -62,6 +64,11 @@ class AppHealthMonitor:
 
     def request_probe(self) -> None:
         self._probe_requested.set()
+
+    async def has_died(self) -> bool:
+        """Return whether an app that has just dropped a connection has become unhealthy, or fails a probe."""
+        await asyncio.sleep(EXIT_SECONDS)
+        return not self.is_healthy or bool((await self._probe()).error)
 
     def suspend(self) -> None:
         """Ignore probe results until `resume`, and treat the app as one that has not started yet."""

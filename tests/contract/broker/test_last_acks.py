@@ -1,14 +1,12 @@
 """Tests for cancelling a subscription on a RabbitMQ cluster.
 
-The final acknowledgements must take effect wherever the queue's leader is, and calls that arrive meanwhile must not be
-marked as redelivered.
+The final acknowledgements must take effect wherever the queue's leader is.
 """
 
 import asyncio
 
 import pytest
 
-from meshq.core.protocol.topology import call_queue
 from meshq.interfaces import Delivery
 from tests.contract.broker.backends import RabbitBackend, Recorder, message, publish_all, queue
 from tests.support.servers.rabbitmq import Cluster
@@ -48,41 +46,6 @@ async def test_acks_sent_after_cancel_are_not_lost(rabbitmq: Cluster, vhost: str
     finally:
         for backend in backends:
             await backend.close()
-
-
-async def test_stopping_consumer_under_steady_load_marks_no_call_as_redelivered(rabbitmq: Cluster, vhost: str) -> None:
-    """The calls are too few to fill the prefetch window, but they never pause."""
-    backend, calls = RabbitBackend(rabbitmq.url(vhost)), call_queue("orders.v1")
-    try:
-        leaving, staying = await backend.connect(), await backend.connect()
-        await staying.declare(queue(calls))
-        both = Recorder[Delivery]()
-
-        def take(delivery: Delivery) -> None:
-            delivery.ack()
-            both(delivery)
-
-        subscription = leaving.subscribe(calls, 60_000, take)
-        staying.subscribe(calls, 10, take)
-        sent = 0
-
-        async def call() -> None:
-            nonlocal sent
-            await publish_all(staying, message(calls, message_id=f"m{sent}"))
-            sent += 1
-            await both.wait_for_count(sent)
-
-        for _ in range(10):
-            await call()
-        subscription.cancel()
-        closing = asyncio.create_task(leaving.close())
-        while not closing.done():
-            await call()
-        await call()
-        assert [each.message_id for each in both.seen] == [f"m{number}" for number in range(sent)]
-        assert not any(each.redelivered for each in both.seen)
-    finally:
-        await backend.close()
 
 
 def split_node_urls(url: str) -> list[str]:

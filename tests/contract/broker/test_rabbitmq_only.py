@@ -211,36 +211,6 @@ async def test_deleted_queue_is_redeclared_and_consumed_again(rabbit: RabbitVhos
 # --- cancelled consumers ----------------------------------------------------------------------------------------------
 
 
-async def test_calls_in_transit_to_a_cancelled_consumer_are_not_marked_as_redelivered(rabbit: RabbitVhost) -> None:
-    """A redelivered call may have been started before, so a non-idempotent call would be rejected."""
-    calls = topology.call_queue("orders.v1")
-    times, each_time, prefetch, concurrency = 20, 100, 16, 50
-    sender, receiver = await rabbit.connect(), await rabbit.connect()
-    await receiver.declare(queue(calls))
-    received = Recorder[Delivery]()
-    sent = 0
-
-    def send(_: PublishOutcome) -> None:
-        nonlocal sent
-        if sent < times * each_time + concurrency:
-            sent += 1
-            sender.publish(message(calls, message_id=f"m{sent}"), send)
-
-    def take(delivery: Delivery) -> None:
-        received(delivery)
-        delivery.ack()
-
-    for _ in range(concurrency):
-        send(PublishOutcome.CONFIRMED)
-    for time in range(1, times + 1):
-        subscription = receiver.subscribe(calls, prefetch, take)
-        await received.wait_for_count(time * each_time)
-        subscription.cancel()
-    receiver.subscribe(calls, prefetch, take)
-    found = await received.wait_for_count(times * each_time + concurrency)
-    assert [each.message_id for each in found if each.redelivered] == []
-
-
 # --- browsing ---------------------------------------------------------------------------------------------------------
 
 

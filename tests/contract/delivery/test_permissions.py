@@ -71,7 +71,7 @@ async def test_fast_path_needs_the_permission_to_call(harness: Harness) -> None:
     shop, orders, stock = [await harness.start(name) for name in names]
     orders.app.respond_with(200)
 
-    await harness.enable_fast_path(shop, orders_name)
+    await harness.select_call_path(shop, orders_name, fast_path=True)
     assert orders.app.requests[-1].headers["Meshq-Caller"] == shop_name
     request_count = len(orders.app.requests)
 

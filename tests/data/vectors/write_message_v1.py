@@ -19,8 +19,6 @@ from meshq.core.protocol.message import (
     FrameType,
     Message,
     NativeMessage,
-    PermitAction,
-    PermitRecord,
     Request,
     Response,
     StreamAddress,
@@ -137,10 +135,7 @@ VALID: list[tuple[str, list[Message]]] = [
     ),
     ("pack: results of one turn", [RESULT, ERROR_RESULT, RESULT._replace(id="m2", failure_reason="", callback=b"")]),
     ("request: with an idempotency key that the SDK generated", [KEYED_REQUEST._replace(key_generated=True)]),
-    ("request: with a start permit", [MINIMAL_REQUEST._replace(method="POST", permit=bytes(range(12)))]),
-    ("request: with a start permit that has no holders", [MINIMAL_REQUEST._replace(method="POST", permit=b"")]),
-    ("permit records: one of each action", [PermitRecord("m1", action, "orders", 2**52) for action in PermitAction]),
-    ("permit record: all fields", [PermitRecord("m1", PermitAction.RELEASE, "orders", 2**53 - 1, 2, 1_800_000)]),
+    ("request: with its caller's number", [MINIMAL_REQUEST._replace(method="POST", number=2**62 - 1)]),
     ("request: its caller accepts stream frames", [MINIMAL_REQUEST._replace(sent_ms=1_800_000_000_000)]),
     (
         "request: with a streamed body",
@@ -300,7 +295,7 @@ def _to_json_value(value: Any) -> Any:
             return value.hex()
         case Cause() | NativeMessage() | StreamedBody() | StreamAddress():
             return {name: _to_json_value(item) for name, item in value._asdict().items()}
-        case Code() | PermitAction() | FrameType():
+        case Code() | FrameType():
             return value.value
         case list() | tuple():
             return [[name.hex(), content.hex()] for name, content in value]
@@ -310,9 +305,6 @@ def _to_json_value(value: Any) -> Any:
 def from_json(fields: dict[str, Any]) -> Message:
     """What `as_json` made, as a message again."""
     arguments = dict(fields)
-    if fields["kind"] == "PermitRecord":
-        del arguments["kind"]
-        return PermitRecord(**arguments | {"action": PermitAction(fields["action"])})
     if fields["kind"] == "StreamFrame":
         del arguments["kind"]
         arguments |= {"type": FrameType(fields["type"]), "address": StreamAddress(**fields["address"])}
@@ -322,8 +314,6 @@ def from_json(fields: dict[str, Any]) -> Message:
         arguments["streamed_body"] = StreamedBody(**arguments["streamed_body"])
     if arguments.get("cause") is not None:
         arguments["cause"] = Cause(**arguments["cause"])
-    if arguments.get("permit") is not None:
-        arguments["permit"] = bytes.fromhex(arguments["permit"])
     message_class = {"Request": Request, "Response": Response, "ErrorReply": ErrorReply, "DeadLetter": DeadLetter}[
         arguments.pop("kind")
     ]

@@ -5,7 +5,7 @@ from hypothesis import settings
 from hypothesis import strategies as st
 from hypothesis.stateful import RuleBasedStateMachine, invariant, precondition, rule
 
-from meshq.messaging.pending_calls import CallTableFullError, PendingCalls
+from meshq.messaging.calls.table import CallTableFullError, PendingCalls
 
 LIMIT, LIMIT_BYTES = 600, 40_000
 names = st.integers(0, 700).map(str)

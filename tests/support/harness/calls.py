@@ -1,7 +1,5 @@
 """Steps that the tests of request-reply guarantees share."""
 
-import asyncio
-
 import pytest
 
 from tests.support.harness import Harness, Pod
@@ -23,5 +21,4 @@ def stream_head(status: int = 200) -> bytes:
 async def start_shop_and_orders(harness: Harness, fast_path: bool, **settings: str) -> tuple[Pod, Pod]:
     shop, orders = await harness.start_client("shop", **settings), await harness.start("orders", **settings)
     await harness.set_route("orders", fastPath=fast_path)
-    await asyncio.sleep(1)  # an instance that has just started accepts no direct calls
     return shop, orders

@@ -198,6 +198,15 @@ class App:
             self._listener.close()
         self._network.reset(self.port)
 
+    def crash(self) -> None:
+        """Exit, and restart a second later."""
+        self.stop()
+        self._restart = asyncio.ensure_future(self._start_later())
+
+    async def _start_later(self) -> None:
+        await asyncio.sleep(1)
+        await self.start()
+
     def _receive(self, request: AppRequest) -> None:
         if request.headers.get("User-Agent") == "meshq" and "Meshq-Message-Id" not in request.headers:
             self.probes.append(request)

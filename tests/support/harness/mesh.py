@@ -245,17 +245,16 @@ class Harness:
         assert response.status in (200, 201), response
         await self.sync()
 
-    async def enable_fast_path(self, caller: Pod, service: str) -> None:
-        """Set `fastPath`, and call the service until an instance accepts a fast-path call. Its app must respond."""
+    async def select_call_path(self, caller: Pod, service: str, fast_path: bool) -> None:
+        """Set `fastPath`, and call the service until a call needs no fallback. Its app must respond."""
 
-        async def is_served_directly() -> bool:
+        async def needs_no_fallback() -> bool:
             fallbacks = await caller.metric("meshq_fast_path_fallbacks_total")
             assert (await caller.call(service)).status == 200
             return await caller.metric("meshq_fast_path_fallbacks_total") == fallbacks
 
-        await self.set_route(service, fastPath=True)
-        await self.until(is_served_directly)
-        assert await caller.metric("meshq_fast_path_sent_total")
+        await self.set_route(service, fastPath=fast_path)
+        await self.until(needs_no_fallback)
 
     async def dead_letters(self, topic: str) -> list[dict[str, Any]]:
         """Return the dead letters of a topic such as `orders.v1`, as the control API shows them, oldest first."""

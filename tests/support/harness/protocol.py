@@ -11,8 +11,6 @@ from meshq.core.protocol.message import (
     ErrorReply,
     FrameType,
     Message,
-    PermitAction,
-    PermitRecord,
     Request,
     Response,
     StreamAddress,
@@ -22,11 +20,9 @@ from meshq.core.protocol.message_codec import decode, encode
 from meshq.interfaces import Publication
 from tests.support.harness.pod import Pod
 
-_CALLER_ACTIONS = PermitAction.GRANT, PermitAction.INQUIRE, PermitAction.DENY
-
 
 class Forger:
-    """A broker user that knows a call's ID and the addresses of both ends. It must be the instance's first call.
+    """A broker user that knows a call's ID, its numbers, and the addresses of both ends.
 
     Args:
         service: The service that the records name as the instance's, if not the true one.
@@ -35,6 +31,7 @@ class Forger:
     def __init__(self, user: str, call_id: str, caller: Pod, instance: Pod, service: str = "") -> None:
         self._user, self._id, self._caller, self._instance = user, call_id, caller, instance
         self._service, self._harness = service or instance.service, caller.harness
+        self._numbers = list_numbers(caller, call_id) or [1]
 
     async def respond(self) -> None:
         """Send the caller a response and an error."""
@@ -47,31 +44,29 @@ class Forger:
     async def send_head(self, response_id: str | None, *, is_upgrade: bool) -> None:
         """Open the call's stream with a response to the call `response_id`, or with an undecodable one."""
         payload = encode(self._build_response()._replace(id=response_id)) if response_id else b"garbage"
-        address = StreamAddress(self._service, await self._get_inbox(), 1)
+        address = StreamAddress(self._service, await self._get_inbox(), self._numbers[-1])
         frame_type = FrameType.UPGRADE if is_upgrade else FrameType.HEAD
         await self._send_to_caller([StreamFrame(self._id, frame_type, address, False, size=0, payload=payload)])
 
     async def claim(self) -> None:
         """Ask the caller for permission to start the call."""
-        actions = PermitAction.CLAIM, PermitAction.CLAIM_FIRST
-        await self._send_to_caller(self._build_records(await self._get_inbox(), actions))
+        await self._send_to_caller(self._build_frames(await self._get_inbox(), [FrameType.CLAIM], from_caller=False))
 
     async def release(self) -> None:
         """Report to the caller that the instance has not started the call."""
-        actions = PermitAction.RELEASE, PermitAction.RETURN
-        await self._send_to_caller(self._build_records(await self._get_inbox(), actions))
+        await self._send_to_caller(self._build_frames(await self._get_inbox(), [FrameType.RELEASE], from_caller=False))
 
     async def redirect(self, reply_to: str) -> None:
         """Ask the instance for the response, as a caller does that has reconnected and has a new address."""
-        await self._send_to_instance([PermitAction.INQUIRE], [FrameType.WAITING], reply_to)
+        await self._send_to_instance([FrameType.GRANT], reply_to)
 
     async def control(self, reply_to: str) -> None:
         """Send the instance all that a caller can send, which includes starting and cancelling the call."""
-        await self._send_to_instance(_CALLER_ACTIONS, FrameType, reply_to)
+        await self._send_to_instance(sorted(FrameType, key=lambda each: each is not FrameType.GRANT), reply_to)
 
     async def grant_late(self) -> None:
-        """Revoke the instance's permissions to start the call, newest first, and only then deliver them."""
-        await self._send_to_instance([PermitAction.INQUIRE, PermitAction.GRANT], [], self._caller.broker.reply_to)
+        """Revoke the instance's permission to start the call, and only then deliver it."""
+        await self._send_to_instance([FrameType.RESET, FrameType.GRANT], self._caller.broker.reply_to)
 
     async def _get_inbox(self) -> int:
         instances = (await self._harness.registry.snapshot()).services[self._instance.service].instances
@@ -80,23 +75,18 @@ class Forger:
     def _build_response(self) -> Response:
         return Response(self._id, 200, [], b"forged", "", 1)
 
-    def _build_records(self, inbox: int, actions: Iterable[PermitAction]) -> Iterator[Message]:
-        for action, number in product(actions, (1, 0)):
-            yield PermitRecord(self._id, action, self._service, inbox, number, history_ms=10**6)
-
     def _build_frames(self, inbox: int, types: Iterable[FrameType], *, from_caller: bool) -> Iterator[Message]:
-        address, payload = StreamAddress(self._service, inbox, 1), encode(self._build_response())
-        for frame_type, sequence in product(types, range(3)):
+        payload = encode(self._build_response())
+        for frame_type, number, sequence in product(types, self._numbers, (0, 1, 2, *self._numbers)):
+            address = StreamAddress(self._service, inbox, number)
             yield StreamFrame(self._id, frame_type, address, from_caller, sequence, payload=payload)
 
     async def _send_to_caller(self, records: Iterable[Message]) -> None:
         await self._send(topology.REPLIES_EXCHANGE, self._caller.broker.reply_to, records, "")
 
-    async def _send_to_instance(
-        self, actions: Iterable[PermitAction], types: Iterable[FrameType], reply_to: str
-    ) -> None:
+    async def _send_to_instance(self, types: Iterable[FrameType], reply_to: str) -> None:
         inbox = await self._get_inbox()
-        records = *self._build_records(inbox, actions), *self._build_frames(inbox, types, from_caller=True)
+        records = self._build_frames(inbox, types, from_caller=True)
         await self._send(topology.CALLS_EXCHANGE, topology.inbox_routing_key(self._service, inbox), records, reply_to)
 
     async def _send(self, exchange: str, key: str, records: Iterable[Message], reply_to: str) -> None:
@@ -117,10 +107,13 @@ async def repeat_records(*pods: Pod) -> None:
 
 
 def limit_call_history(monkeypatch: pytest.MonkeyPatch, count: int) -> None:
-    """Make each instance remember only its last `count` completed calls."""
-    monkeypatch.setattr("meshq_sidecar.inbound.recent_messages.MAX_RECENT_MESSAGES", count)
+    """Make each instance remember only its last `count` calls."""
+    monkeypatch.setattr("meshq.core.delivery.appointments.MAX_REMEMBERED_APPOINTMENTS", count)
+    monkeypatch.setattr("meshq.messaging.calls.holder.MAX_KEPT_ANSWERS", count)
 
 
-def limit_released_calls(monkeypatch: pytest.MonkeyPatch, count: int) -> None:
-    """Make each instance remember at most `count` calls that it has reported as not started."""
-    monkeypatch.setattr("meshq_sidecar.inbound.permit_holder.MAX_FENCES", count)
+def list_numbers(caller: Pod, call_id: str) -> list[int]:
+    """Return the numbers that a caller has used for a call's copies and appointments, in order."""
+    records = [record for each in caller.broker.published for record in decode(each.body) if record.id == call_id]
+    numbers = [each.number for each in records if isinstance(each, Request)]
+    return sorted({*numbers, *(each.address.number for each in records if isinstance(each, StreamFrame))})

@@ -1,6 +1,6 @@
-"""nginx as a reverse proxy in front of one app, to compare the gateway and the sidecars with."""
+"""nginx as a reverse proxy in front of an app, to compare the gateway and the sidecars with."""
 
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
 from pathlib import Path
 from typing import NamedTuple
@@ -17,7 +17,7 @@ http {{
   keepalive_requests 1000000000;
   # Keep bodies of 1 MB in memory, instead of writing them to temporary files.
   client_body_buffer_size 1m; proxy_buffers 16 64k;
-  upstream app {{ server 127.0.0.1:{app}; keepalive 64; keepalive_requests 1000000000; }}
+  upstream app {{ least_conn; {servers} keepalive 64; keepalive_requests 1000000000; }}
   server {{
     listen 127.0.0.1:{port};
     location / {{ proxy_pass http://app; proxy_http_version 1.1; proxy_set_header Connection ""; }}
@@ -32,10 +32,11 @@ class Nginx(NamedTuple):
 
 
 @contextmanager
-def running_nginx(app_port: int, folder: Path) -> Iterator[Nginx]:
-    """Run a single nginx process with keep-alive connections to the app. Its files are written to `folder`."""
+def running_nginx(app_ports: Sequence[int], folder: Path) -> Iterator[Nginx]:
+    """Run a single nginx process with keep-alive connections to the app's instances. Its files are written to `folder`."""
     port = free_port()
-    (folder / "nginx.conf").write_text(CONFIG_TEMPLATE.format(port=port, app=app_port))
+    servers = " ".join(f"server 127.0.0.1:{app_port};" for app_port in app_ports)
+    (folder / "nginx.conf").write_text(CONFIG_TEMPLATE.format(port=port, servers=servers))
     server = ServerProcess(
         [require_program("nginx"), "-p", str(folder), "-c", "nginx.conf"], folder / "nginx.log", folder=folder
     )

@@ -2,7 +2,7 @@
 
 import pytest
 
-from meshq.messaging.pending_calls import CallTableFullError, PendingCalls
+from meshq.messaging.calls.table import CallTableFullError, PendingCalls
 
 
 def test_pending_call_is_popped_only_once() -> None:

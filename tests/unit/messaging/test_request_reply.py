@@ -15,7 +15,7 @@ from meshq.core.protocol.message import ErrorReply, Request, Response
 from meshq.core.protocol.message_codec import decode, encode
 from meshq.core.registry.instances import Instance, InstanceState
 from meshq.interfaces import Publication
-from meshq.messaging import request_reply
+from meshq.messaging.calls import caller
 from meshq_sidecar.app import Sidecar
 from tests.support.harness import Harness, Pod
 
@@ -31,9 +31,9 @@ def sent_requests(pod: Pod) -> list[Request]:
     return [message for each in pod.broker.published for message in decode(each.body) if isinstance(message, Request)]
 
 
-async def publish_reply(harness: Harness, caller: Pod, message: Any, user: str = "orders", **options: Any) -> None:
+async def publish_reply(harness: Harness, pod: Pod, message: Any, user: str = "orders", **options: Any) -> None:
     """Publish a reply to the caller's reply queue as the broker user `user`."""
-    publication = Publication(topology.REPLIES_EXCHANGE, caller.broker.reply_to, encode(message), message.id, "reply")
+    publication = Publication(topology.REPLIES_EXCHANGE, pod.broker.reply_to, encode(message), message.id, "reply")
     await harness.publish_raw(publication._replace(**options), user)
     await harness.settle()
 
@@ -92,12 +92,13 @@ async def test_head_response_keeps_its_content_length(harness: Harness) -> None:
 @pytest.mark.parametrize("mode", [{}, ASYNC])
 async def test_priority_header_sets_the_message_priority(harness: Harness, mode: dict[str, str]) -> None:
     orders, checkout = await start_pods(harness)
+    await harness.set_route("orders", fastPath=False)
     orders.app.respond_with(200)
 
     for headers in ({"Meshq-Priority": "high"}, {"Meshq-Priority": "low"}, {}):
         await checkout.call("orders", headers=mode | headers)
 
-    assert [publication.priority for publication in checkout.broker.published] == [8, 1, None]
+    assert [each.priority for each in checkout.broker.published if each.kind == "call"] == [8, 1, None]
 
 
 async def test_call_with_an_ordering_key_goes_to_its_partition(harness: Harness) -> None:
@@ -216,9 +217,9 @@ async def test_each_call_times_out_at_its_own_deadline(harness: Harness) -> None
     safe = checkout.call("orders", headers={"Meshq-Deadline": str(harness.now_ms + 2000), "Meshq-Timeout": "9s"})
     short = checkout.call("orders", headers={"Meshq-Deadline": str(harness.now_ms + 9000), "Meshq-Timeout": "3s"})
 
-    for call, seconds, retryable in [(safe, 2, True), (short, 3, True), (unsafe, 5, False), (default, 30, True)]:
+    for call, seconds in [(safe, 2), (short, 3), (unsafe, 5), (default, 30)]:  # none has started
         response = await call
-        assert (response.status, response.error, response.json()["retryable"]) == (504, "deadline", retryable)
+        assert (response.status, response.error, response.json()["retryable"]) == (504, "deadline", True)
         assert harness.now - started_at == pytest.approx(seconds, abs=0.002)
     assert "no instance of orders is ready" in response.json()["detail"]
     assert [publication.expiration_ms for publication in checkout.broker.published] == [30_000, 5000, 2000, 3000]
@@ -256,7 +257,7 @@ async def test_call_stops_counting_as_in_flight_when_its_client_disconnects(harn
 async def test_calls_to_one_service_may_use_at_most_half_of_the_pending_call_limit(
     harness: Harness, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(request_reply, "MAX_PENDING_CALLS", 4)
+    monkeypatch.setattr(caller, "MAX_PENDING_CALLS", 4)
     orders, checkout = await start_pods(harness)
     billing, _ = await harness.start("billing"), await harness.start("stock")
 
@@ -275,7 +276,7 @@ async def test_calls_to_one_service_may_use_at_most_half_of_the_pending_call_lim
 
 
 async def test_total_size_of_pending_calls_is_limited(harness: Harness, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(request_reply, "MAX_PENDING_BYTES", 10_000)
+    monkeypatch.setattr(caller, "MAX_PENDING_BYTES", 10_000)
     orders, checkout = await start_pods(harness)
     first = checkout.call("orders", "POST /", body=bytes(6000))
     request = await orders.app.next_request()
@@ -439,25 +440,22 @@ async def test_undecodable_and_duplicate_replies_are_counted_and_dropped(harness
 # --- broker outages and backpressure ----------------------------------------------------------------------------------
 
 
-@pytest.mark.parametrize(
-    ("method", "headers"), [("GET", {}), ("PUT", {}), ("POST", {"Idempotency-Key": "k"})], ids=["GET", "PUT", "key"]
-)
-async def test_idempotent_call_is_resent_with_its_remaining_time_after_a_reconnect(
-    harness: Harness, method: str, headers: dict[str, str]
-) -> None:
+async def test_queued_call_is_resent_with_its_remaining_time_after_a_reconnect(harness: Harness) -> None:
     orders, checkout = await start_pods(harness)
-    call = checkout.call("orders", f"{method} /", headers=headers)
-    first = await orders.app.next_request()
     orders.app.respond_with(201)
+    await orders.api("POST /v1/self/pause")
+    await harness.sync()
+    call = checkout.call("orders", "POST /")
+    await harness.settle()
 
     with harness.faults.outage("broker", checkout):
-        first.respond(201)
-        await asyncio.sleep(5)  # longer than an unsent call is held
+        await asyncio.sleep(6)  # longer than an unsent call is held
+    await orders.api("POST /v1/self/resume")
 
-    assert (await call).status == 201
+    assert ((await call).status, [request.attempt for request in orders.app.requests]) == (201, [1])
     original, resent = sent_requests(checkout)
-    assert resent == original._replace(remaining_ms=25_000, attempt=2)
-    assert checkout.broker.published[1].expiration_ms == 25_000
+    assert resent == original._replace(remaining_ms=pytest.approx(24_000, abs=1), number=resent.number)
+    assert checkout.broker.published[1].expiration_ms == resent.remaining_ms
     assert await checkout.metric("meshq_outbound_resent_total") == 1
     assert await checkout.metric("meshq_broker_reconnects_total") == 1
 
@@ -476,20 +474,20 @@ async def test_post_call_gets_502_if_the_broker_connection_does_not_return_in_ti
 
 
 @pytest.mark.parametrize("cause", ["nack", "lost publishing connection"])
-async def test_only_idempotent_calls_are_resent_if_the_broker_may_have_lost_them(harness: Harness, cause: str) -> None:
+async def test_post_starts_once_if_the_broker_has_delivered_what_it_may_have_lost(harness: Harness, cause: str) -> None:
     orders, checkout = await start_pods(harness)
-    checkout.call("orders", "GET /")
-    safe = await orders.app.next_request()
-    call = checkout.call("orders", "POST /")
-    unsafe = await orders.app.next_request()
+    await harness.set_route("orders", fastPath=False)
+    with harness.faults.hold_deliveries(orders):
+        call = checkout.call("orders", "POST /")
+        for _ in range(3):
+            await asyncio.sleep(1)
+            harness.faults.report_lost_sends(checkout, sent_requests(checkout)[0].id if cause == "nack" else None)
+    await asyncio.sleep(1)
 
-    for message_id in (unsafe.id, safe.id) if cause == "nack" else (None,):
-        harness.faults.report_lost_sends(checkout, message_id)
-    await harness.settle()
-    unsafe.respond(201)
-
-    assert [(request.id, request.attempt) for request in sent_requests(checkout)[2:]] == [(safe.id, 2)]
-    assert (await call).status == 201
+    (request,) = orders.app.requests
+    request.respond(201)
+    assert ((await call).status, len(sent_requests(checkout))) == (201, 3)
+    assert await harness.depth("meshq.orders.v1.call") == (0, 0)
 
 
 @pytest.mark.parametrize("method", ["GET", "POST"])

@@ -382,6 +382,7 @@ async def test_rejected_mirror_request_does_not_affect_original_call(
 ) -> None:
     _, v2, checkout = await start_mirror(harness)
     if obstacle == "denial":
+        await harness.set_route("orders", weights={1: 1}, mirror={"to": 2, "percent": 100}, fastPath=False)
         harness.faults.deny(topology.CALLS_EXCHANGE, f"orders.v2.{'work' if kind else 'call'}")
         await checkout.call("orders@2", headers=kind)
     else:

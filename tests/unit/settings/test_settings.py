@@ -36,7 +36,7 @@ def test_defaults_match_documented_values() -> None:
     )
     found = load_settings(REQUIRED)
     assert (found.port, found.admin_port, found.dns_port) == (3600, 3601, 3602)
-    assert (found.app_port, found.app_health, found.app_concurrency, found.app_timeout) == (None, "", 16, 60.0)
+    assert (found.app_port, found.app_health, found.app_concurrency, found.app_timeout) == (None, "", None, 60.0)
     assert (found.mesh, found.domain, found.dns_capture, found.ordered) == ("default", "mesh", False, False)
     assert (found.max_body, found.spool_limit, found.drain_timeout) == (4 * 2**20, 256 * 2**20, 25.0)
     assert found.retry == RetryPolicy(5, (1.0, 5.0, 30.0, 120.0))

@@ -8,7 +8,7 @@ import pytest
 
 from tests.support.harness import Harness, Pod
 from tests.support.harness.calls import both_paths, start_shop_and_orders, stream_head
-from tests.support.harness.protocol import Forger, limit_call_history, limit_released_calls, repeat_records
+from tests.support.harness.protocol import Forger, limit_call_history, repeat_records
 
 IDEMPOTENT_METHODS = "GET", "HEAD", "PUT", "DELETE", "OPTIONS"
 OTHER_METHODS = "POST", "PATCH", "LOCK"
@@ -77,7 +77,7 @@ async def test_lost_ordered_post_is_not_resent_after_its_successor(harness: Harn
 
     reconnect(shop)
 
-    assert ((await first).error, [request.target for request in orders.app.requests]) == ("bad-gateway", ["/second"])
+    assert ((await first).error, [request.target for request in orders.app.requests]) == ("unavailable", ["/second"])
 
 
 @both_paths
@@ -265,49 +265,6 @@ async def test_post_that_an_undiscovered_instance_gives_up_starts_only_once(harn
 
     assert (await call).status == 200
     assert [request.target for request in known.app.requests] == ["/earlier", "/"]
-
-
-@pytest.mark.parametrize("is_killed", [False, True])
-async def test_running_call_that_is_redelivered_during_a_pause_is_neither_repeated_nor_lost(
-    harness: Harness, is_killed: bool
-) -> None:
-    shop, orders = await start_shop_and_orders(harness, False)
-    call = shop.call("orders", "PUT /")
-    request = await orders.app.next_request()
-    with harness.faults.hold_deliveries(orders):
-        reconnect(orders)
-        await harness.settle()
-        await orders.api("POST /v1/self/pause")
-        await harness.sync()
-    other = await harness.start("orders")
-    await asyncio.sleep(1)
-    assert other.app.requests == []
-
-    if is_killed:
-        await orders.kill()
-    request.respond(200)
-
-    assert (await call).status == (502 if is_killed else 200)  # a second lost delivery is not retried
-
-
-@both_paths
-async def test_late_post_is_resent_only_if_its_instance_can_remember_to_discard_the_original(
-    harness: Harness, monkeypatch: pytest.MonkeyPatch, fast_path: bool
-) -> None:
-    limit_released_calls(monkeypatch, 1)
-    shop, orders = await start_shop_and_orders(harness, fast_path)
-    orders.app.respond_with()
-    with harness.faults.delay_messages(shop) as originals:
-        calls = [shop.call("orders", f"POST /{name}") for name in "ab"]
-        await harness.settle()
-        originals.remaining = 0
-        harness.faults.report_lost_sends(shop)
-        await asyncio.sleep(1)
-        assert len(orders.app.requests) == 1
-    await asyncio.sleep(1)
-
-    assert [(await call).status for call in calls] == [200, 200]
-    assert sorted(request.target for request in orders.app.requests) == ["/a", "/b"]
 
 
 async def test_permission_that_arrives_after_its_revocation_does_not_start_a_post_again(harness: Harness) -> None:

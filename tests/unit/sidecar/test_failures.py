@@ -97,7 +97,7 @@ async def test_sidecar_stops_reading_request_bodies_while_they_use_a_quarter_of_
     for _, writer in connections:
         for part in (head + bytes(2**19), bytes(2**19)):  # a body that arrives in one piece has been read already
             writer.write(part)
-            await asyncio.sleep(0.1)
+            await asyncio.sleep(0.04)  # a slower body would be streamed
     assert len(orders.app.requests) == 4
 
     orders.app.requests[0].respond(200)

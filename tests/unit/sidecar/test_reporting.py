@@ -116,16 +116,11 @@ async def test_calls_beyond_the_observed_app_connection_limit_are_left_to_other_
 
 
 async def test_load_report_counts_failed_and_requeued_calls(harness: Harness) -> None:
-    orders = await harness.start("orders", MESHQ_APP_CONCURRENCY="1")
-    checkout = await harness.start_client("checkout")
-    failing = checkout.call("orders", "POST /")
-    request = await orders.app.next_request()
-    checkout.call("orders", "POST /prefetched")
-    await harness.settle()
+    orders, checkout = await harness.start("orders"), await harness.start_client("checkout")
+    await harness.set_route("orders", fastPath=False)
+    orders.app.handler = lambda request: request.reset()
 
-    await orders.api("POST /v1/self/pause", json={})
-    request.reset()
-    assert (await failing).error == "bad-gateway"
+    assert (await checkout.call("orders", "GET /")).error == "bad-gateway"
 
     work = (await next_report(harness, orders)).inbound_stats["orders.v1"]
-    assert (work.failed, work.requeued) == (1, 1)
+    assert (work.failed, work.requeued) == (2, 1)

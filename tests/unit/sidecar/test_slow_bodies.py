@@ -109,7 +109,7 @@ async def test_pause_in_an_upload_does_not_count_toward_the_app_timeout(harness:
     web = await harness.start_client("web")
 
     llm.app.respond_with(200, after=1.5)
-    assert await post_slowly(web, CALL) == 200
+    assert await post_slowly(web, CALL, pause=100) == 200
     llm.app.respond_with(200, after=5)
     assert await post_slowly(web, CALL) == 504
 

@@ -38,7 +38,7 @@ async def test_response_with_trailers_is_stored_for_its_idempotency_key(harness:
     export, web = await start(harness, chunk(b"row"))
 
     assert await read_body(web, b"Idempotency-Key: k\r\n") == chunk(b"row") + END
-    assert b"row" in await read_body(web, b"Idempotency-Key: k\r\n")
+    assert await read_body(web, b"Idempotency-Key: k\r\n") == chunk(b"row") + END
     assert len(export.app.requests) == 1
 
 

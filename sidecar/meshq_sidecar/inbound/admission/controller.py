@@ -11,16 +11,15 @@ from meshq.core.delivery.circuit_breaker import CircuitBreaker, CircuitState, is
 from meshq.core.delivery.decisions import is_deferral
 from meshq.core.delivery.timeouts import DEFAULT_APP_TIMEOUT_SECONDS, AppTimeouts
 from meshq.core.http import FailureKind, HttpResponse, RequestFailure
+from meshq.core.registry.instances import Snapshot
 from meshq.core.traffic.adaptive_concurrency import INITIAL_LIMIT, AdaptiveConcurrencyLimit
 from meshq.core.traffic.admission import AdmissionReason, AdmissionStatus
-from meshq.core.traffic.limits import CALL_PREFETCH_FACTOR
 from meshq.interfaces import Broker, BrokerState, Clock, Metrics
 from meshq.settings import Settings
-from meshq.settings.model import DEFAULT_APP_CONCURRENCY
+from meshq_sidecar.inbound.admission.call_line import CallLine
 from meshq_sidecar.inbound.admission.consumer_timeout import ConsumerTimeoutCheck
 from meshq_sidecar.inbound.admission.limits import (
     SLOW_JOB_SECONDS,
-    SLOW_MESSAGE_SECONDS,
     CapacityThrottle,
     ServiceTime,
     compute_prefetch,
@@ -73,7 +72,8 @@ class Admission:
     """Decides how many messages this instance fetches and runs, and knows the reason.
 
     The limit is the minimum of the app's capacity, its connections, the open streams and the memory budget. Jobs and
-    events are also subject to the adaptive limit and the circuit breaker. Consumers follow it through `on_change`.
+    events are also subject to the adaptive limit and the circuit breaker. The app's capacity applies to calls only if it
+    is set, or the service has a scaling policy. Consumers follow it through `on_change`.
     """
 
     def __init__(
@@ -81,7 +81,11 @@ class Admission:
     ) -> None:
         self._clock = clock
         self._metrics = metrics
-        self._max_concurrency = self._connection_limit = concurrency = settings.app_concurrency
+        self._service = settings.service
+        self._max_concurrency = concurrency = settings.max_concurrency
+        self._connection_limit = settings.app_max_open
+        self._is_limit_set = settings.app_concurrency is not None
+        self._has_scaling_policy = False
         self.timeouts = AppTimeouts(settings.app_timeout, settings.path_timeouts)
         self.consumer_timeouts = ConsumerTimeoutCheck(broker, self.timeouts, settings.broker_consumer_timeout)
         self.slots = ConcurrencyLimiter(concurrency, settings.app_max_open)
@@ -93,14 +97,14 @@ class Admission:
         # The SDK declares its concurrency, so an app without a port starts at the maximum limit. So does an app with
         # long jobs whose concurrency is configured, because its first measurement could take hours.
         is_known = settings.app_port is None or (
-            self.timeouts.longest > DEFAULT_APP_TIMEOUT_SECONDS and concurrency != DEFAULT_APP_CONCURRENCY
+            self.timeouts.longest > DEFAULT_APP_TIMEOUT_SECONDS and self._is_limit_set
         )
         self.adaptive_limit = AdaptiveConcurrencyLimit(
             concurrency, settings.app_timeout, concurrency if is_known else INITIAL_LIMIT
         )
         self._service_time = ServiceTime(counters, self.slots, clock, concurrency)
         self.stop_reason = AdmissionReason.NOT_READY
-        self.call_prefetch = compute_prefetch(concurrency, 0.0, CALL_PREFETCH_FACTOR)
+        self.call_line = CallLine(self.slots)
         self._durable_prefetch = compute_prefetch(concurrency, None)
         self._waiting: OrderedDict[Slot, None] = OrderedDict()
         self._quarantined: OrderedDict[Slot, None] = OrderedDict()
@@ -128,8 +132,19 @@ class Admission:
 
     def set_connection_limit(self, max_connections: int | None) -> None:
         """Limit concurrency to the connections that the app accepts. This changes too often to affect the prefetch."""
-        self._connection_limit = self._max_concurrency if max_connections is None else max_connections
+        self._connection_limit = self.slots.max_open if max_connections is None else max_connections
         self._apply_concurrency_limit()
+
+    def add_open_streams(self, count: int) -> None:
+        self.slots.open_streams += count
+        self._apply_concurrency_limit()
+
+    def on_snapshot(self, snapshot: Snapshot) -> None:
+        """Limit calls if the service has a scaling policy, so that excess calls wait for new replicas."""
+        has_scaling_policy = snapshot.get_policy(self._service).scale is not None
+        if has_scaling_policy != self._has_scaling_policy:
+            self._has_scaling_policy = has_scaling_policy
+            self._update()
 
     def _on_broker_state(self, state: BrokerState) -> None:
         if state.can_consume != self._can_consume:  # another broker version may have other consumer timeouts
@@ -235,7 +250,11 @@ class Admission:
     def _grant(self, slot: Slot) -> None:
         self.slots.acquire()
         self.adaptive_limit.on_start()
-        slot.is_granted, slot.started_at, slot.concurrency = True, self._clock.monotonic(), self.slots.in_flight
+        slot.is_granted, slot.started_at, slot.concurrency = (
+            True,
+            self._clock.monotonic(),
+            min(self.slots.in_flight, self._max_concurrency),
+        )
         self._running.add(slot)
         if slot.message.request.crash_count:
             self._running_suspect = slot
@@ -320,9 +339,11 @@ class Admission:
             listener()
 
     def _apply_concurrency_limit(self) -> None:
-        self.slots.set_limit(
-            min(self.capacity.current_capacity, 1 if self.memory.is_over_budget else self._connection_limit)
-        )
+        limits_calls = self._is_limit_set or self._has_scaling_policy or self.capacity.is_limited_by_app
+        capacity = self.capacity.current_capacity if limits_calls else self.slots.max_open
+        self.slots.set_limit(min(capacity, 1 if self.memory.is_over_budget else self._connection_limit))
+        is_open = not (self.stop_reason or self.memory.is_full) and capacity > 0
+        self.call_line.configure(is_open, self._service_time.seconds)
 
     def _update_prefetch(self) -> None:
         capacity, seconds = self.capacity.current_capacity, self._service_time.seconds or 0.0
@@ -330,10 +351,3 @@ class Admission:
         maximum = compute_prefetch(self._max_concurrency, 0.0)
         if not self.memory.is_full and should_resubscribe(self._durable_prefetch, desired, maximum, seconds):
             self._durable_prefetch = desired
-        # Resubscribing can fail calls, so their prefetch follows the service time only if the app is slow.
-        if len(self._slow_jobs) >= max(1, self.slots.limit):
-            capacity = 0
-        desired = compute_prefetch(capacity, seconds if seconds >= SLOW_MESSAGE_SECONDS else 0.0, CALL_PREFETCH_FACTOR)
-        maximum = compute_prefetch(self._max_concurrency, 0.0, CALL_PREFETCH_FACTOR)
-        if should_resubscribe(self.call_prefetch, desired, maximum, seconds):
-            self.call_prefetch = desired

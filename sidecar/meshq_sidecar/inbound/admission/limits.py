@@ -31,6 +31,7 @@ class CapacityThrottle:
         self._max_concurrency = max_concurrency
         self._on_change = on_change
         self._requested_capacity = max_concurrency
+        self._is_requested = False
         self.current_capacity = max_concurrency
         """The effective concurrency limit: the one that the app requested, reduced while the app reports overload."""
 
@@ -47,8 +48,13 @@ class CapacityThrottle:
             raise ValueError(
                 f"capacity: {capacity} is more than MESHQ_APP_CONCURRENCY, {self._max_concurrency}: raise that setting"
             )
-        self._requested_capacity = self._max_concurrency if capacity is None else capacity
-        self._set_current_capacity(self._requested_capacity)
+        self.current_capacity = self._requested_capacity = self._max_concurrency if capacity is None else capacity
+        self._is_requested = capacity is not None
+        self._on_change()
+
+    @property
+    def is_limited_by_app(self) -> bool:
+        return self._is_requested or self.current_capacity < self._max_concurrency
 
     def adjust(self, overloaded: bool) -> bool:
         """Adjust the capacity after a successful health check: halve it if `overloaded`, else raise it one step.
@@ -92,20 +98,17 @@ SLOW_JOB_SECONDS = 2.0
 """How long a job with a long timeout runs before it limits the prefetch. Many such jobs are fast."""
 
 
-def compute_prefetch(
-    capacity: int, service_time_seconds: float | None, prefetch_factor: int = DURABLE_PREFETCH_FACTOR
-) -> int:
+def compute_prefetch(capacity: int, service_time_seconds: float | None) -> int:
     """Return a prefetch that fills the app's slots, plus up to `MAX_PREFETCH_SECONDS` of extra work.
 
     Args:
         capacity: The app's concurrency limit.
         service_time_seconds: The app's processing time per message. If None (unknown), no extra work is prefetched.
-        prefetch_factor: Maximum number of messages per slot.
     """
     extra_messages_per_slot = (
         0.0
         if service_time_seconds is None
-        else min(prefetch_factor - 1.0, MAX_PREFETCH_SECONDS / max(service_time_seconds, 0.001))
+        else min(DURABLE_PREFETCH_FACTOR - 1.0, MAX_PREFETCH_SECONDS / max(service_time_seconds, 0.001))
     )
     return min(MAX_PREFETCH, capacity + int(capacity * extra_messages_per_slot))
 

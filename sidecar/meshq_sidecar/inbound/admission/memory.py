@@ -3,7 +3,6 @@
 import asyncio
 from collections.abc import Callable
 from functools import partial
-from typing import cast
 
 from meshq.aio.tasks import call_soon_if_open
 from meshq.core.http import HttpResponse, RequestFailure
@@ -48,7 +47,6 @@ class IntakeBudget:
         self._message_count = self._byte_count = 0
         """Number of messages and of bytes received since the prefetch limit was last updated."""
         self._estimated_message_bytes = 0.0
-        self._deferred_settlements: list[Callable[[], None]] = []
         self._budget_share_per_queue = 1.0
         """Fraction of the memory budget that one queue may fill with prefetched messages.
 
@@ -76,19 +74,6 @@ class IntakeBudget:
         if reserved_bytes:
             delivery.attachment = MemoryReservation(self.budget, reserved_bytes)
         return True
-
-    def defer_settlement(self, delivery: Delivery) -> Delivery:
-        """Wrap a delivery that exceeded the budget, so that it is settled only after memory is freed.
-
-        Until then it occupies its consumer's prefetch, which stops the broker from sending more messages.
-        """
-        return cast(Delivery, _DeferredDelivery(self, delivery))
-
-    def settle_or_defer(self, settle: Callable[[], None]) -> None:
-        if self.is_full:
-            self._deferred_settlements.append(settle)
-        else:
-            settle()
 
     def reserve_response(self, delivery: Delivery, outcome: HttpResponse | RequestFailure) -> None:
         """Reserve memory for the app's response, for as long as the delivery is referenced."""
@@ -140,26 +125,3 @@ class IntakeBudget:
     def _resume(self) -> None:
         self.is_full = self.is_over_budget = False
         self._on_change()
-        deferred_settlements, self._deferred_settlements = self._deferred_settlements, []
-        for settle in deferred_settlements:
-            settle()
-
-
-class _DeferredDelivery:
-    def __init__(self, intake_budget: IntakeBudget, delivery: Delivery) -> None:
-        self._intake_budget = intake_budget
-        self.attachment: object = None
-        self._delivery = delivery
-
-    def __getattr__(self, name: str) -> object:
-        return getattr(self._delivery, name)
-
-    def ack(self) -> None:
-        self._settle(self._delivery.ack)
-
-    def requeue(self) -> None:
-        self._settle(self._delivery.requeue)
-
-    def _settle(self, settle: Callable[[], None]) -> None:
-        self._delivery.body = b""
-        self._intake_budget.settle_or_defer(settle)

@@ -1,4 +1,4 @@
-"""The limit on concurrent requests to the app, which both pipelines share."""
+"""The limit on concurrent requests to the app, which calls and durable messages share."""
 
 import asyncio
 import sys
@@ -12,7 +12,7 @@ StartNextRequestCallback = Callable[[], bool]
 class ConcurrencyLimiter:
     """Limits the number of concurrent requests to the app, across all queues.
 
-    Each pipeline registers once with `add_source`. Free slots are offered to the pipelines round-robin, so that neither
+    Each waiting line registers once with `add_source`. Free slots are offered to the lines round-robin, so that neither
     request-reply calls nor durable messages can starve the other.
 
     Args:
@@ -21,10 +21,10 @@ class ConcurrencyLimiter:
     """
 
     def __init__(self, limit: int, max_open: int = sys.maxsize) -> None:
-        self._configured_limit = limit
         self._limit = min(limit, max_open)
         self.max_open = max_open
         self.open_streams = 0
+        """The number of streamed responses, which count only toward `max_open`. `set_limit` applies it."""
         self.in_flight = 0
         self.became_busy_event = asyncio.Event()
         """Set when `in_flight` rises from zero. The task that waits for the event clears it."""
@@ -33,14 +33,8 @@ class ConcurrencyLimiter:
 
     def set_limit(self, limit: int) -> None:
         """Change the limit. In-flight requests above a lowered limit continue; a limit of 0 blocks new requests."""
-        self._configured_limit = limit
         self._limit = min(limit, self.max_open - self.open_streams)
         self.dispatch()
-
-    def add_open_streams(self, count: int) -> None:
-        """Change the number of streamed responses, which count only toward `max_open`."""
-        self.open_streams += count
-        self.set_limit(self._configured_limit)
 
     @property
     def limit(self) -> int:

@@ -10,8 +10,9 @@ from meshq_sidecar.inbound.telemetry import AttemptRecord
 async def observe(context: InboundContext, inner: Serve, message: Message) -> Attempt:
     attempt = await inner(message)
     record = AttemptRecord(
-        message.lease, attempt.request, message.source, message.sender, message.received_at, attempt.started_at,
+        message.call or message.lease, attempt.request, message.source, message.sender, message.received_at, attempt.started_at,
         attempt.duration_seconds, attempt.outcome, attempt.decision, attempt.served_by,
+        None if message.call is None else message.body_stream,
     )  # fmt: skip
     context.telemetry.emit(record)
     return attempt
@@ -19,7 +20,9 @@ async def observe(context: InboundContext, inner: Serve, message: Message) -> At
 
 async def trace(tracer: Tracer, inner: Serve, message: Message) -> Attempt:
     """Start the attempt's span, and pass its context to the app. The attempt's record ends the span."""
-    request = tracer.start_attempt(message.lease, message.request, message.source.topic, message.received_at)
+    request = tracer.start_attempt(
+        message.call or message.lease, message.request, message.source.topic, message.received_at
+    )
     attempt = await inner(message._replace(request=request))
     attempt.request = message.request  # a retry is not a child of this span
     if isinstance(attempt.decision, RetryAfterDelay):

@@ -54,6 +54,7 @@ request_reply_requests = st.builds(
     proof=empty_string,
     deferrals=st.just(0),
     first_deferred_ms=st.just(0),
+    number=st.integers(0, 2**62),
     sent_ms=st.none() | numbers,
     **no_detached_body,
 )
@@ -70,6 +71,7 @@ durable_requests = st.builds(
     proof=st.text("abc", max_size=32),
     deferrals=numbers,
     first_deferred_ms=numbers,
+    number=st.just(0),
     sent_ms=st.none(),
     **no_detached_body,
 )

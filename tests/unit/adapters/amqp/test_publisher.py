@@ -454,33 +454,20 @@ def call(key: str, expiration_ms: int | None = None) -> Publication:
     return Publication(CALLS_EXCHANGE, key, b"x", key, "call", "shop.a.1", expiration_ms)
 
 
-def test_calls_on_new_connection_use_confirms_and_are_resent_if_nacked() -> None:
+def test_calls_on_new_connection_use_confirms_and_a_nack_is_reported() -> None:
     async def test(harness: ConnectedPublisher) -> None:
         assert harness.publisher.send(call("a"))
         assert harness.publisher.send(Publication("meshq.replies", "r", b"x", "r", "reply"))
         assert await harness.broker.wait_for_publishes(2) == [(CONFIRM_CHANNEL, "a"), (NO_CONFIRM_CHANNEL, "r")]
         harness.broker.send_method(CONFIRM_CHANNEL, spec.Basic.Nack(1, False, False))
-        assert (await harness.broker.wait_for_publishes(3))[2] == (THIRD_CHANNEL, "a")
-        harness.broker.return_message(THIRD_CHANNEL, "a")
-        harness.broker.send_method(THIRD_CHANNEL, spec.Basic.Ack(1))
+        await harness.publisher.wait_for_confirms(TIMEOUT_SECONDS)
+        assert harness.unconfirmed == ["a"]
+        assert harness.publisher.send(call("a"))
+        channel, _ = (await harness.broker.wait_for_publishes(3))[2]
+        harness.broker.return_message(channel, "a")
+        harness.broker.send_method(channel, spec.Basic.Ack(2 if channel == CONFIRM_CHANNEL else 1))
         await harness.publisher.wait_for_confirms(TIMEOUT_SECONDS)
         assert harness.unroutable == ["a"]
-
-    run(test)
-
-
-@pytest.mark.uncompiled
-def test_nacked_call_is_resent_once_connection_is_writable(monkeypatch: pytest.MonkeyPatch) -> None:
-    async def test(harness: ConnectedPublisher) -> None:
-        tried, send = asyncio.Event(), harness.publisher.send
-        assert send(call("a"))
-        await harness.broker.wait_for_publishes(1)
-        monkeypatch.setattr(harness.publisher, "send", lambda *arguments: (send(*arguments), tried.set())[0])
-        harness.connection.set_writing_paused(True)
-        harness.broker.send_method(CONFIRM_CHANNEL, spec.Basic.Nack(1, False, False))
-        await tried.wait()
-        harness.connection.set_writing_paused(False)
-        assert [key for _, key in await harness.broker.wait_for_publishes(2)] == ["a", "a"]
 
     run(test)
 
@@ -536,51 +523,6 @@ def test_publisher_tracks_bounded_number_of_call_destinations(monkeypatch: pytes
                 assert harness.publisher.send(call(f"k{number}"))  # without a confirm
         assert len(harness.publisher._confirmed_at) <= 3
         assert len(harness.publisher._no_confirm_destinations) <= 3
-
-    run(test)
-
-
-@pytest.mark.uncompiled
-def test_nacked_call_is_resent_with_backoff(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(amqp_publisher, "MAX_RESEND_DELAY_SECONDS", 0.004)
-
-    async def test(harness: ConnectedPublisher) -> None:
-        delays, send = [], harness.publisher.send
-        monkeypatch.setattr(
-            harness.publisher, "send", lambda again, delay: (delays.append(delay), send(again, delay))[1]
-        )
-        assert send(call("a"), 0.001)
-        for count in range(1, 4):
-            channel, _ = (await harness.broker.wait_for_publishes(count))[-1]
-            harness.broker.send_method(channel, spec.Basic.Nack(1000, True, False))
-        await harness.broker.wait_for_publishes(4)
-        assert delays == [0.002, 0.004, 0.004]
-
-    run(test)
-
-
-def test_nacked_call_is_not_resent_after_expiry() -> None:
-    async def test(harness: ConnectedPublisher) -> None:
-        assert harness.publisher.send(call("late", expiration_ms=200))
-        assert harness.publisher.send(call("in time", expiration_ms=5000))
-        await harness.broker.wait_for_publishes(2)
-        harness.clock.now += 0.3
-        harness.broker.send_method(CONFIRM_CHANNEL, spec.Basic.Nack(2, True, False))
-        assert [key for _, key in (await harness.broker.wait_for_publishes(3))[2:]] == ["in time"]
-
-    run(test)
-
-
-def test_nacked_native_amqp_call_to_named_exchange_is_not_resent() -> None:
-    """Another bound queue may have the message, so its consumer would process it twice."""
-
-    async def test(harness: ConnectedPublisher) -> None:
-        for exchange, key in (("shop", "image"), ("", "images")):
-            assert harness.publisher.send(Publication(exchange, key, b"x", key, "call", native_properties={}))
-        await harness.broker.wait_for_publishes(2)
-        harness.broker.send_method(CONFIRM_CHANNEL, spec.Basic.Nack(2, True, False))
-        assert [key for _, key in (await harness.broker.wait_for_publishes(3))[2:]] == ["images"]
-        assert harness.unconfirmed == ["image"]
 
     run(test)
 

@@ -12,8 +12,8 @@ from meshq.core.delivery.decisions import (
     RESULT_LIMITS_HINT,
     Completion,
     DropRequest,
-    Republish,
-    RepublishReason,
+    Release,
+    ReleaseReason,
     Requeue,
     RetryAfterDelay,
     SendToDeadLetters,
@@ -58,9 +58,9 @@ def test_app_response_is_passed_to_caller_for_any_status(status: int, request_: 
 
 
 @pytest.mark.parametrize("request_", [GET, POST, KEYED, GET._replace(attempt=5)])
-def test_refused_connection_republishes_call_without_counting_an_attempt(request_: Request) -> None:
-    assert decide_after_call(request_, RequestFailure(FailureKind.CONNECTION_REFUSED, "no"), 5) == Republish(
-        request_, RepublishReason.NOT_READY
+def test_refused_connection_releases_call_without_counting_an_attempt(request_: Request) -> None:
+    assert decide_after_call(request_, RequestFailure(FailureKind.CONNECTION_REFUSED, "no"), 5) == Release(
+        ReleaseReason.NOT_READY
     )
 
 
@@ -69,8 +69,8 @@ def test_refused_connection_republishes_call_without_counting_an_attempt(request
 def test_idempotent_call_with_unknown_outcome_is_retried_once(failure: FailureKind, request_: Request) -> None:
     """The attempt count may include resends by a disconnected caller, which do not count as crashes."""
     retry_decision = decide_after_call(request_._replace(attempt=3), RequestFailure(failure, "why"), 5)
-    assert retry_decision == Republish(request_._replace(attempt=4, crash_count=1), RepublishReason.RETRY)
-    assert isinstance(decide_after_call(retry_decision.request, RequestFailure(failure, "why"), 5), Problem)
+    assert retry_decision == Release(ReleaseReason.RETRY, crash_count=1)
+    assert isinstance(decide_after_call(request_._replace(crash_count=1), RequestFailure(failure, "why"), 5), Problem)
 
 
 def test_call_is_not_retried_beyond_max_attempts_of_retry_policy() -> None:
@@ -116,42 +116,19 @@ def test_call_with_oversized_response_is_not_retried(request_: Request) -> None:
 def test_expired_call_is_dropped(remaining_ms: int | None, over: bool) -> None:
     assert is_expired(remaining_ms) is over
     for request in (GET, POST):
-        assert decide_before_call(request, False, None, LOCAL_VERSION, remaining_ms) == (
+        assert decide_before_call(request, None, LOCAL_VERSION, remaining_ms) == (
             DropRequest() if over else StartAttempt()
         )
 
 
-@pytest.mark.parametrize(
-    ("request_", "lost", "starts"),
-    [
-        (POST, False, True),
-        (POST, True, False),
-        (GET, True, True),
-        (KEYED, True, True),
-        (GET._replace(crash_count=1), True, True),
-        (GET._replace(crash_count=2), True, False),
-        (GET._replace(crash_count=2), False, False),
-    ],
-)
-def test_redelivered_call_is_processed_only_if_idempotent_and_below_the_crash_limit(
-    request_: Request, lost: bool, starts: bool
-) -> None:
-    decision = decide_before_call(request_, lost, None, LOCAL_VERSION, 1000)
-    if starts:
-        assert decision == StartAttempt()
-    else:
-        assert isinstance(decision, Problem)
-        assert (decision.code, decision.retryable) == (Code.BAD_GATEWAY, False)
-
-
-def test_call_with_mismatched_version_selector_is_republished_three_times_then_fails() -> None:
+def test_call_with_mismatched_version_selector_is_released_three_times_then_fails() -> None:
     selector = parse_selector("^2.2")
     request = POST
     for misses in range(1, MAX_SELECTOR_MISSES + 1):
-        decision = decide_before_call(request, False, selector, LOCAL_VERSION, 1000)
-        assert decision == Republish(request._replace(selector_misses=misses), RepublishReason.SELECTOR)
-        request = decision.request
-    problem = decide_before_call(request, False, selector, LOCAL_VERSION, 1000)
+        decision = decide_before_call(request, selector, LOCAL_VERSION, 1000)
+        assert decision == Release(ReleaseReason.SELECTOR)
+        request = request._replace(selector_misses=misses)
+    problem = decide_before_call(request, selector, LOCAL_VERSION, 1000)
     assert isinstance(problem, Problem)
     assert problem.code is Code.NO_SUCH_VERSION
     assert MAX_SELECTOR_MISSES == 3
@@ -159,7 +136,7 @@ def test_call_with_mismatched_version_selector_is_republished_three_times_then_f
 
 def test_call_is_delivered_if_instance_matches_version_selector() -> None:
     assert (
-        decide_before_call(POST._replace(selector_misses=3), False, parse_selector("^2.1"), LOCAL_VERSION, 1000)
+        decide_before_call(POST._replace(selector_misses=3), parse_selector("^2.1"), LOCAL_VERSION, 1000)
         == StartAttempt()
     )
 

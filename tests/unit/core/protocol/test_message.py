@@ -58,7 +58,7 @@ def test_vector_file_is_up_to_date() -> None:
         (b"", "truncated record: 0 bytes at offset 0"),
         (record(MINIMAL_HEADER, version=7), "wire version 7 at offset 0; this release reads only version 1"),
         (record(MINIMAL_HEADER) + record({"k": "q"}), "field i is not a message id"),
-        (record(MINIMAL_HEADER | {"k": "z"}), "field k is 'z', not q, r, f, x, p or s"),
+        (record(MINIMAL_HEADER | {"k": "z"}), "field k is 'z', not q, r, f, x or s"),
         (record(MINIMAL_HEADER | {"f": "a\nb"}), "field f contains a character that is not visible ASCII"),
         (
             b"\x01" + struct.pack(">II", 2**32 - 1, 2**32 - 1),

@@ -72,7 +72,7 @@ def full_topology() -> Topology:
 def test_service_topology_has_call_work_and_dead_letter_queues() -> None:
     declared = service_topology("orders.v2")
     assert queue_arguments(declared) == {
-        "meshq.orders.v2.call": {"x-queue-type": "quorum", "x-delivery-limit": 50, "x-overflow": "drop-head"},
+        "meshq.orders.v2.call": {"x-queue-type": "quorum", "x-delivery-limit": 10**6, "x-overflow": "drop-head"},
         "meshq.orders.v2.dead": REJECT_PUBLISH_ARGUMENTS,
         "meshq.orders.v2.work": WORK_QUEUE_ARGUMENTS,
     }

@@ -39,7 +39,17 @@ reports = st.builds(
     st.dictionaries(
         topics,
         st.builds(
-            InboundStats, seconds, seconds, counts, counts, counts, st.text(max_size=5), counts, seconds, *[counts] * 4
+            InboundStats,
+            seconds,
+            seconds,
+            counts,
+            counts,
+            counts,
+            st.text(max_size=5),
+            counts,
+            seconds,
+            *[counts] * 4,
+            seconds,
         ),
         max_size=20,
     ),
@@ -221,7 +231,14 @@ async def test_load_reports_count_inbound_messages_at_callee_and_outbound_calls_
     await asyncio.sleep(3)
 
     work = InboundStats(
-        pytest.approx(9.0), pytest.approx(17.0), handled=7, failed=1, last_failure=ANY, handled_at_last_failure=5
+        pytest.approx(9.0),
+        pytest.approx(17.0),
+        handled=7,
+        failed=1,
+        last_failure=ANY,
+        handled_at_last_failure=5,
+        fast_path_calls=4,
+        fast_path_rate=ANY,
     )
     stats = (await next_report(harness, orders)).inbound_stats
     assert stats == {"orders.v2": work}
@@ -230,7 +247,10 @@ async def test_load_reports_count_inbound_messages_at_callee_and_outbound_calls_
 
 
 async def test_load_report_counts_calls_by_outcome_and_gives_age_of_oldest_pending_call(harness: Harness) -> None:
-    orders, web = await harness.start("orders", MESHQ_ORDERED="1"), await harness.start_client("web")
+    orders, web = (
+        await harness.start("orders", MESHQ_ORDERED="1", MESHQ_APP_CONCURRENCY="1"),
+        await harness.start_client("web"),
+    )
     abandoned, started_at = web.call("orders"), harness.now
     await orders.app.next_request()
     await web.call("orders", headers={"Meshq-Timeout": "1s"})

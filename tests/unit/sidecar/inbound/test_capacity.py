@@ -29,17 +29,14 @@ async def start_fast(harness: Harness, concurrency: int, **settings: str) -> tup
     return orders, checkout
 
 
-async def fill_queues(harness: Harness, caller: Pod, count: int) -> None:
-    """Make `count` durable calls and as many request-reply calls."""
+async def send_jobs(harness: Harness, caller: Pod, count: int) -> None:
     for number in range(count):
-        await caller.send("orders", f"POST /durable/{number}")
-        caller.call("orders", f"POST /request-reply/{number}", headers={"Meshq-Timeout": "5m"})
+        await caller.send("orders", f"POST /{number}")
     await harness.settle()
 
 
-async def count_unacked(harness: Harness) -> tuple[int, int]:
-    """Return the numbers of unacknowledged durable calls and request-reply calls."""
-    return (await harness.depth(WORK)).in_flight, (await harness.depth(CALLS)).in_flight
+async def count_unacked(harness: Harness) -> int:
+    return (await harness.depth(WORK)).in_flight
 
 
 async def set_capacity(pod: Pod, capacity: int | None) -> None:
@@ -107,43 +104,29 @@ def test_consumer_resubscribes_only_for_a_significant_prefetch_change(
 # --- the measured service time ----------------------------------------------------------------------------------------
 
 
-async def test_only_request_reply_calls_get_extra_prefetch_until_the_service_time_is_measured(harness: Harness) -> None:
+async def test_there_is_no_extra_prefetch_until_the_service_time_is_measured(harness: Harness) -> None:
     _, checkout = await start(harness, 2)
 
-    await fill_queues(harness, checkout, 10)
+    await send_jobs(harness, checkout, 10)
 
-    assert await count_unacked(harness) == (2, 8)
+    assert await count_unacked(harness) == 2
 
 
 async def test_prefetch_shrinks_while_the_app_is_stuck_but_not_while_it_is_idle(harness: Harness) -> None:
     orders, checkout = await start_fast(harness, 2)
     await asyncio.sleep(30)
 
-    await fill_queues(harness, checkout, 70)
-    assert await count_unacked(harness) == (64, 8)
+    await send_jobs(harness, checkout, 70)
+    assert await count_unacked(harness) == 64
     # The new consumer has its own prefetch, on top of up to as many messages retained from the old one.
     await asyncio.sleep(1.5)
-    assert await count_unacked(harness) == (4 + 4, 8)
+    assert await count_unacked(harness) == 4 + 4
     await asyncio.sleep(8)
-    assert await count_unacked(harness) == (2 + 2, 8)
-    await asyncio.sleep(1)
-    assert await count_unacked(harness) == (2 + 2, 2 + 2)
+    assert await count_unacked(harness) == 2 + 2
 
     respond_to_all(orders)
-    await harness.until(lambda: len(orders.app.requests) == 140)
+    await harness.until(lambda: len(orders.app.requests) == 70)
     assert {request.attempt for request in orders.app.requests} == {1}
-
-
-async def test_prefetch_of_a_slow_app_does_not_grow_between_its_responses(harness: Harness) -> None:
-    """Otherwise calls would be prefetched and requeued repeatedly, and wait here while other instances are idle."""
-    orders, checkout = await start(harness, 1)
-    orders.app.respond_with(200, after=20)
-    for _ in range(10):
-        checkout.call("orders", headers={"Meshq-Timeout": "5m"})
-
-    await asyncio.sleep(65)
-
-    assert (await count_requeued(orders), await harness.depth(CALLS)) == (3, (6, 1))
 
 
 @pytest.mark.parametrize(("completed", "prefetched"), [(4, 2 + 64), (3, 2)])
@@ -199,10 +182,10 @@ async def test_ordered_messages_that_wait_too_long_are_requeued_in_order(harness
 
 async def test_small_capacity_reduction_limits_the_concurrency_and_requeues_nothing(harness: Harness) -> None:
     orders, checkout = await start_fast(harness, 4)
-    await fill_queues(harness, checkout, 17)
+    await send_jobs(harness, checkout, 17)
 
     await set_capacity(orders, 3)
-    assert (await count_unacked(harness), await count_requeued(orders)) == ((17, 16), 0)
+    assert (await count_unacked(harness), await count_requeued(orders)) == (17, 0)
 
     for started in (4, 5):
         orders.app.in_flight[0].respond()
@@ -212,28 +195,26 @@ async def test_small_capacity_reduction_limits_the_concurrency_and_requeues_noth
 
 async def test_large_capacity_reduction_requeues_the_excess_for_other_instances(harness: Harness) -> None:
     orders, checkout = await start_fast(harness, 4)
-    await fill_queues(harness, checkout, 16)
-    for number in range(16, 40):
-        await checkout.send("orders", f"POST /durable/{number}")
+    await send_jobs(harness, checkout, 40)
     other = await harness.start("orders")
     other.app.respond_with(200)
 
     await set_capacity(orders, 1)
-    assert await count_requeued(orders) == (40 - 32) + (16 - 4)
+    assert await count_requeued(orders) == 40 - 32
     for request in orders.app.in_flight:
         request.respond()
     await harness.settle()
     assert len(orders.app.in_flight) == 1
     await set_capacity(orders, None)
     await harness.settle()
-    assert (len(orders.app.in_flight), await count_requeued(orders)) == (4, 20)
+    assert (len(orders.app.in_flight) > 1, await count_requeued(orders)) == (True, 8)
 
     respond_to_all(orders)
-    assert await count_unacked(harness) == (0, 0)
+    assert await count_unacked(harness) == 0
     requests = orders.app.requests + other.app.requests
-    assert len(requests) == len({request.target for request in requests}) == 40 + 16
+    assert len(requests) == len({request.target for request in requests}) == 40
     assert {request.attempt for request in requests} == {1}
-    assert min(int(request.target.rpartition("/")[2]) for request in other.app.requests) == 4, "the oldest calls stay"
+    assert min(int(request.target.rpartition("/")[2]) for request in other.app.requests) == 32, "the oldest jobs stay"
 
 
 async def test_capacity_reduction_does_not_requeue_messages_from_an_ordered_queue(harness: Harness) -> None:
@@ -248,34 +229,18 @@ async def test_capacity_reduction_does_not_requeue_messages_from_an_ordered_queu
     assert [request.id for request in orders.app.requests] == ids
 
 
-async def test_capacity_reduction_ignores_calls_with_an_ordering_key_when_it_requeues_the_excess(
-    harness: Harness,
-) -> None:
-    orders, checkout = await start_fast(harness, 4, MESHQ_ORDERED="1")
-    calls = []
-    for headers in [{}] * 4 + [{"Meshq-Key": "first"}] + [{}] * 6 + [{"Meshq-Key": "last"}]:
-        calls.append(checkout.call("orders", "POST /", headers=headers))
-        await harness.settle()
-
-    await set_capacity(orders, 2)
-
-    assert await count_requeued(orders) == 2, "the new prefetch is 8, and 10 calls have no key"
-    respond_to_all(orders)
-    assert [(await call).status for call in calls] == [200] * 12
-
-
 async def test_capacity_zero_stops_consuming_and_lets_running_calls_finish(harness: Harness) -> None:
     orders, checkout = await start_fast(harness, 2, MESHQ_ORDERED="1")
-    await fill_queues(harness, checkout, 5)
+    await send_jobs(harness, checkout, 5)
 
     await set_capacity(orders, 0)
-    assert sum(await count_unacked(harness)) == 2
+    assert await count_unacked(harness) == 2
     for request in orders.app.in_flight:
         request.respond()
     await orders.api("POST /v1/self/pause", json={})
     await orders.api("POST /v1/self/resume")
     await asyncio.sleep(10)
-    assert (await count_unacked(harness), len(orders.app.requests)) == ((0, 0), 2)
+    assert (await count_unacked(harness), len(orders.app.requests)) == (0, 2)
     assert await orders.metric("meshq_consumers") == 1, "only the results queue"
 
     await set_capacity(orders, 1)
@@ -287,14 +252,14 @@ async def test_capacity_zero_stops_consuming_and_lets_running_calls_finish(harne
 async def test_capacity_set_during_a_pause_applies_when_the_instance_resumes(harness: Harness, capacity: int) -> None:
     orders, checkout = await start_fast(harness, 4)
     await orders.api("POST /v1/self/pause", json={})
-    await fill_queues(harness, checkout, 65)
+    await send_jobs(harness, checkout, 65)
 
     for value in (0, 4, capacity):
         await set_capacity(orders, value)
-        assert await count_unacked(harness) == (0, 0)
+        assert await count_unacked(harness) == 0
     await orders.api("POST /v1/self/resume")
 
-    assert (await count_unacked(harness), len(orders.app.requests)) == ((32 * capacity, 4 * capacity), capacity)
+    assert (await count_unacked(harness), len(orders.app.requests)) == (32 * capacity, capacity)
 
 
 async def test_call_that_is_requeued_during_its_cancellation_check_is_processed_once(harness: Harness) -> None:

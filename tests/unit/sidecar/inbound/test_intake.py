@@ -128,7 +128,7 @@ async def test_consuming_pauses_while_unconfirmed_results_exceed_the_memory_budg
     assert await orders.metric("meshq_buffered_bytes") == 0
 
 
-async def test_app_gets_one_request_at_a_time_while_responses_exceed_the_memory_budget(harness: Harness) -> None:
+async def test_app_gets_no_further_calls_while_unsent_responses_exceed_the_memory_budget(harness: Harness) -> None:
     orders, checkout = await start(harness, concurrency=3)
     for _ in range(9):
         checkout.call("orders")
@@ -141,8 +141,8 @@ async def test_app_gets_one_request_at_a_time_while_responses_exceed_the_memory_
         for request in orders.app.in_flight:
             request.respond()
         await harness.settle()
-        assert len(orders.app.in_flight) == 1
-    await harness.settle()
+        assert len(orders.app.in_flight) == 0
+    await asyncio.sleep(1)
 
     assert len(orders.app.in_flight) == 3
 

@@ -10,9 +10,9 @@ from tests.support.harness import Harness, Pod
 WORK = "meshq.orders.v1.work"
 
 
-async def start_worker(harness: Harness, concurrency: int = 1, **settings: str) -> Pod:
+async def start_worker(harness: Harness, concurrency: int | None = 1, **settings: str) -> Pod:
     return await harness.start(
-        "orders", MESHQ_APP_CONCURRENCY=str(concurrency), MESHQ_PATH_TIMEOUTS="/long=24h", **settings
+        "orders", MESHQ_APP_CONCURRENCY=str(concurrency or ""), MESHQ_PATH_TIMEOUTS="/long=24h", **settings
     )
 
 
@@ -37,9 +37,9 @@ async def test_job_runs_once_for_longer_than_an_hour_and_a_drain_waits_for_it(ha
     assert not idle.app.requests
 
 
-@pytest.mark.parametrize(("concurrency", "running"), [(1, 1), (5, 5), (16, 3)], ids=["one", "configured", "default"])
+@pytest.mark.parametrize(("concurrency", "running"), [(1, 1), (5, 5), (None, 3)], ids=["one", "configured", "default"])
 async def test_idle_instance_takes_the_jobs_that_a_busy_one_cannot_start(
-    harness: Harness, concurrency: int, running: int
+    harness: Harness, concurrency: int | None, running: int
 ) -> None:
     busy, checkout = await start_worker(harness, concurrency), await harness.start_client("checkout")
     await checkout.send("orders")

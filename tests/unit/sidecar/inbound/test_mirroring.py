@@ -83,7 +83,7 @@ async def test_failed_mirrored_call_is_counted_and_not_retried(harness: Harness,
     assert len(mirror.app.requests) == 1
 
 
-async def test_redelivered_mirrored_call_is_not_started(harness: Harness) -> None:
+async def test_mirrored_call_of_a_killed_instance_is_not_started_again(harness: Harness) -> None:
     mirror, checkout = await start(harness)
     await checkout.call("orders")
     await mirror.app.next_request()
@@ -91,7 +91,7 @@ async def test_redelivered_mirrored_call_is_not_started(harness: Harness) -> Non
     other = await harness.start("orders", "2.0.0")
     await mirror.kill()
 
-    await assert_discarded(harness, other, CALLS, "bad-gateway")
+    await assert_discarded(harness, other, CALLS)
     assert other.app.requests == []
 
 

@@ -433,24 +433,6 @@ async def test_unstarted_request_reply_call_moves_to_another_instance_after_a_pa
     assert (received_names(orders), sorted(received_names(other))) == (["a1"], [name, f"{name[0]}3"])
 
 
-async def test_unstarted_request_reply_call_fails_as_retryable_if_it_cannot_be_republished(
-    harness: Harness, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    """A requeue would mark it as possibly started."""
-    orders, checkout = await start(harness)
-    await send(checkout, "a1")
-    response = await call(checkout, "a2")
-    send_unconfirmed = orders.broker.send
-    monkeypatch.setattr(
-        orders.broker, "send", lambda item: item.exchange != topology.CALLS_EXCHANGE and send_unconfirmed(item)
-    )
-
-    await pause(orders)
-    (await expect(orders, "a1")).respond()
-
-    assert ((await response).error, (await response).json()["retryable"]) == ("unavailable", True)
-
-
 @pytest.mark.parametrize("running_is_durable", [True, False])
 @pytest.mark.parametrize("ends_during_outage", [True, False])
 async def test_request_reply_calls_run_once_after_reconnect(

@@ -1,4 +1,4 @@
-"""Replies to request-reply calls: batching, buffering while the broker is unavailable, and resending."""
+"""Replies to request-reply calls: batching, and buffering while the broker is unavailable."""
 
 import asyncio
 
@@ -6,7 +6,7 @@ import pytest
 
 from meshq.core.protocol import topology
 from meshq.core.protocol.message_codec import decode
-from meshq_sidecar.inbound import reply_batcher
+from meshq.messaging.calls import peers
 from tests.support.harness import Harness, Pod
 
 QUEUE = "meshq.orders.v1.call"
@@ -55,7 +55,7 @@ async def test_batch_has_at_most_50_replies_and_64_kib(
     assert [len(batch) for batch in batches(orders)] == batch_sizes
 
 
-async def test_replies_are_buffered_in_order_and_not_acknowledged_under_backpressure(harness: Harness) -> None:
+async def test_replies_are_buffered_in_order_under_backpressure(harness: Harness) -> None:
     orders, checkout = await start(harness, MESHQ_APP_CONCURRENCY="3")
     calls = [checkout.call("orders") for _ in range(3)]
     requests = await orders.app.next_requests(3)
@@ -63,7 +63,7 @@ async def test_replies_are_buffered_in_order_and_not_acknowledged_under_backpres
     with harness.faults.block_sends(orders):
         for request in requests:
             request.respond(201)
-            assert await harness.depth(QUEUE) == (0, 3)
+            await harness.settle()
 
     assert [(await call).status for call in calls] == [201] * 3
     assert batches(orders) == [[request.id] for request in requests]
@@ -102,10 +102,10 @@ async def test_new_reply_is_sent_without_waiting_for_an_earlier_buffered_reply(h
     assert (await first).status == 200
 
 
-async def test_replies_beyond_the_buffer_limit_are_dropped_and_acknowledged(
+async def test_replies_beyond_the_buffer_limit_are_dropped_and_repeated_on_request(
     harness: Harness, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(reply_batcher, "MAX_UNSENT_BATCHES", 2)
+    monkeypatch.setattr(peers, "MAX_UNSENT_BATCHES", 2)
     orders, checkout = await start(harness, MESHQ_APP_CONCURRENCY="3")
     calls = [checkout.call("orders") for _ in range(3)]
 
@@ -113,57 +113,9 @@ async def test_replies_beyond_the_buffer_limit_are_dropped_and_acknowledged(
         for request in await orders.app.next_requests(3):
             request.respond()
             await harness.settle()
-        assert await harness.depth(QUEUE) == (0, 2)
 
-    assert [(await call).status for call in calls] == [200, 200, 504]
-    assert await orders.metric("meshq_dropped_replies_total") == 1
-
-
-async def test_replies_sent_just_before_a_broker_outage_are_resent_ahead_of_buffered_replies(
-    harness: Harness,
-) -> None:
-    orders, checkout = await start(harness)
-    for _ in range(4):
-        checkout.call("orders")
-    old, recent, latest, buffered = await orders.app.next_requests(4)
-    for request, seconds in ((old, 2), (recent, 10), (latest, 9)):
-        request.respond()
-        await asyncio.sleep(seconds)
-    orders.broker.published.clear()
-
-    with harness.faults.block_sends(orders):
-        with harness.faults.outage("broker", orders):
-            buffered.respond()
-            await asyncio.sleep(5)
-        await harness.settle()
-    await asyncio.sleep(1)
-
-    assert batches(orders) == [[recent.id], [latest.id], [buffered.id]]
-    assert (await harness.depth(QUEUE), len(orders.app.requests)) == ((0, 0), 4)
-
-
-async def test_recent_reply_is_resent_once_after_each_broker_outage(harness: Harness) -> None:
-    orders, checkout = await start(harness)
-    orders.app.respond_with(200, bytes(3 * 2**20))  # over the limit for resending if each send counted
-    await checkout.call("orders")
-
-    for sent in (2, 3, 4):
-        harness.faults.outage("broker", orders).end()
-        await harness.settle()
-        assert len(batches(orders)) == sent
-
-
-async def test_at_most_8_mib_of_replies_are_resent_after_a_broker_outage(harness: Harness) -> None:
-    orders, checkout = await start(harness)
-    orders.app.respond_with(200, bytes(8 * 2**20 // 3))
-    for _ in range(3):
-        await checkout.call("orders")
-    orders.broker.published.clear()
-
-    harness.faults.outage("broker", orders).end()
-    await harness.settle()
-
-    assert batches(orders) == [[request.id] for request in orders.app.requests[1:]]
+    assert [(await call).status for call in calls] == [200] * 3
+    assert (await orders.metric("meshq_dropped_replies_total"), len(orders.app.requests)) == (1, 3)
 
 
 async def test_reply_address_is_not_used_again_after_the_broker_denies_permission(harness: Harness) -> None:
@@ -175,9 +127,8 @@ async def test_reply_address_is_not_used_again_after_the_broker_denies_permissio
     billing.call("orders")
     await harness.settle()
 
-    harness.faults.outage("broker", orders).end()  # recent replies are resent
     billing.call("orders")
 
     assert (await checkout.call("orders")).status == 200
     assert await harness.depth(QUEUE) == (0, 0)
-    assert (denial.hits, await orders.metric("meshq_dropped_replies_total")) == (1, 2)
+    assert (denial.hits, await orders.metric("meshq_dropped_replies_total")) == (1, 1)

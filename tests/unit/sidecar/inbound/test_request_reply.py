@@ -20,12 +20,10 @@ POST = GET._replace(method="POST", body=b"x")
 
 
 async def start(harness: Harness, **settings: str) -> tuple[Pod, Pod]:
-    return await harness.start("orders", **settings), await harness.start_client("checkout")
-
-
-def post_without_permit(checkout: Pod) -> "asyncio.Task[Any]":
-    """Send a POST whose timeout is too long for start permits."""
-    return checkout.call("orders", "POST /", headers={"Meshq-Timeout": "31m"})
+    """Start a service whose calls all pass through its queue."""
+    pods = await harness.start("orders", **settings), await harness.start_client("checkout")
+    await harness.set_route("orders", fastPath=False)
+    return pods
 
 
 async def pause(pod: Pod) -> None:
@@ -50,7 +48,7 @@ def published(pod: Pod, kind: str) -> list[Publication]:
 # --- the request and the response -------------------------------------------------------------------------------------
 
 
-async def test_call_is_delivered_with_mesh_headers_and_acknowledged_after_the_reply(harness: Harness) -> None:
+async def test_call_is_delivered_with_mesh_headers(harness: Harness) -> None:
     orders, checkout = await start(harness)
     deadline_ms = harness.now_ms + 9000
 
@@ -66,7 +64,6 @@ async def test_call_is_delivered_with_mesh_headers_and_acknowledged_after_the_re
         "meshq-caller": "checkout",
         "meshq-deadline": str(deadline_ms),
     }
-    assert await harness.depth(QUEUE) == (0, 1)
     assert (await orders.status())["inFlight"] == 1
 
     request.respond(201, b"done", headers={"A": "b", "Meshq-Error": "forged", "Keep-Alive": "timeout=5"})
@@ -169,12 +166,12 @@ async def test_caller_name_is_authenticated_only_if_it_matches_the_broker_user_e
         assert callers == {header.lower(): "checkout"}
 
 
-async def test_calls_start_in_order_within_the_concurrency_limit_and_prefetch(harness: Harness) -> None:
+async def test_calls_start_in_order_within_the_concurrency_limit(harness: Harness) -> None:
     orders, checkout = await start(harness, MESHQ_APP_CONCURRENCY="2")
 
     for number in range(12):
         checkout.call("orders", f"GET /{number}")
-    assert await harness.depth(QUEUE) == (4, 8)
+    assert (await harness.depth(QUEUE)).ready == 10
     orders.app.requests[0].respond()
     await harness.settle()
 
@@ -184,7 +181,7 @@ async def test_calls_start_in_order_within_the_concurrency_limit_and_prefetch(ha
 # --- deadlines and selectors ------------------------------------------------------------------------------------------
 
 
-async def test_prefetched_call_is_not_started_after_its_deadline(harness: Harness) -> None:
+async def test_waiting_call_is_not_started_after_its_deadline(harness: Harness) -> None:
     orders, checkout = await start(harness, MESHQ_APP_CONCURRENCY="1")
     checkout.call("orders", "GET /running")
     running = await orders.app.next_request()
@@ -195,7 +192,6 @@ async def test_prefetched_call_is_not_started_after_its_deadline(harness: Harnes
     running.respond()
 
     assert (await orders.app.next_request()).target == "/in-time"
-    assert await orders.metric("meshq_expired_total") == 1
 
 
 async def test_requeued_call_expires_in_the_queue_at_its_original_deadline(harness: Harness) -> None:
@@ -208,9 +204,9 @@ async def test_requeued_call_expires_in_the_queue_at_its_original_deadline(harne
     await pause(orders)
 
     await asyncio.sleep(1.9)
-    assert await harness.depth(QUEUE) == (1, 1)
+    assert (await harness.depth(QUEUE)).ready == 1
     await asyncio.sleep(0.1)
-    assert await harness.depth(QUEUE) == (0, 1)
+    assert (await harness.depth(QUEUE)).ready == 0
 
 
 async def test_retried_call_keeps_its_remaining_time_without_synchronised_clocks(harness: Harness) -> None:
@@ -295,7 +291,7 @@ async def test_call_is_retried_once_after_a_connection_reset_only_if_idempotent(
 
     assert (response.status, response.error, response.json()["retryable"]) == (502, "bad-gateway", False)
     assert [request.attempt for request in orders.app.requests] == list(range(1, attempts + 1))
-    assert await orders.metric("meshq_requeued_total", reason="repeat") == attempts - 1
+    assert await orders.metric("meshq_requeued_total", reason="retry") == attempts - 1
     assert await harness.depth(QUEUE) == (0, 0)
 
 
@@ -328,18 +324,23 @@ async def test_refused_connection_requeues_the_call_without_counting_an_attempt(
     assert (response.status, response.headers["Meshq-Attempt"]) == (201, "1")
 
 
-async def test_poison_request_is_rejected_for_five_seconds_after_two_crashes(harness: Harness) -> None:
+@pytest.mark.parametrize("app_dies", [True, False])
+async def test_request_is_rejected_for_five_seconds_after_two_failures_only_if_the_app_died(
+    harness: Harness, app_dies: bool
+) -> None:
     orders, checkout = await start(harness)
-    orders.app.handler = lambda request: request.reset() if request.target == "/crash" else request.respond()
     for _ in range(2):
+        orders.app.respond_with(200)
         assert (await checkout.call("orders", "POST /other")).status == 200
+        orders.app.handler = lambda request: orders.app.crash() if app_dies else request.reset()
         assert (await checkout.call("orders", "POST /crash")).error == "bad-gateway"
 
+    crashed_at = harness.now
     orders.app.respond_with(200)
     assert (await checkout.call("orders", "POST /other")).status == 200
-    await asyncio.sleep(4.5)
-    assert (await checkout.call("orders", "POST /crash")).error == "bad-gateway"
-    await asyncio.sleep(0.6)
+    await asyncio.sleep(crashed_at + 4.5 - harness.now)
+    assert (await checkout.call("orders", "POST /crash")).status == (502 if app_dies else 200)
+    await asyncio.sleep(1)
     assert (await checkout.call("orders", "POST /crash")).status == 200
 
 
@@ -347,8 +348,10 @@ async def test_suspected_poison_request_waits_for_a_call_that_is_on_its_last_att
     orders, checkout = await start(harness)
     crash = checkout.call("orders", "GET /crash")
     for _ in range(2):
-        (await orders.app.next_request()).reset()
+        await orders.app.next_request()
+        orders.app.crash()
     await crash
+    await asyncio.sleep(10)  # the request is no longer blocked, but is still a suspect
 
     await publish(harness, GET._replace(target=b"/last-attempt", attempt=2, crash_count=1))
     checkout.call("orders", "GET /crash")
@@ -368,7 +371,7 @@ async def test_suspected_poison_request_waits_for_a_call_that_is_on_its_last_att
     ("method", "headers", "status"),
     [("GET", {}, 200), ("POST", {"Idempotency-Key": "k"}, 200), ("POST", {}, 502), ("POST", ORDERED, 502)],
 )
-async def test_call_of_a_killed_instance_is_redelivered_only_if_idempotent(
+async def test_call_of_a_killed_instance_is_retried_only_if_idempotent(
     harness: Harness, method: str, headers: dict[str, str], status: int
 ) -> None:
     killed, checkout = await start(harness, MESHQ_ORDERED="1")
@@ -382,23 +385,35 @@ async def test_call_of_a_killed_instance_is_redelivered_only_if_idempotent(
     response = await call
     assert (response.status, len(orders.app.requests)) == (status, status == 200)
     assert status == 200 or (response.error, response.json()["retryable"]) == ("bad-gateway", False)
-    assert await orders.metric("meshq_redelivered_total") >= 1
     assert (await checkout.call("orders", "POST /next", headers=ORDERED)).status == 200
     assert await harness.depth(QUEUE) == await harness.depth(KEY_QUEUE) == (0, 0)
 
 
 async def test_call_is_not_sent_to_a_third_instance_after_two_instances_died_processing_it(harness: Harness) -> None:
     orders, checkout = await start(harness)
-    await pause(orders)
     call = checkout.call("orders")
-    await harness.faults.crash_consumer(QUEUE)
-    await harness.faults.crash_consumer(QUEUE)
 
-    await resume(orders)
+    for _ in range(2):
+        await orders.app.next_request()
+        await orders.kill()
+        orders = await harness.start("orders")
 
     response = await call
     assert (response.error, response.json()["retryable"]) == ("bad-gateway", False)
     assert orders.app.requests == []
+
+
+async def test_post_runs_once_however_often_the_broker_redelivers_it_before_it_starts(harness: Harness) -> None:
+    orders, checkout = await start(harness)
+    orders.app.respond_with(201)
+    await pause(orders)
+    call = checkout.call("orders", "POST /", headers={"Meshq-Timeout": "31m"})
+    for _ in range(30):
+        await harness.faults.crash_consumer(QUEUE)
+
+    await resume(orders)
+
+    assert ((await call).status, [request.attempt for request in orders.app.requests]) == (201, [1])
 
 
 async def test_call_that_was_in_transit_to_a_lost_connection_and_then_to_a_lost_instance_is_retried(
@@ -430,22 +445,6 @@ async def test_first_redelivery_of_a_retry_does_not_count_as_an_attempt(harness:
     await resume(orders)
 
     assert (await orders.app.next_request()).attempt == 2
-
-
-async def test_call_that_the_caller_resends_after_losing_the_reply_is_processed_again(harness: Harness) -> None:
-    orders, checkout = await start(harness)
-    call = checkout.call("orders")
-    request = await orders.app.next_request()
-    await pause(orders)
-    with harness.faults.outage("broker", checkout):
-        request.respond(200, b"lost")
-        await harness.settle()
-    await harness.faults.crash_consumer(QUEUE)
-
-    await resume(orders)
-    (await orders.app.next_request()).respond(200, b"again")
-
-    assert (await call).body == b"again"
 
 
 @pytest.mark.parametrize(
@@ -480,57 +479,25 @@ async def test_running_and_prefetched_calls_are_processed_once_across_a_broker_o
     assert await harness.depth(QUEUE) == await harness.depth(KEY_QUEUE) == (0, 0)
 
 
-async def test_redelivered_post_without_a_permit_gets_502_instead_of_running_even_after_a_broker_outage(
-    harness: Harness,
+@pytest.mark.parametrize(("call", "is_repeated"), [(GET, True), (POST, False)])
+async def test_external_call_of_a_killed_instance_is_repeated_only_if_idempotent(
+    harness: Harness, call: Request, is_repeated: bool
 ) -> None:
-    orders, checkout = await start(harness, MESHQ_APP_CONCURRENCY="1")
-    checkout.call("orders")
-    running = await orders.app.next_request()
-    await pause(orders)
-    lost = post_without_permit(checkout)
-    await harness.faults.crash_consumer(QUEUE)
-    await resume(orders)
-    assert await harness.depth(QUEUE) == (0, 2)
-
-    with harness.faults.outage("broker", orders):
-        running.respond()
-        await harness.settle()
-
-    assert (await lost).error == "bad-gateway"
-    assert len(orders.app.requests) == 1
-
-
-async def test_completed_call_without_a_reply_address_is_not_repeated_after_a_broker_outage(harness: Harness) -> None:
+    killed = await harness.start("orders")
+    await publish(harness, call)
     orders = await harness.start("orders")
-    await publish(harness, GET)
 
-    with harness.faults.outage("broker", orders):
-        (await orders.app.next_request()).respond()
-        await harness.settle()
+    await killed.kill()
 
-    assert (await harness.depth(QUEUE), len(orders.app.requests)) == ((0, 0), 1)
-
-
-async def test_duplicate_of_a_running_call_is_acknowledged_without_being_processed(harness: Harness) -> None:
-    orders = await harness.start("orders")
-    await publish(harness, GET)
-    await pause(orders)
-    await publish(harness, GET)
-    await harness.faults.crash_consumer(QUEUE)
-
-    await resume(orders)
-    assert await harness.depth(QUEUE) == (0, 1)
-    orders.app.requests[0].respond()
-
-    assert await harness.depth(QUEUE) == (0, 0)
-    assert len(orders.app.requests) == 1
+    await asyncio.sleep(3)
+    assert (len(orders.app.requests), len(await harness.dead_letters("orders.v1"))) == (is_repeated, not is_repeated)
 
 
 # --- pausing ----------------------------------------------------------------------------------------------------------
 
 
 @pytest.mark.parametrize("headers", [{}, ORDERED], ids=["unordered", "ordered"])
-@pytest.mark.parametrize("state", ["prefetched", "in transit"])
+@pytest.mark.parametrize("state", ["waiting", "in transit"])
 async def test_pause_requeues_calls_that_have_not_started(
     harness: Harness, headers: dict[str, str], state: str
 ) -> None:
@@ -539,7 +506,7 @@ async def test_pause_requeues_calls_that_have_not_started(
     running = await orders.app.next_request()
 
     with harness.faults.hold_deliveries(orders) as in_transit:
-        if state == "prefetched":
+        if state == "waiting":
             in_transit.end()
         second = checkout.call("orders", "POST /second", headers=headers)
         await harness.settle()
@@ -548,51 +515,10 @@ async def test_pause_requeues_calls_that_have_not_started(
 
     assert (await first).status == 201
     assert await harness.depth(KEY_QUEUE if headers else QUEUE) == (1, 0)
-    assert await orders.metric("meshq_requeued_total", reason="not-ready") == 1
     orders.app.respond_with(201)
     await resume(orders)
     response = await second
     assert (response.status, response.headers["Meshq-Attempt"], len(orders.app.requests)) == (201, "1", 2)
-
-
-@pytest.mark.parametrize("state", ["prefetched", "in transit"])
-async def test_redelivered_post_without_a_permit_gets_502_instead_of_being_requeued_by_a_pause(
-    harness: Harness, state: str
-) -> None:
-    orders, checkout = await start(harness, MESHQ_APP_CONCURRENCY="1")
-    checkout.call("orders")
-    await orders.app.next_request()
-    await pause(orders)
-    lost = post_without_permit(checkout)
-    await harness.faults.crash_consumer(QUEUE)
-
-    with harness.faults.hold_deliveries(orders) as in_transit:
-        if state == "prefetched":
-            in_transit.end()
-        await resume(orders)
-        await harness.settle()
-        await pause(orders)
-
-    response = await lost
-    assert (response.error, response.json()["retryable"]) == ("bad-gateway", False)
-    assert await harness.depth(QUEUE) == (0, 1)
-
-
-async def test_pause_requeues_idempotent_calls_and_fails_posts_without_a_permit_if_republishing_is_blocked(
-    harness: Harness,
-) -> None:
-    orders, checkout = await start(harness, MESHQ_APP_CONCURRENCY="1")
-    checkout.call("orders", "GET /running")
-    checkout.call("orders", "GET /")
-    post = post_without_permit(checkout)
-    await harness.settle()
-
-    with harness.faults.block_sends(orders):
-        await pause(orders)
-
-    response = await post
-    assert (response.status, response.error, response.json()["retryable"]) == (503, "unavailable", True)
-    assert await harness.depth(QUEUE) == (1, 1)
 
 
 # --- ordering keys ----------------------------------------------------------------------------------------------------
@@ -625,44 +551,6 @@ async def test_calls_with_an_ordering_key_are_processed_after_a_refused_connecti
     await orders.app.start()
 
     assert [(await call).status for call in calls] == [201, 201]
-
-
-# --- batches ----------------------------------------------------------------------------------------------------------
-
-
-async def test_batch_is_acknowledged_after_its_last_call(harness: Harness) -> None:
-    orders, checkout = await start(harness)
-    calls = [checkout.call("orders", "POST /") for _ in range(3)]
-    requests = await orders.app.next_requests(3)
-
-    for request in reversed(requests):
-        assert await harness.depth(QUEUE) == (0, 1)
-        request.respond(201)
-
-    assert await harness.depth(QUEUE) == (0, 0)
-    assert [(await call).status for call in calls] == [201] * 3
-
-
-@pytest.mark.parametrize("position", [0, 1, 2], ids=["first", "middle", "last"])
-async def test_batch_is_requeued_if_one_of_its_calls_is_requeued(harness: Harness, position: int) -> None:
-    orders, checkout = await start(harness)
-    calls = [checkout.call("orders", f"GET /{number}") for number in range(3)]
-    requests = await orders.app.next_requests(3)
-    assert await harness.depth(QUEUE) == (0, 1)
-    orders.app.respond_with(200)
-
-    for request in requests:
-        if request is requests[position]:
-            with harness.faults.block_sends(orders):  # the retry cannot be published, so the call is requeued
-                request.reset()
-                await harness.settle()
-        else:
-            request.respond()
-            await harness.settle()
-
-    assert [(await call).status for call in calls] == [200] * 3
-    assert [request.target for request in orders.app.requests[3:]] == [requests[position].target]
-    assert await harness.depth(QUEUE) == (0, 0)
 
 
 # --- messages that no sidecar of this version sends -------------------------------------------------------------------

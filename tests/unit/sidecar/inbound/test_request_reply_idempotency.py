@@ -151,7 +151,7 @@ async def test_reply_and_drain_both_wait_until_the_response_is_stored(harness: H
     request.respond(201)
     await asyncio.sleep(1.5)
 
-    assert (call.done(), drained.done(), await harness.depth(QUEUE)) == (False, False, (0, 1))
+    assert (call.done(), drained.done()) == (False, False)
     assert ((await call).status, (await drained).status) == (201, 200)
 
 
@@ -169,7 +169,7 @@ async def test_pause_requeues_a_waiting_call_and_releases_its_idempotency_key(ha
     await asyncio.sleep(0 if waits_for == "the store" else 1.5)
 
     await orders.api("POST /v1/self/pause", json={})
-    assert await harness.depth(QUEUE) == (1, 1)
+    assert (await harness.depth(QUEUE)).ready == 1
     running.respond(503)
     await asyncio.sleep(2)
     orders.app.respond_with(201)

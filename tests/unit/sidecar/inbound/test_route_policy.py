@@ -57,6 +57,8 @@ async def test_allow_list_trusts_an_unauthenticated_caller_name_only_if_services
     orders.app.respond_with(201)
     # The last caller's broker user is allowed, but the name that it claims is not.
     identities = [("shop", "shop"), ("admin", "admin"), ("shop", "intruder"), ("admin", "gateway")]
+    if receiver_user == "shared":
+        identities[:2] = [("shop", "shared"), ("admin", "shared")]
     callers = [await start_caller(harness, service, user) for service, user in identities]
     await harness.set_route("orders", allow=["shop", "gateway"])
 

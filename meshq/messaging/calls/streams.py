@@ -16,7 +16,7 @@ from meshq.core.errors import Problem
 from meshq.core.http import filter_response_headers
 from meshq.core.protocol.message import FrameType, StreamAddress, StreamFrame
 from meshq.core.protocol.message_codec import MAX_FRAME_ERROR_LENGTH, encode_frame
-from meshq.core.streams import BodyStream, StreamOutcome, StreamSummary
+from meshq.core.streams import CLIENT_DISCONNECTED, BodyStream, StreamOutcome, StreamSummary
 from meshq.core.traffic.memory_budget import MemoryBudget, MemoryReservation
 from meshq.interfaces import Broker, BrokerState, Clock, Metrics, Publication
 from meshq.messaging.batcher import Batcher
@@ -300,6 +300,8 @@ class Stream:
                 self.last_progress_at = self._endpoint.clock.monotonic()
                 self._endpoint.byte_counts["sent"] += len(data)
                 self._add_frame(FrameType.DATA, payload=data)
+            elif body.error == CLIENT_DISCONNECTED:
+                self.reset(CALLER_GONE)
             else:
                 self._has_sent_end = True
                 self._add_frame(FrameType.END, error=body.error)

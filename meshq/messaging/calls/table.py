@@ -3,84 +3,11 @@
 import asyncio
 import heapq
 from collections.abc import Callable, Iterator
-from typing import Any, Generic, NamedTuple, TypeVar
+from typing import Generic, TypeVar
 
-from meshq.core.delivery.decisions import is_safe_to_retry
-from meshq.core.delivery.permits import InitialPermit
-from meshq.core.errors import Code, Problem
-from meshq.core.http import HttpResponse
-from meshq.core.protocol.call import Call
-from meshq.core.protocol.message import Request
-from meshq.core.protocol.message_codec import decode
-from meshq.core.protocol.topology import Destination
-from meshq.core.traffic.routing import Route
-from meshq.interfaces import Clock, Delivery
+from meshq.interfaces import Clock
 
 T = TypeVar("T")
-
-
-class ExternalCall(NamedTuple):
-    """How a call to an external AMQP client differs from a call within the mesh."""
-
-    properties: dict[str, Any]
-    decode_reply: Callable[[Delivery], HttpResponse | None]
-    """Returns None for an intermediate reply, after which the final one is still to come."""
-    unroutable_problem: Problem
-
-
-class PendingCall(NamedTuple):
-    """A request-reply call that awaits its reply.
-
-    Thousands can be pending, so the headers and body are stored only once, encoded in `encoded_message`.
-    """
-
-    id: str
-    call: Call
-    """The call without its headers and body."""
-    route: Route
-    destination: Destination
-    encoded_message: bytes
-    deadline_ms: int
-    """The deadline in mesh time."""
-    timeout_ms: int
-    """How long the caller waits for the reply."""
-    response: asyncio.Future[HttpResponse]
-    started_at: float
-    external: ExternalCall | None = None
-    """Set if the target is an external AMQP client. `encoded_message` is then the raw body."""
-    permit: InitialPermit | None = None
-    """The start permit with which the call was first sent; None if it uses no permits."""
-    is_timeout_extensible: bool = False
-    """Whether the timeout restarts whenever the upload of the request body makes progress."""
-    may_use_fast_path: bool = False
-    """Whether the route allows the fast path, and the call is either idempotent or has a `permit`."""
-
-    @property
-    def request(self) -> Request:
-        """The request decoded from `encoded_message`. Not available for an external call."""
-        (request,) = decode(self.encoded_message)
-        assert isinstance(request, Request)
-        return request
-
-    @property
-    def can_resend(self) -> bool:
-        """Whether the call can be resent even though an app may already have received it.
-
-        Always False for an external AMQP client, which might process the call twice.
-        """
-        return self.external is None and is_safe_to_retry(self.request)
-
-
-def unknown_outcome(pending_call: PendingCall) -> Problem:
-    """Return the error for a non-idempotent call that could not be recovered."""
-    return Problem(
-        Code.BAD_GATEWAY,
-        f"an instance of {pending_call.call.address.service} or a broker connection was lost before this "
-        f"{pending_call.call.method} got its reply, so its outcome is unknown; it is not retried, because the app might "
-        "handle it twice (send an Idempotency-Key to allow retries)",
-        retryable=False,
-    )
-
 
 _MAX_EXTRA_STALE_HEAP_ENTRIES = 256
 
@@ -139,15 +66,6 @@ class PendingCalls(Generic[T]):
     def get(self, call_id: str) -> T | None:
         record = self._calls.get(call_id)
         return None if record is None else record[2]
-
-    def replace(self, call_id: str, entry: T) -> None:
-        """Replace the entry of a call, keeping its deadline and size.
-
-        Raises:
-            KeyError: `call_id` is not in the table.
-        """
-        deadline, size, _ = self._calls[call_id]
-        self._calls[call_id] = deadline, size, entry
 
     def pop(self, call_id: str) -> T | None:
         """Remove a call and return its entry, or None if it is not in the table."""

@@ -39,7 +39,7 @@ class ResponseRecorder:
         max_bytes: int,
         budget: MemoryBudget,
         grace_seconds: float,
-        on_done: Callable[[HttpResponse | RequestFailure], None],
+        on_done: Callable[[HttpResponse | RequestFailure], object],
     ) -> None:
         assert response.stream is not None
         self._response, self._source = response, response.stream

@@ -1,4 +1,4 @@
-"""Non-idempotent calls survive lost broker connections, and never reach an app twice."""
+"""Non-idempotent calls in the replicated queue survive lost broker connections, and never reach an app twice."""
 
 import asyncio
 import random
@@ -15,20 +15,12 @@ QUEUE = "meshq.orders.v1.call"
 async def start(harness: Harness, count: int = 2) -> tuple[list[Pod], Pod]:
     instances = [await harness.start("orders") for _ in range(count)]
     checkout = await harness.start_client("checkout")
-    await harness.settle()
+    await harness.set_route("orders", fastPath=False)
     return instances, checkout
 
 
 def count_requests(instances: list[Pod]) -> Counter[str]:
     return Counter(request.id for pod in instances for request in pod.app.requests)
-
-
-async def test_post_needs_no_message_other_than_its_request_and_reply(harness: Harness) -> None:
-    (orders,), checkout = await start(harness, 1)
-    orders.app.respond_with(201)
-
-    assert (await checkout.call("orders", "POST /")).status == 201
-    assert (len(checkout.broker.published), len(orders.broker.published)) == (1, 1)
 
 
 @pytest.mark.parametrize("has_registry", [True, False])
@@ -71,7 +63,7 @@ async def test_post_that_was_in_transit_to_a_lost_connection_is_started(harness:
     assert ((await call).status, count_requests(instances).total()) == (201, 1)
 
 
-async def test_original_that_arrives_after_its_permit_was_released_is_not_started(harness: Harness) -> None:
+async def test_original_that_arrives_after_its_copy_is_not_started(harness: Harness) -> None:
     instances, checkout = await start(harness)
     with harness.faults.hold_deliveries() as in_transit:
         in_transit.remaining = 1
@@ -86,7 +78,7 @@ async def test_original_that_arrives_after_its_permit_was_released_is_not_starte
     assert ((await call).status, await harness.depth(QUEUE)) == (201, (0, 0))
 
 
-async def test_only_the_posts_of_the_first_half_second_fail_if_an_instance_falls_silent(harness: Harness) -> None:
+async def test_no_post_fails_if_an_instance_falls_silent(harness: Harness) -> None:
     (survivor, victim), checkout = await start(harness)
     survivor.app.respond_with(201)
     harness.faults.hold_deliveries(victim)
@@ -97,8 +89,8 @@ async def test_only_the_posts_of_the_first_half_second_fail_if_an_instance_falls
     await victim.kill()
 
     statuses = Counter([(await call).status for call in calls])
-    assert statuses == {201: 38, 502: 2}
-    assert count_requests([survivor]).total() == 38
+    assert statuses == {201: 40}
+    assert count_requests([survivor]).total() == 40
 
 
 async def test_calls_of_a_caller_that_is_gone_do_not_block_the_queue(harness: Harness) -> None:
@@ -147,11 +139,11 @@ async def test_posts_succeed_exactly_once_despite_random_connection_losses(harne
     assert (statuses, set(count_requests(instances).values())) == ({201: 60}, {1})
 
 
-async def test_posts_of_a_dead_instance_do_not_occupy_the_prefetch_of_the_others(harness: Harness) -> None:
+async def test_posts_of_a_dead_instance_do_not_occupy_the_others(harness: Harness) -> None:
     victim = await harness.start("orders", MESHQ_APP_CONCURRENCY="2")
     checkout = await harness.start_client("checkout")
     calls = []
-    for _ in range(8):  # the prefetch of each instance
+    for _ in range(2):
         calls.append(checkout.call("orders", "POST /"))
         await harness.settle()
     survivor = await harness.start("orders", MESHQ_APP_CONCURRENCY="2")
@@ -162,7 +154,7 @@ async def test_posts_of_a_dead_instance_do_not_occupy_the_prefetch_of_the_others
     assert {(await call).status for call in calls} == {502}
 
 
-async def test_copies_of_a_post_do_not_take_the_permit_from_each_other_at_a_busy_service(harness: Harness) -> None:
+async def test_copies_of_a_post_do_not_delay_each_other_at_a_busy_service(harness: Harness) -> None:
     orders = await harness.start("orders", MESHQ_APP_CONCURRENCY="2")
     checkout = await harness.start_client("checkout")
     orders.app.respond_with(200, after=0.3)

@@ -5,7 +5,7 @@ from collections.abc import Iterable
 from dataclasses import dataclass
 
 from meshq.core.registry.load_reports import OutboundStats
-from meshq.messaging.pending_calls import PendingCall
+from meshq.messaging.calls.pending import PendingCall
 from meshq.messaging.topic_usage import MAX_TRACKED_TOPICS
 
 

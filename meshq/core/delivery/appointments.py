@@ -1,0 +1,121 @@
+"""The state tables of the call protocol: a call has at most one holder, and only its caller appoints one.
+
+The caller numbers each copy of a call that it sends, and each appointment. It uses no number twice. An instance starts
+an appointment at most once, and never after releasing it. So a call can start a second time only if its caller decides
+that this is safe. docs/internals/calls.md describes the protocol.
+"""
+
+from collections import OrderedDict
+from enum import Enum, auto
+from typing import NamedTuple
+
+from meshq.core.delivery.decisions import MAX_CRASHES_PER_CALL
+
+NUMBER_BITS = 62
+"""A caller counts up from a random number of this size."""
+BLOCK_BITS = 22
+"""Numbers that differ only in this many low bits are taken to be from the same caller process."""
+MAX_REMEMBERED_APPOINTMENTS = 10_000
+MAX_REMEMBERED_BLOCKS = 10_000
+"""The limit for each authenticated service, and for all other callers together."""
+
+
+# --- the caller -------------------------------------------------------------------------------------------------------
+
+
+class Grant(NamedTuple):
+    """The caller's record of the current appointment."""
+
+    inbox: int
+    number: int
+    copy: int = 0
+    """The number of the queued copy that the instance has claimed; 0 if the call was sent to it directly."""
+
+
+class ClaimAnswer(Enum):
+    """The caller's answer to an instance that has taken a copy of a call from the queue."""
+
+    APPOINT = auto()
+    REPEAT_GRANT = auto()
+    RESET = auto()
+
+
+def answer_claim(grant: Grant | None, oldest_valid_copy: int, inbox: int, copy: int) -> ClaimAnswer:
+    """Answer a claim. Copies before `oldest_valid_copy` belong to an earlier attempt."""
+    if grant is None:
+        return ClaimAnswer.APPOINT if copy >= oldest_valid_copy else ClaimAnswer.RESET
+    return ClaimAnswer.REPEAT_GRANT if (grant.inbox, grant.copy) == (inbox, copy) else ClaimAnswer.RESET
+
+
+def may_replace_holder(is_idempotent: bool, crash_count: int) -> bool:
+    """Return whether a holder that has not released the call, and so may have started it, can be replaced."""
+    return is_idempotent and crash_count + 1 < MAX_CRASHES_PER_CALL
+
+
+# --- the instance -----------------------------------------------------------------------------------------------------
+
+AppointmentKey = tuple[str, str, int]
+"""The authenticated name of the calling service (or ""), the call ID, and the caller's number."""
+
+
+class Status(Enum):
+    """What an instance knows about an appointment."""
+
+    UNSEEN = auto()
+    HELD = auto()
+    ENDED = auto()  # it was answered, released or reset
+    FORGOTTEN = auto()  # it is so old that it may have ended
+
+
+class GrantAnswer(Enum):
+    """An instance's answer to a grant, which the caller repeats as a probe."""
+
+    START = auto()
+    RUNNING = auto()
+    REPEAT_ANSWER = auto()  # the reply or the release; `RESET` if there is none to repeat
+    RELEASE = auto()
+
+
+def answer_grant(status: Status, has_copy: bool) -> GrantAnswer:
+    """Answer a grant. A call that is sent directly is a grant together with its copy."""
+    if status is Status.UNSEEN:
+        return GrantAnswer.START if has_copy else GrantAnswer.RELEASE
+    return GrantAnswer.RUNNING if status is Status.HELD else GrantAnswer.REPEAT_ANSWER
+
+
+class Ledger:
+    """The status of every appointment of one instance, in bounded memory.
+
+    Of the appointments that it evicts, it keeps each caller's highest number. An unknown appointment up to that number
+    is therefore neither started nor released, however late it arrives.
+    """
+
+    def __init__(self) -> None:
+        self._held: set[AppointmentKey] = set()
+        self._ended: OrderedDict[AppointmentKey, None] = OrderedDict()
+        self._highest_evicted: dict[str, OrderedDict[int, int]] = {}
+        """By calling service and block. One service therefore cannot evict the numbers of another."""
+
+    def get_status(self, key: AppointmentKey) -> Status:
+        if key in self._held:
+            return Status.HELD
+        if key in self._ended:
+            return Status.ENDED
+        caller, _, number = key
+        blocks = self._highest_evicted.get(caller)
+        return Status.FORGOTTEN if blocks and number <= blocks.get(number >> BLOCK_BITS, -1) else Status.UNSEEN
+
+    def start(self, key: AppointmentKey) -> None:
+        self._held.add(key)
+
+    def end(self, key: AppointmentKey) -> None:
+        self._held.discard(key)
+        self._ended[key] = None
+        if len(self._ended) > MAX_REMEMBERED_APPOINTMENTS:
+            caller, _, number = self._ended.popitem(False)[0]
+            blocks = self._highest_evicted.get(caller)
+            if blocks is None:
+                blocks = self._highest_evicted[caller] = OrderedDict()
+            blocks[number >> BLOCK_BITS] = max(number, blocks.pop(number >> BLOCK_BITS, 0))
+            if len(blocks) > MAX_REMEMBERED_BLOCKS:
+                blocks.popitem(False)

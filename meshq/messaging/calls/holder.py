@@ -1,0 +1,264 @@
+"""The instance's end of the call protocol: it claims queued calls, and answers for the calls that it holds."""
+
+import asyncio
+from collections import OrderedDict
+from collections.abc import Callable
+from dataclasses import dataclass
+from http import HTTPStatus
+from typing import NamedTuple
+
+from meshq.aio.tasks import noop, resolve_future
+from meshq.core.delivery.appointments import AppointmentKey, GrantAnswer, Ledger, Status, answer_grant
+from meshq.core.delivery.decisions import ReleaseReason
+from meshq.core.protocol.message import ErrorReply, FrameType, Request, Response, StreamAddress, StreamFrame
+from meshq.core.protocol.message_codec import encode, encode_frame
+from meshq.core.protocol.topology import REPLIES_EXCHANGE, parse_reply_service
+from meshq.core.streams import BodyStream
+from meshq.core.traffic.memory_budget import MemoryBudget
+from meshq.interfaces import Publication, PublishOutcome
+from meshq.messaging.calls.peers import PeerSender
+from meshq.messaging.calls.streams import Stream, StreamEndpoint
+from meshq.messaging.publisher import RetryWindow
+from meshq.messaging.sender import Sender
+
+CLAIM_TIMEOUT_SECONDS = 0.5
+"""How long an instance waits for a caller's answer, before it treats that caller as silent."""
+ORDERED_CLAIM_TIMEOUT_SECONDS = 5.0
+"""It is longer, because a call with an ordering key fails if its copy is dropped."""
+MAX_SILENT_CALLERS = 1000
+MAX_KEPT_ANSWERS, MAX_KEPT_BYTES = 10_000, 8 * 2**20
+"""The limits of the replies and releases that are kept for a caller that has missed them."""
+IN_TRANSIT_SECONDS = 2.0
+"""How long a reply is not repeated to the same address. On a congested connection, each copy would delay the others."""
+
+_UNTIL_CONFIRMED = RetryWindow(
+    dict.fromkeys((PublishOutcome.UNAVAILABLE, PublishOutcome.FULL, PublishOutcome.UNKNOWN, PublishOutcome.REJECTED), 5)
+)
+
+
+class Origin(NamedTuple):
+    """The publisher of a call or a frame."""
+
+    service: str
+    """The calling service if the broker has authenticated it, otherwise ""."""
+    user: str | None
+    """The broker user; None if it is unknown."""
+    reply_to: str
+    """An address that belongs to the caller, or ""."""
+
+
+@dataclass(slots=True, eq=False)
+class Hold:
+    """An appointment of this instance, until it is ended with `reply`, `stream`, `release` or `end`."""
+
+    key: AppointmentKey
+    user: str | None
+    reply_to: str
+    on_reset: Callable[[], None]
+    """Called if the caller stops waiting before the response has begun."""
+    stream: Stream | None = None
+
+
+class _Claim(NamedTuple):
+    user: str | None
+    on_reset: Callable[[], None]
+    answer: "asyncio.Future[Hold | None]"
+
+
+class _Answer(NamedTuple):
+    record: bytes
+    reply_to: str
+    repeat_after: float
+
+
+class ClaimFailedError(Exception):
+    """The claim may not have reached the caller, so the copy must stay in its queue."""
+
+
+class Holder:
+    """Applies `answer_grant` for one instance.
+
+    Only the broker user that has sent a call can grant it, cancel it, or redirect its reply. The buffers of its
+    streams are charged to `budget`.
+    """
+
+    def __init__(self, sender: Sender, budget: MemoryBudget) -> None:
+        self._sender = sender
+        self._clock = sender.clock
+        self.peers = PeerSender(sender, is_caller=False)
+        self.streams = StreamEndpoint(
+            sender.broker, sender.clock, sender.metrics, sender.denials.find, is_caller=False, budget=budget
+        )
+        self._ledger = Ledger()
+        self._holds: dict[AppointmentKey, Hold] = {}
+        self._claims: dict[AppointmentKey, _Claim] = {}
+        """By the number of the copy."""
+        self._answers: OrderedDict[AppointmentKey, _Answer] = OrderedDict()
+        self._answer_bytes = 0
+        self._silent_addresses: set[str] = set()
+
+    # --- becoming the holder ------------------------------------------------------------------------------------------
+
+    def accept(self, origin: Origin, request: Request, on_reset: Callable[[], None]) -> Hold | None:
+        """Take a call that was sent directly. Return None if it must not start."""
+        key = origin.service, request.id, request.number
+        if answer_grant(self._ledger.get_status(key), True) is not GrantAnswer.START:
+            return None
+        return self._start(key, origin, on_reset)
+
+    async def claim(self, origin: Origin, request: Request, on_reset: Callable[[], None]) -> Hold | None:
+        """Ask the caller of a queued copy for its appointment. Return None if the copy is to be dropped.
+
+        A silent caller must not block the queue, so its copy is dropped once the broker has the claim. If the caller
+        reads the claim later, its grant is released. If it has lost its reply queue, it resends the call anyway.
+
+        Raises:
+            ClaimFailedError: The broker has not confirmed the claim.
+        """
+        key, loop = (origin.service, request.id, request.number), asyncio.get_running_loop()
+        if (duplicate := self._claims.get(key)) is not None:
+            resolve_future(duplicate.answer, None)
+        claim = self._claims[key] = _Claim(origin.user, on_reset, loop.create_future())
+        record = self._encode(key, FrameType.CLAIM)
+        self._sender.metrics.count("call_claimed")
+        try:
+            if origin.reply_to not in self._silent_addresses:
+                self._send(origin.reply_to, record)
+                await asyncio.wait(
+                    [claim.answer], timeout=ORDERED_CLAIM_TIMEOUT_SECONDS if request.key else CLAIM_TIMEOUT_SECONDS
+                )
+            if not claim.answer.done():
+                if len(self._silent_addresses) >= MAX_SILENT_CALLERS:
+                    self._silent_addresses.clear()
+                self._silent_addresses.add(origin.reply_to)
+                if not await self._publish_confirmed(origin.reply_to, record) and not claim.answer.done():
+                    raise ClaimFailedError
+            return claim.answer.result() if claim.answer.done() else None
+        finally:
+            if self._claims.get(key) is claim:
+                del self._claims[key]
+
+    def _start(self, key: AppointmentKey, origin: Origin, on_reset: Callable[[], None]) -> Hold:
+        self._ledger.start(key)
+        hold = self._holds[key] = Hold(key, origin.user, origin.reply_to, on_reset)
+        return hold
+
+    # --- answering ----------------------------------------------------------------------------------------------------
+
+    def reply(self, hold: Hold, record: bytes, owner: object) -> None:
+        """End the appointment with an encoded response or error reply. `owner` is as in `PeerSender.send`."""
+        self.end(hold)
+        self._answer(hold.key, _Answer(record, hold.reply_to, self._clock.monotonic() + IN_TRANSIT_SECONDS), owner)
+
+    def release(self, hold: Hold, reason: ReleaseReason, crash_count: int = 0) -> None:
+        """Return the call to its caller. This is binding: the appointment will not start."""
+        self.end(hold)
+        record = self._encode(hold.key, FrameType.RELEASE, reason.value, crash_count)
+        self._answer(hold.key, _Answer(record, hold.reply_to, 0.0))
+
+    async def release_to_queue(self, hold: Hold) -> None:
+        """Release a call whose copy is then requeued. The caller receives this before any new claim for the copy."""
+        self.release(hold, ReleaseReason.REQUEUED)
+        await self._publish_confirmed(
+            hold.reply_to, self._encode(hold.key, FrameType.RELEASE, ReleaseReason.REQUEUED.value)
+        )
+
+    async def stream(self, hold: Hold, reply: Response | ErrorReply, body: BodyStream) -> None:
+        """Send a reply over the call's stream, and return when the caller has all of it or the stream has broken."""
+        stream, closed = self.open_stream(hold), asyncio.get_running_loop().create_future()
+        if stream.is_closed:
+            body.cancel()
+            return
+        stream.on_close = lambda _: resolve_future(closed, None)
+        if isinstance(reply, Response) and reply.status == HTTPStatus.SWITCHING_PROTOCOLS:
+            stream.send_head(FrameType.UPGRADE, encode(reply._replace(status=200)), body)
+        else:
+            stream.send_head(FrameType.HEAD, encode(reply), body)
+        await closed
+
+    def open_stream(self, hold: Hold) -> Stream:
+        if hold.stream is None:
+            _, call_id, number = hold.key
+            hold.stream = self.streams.open(call_id, self._get_address(number), (REPLIES_EXCHANGE, hold.reply_to))
+            hold.stream.on_close = lambda _: hold.on_reset()
+        return hold.stream
+
+    def end(self, hold: Hold) -> None:
+        """End the appointment. Without an answer to repeat, a probe then learns that the outcome is unknown."""
+        if self._holds.pop(hold.key, None) is not None:
+            self._ledger.end(hold.key)
+            hold.on_reset = noop
+
+    def _answer(self, key: AppointmentKey, answer: _Answer, owner: object = None) -> None:
+        self._send(answer.reply_to, answer.record, owner)
+        self._answers[key] = answer
+        self._answer_bytes += len(answer.record)
+        while self._answer_bytes > MAX_KEPT_BYTES or len(self._answers) > MAX_KEPT_ANSWERS:
+            self._answer_bytes -= len(self._answers.popitem(False)[1].record)
+
+    # --- frames from callers ------------------------------------------------------------------------------------------
+
+    def on_frame(self, frame: StreamFrame, origin: Origin) -> None:
+        key = origin.service, frame.id, frame.address.number
+        hold = self._holds.get(key)
+        claim_key = (origin.service, frame.id, frame.sequence) if frame.type is FrameType.GRANT else key
+        claim = self._claims.get(claim_key)
+        if frame.address != self._get_address(frame.address.number):
+            return
+        if not origin.reply_to or any(each and each.user not in (None, origin.user) for each in (hold, claim)):
+            self._sender.metrics.count("forged_reply")
+            return
+        self._silent_addresses.discard(origin.reply_to)
+        if hold is not None:
+            hold.reply_to = origin.reply_to  # the caller may have reconnected
+            if hold.stream is not None:
+                hold.stream.set_peer((REPLIES_EXCHANGE, hold.reply_to))
+                hold.stream.on_frame(frame)
+            elif frame.type is FrameType.RESET:
+                hold.on_reset()
+        if frame.type is FrameType.GRANT:
+            self._on_grant(key, origin, None if claim is None or claim.answer.done() else claim)
+        elif frame.type is FrameType.RESET and claim is not None:
+            resolve_future(claim.answer, None)
+        elif frame.type is FrameType.RESET and self._ledger.get_status(key) is Status.UNSEEN:
+            self._ledger.end(key)  # it has overtaken its call
+
+    def _on_grant(self, key: AppointmentKey, origin: Origin, claim: _Claim | None) -> None:
+        answer = answer_grant(self._ledger.get_status(key), claim is not None)
+        if claim is not None:
+            claim.answer.set_result(self._start(key, origin, claim.on_reset) if answer is GrantAnswer.START else None)
+        if answer is GrantAnswer.RUNNING:
+            self._send(origin.reply_to, self._encode(key, FrameType.RUNNING))
+        elif answer is GrantAnswer.RELEASE:
+            self.release(self._start(key, origin, noop), ReleaseReason.LOST)
+        elif answer is GrantAnswer.REPEAT_ANSWER:
+            self._repeat_answer(key, origin.reply_to)
+
+    def _repeat_answer(self, key: AppointmentKey, reply_to: str) -> None:
+        answer, now = self._answers.get(key), self._clock.monotonic()
+        if answer is None or parse_reply_service(answer.reply_to) != parse_reply_service(reply_to):
+            self._send(reply_to, self._encode(key, FrameType.RESET))
+        elif answer.reply_to == reply_to and now < answer.repeat_after:
+            self._send(reply_to, self._encode(key, FrameType.RUNNING))
+        else:
+            self._answers[key] = _Answer(answer.record, reply_to, answer.repeat_after and now + IN_TRANSIT_SECONDS)
+            self._send(reply_to, answer.record)
+
+    # --- sending ------------------------------------------------------------------------------------------------------
+
+    def _get_address(self, number: int) -> StreamAddress:
+        return StreamAddress(self._sender.service, self._sender.inbox, number)
+
+    def _encode(self, key: AppointmentKey, frame_type: FrameType, reason: str = "", crash_count: int = 0) -> bytes:
+        address = self._get_address(key[2])
+        return encode_frame(StreamFrame(key[1], frame_type, address, False, crash_count, None, b"", reason))
+
+    def _send(self, reply_to: str, record: bytes, owner: object = None) -> None:
+        if reply_to:
+            self.peers.send((REPLIES_EXCHANGE, reply_to, ""), record, owner)
+
+    async def _publish_confirmed(self, reply_to: str, record: bytes) -> bool:
+        """Return whether the record is in the caller's reply queue, or can never get there."""
+        publication = Publication(REPLIES_EXCHANGE, reply_to, record, "", "reply")
+        outcomes = await self._sender.publisher.publish(publication, _UNTIL_CONFIRMED)
+        return outcomes[-1] not in _UNTIL_CONFIRMED.seconds

@@ -1,0 +1,263 @@
+"""An instance's reply queue: authenticates what arrives there, and passes it to the call or the job that awaits it."""
+
+import asyncio
+import logging
+from collections.abc import Callable, Coroutine
+from functools import partial
+from typing import Any, NamedTuple
+
+from meshq.core.errors import Code, Problem, problem_error
+from meshq.core.names import OPERATOR_NAME
+from meshq.core.protocol.call import as_response
+from meshq.core.protocol.message import ErrorReply, FrameType, Message, Request, Response, StreamAddress, StreamFrame
+from meshq.core.protocol.message_codec import CONTENT_TYPE, DecodeError, decode, encode_frame
+from meshq.core.protocol.topology import CALLS_EXCHANGE, call_routing_key, fast_path_routing_key, inbox_routing_key
+from meshq.core.streams import BodyStream
+from meshq.interfaces import Delivery
+from meshq.messaging.calls.balancer import Balancer
+from meshq.messaging.calls.peers import PeerSender
+from meshq.messaging.calls.pending import PendingCall, Signal
+from meshq.messaging.calls.streams import CALLER_GONE, Stream, StreamEndpoint
+from meshq.messaging.calls.table import PendingCalls
+from meshq.messaging.sender import Sender
+
+logger = logging.getLogger(__name__)
+
+MAX_EXPECTED_REPLIES = 10_000
+"""Maximum number of jobs whose callers are waiting for the reply (`wait=N`)."""
+MAX_CALLED_SERVICES = 10_000
+SWITCHING_PROTOCOLS = 101
+
+Serve = Callable[[list[Message], Delivery], None]
+"""Receives the calls and frames that callers send to this instance."""
+
+
+class ExpectedReplies(NamedTuple):
+    """The authenticated replies to a job or a route lookup. They are collected until `close` is called."""
+
+    get: Callable[[], Coroutine[Any, Any, Response | ErrorReply]]
+    close: Callable[[], object]
+
+
+def format_return_id(service: str, inbox: int, batch: int = 0) -> str:
+    """Return the ID of a message to one instance, by which `Inbox.on_unroutable` recognizes it. No call ID has a "#"."""
+    return f"{service}#{inbox}#{batch}"
+
+
+class Inbox:
+    """Implements `interfaces.ReplyHandler`. It turns messages and broker failures into the events of pending calls."""
+
+    def __init__(self, sender: Sender, calls: PendingCalls[PendingCall], balancer: Balancer) -> None:
+        self._sender = sender
+        self._metrics = sender.metrics
+        self._calls = calls
+        self._balancer = balancer
+        self.peers = PeerSender(sender, is_caller=True)
+        self.endpoint = StreamEndpoint(
+            sender.broker, sender.clock, sender.metrics, sender.denials.find, is_caller=True, budget=None
+        )
+        self.streams: dict[str, Stream] = {}
+        """By call ID. A response's stream outlives its pending call."""
+        self._serve: Serve | None = None
+        # If each service has a broker user named after it, a reply's validated user-id authenticates the sender.
+        self._verifies_sender = sender.broker.user == sender.service
+        self._called_services: set[str] = set()
+        """The services that may be sent a reset. Publishing to any other might be denied, and close the channel."""
+        self._expected_replies: dict[str, tuple[str, set[asyncio.Queue[Response | ErrorReply]]]] = {}
+        """By message ID: the called service, and a queue for each waiting submission."""
+        self.expected_reply_count = 0
+
+    def open(self, serve: Serve | None) -> None:
+        sender, self._serve = self._sender, serve
+        call_keys = [fast_path_routing_key(topic, sender.inbox) for topic in sender.served_topics]
+        if sender.inbox:
+            call_keys.append(inbox_routing_key(sender.service, sender.inbox))
+        sender.broker.open_reply_queue(sender.service, sender.instance, self, call_keys)
+
+    def expect_replies(self, message_id: str, service: str) -> ExpectedReplies:
+        """Collect the replies of `service` or the control plane. Raise `ProblemError` if too many are expected."""
+        if self.expected_reply_count >= MAX_EXPECTED_REPLIES:
+            raise problem_error(Code.OVERLOADED, "too many calls are already waiting for a reply")
+        replies: asyncio.Queue[Response | ErrorReply] = asyncio.Queue()
+        _, queues = self._expected_replies.setdefault(message_id, (service, set()))
+        queues.add(replies)
+        self.expected_reply_count += 1
+
+        def close() -> None:
+            queues.remove(replies)
+            self.expected_reply_count -= 1
+            if not queues:
+                del self._expected_replies[message_id]
+
+        return ExpectedReplies(replies.get, close)
+
+    def remember_service(self, service: str) -> None:
+        if service not in self._called_services:
+            if len(self._called_services) >= MAX_CALLED_SERVICES:
+                self._called_services.clear()
+            self._called_services.add(service)
+
+    def send_grant(self, call_id: str, address: StreamAddress, copy: int) -> None:
+        self._send(StreamFrame(call_id, FrameType.GRANT, address, True, copy))
+
+    def send_reset(self, call_id: str, address: StreamAddress) -> None:
+        self._send(StreamFrame(call_id, FrameType.RESET, address, True, error=CALLER_GONE))
+
+    def _send(self, frame: StreamFrame) -> None:
+        service, inbox, _ = frame.address
+        route = CALLS_EXCHANGE, inbox_routing_key(service, inbox), format_return_id(service, inbox)
+        self.peers.send(route, encode_frame(frame))
+
+    # --- messages -----------------------------------------------------------------------------------------------------
+
+    def on_reply(self, correlation_id: str, delivery: Delivery) -> None:
+        if delivery.content_type != CONTENT_TYPE:
+            self._on_external_reply(correlation_id, delivery)
+            return
+        try:
+            messages = decode(delivery.body)
+        except DecodeError as error:
+            logger.error("failed to decode a message from the reply queue: %s; dropping it", error)
+            self._metrics.count("undecodable")
+            return
+        first = messages[0]
+        if isinstance(first, Request) or (isinstance(first, StreamFrame) and first.from_caller):
+            if self._serve is not None:
+                self._serve(messages, delivery)
+            return
+        for message in messages:
+            if isinstance(message, Response | ErrorReply):
+                self._on_response(message, delivery.user_id)
+            elif not isinstance(message, StreamFrame) or message.from_caller:
+                self._metrics.count("undecodable")
+            elif self._verifies_sender and delivery.user_id != message.address.service:
+                self._metrics.count("forged_reply")
+            else:
+                self._on_frame(message)
+
+    def _on_external_reply(self, call_id: str, delivery: Delivery) -> None:
+        """The sender is not authenticated, because only a client that received the call can know its random ID."""
+        call = self._calls.get(call_id)
+        if call is None or call.external is None:
+            self._metrics.count("late_reply")
+        elif (response := call.external.decode_reply(delivery)) is not None:
+            self._calls.pop(call_id)
+            call.post(response)
+
+    def _on_response(self, reply: Response | ErrorReply, user_id: str) -> None:
+        call, expected = self._calls.get(reply.id), self._expected_replies.get(reply.id)
+        service = call.call.address.service if call is not None else expected[0] if expected is not None else ""
+        if not service or reply.id in self.streams:
+            self._metrics.count("late_reply")
+        elif self._verifies_sender and user_id != service and not (call is None and user_id == OPERATOR_NAME):
+            logger.warning(
+                "dropping a reply to a call to service %s: it was sent by unexpected broker user %r", service, user_id
+            )
+            self._metrics.count("forged_reply")
+        elif call is not None:
+            self._calls.pop(call.id)
+            call.post(as_response(reply, call.call.method))
+        elif expected is not None:
+            for replies in expected[1]:
+                replies.put_nowait(reply)
+
+    def _on_frame(self, frame: StreamFrame) -> None:
+        service, inbox, number = frame.address
+        stream, call = self.streams.get(frame.id), self._calls.get(frame.id)
+        if (target := self._balancer.find(service, inbox)) is not None:
+            target.on_heard()
+        if stream is not None and stream.address == frame.address:
+            stream.on_frame(frame)
+            return
+        if stream is None and call is not None and call.call.address.service == service:
+            is_holder = call.grant is not None and call.grant[:2] == (inbox, number)
+            if is_holder and frame.type in (FrameType.HEAD, FrameType.UPGRADE, FrameType.ACK):
+                self._open_stream(call, frame)
+                return
+            if is_holder or frame.type is FrameType.CLAIM:
+                call.post(frame)
+                return
+        if frame.type not in (FrameType.RESET, FrameType.RELEASE) and service in self._called_services:
+            self.send_reset(frame.id, frame.address)
+
+    # --- streams ------------------------------------------------------------------------------------------------------
+
+    def _open_stream(self, call: PendingCall, frame: StreamFrame) -> None:
+        """Open the stream when the holder sends a response head, or asks for the request body."""
+        body, (service, inbox, _) = call.call.stream, frame.address
+        if not call.call.accepts_stream or (frame.type is FrameType.ACK and body is None):
+            return
+        peer = CALLS_EXCHANGE, inbox_routing_key(service, inbox)
+        stream = self.streams[call.id] = self.endpoint.open(call.id, frame.address, peer)
+        stream.on_head = partial(self._on_head, stream, body)
+        stream.on_close = partial(self._on_close, call.id, call.route.topic)
+        if body is not None and not body.is_tunnel:
+            stream.send_body(body)
+        stream.on_frame(frame)
+
+    def _on_head(self, stream: Stream, request_body: BodyStream | None, frame: StreamFrame) -> None:
+        tunnel = request_body if request_body is not None and request_body.is_tunnel else None
+        is_upgrade = frame.type is FrameType.UPGRADE
+        try:
+            reply = decode(frame.payload)[0]
+        except DecodeError:
+            reply = frame
+        if not isinstance(reply, Response | ErrorReply) or reply.id != stream.id or (is_upgrade and tunnel is None):
+            stream.reset("the other sidecar sent an invalid response head")
+            return
+        if (call := self._calls.pop(stream.id)) is None:
+            stream.reset(CALLER_GONE)
+            return
+        body = BodyStream(frame.size, is_tunnel=is_upgrade)
+        body.on_cancel = partial(stream.reset, CALLER_GONE)
+        stream.receive_body(body)
+        if isinstance(reply, ErrorReply) or (frame.size == 0 and not is_upgrade):
+            call.post(as_response(reply, call.call.method))
+            return
+        reply = reply._replace(status=SWITCHING_PROTOCOLS if is_upgrade else reply.status, body=b"")
+        call.post(as_response(reply, call.call.method)._replace(stream=body))
+        if is_upgrade and tunnel is not None:
+            stream.send_body(tunnel)
+
+    def _on_close(self, call_id: str, topic: str, reason: str) -> None:
+        summary = self.streams.pop(call_id).summary
+        self._sender.journal.record_stream(call_id, topic, summary)
+        if self._sender.tracer is not None:
+            self._sender.tracer.end_stream(call_id, summary)
+        if (call := self._calls.pop(call_id)) is not None:
+            detail = f"the stream broke before the response, so the outcome of the call is unknown: {reason}"
+            call.post(Problem(Code.BAD_GATEWAY, detail, retryable=False))
+
+    # --- broker failures ----------------------------------------------------------------------------------------------
+
+    def on_unroutable(self, message_id: str) -> None:
+        if "#" not in message_id:
+            if (call := self._calls.get(message_id)) is not None and call.holder is None:
+                call.post(Signal.UNROUTABLE)
+            return
+        service, inbox, batch = message_id.split("#")
+        for call in self._calls:
+            if call.holder is not None and (call.holder.service, call.holder.inbox) == (service, int(inbox)):
+                is_returned = call.batch == int(batch) != 0
+                call.post(Signal.RETURNED if is_returned else Signal.HOLDER_UNREACHABLE)
+
+    def on_unconfirmed(self, message_id: str) -> None:
+        if (call := self._calls.get(message_id)) is not None and call.holder is None:
+            call.post(Signal.MAYBE_LOST)
+
+    def on_sends_lost(self) -> None:
+        for call in self._calls:
+            call.post(Signal.MAYBE_LOST)
+
+    def on_replies_lost(self) -> None:
+        for call in self._calls:
+            call.post(Signal.DISCONNECTED)
+
+    def on_rejected(self, exchange: str, routing_key: str, reason: str) -> None:
+        for call in self._calls:  # one permission covers a topic's queue and its instances
+            if call.holder is not None and routing_key == fast_path_routing_key(call.route.topic, call.holder.inbox):
+                routing_key = call_routing_key(call.route.topic)
+        problem = self._sender.denials.add(exchange, routing_key, reason)
+        for call in self._calls:
+            if exchange == call.destination.exchange and routing_key in ("", call.destination.key):
+                call.post(problem)

@@ -1,0 +1,144 @@
+"""Decides how many request-reply calls this instance takes, so that none waits here while another instance is idle."""
+
+import asyncio
+from collections import OrderedDict
+from collections.abc import Awaitable
+from typing import Self, TypeVar
+
+from meshq.aio.tasks import resolve_future
+from meshq_sidecar.inbound.admission.slots import ConcurrencyLimiter
+
+T = TypeVar("T")
+
+LOOKAHEAD_SECONDS = 0.1
+"""How much measured work may wait for a slot, so that a round trip through the broker leaves no slot idle."""
+MAX_LOOKAHEAD_CALLS = 500
+MAX_WAIT_SECONDS = 0.3
+"""How long a call waits for a slot if the app is slower than measured. The call then returns to its caller."""
+MAX_UNUSED_SECONDS = 0.5
+"""How long a call keeps its place while it waits for something other than the app."""
+MAX_CALL_PREFETCH = 16
+
+
+class Place:
+    """A call's place in the line, and then its slot at the app, for one `with` block."""
+
+    __slots__ = ("_line", "changed", "has_slot")
+
+    def __init__(self, line: "CallLine") -> None:
+        self._line = line
+        self.has_slot = False
+        self.changed: asyncio.Future[None] | None = None
+
+    def __enter__(self) -> Self:
+        return self
+
+    def __exit__(self, *_: object) -> None:
+        self.leave()
+
+    def leave(self) -> None:
+        self._line.remove(self)
+
+    async def acquire_slot(self, timeout: float | None) -> bool:
+        """Wait for a slot, rejoining the line if necessary. Return False after `timeout` seconds."""
+        self._line.add(self)
+        if not self.has_slot:
+            self.changed = asyncio.get_running_loop().create_future()
+            await asyncio.wait([self.changed], timeout=timeout)
+        return self.has_slot
+
+    async def keep_during(self, work: Awaitable[T]) -> T:
+        """Await `work`, and leave the line if that takes long: a silent peer or a duplicate must not occupy the app."""
+        timer = asyncio.get_running_loop().call_later(MAX_UNUSED_SECONDS, self.leave)
+        try:
+            return await work
+        finally:
+            timer.cancel()
+
+
+class CallLine:
+    """Admits calls for the app's free slots, plus `LOOKAHEAD_SECONDS` of work."""
+
+    def __init__(self, slots: ConcurrencyLimiter) -> None:
+        self._slots = slots
+        self._lookahead = 0
+        self.is_open = False
+        self._waiting: OrderedDict[Place, None] = OrderedDict()
+        self._upcoming: OrderedDict[Place, None] = OrderedDict()
+        """The places that queues have requested for their next calls. They get room before any new call does."""
+        slots.add_source(self._grant_next, self._waiting, self._upcoming)
+
+    def configure(self, is_open: bool, service_time_seconds: float | None) -> None:
+        per_slot = LOOKAHEAD_SECONDS / max(service_time_seconds, 0.001) if service_time_seconds is not None else 0.0
+        self.is_open, self._lookahead = is_open, min(MAX_LOOKAHEAD_CALLS, int(self._slots.limit * per_slot))
+        self._admit_upcoming()
+
+    @property
+    def room(self) -> int:
+        """How many more calls fit. It is negative if more than that have been admitted."""
+        return self._slots.limit + self._lookahead - self._slots.in_flight - len(self._waiting)
+
+    @property
+    def has_room(self) -> bool:
+        """Whether there is room that queued calls leave unfilled."""
+        return self.is_open and not self._upcoming and self.room > 0
+
+    @property
+    def prefetch(self) -> int:
+        """How many calls the broker may deliver at once; 0 if it must deliver none."""
+        return max(1, min(MAX_CALL_PREFETCH, max(self.room, self._lookahead))) if self.is_open else 0
+
+    def enter(self) -> Place:
+        place = Place(self)
+        self.add(place)
+        return place
+
+    def try_enter_from_queue(self) -> Place | None:
+        """Admit a call that was already on its way, which may wait for twice as long as a new one."""
+        return self.enter() if self.is_open and self.room + self._lookahead > 0 else None
+
+    async def reserve(self, place: Place, timeout: float | None) -> bool:
+        """Wait until a call can be admitted to `place`, or the line closes. Return False after `timeout` seconds."""
+        changed = place.changed = asyncio.get_running_loop().create_future()
+        self._upcoming[place] = None
+        self._slots.dispatch()
+        self._admit_upcoming()
+        if not changed.done():
+            await asyncio.wait([changed], timeout=timeout)
+        return changed.done()
+
+    def add(self, place: Place) -> None:
+        if place.has_slot or place in self._waiting:
+            return
+        if self._waiting or not self._slots.has_capacity:
+            self._waiting[place] = None
+        else:
+            self._slots.acquire()
+            place.has_slot = True
+
+    def remove(self, place: Place) -> None:
+        if place.has_slot:
+            place.has_slot = False
+            self._slots.release()
+            self._slots.dispatch()
+        else:
+            self._waiting.pop(place, None)
+            self._upcoming.pop(place, None)
+        if self._upcoming:
+            self._admit_upcoming()
+
+    def _grant_next(self) -> bool:
+        place = (self._waiting or self._upcoming).popitem(False)[0]
+        self._slots.acquire()
+        place.has_slot = True
+        if place.changed is not None:
+            resolve_future(place.changed, None)
+        return True
+
+    def _admit_upcoming(self) -> None:
+        while self._upcoming and (self.room > 0 or not self.is_open):
+            place = self._upcoming.popitem(False)[0]
+            if self.is_open:
+                self.add(place)
+            if place.changed is not None:
+                resolve_future(place.changed, None)

@@ -1,0 +1,51 @@
+"""What the layers of a request-reply call share besides its `Message`."""
+
+import asyncio
+from dataclasses import dataclass
+
+from meshq.core.delivery.decisions import CancelRequest, Release
+from meshq.core.streams import BodyStream
+from meshq_sidecar.inbound.admission.call_line import Place
+from meshq_sidecar.inbound.lease import Lease
+
+
+@dataclass(slots=True, eq=False)
+class InboundCall:
+    """A call from its arrival until its response, including any stream, has been sent."""
+
+    place: Place
+    lease: Lease
+    may_finish: bool = False
+    """Whether the running call outlasts its caller, so that a retry with its idempotency key gets the response."""
+    started_at: float | None = None
+    """When the app received the call, in monotonic seconds."""
+    interruption: CancelRequest | Release | None = None
+    task: "asyncio.Task[object] | None" = None
+    """The call's task, while the layer `interrupt` can handle its cancellation."""
+    is_streaming: bool = False
+    app_body: BodyStream | None = None
+    """The app's streamed response, which may outlast the call's stream while it is recorded."""
+
+    @property
+    def is_interrupted(self) -> bool:
+        return self.interruption is not None
+
+    def cancel(self) -> None:
+        """Stop the call, because its caller is no longer waiting."""
+        self.interrupt(CancelRequest())
+        self.interruption = CancelRequest()
+        if not self.may_finish:
+            self.lease.abort()
+
+    def interrupt(self, decision: CancelRequest | Release) -> None:
+        """End the call with `decision`, unless the app has received it."""
+        if self.started_at is None and self.interruption is None:
+            self.interruption = decision
+            if self.task is not None:
+                self.task.cancel()
+
+
+async def wait_until_done(body: BodyStream) -> None:
+    done = asyncio.Event()
+    body.add_done_callback(lambda _: done.set())
+    await done.wait()

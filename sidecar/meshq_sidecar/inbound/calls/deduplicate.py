@@ -1,0 +1,102 @@
+"""Processes each `Idempotency-Key` of a request-reply call once (see `meshq_sidecar.inbound.idempotency`)."""
+
+from collections.abc import Awaitable, Callable
+
+from meshq.aio.tasks import noop
+from meshq.core.delivery.idempotency import completes_key, should_deduplicate
+from meshq.core.errors import Problem, ProblemError
+from meshq.core.http import HttpResponse, RequestFailure, get_header
+from meshq.core.streams import BodyStream
+from meshq.core.traffic.memory_budget import MemoryBudget
+from meshq_sidecar.inbound.calls.call import wait_until_done
+from meshq_sidecar.inbound.calls.hashed_body import HashedBody
+from meshq_sidecar.inbound.calls.layers import explain_broken_upload
+from meshq_sidecar.inbound.calls.response_recorder import ResponseRecorder, restore_trailers
+from meshq_sidecar.inbound.context import InboundContext
+from meshq_sidecar.inbound.idempotency import KEY_REUSED_PROBLEM, StoredResponse
+from meshq_sidecar.inbound.message import Attempt, Message, Serve
+
+UPLOAD_DIGEST_HEADER = b"meshq-upload-digest"
+"""In a stored response, the hash of the streamed request body. Like any `Meshq-*` header, it is never forwarded."""
+
+Outcome = HttpResponse | RequestFailure
+
+
+class DeduplicateCalls:
+    """A layer that returns the stored response of a duplicate, and stores the response of any other call with a key."""
+
+    def __init__(self, context: InboundContext) -> None:
+        self._context = context
+        self._recording_budget = MemoryBudget(context.admission.memory.max_bytes // 2)
+
+    def __call__(self, inner: Serve, message: Message) -> Awaitable[Attempt]:
+        if message.call is None or get_header(message.request.headers, b"idempotency-key") is None:
+            return inner(message)
+        message.call.may_finish = True
+        return self._run_once(inner, message) if should_deduplicate(message.request) else self._run(inner, message)
+
+    async def _run(self, inner: Serve, message: Message) -> Attempt:
+        attempt = await inner(message)
+        self._try_record(message, attempt, 0, noop)
+        return attempt
+
+    async def _run_once(self, inner: Serve, message: Message) -> Attempt:
+        guard, request, upload = self._context.idempotency_guard, message.request, message.body_stream
+        assert message.call is not None
+        claiming = guard.claim(request, message.source.topic, message.sender.idempotency_scope)
+        claim = await message.call.place.keep_during(claiming)
+        if isinstance(claim, Problem):
+            raise ProblemError(claim)
+        if isinstance(claim, StoredResponse):
+            message.call.place.leave()
+            return await self._repeat(message, claim)
+        if claim.retry_state:
+            message = message._replace(request=request._replace(retry_state=claim.retry_state))
+        token, delivery = claim.token, message.lease.delivery
+        try:
+            attempt = await inner(message)
+        except BaseException:
+            guard.release(token)
+            raise
+
+        def store(outcome: Outcome) -> Awaitable[None]:
+            return guard.complete(token, _add_digest(outcome, upload), delivery)
+
+        if attempt.outcome is None or attempt.outcome.status is None:
+            guard.release(token)
+        elif not self._try_record(message, attempt, self._context.policy.max_body_bytes, store):
+            await store(attempt.outcome)  # before the reply, so that a retry finds it
+        return attempt
+
+    def _try_record(
+        self, message: Message, attempt: Attempt, max_bytes: int, store: Callable[[Outcome], object]
+    ) -> bool:
+        """Record a successful streamed response while it is forwarded. Return False for any other outcome."""
+        response = attempt.outcome
+        if not (
+            isinstance(response, HttpResponse) and response.stream and completes_key(response.status, durable=False)
+        ):
+            return False
+        grace_seconds = message.source.get_timeout(message.request, self._context.admission.timeouts)
+        recorder = ResponseRecorder(response, max_bytes, self._recording_budget, grace_seconds, store)
+        attempt.outcome = response._replace(stream=recorder.forwarded_body)
+        return True
+
+    async def _repeat(self, message: Message, stored: StoredResponse) -> Attempt:
+        self._context.admission.memory.reserve_response(message.lease.delivery, stored.response)
+        upload, digest = message.body_stream, get_header(stored.response.headers, UPLOAD_DIGEST_HEADER)
+        if isinstance(upload, HashedBody) and digest:  # only its length was known when the key was looked up
+            assert message.call is not None
+            message.call.started_at = self._context.clock.monotonic()  # it can no longer move to another instance
+            upload.start(upload.read)
+            await wait_until_done(upload)
+            if upload.digest != digest:
+                raise ProblemError(explain_broken_upload(self._context, upload) if upload.error else KEY_REUSED_PROBLEM)
+        response = restore_trailers(stored.response) if message.accepts_stream else stored.response
+        return Attempt(message.request, response, served_by=stored.served_by)
+
+
+def _add_digest(outcome: Outcome, upload: BodyStream | None) -> Outcome:
+    if isinstance(outcome, HttpResponse) and isinstance(upload, HashedBody) and upload.digest:
+        return outcome._replace(headers=[(UPLOAD_DIGEST_HEADER, upload.digest), *outcome.headers])
+    return outcome

@@ -1,0 +1,159 @@
+"""The layers that only request-reply calls have."""
+
+import asyncio
+import logging
+from collections.abc import Awaitable, Callable
+from functools import partial
+
+from meshq.core.delivery.decisions import (
+    NOT_READY,
+    CancelRequest,
+    StartAttempt,
+    decide_after_call,
+    decide_before_call,
+)
+from meshq.core.delivery.poison_requests import PoisonRequestDetector
+from meshq.core.errors import Code, Problem, ProblemError
+from meshq.core.http import FailureKind, HttpResponse, RequestFailure
+from meshq.core.protocol.message import Request
+from meshq.core.streams import BodyStream
+from meshq.messaging.calls.streams import BODY_TOO_LARGE_ERROR
+from meshq_sidecar.inbound.admission.call_line import MAX_WAIT_SECONDS
+from meshq_sidecar.inbound.context import InboundContext
+from meshq_sidecar.inbound.message import Attempt, Message, Serve
+
+logger = logging.getLogger(__name__)
+
+SUSPECT_DELAY_SECONDS = 0.25
+"""How long a suspected poison request waits for the app to be idle, and then runs before the next one may start."""
+SUSPECT_POLL_SECONDS = 0.05
+
+
+async def decide(context: InboundContext, inner: Serve, message: Message) -> Attempt:
+    """Turn the app's response, an interruption or a lower layer's `ProblemError` into the answer to the caller."""
+    call, request, upload = message.call, message.request, message.body_stream
+    assert call is not None
+    attempt = None
+    if context.admission.stop_reason:
+        call.interrupt(NOT_READY)
+    if not call.is_interrupted:
+        task = call.task = asyncio.current_task()
+        try:
+            attempt = await inner(message)
+        except ProblemError as error:
+            return Attempt(request, error.problem)
+        except asyncio.CancelledError:
+            if call.interruption is None or task is None or task.uncancel():
+                raise
+        finally:
+            call.task = None
+    if attempt is None:
+        return Attempt(request, call.interruption, None, context.clock.monotonic())
+    outcome = attempt.outcome
+    if attempt.decision is not None or outcome is None:
+        return attempt
+    if isinstance(outcome, HttpResponse):
+        attempt.decision = outcome
+    elif call.interruption is not None:
+        attempt.decision = CancelRequest()
+    elif upload is not None and upload.error:  # the app is not to blame
+        attempt.decision = explain_broken_upload(context, upload)
+    else:
+        can_resend = upload is None or not upload.is_started
+        attempt.decision = decide_after_call(request, outcome, context.policy.retry_policy.attempts, can_resend)
+    return attempt
+
+
+def explain_broken_upload(context: InboundContext, upload: BodyStream) -> Problem:
+    is_too_large = upload.error == BODY_TOO_LARGE_ERROR
+    return context.policy.stream_too_large if is_too_large else Problem(Code.BAD_REQUEST, upload.error)
+
+
+async def admit(context: InboundContext, inner: Serve, message: Message) -> Attempt:
+    """Start the call once it has a slot, unless it has expired or is for another version."""
+    call, request, clock = message.call, message.request, context.clock
+    assert call is not None
+    with call.place as place:
+        # No other instance could take an ordered call.
+        if not (place.has_slot or await place.acquire_slot(None if message.source.ordered else MAX_WAIT_SECONDS)):
+            return Attempt(request, NOT_READY, None, clock.monotonic())
+        remaining_ms = context.get_remaining_ms(request, message.received_at)
+        decision = decide_before_call(request, message.selector, context.identity.version, remaining_ms)
+        if not isinstance(decision, StartAttempt):
+            return Attempt(request, decision, None, clock.monotonic())
+        call.started_at = clock.monotonic()
+        attempt = await inner(message)
+        if isinstance(outcome := attempt.outcome, HttpResponse):
+            context.admission.memory.reserve_response(message.lease.delivery, outcome)
+            if (body := outcome.stream) is not None:
+                call.app_body = body
+                _add_open_streams(context, message.source.topic, 1, body)
+                body.add_done_callback(partial(_add_open_streams, context, message.source.topic, -1))
+        return attempt
+
+
+def _add_open_streams(context: InboundContext, topic: str, count: int, _: BodyStream) -> None:
+    context.counters.add_open_streams(topic, count, context.clock.monotonic())
+    context.admission.add_open_streams(count)
+
+
+class IsolatePoisonRequests:
+    """A layer that separates the requests that have crashed the app from all others, and finally blocks them.
+
+    Args:
+        context: The dependencies of inbound delivery.
+        list_running: Returns the calls that the app is handling.
+    """
+
+    def __init__(self, context: InboundContext, list_running: Callable[[], list[Request]]) -> None:
+        self._context = context
+        self._clock = context.clock
+        self._list_running = list_running
+        self._detector = PoisonRequestDetector()
+        self._last_suspect_at = 0.0
+
+    def __call__(self, inner: Serve, message: Message) -> Awaitable[Attempt]:
+        is_suspect = self._detector.has_recent_crash(self._clock.monotonic()) and self._detector.get_crash_count(
+            message.request
+        )
+        return self._run_suspect(inner, message) if is_suspect else self._run(inner, message)
+
+    async def _run(self, inner: Serve, message: Message) -> Attempt:
+        attempt = await inner(message)
+        outcome = attempt.outcome
+        if isinstance(outcome, HttpResponse):
+            self._detector.record_response(message.request)
+        elif isinstance(outcome, RequestFailure) and outcome.kind is FailureKind.CONNECTION_BROKEN:
+            in_flight = self._context.app_client.last_crash.in_flight_count
+            self._context.tasks.start(self._record_if_crash(message.request, in_flight), "check the app")
+        return attempt
+
+    async def _record_if_crash(self, request: Request, in_flight: int) -> None:
+        """Many apps reject a request by closing its connection, so that alone is no evidence of a crash."""
+        if not await self._context.has_app_died():
+            return
+        if (seconds := self._detector.record_crash(request, in_flight, self._clock.monotonic())) is not None:
+            logger.warning(
+                "poison request detected: the app crashes on every %s %s; blocking it for %g s",
+                request.method, request.target.partition(b"?")[0].decode("latin-1"), seconds,
+            )  # fmt: skip
+
+    async def _run_suspect(self, inner: Serve, message: Message) -> Attempt:
+        request, arrived_at = message.request, self._clock.monotonic()
+        assert message.call is not None
+        while not (reason := self._detector.get_block_reason(request, self._clock.monotonic())):
+            if self._may_start_suspect(request, arrived_at):
+                self._last_suspect_at = self._clock.monotonic()
+                return await self._run(inner, message)
+            message.call.place.leave()
+            await asyncio.sleep(SUSPECT_POLL_SECONDS)
+        return Attempt(request, Problem(Code.BAD_GATEWAY, reason, retryable=False), None, self._clock.monotonic())
+
+    def _may_start_suspect(self, request: Request, arrived_at: float) -> bool:
+        """A suspect runs alone if it can, so that a crash harms no other call and identifies its cause."""
+        running = self._list_running()
+        if not (running or self._detector.is_app_suspect):
+            return True
+        crash_count = self._detector.get_crash_count(request)
+        has_waited = self._clock.monotonic() - max(arrived_at, self._last_suspect_at) >= SUSPECT_DELAY_SECONDS
+        return has_waited and not any(0 < other.crash_count < crash_count for other in running)  # on its last attempt

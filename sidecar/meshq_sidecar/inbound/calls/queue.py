@@ -1,0 +1,106 @@
+"""Takes calls from a topic's replicated queue as far as the app has room for them."""
+
+import asyncio
+from collections import deque
+from collections.abc import Callable
+
+from meshq.aio.tasks import BackgroundTasks
+from meshq.interfaces import Broker, ConsumerHandle, Delivery
+from meshq_sidecar.inbound.admission.call_line import LOOKAHEAD_SECONDS, CallLine, Place
+from meshq_sidecar.inbound.admission.limits import MAX_UNSTARTED_SECONDS
+
+
+class CallQueue:
+    """The consumer of one call queue.
+
+    Once a call has a holder, its caller tracks it and the queued copy is obsolete. Acknowledging the copy therefore
+    only asks the broker for the next call, and is put off until there is room for one.
+
+    Args:
+        broker: The broker to consume from.
+        queue: The name of the queue.
+        line: Decides whether there is room.
+        receive: Called with each delivery and its place, or None if it must be requeued.
+    """
+
+    def __init__(
+        self, broker: Broker, queue: str, line: CallLine, receive: Callable[[Delivery, Place | None], None]
+    ) -> None:
+        self._broker = broker
+        self._queue = queue
+        self._line = line
+        self._receive = receive
+        self._subscription: ConsumerHandle | None = None
+        self._prefetch = 0
+        self._is_full = False
+        """Whether a call has found no room, so that the queue is not consumed until there is some."""
+        self._reserved_places: deque[Place] = deque()
+        """The places of the calls that a backlog is expected to deliver. Direct calls and jobs would take their room."""
+        self.unacked_count = 0
+        """The number of obsolete copies that the broker still counts as in flight."""
+        self._tasks = BackgroundTasks()
+
+    @property
+    def is_subscribed(self) -> bool:
+        return self._subscription is not None
+
+    async def close(self) -> None:
+        self._unsubscribe()
+        await self._tasks.close()
+
+    def reconcile(self) -> None:
+        prefetch = 0 if self._is_full else self._line.prefetch
+        if not prefetch or prefetch >= 2 * self._prefetch:
+            self._unsubscribe()
+        if prefetch and self._subscription is None:
+            self._prefetch = prefetch
+            self._subscription = self._broker.subscribe(self._queue, prefetch, self._on_delivery)
+
+    def acknowledge(self, delivery: Delivery, has_backlog: bool) -> None:
+        """Acknowledge an obsolete copy. `has_backlog` is whether further calls are probably waiting behind it."""
+        if self._subscription is None or (self._line.has_room and not has_backlog):
+            delivery.ack()
+        else:
+            self.unacked_count += 1
+            self._tasks.start(self._ask_for_next_call(delivery, has_backlog), "ask for the next call")
+
+    def _on_delivery(self, delivery: Delivery) -> None:
+        place = None
+        if self._subscription is not None:  # otherwise the call was in transit when the consumer was cancelled
+            place = self._reserved_places.popleft() if self._reserved_places else self._line.try_enter_from_queue()
+            if place is None:  # direct calls or jobs occupy the app, which the broker does not know
+                self._stop_until_there_is_room()
+        self._receive(delivery, place)
+
+    def _stop_until_there_is_room(self) -> None:
+        self._unsubscribe()
+        if not self._is_full:
+            self._is_full = True
+            self._tasks.start(self._ask_for_next_call(None, True), "resume consuming calls")
+
+    async def _ask_for_next_call(self, delivery: Delivery | None, has_backlog: bool) -> None:
+        """Wait for room, and then acknowledge `delivery` or, without one, subscribe again."""
+        place = Place(self._line)
+        has_room = await self._line.reserve(place, MAX_UNSTARTED_SECONDS)
+        if delivery is None:
+            self._is_full = False
+        else:
+            self.unacked_count -= 1
+            delivery.ack()
+            delivery = None  # frees its share of the memory budget
+        if not has_room:  # the broker's consumer timeout must not expire
+            self._stop_until_there_is_room()
+        elif self._subscription is None:
+            self.reconcile()
+        if has_room and has_backlog and self._subscription is not None:
+            self._reserved_places.append(place)
+            await asyncio.sleep(LOOKAHEAD_SECONDS)
+            if place not in self._reserved_places:
+                return
+            self._reserved_places.remove(place)
+        place.leave()
+
+    def _unsubscribe(self) -> None:
+        if self._subscription is not None:
+            self._subscription.cancel()
+            self._subscription = None

@@ -1,0 +1,453 @@
+"""The life of a request-reply call at its instance, from its arrival until its response has been sent."""
+
+import logging
+from collections.abc import Iterator
+from functools import partial
+from types import SimpleNamespace
+from typing import cast
+
+from meshq.aio.tasks import BackgroundTasks
+from meshq.core.delivery.decisions import (
+    NOT_READY,
+    CallDecision,
+    CancelRequest,
+    DropRequest,
+    Release,
+    ReleaseReason,
+    SendToDeadLetters,
+    is_expired,
+    is_safe_to_retry,
+)
+from meshq.core.delivery.idempotency import should_deduplicate
+from meshq.core.diagnostics.journal import get_sent_ms
+from meshq.core.errors import CODE_INFO, Code, Problem
+from meshq.core.http import HttpResponse, filter_response_headers
+from meshq.core.protocol import topology
+from meshq.core.protocol.message import ErrorReply, Request, Response, StreamFrame, is_valid_message_id
+from meshq.core.protocol.message import Message as Record
+from meshq.core.protocol.message_codec import (
+    DecodeError,
+    UnsupportedWireVersionError,
+    encode,
+    encode_request,
+    encode_response,
+)
+from meshq.core.selectors import Selector
+from meshq.core.streams import BodyStream
+from meshq.core.traffic.limits import MESSAGE_GROWTH_MARGIN_BYTES
+from meshq.interfaces import Delivery, Publication
+from meshq.messaging.calls.holder import ClaimFailedError, Hold, Holder, Origin
+from meshq_sidecar.inbound.admission.call_line import LOOKAHEAD_SECONDS, Place
+from meshq_sidecar.inbound.calls.call import InboundCall, wait_until_done
+from meshq_sidecar.inbound.calls.hashed_body import HashedBody
+from meshq_sidecar.inbound.calls.queue import CallQueue
+from meshq_sidecar.inbound.context import InboundContext
+from meshq_sidecar.inbound.identity import SenderIdentity
+from meshq_sidecar.inbound.lease import Lease
+from meshq_sidecar.inbound.message import Attempt, Message, Serve
+from meshq_sidecar.inbound.message_parser import decode_delivery, parse_request
+from meshq_sidecar.inbound.queue_source import QueueSource
+
+logger = logging.getLogger(__name__)
+
+_MAY_HAVE_STARTED = Problem(
+    Code.BAD_GATEWAY,
+    "the instance that had this call was lost before it responded, so its outcome is unknown; it is not retried, "
+    "because the app might handle it twice",
+    retryable=False,
+)
+_NO_REPLY_ADDRESS = Problem(Code.BAD_GATEWAY, "the call needs its caller's grant, but has no valid reply address")
+_NO_DELIVERY = SimpleNamespace(redelivered=False)
+_NOT_REQUEUED = Problem(Code.UNAVAILABLE, "an instance could neither start the call nor requeue it")
+
+
+class CallReceiver:
+    """Serves the calls to `topics`, whether they are sent directly, taken from a queue, or have an ordering key."""
+
+    def __init__(self, context: InboundContext, holder: Holder, topics: tuple[str, ...], serve: Serve) -> None:
+        self._context = context
+        self._clock = context.clock
+        self._metrics = context.metrics
+        self._line = context.admission.call_line
+        self._served_by = str(context.identity)
+        self.holder = holder
+        self._serve = serve
+        self._calls: dict[InboundCall, Message] = {}
+        """Only this refers to the message, so that a stream can outlive the request's body."""
+        self._tasks = BackgroundTasks()
+        sources = [QueueSource(topology.call_queue(topic), topic) for topic in topics]
+        self._direct_sources = {
+            (topology.CALLS_EXCHANGE, topology.fast_path_routing_key(source.topic, context.inbox)): source
+            for source in sources
+        }
+        self._queues = {
+            source.topic: CallQueue(context.broker, source.queue, self._line, partial(self._on_queued_call, source))
+            for source in sources
+        }
+        context.admission.on_change(self._reconcile)
+
+    # --- the life of a call -------------------------------------------------------------------------------------------
+
+    async def _serve_queued(self, call: InboundCall, queue: CallQueue, has_backlog: bool) -> None:
+        with _Registration(self._calls, call):
+            try:
+                hold = await self._claim(call)
+            except ClaimFailedError:
+                self._calls[call].lease.delivery.requeue()
+                return
+            if _is_external(self._calls[call].request):  # nobody would resend it
+                await self._serve_without_caller(self._calls[call])
+            if hold is None and not self._calls[call].request.mirrored:
+                call.place.leave()
+            queue.acknowledge(self._calls[call].lease.delivery, has_backlog)
+            if hold is not None:
+                if isinstance(await self._serve_held(call, hold), Release):
+                    self._context.counters.record_requeue(self._calls[call].source.topic)
+            elif self._calls[call].request.mirrored:
+                await self._serve_without_caller(self._calls[call])
+
+    async def serve_ordered(self, durable_message: Message) -> None:
+        """Serve a call with an ordering key. It arrives in a durable queue, which may requeue it until it has a slot."""
+        lease, call = durable_message.lease, self._register(durable_message, Place(self._line))
+        with _Registration(self._calls, call):
+            await self._line.reserve(call.place, None)  # in turn with the call queues
+            await call.place.acquire_slot(None)
+            lease.activate()
+            try:
+                hold = await self._claim(call)
+            except ClaimFailedError:
+                lease.delivery.requeue()
+                return
+            if hold is not None:
+                await self._serve_held(call, hold, lease.delivery)
+                return
+            if not durable_message.request.number:
+                await self._serve_without_caller(self._calls[call])
+            lease.delivery.ack()
+
+    async def _serve_direct(self, call: InboundCall, hold: Hold) -> None:
+        with _Registration(self._calls, call):
+            await self._serve_held(call, hold)
+
+    async def _claim(self, call: InboundCall) -> Hold | None:
+        """Return the appointment for a queued copy, or None if there is none or the call has no caller to ask."""
+        message = self._calls[call]
+        request, delivery = message.request, message.lease.delivery
+        if not request.number:
+            return None
+        if is_expired(self._context.get_remaining_ms(request, message.received_at)):
+            self._metrics.count("expired")
+        elif not message.reply_to:
+            self._dead_letter(message, _NO_REPLY_ADDRESS)
+        elif delivery.can_settle:
+            # A call that was moved from a stopped version's queue has this service as its publisher.
+            is_moved = delivery.user_id == self._context.identity.service and not message.sender.verified
+            user = None if is_moved else message.sender.verified_name or delivery.user_id
+            origin = Origin(message.sender.verified_name, user, message.reply_to)
+            if self._context.policy.check_caller(message.sender):  # it must not block the queue by staying silent
+                call.place.leave()
+                delivery.ack()
+            return await call.place.keep_during(self.holder.claim(origin, request, call.cancel))
+        return None
+
+    async def _serve_held(self, call: InboundCall, hold: Hold, ordered: Delivery | None = None) -> CallDecision:
+        """Pass the call to the app, and answer its caller. `ordered` is then settled, if there is such a delivery."""
+        upload = self._open_upload(self._calls[call].request, hold)
+        try:
+            if upload is not None:
+                self._calls[call] = self._calls[call]._replace(body_stream=upload)
+            decision, served_by = self._get_decision(await self._serve(self._calls[call]))
+            call.place.leave()
+            if ordered is not None and decision == NOT_READY:  # only its queue can keep it ahead of later calls
+                await self.holder.release_to_queue(hold)
+                ordered.requeue()
+                return decision
+            if ordered is not None:
+                ordered.ack()
+            if hold.stream is not None or (isinstance(decision, HttpResponse) and self._needs_stream(call, decision)):
+                await self._stream(call, hold, decision, served_by)
+            elif isinstance(decision, Release):
+                self.holder.release(hold, decision.reason, decision.crash_count)
+            elif not isinstance(decision, DropRequest):
+                message = self._calls[call]
+                self.holder.reply(hold, self._encode_reply(message.request, decision, served_by), message.lease)
+            elif not isinstance(decision, CancelRequest):
+                self.holder.release(hold, ReleaseReason.LOST)
+            return decision
+        finally:
+            self.holder.end(hold)
+            if upload is not None:
+                upload.cancel()
+
+    async def _stream(self, call: InboundCall, hold: Hold, decision: CallDecision, served_by: str) -> None:
+        request, topic = self._calls[call].request._replace(body=None), self._calls[call].source.topic
+        call.is_streaming = True
+        if isinstance(decision, HttpResponse) and decision.stream is not None:
+            # A stream can last for hours, so free the request's body and its share of the memory budget.
+            call.lease = Lease(cast(Delivery, _NO_DELIVERY))
+            self._calls[call] = self._calls[call]._replace(request=request, lease=call.lease)
+        if isinstance(decision, HttpResponse):
+            head: Response | ErrorReply = self._build_response(request, decision._replace(body=b""), served_by)
+            body = decision.stream or BodyStream.from_bytes(decision.body)
+        else:
+            problem = decision if isinstance(decision, Problem) else Problem(Code.UNAVAILABLE, "the call was cancelled")
+            head, body = self._build_error_reply(request.id, problem), BodyStream.from_bytes(b"")
+        await self.holder.stream(hold, head, body)
+        if call.app_body is not None:
+            await wait_until_done(call.app_body)
+        summary = self.holder.open_stream(hold).summary
+        self._context.journal.record_stream(request.id, topic, summary)
+        if self._context.tracer is not None:
+            self._context.tracer.end_stream(call, summary)
+
+    async def _serve_without_caller(self, message: Message) -> None:
+        """Serve a mirrored call, or one from an external client. Only the `redelivered` flag guards against a repeat."""
+        decision: CallDecision = _MAY_HAVE_STARTED
+        served_by = ""
+        if not message.lease.delivery.redelivered or is_safe_to_retry(message.request):
+            decision, served_by = self._get_decision(await self._serve(message))
+        if isinstance(decision, Release):
+            if self._try_republish(message, decision):
+                return
+            decision = _NOT_REQUEUED
+        if isinstance(decision, DropRequest):
+            return
+        if message.reply_to:
+            record = self._encode_reply(message.request, decision, served_by)
+            self.holder.peers.send((topology.REPLIES_EXCHANGE, message.reply_to, ""), record, message.lease)
+        elif isinstance(decision, Problem):
+            self._dead_letter(message, decision)
+
+    def _get_decision(self, attempt: Attempt) -> tuple[CallDecision, str]:
+        decision = attempt.decision
+        if not isinstance(decision, HttpResponse):
+            assert isinstance(decision, Problem | Release | DropRequest)
+            if isinstance(decision, Release):
+                self._metrics.count(f"requeued:{decision.reason.value}")
+            elif isinstance(decision, DropRequest):
+                self._metrics.count("call_cancelled" if isinstance(decision, CancelRequest) else "expired")
+        return decision, attempt.served_by
+
+    # --- arrival ------------------------------------------------------------------------------------------------------
+
+    def on_records(self, records: list[Record], delivery: Delivery) -> None:
+        """Handle the calls or the frames that a caller has sent to this instance's reply queue."""
+        if isinstance(records[0], StreamFrame):
+            claimed = Request("", "", b"", [], None, topology.parse_reply_service(delivery.reply_to))
+            sender = self._context.identify_sender(claimed, delivery)
+            origin = Origin(sender.verified_name, delivery.user_id, sender.authorize_reply_to(delivery.reply_to))
+            for frame in records:
+                if isinstance(frame, StreamFrame) and frame.from_caller:
+                    self.holder.on_frame(frame, origin)
+        elif (source := self._direct_sources.get(delivery.published_to)) is None:  # sent with the permission to reply
+            self._metrics.count("forged_call")
+        else:
+            try:
+                self._on_direct_calls(source, [parse_request(record, source) for record in records], delivery)
+            except DecodeError as error:
+                logger.error("dropping an invalid call from the fast path: %s", error)
+                self._metrics.count("undecodable")
+
+    def _on_direct_calls(
+        self, source: QueueSource, requests: list[tuple[Request, Selector | None]], delivery: Delivery
+    ) -> None:
+        has_memory = self._line.is_open and self._context.admission.memory.try_reserve(delivery)
+        for request, selector in requests:
+            call = InboundCall(Place(self._line), Lease(delivery))
+            message = self._build_message(source, request, selector, delivery, call)
+            origin = Origin(message.sender.verified_name, delivery.user_id, message.reply_to)
+            if (hold := self.holder.accept(origin, request, call.cancel)) is None:
+                continue
+            if has_memory and self._line.has_room:
+                self._line.add(call.place)
+                self._calls[call] = message
+                self._context.counters.record_fast_path_call(source.topic)
+                self._tasks.start(self._serve_direct(call, hold), "serve a call")
+            else:
+                self.holder.release(hold, ReleaseReason.NOT_READY)
+
+    def _on_queued_call(self, source: QueueSource, delivery: Delivery, place: Place | None) -> None:
+        call = InboundCall(place or Place(self._line), Lease(delivery))
+        try:
+            record, *others = decode_delivery(delivery, source)
+            if others:
+                raise DecodeError("a message in a call queue must hold only one call")
+            message = self._build_message(source, *parse_request(record, source), delivery, call)
+        except Exception as error:  # noqa: BLE001 - it is logged with the dead letter
+            call.place.leave()
+            self._reject_undecodable(source, delivery, error)
+            return
+        if delivery.redelivered:
+            self._metrics.count("redelivered")
+        if place is None or not self._context.admission.memory.try_reserve(delivery):
+            call.place.leave()
+            self.requeue(message)
+            return
+        sent_ms, self._calls[call] = message.request.sent_ms or get_sent_ms(message.request), message
+        has_backlog = sent_ms is not None and self._clock.mesh_ms() - sent_ms >= LOOKAHEAD_SECONDS * 1000
+        self._tasks.start(self._serve_queued(call, self._queues[source.topic], has_backlog), "serve a call")
+
+    def _build_message(
+        self, source: QueueSource, request: Request, selector: Selector | None, delivery: Delivery, call: InboundCall
+    ) -> Message:
+        sender = self._context.identify_sender(request, delivery)
+        reply_to = "" if request.mirrored else sender.authorize_reply_to(delivery.reply_to)
+        accepts_stream = request.sent_ms is not None and request.number > 0 and reply_to != ""
+        return Message(
+            request, selector, sender, source, call.lease, self._clock.monotonic(), reply_to, 0, None, accepts_stream, call
+        )  # fmt: skip
+
+    def _register(self, message: Message, place: Place) -> InboundCall:
+        delivery = message.lease.delivery
+        call = InboundCall(place, Lease(delivery))
+        rebuilt = self._build_message(message.source, message.request, message.selector, delivery, call)
+        self._calls[call] = rebuilt._replace(received_at=message.received_at)
+        return call
+
+    def _open_upload(self, request: Request, hold: Hold) -> BodyStream | None:
+        """Return the call's streamed body, for which the caller is asked when its reader starts."""
+        if request.streamed_body is None:
+            return None
+        length, is_tunnel, expects_continue = request.streamed_body
+        body_type = HashedBody if should_deduplicate(request) else BodyStream
+        body = body_type(length, is_tunnel=is_tunnel, expects_continue=expects_continue)
+        max_bytes = None if is_tunnel else self._context.policy.max_stream_bytes
+        body.on_writable = lambda: self.holder.open_stream(hold).receive_body(body, max_bytes)
+        return body
+
+    # --- calls that this instance does not serve ----------------------------------------------------------------------
+
+    def requeue(self, message: Message) -> None:
+        """Return an unclaimed call to its queue."""
+        delivery = message.lease.delivery
+        self._metrics.count("requeued:not-ready")
+        # The flag that a requeue sets would suggest that a call without a caller has started.
+        if message.request.number or delivery.redelivered or not self._try_republish(message, NOT_READY):
+            delivery.requeue()
+        else:
+            delivery.ack()
+
+    def _try_republish(self, message: Message, release: Release) -> bool:
+        """Put a call that has no caller at the end of its queue. Return False if the broker accepts no messages."""
+        request, delivery = message.request, message.lease.delivery
+        remaining_ms = self._context.get_remaining_ms(request, message.received_at)
+        if is_expired(remaining_ms):
+            return True
+        copy = request._replace(
+            remaining_ms=remaining_ms,
+            verified_caller=message.sender.verified_name,
+            attempt=request.attempt + (release.reason is ReleaseReason.RETRY),
+            crash_count=max(request.crash_count, release.crash_count),
+            selector_misses=request.selector_misses + (release.reason is ReleaseReason.SELECTOR),
+        )
+        exchange, key, _ = topology.call_destination(message.source.topic, request.key)
+        self._context.counters.record_requeue(message.source.topic)
+        return self._context.broker.send(
+            Publication(exchange, key, encode_request(copy), request.id, "call", delivery.reply_to, remaining_ms)
+        )
+
+    def _dead_letter(self, message: Message, problem: Problem) -> None:
+        """Keep a call whose error cannot be reported to anyone."""
+        if message.request.mirrored:
+            self._metrics.count(f"mirror_failed:{problem.code.value}")
+        else:
+            settlement, decision = self._context.settlement, SendToDeadLetters(problem.code.value, problem.detail)
+            settlement.tasks.start(settlement.dead_letter(message, message.request, decision), "dead-letter a call")
+
+    def _reject_undecodable(self, source: QueueSource, delivery: Delivery, error: Exception) -> None:
+        """Unlike a durable message, a call in a newer wire format cannot wait for an upgraded instance."""
+        reply_to, call_id = delivery.reply_to, delivery.message_id
+        if self._context.verifies_callers:
+            reply_to = SenderIdentity(delivery.user_id, True).authorize_reply_to(reply_to)
+        if not (isinstance(error, UnsupportedWireVersionError) and reply_to and is_valid_message_id(call_id)):
+            self._context.settlement.dead_letter_undecodable(delivery, source, error)
+            return
+        self._metrics.count("unsupported_wire_version")
+        detail = (
+            f"an instance of {self._context.identity.service} runs an older version of meshq that cannot decode this "
+            "call: upgrade its sidecar"
+        )
+        reply = self._build_error_reply(call_id, Problem(Code.UNAVAILABLE, detail))
+        self.holder.peers.send((topology.REPLIES_EXCHANGE, reply_to, ""), encode(reply))
+        delivery.ack()
+
+    # --- replies ------------------------------------------------------------------------------------------------------
+
+    def _needs_stream(self, call: InboundCall, response: HttpResponse) -> bool:
+        size = len(response.body) + MESSAGE_GROWTH_MARGIN_BYTES
+        return response.stream is not None or (
+            self._calls[call].accepts_stream and not self._context.broker.accepts_size(size)
+        )
+
+    def _encode_reply(self, request: Request, decision: HttpResponse | Problem, served_by: str) -> bytes:
+        if isinstance(decision, HttpResponse):
+            return encode_response(self._build_response(request, decision, served_by))
+        return encode(self._build_error_reply(request.id, decision))
+
+    def _build_response(self, request: Request, response: HttpResponse, served_by: str) -> Response:
+        headers = filter_response_headers(response.headers, request.method == "HEAD" or response.status == 304)
+        return Response(
+            request.id, response.status, headers, response.body, served_by or self._served_by, request.attempt
+        )
+
+    def _build_error_reply(self, call_id: str, problem: Problem) -> ErrorReply:
+        retryable = CODE_INFO[problem.code].retryable if problem.retryable is None else problem.retryable
+        return ErrorReply(call_id, problem.code, problem.detail, retryable, self._served_by)
+
+    # --- the instance -------------------------------------------------------------------------------------------------
+
+    def _reconcile(self) -> None:
+        for queue in self._queues.values():
+            queue.reconcile()
+        if self._context.admission.stop_reason:
+            for call in self._calls:
+                call.interrupt(NOT_READY)
+
+    @property
+    def consumer_count(self) -> int:
+        return sum([queue.is_subscribed for queue in self._queues.values()])
+
+    def list_calls(self) -> Iterator[tuple[InboundCall, Message]]:
+        return iter(self._calls.items())
+
+    def count_uncounted(self, topic: str) -> int:
+        """Return how many more of the topic's calls await their response than the broker counts as in flight."""
+        held = [
+            call
+            for call, message in self._calls.items()
+            if message.source.topic == topic and not (message.request.key or _is_external(message.request))
+        ]
+        queue = self._queues.get(topic)
+        return sum([call.app_body is None for call in held]) - (0 if queue is None else queue.unacked_count)
+
+    @property
+    def is_idle(self) -> bool:
+        return self._tasks.is_idle and self.holder.peers.is_idle
+
+    async def wait_until_idle(self) -> None:
+        await self._tasks.join()
+        await self.holder.peers.wait_until_idle()
+
+    async def close(self) -> None:
+        for queue in self._queues.values():
+            await queue.close()
+        await self._tasks.close()
+
+
+def _is_external(request: Request) -> bool:
+    return not (request.number or request.mirrored)
+
+
+class _Registration:
+    """Forgets a call, and frees its place, at the end of a `with` block."""
+
+    def __init__(self, calls: dict[InboundCall, Message], call: InboundCall) -> None:
+        self._calls = calls
+        self._call = call
+
+    def __enter__(self) -> None:
+        pass
+
+    def __exit__(self, *_: object) -> None:
+        del self._calls[self._call]
+        self._call.place.leave()
