@@ -18,6 +18,7 @@ from meshq.core.jobs import JobQuery
 from meshq.core.protocol import topology
 from meshq.core.protocol.message import DeadLetter
 from meshq.core.protocol.message_codec import decode
+from meshq.core.registry.route_policy import Policy
 from meshq.interfaces import Delivery, Publication
 from tests.support.harness import AppRequest, Harness, Pod, Response
 
@@ -247,7 +248,8 @@ class CrashRunner:
 
     async def run(self, crash_at: int) -> History:
         history = self._history = History(self._victim)
-        await self._harness.set_route(RECEIVER, fastPath=self._scenario.fast_path)
+        await self._harness.registry.put_policy(RECEIVER, Policy(RECEIVER, fast_path=self._scenario.fast_path))
+        await self._harness.sync()
         if self._scenario.fast_path:
             await asyncio.sleep(1)  # an instance that has just begun to consume returns fast-path calls
         victims = [self._pods[service] for service in VICTIMS[self._victim]]

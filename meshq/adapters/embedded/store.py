@@ -5,9 +5,9 @@ records and offsets. Claims and leases stay in memory, because their owners are 
 of the job history.
 Without a file, everything is in memory.
 
-An operation that guarantees durability returns only after its change is on disk. Job updates and offsets are written
-asynchronously, so that messages need not wait for them. Losing one does no more harm than a crash: a job's state is out
-of date, or replayed events are copied again.
+An operation that guarantees durability returns only after its change is on disk. Offsets, and updates of unfinished
+jobs, are written asynchronously, so that messages need not wait for them. Losing one does no more harm than a crash: a
+job's state is out of date until it runs again, or replayed events are copied again.
 
 The SQLite file holds keys with values and expiry times. If a commit fails, the waiting callers receive the error, and
 the changes are retried. Only unwritten changes are held in memory; the event loop reads all other entries over a
@@ -40,6 +40,7 @@ from meshq.core.delivery.idempotency import (
     response_quota,
 )
 from meshq.core.jobs import (
+    FINISHED_STATES,
     HistoryGaps,
     Job,
     JobListing,
@@ -345,7 +346,7 @@ class EmbeddedStore:
                 self._put(name, job.record, retention.evicted_job_ttl)
         for gaps_service, gaps in index.gaps.items() - known_gaps.items():
             self._put(f"gaps:{gaps_service}", gaps, retention.finished_job_ttl, on_disk=True)
-        if any(update.cancelled_by for update in updates.values()):
+        if any(update.cancelled_by or update.state in FINISHED_STATES for update in updates.values()):
             await self._sync()
         return cancellations
 
