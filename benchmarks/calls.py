@@ -318,7 +318,7 @@ WORKLOADS = (
         "large",
         "Request-reply, 1 MB bodies",
         _build_cases(Load(8, body_bytes=1_000_000), PIKA, MESH, QUEUED, MOLECULER, NGINX),
-        {MESH: 0.85},
+        {QUEUED: 0.85},
     ),
     Workload(
         "fastapi",
