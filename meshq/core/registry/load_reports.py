@@ -217,6 +217,7 @@ def decode_report(packed_report: bytes) -> LoadReport:
                     _decode_count,
                     _decode_seconds,
                     *[_decode_count] * 4,
+                    _decode_seconds,
                 )
             ),
         ),
