@@ -220,7 +220,7 @@ class ControlledMesh:
         return self._reports
 
     def get_own_stats(self) -> StatsWindow:
-        """Return the statistics of the unanswered calls that this process sent, for example for `meshq call`."""
+        """Return the statistics of the failed calls that this process sent, for example for `meshq call`."""
         if self._sender is None:
             return StatsWindow(0.0, {})
         return self._sender.stats_recorder.get_window(self.clock.monotonic())

@@ -192,7 +192,7 @@ CLOCK_TOLERANCE_MS = 1000
 """How far a caller's mesh time may lag, without its reaction to a failure being dropped as an earlier submission."""
 
 
-class ClaimAnswer(Enum):
+class ClaimDecision(Enum):
     """Whether an instance may start an attempt. Only a finished job's message may be dropped, so none can be lost."""
 
     START = "start"
@@ -201,19 +201,19 @@ class ClaimAnswer(Enum):
     CANCELLED = "cancelled"
 
 
-def answer_claim(stored: JobRecord | None, claim: JobUpdate, now_ms: int) -> ClaimAnswer:
+def decide_claim(stored: JobRecord | None, claim: JobUpdate, now_ms: int) -> ClaimDecision:
     """The state table that decides whether a job runs. lua/store/update_jobs.lua implements the same rules."""
     if stored is None or _is_restart(stored, claim, now_ms):
-        return ClaimAnswer.START
+        return ClaimDecision.START
     if stored.state in (JobState.SUCCEEDED, JobState.FAILED):
-        return ClaimAnswer.FINISHED
+        return ClaimDecision.FINISHED
     if stored.lease_until_ms > now_ms and stored.holder != claim.holder:
-        return ClaimAnswer.ELSEWHERE
+        return ClaimDecision.ELSEWHERE
     if stored.cancelled_by or stored.state == JobState.CANCELLED:
-        return ClaimAnswer.CANCELLED
+        return ClaimDecision.CANCELLED
     if (claim.attempt or 0) < stored.next_attempt and now_ms < stored.due_ms + SUCCESSOR_GRACE_MS:
-        return ClaimAnswer.ELSEWHERE
-    return ClaimAnswer.START
+        return ClaimDecision.ELSEWHERE
+    return ClaimDecision.START
 
 
 def _is_restart(stored: JobRecord, update: JobUpdate, now_ms: int) -> bool:
@@ -272,7 +272,7 @@ def merge_update(stored: JobRecord | None, update: JobUpdate, now_ms: int) -> Jo
         stored = _reopen(stored)
         update = _apply_claim(stored, update) if update.state == CLAIM else update
     elif update.state == CLAIM:
-        if answer_claim(stored, update, now_ms) is not ClaimAnswer.START:
+        if decide_claim(stored, update, now_ms) is not ClaimDecision.START:
             return None
         update = update._replace(state=JobState.RUNNING) if stored is None else _apply_claim(stored, update)
     elif stored is not None:

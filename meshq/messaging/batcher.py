@@ -46,9 +46,6 @@ class Batcher(Generic[KeyT, ItemT]):
         """Whether every item has been passed to `send`."""
         return not self._batches
 
-    def get_unsent_items(self) -> list[ItemT]:
-        return [item for batch in self._batches for item in batch.items]
-
     def add(self, destination: KeyT, item: ItemT, size_bytes: int = 0, max_items: int = 0) -> bool:
         """Add an item, and return whether its batch is now full. `max_items` overrides the batcher's limit."""
         batch = self._open_batches.get(destination)

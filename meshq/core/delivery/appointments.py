@@ -32,19 +32,19 @@ class Grant(NamedTuple):
     """The number of the queued copy that the instance has claimed; 0 if the call was sent to it directly."""
 
 
-class ClaimAnswer(Enum):
-    """The caller's answer to an instance that has taken a copy of a call from the queue."""
+class ClaimDecision(Enum):
+    """What the caller does when an instance has taken a copy of a call from the queue."""
 
     APPOINT = auto()
     REPEAT_GRANT = auto()
     RESET = auto()
 
 
-def answer_claim(grant: Grant | None, oldest_valid_copy: int, inbox: int, copy: int) -> ClaimAnswer:
-    """Answer a claim. Copies before `oldest_valid_copy` belong to an earlier attempt."""
+def decide_claim(grant: Grant | None, oldest_valid_copy: int, inbox: int, copy: int) -> ClaimDecision:
+    """Decide on a claim. Copies before `oldest_valid_copy` belong to an earlier attempt."""
     if grant is None:
-        return ClaimAnswer.APPOINT if copy >= oldest_valid_copy else ClaimAnswer.RESET
-    return ClaimAnswer.REPEAT_GRANT if (grant.inbox, grant.copy) == (inbox, copy) else ClaimAnswer.RESET
+        return ClaimDecision.APPOINT if copy >= oldest_valid_copy else ClaimDecision.RESET
+    return ClaimDecision.REPEAT_GRANT if (grant.inbox, grant.copy) == (inbox, copy) else ClaimDecision.RESET
 
 
 def may_replace_holder(is_idempotent: bool, crash_count: int) -> bool:
@@ -63,24 +63,24 @@ class Status(Enum):
 
     UNSEEN = auto()
     HELD = auto()
-    ENDED = auto()  # it was answered, released or reset
+    ENDED = auto()  # by a reply, a release or a reset
     FORGOTTEN = auto()  # it is so old that it may have ended
 
 
-class GrantAnswer(Enum):
-    """An instance's answer to a grant, which the caller repeats as a probe."""
+class GrantDecision(Enum):
+    """What an instance does with a grant, which the caller repeats as a probe."""
 
     START = auto()
     RUNNING = auto()
-    REPEAT_ANSWER = auto()  # the reply or the release; `RESET` if there is none to repeat
+    REPEAT_REPLY = auto()  # the reply or the release; `RESET` if there is none to repeat
     RELEASE = auto()
 
 
-def answer_grant(status: Status, has_copy: bool) -> GrantAnswer:
-    """Answer a grant. A call that is sent directly is a grant together with its copy."""
+def decide_grant(status: Status, has_copy: bool) -> GrantDecision:
+    """Decide on a grant. A call that is sent directly is a grant together with its copy."""
     if status is Status.UNSEEN:
-        return GrantAnswer.START if has_copy else GrantAnswer.RELEASE
-    return GrantAnswer.RUNNING if status is Status.HELD else GrantAnswer.REPEAT_ANSWER
+        return GrantDecision.START if has_copy else GrantDecision.RELEASE
+    return GrantDecision.RUNNING if status is Status.HELD else GrantDecision.REPEAT_REPLY
 
 
 class Ledger:

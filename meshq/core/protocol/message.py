@@ -221,7 +221,7 @@ class FrameType(Enum):
     # other frames, which may be lost
     ACK = "ack"  # acknowledges frames, grants credit, and shows that the sender is alive
     RESET = "reset"  # the sender has ended the call
-    CLAIM = "claim"  # to the caller: the instance has a queued copy. The answer is `GRANT` or `RESET`
+    CLAIM = "claim"  # to the caller: the instance has a queued copy. The caller sends `GRANT` or `RESET`
     GRANT = "grant"  # to the instance: it is the holder. The caller repeats this as a probe
     RUNNING = "running"  # to the caller: the holder still has the call
     RELEASE = "release"  # to the caller: the holder returns the call, and will not start it under this number

@@ -9,9 +9,9 @@ from meshq.core.registry.instances import InstanceState
 from meshq.messaging.sender import SnapshotSource
 
 BACKOFF_SECONDS = 0.25
-"""How long an instance gets no calls after it has turned away the only one, or its queue was missing."""
+"""How long an instance gets no calls after it has rejected this caller's only call, or its queue was missing."""
 OVERDUE_SECONDS = 0.5
-"""An instance that has not answered for this long gets no further calls until it does."""
+"""An instance that has been silent for this long gets no further calls until it responds."""
 
 
 @dataclass(slots=True, eq=False)
@@ -26,12 +26,12 @@ class Target:
     """How many of this caller's calls the instance is expected to accept.
 
     Other callers use the instance too, and only it knows its limit. So the window grows by one with each reply that
-    ends a full window, and shrinks when a call is turned away, as in TCP slow start (RFC 5681, section 3.1).
+    ends a full window, and shrinks when a call is rejected, as in TCP slow start (RFC 5681, section 3.1).
     """
     call_count: int = 0
     backoff_until: float = 0.0
     awaited_since: float = math.inf
-    """The monotonic time of the oldest message that the instance has not answered."""
+    """The monotonic time of the oldest message to which the instance has not responded."""
 
     def is_available(self, now: float) -> bool:
         is_responsive = now - self.awaited_since <= OVERDUE_SECONDS
@@ -44,11 +44,11 @@ class Target:
         self.awaited_since = math.inf
 
     def on_reply(self) -> None:
-        """Record a reply. Its call still counts in `call_count`, as it does in `on_turned_away`."""
+        """Record a reply. Its call still counts in `call_count`, as it does in `on_rejected`."""
         self.awaited_since = math.inf
         self.window += self.call_count >= self.window
 
-    def on_turned_away(self, now: float) -> None:
+    def on_rejected(self, now: float) -> None:
         self.window = max(1, self.call_count - 1)
         if self.call_count == 1:
             self.backoff_until = now + BACKOFF_SECONDS

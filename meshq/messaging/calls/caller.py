@@ -9,7 +9,7 @@ from itertools import count
 from typing import NamedTuple
 
 from meshq.core.backoff import backoff_seconds
-from meshq.core.delivery.appointments import NUMBER_BITS, ClaimAnswer, Grant, answer_claim, may_replace_holder
+from meshq.core.delivery.appointments import NUMBER_BITS, ClaimDecision, Grant, decide_claim, may_replace_holder
 from meshq.core.delivery.decisions import ReleaseReason, is_idempotent_call
 from meshq.core.diagnostics.journal import matches_id
 from meshq.core.errors import Code, Problem, ProblemError
@@ -57,7 +57,7 @@ MIN_RESEND_DELAY_SECONDS, MAX_RESEND_DELAY_SECONDS = 0.1, 2.0
 """Bounds of the backoff between the copies of a call that the broker keeps nacking."""
 
 PROBE_SECONDS = 0.25
-"""The interval between two probes of a holder that has not answered. It is also the tick of the probe timer."""
+"""The interval between two probes of a holder that has not replied. It is also the tick of the probe timer."""
 FIRST_PROBE_SECONDS = 0.1
 """The minimum age of an appointment at its first probe."""
 TIMER_RESOLUTION_SECONDS = 0.002
@@ -65,15 +65,15 @@ RUNNING_PROBE_SECONDS = 0.75
 """The minimum interval after the holder has reported the call as running."""
 
 
-class _Patience(NamedTuple):
+class _HolderTimeouts(NamedTuple):
     """After how many seconds a holder counts as lost, if its queue is missing and if it is merely silent."""
 
     unreachable: float
     silent: float
 
 
-BEFORE_RETRY = _Patience(0.25, 3.0)
-BEFORE_FAILURE = _Patience(7.0, 20.0)
+RETRY_TIMEOUTS = _HolderTimeouts(0.25, 3.0)
+FAILURE_TIMEOUTS = _HolderTimeouts(7.0, 20.0)
 """Long enough to detect a frozen broker node and to connect to another."""
 RECONNECT_SECONDS = 10.0
 """After this sidecar has lost a broker node, the holder may need this much longer to leave the same node."""
@@ -221,7 +221,7 @@ class RequestReplyClient:
             if isinstance(event, HttpResponse | Problem):
                 return event
             if isinstance(event, StreamFrame):
-                if event.type is FrameType.CLAIM and self._answer_claim(call, event, oldest_valid_copy):
+                if event.type is FrameType.CLAIM and self._on_claim(call, event, oldest_valid_copy):
                     return None
             elif event is Signal.TIMER and is_delayed:
                 is_due, is_delayed = True, False
@@ -253,7 +253,7 @@ class RequestReplyClient:
                 return event
             now, holder = self._clock.monotonic(), call.holder
             assert holder is not None
-            is_unaccounted_for = unreachable_since < now or now - heard_at >= BEFORE_RETRY.silent
+            is_unaccounted_for = unreachable_since < now or now - heard_at >= RETRY_TIMEOUTS.silent
             if call.id in self.inbox.streams:  # it detects losses itself, and cannot move to another holder
                 if isinstance(event, Problem):
                     return event
@@ -283,10 +283,10 @@ class RequestReplyClient:
                 interrupted_at, call.probe_at = now, now
             else:
                 may_retry = may_replace_holder(call.is_idempotent, call.crash_count) and not call.call.key
-                patience, grace = (
-                    (BEFORE_RETRY, BEFORE_RETRY.silent) if may_retry else (BEFORE_FAILURE, RECONNECT_SECONDS)
+                timeouts, grace = (
+                    (RETRY_TIMEOUTS, RETRY_TIMEOUTS.silent) if may_retry else (FAILURE_TIMEOUTS, RECONNECT_SECONDS)
                 )
-                is_lost = now - unreachable_since >= patience.unreachable or now - heard_at >= patience.silent
+                is_lost = now - unreachable_since >= timeouts.unreachable or now - heard_at >= timeouts.silent
                 if is_lost and now - interrupted_at >= grace:
                     return self._on_holder_lost(call)
                 self._send_grant(call, now)
@@ -355,20 +355,20 @@ class RequestReplyClient:
             call.holder.call_count -= 1
             call.holder = call.grant = None
 
-    def _answer_claim(self, call: PendingCall, claim: StreamFrame, oldest_valid_copy: int) -> bool:
-        """Answer a claim, and return whether its sender has been appointed."""
+    def _on_claim(self, call: PendingCall, claim: StreamFrame, oldest_valid_copy: int) -> bool:
+        """Grant or reset a claim, and return whether its sender has been appointed."""
         (_, inbox, copy), now = claim.address, self._clock.monotonic()
-        answer = answer_claim(call.grant, oldest_valid_copy, inbox, copy)
-        if answer is ClaimAnswer.RESET:
+        decision = decide_claim(call.grant, oldest_valid_copy, inbox, copy)
+        if decision is ClaimDecision.RESET:
             self.inbox.send_reset(call.id, claim.address)
             return False
-        if answer is ClaimAnswer.APPOINT:
+        if decision is ClaimDecision.APPOINT:
             self._blocked_calls.pop(call, None)
             self._appoint(
                 call, self._balancer.get(call.route.topic, inbox), Grant(inbox, next(self._numbers), copy), now
             )
         self._send_grant(call, now)
-        return answer is ClaimAnswer.APPOINT
+        return decision is ClaimDecision.APPOINT
 
     def _on_rival_claim(self, call: PendingCall, claim: StreamFrame) -> None:
         """An ordered call is never resent, so its retry is the copy that the broker redelivers to the next consumer."""
@@ -377,7 +377,7 @@ class RequestReplyClient:
             self._reset_holder(call)
             self._dismiss_holder(call)
             call.crash_count += 1
-        self._answer_claim(call, claim, call.number)
+        self._on_claim(call, claim, call.number)
 
     def _on_release(self, call: PendingCall, holder: Target, release: StreamFrame) -> ReleaseReason | Problem:
         reason = next((each for each in ReleaseReason if each.value == release.error), ReleaseReason.NOT_READY)
@@ -386,7 +386,7 @@ class RequestReplyClient:
         if reason is ReleaseReason.LOST and call.call.key:
             return _ORDERED_CALL_LOST
         if reason is ReleaseReason.NOT_READY:
-            holder.on_turned_away(self._clock.monotonic())
+            holder.on_rejected(self._clock.monotonic())
         elif reason is ReleaseReason.SELECTOR:
             call.set_request((request := call.request)._replace(selector_misses=request.selector_misses + 1))
         elif reason is ReleaseReason.RETRY:

@@ -1,4 +1,4 @@
-"""The instance's end of the call protocol: it claims queued calls, and answers for the calls that it holds."""
+"""The instance's end of the call protocol: it claims queued calls, and replies to the calls that it holds."""
 
 import asyncio
 from collections import OrderedDict
@@ -8,7 +8,7 @@ from http import HTTPStatus
 from typing import NamedTuple
 
 from meshq.aio.tasks import noop, resolve_future
-from meshq.core.delivery.appointments import AppointmentKey, GrantAnswer, Ledger, Status, answer_grant
+from meshq.core.delivery.appointments import AppointmentKey, GrantDecision, Ledger, Status, decide_grant
 from meshq.core.delivery.decisions import ReleaseReason
 from meshq.core.protocol.message import ErrorReply, FrameType, Request, Response, StreamAddress, StreamFrame
 from meshq.core.protocol.message_codec import encode, encode_frame
@@ -22,11 +22,11 @@ from meshq.messaging.publisher import RetryWindow
 from meshq.messaging.sender import Sender
 
 CLAIM_TIMEOUT_SECONDS = 0.5
-"""How long an instance waits for a caller's answer, before it treats that caller as silent."""
+"""How long an instance waits for a caller's grant or reset, before it treats that caller as silent."""
 ORDERED_CLAIM_TIMEOUT_SECONDS = 5.0
 """It is longer, because a call with an ordering key fails if its copy is dropped."""
 MAX_SILENT_CALLERS = 1000
-MAX_KEPT_ANSWERS, MAX_KEPT_BYTES = 10_000, 8 * 2**20
+MAX_KEPT_REPLIES, MAX_KEPT_BYTES = 10_000, 8 * 2**20
 """The limits of the replies and releases that are kept for a caller that has missed them."""
 IN_TRANSIT_SECONDS = 2.0
 """How long a reply is not repeated to the same address. On a congested connection, each copy would delay the others."""
@@ -62,10 +62,10 @@ class Hold:
 class _Claim(NamedTuple):
     user: str | None
     on_reset: Callable[[], None]
-    answer: "asyncio.Future[Hold | None]"
+    hold: "asyncio.Future[Hold | None]"
 
 
-class _Answer(NamedTuple):
+class _KeptReply(NamedTuple):
     record: bytes
     reply_to: str
     repeat_after: float
@@ -76,7 +76,7 @@ class ClaimFailedError(Exception):
 
 
 class Holder:
-    """Applies `answer_grant` for one instance.
+    """Applies `decide_grant` for one instance.
 
     Only the broker user that has sent a call can grant it, cancel it, or redirect its reply. The buffers of its
     streams are charged to `budget`.
@@ -93,8 +93,8 @@ class Holder:
         self._holds: dict[AppointmentKey, Hold] = {}
         self._claims: dict[AppointmentKey, _Claim] = {}
         """By the number of the copy."""
-        self._answers: OrderedDict[AppointmentKey, _Answer] = OrderedDict()
-        self._answer_bytes = 0
+        self._kept_replies: OrderedDict[AppointmentKey, _KeptReply] = OrderedDict()
+        self._kept_bytes = 0
         self._silent_addresses: set[str] = set()
 
     # --- becoming the holder ------------------------------------------------------------------------------------------
@@ -102,7 +102,7 @@ class Holder:
     def accept(self, origin: Origin, request: Request, on_reset: Callable[[], None]) -> Hold | None:
         """Take a call that was sent directly. Return None if it must not start."""
         key = origin.service, request.id, request.number
-        if answer_grant(self._ledger.get_status(key), True) is not GrantAnswer.START:
+        if decide_grant(self._ledger.get_status(key), True) is not GrantDecision.START:
             return None
         return self._start(key, origin, on_reset)
 
@@ -117,7 +117,7 @@ class Holder:
         """
         key, loop = (origin.service, request.id, request.number), asyncio.get_running_loop()
         if (duplicate := self._claims.get(key)) is not None:
-            resolve_future(duplicate.answer, None)
+            resolve_future(duplicate.hold, None)
         claim = self._claims[key] = _Claim(origin.user, on_reset, loop.create_future())
         record = self._encode(key, FrameType.CLAIM)
         self._sender.metrics.count("call_claimed")
@@ -125,15 +125,15 @@ class Holder:
             if origin.reply_to not in self._silent_addresses:
                 self._send(origin.reply_to, record)
                 await asyncio.wait(
-                    [claim.answer], timeout=ORDERED_CLAIM_TIMEOUT_SECONDS if request.key else CLAIM_TIMEOUT_SECONDS
+                    [claim.hold], timeout=ORDERED_CLAIM_TIMEOUT_SECONDS if request.key else CLAIM_TIMEOUT_SECONDS
                 )
-            if not claim.answer.done():
+            if not claim.hold.done():
                 if len(self._silent_addresses) >= MAX_SILENT_CALLERS:
                     self._silent_addresses.clear()
                 self._silent_addresses.add(origin.reply_to)
-                if not await self._publish_confirmed(origin.reply_to, record) and not claim.answer.done():
+                if not await self._publish_confirmed(origin.reply_to, record) and not claim.hold.done():
                     raise ClaimFailedError
-            return claim.answer.result() if claim.answer.done() else None
+            return claim.hold.result() if claim.hold.done() else None
         finally:
             if self._claims.get(key) is claim:
                 del self._claims[key]
@@ -143,18 +143,20 @@ class Holder:
         hold = self._holds[key] = Hold(key, origin.user, origin.reply_to, on_reset)
         return hold
 
-    # --- answering ----------------------------------------------------------------------------------------------------
+    # --- replying -----------------------------------------------------------------------------------------------------
 
     def reply(self, hold: Hold, record: bytes, owner: object) -> None:
         """End the appointment with an encoded response or error reply. `owner` is as in `PeerSender.send`."""
         self.end(hold)
-        self._answer(hold.key, _Answer(record, hold.reply_to, self._clock.monotonic() + IN_TRANSIT_SECONDS), owner)
+        self._send_and_keep(
+            hold.key, _KeptReply(record, hold.reply_to, self._clock.monotonic() + IN_TRANSIT_SECONDS), owner
+        )
 
     def release(self, hold: Hold, reason: ReleaseReason, crash_count: int = 0) -> None:
         """Return the call to its caller. This is binding: the appointment will not start."""
         self.end(hold)
         record = self._encode(hold.key, FrameType.RELEASE, reason.value, crash_count)
-        self._answer(hold.key, _Answer(record, hold.reply_to, 0.0))
+        self._send_and_keep(hold.key, _KeptReply(record, hold.reply_to, 0.0))
 
     async def release_to_queue(self, hold: Hold) -> None:
         """Release a call whose copy is then requeued. The caller receives this before any new claim for the copy."""
@@ -184,17 +186,17 @@ class Holder:
         return hold.stream
 
     def end(self, hold: Hold) -> None:
-        """End the appointment. Without an answer to repeat, a probe then learns that the outcome is unknown."""
+        """End the appointment. Without a reply to repeat, a probe then learns that the outcome is unknown."""
         if self._holds.pop(hold.key, None) is not None:
             self._ledger.end(hold.key)
             hold.on_reset = noop
 
-    def _answer(self, key: AppointmentKey, answer: _Answer, owner: object = None) -> None:
-        self._send(answer.reply_to, answer.record, owner)
-        self._answers[key] = answer
-        self._answer_bytes += len(answer.record)
-        while self._answer_bytes > MAX_KEPT_BYTES or len(self._answers) > MAX_KEPT_ANSWERS:
-            self._answer_bytes -= len(self._answers.popitem(False)[1].record)
+    def _send_and_keep(self, key: AppointmentKey, kept: _KeptReply, owner: object = None) -> None:
+        self._send(kept.reply_to, kept.record, owner)
+        self._kept_replies[key] = kept
+        self._kept_bytes += len(kept.record)
+        while self._kept_bytes > MAX_KEPT_BYTES or len(self._kept_replies) > MAX_KEPT_REPLIES:
+            self._kept_bytes -= len(self._kept_replies.popitem(False)[1].record)
 
     # --- frames from callers ------------------------------------------------------------------------------------------
 
@@ -217,32 +219,32 @@ class Holder:
             elif frame.type is FrameType.RESET:
                 hold.on_reset()
         if frame.type is FrameType.GRANT:
-            self._on_grant(key, origin, None if claim is None or claim.answer.done() else claim)
+            self._on_grant(key, origin, None if claim is None or claim.hold.done() else claim)
         elif frame.type is FrameType.RESET and claim is not None:
-            resolve_future(claim.answer, None)
+            resolve_future(claim.hold, None)
         elif frame.type is FrameType.RESET and self._ledger.get_status(key) is Status.UNSEEN:
             self._ledger.end(key)  # it has overtaken its call
 
     def _on_grant(self, key: AppointmentKey, origin: Origin, claim: _Claim | None) -> None:
-        answer = answer_grant(self._ledger.get_status(key), claim is not None)
+        decision = decide_grant(self._ledger.get_status(key), claim is not None)
         if claim is not None:
-            claim.answer.set_result(self._start(key, origin, claim.on_reset) if answer is GrantAnswer.START else None)
-        if answer is GrantAnswer.RUNNING:
+            claim.hold.set_result(self._start(key, origin, claim.on_reset) if decision is GrantDecision.START else None)
+        if decision is GrantDecision.RUNNING:
             self._send(origin.reply_to, self._encode(key, FrameType.RUNNING))
-        elif answer is GrantAnswer.RELEASE:
+        elif decision is GrantDecision.RELEASE:
             self.release(self._start(key, origin, noop), ReleaseReason.LOST)
-        elif answer is GrantAnswer.REPEAT_ANSWER:
-            self._repeat_answer(key, origin.reply_to)
+        elif decision is GrantDecision.REPEAT_REPLY:
+            self._repeat_reply(key, origin.reply_to)
 
-    def _repeat_answer(self, key: AppointmentKey, reply_to: str) -> None:
-        answer, now = self._answers.get(key), self._clock.monotonic()
-        if answer is None or parse_reply_service(answer.reply_to) != parse_reply_service(reply_to):
+    def _repeat_reply(self, key: AppointmentKey, reply_to: str) -> None:
+        kept, now = self._kept_replies.get(key), self._clock.monotonic()
+        if kept is None or parse_reply_service(kept.reply_to) != parse_reply_service(reply_to):
             self._send(reply_to, self._encode(key, FrameType.RESET))
-        elif answer.reply_to == reply_to and now < answer.repeat_after:
+        elif kept.reply_to == reply_to and now < kept.repeat_after:
             self._send(reply_to, self._encode(key, FrameType.RUNNING))
         else:
-            self._answers[key] = _Answer(answer.record, reply_to, answer.repeat_after and now + IN_TRANSIT_SECONDS)
-            self._send(reply_to, answer.record)
+            self._kept_replies[key] = _KeptReply(kept.record, reply_to, kept.repeat_after and now + IN_TRANSIT_SECONDS)
+            self._send(reply_to, kept.record)
 
     # --- sending ------------------------------------------------------------------------------------------------------
 

@@ -17,7 +17,7 @@ from meshq_sidecar.inbound.admission.controller import Admission
 from meshq_sidecar.inbound.identity import SenderIdentity
 from meshq_sidecar.inbound.message import Attempt, Message
 from meshq_sidecar.inbound.queue_source import QueueSource
-from meshq_sidecar.inbound.recent_messages import RecentMessages
+from meshq_sidecar.inbound.recent_keys import RecentKeys
 
 AppOutcomeCallback = Callable[[HttpResponse | RequestFailure], None]
 
@@ -86,8 +86,7 @@ class AppClient:
         self._on_connection_refused = on_connection_refused
         self._on_unversioned_call = on_unversioned_call
         self.last_crash = AppCrash(-CRASH_WINDOW_SECONDS, 0)
-        self._received_idempotency_keys = RecentMessages(clock)
-        """Hashes of the idempotency keys recently sent to the app. Only hashes are stored, because keys can be long."""
+        self._received_idempotency_keys = RecentKeys(clock)
         self._cancelled_requests: set[_AppRequest] = set()
 
     def is_cancelled(self, message_id: str) -> bool:
@@ -99,7 +98,7 @@ class AppClient:
 
         The app may reuse such a key for several outbound messages.
         """
-        return self._received_idempotency_keys.get(hash(key)) is not None
+        return key in self._received_idempotency_keys
 
     async def deliver(self, message: Message) -> Attempt:
         """The handler below all inbound layers."""
@@ -205,7 +204,7 @@ class AppClient:
                     headers = [header for header in headers if header[0].lower() != lower_name]
                 mesh_headers.append((name, value))
         if (key := parsed_headers.inspected_headers.get(b"idempotency-key")) is not None:
-            self._received_idempotency_keys.put(hash(key))
+            self._received_idempotency_keys.add(key)
         if self._app_token:
             mesh_headers.append((b"Meshq-App-Token", self._app_token))
         return headers + mesh_headers

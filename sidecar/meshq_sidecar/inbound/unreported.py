@@ -6,7 +6,7 @@ from contextlib import suppress
 
 from meshq.core.delivery import results
 from meshq.core.delivery.decisions import SendToDeadLetters
-from meshq.core.jobs import CANCELLED_BY_OPERATOR, ClaimAnswer, JobState, JobUpdate, answer_claim, get_job_path
+from meshq.core.jobs import CANCELLED_BY_OPERATOR, ClaimDecision, JobState, JobUpdate, decide_claim, get_job_path
 from meshq.core.protocol import topology
 from meshq.core.protocol.dead_letters import DeadLetterEntry
 from meshq.core.protocol.message import Request
@@ -52,13 +52,15 @@ async def _try_report(
     )  # fmt: skip
     with suppress(StoreUnavailableError):
         record = await context.store.get_job(callee, caller, request.id)
-        answer = answer_claim(record, report._replace(attempt=request.attempt), now_ms)
-        if answer is ClaimAnswer.ELSEWHERE and record and record.lease_until_ms:
+        claim_decision = decide_claim(record, report._replace(attempt=request.attempt), now_ms)
+        if claim_decision is ClaimDecision.ELSEWHERE and record and record.lease_until_ms:
             return False
-        if answer in (ClaimAnswer.FINISHED, ClaimAnswer.ELSEWHERE) or (record and record.replays > request.replays):
+        if claim_decision in (ClaimDecision.FINISHED, ClaimDecision.ELSEWHERE) or (
+            record and record.replays > request.replays
+        ):
             return True  # the job has finished, or continues as a retry or a replay
         served_by = str(identity) if callee == identity.service else callee
-        if record and answer is ClaimAnswer.CANCELLED:
+        if record and claim_decision is ClaimDecision.CANCELLED:
             report = report._replace(state=JobState.CANCELLED, reason="")
             request = request if record.cancelled_by == CANCELLED_BY_OPERATOR else request._replace(callback=b"")
             result = results.encode_result(request, results.CANCELLED_PROBLEM, served_by, results.CANCELLED_REASON)

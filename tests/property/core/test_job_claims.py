@@ -3,7 +3,7 @@
 from hypothesis import strategies as st
 from hypothesis.stateful import RuleBasedStateMachine, invariant, rule
 
-from meshq.core.jobs import CLAIM, ClaimAnswer, JobRecord, JobState, JobUpdate, answer_claim, merge_update
+from meshq.core.jobs import CLAIM, ClaimDecision, JobRecord, JobState, JobUpdate, decide_claim, merge_update
 
 LEASE_MS = 10_000
 
@@ -28,15 +28,15 @@ class JobClaims(RuleBasedStateMachine):
     @rule(is_outdated=st.booleans(), is_alone=st.booleans())
     def claim(self, is_outdated: bool, is_alone: bool) -> None:
         claim = self.build_claim(1 if is_outdated else self.next_attempt, is_alone)
-        answer = answer_claim(self.record, claim, self.now_ms)
+        decision = decide_claim(self.record, claim, self.now_ms)
         self.apply(claim)
         assert self.record is not None
-        assert (self.record.holder == claim.holder) == (answer is ClaimAnswer.START)
-        if answer is ClaimAnswer.START:
+        assert (self.record.holder == claim.holder) == (decision is ClaimDecision.START)
+        if decision is ClaimDecision.START:
             assert (self.running, self.is_over) == ([], False)
             assert self.record.attempt == self.next_attempt
             self.running.append(claim._replace(state=JobState.RUNNING, attempt=self.record.attempt))
-        else:  # the claimant was paused before it saw the answer
+        else:  # the claimant was paused before it saw the decision
             self.late_updates.append(claim._replace(state=JobState.QUEUED, lease_until_ms=0))
 
     @rule(state=st.sampled_from([JobState.RETRYING, JobState.RETRYING, JobState.SUCCEEDED, JobState.FAILED]))
@@ -73,8 +73,10 @@ class JobClaims(RuleBasedStateMachine):
 
     @invariant()
     def any_copy_can_finish_an_abandoned_job(self) -> None:
-        answer = answer_claim(self.record, self.build_claim(1), self.now_ms + LEASE_MS)
-        assert answer in ((ClaimAnswer.FINISHED, ClaimAnswer.CANCELLED) if self.is_over else (ClaimAnswer.START,))
+        decision = decide_claim(self.record, self.build_claim(1), self.now_ms + LEASE_MS)
+        assert decision in (
+            (ClaimDecision.FINISHED, ClaimDecision.CANCELLED) if self.is_over else (ClaimDecision.START,)
+        )
 
 
 TestJobClaims = JobClaims.TestCase

@@ -109,7 +109,7 @@ async def repeat_records(*pods: Pod) -> None:
 def limit_call_history(monkeypatch: pytest.MonkeyPatch, count: int) -> None:
     """Make each instance remember only its last `count` calls."""
     monkeypatch.setattr("meshq.core.delivery.appointments.MAX_REMEMBERED_APPOINTMENTS", count)
-    monkeypatch.setattr("meshq.messaging.calls.holder.MAX_KEPT_ANSWERS", count)
+    monkeypatch.setattr("meshq.messaging.calls.holder.MAX_KEPT_REPLIES", count)
 
 
 def list_numbers(caller: Pod, call_id: str) -> list[int]:

@@ -9,7 +9,7 @@ from meshq.core.protocol.message_codec import decode, encode_request
 from meshq.core.protocol.topology import CALLS_EXCHANGE, REPLIES_EXCHANGE
 from meshq.interfaces import Publication
 from meshq.messaging.calls import inbox
-from meshq.messaging.calls.caller import BEFORE_FAILURE
+from meshq.messaging.calls.caller import FAILURE_TIMEOUTS
 from tests.support.harness import Harness, Pod
 
 SHARED_KEY = "orders.v1.call"
@@ -141,7 +141,7 @@ async def test_full_write_buffer_is_not_mistaken_for_a_lost_instance(harness: Ha
     call = shop.call("orders", f"{method} /", headers={"Meshq-Timeout": "1m"})
     request = await orders.app.next_request()
     with harness.faults.block_sends(shop):
-        await asyncio.sleep(BEFORE_FAILURE.silent + 1)
+        await asyncio.sleep(FAILURE_TIMEOUTS.silent + 1)
     await asyncio.sleep(1)
     request.respond()
     assert ((await call).status, len(orders.app.requests)) == (200, 1)
@@ -244,7 +244,7 @@ async def test_slow_post_succeeds_after_an_earlier_outage_of_its_instance(harnes
     await orders.app.next_request()
     with harness.faults.outage("broker", orders):
         assert (await call).error == "bad-gateway"
-    await asyncio.sleep(BEFORE_FAILURE.silent)
+    await asyncio.sleep(FAILURE_TIMEOUTS.silent)
     orders.app.respond_with(after=2)
     assert ((await shop.call("orders", "POST /")).status, count_shared_calls(shop)) == (200, 0)
 

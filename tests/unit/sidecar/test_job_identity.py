@@ -4,7 +4,7 @@ import asyncio
 
 import pytest
 
-from meshq.core.jobs import CLAIM, ClaimAnswer, JobQuery, JobRecord, JobState, JobUpdate, answer_claim
+from meshq.core.jobs import CLAIM, ClaimDecision, JobQuery, JobRecord, JobState, JobUpdate, decide_claim
 from meshq.core.protocol.message import Request
 from meshq.core.protocol.message_codec import encode
 from meshq.interfaces import Publication
@@ -79,10 +79,10 @@ async def test_submission_restarts_a_failed_job_at_once(
     assert await get_states(harness) == ["cancelled" if is_cancelled else "succeeded"]
 
 
-@pytest.mark.parametrize(("created_ms", "answer"), [(9_500, ClaimAnswer.START), (5_000, ClaimAnswer.FINISHED)])
-def test_restart_tolerates_a_caller_whose_clock_lags(created_ms: int, answer: ClaimAnswer) -> None:
+@pytest.mark.parametrize(("created_ms", "decision"), [(9_500, ClaimDecision.START), (5_000, ClaimDecision.FINISHED)])
+def test_restart_tolerates_a_caller_whose_clock_lags(created_ms: int, decision: ClaimDecision) -> None:
     failed = JobRecord(JobState.FAILED, finished_ms=10_000, submission="a")
-    assert answer_claim(failed, JobUpdate(CLAIM, created_ms=created_ms, submission="b"), 11_000) is answer
+    assert decide_claim(failed, JobUpdate(CLAIM, created_ms=created_ms, submission="b"), 11_000) is decision
 
 
 async def test_submission_renews_an_expired_result(harness: Harness) -> None:

@@ -471,11 +471,13 @@ async def test_third_service_cannot_inject_into_redirect_or_cancel_a_stream(harn
         for frame_type in (FrameType.DATA, FrameType.END, FrameType.ACK, FrameType.RESET):
             forged = b"".join(encode(frame._replace(type=frame_type, sequence=n, payload=b"forged")) for n in range(4))
             assert attacker.send(publication._replace(body=forged, reply_to="web.intruder.1"))
+            assert attacker.send(publication._replace(body=forged))
     await harness.settle()
 
     request.respond_raw(chunk(b"second") + LAST_CHUNK)
     assert await client.reader.readuntil(LAST_CHUNK) == b"\r\n" + chunk(b"second") + LAST_CHUNK
-    assert await web.metric("meshq_forged_replies_total") == 16
+    # For llm, frames with the intruder's own address belong to another call.
+    assert [await pod.metric("meshq_forged_replies_total") for pod in (llm, web)] == [16, 32]
 
 
 # --- observability ----------------------------------------------------------------------------------------------------

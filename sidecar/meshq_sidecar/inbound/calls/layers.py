@@ -30,7 +30,7 @@ SUSPECT_POLL_SECONDS = 0.05
 
 
 async def decide(context: InboundContext, inner: Serve, message: Message) -> Attempt:
-    """Turn the app's response, an interruption or a lower layer's `ProblemError` into the answer to the caller."""
+    """Turn the app's response, an interruption or a lower layer's `ProblemError` into the reply to the caller."""
     call, request, upload = message.call, message.request, message.body_stream
     assert call is not None
     attempt = None

@@ -95,16 +95,24 @@ class CallReceiver:
             except ClaimFailedError:
                 self._calls[call].lease.delivery.requeue()
                 return
-            if _is_external(self._calls[call].request):  # nobody would resend it
-                await self._serve_without_caller(self._calls[call])
-            if hold is None and not self._calls[call].request.mirrored:
-                call.place.leave()
+            if hold is None:
+                await self._settle_unclaimed(call, queue, has_backlog)
+                return
             queue.acknowledge(self._calls[call].lease.delivery, has_backlog)
-            if hold is not None:
-                if isinstance(await self._serve_held(call, hold), Release):
-                    self._context.counters.record_requeue(self._calls[call].source.topic)
-            elif self._calls[call].request.mirrored:
-                await self._serve_without_caller(self._calls[call])
+            if isinstance(await self._serve_held(call, hold), Release):
+                self._context.counters.record_requeue(self._calls[call].source.topic)
+
+    async def _settle_unclaimed(self, call: InboundCall, queue: CallQueue, has_backlog: bool) -> None:
+        """Serve a queued call that has no caller to ask, and drop any other copy that has got no grant."""
+        message = self._calls[call]
+        if message.request.mirrored:  # it may be lost, and must not hold up the real calls behind it
+            queue.acknowledge(message.lease.delivery, has_backlog)
+            await self._serve_without_caller(message)
+            return
+        if _is_external(message.request):  # nobody would resend it, so it is acknowledged afterwards
+            await self._serve_without_caller(message)
+        call.place.leave()
+        queue.acknowledge(message.lease.delivery, has_backlog)
 
     async def serve_ordered(self, durable_message: Message) -> None:
         """Serve a call with an ordering key. It arrives in a durable queue, which may requeue it until it has a slot."""
@@ -138,7 +146,8 @@ class CallReceiver:
         if is_expired(self._context.get_remaining_ms(request, message.received_at)):
             self._metrics.count("expired")
         elif not message.reply_to:
-            self._dead_letter(message, _NO_REPLY_ADDRESS)
+            call.place.leave()
+            await self._dead_letter(message, _NO_REPLY_ADDRESS)
         elif delivery.can_settle:
             # A call that was moved from a stopped version's queue has this service as its publisher.
             is_moved = delivery.user_id == self._context.identity.service and not message.sender.verified
@@ -151,7 +160,7 @@ class CallReceiver:
         return None
 
     async def _serve_held(self, call: InboundCall, hold: Hold, ordered: Delivery | None = None) -> CallDecision:
-        """Pass the call to the app, and answer its caller. `ordered` is then settled, if there is such a delivery."""
+        """Pass the call to the app, and reply to its caller. `ordered` is then settled, if there is such a delivery."""
         upload = self._open_upload(self._calls[call].request, hold)
         try:
             if upload is not None:
@@ -216,7 +225,7 @@ class CallReceiver:
             record = self._encode_reply(message.request, decision, served_by)
             self.holder.peers.send((topology.REPLIES_EXCHANGE, message.reply_to, ""), record, message.lease)
         elif isinstance(decision, Problem):
-            self._dead_letter(message, decision)
+            await self._dead_letter(message, decision)
 
     def _get_decision(self, attempt: Attempt) -> tuple[CallDecision, str]:
         decision = attempt.decision
@@ -346,13 +355,10 @@ class CallReceiver:
             Publication(exchange, key, encode_request(copy), request.id, "call", delivery.reply_to, remaining_ms)
         )
 
-    def _dead_letter(self, message: Message, problem: Problem) -> None:
+    async def _dead_letter(self, message: Message, problem: Problem) -> None:
         """Keep a call whose error cannot be reported to anyone."""
-        if message.request.mirrored:
-            self._metrics.count(f"mirror_failed:{problem.code.value}")
-        else:
-            settlement, decision = self._context.settlement, SendToDeadLetters(problem.code.value, problem.detail)
-            settlement.tasks.start(settlement.dead_letter(message, message.request, decision), "dead-letter a call")
+        decision = SendToDeadLetters(problem.code.value, problem.detail)
+        await self._context.settlement.dead_letter(message, message.request, decision)
 
     def _reject_undecodable(self, source: QueueSource, delivery: Delivery, error: Exception) -> None:
         """Unlike a durable message, a call in a newer wire format cannot wait for an upgraded instance."""

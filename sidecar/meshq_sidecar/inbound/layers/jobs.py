@@ -1,4 +1,4 @@
-"""Lets a job's record decide whether it runs (`meshq.core.jobs.answer_claim`), and keeps the record up to date.
+"""Lets a job's record decide whether it runs (`meshq.core.jobs.decide_claim`), and keeps the record up to date.
 
 A job has no connected caller, and any replica of the caller or an operator can cancel it. So a cancellation travels
 through the job's record, where it also outlasts a retry or a crash, instead of through this instance's queue.
@@ -26,11 +26,11 @@ from meshq.core.jobs import (
     CANCELLED_BY_CALLER,
     CLAIM,
     SUCCESSOR_GRACE_MS,
-    ClaimAnswer,
+    ClaimDecision,
     JobRecord,
     JobState,
     JobUpdate,
-    answer_claim,
+    decide_claim,
     get_job_path,
 )
 from meshq.core.protocol import dead_letters
@@ -188,13 +188,13 @@ class JobTracker:
         now_ms = self._clock.mesh_ms()
         if self._claimed.get((job.message.sender.name, request.id), job) is not job:
             return RetryAfterDelay(request, DEFERRAL_SECONDS)
-        answer = answer_claim(record, self._build_claim(request), now_ms)
-        if record is None or answer is ClaimAnswer.START:
+        claim_decision = decide_claim(record, self._build_claim(request), now_ms)
+        if record is None or claim_decision is ClaimDecision.START:
             return None
-        if answer is ClaimAnswer.CANCELLED:
+        if claim_decision is ClaimDecision.CANCELLED:
             job.cancelled_by = record.cancelled_by or CANCELLED_BY_CALLER
             return CancelRequest()
-        if answer is ClaimAnswer.FINISHED:
+        if claim_decision is ClaimDecision.FINISHED:
             self._context.metrics.count("copy_dropped")
             return DropRequest()
         # The message must outlast the other one, whose holder may yet die. A job that has just started may end soon.

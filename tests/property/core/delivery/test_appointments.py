@@ -10,12 +10,12 @@ from hypothesis import strategies as st
 
 from meshq.core.delivery import appointments
 from meshq.core.delivery.appointments import (
-    ClaimAnswer,
+    ClaimDecision,
     Grant,
-    GrantAnswer,
+    GrantDecision,
     Ledger,
-    answer_claim,
-    answer_grant,
+    decide_claim,
+    decide_grant,
     may_replace_holder,
 )
 
@@ -34,7 +34,7 @@ class Instance:
         self.ledger = Ledger()
         self.claims: set[int] = set()
         self.held: set[int] = set()
-        self.answers: dict[int, str] = {}
+        self.replies: dict[int, str] = {}
 
 
 class World:
@@ -73,11 +73,11 @@ class World:
 
     def _at_caller(self, packet: Packet) -> None:
         if packet.kind == "claim":
-            answer = answer_claim(self.grant, self.oldest_copy, packet.inbox, packet.number)
-            if self.outcome or answer is ClaimAnswer.RESET:
+            decision = decide_claim(self.grant, self.oldest_copy, packet.inbox, packet.number)
+            if self.outcome or decision is ClaimDecision.RESET:
                 self.network.append(packet._replace(kind="reset"))
                 return
-            if answer is ClaimAnswer.APPOINT:
+            if decision is ClaimDecision.APPOINT:
                 self.grant = Grant(packet.inbox, next(self.numbers), packet.number)
             self.resend(0)
         elif packet.kind == "reply":
@@ -88,7 +88,7 @@ class World:
     # --- the instances ---
 
     def finish(self, choice: int) -> None:
-        """Start and answer, or release, whatever one instance holds."""
+        """Start and reply to, or release, whatever one instance holds."""
         inbox = INBOXES[choice % 2]
         for number in sorted(self.instances[inbox].held):
             self.starts[number] += choice % 3 > 0
@@ -101,16 +101,16 @@ class World:
 
     def serve_other_calls(self, choice: int) -> None:
         instance = self.instances[INBOXES[choice % 2]]
-        instance.answers.clear()
+        instance.replies.clear()
         for _ in range(appointments.MAX_REMEMBERED_APPOINTMENTS):
             instance.ledger.end(("other", "call", next(self.numbers)))
 
-    def _end(self, inbox: int, number: int, answer: str) -> None:
+    def _end(self, inbox: int, number: int, reply: str) -> None:
         instance = self.instances[inbox]
         instance.held.discard(number)
         instance.ledger.end(("shop", "call", number))
-        instance.answers[number] = answer
-        self.network.append(Packet(answer, inbox, number))
+        instance.replies[number] = reply
+        self.network.append(Packet(reply, inbox, number))
 
     def _at_instance(self, packet: Packet, instance: Instance) -> None:
         key, has_copy = ("shop", "call", packet.number), packet.kind == "direct" or packet.copy in instance.claims
@@ -119,14 +119,14 @@ class World:
             self.network.append(packet._replace(kind="claim"))
         elif packet.kind == "reset":
             instance.claims.discard(packet.number)
-        elif (answer := answer_grant(instance.ledger.get_status(key), has_copy)) is GrantAnswer.START:
+        elif (decision := decide_grant(instance.ledger.get_status(key), has_copy)) is GrantDecision.START:
             instance.claims.discard(packet.copy)
             instance.ledger.start(key)
             instance.held.add(packet.number)
-        elif answer is GrantAnswer.RELEASE:
+        elif decision is GrantDecision.RELEASE:
             self._end(packet.inbox, packet.number, "release")
-        elif answer is GrantAnswer.REPEAT_ANSWER:
-            self.network.append(packet._replace(kind=instance.answers.get(packet.number, "forgotten")))
+        elif decision is GrantDecision.REPEAT_REPLY:
+            self.network.append(packet._replace(kind=instance.replies.get(packet.number, "forgotten")))
 
     # --- the network ---
 

@@ -458,16 +458,14 @@ def test_calls_on_new_connection_use_confirms_and_a_nack_is_reported() -> None:
     async def test(harness: ConnectedPublisher) -> None:
         assert harness.publisher.send(call("a"))
         assert harness.publisher.send(Publication("meshq.replies", "r", b"x", "r", "reply"))
-        assert await harness.broker.wait_for_publishes(2) == [(CONFIRM_CHANNEL, "a"), (NO_CONFIRM_CHANNEL, "r")]
-        harness.broker.send_method(CONFIRM_CHANNEL, spec.Basic.Nack(1, False, False))
+        assert harness.publisher.send(call("b"))
+        published = await harness.broker.wait_for_publishes(3)
+        assert published == [(CONFIRM_CHANNEL, "a"), (NO_CONFIRM_CHANNEL, "r"), (CONFIRM_CHANNEL, "b")]
+        harness.broker.return_message(CONFIRM_CHANNEL, "a")
+        harness.broker.send_method(CONFIRM_CHANNEL, spec.Basic.Ack(1))
+        harness.broker.send_method(CONFIRM_CHANNEL, spec.Basic.Nack(2, False, False))
         await harness.publisher.wait_for_confirms(TIMEOUT_SECONDS)
-        assert harness.unconfirmed == ["a"]
-        assert harness.publisher.send(call("a"))
-        channel, _ = (await harness.broker.wait_for_publishes(3))[2]
-        harness.broker.return_message(channel, "a")
-        harness.broker.send_method(channel, spec.Basic.Ack(2 if channel == CONFIRM_CHANNEL else 1))
-        await harness.publisher.wait_for_confirms(TIMEOUT_SECONDS)
-        assert harness.unroutable == ["a"]
+        assert (harness.unroutable, harness.unconfirmed) == (["a"], ["b"])
 
     run(test)
 

@@ -224,3 +224,28 @@ async def test_denied_caller_cannot_occupy_the_app_by_ignoring_claims(harness: H
         await harness.publish_raw(publication, "mallory")
 
     assert (await shop.call("orders", headers={"Meshq-Timeout": "1s"})).status == 200
+
+
+async def test_queue_rates_include_direct_calls(harness: Harness) -> None:
+    shop, orders = await start_shop_and_orders(harness, True)
+    orders.app.respond_with()
+    for _ in range(60):
+        await shop.call("orders")
+        await asyncio.sleep(0.25)
+
+    (row,) = [row for row in (await harness.control("GET /v1/queues")).json() if row["queue"] == QUEUE]
+    assert (row["inRate"], row["outRate"]) == pytest.approx((4, 4), abs=0.5)
+
+
+async def test_retried_call_counts_as_a_failure_of_the_release_that_lost_it(harness: Harness) -> None:
+    lost, shop = await harness.start("orders", "1.4.3"), await harness.start_client("shop")
+    call = shop.call("orders")
+    await lost.app.next_request()
+    (await harness.start("orders", "1.4.2")).app.respond_with()
+    await lost.kill()
+    assert (await call).status == 200
+    await asyncio.sleep(8)
+
+    rows = (await harness.control("GET /v1/stats")).json()
+    counts = {row["version"]: (row["requests"], row["successRate"]) for row in rows if row["service"] == "orders"}
+    assert counts == {"1.4.2": (1, 1.0), "1.4.3": (1, 0.0)}

@@ -207,7 +207,8 @@ async def test_large_capacity_reduction_requeues_the_excess_for_other_instances(
     assert len(orders.app.in_flight) == 1
     await set_capacity(orders, None)
     await harness.settle()
-    assert (len(orders.app.in_flight) > 1, await count_requeued(orders)) == (True, 8)
+    assert (len(orders.app.in_flight), await count_requeued(orders)) == (3, 8), "the adaptive limit for jobs is 3"
+    assert (await orders.status())["admission"] == {"limit": 3, "reason": "adaptive-limit"}
 
     respond_to_all(orders)
     assert await count_unacked(harness) == 0

@@ -5,12 +5,10 @@ from typing import Any
 
 import pytest
 
-from meshq.adapters.clock import ManualClock
 from meshq.core.protocol import topology
 from meshq.core.protocol.message import Request
 from meshq.core.protocol.message_codec import decode, encode
 from meshq.interfaces import Publication, PublishOutcome
-from meshq_sidecar.inbound.recent_messages import RecentMessages
 from tests.support.harness import AppRequest, Harness, Pod
 
 WORK, DEAD = "meshq.orders.v1.work", "meshq.orders.v1.dead"
@@ -340,21 +338,3 @@ async def test_lost_ack_does_not_cause_a_second_message_with_the_same_id_to_be_d
     await asyncio.sleep(2)
     request.respond()
     assert (await harness.depth(WORK), len(orders.app.requests)) == ((0, 0), 2)
-
-
-def test_settled_message_is_remembered_until_the_consumer_timeout() -> None:
-    clock = ManualClock()
-    recent = RecentMessages(clock)
-    recent.put("m1", 7)
-
-    clock.advance(30 * 60 - 1)
-    assert recent.get("m1") == 7
-    clock.advance(1)
-    assert recent.get("m1") is None
-
-
-def test_only_the_last_10000_settled_messages_are_remembered() -> None:
-    recent = RecentMessages(ManualClock())
-    for number in range(10_001):
-        recent.put(number)
-    assert [recent.get(number) for number in (0, 1, 10_000)] == [None, 1, 1]

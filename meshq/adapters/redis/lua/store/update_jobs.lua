@@ -68,7 +68,7 @@ local function reopen(old, empty_record)
   return record
 end
 
--- Whether `answer_claim` in core/jobs.py returns START for a job that is not being restarted.
+-- Whether `decide_claim` in core/jobs.py returns START for a job that is not being restarted.
 local function may_start(stored, claim)
   return not (IS_FINISHED[stored[STATE]] or stored[CANCELLED_BY] ~= ''
     or (stored[LEASE] > now and stored[HOLDER] ~= claim[HOLDER])
