@@ -15,7 +15,6 @@ import uvloop
 from pika.adapters.asyncio_connection import AsyncioConnection
 
 from benchmarks.measure import BODY, build_body, run_closed_loop
-from benchmarks.stall import run_open_loop
 
 QUEUE = "bench.baseline"
 DIRECT_REPLY_TO = "amq.rabbitmq.reply-to"
@@ -80,10 +79,10 @@ async def open_caller(url: str, body: bytes) -> Callable[[], Awaitable[None]]:
     return call_once
 
 
-async def call(url: str, concurrency: int, callers: int, body: bytes, seconds: float, stalled_pid: int | None) -> None:
+async def call(url: str, concurrency: int, callers: int, body: bytes, seconds: float) -> None:
     calls = [await open_caller(url, body) for _ in range(callers)]
     calls = [calls[number % callers] for number in range(concurrency)]
-    await (run_open_loop(calls, seconds, stalled_pid) if stalled_pid else run_closed_loop(calls, seconds))
+    await run_closed_loop(calls, seconds)
 
 
 def main() -> None:
@@ -94,15 +93,12 @@ def main() -> None:
     parser.add_argument("--callers", type=int, default=1, help="number of connections that share the concurrency")
     parser.add_argument("--body-bytes", type=int, default=len(BODY))
     parser.add_argument("--seconds", type=float, default=5.0)
-    parser.add_argument("--stall", type=int, metavar="PID", help="run an open loop, and stall this process")
     arguments = parser.parse_args()
     if arguments.role == "serve":
         uvloop.run(serve(arguments.url))
     else:
         body = build_body(arguments.body_bytes)
-        uvloop.run(
-            call(arguments.url, arguments.concurrency, arguments.callers, body, arguments.seconds, arguments.stall)
-        )
+        uvloop.run(call(arguments.url, arguments.concurrency, arguments.callers, body, arguments.seconds))
 
 
 if __name__ == "__main__":

@@ -37,6 +37,7 @@ from tests.support.servers.processes import LOOPBACK, free_port, is_listening
 MOLECULER_PACKAGES = ROOT / "build" / "moleculer" / "node_modules"
 MOLECULER_COMMAND = ("env", f"NODE_PATH={MOLECULER_PACKAGES}", "node", str(ROOT / "benchmarks/moleculer/peer.js"))
 ECHO, FASTAPI, UNEQUAL = "echo", "fastapi", "unequal"
+ECHO_APP = ("benchmarks.echo",)
 SHIPPED = "moleculer-shipped"
 
 
@@ -47,7 +48,6 @@ class Load(NamedTuple):
     """Number of calling sidecars, proxies or broker connections."""
     body_bytes: int = len(BODY)
     app: str = ECHO
-    has_stall: bool = False
     slots: int = 0
     """The receiving sidecar's MESHQ_APP_CONCURRENCY; 0 for the default, which does not limit calls."""
 
@@ -55,7 +55,7 @@ class Load(NamedTuple):
         if self.app == UNEQUAL:
             return ["--poisson"]
         options = [f"--concurrency={self.concurrency}", f"--body-bytes={self.body_bytes}", f"--seconds={bench.seconds}"]
-        return [*options, f"--stall={app_pid}"] if self.has_stall else options
+        return [*options, f"--stall={app_pid}"] if self.app == STALL else options
 
 
 class App(NamedTuple):
@@ -81,12 +81,14 @@ def _measure_http(
 def _start_app(bench: BenchEnvironment, name: str) -> App:
     # The app is idle between its measurements, and must not close a connection just as the next one starts.
     uvicorn = ("uvicorn", "benchmarks.fastapi_app:app", "--log-level=warning", "--timeout-keep-alive=3600", "--port")
-    return _run_app(bench, uvicorn if name == FASTAPI else ("benchmarks.echo",))
+    if name == STALL:
+        return _run_app(bench, ECHO_APP, str(stall.SERVICE_SECONDS), str(stall.SLOTS))
+    return _run_app(bench, uvicorn if name == FASTAPI else ECHO_APP)
 
 
 @cache
 def _start_workers(bench: BenchEnvironment) -> list[App]:
-    return [_run_app(bench, (unequal.__name__,), str(seconds)) for seconds in unequal.SERVICE_SECONDS]
+    return [_run_app(bench, ECHO_APP, str(seconds)) for seconds in unequal.SERVICE_SECONDS]
 
 
 def _run_app(bench: BenchEnvironment, module: Sequence[str], *arguments: str) -> App:
@@ -143,7 +145,7 @@ def _prepare_mesh(load: Load, bench: BenchEnvironment, is_queued: bool = False) 
         sample.fast_path_share = (sum(caller.count_fast_path_calls() for caller in callers) - before) / sample.messages
         return sample
 
-    return measure if is_queued or load.has_stall else measure_fast_path
+    return measure if is_queued or load.app == STALL else measure_fast_path
 
 
 @cache
@@ -307,7 +309,7 @@ WORKLOADS = (
     Workload(
         STALL,
         f"Recovery after a {stall.STALL_SECONDS} s stall at {stall.UTILIZATION:.0%} load",
-        _build_cases(Load(stall.MAX_IN_FLIGHT, has_stall=True, slots=16), PIKA, MESH, QUEUED),
+        _build_cases(Load(stall.MAX_IN_FLIGHT, app=STALL, slots=stall.SLOTS), "direct", MESH, QUEUED),
     ),
     Workload(
         UNEQUAL,

@@ -1,7 +1,11 @@
-"""The echo app behind the second sidecar. It does as little as possible, so that the benchmark measures the mesh."""
+"""The echo app behind the second sidecar. It does as little as possible, so that the benchmark measures the mesh.
+
+Usage: `python -m benchmarks.echo PORT [SECONDS_PER_CALL [SLOTS]]`
+"""
 
 import asyncio
 import sys
+from functools import partial
 from typing import cast
 
 import httptools
@@ -27,10 +31,29 @@ class Echo(asyncio.Protocol):
         self._transport.writelines([head, *chunks])
 
 
-async def serve(port: int) -> None:
-    await asyncio.get_running_loop().create_server(Echo, "127.0.0.1", port)
-    await asyncio.Event().wait()
+class Worker(Echo):
+    """An echo app that takes `seconds` for each call, and serves all connections in order of arrival."""
+
+    def __init__(self, seconds: float, slots: asyncio.Semaphore, tasks: asyncio.TaskGroup) -> None:
+        self._seconds, self._slots, self._tasks = seconds, slots, tasks
+
+    def on_message_complete(self) -> None:
+        self._tasks.create_task(self._work())
+
+    async def _work(self) -> None:
+        async with self._slots:
+            await asyncio.sleep(self._seconds)
+        if not self._transport.is_closing():
+            super().on_message_complete()
+
+
+async def serve(port: int, seconds: float = 0, slot_count: float = 1) -> None:
+    slots = asyncio.Semaphore(int(slot_count))
+    async with asyncio.TaskGroup() as tasks:
+        create_app = partial(Worker, seconds, slots, tasks) if seconds else Echo
+        await asyncio.get_running_loop().create_server(create_app, "127.0.0.1", port, backlog=4096)
+        await asyncio.Event().wait()
 
 
 if __name__ == "__main__":
-    uvloop.run(serve(int(sys.argv[1])))
+    uvloop.run(serve(int(sys.argv[1]), *map(float, sys.argv[2:])))

@@ -98,7 +98,7 @@ def format_targets(workloads: Sequence[Workload], samples: Samples, idle: IdleSi
     """Format meshq's ratios to plain pika, with and without the fast path, next to their targets."""
     rows = []
     for workload in workloads:
-        if workload.baseline == PIKA and workload.name != STALL:
+        if workload.baseline == PIKA:
             row = [workload.title]
             for case in (MESH, QUEUED):
                 row += [format_spread(_compute_ratios(workload, case, samples)), str(workload.targets.get(case, ""))]
@@ -112,7 +112,7 @@ def format_summary(workloads: Sequence[Workload], samples: Samples) -> str:
     """Format one row per workload, with the rate of each system and meshq's latency."""
     rows = []
     for workload in workloads:
-        if workload.baseline == PIKA and workload.name != STALL:
+        if workload.baseline == PIKA:
             row = [workload.title]
             for case in (PIKA, MESH, QUEUED, MOLECULER, NGINX):
                 rate = _format_median((sample.rate for sample in samples.get((workload.name, case), ())), ",.0f")

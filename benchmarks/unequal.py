@@ -1,4 +1,4 @@
-"""The workers and the client of the workload with unequal workers.
+"""The client of the workload with unequal workers.
 
 Each worker serves one call at a time, like a GPU. Calls arrive at random, so the tail latency shows whether a call waits
 at a busy worker while another is idle.
@@ -6,33 +6,14 @@ at a busy worker while another is idle.
 
 import asyncio
 import random
-import sys
 import time
 from collections.abc import Awaitable, Callable, Sequence
 
-import uvloop
-
-from benchmarks.echo import Echo
 from benchmarks.measure import print_latencies
 
 SERVICE_SECONDS = (0.1, 0.1, 0.1, 0.5)
 UTILIZATION = 0.7
 CALL_COUNT = 400
-
-
-class Worker(Echo):
-    """An echo app that takes `seconds` for each call, and serves all connections in order of arrival."""
-
-    def __init__(self, seconds: float, slot: asyncio.Lock, tasks: asyncio.TaskGroup) -> None:
-        self._seconds, self._slot, self._tasks = seconds, slot, tasks
-
-    def on_message_complete(self) -> None:
-        self._tasks.create_task(self._work())
-
-    async def _work(self) -> None:
-        async with self._slot:
-            await asyncio.sleep(self._seconds)
-        super().on_message_complete()
 
 
 async def run_poisson_arrivals(connect: Sequence[Callable[[], Awaitable[Callable[[], Awaitable[None]]]]]) -> None:
@@ -50,14 +31,3 @@ async def run_poisson_arrivals(connect: Sequence[Callable[[], Awaitable[Callable
     arrivals = [(rng.randrange(len(connect)), rng.uniform(0, CALL_COUNT / rate)) for _ in range(CALL_COUNT)]
     latencies = await asyncio.gather(*(time_call(*arrival) for arrival in arrivals))
     print_latencies(latencies, 0, time.perf_counter() - started_at, time.process_time() - cpu)
-
-
-async def serve(port: int, seconds: float) -> None:
-    slot = asyncio.Lock()
-    async with asyncio.TaskGroup() as tasks:
-        await asyncio.get_running_loop().create_server(lambda: Worker(seconds, slot, tasks), "127.0.0.1", port)
-        await asyncio.Event().wait()
-
-
-if __name__ == "__main__":
-    uvloop.run(serve(int(sys.argv[1]), float(sys.argv[2])))
