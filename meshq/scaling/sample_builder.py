@@ -9,7 +9,7 @@ from meshq.core.registry.instances import EMPTY_SNAPSHOT, LIVE_STATES, InstanceS
 from meshq.core.registry.load_reports import InboundStats, InstanceReport, LoadReport, OutboundStats
 from meshq.core.registry.views import get_admission_limit
 from meshq.core.scaling.counters import CounterSum, DequeueCounter, QueueDistribution
-from meshq.core.scaling.model import Sample
+from meshq.core.scaling.model import STALE_AFTER_SECONDS, Sample
 from meshq.interfaces import QueueStats
 from meshq.scaling.backlog import MeshStats, SharedQueueCounts, count_shared_messages, describe_other_work
 from meshq.scaling.subscriptions import SubscriptionBacklogs
@@ -144,6 +144,11 @@ class SampleBuilder:
             if mesh_stats.has_queue_stats and has_all_stats
             else None
         )
+        reported_at = self._get_oldest_report_time(workload, instance_reports, observation.at)
+        if totals.fast_path_counter.total and (
+            reported_at is None or observation.at - reported_at > STALE_AFTER_SECONDS
+        ):
+            dequeued_count = None  # only the reports count direct calls, which would look like a burst when they resume
         depth = (counts.waiting or 0) + (counts.in_flight or 0)
         serial_queue_count, parallel_share = (
             totals.distribution.update(depth, counts.dequeued, counts.single_consumer_depths)
@@ -165,7 +170,7 @@ class SampleBuilder:
             waiting=counts.waiting,
             in_flight=counts.in_flight,
             dequeued=dequeued_count,
-            reported_at=self._get_oldest_report_time(workload, instance_reports, observation.at),
+            reported_at=reported_at,
             replicas=None if observation.snapshot is None else len(workload.instances),
             ready=None
             if observation.snapshot is None

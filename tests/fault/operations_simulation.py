@@ -197,7 +197,10 @@ class Invariants:
                 self._simulation.report_violation(f"{queue.ready} messages are stalled in {queue.queue}")
                 self._progress[queue.queue] = done, now
         for service, deployment in self._simulation.deployments.items():
-            self._check_replicas(deployment, loads[service])
+            # A call leaves its queue when an instance claims it, and most calls never enter one.
+            running = [request for replica in deployment.replicas for request in replica.pod.app.in_flight]
+            calls = sum("Meshq-Durable" not in request.headers for request in running)
+            self._check_replicas(deployment, loads[service] + calls)
 
     def _check_replicas(self, deployment: Deployment, load: int) -> None:
         service, history = deployment.service, self._loads[deployment.service]
