@@ -529,7 +529,14 @@ def test_app_rollout_and_pod_deletion_fail_no_call(mesh: None, undo: ExitStack, 
     assert list_failed_hooks() - earlier_failures == set()
 
 
-def test_node_drain_fails_no_call(mesh: None, undo: ExitStack, report: Report) -> None:
+def select_call_path(undo: ExitStack, fast_path: bool) -> None:
+    apply_mesh_service(undo, "orders", route={"fastPath": fast_path})
+    wait_for_condition("orders", "Ready")
+
+
+@both_paths
+def test_node_drain_fails_no_call(mesh: None, undo: ExitStack, report: Report, fast_path: bool) -> None:
+    select_call_path(undo, fast_path)
     node = min(set(get_pod_nodes(SHOP, "app=orders")) - set(get_pod_nodes(SHOP, "app=shop")))
     load = start_load(undo)
     undo.callback(kubectl, "uncordon", node)
@@ -540,7 +547,9 @@ def test_node_drain_fails_no_call(mesh: None, undo: ExitStack, report: Report) -
     load.assert_no_failures(report)
 
 
-def test_broker_rollout_fails_no_call(mesh: None, undo: ExitStack, report: Report) -> None:
+@both_paths
+def test_broker_rollout_fails_no_call(mesh: None, undo: ExitStack, report: Report, fast_path: bool) -> None:
+    select_call_path(undo, fast_path)
     load = start_load(undo)
     kubectl("rollout", "restart", "-n", MESHQ, "statefulset/meshq-rabbitmq")
     wait_for_rollouts(MESHQ)
@@ -617,8 +626,7 @@ def test_node_loss_loses_nothing_and_recovers_within_15_seconds(
     assert len(set(nodes)) == BROKER_NODES
     node = nodes[broker]
     installations.wait_for_broker_cluster()
-    apply_mesh_service(undo, "orders", route={"fastPath": fast_path})
-    wait_for_condition("orders", "Ready")
+    select_call_path(undo, fast_path)
     move_caller_off(node)
     connect_caller_to(broker)
     log(kubectl("get", "pods", "--all-namespaces", f"--field-selector=spec.nodeName={node}"))
