@@ -260,7 +260,7 @@ class Sidecar:
             tasks=self._tasks,
         )
         self._own(self._tasks)  # again, for the tasks that start during the shutdown
-        holder, client = Holder(sender, self._admission.memory.budget), self.caller.request_reply_client
+        holder, client = Holder(sender, self._admission.memory.budget, self._tasks), self.caller.request_reply_client
         client.inbox.endpoint.idle_timeout = holder.streams.idle_timeout = settings.stream_idle_timeout
         self._receiver = receiver = self._own(
             Receiver(context, settings, holder, self._served_topics, sender.claim_check)

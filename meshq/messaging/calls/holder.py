@@ -7,13 +7,14 @@ from dataclasses import dataclass
 from http import HTTPStatus
 from typing import NamedTuple
 
-from meshq.aio.tasks import noop, resolve_future
+from meshq.aio.tasks import BackgroundTasks, noop, resolve_future
 from meshq.core.delivery.appointments import AppointmentKey, GrantDecision, Ledger, Status, decide_grant
 from meshq.core.delivery.decisions import ReleaseReason
 from meshq.core.protocol.message import ErrorReply, FrameType, Request, Response, StreamAddress, StreamFrame
 from meshq.core.protocol.message_codec import encode, encode_frame
 from meshq.core.protocol.topology import REPLIES_EXCHANGE, parse_reply_service
 from meshq.core.streams import BodyStream
+from meshq.core.traffic.limits import MAX_BATCH_REPLIES
 from meshq.core.traffic.memory_budget import MemoryBudget
 from meshq.interfaces import Publication, PublishOutcome
 from meshq.messaging.calls.peers import PeerSender
@@ -26,6 +27,8 @@ CLAIM_TIMEOUT_SECONDS = 0.5
 ORDERED_CLAIM_TIMEOUT_SECONDS = 5.0
 """It is longer, because a call with an ordering key fails if its copy is dropped."""
 MAX_SILENT_CALLERS = 1000
+UNREACHABLE_CALLER_SECONDS = 30.0
+"""How long claims are repeated to a reply queue whose node is down. By then, its caller has reconnected to another."""
 MAX_KEPT_REPLIES, MAX_KEPT_BYTES = 10_000, 8 * 2**20
 """The limits of the replies and releases that are kept for a caller that has missed them."""
 IN_TRANSIT_SECONDS = 2.0
@@ -65,6 +68,14 @@ class _Claim(NamedTuple):
     hold: "asyncio.Future[Hold | None]"
 
 
+class _LateClaims(NamedTuple):
+    """The claims to one silent caller that the broker has not confirmed yet."""
+
+    records: list[bytes]
+    task: "asyncio.Task[None]"
+    overdue_at: float
+
+
 class _KeptReply(NamedTuple):
     record: bytes
     reply_to: str
@@ -82,8 +93,9 @@ class Holder:
     streams are charged to `budget`.
     """
 
-    def __init__(self, sender: Sender, budget: MemoryBudget) -> None:
+    def __init__(self, sender: Sender, budget: MemoryBudget, tasks: BackgroundTasks) -> None:
         self._sender = sender
+        self._tasks = tasks
         self._clock = sender.clock
         self.peers = PeerSender(sender, is_caller=False)
         self.streams = StreamEndpoint(
@@ -96,6 +108,7 @@ class Holder:
         self._kept_replies: OrderedDict[AppointmentKey, _KeptReply] = OrderedDict()
         self._kept_bytes = 0
         self._silent_addresses: set[str] = set()
+        self._late_claims: dict[str, _LateClaims] = {}
 
     # --- becoming the holder ------------------------------------------------------------------------------------------
 
@@ -109,11 +122,11 @@ class Holder:
     async def claim(self, origin: Origin, request: Request, on_reset: Callable[[], None]) -> Hold | None:
         """Ask the caller of a queued copy for its appointment. Return None if the copy is to be dropped.
 
-        A silent caller must not block the queue, so its copy is dropped once the broker has the claim. If the caller
-        reads the claim later, its grant is released. If it has lost its reply queue, it resends the call anyway.
+        A silent caller must not block the queue, so its copy is dropped. If the caller reads the claim later, its grant
+        is released. If it has lost its reply queue, it resends the call anyway.
 
         Raises:
-            ClaimFailedError: The broker has not confirmed the claim.
+            ClaimFailedError: This sidecar cannot publish the claim.
         """
         key, loop = (origin.service, request.id, request.number), asyncio.get_running_loop()
         if (duplicate := self._claims.get(key)) is not None:
@@ -131,12 +144,41 @@ class Holder:
                 if len(self._silent_addresses) >= MAX_SILENT_CALLERS:
                     self._silent_addresses.clear()
                 self._silent_addresses.add(origin.reply_to)
-                if not await self._publish_confirmed(origin.reply_to, record) and not claim.hold.done():
+                if not await self._repeat_claim(origin.reply_to, record) and not claim.hold.done():
                     raise ClaimFailedError
             return claim.hold.result() if claim.hold.done() else None
         finally:
             if self._claims.get(key) is claim:
                 del self._claims[key]
+
+    async def _repeat_claim(self, reply_to: str, record: bytes) -> bool:
+        """Repeat a claim until it is confirmed, and return False if this sidecar cannot publish.
+
+        The broker confirms nothing for a reply queue on a lost node, so this continues in the background when overdue.
+        """
+        now = self._clock.monotonic()
+        if (late := self._late_claims.get(reply_to)) is None:
+            task = self._tasks.start(self._publish_late_claims(reply_to), "repeat claims")
+            late = self._late_claims[reply_to] = _LateClaims([], task, now + CLAIM_TIMEOUT_SECONDS)
+        late.records.append(record)
+        await asyncio.wait([late.task], timeout=max(0.0, late.overdue_at - now))
+        if not self._sender.broker.state.can_publish:
+            await asyncio.wait([late.task], timeout=ORDERED_CLAIM_TIMEOUT_SECONDS)  # requeueing at once would spin
+            return not late.records
+        return True
+
+    async def _publish_late_claims(self, reply_to: str) -> None:
+        records, ends_at = self._late_claims[reply_to].records, self._clock.monotonic() + UNREACHABLE_CALLER_SECONDS
+        try:
+            while records and (self._clock.monotonic() < ends_at or not self._sender.broker.state.can_publish):
+                batch = records[:MAX_BATCH_REPLIES]
+                if await self._publish_confirmed(reply_to, b"".join(batch)):
+                    del records[: len(batch)]
+                    ends_at = self._clock.monotonic() + UNREACHABLE_CALLER_SECONDS
+                else:
+                    await asyncio.sleep(CLAIM_TIMEOUT_SECONDS)
+        finally:
+            del self._late_claims[reply_to]
 
     def _start(self, key: AppointmentKey, origin: Origin, on_reset: Callable[[], None]) -> Hold:
         self._ledger.start(key)

@@ -9,8 +9,8 @@ import pytest
 
 from meshq.core.protocol.message import Request
 from meshq.core.protocol.message_codec import encode
-from meshq.core.protocol.topology import CALLS_EXCHANGE
-from meshq.interfaces import Publication
+from meshq.core.protocol.topology import CALLS_EXCHANGE, REPLIES_EXCHANGE
+from meshq.interfaces import Publication, PublishOutcome
 from tests.support.harness import AppRequest, Harness, Pod
 from tests.support.harness.calls import both_paths, start_shop_and_orders
 
@@ -224,6 +224,31 @@ async def test_denied_caller_cannot_occupy_the_app_by_ignoring_claims(harness: H
         await harness.publish_raw(publication, "mallory")
 
     assert (await shop.call("orders", headers={"Meshq-Timeout": "1s"})).status == 200
+
+
+async def test_calls_whose_reply_queue_is_on_a_lost_node_do_not_block_the_queue(harness: Harness) -> None:
+    shop, orders = await start_shop_and_orders(harness, False)
+    orders.app.respond_with()
+    with harness.faults.fail_publishes(PublishOutcome.REJECTED, orders, exchange=REPLIES_EXCHANGE):
+        for number in range(1, 201):
+            body = encode(Request(f"m{number}", "GET", b"/", [], None, "web", number=number))
+            await harness.publish_raw(
+                Publication(CALLS_EXCHANGE, "orders.v1.call", body, "m", "call", "web.a.1"), "web"
+            )
+
+        assert (await shop.call("orders", headers={"Meshq-Timeout": "3s"})).status == 200
+
+
+async def test_dropped_copy_is_resent_once_its_late_claim_reaches_the_caller(harness: Harness) -> None:
+    shop, orders = await start_shop_and_orders(harness, False)
+    orders.app.respond_with()
+    with harness.faults.fail_publishes(PublishOutcome.UNKNOWN, orders), harness.faults.lose_messages(orders):
+        calls = [shop.call("orders", f"POST /{number}") for number in range(40)]
+        await asyncio.sleep(10)
+        assert await harness.depth(QUEUE) == (0, 0)
+
+    assert [(await call).status for call in calls] == [200] * 40
+    assert len(orders.app.requests) == 40
 
 
 async def test_queue_rates_include_direct_calls(harness: Harness) -> None:
