@@ -5,6 +5,7 @@ from collections import OrderedDict
 from collections.abc import Callable
 from dataclasses import dataclass
 from http import HTTPStatus
+from itertools import islice
 from typing import NamedTuple
 
 from meshq.aio.tasks import BackgroundTasks, noop, resolve_future
@@ -71,7 +72,7 @@ class _Claim(NamedTuple):
 class _LateClaims(NamedTuple):
     """The claims to one silent caller that the broker has not confirmed yet."""
 
-    records: list[bytes]
+    records: dict[bytes, None]
     task: "asyncio.Task[None]"
     overdue_at: float
 
@@ -159,8 +160,8 @@ class Holder:
         now = self._clock.monotonic()
         if (late := self._late_claims.get(reply_to)) is None:
             task = self._tasks.start(self._publish_late_claims(reply_to), "repeat claims")
-            late = self._late_claims[reply_to] = _LateClaims([], task, now + CLAIM_TIMEOUT_SECONDS)
-        late.records.append(record)
+            late = self._late_claims[reply_to] = _LateClaims({}, task, now + CLAIM_TIMEOUT_SECONDS)
+        late.records[record] = None
         await asyncio.wait([late.task], timeout=max(0.0, late.overdue_at - now))
         if not self._sender.broker.state.can_publish:
             await asyncio.wait([late.task], timeout=ORDERED_CLAIM_TIMEOUT_SECONDS)  # requeueing at once would spin
@@ -170,13 +171,16 @@ class Holder:
     async def _publish_late_claims(self, reply_to: str) -> None:
         records, ends_at = self._late_claims[reply_to].records, self._clock.monotonic() + UNREACHABLE_CALLER_SECONDS
         try:
-            while records and (self._clock.monotonic() < ends_at or not self._sender.broker.state.can_publish):
-                batch = records[:MAX_BATCH_REPLIES]
+            while records and self._clock.monotonic() < ends_at:
+                batch, count = list(islice(records, MAX_BATCH_REPLIES)), len(records)
+                could_publish = self._sender.broker.state.can_publish
                 if await self._publish_confirmed(reply_to, b"".join(batch)):
-                    del records[: len(batch)]
-                    ends_at = self._clock.monotonic() + UNREACHABLE_CALLER_SECONDS
+                    for record in batch:
+                        del records[record]
                 else:
                     await asyncio.sleep(CLAIM_TIMEOUT_SECONDS)
+                if len(records) != count or not (could_publish and self._sender.broker.state.can_publish):
+                    ends_at = self._clock.monotonic() + UNREACHABLE_CALLER_SECONDS
         finally:
             del self._late_claims[reply_to]
 
