@@ -78,6 +78,7 @@ nav:
       - Resilience: concepts/resilience.md
       - Versions and routing: concepts/versions-and-routing.md
       - Service discovery and health: concepts/service-discovery.md
+      - Namespaces: concepts/namespaces.md
       - Autoscaling: concepts/autoscaling.md
       - Security model: concepts/security.md
       - Comparison: concepts/comparison.md
@@ -96,11 +97,12 @@ nav:
           - Check API compatibility: how-to/check-api-compatibility.md
       - Deploy:
           - Install with Helm: how-to/install-with-helm.md
+          - Manage certificates: how-to/manage-certificates.md
           - Inject sidecars: how-to/inject-sidecars.md
           - Run without Kubernetes: how-to/run-without-kubernetes.md
           - Configure RabbitMQ and Redis: how-to/configure-rabbitmq-and-redis.md
           - Manage services with MeshService: how-to/manage-services.md
-          - Assign and release service names: how-to/assign-service-names.md
+          - Manage credentials: how-to/manage-credentials.md
           - Restrict access: how-to/restrict-access.md
           - Send large jobs and events: how-to/send-large-messages.md
           - Production checklist: how-to/production-checklist.md

@@ -13,8 +13,8 @@ from statistics import fmean
 
 from benchmarks.measure import WARM_UP_SECONDS, Recovery, print_result, repeat_for
 
-SLOTS, SERVICE_SECONDS = 16, 0.04
-"""The app serves at most 400 calls a second, which a small machine can also carry through the queue."""
+SLOTS, SERVICE_SECONDS = 16, 0.08
+"""The app serves at most 200 calls a second, which a small machine can also carry through the queue."""
 UTILIZATION = 0.8
 STALL_SECONDS = 1.5
 BEFORE_SECONDS, AFTER_SECONDS = 2.0, 21.0

@@ -71,8 +71,8 @@ fi
 heading "1. Install meshq"
 # A second run keeps the number of brokers, because removing one could lose the quorum.
 brokers=$(kubectl get -n meshq statefulset/meshq-rabbitmq --ignore-not-found -o 'jsonpath={.spec.replicas}')
-if [ "$brokers" = 1 ] || [[ -z $brokers && $findings == *rabbitmq.replicas=1* ]]; then
-  for component in rabbitmq control controller signals webhook; do values+=" --set $component.replicas=1"; done
+if [ "$brokers" = 1 ] || [[ -z $brokers && $findings == *'--profile dev'* ]]; then
+  values+=" --profile dev"
 fi
 create_namespace meshq
 run "meshq install$values | kubectl apply -f -"
@@ -125,5 +125,5 @@ Remove the shop and meshq, with all their data:
   kubectl delete namespace shop
   .venv/bin/meshq uninstall | kubectl delete --ignore-not-found -f -
   kubectl delete namespace meshq
-  kubectl delete crd meshservices.meshq.io meshserviceclaims.meshq.io gatewaypolicies.meshq.io
+  kubectl delete crd meshservices.meshq.io gatewaypolicies.meshq.io
 END

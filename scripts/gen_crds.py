@@ -5,7 +5,7 @@ from typing import Any
 from pydantic import BaseModel
 
 from meshq.cli.output import as_yaml
-from meshq.formats.mesh_service import MeshServiceClaimSpec, MeshServiceSpec
+from meshq.formats.mesh_service import MeshServiceSpec
 from meshq.gateway.config.policy import GatewayPolicySpec
 from meshq.kube.install import CHART_DIR
 
@@ -33,6 +33,7 @@ CONDITIONS = {
         },
     },
 }
+ACCEPTED_ACCESS = STRING | {"description": "The last accepted `access` and `share` blocks, as JSON."}
 SCALING = {
     "type": "object",
     "description": "What `meshq signals` does with the `scale` block. `state` is Active, Delegated, Pending or Failed.",
@@ -67,6 +68,9 @@ def to_structural(schema: Schema, definitions: Schema) -> Schema:
                 for key, value in schema["properties"].items()
                 if key not in schema.get("omittedKeys", ())
             }
+        if "patternProperties" in schema:  # a map without a schema for its values would lose all its entries
+            (values,) = schema["patternProperties"].values()
+            schema = schema | {"additionalProperties": values}
         for key in ("items", "additionalProperties"):
             if isinstance(schema.get(key), dict):
                 result[key] = to_structural(schema[key], definitions)
@@ -98,7 +102,7 @@ def _readiness_columns(column: Schema, *more_columns: Schema) -> list[Schema]:
     ]
 
 
-def _definition(kind: str, scope: str, columns: list[Schema], root: Schema, spec: Schema, status: Schema) -> Schema:
+def _definition(kind: str, columns: list[Schema], root: Schema, spec: Schema, status: Schema) -> Schema:
     status_schema = {"type": "object", "description": "The state that the controller reports.", "properties": status}
     schema = {
         "type": "object",
@@ -121,7 +125,7 @@ def _definition(kind: str, scope: str, columns: list[Schema], root: Schema, spec
         "metadata": {"name": f"{plural}.meshq.io", "labels": {"app.kubernetes.io/part-of": "meshq"}},
         "spec": {
             "group": "meshq.io",
-            "scope": scope,
+            "scope": "Namespaced",
             "names": {"kind": kind, "plural": plural, "singular": kind.lower(), "categories": ["meshq"]},
             "versions": [version],
         },
@@ -150,44 +154,30 @@ def _gateway_policy() -> Schema:
         _column("Message", f"{accepted}.message", priority=1),
     ]
     status = {"ancestors": {"type": "array", "description": "The policy's state at each target.", "items": ancestor}}
-    policy = _definition("GatewayPolicy", "Namespaced", columns, {"required": ["spec"], **KEEP_UNKNOWN}, spec, status)
+    policy = _definition("GatewayPolicy", columns, {"required": ["spec"], **KEEP_UNKNOWN}, spec, status)
     policy["metadata"]["labels"]["gateway.networking.k8s.io/policy"] = "Direct"
     return policy
 
 
 def render_crds() -> dict[str, str]:
     """Return the text of each file in the chart's `crds` directory, by file name."""
-    accepted = "`Accepted`: the namespace owns the name, and the spec is valid. `Ready`: the spec is in effect."
+    accepted = "`Accepted`: the spec is valid. `Ready`: the spec is in effect."
     service = _definition(
         "MeshService",
-        "Namespaced",
         _readiness_columns(
             _condition_column("Accepted", "Accepted", "status"), _column("Scaling", ".status.scaling.state")
         ),
         KEEP_UNKNOWN,
         _spec_schema(MeshServiceSpec) | {"nullable": True},  # server-side apply turns an emptied map into null
-        {"conditions": CONDITIONS | {"description": accepted}, "scaling": SCALING},
-    )
-    claim_spec = _spec_schema(MeshServiceClaimSpec)
-    claim_spec["properties"]["namespace"]["x-kubernetes-validations"] = [
-        {"rule": "self == oldSelf", "message": "cannot be changed: delete the claim and create a new one"}
-    ]
-    secret = {"type": "object", "description": "The Secret that the controller created."}
-    claim = _definition(
-        "MeshServiceClaim",
-        "Cluster",
-        _readiness_columns(_column("Owner", ".spec.namespace")),
-        {"required": ["spec"]},
-        claim_spec,
         {
-            "conditions": CONDITIONS | {"description": "`Ready`: the service's users and Secret exist."},
-            "acceptedAccess": STRING | {"description": "The last accepted `access` block of the MeshService, as JSON."},
-            "secret": secret | {"properties": {"uid": STRING, "creationTimestamp": TIME}},
+            "conditions": CONDITIONS | {"description": accepted},
+            "acceptedAccess": ACCEPTED_ACCESS,
+            "scaling": SCALING,
         },
     )
     return {
         f"{crd['spec']['names']['plural']}.yaml": HEADER + as_yaml(crd).replace(" \n", "\n")
-        for crd in (service, claim, _gateway_policy())
+        for crd in (service, _gateway_policy())
     }
 
 

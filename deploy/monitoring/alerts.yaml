@@ -3,11 +3,11 @@ groups:
   - name: messages
     rules:
       - alert: MeshqDeadLetters
-        expr: sum by (reason) (increase(meshq_dead_lettered_total[10m])) > 0
+        expr: sum by (namespace, reason) (increase(meshq_dead_lettered_total[10m])) > 0
         labels: {severity: warning}
         annotations:
-          summary: "Messages were dead-lettered: {{ $labels.reason }}"
-          description: "{{ $value | humanize }} in 10 minutes. List them with `meshq dead list --reason {{ $labels.reason }}`, and replay them with `meshq dead replay`."
+          summary: "Messages were dead-lettered{{ with $labels.namespace }} in {{ . }}{{ end }}: {{ $labels.reason }}"
+          description: "{{ $value | humanize }} in 10 minutes. List them with `meshq dead list{{ with $labels.namespace }} -n {{ . }}{{ end }} --reason {{ $labels.reason }}`, and replay them with `meshq dead replay`."
       - alert: MeshqHighErrorRate
         expr: |
           sum by (service) (rate(meshq_outbound_requests_total{code=~"5..|bad-gateway|deadline|no-instance|overloaded|unavailable"}[5m]))
@@ -22,14 +22,14 @@ groups:
         for: 5m
         labels: {severity: warning}
         annotations:
-          summary: "The oldest message for {{ $labels.topic }} has been queued for about {{ $value | humanizeDuration }}"
+          summary: 'The oldest message for {{ $labels.topic | reReplaceAll "_" "." }} has been queued for about {{ $value | humanizeDuration }}'
           description: "`meshq queues` shows the backlog, `meshq instances` what limits each instance, and `meshq scale explain` what limits the replica count."
       - alert: MeshqNoConsumers
         expr: max by (topic) (meshq_scale_ready_messages) > 0 and max by (topic) (meshq_scale_replicas) == 0
         for: 5m
         labels: {severity: critical}
         annotations:
-          summary: "{{ $labels.topic }} has queued messages but no running instance"
+          summary: '{{ $labels.topic | reReplaceAll "_" "." }} has queued messages but no running instance'
           description: "Start an instance, or run `meshq scale explain` to see why the autoscaler has not."
       - alert: MeshqMessagesLost
         expr: max_over_time(meshq_spool_lost[10m]) > 0
@@ -104,5 +104,5 @@ groups:
         for: 5m
         labels: {severity: warning}
         annotations:
-          summary: "The autoscaling signal for {{ $labels.topic }} is stale"
+          summary: 'The autoscaling signal for {{ $labels.topic | reReplaceAll "_" "." }} is stale'
           description: "Broker statistics are missing. The log of `meshq signals` shows which ones."

@@ -17,8 +17,12 @@ scrape_configs:
     dns_sd_configs: [{names: [meshq-signals.meshq], type: A, port: 3592}]
   - job_name: meshq-rabbitmq
     # Every node of the bundled RabbitMQ, for MeshqDelayQueueStalled. For your own RabbitMQ, change the targets.
+    scheme: https
+    # A scrape sends no credentials. To verify the server, mount ca.crt of the Secret meshq-tls, and set `ca_file` and
+    # `server_name: meshq-rabbitmq.meshq` instead.
+    tls_config: {insecure_skip_verify: true}
     metrics_path: /metrics/detailed
     params: {family: [queue_coarse_metrics]}
     kubernetes_sd_configs: [{role: pod, namespaces: {names: [meshq]}}]
     relabel_configs:
-      - {source_labels: [__meta_kubernetes_pod_container_port_number], regex: "15692", action: keep}
+      - {source_labels: [__meta_kubernetes_pod_container_port_number], regex: "15691", action: keep}

@@ -1,4 +1,4 @@
-# Chart values that enable the gateway. `config` is a copy of gateway.yaml.
+# Chart values that enable the gateway. `config` is gateway.yaml, with the namespace added to each backend.
 gateway:
   enabled: true
   config: |
@@ -9,5 +9,5 @@ gateway:
           - matches: [{path: /generate, method: POST}]
             timeouts: {request: 5m}
             maxBody: 64KiB
-            backendRefs: [llm]
-          - backendRefs: [web]
+            backendRefs: [llm.llm]
+          - backendRefs: [web.llm]

@@ -39,14 +39,14 @@ _GRPC_STATUS_BY_CODE = {
 class ExternalScaler(Protocol):
     """The scaling logic behind the server, implemented by `meshq.scaling.keda.KedaScaler`.
 
-    `metadata` is the metadata of the KEDA trigger. Methods may raise `ProblemError` with one of the codes in
-    `_GRPC_STATUS_BY_CODE`.
+    `metadata` is the metadata of the KEDA trigger, and `namespace` is that of its ScaledObject. Methods may raise
+    `ProblemError` with one of the codes in `_GRPC_STATUS_BY_CODE`.
     """
 
     def close(self) -> None: ...
     def validate_metadata(self, metadata: Mapping[str, str]) -> None: ...
-    def get_desired_replicas(self, metadata: Mapping[str, str]) -> int: ...
-    def watch_activity(self, metadata: Mapping[str, str]) -> AsyncIterator[bool]: ...
+    def get_desired_replicas(self, metadata: Mapping[str, str], namespace: str) -> int: ...
+    def watch_activity(self, metadata: Mapping[str, str], namespace: str) -> AsyncIterator[bool]: ...
 
 
 class KedaServer:
@@ -129,18 +129,23 @@ class KedaServer:
         return grpc.unary_stream_rpc_method_handler(call, request_type.FromString, response_type.SerializeToString)
 
     def _is_active(self, request: pb.ScaledObjectRef) -> pb.IsActiveResponse:
-        return pb.IsActiveResponse(result=self._scaler.get_desired_replicas(request.scalerMetadata) > 0)
+        return pb.IsActiveResponse(
+            result=self._scaler.get_desired_replicas(request.scalerMetadata, request.namespace) > 0
+        )
 
     def _get_metrics(self, request: pb.GetMetricsRequest) -> pb.GetMetricsResponse:
         """Return the desired replica count as a metric, under the metric name in the request."""
-        replicas = self._scaler.get_desired_replicas(request.scaledObjectRef.scalerMetadata)
+        ref = request.scaledObjectRef
+        replicas = self._scaler.get_desired_replicas(ref.scalerMetadata, ref.namespace)
         value = pb.MetricValue(
             metricName=request.metricName or METRIC_NAME, metricValue=replicas, metricValueFloat=float(replicas)
         )
         return pb.GetMetricsResponse(metricValues=[value])
 
     async def _stream_is_active(self, request: pb.ScaledObjectRef) -> AsyncIterator[pb.IsActiveResponse]:
-        async with aclosing(cast(Any, self._scaler.watch_activity(request.scalerMetadata))) as activity:
+        async with aclosing(
+            cast(Any, self._scaler.watch_activity(request.scalerMetadata, request.namespace))
+        ) as activity:
             async for active in activity:
                 yield pb.IsActiveResponse(result=active)
 

@@ -6,6 +6,7 @@ and cannot be configured to accept the CA certificates that Python 3.13 rejects.
 """
 
 import ssl
+import sys
 from base64 import b64decode, b64encode
 from collections.abc import AsyncIterator, Callable, Container, Iterator, Mapping, Sequence
 from contextlib import contextmanager, suppress
@@ -69,9 +70,11 @@ MERGE_PATCH_MEDIA_TYPE = "application/merge-patch+json"
 APPLY_PATCH_MEDIA_TYPE = "application/apply-patch+yaml"
 _METADATA_MEDIA_TYPE = "application/json;as=PartialObjectMetadata{};g=meta.k8s.io;v=v1"
 LIST_PAGE_SIZE = 500
-"""The number of objects per list request, as in kubectl. It bounds the size of a response."""
+"""The number of objects per list request, as in kubectl."""
+MAX_PAGE_BYTES = 2 * 2**20
+"""The size above which a page of several objects is requested again with fewer. Tenants decide how large objects are."""
 LIST_TIMEOUT_SECONDS = 30.0
-"""The timeout for listing all objects of a kind."""
+"""The timeout for one page of a list."""
 WATCH_TIMEOUT_SECONDS = 300
 """Time after which the API server ends a watch request."""
 WATCH_READ_TIMEOUT_SECONDS = 90.0
@@ -140,12 +143,11 @@ class KubernetesClient:
 
     async def list_pods(self, namespace: str, selector: str) -> Sequence[Pod]:
         """Return the pods that match the label selector, except for those that have succeeded or failed."""
-        with self._translate_errors(f"the pods {selector} of {namespace}"):
-            resource = await self._request(
-                "GET", f"/api/v1/namespaces/{namespace}/pods?labelSelector={quote(selector)}"
-            )
-            pods = resource["items"] or ()
-            return [_parse_pod(item) for item in pods if item["status"].get("phase") not in ("Succeeded", "Failed")]
+        pods, _ = await self.list_objects(
+            f"/api/v1/namespaces/{namespace}/pods?labelSelector={quote(selector)}",
+            lambda item: None if item["status"].get("phase") in ("Succeeded", "Failed") else _parse_pod(item),
+        )
+        return list(filter(None, pods))
 
     async def set_deletion_cost(self, namespace: str, pod: str, cost: int) -> None:
         patch = {"metadata": {"annotations": {DELETION_COST_ANNOTATION: str(cost)}}}
@@ -157,15 +159,18 @@ class KubernetesClient:
 
     async def list_autoscalers(self, target: ScaleTarget) -> Sequence[str]:
         """Return the autoscalers that target the workload, such as `HorizontalPodAutoscaler orders`."""
-        names, namespace = [], target.namespace
+
+        def select_name(item: Any) -> str:
+            reference = item["spec"]["scaleTargetRef"]
+            is_match = (reference.get("kind", "Deployment"), reference.get("name")) == (target.kind, target.name)
+            return item["metadata"]["name"] if is_match else ""
+
+        autoscalers: list[str] = []
         for kind, api_version in AUTOSCALER_APIS.items():
-            with self._translate_errors(f"the {kind}s of {namespace}", ignored_statuses={404}):
-                resource = await self._request("GET", f"/apis/{api_version}/namespaces/{namespace}/{kind.lower()}s")
-                for item in resource["items"] or ():
-                    reference = item["spec"]["scaleTargetRef"]
-                    if (reference.get("kind", "Deployment"), reference.get("name")) == (target.kind, target.name):
-                        names.append(f"{kind} {item['metadata']['name']}")
-        return names
+            path = f"/apis/{api_version}/namespaces/{target.namespace}/{kind.lower()}s"
+            names, _ = await self.list_objects(path, select_name)
+            autoscalers += (f"{kind} {name}" for name in names if name)
+        return autoscalers
 
     async def get_secret(self, namespace: str, name: str) -> Secret:
         with self._translate_errors(f"Secret {namespace}/{name}"):
@@ -204,15 +209,38 @@ class KubernetesClient:
 
     async def list_objects(self, path: str, select: Callable[[Any], Any] = dict) -> tuple[Sequence[Any], str]:
         with self._translate_errors(path, ignored_statuses={404}):
-            url = httpx2.URL(path).copy_set_param("limit", LIST_PAGE_SIZE)
+            url = httpx2.URL(path)
+            max_count = int(url.params.get("limit", sys.maxsize))
+            page_size = min(max_count, LIST_PAGE_SIZE)
             objects: list[Any] = []
             while True:
-                page = await self._request("GET", str(url), timeout=LIST_TIMEOUT_SECONDS, accept=self._list_type)
-                objects += (select(_strip_unused_fields(item)) for item in page["items"] or ())
-                if not page["metadata"].get("continue"):
-                    return objects, page["metadata"]["resourceVersion"]
-                url = url.copy_set_param("continue", page["metadata"]["continue"])
+                text = await self._read_page(url, page_size)
+                if text is None:
+                    page_size = max(1, page_size // 8)
+                    continue
+                items, metadata = _parse_page(text, select)
+                objects += items
+                if not metadata.get("continue") or len(objects) >= max_count:
+                    return objects, metadata.get("resourceVersion", "")
+                url = url.copy_set_param("continue", metadata["continue"])
+                if len(text) < MAX_PAGE_BYTES // 4:
+                    page_size = min(2 * page_size, LIST_PAGE_SIZE)
         return [], ""
+
+    async def _read_page(self, url: httpx2.URL, page_size: int) -> bytes | None:
+        """Return one page of a list, or None if it is too large. Kubernetes itself limits the size of one object."""
+        # Without compression, because one compressed chunk can expand a thousandfold.
+        headers, text = {"Accept": self._list_type, "Accept-Encoding": "identity"}, bytearray()
+        async with (
+            TimeLimit(LIST_TIMEOUT_SECONDS),
+            self._client.stream("GET", url.copy_set_param("limit", page_size), headers=headers) as response,
+        ):
+            await _raise_for_status(response)
+            async for chunk in response.aiter_bytes():
+                text += chunk
+                if len(text) > MAX_PAGE_BYTES and page_size > 1:
+                    return None
+        return bytes(text)
 
     async def watch(self, path: str, version: str) -> AsyncIterator[tuple[str, Any]]:
         url = httpx2.URL(path).copy_merge_params(
@@ -220,9 +248,7 @@ class KubernetesClient:
         )
         with self._translate_errors(path):
             async with self._client.stream("GET", url, headers={"Accept": self._watch_type}) as response:
-                if not response.is_success:
-                    await response.aread()
-                    response.raise_for_status()
+                await _raise_for_status(response)
                 with suppress(httpx2.ReadTimeout):  # the caller lists everything again when the watch ends
                     partial_line = b""
                     # Not `aiter_lines`, which also splits at U+0085 inside a JSON string.
@@ -251,14 +277,14 @@ class KubernetesClient:
         with self._translate_errors(path, ignored_statuses={404, 409}):
             await self._request("PATCH", f"{path}/status", patch, MERGE_PATCH_MEDIA_TYPE)
 
-    async def create_warning_event(self, ingress: Mapping[str, Any], message: str) -> None:
-        metadata = ingress["metadata"]
+    async def create_warning_event(self, obj: Mapping[str, Any], message: str) -> None:
+        metadata = obj["metadata"]
         now = datetime.now(UTC).strftime("%Y-%m-%dT%H:%M:%SZ")
         digest = sha256(f"{metadata['uid']} {message}".encode()).hexdigest()[:16]
         object_ref = {key: metadata[key] for key in ("namespace", "name", "uid")}
         event = {
             "metadata": {"namespace": metadata["namespace"], "name": f"{metadata['name'][:200].rstrip('-.')}.{digest}"},
-            "involvedObject": {"apiVersion": "networking.k8s.io/v1", "kind": "Ingress", **object_ref},
+            "involvedObject": {"apiVersion": obj["apiVersion"], "kind": obj["kind"], **object_ref},
             "type": "Warning",
             "reason": "NotApplied",
             "message": message[:MAX_EVENT_MESSAGE_CHARS],
@@ -271,24 +297,10 @@ class KubernetesClient:
         with self._translate_errors(path, ignored_statuses={409}):
             await self._request("POST", path, event)
 
-    async def _request(
-        self,
-        method: str,
-        path: str,
-        body: object = None,
-        media_type: str = JSON_MEDIA_TYPE,
-        timeout: float = REQUEST_TIMEOUT_SECONDS,
-        accept: str = JSON_MEDIA_TYPE,
-    ) -> Any:
-        """Send a request and return the decoded JSON response.
-
-        `timeout` is in seconds. It covers the whole request, whereas the HTTP client's timeouts apply to each read or
-        write.
-        """
-        async with TimeLimit(timeout):
-            response = await self._client.request(
-                method, path, json=body, headers={"Content-Type": media_type, "Accept": accept}
-            )
+    async def _request(self, method: str, path: str, body: object = None, media_type: str = JSON_MEDIA_TYPE) -> Any:
+        """Send a request and return the decoded JSON response."""
+        async with TimeLimit(REQUEST_TIMEOUT_SECONDS):  # the HTTP client's timeouts apply to each read or write
+            response = await self._client.request(method, path, json=body, headers={"Content-Type": media_type})
         return parse_json(response.raise_for_status().content)
 
     def _authenticate(self, request: httpx2.Request) -> httpx2.Request:
@@ -318,6 +330,18 @@ class KubernetesClient:
             raise KubernetesApiError(f"{api_label} cannot be used: {str(error) or type(error).__name__}") from error
         except (ValueError, LookupError, TypeError, AttributeError) as error:
             raise KubernetesApiError(f"{api_label} returned an invalid response for {subject}: {error}") from error
+
+
+async def _raise_for_status(response: httpx2.Response) -> None:
+    if not response.is_success:
+        await response.aread()  # for the error's message
+        response.raise_for_status()
+
+
+def _parse_page(text: bytes, select: Callable[[Any], Any]) -> tuple[list[Any], Any]:
+    """Return the selected parts of a page's objects, and the list's metadata. The rest is freed on return."""
+    page = parse_json(text)
+    return [select(_strip_unused_fields(item)) for item in page["items"] or ()], page["metadata"]
 
 
 def _strip_unused_fields(resource: Any) -> Any:

@@ -2,7 +2,8 @@
 
 Latency buckets start below a millisecond, because a call between pods on one node can be that fast. Labels hold only
 registered services, topics, statuses and error codes, never a path or caller-controlled text. A series whose value is
-unknown is omitted.
+unknown is omitted. No label is named `namespace`, which Prometheus sets to the scraped pod's: a `service` is written
+`orders.shop` instead.
 
 Counts are stored in plain lists and dicts, and converted to metrics on each scrape. prometheus-client's own counters
 and histograms take a lock for every update, which costs more than parsing the message, and each adds a `_created`
@@ -18,6 +19,8 @@ from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from itertools import accumulate
 from typing import TYPE_CHECKING
+
+from meshq.core.names import format_service
 
 if TYPE_CHECKING:
     from prometheus_client.core import Metric
@@ -190,7 +193,7 @@ class PrometheusMetrics:
         self._event_counts[event] = self._event_counts.get(event, 0) + 1
 
     def record_call(self, service: str, route: str, code: str, seconds: float) -> None:
-        self._outbound_requests.observe((service, route, code), seconds)
+        self._outbound_requests.observe((format_service(service), route, code), seconds)
 
     def record_handled(self, topic: str, code: str, seconds: float) -> None:
         self._inbound_requests.observe((topic, code), seconds)

@@ -4,6 +4,7 @@ Client certificates may be rotated at any time, and are reloaded for new connect
 """
 
 import logging
+import re
 import socket
 import ssl
 from datetime import UTC, datetime
@@ -16,13 +17,33 @@ ClientTlsFiles = tuple[Path | None, Path | None, Path | None]
 """The paths in MESHQ_TLS_CA, MESHQ_TLS_CERT and MESHQ_TLS_KEY."""
 SYSTEM_TLS_FILES: ClientTlsFiles = (None, None, None)
 """The default TLS files: none, so the client trusts the system's CAs and presents no certificate."""
+_CERTIFICATE = re.compile(r"-----BEGIN CERTIFICATE-----[^-]+-----END CERTIFICATE-----")
+
+
+def _list_ca_files(ca: Path) -> list[Path]:
+    return sorted(ca.glob("*.crt")) if ca.is_dir() else [ca]
+
+
+def read_ca_certificates(ca: Path | None) -> str:
+    """Return the PEM certificates in MESHQ_TLS_CA, without any private key, or "" if it is not set.
+
+    Raises:
+        OSError: A file cannot be read, or there is no certificate.
+    """
+    if ca is None:
+        return ""
+    certificates = _CERTIFICATE.findall("".join(file.read_text("latin-1") for file in _list_ca_files(ca)))
+    if not certificates:
+        raise OSError(f"{ca} contains no PEM certificate")
+    return "\n".join([*certificates, ""])
 
 
 def create_client_context(ca: Path | None, cert: Path | None, key: Path | None) -> ssl.SSLContext:
     """Create a client context that requires TLS 1.2 or later.
 
     Args:
-        ca: The CA certificates that verify the server; None selects the system's CAs.
+        ca: The CA certificates that verify the server: a file, or a directory of `*.crt` files. An empty directory
+            trusts no server. None selects the system's CAs.
         cert: The client certificate, if any.
         key: The client's private key; None if it is in `cert`.
 
@@ -30,7 +51,13 @@ def create_client_context(ca: Path | None, cert: Path | None, key: Path | None) 
         OSError: A file cannot be read.
         ssl.SSLError: A file contains no certificate, or the key does not match.
     """
-    ssl_context = ssl.create_default_context(cafile=None if ca is None else str(ca))
+    if ca is not None and ca.is_dir():
+        # OpenSSL reads `capath` only by hashed file names. Here it just keeps the system's CAs from being loaded.
+        ssl_context = ssl.create_default_context(capath=ca)
+        for file in _list_ca_files(ca):
+            ssl_context.load_verify_locations(file)
+    else:
+        ssl_context = ssl.create_default_context(cafile=ca)
     ssl_context.minimum_version = ssl.TLSVersion.TLSv1_2
     if cert is not None:
         ssl_context.load_cert_chain(str(cert), None if key is None else str(key))
@@ -75,7 +102,8 @@ class ReloadingTlsContext:
         return self._context
 
     def _read_fingerprints(self) -> list[tuple[int, int, int] | None]:
-        return [None if file is None else get_file_fingerprint(file) for file in self._files]
+        ca, *other_files = self._files
+        return [get_file_fingerprint(file) for file in (*(_list_ca_files(ca) if ca else ()), *other_files) if file]
 
 
 def get_file_fingerprint(file: Path) -> tuple[int, int, int] | None:

@@ -22,8 +22,9 @@ from meshq.adapters.redis.probe import probe_redis
 from meshq.adapters.tls import ReloadingTlsContext, create_client_context, fetch_certificate_expiry
 from meshq.cli.exit_codes import EXIT_INVALID_SETTINGS, exit_on_invalid_settings, exit_with_error
 from meshq.control.checks import BrokerInfo, MeshSize, ServerCertificate, check_broker, check_certificates, check_redis
-from meshq.core.acl.definitions import CLAIM_MARKER_PREFIX, as_object, get_tags
+from meshq.core.acl.definitions import CONTROLLER_MARKER_PREFIX, as_object, get_tags
 from meshq.core.diagnostics.findings import CheckStatus, Finding
+from meshq.core.names import format_service
 from meshq.formats.access_policy import AccessPolicy
 from meshq.kube.access_policy import PasswordDeriver, build_broker_definitions, build_redis_acls, redis_user
 from meshq.settings.servers import load_server_settings, tls_files
@@ -174,7 +175,7 @@ class AccessChanges:
         self._redis_acls = build_redis_acls(access_policy, password_deriver, cluster=self._redis.is_cluster)
         self._broker_changes = self._broker.diff(build_broker_definitions(access_policy, password_deriver))
         self._redis_changes = asyncio.run(self._redis.diff_users(self._redis_acls, redis_user(access_policy, "")))
-        self._redis_prefix, self._services = redis_user(access_policy, ""), access_policy.services
+        self._redis_prefix, self._services = redis_user(access_policy, ""), access_policy.access_by_service
 
     def list_controller_services(self) -> list[str]:
         """Return the policy's services whose users `meshq controller` manages. Raises OSError."""
@@ -183,7 +184,13 @@ class AccessChanges:
         for user, rules in asyncio.run(self._redis.list_users()).items():
             if user.startswith(self._redis_prefix):
                 markers.append((user.removeprefix(self._redis_prefix), " ".join(rules)))
-        return sorted({name for name, text in markers if name in self._services and CLAIM_MARKER_PREFIX in text})
+        return sorted(
+            {
+                format_service(name)
+                for name, text in markers
+                if name in self._services and CONTROLLER_MARKER_PREFIX in text
+            }
+        )
 
     def to_rows(self) -> list[dict[str, str]]:
         """Return one output row per change, with the keys `change`, `server`, `kind` and `name`."""

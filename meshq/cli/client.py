@@ -88,7 +88,10 @@ class MeshClient(Protocol):
         """
 
     def publish(self, request: HttpRequest, upload: StreamedBody | None = None) -> HttpResponse:
-        """Publish one event or a batch. `request.target` is `/v1/publish/<event>`, and `upload` is as for `call`."""
+        """Publish one event or a batch. `upload` is as for `call`.
+
+        `request.target` is `/v1/publish/<event>`, with `?namespace=` if the event has one.
+        """
 
     def sleep(self, seconds: float) -> None: ...
     def close(self) -> None: ...

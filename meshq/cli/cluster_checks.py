@@ -1,21 +1,32 @@
 """The Kubernetes queries of `meshq check`."""
 
+import http.client
 import ssl
 from base64 import b64decode
 from collections.abc import Callable, Iterable, Mapping
 from concurrent.futures import Future, ThreadPoolExecutor
-from contextlib import suppress
+from contextlib import closing, suppress
 from datetime import UTC, datetime
 from functools import partial
 from typing import Any
 
-from meshq.cli.kubectl import DEFAULT_NAMESPACE, WEBHOOK_PATH, Kubectl, KubectlError
+from meshq.cli.kubectl import (
+    DEFAULT_NAMESPACE,
+    REQUEST_TIMEOUT_SECONDS,
+    WEBHOOK_PATH,
+    Kubectl,
+    KubectlError,
+    PortForward,
+)
 from meshq.core.diagnostics.findings import Finding
+from meshq.core.nested_json import parse_json
 from meshq.kube import checks
-from meshq.kube.checks import ClusterFacts, DryRunResult
+from meshq.kube.checks import ClusterFacts, DryRunResult, KubeResource, PodQuery
+from meshq.kube.network_policy import NETWORK_POLICIES_PATH, check_app_ports
 from meshq.kube.sidecar_config import INJECT_METADATA_KEY, INJECTED_ANNOTATION, SERVICE_METADATA_KEY
 
 MAX_CONCURRENT_REQUESTS = 4
+MAX_READINESS_BYTES = 2**16
 API_SERVICE_PATH = "/apis/apiregistration.k8s.io/v1/apiservices/v1beta1.external.metrics.k8s.io"
 ACCESS_REVIEWS_PATH = "/apis/authorization.k8s.io/v1/selfsubjectaccessreviews"
 PRIVILEGED_RESOURCES = (
@@ -90,8 +101,8 @@ def run_post_install_checks(kubectl: Kubectl) -> Iterable[Finding]:
         injected_pods_future = list_items("/api/v1/pods", SERVICE_METADATA_KEY)
         opted_in_pods_future = list_items("/api/v1/pods", f"{INJECT_METADATA_KEY}=enabled,!{SERVICE_METADATA_KEY}")
         mesh_services_future = list_items("/apis/meshq.io/v1alpha1/meshservices")
+        network_policies_future = list_items(NETWORK_POLICIES_PATH)
         api_service_future = submit(kubectl.get, API_SERVICE_PATH, missing_ok=True)
-        secrets_future = submit(_list_secret_names, kubectl)
         dry_run_future = submit(_dry_run_injection, kubectl) if webhook_future.result() else None
         excluded_namespaces = checks.get_excluded_namespaces(webhook_future.result())
         enabled_namespaces = [
@@ -103,6 +114,10 @@ def run_post_install_checks(kubectl: Kubectl) -> Iterable[Finding]:
             list_items(f"/api/v1/namespaces/{namespace}/pods", f"!{INJECT_METADATA_KEY},!{SERVICE_METADATA_KEY}")
             for namespace in enabled_namespaces
         ]
+        servers = checks.select_server_pods(component_pods_future.result())
+        expiry_futures = [submit(_query_pod, kubectl, pod, port, _fetch_expiry) for pod, port in servers]
+        sidecars = checks.select_sidecar_pods(injected_pods_future.result())
+        readiness_futures = [submit(_query_pod, kubectl, pod, port, _fetch_readiness_checks) for pod, port in sidecars]
         facts = ClusterFacts(
             version,
             enabled_namespaces,
@@ -114,9 +129,15 @@ def run_post_install_checks(kubectl: Kubectl) -> Iterable[Finding]:
             [pod for future in (opted_in_pods_future, *unlabeled_pod_futures) for pod in future.result()],
             _get_result_if_allowed(mesh_services_future),
             _get_result_if_allowed(api_service_future),
-            _get_result_if_allowed(secrets_future),
+            [future.result() for future in expiry_futures],
+            [future.result() for future in readiness_futures],
         )
-    return checks.check_cluster(facts, datetime.now(UTC))
+    return [
+        *checks.check_cluster(facts, datetime.now(UTC)),
+        *check_app_ports(
+            facts.mesh_services or (), facts.injected_pods, _get_result_if_allowed(network_policies_future)
+        ),
+    ]
 
 
 def _get_result_if_allowed(future: Future[Any]) -> Any:
@@ -129,10 +150,30 @@ def _get_result_if_allowed(future: Future[Any]) -> Any:
         return None
 
 
-def _list_secret_names(kubectl: Kubectl) -> set[str]:
-    """Return NAMESPACE/NAME for every Secret. For table output, the API server does not send the Secrets' data."""
-    table = kubectl.run("get", "secrets", "--all-namespaces", "--no-headers")
-    return {"/".join(row.split()[:2]) for row in table.splitlines()}
+def _query_pod(kubectl: Kubectl, pod: KubeResource, port: int, fetch: Callable[[int], object]) -> PodQuery:
+    """Call `fetch` with a local port that is forwarded to the pod's. No NetworkPolicy applies to a port-forward."""
+    metadata = pod["metadata"]
+    try:
+        with closing(PortForward(kubectl.context, metadata["namespace"], metadata["name"], port)) as forward:
+            return PodQuery(pod, fetch(forward.local_port))
+    except (OSError, ValueError, http.client.HTTPException) as error:
+        return PodQuery(pod, None, str(error) or type(error).__name__)
+
+
+def _fetch_expiry(port: int) -> datetime:
+    """Return the expiry time of the presented certificate. A server may not have loaded the one in its Secret."""
+    from meshq.kube.certificates import parse_validity
+
+    return parse_validity(ssl.get_server_certificate(("127.0.0.1", port), timeout=REQUEST_TIMEOUT_SECONDS).encode())[1]
+
+
+def _fetch_readiness_checks(port: int) -> Mapping[str, Any]:
+    with closing(http.client.HTTPConnection("127.0.0.1", port, timeout=REQUEST_TIMEOUT_SECONDS)) as connection:
+        connection.request("GET", "/readyz")
+        match parse_json(connection.getresponse().read(MAX_READINESS_BYTES)):
+            case {"checks": dict(results)}:
+                return results
+    raise ValueError("the response to /readyz is not a sidecar's")
 
 
 def _can_create(kubectl: Kubectl, resource: str) -> bool:

@@ -106,7 +106,9 @@ def _connect_to_cluster(namespace: str) -> client.MeshClient:
     from meshq.cli.cluster_client import ClusterClient
 
     cluster_client = ClusterClient(context, namespace)
-    typer.echo(f"meshq: using Kubernetes context {context}, namespace {cluster_client.namespace}", err=True)
+    typer.echo(
+        f"meshq: using Kubernetes context {context}, installation namespace {cluster_client.namespace}", err=True
+    )
     return cluster_client
 
 

@@ -5,8 +5,9 @@ import logging
 import threading
 from collections.abc import Awaitable, Callable, Coroutine, Iterator, Mapping
 from contextlib import contextmanager
-from functools import cached_property
+from functools import cached_property, partial
 from typing import TYPE_CHECKING, Any, TypeVar
+from urllib.parse import parse_qsl
 
 from meshq import __version__
 from meshq.adapters.clock import SystemClock
@@ -134,7 +135,8 @@ class DirectClient:
             thread.join()
 
     def publish(self, request: HttpRequest, upload: StreamedBody | None = None) -> HttpResponse:
-        return self._run(_send(self._mesh.publish, request, upload))
+        namespace = dict(parse_qsl(request.target.partition(b"?")[2].decode())).get("namespace", "")
+        return self._run(_send(partial(self._mesh.publish, namespace=namespace), request, upload))
 
     def serve(self, port: int, token: str, on_listening: Callable[[int], None]) -> None:
         """Serve the control API and the dashboard on a loopback port until interrupted. Changes require `token`.

@@ -4,7 +4,7 @@ import ipaddress
 import json
 import os
 import sys
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Callable, Iterable, Iterator, Mapping
 from contextlib import nullcontext, suppress
 from itertools import chain
 from pathlib import Path
@@ -13,7 +13,9 @@ from typing import TYPE_CHECKING, Annotated, Any
 import typer
 
 from meshq.cli.client import READ_BYTES, StreamedBody
+from meshq.core.diagnostics.findings import abbreviate_list
 from meshq.core.http import Headers, are_valid_header_names, get_header, has_control_chars
+from meshq.core.names import validate_namespace
 from meshq.core.units import parse_duration_ms
 
 if TYPE_CHECKING:
@@ -52,6 +54,36 @@ def make_validator(parse: Callable[[str], object]) -> Callable[[str | None], str
         return text
 
     return check
+
+
+def namespace_option(help: str) -> Any:
+    return typer.Option("-n", "--namespace", metavar="NAME", help=help, callback=make_validator(validate_namespace))
+
+
+NamespaceOption = Annotated[
+    str | None, namespace_option("Only this namespace. `-n shop orders` is the same as `orders.shop`.")
+]
+AllNamespacesOption = Annotated[
+    bool,
+    typer.Option(
+        "-A",
+        "--all-namespaces",
+        help="All namespaces, as in a listing by default. A bare name matches in each of them.",
+    ),
+]
+
+
+EveryNamespaceOption = Annotated[
+    bool, typer.Option("-A", "--all-namespaces", help="Confirm that the change applies to all namespaces.")
+]
+
+
+def require_namespace_choice(affected_namespaces: Iterable[str | None]) -> None:
+    """Raise a usage error if a change that names no namespace would affect one."""
+    if namespaces := sorted(set(filter(None, affected_namespaces))):
+        raise typer.BadParameter(
+            f"this can affect the namespaces {abbreviate_list(namespaces, 10)}: choose one with -n, or all with -A"
+        )
 
 
 def require_terminal(action: str, remedy: str) -> None:

@@ -22,7 +22,7 @@ import typer
 from meshq.cli import client
 from meshq.cli.connect import build_request, open_client, parse_json_body
 from meshq.cli.tables import COLUMN_GAP, Cell, Column, Table, sanitize_line
-from meshq.cli.targets import Target, check_registered, describe_absent
+from meshq.cli.targets import Target, check_registered, describe_absent, resolve_target
 from meshq.core.http import get_header
 
 if TYPE_CHECKING:
@@ -97,10 +97,13 @@ def show_resource(
         output: The output format.
         watch: Whether to keep printing updates until Ctrl-C.
         select: Extracts the part of the JSON response to print.
-        target: The service or version to filter the selected records by.
+        target: The result of `select_target`, by which the selected records are filtered.
     """
     with open_client(control) as mesh_client:
-        bodies = map(select, _watch_resource(mesh_client, path, query))
+        target = target and resolve_target(mesh_client, target, must_exist=False)
+        if target and target.service and target.namespace is not None:
+            query = {**query, "service": target.name}
+        bodies = map(select, watch_resource(mesh_client, path, query))
         describe = describe_absent if path in ("/v1/instances", "/v1/stats") else check_registered
         show_matching(bodies, target, partial(describe, mesh_client), table_builder, output, watch)
 
@@ -136,7 +139,7 @@ def show_matching(
     show(map(select_rows, bodies), build_filtered_table, output, watch)
 
 
-def _watch_resource(mesh_client: client.MeshClient, path: str, query: dict[str, Any]) -> Iterator[Any]:
+def watch_resource(mesh_client: client.MeshClient, path: str, query: dict[str, Any]) -> Iterator[Any]:
     """Fetch a control API resource repeatedly, and yield each JSON response.
 
     For registry resources, every request after the first is a blocking query, which waits up to

@@ -50,7 +50,7 @@ def _format_metric(heading: str, row: Row) -> object:
 
 def _build_table(rows: Iterable[Row], key_columns: tables.Columns) -> Table:
     metric_columns = {f">{heading}": partial(_format_metric, heading) for heading in METRIC_COLUMNS}
-    columns: tables.Columns = {**key_columns, **metric_columns, "NOTE": _format_note}
+    columns: tables.Columns = {**tables.NAMESPACE_COLUMN, **key_columns, **metric_columns, "NOTE": _format_note}
     return tables.build_table(rows, "no running instances", columns, DROP_ORDER)
 
 

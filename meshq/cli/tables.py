@@ -7,7 +7,13 @@ from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from datetime import UTC, datetime
 from typing import Any, NamedTuple
 
-from meshq.core.names import format_topic
+from meshq.core.names import (
+    format_service,
+    format_topic,
+    parse_service,
+    service_as_fields,
+    service_from_fields,
+)
 from meshq.core.traffic.admission import ORDINARY_REASONS, describe_reasons
 
 UNKNOWN_PLACEHOLDER = "-"
@@ -72,13 +78,21 @@ Columns = Mapping[str, str | Callable[[Any], object]]
 """Maps each heading to a row key, or to a function of the row. A heading that starts with `>` is right-aligned."""
 
 
+NAMESPACE_COLUMN: Columns = {"NAMESPACE": lambda row: sanitize_line(row.get("namespace") or "") or None}
+
+
+def format_service_field(row: Mapping[str, Any], key: str = "service") -> str:
+    """Return the service of a control API record as a command takes it: `orders` or `orders.shop`."""
+    return format_service(service_from_fields(row, key))
+
+
 def build_table(body: Iterable[Any], empty_message: str, columns: Columns, drop_order: Sequence[str] = ()) -> Table:
     """Build a table with one row per item of `body`.
 
     Args:
         body: The rows.
         empty_message: The message to print if there are no rows.
-        columns: The columns. A NOTE column comes last, and is omitted if it is empty in every row.
+        columns: The columns. A NOTE column comes last. It and `NAMESPACE_COLUMN` are omitted if empty in every row.
         drop_order: The headings (without `>`) of the columns that a narrow terminal may omit, least important first.
             The other columns are always shown.
     """
@@ -87,11 +101,12 @@ def build_table(body: Iterable[Any], empty_message: str, columns: Columns, drop_
         Column(heading.lstrip(">"), [_build_cell(row, source) for row in rows], heading.startswith(">"))
         for heading, source in columns.items()
     ]
-    return Table(
-        [column for column in built_columns if column.heading != "NOTE" or any(cell.text for cell in column.cells)],
-        empty_message,
-        drop_order,
-    )
+    return Table([column for column in built_columns if not _is_omitted(column)], empty_message, drop_order)
+
+
+def _is_omitted(column: Column) -> bool:
+    empty_text = {"NOTE": "", "NAMESPACE": UNKNOWN_PLACEHOLDER}.get(column.heading)
+    return empty_text is not None and all(cell.text == empty_text for cell in column.cells)
 
 
 def _build_cell(row: Any, column: str | Callable[[Any], object]) -> Cell:
@@ -102,12 +117,13 @@ def _build_cell(row: Any, column: str | Callable[[Any], object]) -> Cell:
 def services_table(body: list[dict[str, Any]], major: int | None = None) -> Table:
     """Return one row per version, or only per version with this major version."""
     versions = [
-        {**version, "service": service}
+        {**version, "service": service, "namespace": service.get("namespace")}
         for service in body
         for version in service["versions"]
         if major is None or version["version"].startswith(f"{major}.")
     ]
     columns: Columns = {
+        **NAMESPACE_COLUMN,
         "SERVICE": lambda row: row["service"]["name"],
         "VERSION": "version",
         "TOPIC": topic_cell,
@@ -148,13 +164,14 @@ def _format_shares(weights: Mapping[str, int]) -> dict[str, str]:
 
 def _format_version_note(row: dict[str, Any]) -> str:
     service = row["service"]
-    is_current = "weights" not in service and row["topic"] == f"{service['name']}.v{service.get('current')}"
+    service_id, name = service_from_fields(service, "name"), format_service_field(service, "name")
+    is_current = "weights" not in service and row["topic"] == f"{service_id}.v{service.get('current')}"
     shares_topic = row["topic"] and sum(other["topic"] == row["topic"] for other in service["versions"]) > 1
     notes = (
         "current" if is_current else "",
         f"the weight is for all of {format_topic(row['topic'])}" if shares_topic else "",
     )
-    addresses = (service["name"], f"{service['name']}@{row['version'].partition('.')[0]}")
+    addresses = (name, f"{name}@{row['version'].partition('.')[0]}")
     pauses = [_format_pause(pause, None) for pause in service.get("pauses", ()) if pause["address"] in addresses]
     return "; ".join(filter(None, (*pauses, *notes)))
 
@@ -162,6 +179,7 @@ def _format_version_note(row: dict[str, Any]) -> str:
 def instances_table(body: list[dict[str, Any]], now: datetime | None = None) -> Table:
     current_time = now or datetime.now(UTC)
     columns: Columns = {
+        **NAMESPACE_COLUMN,
         "SERVICE": "service",
         "VERSION": "version",
         "INSTANCE": "id",
@@ -176,6 +194,7 @@ def instances_table(body: list[dict[str, Any]], now: datetime | None = None) -> 
 
 def policies_table(body: list[dict[str, Any]]) -> Table:
     columns: Columns = {
+        **NAMESPACE_COLUMN,
         "SERVICE": "service",
         "WEIGHT": lambda row: (
             ", ".join(f"v{major} {share}" for major, share in _format_shares(row.get("weights", {})).items()) or None
@@ -184,7 +203,8 @@ def policies_table(body: list[dict[str, Any]]) -> Table:
             f"{key}: {format_policy_value(value)}" for key, value in row.items() if key not in _POLICY_COLUMN_KEYS
         ),
     }
-    return build_table(body, "no route policies: unversioned calls go to the current major version", columns)
+    rows = [row | service_as_fields(parse_service(row["service"])) for row in body]
+    return build_table(rows, "no route policies: unversioned calls go to the current major version", columns)
 
 
 def retire_blockers_table(body: dict[str, Any]) -> Table:
@@ -198,6 +218,7 @@ def retire_blockers_table(body: dict[str, Any]) -> Table:
 
 def subscriptions_table(body: list[dict[str, Any]]) -> Table:
     columns: Columns = {
+        **NAMESPACE_COLUMN,
         "EVENT": "event",
         "SERVICE": "service",
         "NAME": "name",
@@ -222,10 +243,11 @@ def _format_event_shares(row: dict[str, Any]) -> str:
 
 
 def _subscription_note_cell(row: dict[str, Any]) -> Cell:
+    service = format_service_field(row)
     if row["state"] == "abandoned":
-        return Cell(f"no consumers; remove it with: meshq subscriptions remove {row['service']} {row['name']}", "red")
+        return Cell(f"no consumers; remove it with: meshq subscriptions remove {service} {row['name']}", "red")
     return Cell(
-        "" if row["state"] == "active" else f"no instance is consuming now: see meshq instances {row['service']}",
+        "" if row["state"] == "active" else f"no instance is consuming now: see meshq instances {service}",
         "yellow",
     )
 
@@ -246,6 +268,7 @@ def topics_table(body: list[dict[str, Any]]) -> Table:
         if not is_idle_internal_topic(record["queues"])
     ]
     columns: Columns = {
+        **NAMESPACE_COLUMN,
         "TOPIC": topic_cell,
         ">QUEUED": "waiting",
         ">IN FLIGHT": "inFlight",
@@ -258,7 +281,9 @@ def topics_table(body: list[dict[str, Any]]) -> Table:
         **_TRAFFIC_COLUMNS,
         "NOTE": lambda row: Cell("; ".join(notes_by_topic[row["topic"]]), "red"),
     }
-    return build_table(topics, "no topics", columns, drop_order=("OUT/S", "IN/S", "CONSUMERS", "IN FLIGHT", "OLDEST"))
+    return build_table(
+        topics, "no topics", columns, drop_order=("NAMESPACE", "OUT/S", "IN/S", "CONSUMERS", "IN FLIGHT", "OLDEST")
+    )
 
 
 def is_idle_internal_topic(queues: Sequence[Mapping[str, Any]]) -> bool:
@@ -273,6 +298,7 @@ def is_idle_internal_topic(queues: Sequence[Mapping[str, Any]]) -> bool:
 def queues_table(body: list[dict[str, Any]]) -> Table:
     consumed_topics = _get_consumed_topics(body)
     columns: Columns = {
+        **NAMESPACE_COLUMN,
         "TOPIC": topic_cell,
         "QUEUE": "queue",
         "KIND": "kind",
@@ -283,7 +309,7 @@ def queues_table(body: list[dict[str, Any]]) -> Table:
         **_TRAFFIC_COLUMNS,
         "NOTE": lambda row: Cell(_format_queue_note(row, consumed_topics), "red"),
     }
-    drop_order = ("DEAD", "KIND", "TOPIC", "OUT/S", "IN/S", "OLDEST", "IN FLIGHT", "CONSUMERS")
+    drop_order = ("NAMESPACE", "DEAD", "KIND", "TOPIC", "OUT/S", "IN/S", "OLDEST", "IN FLIGHT", "CONSUMERS")
     return build_table(body, "no queues", columns, drop_order)
 
 
@@ -326,7 +352,7 @@ def published_events_table(body: dict[str, Any] | list[dict[str, Any]]) -> Table
     return build_table(body if isinstance(body, list) else [body], "no events: the batch is empty", columns)
 
 
-_POLICY_COLUMN_KEYS = ("service", "weights")
+_POLICY_COLUMN_KEYS = ("service", "namespace", "weights")
 
 
 def format_policy_value(value: Any) -> str:

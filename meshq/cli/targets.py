@@ -1,35 +1,93 @@
-"""Parses the service versions that commands take (`ocr`, `ocr@1` or `ocr.v1`), and reports names that match nothing."""
+"""Parses the service versions that commands take, finds their namespaces, and reports names that match nothing.
+
+A version is written `ocr`, `ocr@1` or `ocr.v1`, and with a namespace `ocr.shop@1` or `-n shop ocr@1`.
+"""
 
 from collections.abc import Callable, Collection, Iterator, Mapping
 from contextlib import contextmanager, suppress
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from typing import Annotated, Any
 
 import typer
 
-from meshq.cli.client import ApiError, MeshClient, MeshUnreachableError
+from meshq.cli.client import ApiError, ConnectionFailedError, MeshClient, MeshUnreachableError
 from meshq.cli.connect import build_request, open_client, request_json
-from meshq.cli.options import make_validator
+from meshq.cli.options import make_validator, reject_ineffective_options
 from meshq.core.diagnostics.findings import suggest_name
-from meshq.core.names import InvalidNameError, format_topic, parse_major, validate_service_name
+from meshq.core.names import (
+    InvalidNameError,
+    format_service,
+    format_topic,
+    get_namespace,
+    parse_major,
+    parse_service,
+    qualify,
+    resolve_service,
+    service_from_fields,
+    split_namespace,
+)
 
 MajorsByService = Mapping[str, Collection[int]]
+"""The major versions of each service, by its identifier."""
 
 
 @dataclass(frozen=True)
 class Target:
-    """A service, or one of its major versions."""
+    """A service, or one of its major versions. In a listing, it can also stand for several services."""
 
     service: str
+    """The name without its namespace, or "" for every service."""
     major: int | None = None
+    namespace: str | None = None
+    """Empty if the service has none. None if it is unspecified, so that the target matches in every namespace."""
+    all_namespaces: bool = False
+    """Whether to leave the namespace unspecified (-A), instead of finding the one that has the service."""
+
+    @classmethod
+    def from_id(cls, service_id: str, major: int | None = None) -> "Target":
+        service, namespace = split_namespace(service_id)
+        return cls(service, major, namespace)
+
+    @classmethod
+    def from_name(cls, name: str, major: int | None = None) -> "Target":
+        """Parse `ocr.shop`, or `ocr`, whose namespace is unspecified. Raise InvalidNameError if it is invalid."""
+        service, namespace = split_namespace(parse_service(name))
+        return cls(service, major, namespace or None)
+
+    @property
+    def id(self) -> str:
+        return qualify(self.service, self.namespace or "")
+
+    @property
+    def name(self) -> str:
+        """The service as users and the control API write it: `ocr` or `ocr.shop`."""
+        return format_service(self.id)
 
     def __str__(self) -> str:
-        return self.service if self.major is None else f"{self.service}@{self.major}"
+        if not self.service:
+            return f"the namespace {self.namespace}"
+        return self.name if self.major is None else f"{self.name}@{self.major}"
+
+    def within(self, namespace: str | None) -> "Target":
+        """Apply the -n option. Raise a usage error if the target names another namespace."""
+        if namespace and self.namespace not in (None, namespace):
+            raise typer.BadParameter(f"{self} is not in the namespace {namespace}", param_hint="--namespace")
+        return replace(self, namespace=namespace) if namespace else self
+
+    def includes(self, service_id: str) -> bool:
+        service, namespace = split_namespace(service_id)
+        return self.service in ("", service) and self.namespace in (None, namespace)
 
     def matches(self, row: Mapping[str, Any]) -> bool:
         """Return whether a control API record, such as an instance, a queue or a service, belongs to the target."""
-        service = row.get("service") or row.get("name") or (row["topic"] or "").rpartition(".v")[0]
-        return service == self.service and self.major in (None, *get_majors(row))
+        return self.includes(get_service_id(row)) and self.major in (None, *get_majors(row))
+
+
+def get_service_id(row: Mapping[str, Any]) -> str:
+    """Return the identifier of the service that a control API record belongs to. A queue's may have an empty name."""
+    if row.get("topic"):
+        return str(row["topic"]).rpartition(".v")[0]
+    return service_from_fields({"service": row.get("name", ""), **row})
 
 
 def get_majors(row: Mapping[str, Any]) -> set[int]:
@@ -43,12 +101,20 @@ def get_majors(row: Mapping[str, Any]) -> set[int]:
 
 
 def parse_target(text: str) -> Target:
-    """Parse `ocr`, `ocr@1` or `ocr.v1`. Raise `typer.BadParameter` for anything else."""
-    service, at_sign, major = format_topic(text).partition("@")
+    """Parse `ocr`, `ocr@1` or `ocr.v1`, each with an optional namespace. Raise `typer.BadParameter` for anything else."""
+    name, at_sign, major = format_topic(text).partition("@")
     try:
-        return Target(validate_service_name(service), parse_major(major) if at_sign else None)
+        return Target.from_name(name, parse_major(major) if at_sign else None)
     except InvalidNameError as error:
         raise typer.BadParameter(f"{error}; expected a form such as orders or orders@2") from error
+
+
+def select_target(target: Target | None, namespace: str | None, all_namespaces: bool) -> Target | None:
+    """Combine a listing's SERVICE argument with -n and -A. Return None if they select everything."""
+    if namespace or (target and target.namespace):
+        reject_ineffective_options("with a namespace", {"--all-namespaces": all_namespaces})
+        return (target or Target("")).within(namespace)
+    return target and replace(target, all_namespaces=all_namespaces)
 
 
 def address_callback(validate: Callable[[str], object]) -> Callable[[str | None], str | None]:
@@ -67,17 +133,65 @@ TargetFilter = Annotated[Target | None, target_argument("Only this service or ma
 
 def fetch_majors(mesh_client: MeshClient) -> MajorsByService:
     """Return the major versions of every registered service."""
-    return {row["name"]: get_majors(row) for row in request_json(mesh_client, build_request("GET", "/v1/services"))}
+    rows = request_json(mesh_client, build_request("GET", "/v1/services"))
+    return {get_service_id(row): get_majors(row) for row in rows}
+
+
+def find_namespace(target: Target, known_services: Collection[str]) -> Target:
+    """Return the target with the namespace of the only known service that has its name, or else unchanged.
+
+    Raises:
+        typer.BadParameter: Several namespaces have a service with this name.
+    """
+    if target.namespace is not None or target.all_namespaces:
+        return target
+    try:
+        service_id = resolve_service(target.service, known_services)
+    except InvalidNameError as error:
+        raise typer.BadParameter(str(error)) from error
+    return Target.from_id(service_id, target.major) if service_id in known_services else target
+
+
+def resolve_target(mesh_client: MeshClient, target: Target, *, must_exist: bool = True) -> Target:
+    """Like `find_namespace`, but query the mesh.
+
+    If the registry is unavailable, the target is returned unchanged, and its `name` then reaches no namespace.
+
+    Raises:
+        ApiError: `must_exist` is set, and the name is unknown in a mesh whose services all have namespaces.
+    """
+    if target.namespace is not None or target.all_namespaces:
+        return target
+    try:
+        services = fetch_majors(mesh_client)
+    except ConnectionFailedError:
+        raise
+    except (ApiError, MeshUnreachableError):
+        return target
+    target = find_namespace(target, services)
+    if must_exist and target.namespace is None and services and all(map(get_namespace, services)):
+        raise ApiError(f"{describe_unknown(target, services)} (to name a service that is not registered, add -n)")
+    return target
+
+
+def suggest_service(target: Target, known_services: Collection[str]) -> str:
+    """Like `suggest_name`, with the names of the known services written in the same form as the target's."""
+    names = map(format_service, known_services) if target.namespace else (split_namespace(s)[0] for s in known_services)
+    return suggest_name(target.name, names)
 
 
 def describe_unknown(target: Target, majors_by_service: MajorsByService) -> str:
     """Return a message that suggests the closest name if the target does not exist, and "" if it does."""
-    majors = majors_by_service.get(target.service)
-    if majors is None:
-        return f"no service named {target.service} is registered{suggest_name(target.service, majors_by_service)}"
+    services = list(filter(target.includes, majors_by_service))
+    if not services and not target.service:
+        suggestion = suggest_name(str(target.namespace), filter(None, map(get_namespace, majors_by_service)))
+        return f"no service is registered in {target}{suggestion}"
+    if not services:
+        return f"no service named {target.name} is registered{suggest_service(target, majors_by_service)}"
+    majors = sorted({major for service in services for major in majors_by_service[service]})
     if target.major is None or target.major in majors:
         return ""
-    return f"{target.service} has no v{target.major}; it has {', '.join(f'v{major}' for major in sorted(majors))}"
+    return f"{target.name} has no v{target.major}; it has {', '.join(f'v{major}' for major in majors)}"
 
 
 def check_registered(mesh_client: MeshClient, target: Target) -> str:
@@ -91,26 +205,31 @@ def check_registered(mesh_client: MeshClient, target: Target) -> str:
 def describe_absent(mesh_client: MeshClient, target: Target) -> str:
     """Like `check_registered`, but also return a message if the target is scaled to zero."""
     with suppress(ApiError, MeshUnreachableError):
-        service = request_json(mesh_client, build_request("GET", f"/v1/services/{target.service}"))
+        services = filter(target.matches, request_json(mesh_client, build_request("GET", "/v1/services")))
         prefix = "" if target.major is None else f"{target.major}."
-        versions = [row for row in service["versions"] if row["version"].startswith(prefix)]
+        versions = [row for service in services for row in service["versions"] if row["version"].startswith(prefix)]
         if any(row.get("scaledToZero") for row in versions) and not any(row["instances"] for row in versions):
             return f"{target} is scaled to zero"
     return check_registered(mesh_client, target)
 
 
 def resolve_versions(mesh_client: MeshClient, target: Target) -> list[Target]:
-    """Return the target if it names a major version, and otherwise each major version of its service.
+    """Return the target if it names a major version, and otherwise each major version of its services.
 
     Raises:
         ApiError: The service is not registered.
     """
-    if target.major is not None:
+    if target.major is not None and not target.all_namespaces:
         return [target]
     majors_by_service = fetch_majors(mesh_client)
     if message := describe_unknown(target, majors_by_service):
         raise ApiError(message)
-    return [Target(target.service, major) for major in sorted(majors_by_service[target.service])]
+    return [
+        Target.from_id(service, major)
+        for service in filter(target.includes, majors_by_service)
+        for major in sorted(majors_by_service[service])
+        if target.major in (None, major)
+    ]
 
 
 def resolve_version(mesh_client: MeshClient, target: Target) -> Target:
@@ -122,12 +241,17 @@ def resolve_version(mesh_client: MeshClient, target: Target) -> Target:
 
 
 @contextmanager
-def open_client_for(control: str | None, target: Target | None) -> Iterator[MeshClient]:
-    """Like `open_client`, but if a request fails with 404 because the service is unknown, suggest the closest name."""
+def open_client_for(control: str | None, target: Target, namespace: str | None) -> Iterator[tuple[MeshClient, Target]]:
+    """Like `open_client`, for a command that acts on one service. Also yield the target with its namespace resolved.
+
+    If a request fails with 404 because the service is unknown, the error suggests the closest name.
+    """
+    target = target.within(namespace)
     with open_client(control) as mesh_client:
+        target = resolve_target(mesh_client, target)
         try:
-            yield mesh_client
+            yield mesh_client, target
         except ApiError as error:
-            if error.status == 404 and target and (message := check_registered(mesh_client, Target(target.service))):
+            if error.status == 404 and (message := check_registered(mesh_client, replace(target, major=None))):
                 raise ApiError(message, error.status, error.body) from error
             raise

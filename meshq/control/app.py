@@ -36,6 +36,8 @@ logger = logging.getLogger(__name__)
 DEFAULT_HOST = "127.0.0.1"
 MAX_CALL_BODY_BYTES = 10 * 2**30
 """The limit for the streamed body of an operator's call or event. It is the default of MESHQ_MAX_STREAM_BODY."""
+MAX_CONNECTIONS = 1000
+"""Any pod can connect, and each connection can buffer about 0.3 MiB before its request is authenticated."""
 
 
 def build_mesh_from_urls(
@@ -164,7 +166,7 @@ class ControlServer:
             overview_interval,
             restart_app,
         )
-        self._server = AsgiServer(Limits(max_stream_body=MAX_CALL_BODY_BYTES))
+        self._server = AsgiServer(Limits(max_stream_body=MAX_CALL_BODY_BYTES, max_connections=MAX_CONNECTIONS))
 
     async def start(self, port: int, host: str = DEFAULT_HOST) -> int:
         """Start listening, connect to the mesh, and return the bound port. Port 0 selects a free port.

@@ -17,7 +17,7 @@ from meshq.control.tokens import RegistrationTokens
 from meshq.core.errors import Code, problem_error
 from meshq.core.hosts import HostKind, classify_host, is_cross_site, is_foreign_origin, is_ip_address
 from meshq.core.http import HttpRequest, get_header
-from meshq.core.names import bare_host
+from meshq.core.names import bare_host, format_service
 
 
 @dataclass(frozen=True, slots=True)
@@ -74,10 +74,11 @@ class ApiAccessRules:
             scheme, _, credentials = (get_header(request.headers, b"authorization") or b"").partition(b" ")
             token = credentials.strip() if scheme.lower() == b"bearer" else b""
         if not tokens.is_valid(service, token):
+            name = format_service(service)
             raise problem_error(
                 Code.DENIED,
-                f"registering an instance of {service} needs its token in Meshq-Token or Authorization: Bearer; "
-                f"`meshq control token {service}` prints the token",
+                f"registering an instance of {name} needs its token in Meshq-Token or Authorization: Bearer; "
+                f"`meshq control token {name}` prints the token",
             )
 
     def is_operator(self, request: HttpRequest) -> bool:

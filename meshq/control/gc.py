@@ -12,6 +12,7 @@ from collections.abc import Sequence
 from typing import Any
 
 from meshq.control.errors import ConflictError
+from meshq.control.queues import queue_namespace_as_field
 from meshq.control.retire import VersionRetirer
 from meshq.control.retire_obstacles import VERSION_QUEUE_KINDS
 from meshq.core.names import parse_topic
@@ -109,6 +110,7 @@ def _orphan_row(stats: QueueStats, force: bool) -> dict[str, Any]:
     return {
         "queue": stats.queue,
         "topic": name.topic,
+        **queue_namespace_as_field(name, stats.queue),
         "kind": name.kind,
         "ready": stats.ready,
         "outcome": "kept" if detail else "deleted",

@@ -12,6 +12,7 @@ from meshq.core.delivery.results import CANCELLED_REASON
 from meshq.core.errors import Code, problem_error
 from meshq.core.jobs import CANCELLED_BY_OPERATOR, HistoryGaps, Job, JobQuery, JobState
 from meshq.core.labels import split_labels
+from meshq.core.names import format_service, service_as_fields
 from meshq.core.protocol.job_ids import is_job_between
 from meshq.core.protocol.message import ErrorReply, Response
 from meshq.core.protocol.message_codec import DecodeError, decode
@@ -133,9 +134,9 @@ def describe_job(job: Job, now_ms: int) -> dict[str, Any]:
     }
     return {
         "id": job.id,
-        "service": job.service,
+        **service_as_fields(job.service),
         "version": record.version or None,
-        "caller": job.caller,
+        "caller": format_service(job.caller),
         "path": record.path or None,
         **record.describe(now_ms),
         "labels": split_labels(record.labels),

@@ -8,6 +8,7 @@ import logging
 import secrets
 import socket
 from collections.abc import Awaitable, Callable, Sequence
+from contextlib import suppress
 from math import inf
 from typing import Any
 
@@ -23,8 +24,9 @@ from meshq.control.sidecar_client import AdminRequestSender
 from meshq.control.subscriptions import SubscriptionAdmin, get_subscription_queues
 from meshq.control.tap import TapCollector
 from meshq.core import names
+from meshq.core.diagnostics.findings import abbreviate_list
 from meshq.core.diagnostics.journal import Journal
-from meshq.core.errors import ProblemError
+from meshq.core.errors import Code, ProblemError, as_problem_error, problem_error
 from meshq.core.http import HttpRequest, HttpResponse, get_header, split_headers
 from meshq.core.names import EventAddress
 from meshq.core.protocol import topology
@@ -32,7 +34,7 @@ from meshq.core.protocol.call import parse_call
 from meshq.core.protocol.declarations import log_topology, shared_topology
 from meshq.core.protocol.message import Request
 from meshq.core.protocol.message_codec import decode
-from meshq.core.registry.instances import EMPTY_SNAPSHOT
+from meshq.core.registry.instances import EMPTY_SNAPSHOT, Snapshot
 from meshq.core.registry.load_reports import InstanceReport
 from meshq.core.registry.request_stats import StatsWindow
 from meshq.core.selectors import Address
@@ -297,8 +299,13 @@ class ControlledMesh:
 
         The result of a job (`Prefer: respond-async`) is not stored. With `request.accepts_stream`, the
         response may have a stream. Cancelling this coroutine cancels the call.
+
+        Raises:
+            ProblemError: The address has a bare name that exists in several namespaces, or a header is invalid.
         """
-        await self.registry_cache.fetch()
+        snapshot = await self.registry_cache.fetch()
+        with as_problem_error(Code.BAD_ADDRESS):
+            address = address._replace(service=names.resolve_service(address.service, snapshot.services))
         self._require_broker()
         assert self._caller is not None
         call = parse_call(request, address, target, prefix, accepts_stream=request.accepts_stream)
@@ -315,7 +322,7 @@ class ControlledMesh:
             raise
         return response if call.durable is None else _remove_location_header(response)
 
-    async def publish(self, request: HttpRequest) -> HttpResponse:
+    async def publish(self, request: HttpRequest, namespace: str = "") -> HttpResponse:
         """Publish an event or a batch, as a sidecar would. `request.target` is `/v1/publish/<event>`.
 
         Raises:
@@ -325,9 +332,23 @@ class ControlledMesh:
         await self.declare_shared_topology()
         assert self._event_publisher is not None
         try:
-            return await self._event_publisher.publish(request, split_headers(request.headers), request.target)
+            await self._check_event_namespace(namespace)
+            headers = split_headers(request.headers)
+            return await self._event_publisher.publish(request, headers, request.target, namespace)
         except ProblemError as error:
             return error.problem.as_response()
+
+    async def _check_event_namespace(self, namespace: str) -> None:
+        """Raise `ProblemError` if no registered service could publish or receive an event of `namespace`."""
+        if namespace in _list_event_namespaces(self.registry_cache.snapshot):
+            return
+        with suppress(UnavailableError):  # events do not need the registry
+            namespaces = _list_event_namespaces(await self.registry_cache.fetch())
+            if namespaces and namespace not in namespaces:
+                cause = f"no service is in the namespace {namespace}" if namespace else "every service has a namespace"
+                choices = abbreviate_list(sorted(namespaces - {""}), 10)
+                remedy = f"set the event's namespace with -n (?namespace=) to one of: {choices}"
+                raise problem_error(Code.BAD_ADDRESS, f"{cause}: {remedy if choices else 'omit -n (?namespace=)'}")
 
     async def create_event_log(self, event: EventAddress) -> tuple[str, bool]:
         """Declare the stream that retains `event` from now on.
@@ -339,6 +360,7 @@ class ControlledMesh:
             ConflictError: The broker rejected the declaration.
         """
         broker = self._require_broker()
+        await self._check_event_namespace(event.namespace)
         await self.declare_shared_topology()
         queue = topology.log_queue(event.topic)
         existing_stats = await broker.stats([queue])
@@ -398,6 +420,12 @@ class ControlledMesh:
             return None
         self._queue_listing_error = ""
         return all_queues
+
+
+def _list_event_namespaces(snapshot: Snapshot) -> set[str]:
+    """Return the namespaces of all services and of the events that they subscribe to. "" stands for no namespace."""
+    sources = (item.source for service in snapshot.services.values() for item in service.subscriptions)
+    return {*map(names.get_namespace, snapshot.services), *filter(None, map(names.get_namespace, sources))}
 
 
 def _remove_location_header(response: HttpResponse) -> HttpResponse:

@@ -10,7 +10,7 @@ from typing import Any
 
 from meshq.core.acl.definitions import as_object
 from meshq.core.diagnostics.findings import CheckStatus, Finding, ok_finding
-from meshq.core.names import parse_topic
+from meshq.core.names import format_service, parse_topic
 from meshq.core.protocol.topology import (
     CONSUMER_TAG,
     parse_queue_name,
@@ -160,7 +160,7 @@ def compute_shares(
     topics = {
         version["topic"]
         for service in service_by_queue.values()
-        for version in services.get(service, {}).get("versions", ())
+        for version in services.get(format_service(service), {}).get("versions", ())
         if version["topic"]
     }
     # Exclude per-version queues: their messages were forwarded from another version and did not fail.

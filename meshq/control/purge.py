@@ -98,7 +98,7 @@ class Purge:
         elif stats.ready and stats.consumers and has_single_consumer:
             self._errors.append(
                 f"cannot purge {stats.queue} ({stats.ready} waiting), which delivers only to its active consumer: "
-                f"run `meshq pause {self.service}`, wait for its in-flight messages, and purge again"
+                f"run `meshq pause {names.format_service(self.service)}`, wait for its in-flight messages, and purge again"
             )
         else:
             return stats.ready

@@ -169,10 +169,16 @@ def _is_hidden(name: QueueName, stats: QueueStats) -> bool:
     return name.kind in HIDDEN_QUEUE_KINDS or (name.kind == "lost" and not _count_messages(stats))
 
 
+def queue_namespace_as_field(name: QueueName, queue: str) -> dict[str, str]:
+    """Return the `namespace` field of a queue's JSON row. A row of delayed messages has that of its topic."""
+    return names.namespace_as_field(name.topic or queue.removeprefix(topology.NAME_PREFIX))
+
+
 def _queue_row(name: QueueName, stats: QueueStats, dead_letter_count: int | None) -> dict[str, Any]:
     return {
         "topic": name.topic,
         "queue": stats.queue,
+        **queue_namespace_as_field(name, stats.queue),
         "kind": name.kind,
         "ready": stats.ready,
         "inFlight": stats.in_flight,

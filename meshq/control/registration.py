@@ -15,6 +15,7 @@ from typing import NamedTuple
 from meshq.control.errors import ConflictError, NotFoundError
 from meshq.control.registry_cache import RegistryCache
 from meshq.core.errors import Code, problem_error
+from meshq.core.names import format_service
 from meshq.core.registry.instances import (
     LEASE_TTL_MS,
     Instance,
@@ -60,7 +61,7 @@ async def register(cache: RegistryCache, requested_instance: Instance) -> Regist
         if record is not None and len(record.instances) >= MAX_INSTANCES_PER_SERVICE:
             raise problem_error(
                 Code.OVERLOADED,
-                f"{requested_instance.service} has reached the limit of registered instances ({len(record.instances):,})",
+                f"{format_service(requested_instance.service)} has reached the limit of registered instances ({len(record.instances):,})",
             )
     await cache.registry.register(requested_instance)
     registered_instance = (
@@ -82,7 +83,7 @@ async def deregister(cache: RegistryCache, service: str, instance_id: str) -> No
         with suppress(FencedError):  # it registered again after the snapshot was read
             await cache.registry.deregister(service, instance_id, existing_instance.generation)
             return
-    raise NotFoundError(f"{service} has no instance {instance_id[:80]!r}")
+    raise NotFoundError(f"{format_service(service)} has no instance {instance_id[:80]!r}")
 
 
 async def _renew_lease(
@@ -147,6 +148,6 @@ def _can_renew(existing_instance: Instance, requested_instance: Instance) -> boo
 def _check_no_sidecar(existing_instance: Instance) -> None:
     if existing_instance.majors:
         raise ConflictError(
-            f"{existing_instance.service}/{existing_instance.id} is registered by a sidecar: "
+            f"{format_service(existing_instance.service)}/{existing_instance.id} is registered by a sidecar: "
             "give this container another id, such as its host name"
         )

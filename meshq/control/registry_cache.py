@@ -12,6 +12,7 @@ from meshq.aio.tasks import BackgroundTasks
 from meshq.control.errors import NotFoundError, UnavailableError
 from meshq.core.diagnostics.findings import suggest_name
 from meshq.core.errors import Code, problem_error
+from meshq.core.names import format_service
 from meshq.core.registry.instances import EMPTY_SNAPSHOT, Snapshot
 from meshq.core.registry.recovery import SnapshotRecovery
 from meshq.interfaces import Registry, RegistryUnavailableError
@@ -275,10 +276,11 @@ class RegistryCache:
 
 def resolve_majors(snapshot: Snapshot, service: str, major: int | None) -> list[int]:
     """Return `[major]`, or all major versions of the service if it is None. Raise `NotFoundError` if it is unknown."""
-    record = snapshot.services.get(service)
+    record, name = snapshot.services.get(service), format_service(service)
     if record is None:
-        raise NotFoundError(f"no service named {service} is registered{suggest_name(service, snapshot.services)}")
+        suggestion = suggest_name(name, map(format_service, snapshot.services))
+        raise NotFoundError(f"no service named {name} is registered{suggestion}")
     majors = sorted({*record.majors, *(instance.version.major for instance in record.instances)})
     if major is not None and major not in majors:
-        raise NotFoundError(f"{service} has no v{major}; it has {', '.join(f'v{known}' for known in majors)}")
+        raise NotFoundError(f"{name} has no v{major}; it has {', '.join(f'v{known}' for known in majors)}")
     return majors if major is None else [major]

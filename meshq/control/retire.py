@@ -227,7 +227,8 @@ def _select_results_queue(
 
 
 def _unknown_version_error(version: ServiceMajor, service: ServiceRecord | None) -> Exception:
+    name = names.format_service(version.service)
     if service is None:
-        return problem_error(Code.UNKNOWN_SERVICE, f"{version.service!r} was never registered and has no queue")
+        return problem_error(Code.UNKNOWN_SERVICE, f"{name!r} was never registered and has no queue")
     versions = ", ".join(f"v{major}" for major in sorted(service.majors)) or "no version"
-    return problem_error(Code.NO_SUCH_VERSION, f"{version.service} has no v{version.major}; it has {versions}")
+    return problem_error(Code.NO_SUCH_VERSION, f"{name} has no v{version.major}; it has {versions}")

@@ -3,6 +3,7 @@
 from collections.abc import Iterator, Mapping, Sequence
 from typing import NamedTuple
 
+from meshq.core.names import format_service
 from meshq.core.protocol.topology import parse_queue_name, parse_subscription_name, parse_subscription_queue
 from meshq.core.registry.instances import InstanceState, ServiceRecord
 from meshq.core.registry.route_policy import Policy
@@ -99,7 +100,8 @@ def find_instance_obstacles(major: int, service: ServiceRecord | None) -> Iterat
 def find_caller_obstacles(major: int, callers: Mapping[tuple[int, str], int], since_ms: int) -> Iterator[Obstacle]:
     for (called_major, caller), last_call_ms in sorted(callers.items()):
         if called_major == major and last_call_ms > since_ms:
-            yield Obstacle("callers", caller, f"{caller} called it at {format_unix_ms(last_call_ms)}", forcible=True)
+            name = format_service(caller)
+            yield Obstacle("callers", name, f"{name} called it at {format_unix_ms(last_call_ms)}", forcible=True)
 
 
 def find_policy_obstacles(major: int, policy: Policy | None) -> Iterator[Obstacle]:

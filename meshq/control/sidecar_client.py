@@ -11,6 +11,7 @@ from typing import Any
 from urllib.parse import urlsplit
 
 from meshq.core.http import Headers, HttpRequest, HttpResponse, RequestFailure
+from meshq.core.names import format_service
 from meshq.core.registry.instances import ADMIN_ENDPOINT, Instance, InstanceState, Snapshot
 
 AdminRequestSender = Callable[[str, int, HttpRequest, float], Awaitable[HttpResponse | RequestFailure]]
@@ -35,7 +36,7 @@ def get_queryable_instances(snapshot: Snapshot) -> list[Instance]:
 
 
 def format_instance_name(instance: Instance) -> str:
-    return f"{instance.service}/{instance.version}/{instance.id}"
+    return f"{format_service(instance.service)}/{instance.version}/{instance.id}"
 
 
 async def query_sidecars(

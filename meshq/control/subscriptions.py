@@ -21,6 +21,7 @@ from meshq.core.protocol.topology import (
     partition_queue,
 )
 from meshq.core.registry.instances import InstanceState, Snapshot
+from meshq.core.subscriptions.model import Subscription
 from meshq.core.subscriptions.records import SubscriptionRecord
 from meshq.core.subscriptions.routing import get_queue_consumers
 from meshq.interfaces import Broker, QueueStats
@@ -97,7 +98,12 @@ class SubscriptionAdmin:
         }
         known_counts = [ready for ready in ready_by_queue.values() if ready is not None]
         dropped_count = sum(known_counts) if len(known_counts) == len(ready_by_queue) else None
-        return {"service": service, "name": name, "queues": sorted(ready_by_queue), "dropped": dropped_count}
+        return {
+            **names.service_as_fields(service),
+            "name": name,
+            "queues": sorted(ready_by_queue),
+            "dropped": dropped_count,
+        }
 
     async def remove(self, service: str, name: str) -> dict[str, Any]:
         """Remove the service's unused subscriptions with this name, and delete their queues.
@@ -114,18 +120,18 @@ class SubscriptionAdmin:
             raise ConflictError(f"{undeleted_queues[0].queue} was not deleted: stop its consumer and try again")
         for record in (record for subscription in unused_subscriptions for record in subscription.records):
             await self.registry_cache.registry.remove_subscription(service, record)
-        return {"service": service, "name": name, "queues": queue_names, "dropped": dropped_count}
+        return {**names.service_as_fields(service), "name": name, "queues": queue_names, "dropped": dropped_count}
 
     async def _find_unused_subscriptions(self, service: str, name: str) -> list[SubscriptionState]:
         subscriptions = await self._load_states(service)
         matches = [subscription for subscription in subscriptions if subscription.name == name]
         if not matches:
             suggestion = suggest_name(name, (subscription.name for subscription in subscriptions))
-            raise NotFoundError(f"{service} has no subscription {name!r}{suggestion}")
+            raise NotFoundError(f"{names.format_service(service)} has no subscription {name!r}{suggestion}")
         unused_subscriptions = [subscription for subscription in matches if not subscription.is_used]
         if not unused_subscriptions:
             raise ConflictError(
-                f"instances of {service} still use {name}: remove it from their settings (MESHQ_SUBSCRIBE), "
+                f"instances of {names.format_service(service)} still use {name}: remove it from their settings (MESHQ_SUBSCRIBE), "
                 f"or have the app delete it (DELETE /v1/subscriptions/{name} at its sidecar)"
             )
         return unused_subscriptions
@@ -260,16 +266,23 @@ def _count_consumers(queues: Sequence[QueueStats]) -> int | None:
     return sum(counts) if all(is_broadcast_queue(stats.queue) for stats in queues) else max(counts)
 
 
+def _format_events(subscription: Subscription, service: str) -> str:
+    """Return `payments.*@1`, or `shop/payments.*@1` if the events are from another namespace than the service's."""
+    namespace = names.get_namespace(subscription.source)
+    is_foreign = namespace not in ("", names.get_namespace(service))
+    return f"{namespace}/{subscription.events}" if is_foreign else str(subscription.events)
+
+
 def _subscription_row(subscription: SubscriptionState) -> dict[str, Any]:
     majors = sorted({*subscription.shares, *(record.major for record in subscription.records)})
     primary_major = max(majors, key=lambda major: (subscription.shares.get(major, 0.0), major), default=None)
     definition = next((record.subscription for record in subscription.records if record.major == primary_major), None)
     return {
-        "service": subscription.service,
+        **names.service_as_fields(subscription.service),
         "topic": None if primary_major is None else names.topic_name(subscription.service, primary_major),
         "versions": [{"major": major, "share": round(subscription.shares.get(major, 0.0), 4)} for major in majors],
         "name": subscription.name,
-        "event": None if definition is None else str(definition.events),
+        "event": None if definition is None else _format_events(definition, subscription.service),
         "mode": None if definition is None else definition.mode.value,
         "path": None if definition is None else definition.path,
         "ready": subscription.ready_count,

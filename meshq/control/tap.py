@@ -2,8 +2,8 @@
 
 The client chooses the name. Each response has the messages that the sidecars observed since the last request with that
 name. The other query parameters are filters (see core/diagnostics/tap.py): `of=orders@2`, `of=payments.settled`,
-`status=5xx`, `slow=500ms`, `failed=true`, `payload=true`. Messages are ordered by completion time, within a response
-and across responses. A tap expires when it is no longer polled.
+`status=5xx`, `slow=500ms`, `failed=true`, `payload=true`, `namespace=shop`. Messages are ordered by completion time,
+within a response and across responses. A tap expires when it is no longer polled.
 """
 
 import hmac
@@ -24,6 +24,13 @@ from meshq.control.sidecar_client import (
 from meshq.core.diagnostics.tap import MAX_MESSAGES_PER_POLL, make_tap_authorization, parse_tap_filter
 from meshq.core.errors import Code, as_problem_error, problem_error
 from meshq.core.http import Headers
+from meshq.core.names import (
+    format_sender,
+    get_namespace,
+    namespace_as_field,
+    split_namespace,
+    split_service_or_event,
+)
 from meshq.core.protocol.message import is_valid_message_id
 from meshq.core.registry.instances import Instance
 from meshq.core.registry.views import format_unix_ms
@@ -76,11 +83,19 @@ class TapCollector:
         """
         if not is_valid_message_id(query["tap"]):
             raise problem_error(Code.BAD_REQUEST, "tap: choose a name that consists of letters and digits")
+        snapshot = await self._registry_cache.fetch()
         with as_problem_error(Code.BAD_REQUEST):
+            name, namespace = split_service_or_event(query.get("of", ""), snapshot.services)
+            if namespace and "namespace" not in query:
+                query = {**query, "of": name, "namespace": namespace}
             tap_filter = parse_tap_filter(query)
-        instances = get_queryable_instances(await self._registry_cache.fetch())
-        # The tapped service's instances come first; the id keeps the sample of the others stable.
-        instances.sort(key=lambda instance: (instance.service != tap_filter.name, instance.id))
+
+        def rank(instance: Instance) -> tuple[bool, bool, str]:
+            """Put the tapped namespace's and service's instances first. The id keeps the sample of the others stable."""
+            name, namespace = split_namespace(instance.service)
+            return tap_filter.namespace not in ("", namespace), name != tap_filter.name, instance.id
+
+        instances = sorted(get_queryable_instances(snapshot), key=rank)
         queried_instances = instances[:MAX_TAPPED_INSTANCES]
         await self._renew_tap_tokens({instance.service for instance in queried_instances})
         responses = await query_sidecars(
@@ -94,6 +109,8 @@ class TapCollector:
                 omitted_count += response["omitted"]
             else:
                 unresponsive_instances.append(format_instance_name(instance))
+        # A sidecar cannot filter the calls that it did not route, which belong to the caller's namespace.
+        messages = [each for each in messages if each["to"] or tap_filter.namespace in ("", each.get("namespace"))]
         messages.sort(key=lambda message: message["at"] + 1000 * message["seconds"])
         return {
             "messages": [{**message, "at": format_unix_ms(message["at"])} for message in messages],
@@ -147,7 +164,8 @@ def _extract_messages(instance: Instance, messages: Sequence[Any]) -> list[dict[
     return [
         {
             **{name: message[name] for name in _MESSAGE_FIELDS},
-            "from": message["from"] or instance.service,
+            "from": format_sender(message["from"] or instance.service, get_namespace(instance.service)),
+            **namespace_as_field(message["to"] or instance.service),
             "by": format_instance_name(instance),
         }
         for message in messages

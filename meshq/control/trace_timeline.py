@@ -9,7 +9,7 @@ from meshq.control.sidecar_client import (
     has_fields,
 )
 from meshq.core.jobs import Job, JobState
-from meshq.core.names import format_topic
+from meshq.core.names import format_service, format_topic, namespace_as_field
 from meshq.core.protocol.dead_letters import LOST_TOPIC
 from meshq.core.registry.views import format_unix_ms
 from meshq.core.traffic.admission import describe_reasons
@@ -104,6 +104,7 @@ def build_trace(
         "id": message_id,
         "request": request or None,
         "topic": topic or None,
+        **namespace_as_field(topic or (job and job.service)),
         "state": outcomes[0].state,
         "summary": "; ".join(dict.fromkeys(outcome.text for outcome in outcomes)),
         "steps": [
@@ -137,18 +138,22 @@ def _derive_job_steps(data: _TraceData) -> Iterable[Step]:
     record, step = data.job.record, {"id": data.id, "step": "job"}
     attempts = [each for each in data.history if each["step"] == "tried" and each["id"] == data.id]
     if data.sent_step is None:
-        yield step | {"at": record.created_ms, "by": data.job.caller, "step": "accepted"}
+        yield step | {"at": record.created_ms, "by": format_service(data.job.caller), "step": "accepted"}
     if record.started_ms and not any(
         (each["attempt"], each["replays"]) == (record.attempt, record.replays) for each in attempts
     ):
-        instance = f"{data.job.service}/{record.version}/{record.instance}"
+        instance = f"{format_service(data.job.service)}/{record.version}/{record.instance}"
         yield step | {"at": record.started_ms, "by": instance, "detail": f"attempt {record.attempt} started"}
     if (
         record.is_finished
         and record.finished_ms
         and not (attempts and attempts[-1]["decision"] == _FINAL_DECISIONS[record.state])
     ):
-        yield step | {"at": record.finished_ms, "by": data.job.service, "detail": _describe_job_end(data.job)}
+        yield step | {
+            "at": record.finished_ms,
+            "by": format_service(data.job.service),
+            "detail": _describe_job_end(data.job),
+        }
 
 
 _FINAL_DECISIONS: dict[str, str] = {
@@ -339,7 +344,7 @@ def _outcome_from_last_step(step: Step, data: _TraceData) -> _Outcome:
 
 def _outcome_from_job(job: Job, data: _TraceData) -> _Outcome:
     now_ms = data.now_ms
-    record, state = job.record, job.record.get_state(now_ms)
+    record, state, service = job.record, job.record.get_state(now_ms), format_service(job.service)
     if state is JobState.FAILED:
         return _Outcome(
             "failed",
@@ -351,7 +356,7 @@ def _outcome_from_job(job: Job, data: _TraceData) -> _Outcome:
         return _Outcome(
             "unknown",
             f"{record.instance} held the job and has stopped reporting: it is probably back in the queue of "
-            f"{job.service}, but may still be running or have finished",
+            f"{service}, but may still be running or have finished",
         )
     if state is JobState.RUNNING:
         return _Outcome("running", f"in flight at {record.instance}, attempt {record.attempt}")
@@ -360,11 +365,11 @@ def _outcome_from_job(job: Job, data: _TraceData) -> _Outcome:
     due_at = format_unix_ms(record.due_ms)
     if state is JobState.RETRYING:
         return _Outcome(
-            "retrying", f"{job.service} will retry it" + (f" at {due_at}" if record.due_ms > now_ms else admission_note)
+            "retrying", f"{service} will retry it" + (f" at {due_at}" if record.due_ms > now_ms else admission_note)
         )
     if state is JobState.SCHEDULED:
         return _Outcome("waiting", f"delayed until {due_at}, as requested by the sender")
-    return _Outcome("waiting", f"queued for {job.service}; the job history has no later state{admission_note}")
+    return _Outcome("waiting", f"queued for {service}; the job history has no later state{admission_note}")
 
 
 def _outcome_without_delivery(data: _TraceData) -> _Outcome:

@@ -11,6 +11,7 @@ from enum import Enum, StrEnum
 from typing import Any, NamedTuple
 
 from meshq.core.delivery.idempotency import KEY_TTL_SECONDS
+from meshq.core.names import get_namespace
 from meshq.core.registry.views import format_unix_ms
 
 MAX_PATH_LENGTH = 200
@@ -363,6 +364,11 @@ class JobQuery(NamedTuple):
     """The `Job.cursor` of the last job on the previous page."""
     id_prefix: str = ""
     limit: int = 50
+    namespace: str = ""
+    """The namespace of the service that the jobs were sent to."""
+
+    def matches_service(self, service: str) -> bool:
+        return self.service in ("", service) and self.namespace in ("", get_namespace(service))
 
     @property
     def label_patterns(self) -> list[str]:
@@ -374,7 +380,7 @@ class JobQuery(NamedTuple):
         record = job.record
         return (
             (not self.states or record.get_state(now_ms) in self.states)
-            and self.service in ("", job.service)
+            and self.matches_service(job.service)
             and record.created_ms >= self.since_ms
             and job.id.startswith(self.id_prefix)
             and (not self.before or job.cursor < self.before)

@@ -1,11 +1,19 @@
 """Parses and validates the names of services, versions, topics, instances, hosts and events.
 
 A topic is one major version of a service or event: the event `payments.settled@1` has the topic `payments.settled.v1`.
+
+In Kubernetes, every service and event belongs to a namespace. Users write `orders.shop`, or `orders` within `shop`.
+Names are qualified where they enter, and all other code sees one identifier: `orders_shop` for the service, and
+`_shop.payments.settled` for an event. Kubernetes names contain no underscore, so an identifier is unambiguous, and a
+service's has no dot, so it is one label of a routing key. Without a namespace, the identifier is the name.
+
 Each parser takes untrusted text and returns a value, or raises InvalidNameError with the rule that was violated.
 """
 
 import re
-from typing import NamedTuple
+from collections.abc import Collection, Mapping
+from functools import lru_cache
+from typing import Any, NamedTuple
 
 RESERVED_NAMES = frozenset(["reply", "log", "delay", "dead", "return", "lost", "calls", "events", "replies"])
 """Words that cannot be service names, because they would make queue and exchange names ambiguous."""
@@ -16,12 +24,17 @@ GATEWAY_NAME = "gateway"
 """The gateway's service name, unless MESHQ_SERVICE overrides it."""
 
 MAX_EVENT_NAME_LENGTH = 120
+MAX_SERVICE_ID_LENGTH = 40 + 1 + 63
+MAX_TOPIC_LENGTH = 200
 MAX_INSTANCE_ID_LENGTH = 63
 MAX_MAJOR_VERSION = 2**31 - 1
 
 SERVICE_PATTERN = r"[a-z]([a-z0-9-]{0,38}[a-z0-9])?"
 EVENT_PATTERN = r"[a-z0-9]([a-z0-9-]*[a-z0-9])?(\.[a-z0-9]([a-z0-9-]*[a-z0-9])?)*"
+NAMESPACE_PATTERN = r"[a-z0-9]([a-z0-9-]{0,61}[a-z0-9])?"
+SERVICE_ID_PATTERN = rf"{SERVICE_PATTERN}(_{NAMESPACE_PATTERN})?"
 
+_NAMESPACE_REGEX = re.compile(NAMESPACE_PATTERN, re.ASCII)
 _SERVICE_REGEX = re.compile(SERVICE_PATTERN, re.ASCII)
 _EVENT_REGEX = re.compile(EVENT_PATTERN, re.ASCII)
 _MAJOR_VERSION_REGEX = re.compile(r"0|[1-9][0-9]{0,9}", re.ASCII)
@@ -88,6 +101,138 @@ def validate_service_name(text: str) -> str:
     return text
 
 
+def validate_namespace(text: str) -> str:
+    if _NAMESPACE_REGEX.fullmatch(text) is None:
+        raise InvalidNameError(f"{text[:80]!r} is not a namespace: use up to 63 lower-case letters, digits and hyphens")
+    return text
+
+
+def validate_service_id(text: str) -> str:
+    """Return `text` if it is a service's identifier, such as `orders` or `orders_shop`; else raise InvalidNameError."""
+    name, underscore, namespace = text.partition("_")
+    return (
+        f"{validate_service_name(name)}_{validate_namespace(namespace)}" if underscore else validate_service_name(name)
+    )
+
+
+def parse_service(text: str) -> str:
+    """Return the identifier for a name as users write it: `orders_shop` for `orders.shop`, `orders` for `orders`."""
+    name, dot, namespace = text.partition(".")
+    return f"{validate_service_name(name)}_{validate_namespace(namespace)}" if dot else validate_service_name(name)
+
+
+def qualify(service: str, namespace: str) -> str:
+    """Return the identifier of the service that `service` means within `namespace`, which is "" outside Kubernetes.
+
+    An identifier that has a namespace keeps it, and the operator has none.
+
+    Raises:
+        InvalidNameError: `service` has a namespace, but `namespace` is "".
+    """
+    if "_" not in service:
+        return f"{service}_{namespace}" if namespace and service != OPERATOR_NAME else service
+    if not namespace:
+        raise InvalidNameError(
+            f"{format_service(service)!r} is not a service name here: only a service that has a namespace "
+            "(MESHQ_NAMESPACE) can name one"
+        )
+    return service
+
+
+def qualify_event(event: str, namespace: str) -> str:
+    """Return the identifier of an event name or pattern in `namespace`, which is "" outside Kubernetes."""
+    return f"_{namespace}.{event}" if namespace else event
+
+
+@lru_cache(maxsize=4096)  # called for each message, with the same few names
+def split_namespace(identifier: str) -> tuple[str, str]:
+    """Split the identifier or topic of a service or event into the same without its namespace, and the namespace.
+
+    `orders_shop.v2` gives ("orders.v2", "shop"), and `_shop.payments.settled` gives ("payments.settled", "shop").
+    """
+    match = re.fullmatch(r"([a-z0-9-]*)_([a-z0-9-]+)(.*)", identifier)
+    return (identifier, "") if match is None else ((match[1] + match[3]).removeprefix("."), match[2])
+
+
+def get_namespace(identifier: str) -> str:
+    """Return the namespace in the identifier or topic of a service or event, or "" if it has none."""
+    return split_namespace(identifier)[1]
+
+
+def qualify_name(text: str, namespace: str) -> str:
+    """Parse a service's name as users write it, and return the identifier that it means within `namespace`."""
+    return qualify(parse_service(text), namespace)
+
+
+@lru_cache(maxsize=4096)  # called for each message, with the same few names
+def format_service(service: str, namespace: str = "") -> str:
+    """Return a service's name as users write it within `namespace`: `orders` for its own, else `orders.shop`."""
+    name, own_namespace = split_namespace(service)
+    if own_namespace == namespace or service == OPERATOR_NAME:
+        return name
+    return f"{name}.{own_namespace}"  # as in DNS, `orders.` is not mistaken for the `orders` of `namespace`
+
+
+def service_as_fields(service: str, key: str = "service") -> dict[str, str]:
+    """Return the fields that name a service in a JSON record: `key`, and `namespace` if the service has one."""
+    return {key: split_namespace(service)[0], **namespace_as_field(service)}
+
+
+def namespace_as_field(identifier: str | None) -> dict[str, str]:
+    """Return the `namespace` field of a JSON record about an identifier or topic. It is absent without a namespace."""
+    namespace = get_namespace(identifier or "")
+    return {"namespace": namespace} if namespace else {}
+
+
+def service_from_fields(record: Mapping[str, Any], key: str = "service") -> str:
+    """Return the identifier of the service that a JSON record names. This is the inverse of `service_as_fields`."""
+    return qualify(record[key], record["namespace"]) if record.get("namespace") else str(record[key])
+
+
+def format_sender(sender: str, receiver_namespace: str) -> str:
+    """Like `format_service`, for a message's sender. Without namespaces, it can be any broker user, such as `my_app`."""
+    return format_service(sender) if receiver_namespace else sender
+
+
+def format_instance(text: str) -> str:
+    """Return `<service>/<version>/<instance>` with the service's name as users write it."""
+    service, slash, rest = text.partition("/")
+    return format_service(service) + slash + rest
+
+
+def resolve_service(service: str, known_services: Collection[str]) -> str:
+    """Return the identifier that an operator means: a bare name stands for the only known service with that name.
+
+    Any other `service` is returned unchanged, including the name of a known service that has no namespace.
+
+    Raises:
+        InvalidNameError: Several namespaces have a service with this name.
+    """
+    if service in known_services:
+        return service
+    candidates = sorted(known for known in known_services if split_namespace(known)[0] == service)
+    if len(candidates) > 1:
+        raise InvalidNameError(
+            f"{service} exists in several namespaces: specify {' or '.join(map(format_service, candidates))}"
+        )
+    return candidates[0] if candidates else service
+
+
+def split_service_or_event(text: str, known_services: Collection[str]) -> tuple[str, str]:
+    """Split the namespace off a service or event as `format_topic` writes it, keeping any version selector.
+
+    `shop/payments.settled` gives ("payments.settled", "shop"). `orders.shop@2` gives ("orders@2", "shop") if `shop` is
+    the namespace of a known service. Otherwise it is the name of an event, and the namespace is "".
+    """
+    namespace, slash, event = text.partition("/")
+    if slash:
+        return event, validate_namespace(namespace)
+    qualified_name, at_sign, selector = text.partition("@")
+    name, _, namespace = qualified_name.partition(".")
+    is_service = namespace and any(get_namespace(service) == namespace for service in known_services)
+    return (name + at_sign + selector, namespace) if is_service else (text, "")
+
+
 def validate_event_name(text: str) -> str:
     if len(text) > MAX_EVENT_NAME_LENGTH or _EVENT_REGEX.fullmatch(text) is None:
         raise InvalidNameError(
@@ -135,17 +280,29 @@ def topic_name(service: str, major: int) -> str:
 
 
 def format_topic(topic: str) -> str:
-    """Return a topic as users read and type it: `orders.v2` gives `orders@2`. Other text is returned unchanged."""
-    is_queue_or_address = topic.startswith("meshq.") or "@" in topic
-    return topic if is_queue_or_address else re.sub(r"\.v(?=[0-9]+$)", "@", topic)
+    """Return a topic as users read and type it: `orders.v2` gives `orders@2`. Other text is returned unchanged.
+
+    A namespace is shown as in `orders.shop@2` for a service, and `shop/payments.settled@1` for an event.
+    """
+    if topic.startswith("meshq.") or "@" in topic:
+        return topic
+    text = re.sub(r"\.v(?=[0-9]+$)", "@", topic)
+    if not get_namespace(topic) or text == topic:  # the name of an external queue or exchange may have underscores
+        return text
+    return text[1:].replace(".", "/", 1) if text.startswith("_") else text.replace("_", ".")
 
 
 def parse_topic(text: str) -> tuple[str, int]:
-    """Split a service or event topic into name and major version: `orders.v2` gives ("orders", 2)."""
+    """Split a service or event topic into identifier and major version: `orders.v2` gives ("orders", 2)."""
     name, dot, major = text.rpartition(".v")
     if not dot:
         raise InvalidNameError(f"{text[:130]!r} is not a topic such as orders.v2")
-    return validate_event_name(name), parse_major(major)  # every service name is also a valid event name
+    bare_name, namespace = split_namespace(name)
+    if namespace and not name.startswith("_"):
+        validate_service_id(name)
+    elif name != qualify_event(validate_event_name(bare_name), namespace and validate_namespace(namespace)):
+        raise InvalidNameError(f"{text[:130]!r} is not a topic such as orders.v2")
+    return name, parse_major(major)  # a service name without a namespace is also a valid event name
 
 
 class HostName(NamedTuple):
@@ -208,20 +365,21 @@ class EventAddress(NamedTuple):
 
     name: str
     major: int = 1
+    namespace: str = ""
 
     @property
     def topic(self) -> str:
-        """The event's topic, such as `payments.settled.v1`."""
-        return topic_name(self.name, self.major)
+        """The event's topic, such as `payments.settled.v1` or `_shop.payments.settled.v1`."""
+        return topic_name(qualify_event(self.name, self.namespace), self.major)
 
     def __str__(self) -> str:
         return f"{self.name}@{self.major}"
 
 
-def parse_event(text: str) -> EventAddress:
+def parse_event(text: str, namespace: str = "") -> EventAddress:
     """Parse `<event>[@<major>]`. The default major version is 1."""
     name, at_sign, major = text.partition("@")
-    return EventAddress(validate_event_name(name), parse_major(major) if at_sign else 1)
+    return EventAddress(validate_event_name(name), parse_major(major) if at_sign else 1, namespace)
 
 
 def parse_host_port(text: str, default_port: int) -> tuple[str, int]:

@@ -10,7 +10,15 @@ from collections.abc import Iterable
 from functools import lru_cache
 from typing import NamedTuple
 
-from meshq.core.names import MAX_MAJOR_VERSION, InvalidNameError, Version, parse_version, validate_service_name
+from meshq.core.names import (
+    MAX_MAJOR_VERSION,
+    InvalidNameError,
+    Version,
+    format_service,
+    parse_service,
+    parse_version,
+    qualify,
+)
 
 MAX_SELECTOR_LENGTH = 100
 MAX_COMPARATORS = 8
@@ -60,21 +68,24 @@ class Selector(NamedTuple):
 
 
 class Address(NamedTuple):
-    """The target of a call: a service name and an optional version selector."""
+    """The target of a call: a service's identifier and an optional version selector."""
 
     service: str
     selector: Selector | None = None
 
     def __str__(self) -> str:
-        return self.service if self.selector is None else f"{self.service}@{self.selector.text}"
+        return format_service(self.service) + ("" if self.selector is None else f"@{self.selector.text}")
+
+    def qualify(self, namespace: str) -> "Address":
+        """Return what the address means within `namespace`. See `meshq.core.names.qualify`."""
+        return Address(qualify(self.service, namespace), self.selector)
 
 
 @lru_cache(maxsize=4096)  # an app calls the same few addresses repeatedly
 def parse_address(text: str) -> Address:
-    """Parse an address such as `orders`, `orders@2` or `orders@^2.1`. Raise InvalidNameError if it is invalid."""
+    """Parse an address such as `orders`, `orders.shop@2` or `orders@^2.1`. Raise InvalidNameError if it is invalid."""
     service, at_sign, selector = text.partition("@")
-    validate_service_name(service)
-    return Address(service, parse_selector(selector) if at_sign else None)
+    return Address(parse_service(service), parse_selector(selector) if at_sign else None)
 
 
 def major_selector(major: int) -> Selector:

@@ -306,6 +306,8 @@ def _parse_sidecar_block(
         if name is None:
             hint = did_you_mean(str(key).removeprefix("MESHQ_"), list(names_by_key))
             key_errors.append(SettingError("", f"no such setting{hint}"))
+        elif name == "namespace":
+            key_errors.append(SettingError("", "`meshq dev` has no namespaces: remove this key"))
         elif name in TOP_LEVEL_KEYS_BY_SETTING:
             shared_key = TOP_LEVEL_KEYS_BY_SETTING[name]
             shared_value = document.get(shared_key) or MeshFile.model_fields[shared_key].default

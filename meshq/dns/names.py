@@ -34,7 +34,7 @@ from dns.rdataclass import IN
 from dns.rdatatype import AAAA, ANY, HINFO, PTR, SOA, SRV, TXT, A, RdataType
 
 from meshq.core.ip import parse_ip_address
-from meshq.core.names import InvalidNameError, parse_host
+from meshq.core.names import InvalidNameError, get_namespace, parse_host, split_namespace
 from meshq.core.registry.instances import Instance, InstanceState, Snapshot
 from meshq.dns.resolv import LOOPBACK_ADDRESSES, Zone
 
@@ -109,7 +109,7 @@ class MeshResolver:
             name = parse_host(text, self.zone.domain)
         except InvalidNameError:
             return None
-        service = None if name is None else self.snapshot.services.get(name.service)
+        service = None if name is None else self.zone.find_service(name.service, self.snapshot)
         if name is None or service is None:
             return None
         instances = _exclude_down(service.instances)
@@ -158,7 +158,7 @@ class MeshResolver:
         return [] if port is None else [_build_rdata(SRV, 0, 0, port, self._instance_name(instance))]
 
     def _instance_name(self, instance: Instance) -> Name:
-        return dns.name.from_text(f"{instance.id}.{instance.service}.{self.zone.domain}")
+        return dns.name.from_text(f"{instance.id}.{split_namespace(instance.service)[0]}.{self.zone.domain}")
 
     def _loopback_records(self, rdtype: RdataType) -> list[Rdata]:
         if rdtype == A:
@@ -181,10 +181,12 @@ class MeshResolver:
 
     @cached_property
     def _instances_by_ip(self) -> dict[str, list[Instance]]:
-        """The instances that are not down, indexed by IP address."""
+        """The namespace's instances that are not down, indexed by IP address."""
         instances_by_ip: defaultdict[str, list[Instance]] = defaultdict(list)
         for service in self.snapshot.services.values():
-            for instance in _exclude_down(service.instances):
+            for instance in _exclude_down(
+                service.instances if get_namespace(service.name) == self.zone.namespace else ()
+            ):
                 for ip in get_instance_ips(instance):
                     if len(instances_by_ip[ip]) < MAX_RECORDS_PER_ANSWER:
                         instances_by_ip[ip].append(instance)

@@ -5,7 +5,8 @@ from typing import NamedTuple
 
 from meshq.core.hosts import is_ip_address
 from meshq.core.ip import parse_ip_address
-from meshq.core.registry.instances import Snapshot
+from meshq.core.names import qualify
+from meshq.core.registry.instances import ServiceRecord, Snapshot
 
 MAX_NAMESERVERS = 3
 """Number of resolv.conf nameservers that are used. glibc ignores any further ones (resolv.conf(5), MAXNS)."""
@@ -42,6 +43,12 @@ class Zone(NamedTuple):
     """The cluster whose Kubernetes Service names resolve to this sidecar, or None if MESHQ_DNS_CAPTURE is off."""
     excluded_services: frozenset[str] = frozenset()
     """Kubernetes Service names that never resolve to this sidecar: those of the broker and the registry."""
+    namespace: str = ""
+    """The namespace of the services that host names refer to (MESHQ_NAMESPACE)."""
+
+    def find_service(self, name: str, snapshot: Snapshot) -> ServiceRecord | None:
+        """Return the registered service that one label of a host name refers to."""
+        return None if "_" in name else snapshot.services.get(qualify(name, self.namespace))
 
     def match_captured_service(self, name: str, snapshot: Snapshot) -> str | None:
         """Return the mesh service that a lowercase Kubernetes host name refers to, or None to resolve it upstream.
@@ -52,7 +59,7 @@ class Zone(NamedTuple):
         service = None if self.cluster is None else parse_cluster_name(name, self.cluster)
         if service is None or service in self.excluded_services:
             return None
-        record = snapshot.services.get(service)
+        record = self.find_service(service, snapshot)
         # A service without any major version cannot be called.
         return service if record is not None and record.majors else None
 

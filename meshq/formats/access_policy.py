@@ -1,6 +1,6 @@
 """The access policy: the file of `meshq policy`, which lists the calls, events and subscriptions of each service."""
 
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from difflib import get_close_matches
 from typing import Annotated, Any
 from urllib.parse import unquote
@@ -10,12 +10,13 @@ from pydantic import AfterValidator, BeforeValidator, Field, StrictBool, Validat
 from meshq.core.acl.permissions import UserPermissions, build_permissions, check_event_pattern
 from meshq.core.blobs import parse_blob_url
 from meshq.core.hosts import split_server_url
-from meshq.core.names import OPERATOR_NAME
+from meshq.core.names import NAMESPACE_PATTERN, OPERATOR_NAME, format_service, get_namespace, qualify_name
 from meshq.core.subscriptions.model import ExternalSource
 from meshq.core.subscriptions.parser import parse_external_source
 from meshq.formats.model import StrictModel
-from meshq.formats.types import MeshName, ServiceName, matching_pattern
-from meshq.formats.yaml_file import YamlDocument
+from meshq.formats.types import MeshName, ServiceReference, matching_pattern
+from meshq.formats.yaml_file import Location, YamlDocument
+from meshq.settings import InvalidSettingsError
 
 WILDCARD = "*"
 
@@ -56,15 +57,6 @@ def _parse_destination(value: Any) -> ExternalSource:
     return destination
 
 
-def _check_service_is_listed(service: str, info: ValidationInfo) -> str:
-    listed_services = info.context or ()
-    if service not in listed_services:
-        suggestions = get_close_matches(service, listed_services, n=1)
-        hint = f"did you mean {suggestions[0]}?" if suggestions else "add an entry for it, which may be empty: `{}`"
-        raise ValueError(f"service {service!r} is not listed in this file; {hint}")
-    return service
-
-
 def _check_not_operator(service: str) -> str:
     if service == OPERATOR_NAME:
         raise ValueError(f"{OPERATOR_NAME} is the control API's user, and is added automatically: remove this entry")
@@ -95,9 +87,7 @@ _Wildcard = Annotated[str, WithJsonSchema({"const": WILDCARD})]
 _EmptyMap = Annotated[dict[str, Any], Field(max_length=0)]
 NAMES_OR_WILDCARD = BeforeValidator(_parse_names_or_wildcard, json_schema_input_type=list[str] | _Wildcard | None)
 EventPattern = Annotated[str, AfterValidator(check_event_pattern)]
-Namespace = Annotated[
-    str, matching_pattern("[a-z0-9]([a-z0-9-]{0,61}[a-z0-9])?", "a name of lower-case letters, digits and hyphens")
-]
+Namespace = Annotated[str, matching_pattern(NAMESPACE_PATTERN, "a name of lower-case letters, digits and hyphens")]
 Source = Annotated[
     ExternalSource,
     BeforeValidator(parse_external_source),
@@ -115,9 +105,7 @@ class ServiceAccess(StrictModel):
     """The permissions of one service. Anything that is not listed is denied."""
 
     # None in the first three fields stands for "*".
-    calls: Annotated[
-        tuple[Annotated[str, AfterValidator(_check_service_is_listed)], ...] | None, NAMES_OR_WILDCARD
-    ] = ()
+    calls: Annotated[tuple[ServiceReference, ...] | None, NAMES_OR_WILDCARD] = ()
     """The services that this service may call, or `"*"` for all. Each must have an entry in `services`."""
     publishes: Annotated[tuple[EventPattern, ...] | None, NAMES_OR_WILDCARD] = ()
     """The events that this service may publish, as names or patterns such as `orders.*`, or `"*"` for all."""
@@ -131,20 +119,27 @@ class ServiceAccess(StrictModel):
     """The queues and exchanges outside the mesh that this service may publish to."""
     replies: StrictBool = False
     """Whether this service may send replies to external AMQP clients that set `reply_to`."""
-    namespace: Namespace | None = None
-    """The Kubernetes namespace of this service's pods. Default: the `namespace` at the top of the file."""
+
+    def list_callees(self, service: str) -> list[str] | None:
+        """Return the identifiers of the services that `service` may call, or None for all."""
+        return None if self.calls is None else [qualify_name(name, get_namespace(service)) for name in self.calls]
 
     def to_permissions(
-        self, service: str, called_by: Sequence[str] | None, may_not_call: Sequence[str] = ()
+        self,
+        service: str,
+        called_by: Sequence[str] | None,
+        may_not_call: Sequence[str] = (),
+        shared_events: Mapping[str, Sequence[str]] | None = None,
     ) -> UserPermissions:
         """Build the service's RabbitMQ permissions. See `build_permissions` for the arguments."""
         return build_permissions(
             service,
-            may_call=self.calls,
+            may_call=self.list_callees(service),
             may_not_call=may_not_call,
             called_by=called_by,
             may_publish=self.publishes,
             may_subscribe=self.subscribes,
+            shared_events=shared_events,
             logged_events=self.logs or (),
             external_sources=self.sources,
             external_destinations=self.destinations,
@@ -170,8 +165,8 @@ class AccessPolicy(StrictModel):
 
     mesh: MeshName = "default"
     """The name of the mesh."""
-    namespace: Namespace = "default"
-    """The default Kubernetes namespace, for services that do not specify their own."""
+    namespace: Namespace | None = None
+    """The namespace of the services whose names have none. Required in Kubernetes; omit it elsewhere."""
     broker: Annotated[str, _server_url_validator("amqp")] = ""
     """The URL at which pods reach RabbitMQ, without credentials: `amqp://rabbitmq.infra`."""
     registry: Annotated[str, _server_url_validator("redis")] = ""
@@ -179,10 +174,10 @@ class AccessPolicy(StrictModel):
     blobs: Annotated[str, AfterValidator(_check_bucket_url)] = ""
     """The object store for large jobs and events, which becomes `MESHQ_BLOB_URL`: `s3://bucket/prefix`."""
     services: dict[
-        Annotated[ServiceName, AfterValidator(_check_not_operator)],
+        Annotated[ServiceReference, AfterValidator(_check_not_operator)],
         Annotated[ServiceAccess, BeforeValidator(lambda entry: {} if entry is None else entry, ServiceAccess | None)],
     ] = Field(min_length=1)
-    """The permissions of each service, by service name: `{orders: {calls: [billing]}}`."""
+    """The permissions of each service, by name: `{orders: {calls: [billing.finance]}, billing.finance: {}}`."""
     network: Annotated[
         Network | None,
         BeforeValidator(lambda value: None if value == {} else value, Network | _EmptyMap | None),
@@ -200,12 +195,16 @@ class AccessPolicy(StrictModel):
     def vhost(self) -> str:
         return unquote(split_server_url(self.broker).path.strip("/")) or self.mesh
 
+    @property
+    def access_by_service(self) -> dict[str, ServiceAccess]:
+        """The permissions of each service, by its identifier."""
+        return {qualify_name(name, self.namespace or ""): access for name, access in self.services.items()}
+
     def iter_permissions(self) -> Iterator[UserPermissions]:
-        for name, service in self.services.items():
-            callers = [
-                caller for caller, access in self.services.items() if access.calls is None or name in access.calls
-            ]
-            yield service.to_permissions(name, called_by=[*callers, OPERATOR_NAME])
+        callees = {service: access.list_callees(service) for service, access in self.access_by_service.items()}
+        for service, access in self.access_by_service.items():
+            callers = [caller for caller, allowed in callees.items() if allowed is None or service in allowed]
+            yield access.to_permissions(service, called_by=[*callers, OPERATOR_NAME])
 
 
 def parse_access_policy(document: YamlDocument) -> AccessPolicy:
@@ -214,6 +213,25 @@ def parse_access_policy(document: YamlDocument) -> AccessPolicy:
     Raises:
         InvalidSettingsError: Lists every error in the document.
     """
-    services = document.get("services")
-    listed_services = [str(name) for name in services] if isinstance(services, dict) else []
-    return document.validate(AccessPolicy, document.get(), context=listed_services)
+    policy = document.validate(AccessPolicy, document.get())
+    if errors := [document.error_at(("services", *location), message) for location, message in _check_names(policy)]:
+        raise InvalidSettingsError(errors)
+    return policy
+
+
+def _check_names(policy: AccessPolicy) -> Iterator[tuple[Location, str]]:
+    """Yield an error for each name that cannot be qualified, is listed twice, or is called but not listed."""
+    names_by_service: dict[str, str] = {}
+    for name in policy.services:
+        if "." in name and not policy.namespace:
+            yield (name,), "has a namespace, so all services need one: set `namespace` at the top of the file"
+        elif (other := names_by_service.setdefault(qualify_name(name, policy.namespace or ""), name)) != name:
+            yield (name,), f"is the same service as {other}: merge the two entries"
+    for service, name in names_by_service.items():
+        namespace = get_namespace(service)
+        listed = [format_service(other, namespace) for other in names_by_service]
+        for index, callee in enumerate(policy.services[name].calls or ()):
+            if callee.removesuffix(f".{namespace}") not in listed:
+                matches = get_close_matches(callee, listed, n=1)
+                hint = f"did you mean {matches[0]}?" if matches else "add an entry for it, which may be empty: `{}`"
+                yield (name, "calls", index), f"service {callee!r} is not listed in this file; {hint}"

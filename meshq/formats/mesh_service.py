@@ -1,14 +1,19 @@
-"""The `spec` of the custom resources MeshService and MeshServiceClaim. Their CRDs are generated from these models."""
+"""The `spec` of the custom resource MeshService. Its CRD is generated from these models."""
 
 from typing import Annotated, Any
 
-from pydantic import BeforeValidator, GetPydanticSchema, StrictBool, field_validator
+from pydantic import BeforeValidator, Field, GetPydanticSchema, field_validator
 
+from meshq.core.names import EVENT_PATTERN, MAX_EVENT_NAME_LENGTH
 from meshq.formats.access_policy import NAMES_OR_WILDCARD, Namespace, ServiceAccess
 from meshq.formats.model import StrictModel
 from meshq.formats.route_policy import RoutePolicy
 from meshq.formats.scaling_policy import ServiceScaling
-from meshq.formats.types import ServiceName
+from meshq.formats.types import ServiceReference, matching_pattern
+
+MAX_SHARED_EVENTS = 16
+"""The number of event patterns that one namespace may share with another, whose broker permissions list them."""
+MAX_SHARING_NAMESPACES = 64
 
 
 def _without_keys(**reasons: str) -> GetPydanticSchema:
@@ -29,16 +34,21 @@ def _without_keys(**reasons: str) -> GetPydanticSchema:
 class MeshServiceAccess(ServiceAccess):
     """The permissions of one service. Anything that is not listed is denied."""
 
-    calls: Annotated[tuple[ServiceName, ...] | None, NAMES_OR_WILDCARD] = ()
-    """The services that this service may call, or `"*"` for all."""
+    calls: Annotated[tuple[ServiceReference, ...] | None, NAMES_OR_WILDCARD] = ()
+    """The services that this service may call, such as `billing` or `billing.finance`, or `"*"` for all."""
 
     def list_privileged_keys(self) -> list[str]:
-        """Return the keys in use that can reach queues or event logs that the service does not own."""
-        values = {"logs": self.logs, "from": self.sources, "to": self.destinations, "replies": self.replies}
+        """Return the keys in use that can reach queues that the service does not own."""
+        values = {"from": self.sources, "to": self.destinations, "replies": self.replies}
         return [key for key, value in values.items() if value]
 
 
-_Access = Annotated[MeshServiceAccess, _without_keys(namespace="the service is in the namespace of its MeshService")]
+_SharedEvent = Annotated[
+    str,
+    Field(max_length=MAX_EVENT_NAME_LENGTH),
+    matching_pattern(rf"#|{EVENT_PATTERN}(\.[*#])?", "an event name, or a pattern that ends with .* or .#"),
+]
+_SharedEvents = Annotated[tuple[_SharedEvent, ...], Field(max_length=MAX_SHARED_EVENTS)]
 _Route = Annotated[
     RoutePolicy,
     _without_keys(
@@ -52,12 +62,14 @@ _Route = Annotated[
 class MeshServiceSpec(StrictModel):
     """The access, route and scaling policy of the service that has this resource's name. Each block is optional."""
 
-    access: _Access | None = None
+    access: MeshServiceAccess | None = None
     """What the service may call, publish and subscribe to. Anything that is not listed is denied.
 
-    Without this block, the Helm value `defaultAccess` applies. The keys `logs`, `from`, `to` and `replies` require
-    `privileged: true` in the service's MeshServiceClaim.
+    Without this block, the Helm value `defaultAccess` applies. The keys `from`, `to` and `replies` require the label
+    `meshq.io/privileged=true` on the namespace.
     """
+    share: Annotated[dict[Namespace, _SharedEvents], Field(max_length=MAX_SHARING_NAMESPACES)] | None = None
+    """The events of this namespace that other namespaces may subscribe to, by namespace: `{analytics: [orders.#]}`."""
     route: _Route | None = None
     """The route policy: which version gets which calls, and who may call. It replaces `meshq route set`."""
     scale: ServiceScaling | None = None
@@ -68,15 +80,3 @@ class MeshServiceSpec(StrictModel):
     def _deny_if_empty(cls, access: Any) -> Any:
         """Treat null as an empty block, not as a missing one: server-side apply turns an emptied map into null."""
         return {} if access is None else access
-
-
-class MeshServiceClaimSpec(StrictModel):
-    """Assigns the service name that is this resource's name to a namespace. Delete the resource to release the name."""
-
-    namespace: Namespace
-    """The namespace that owns the service name. It cannot be changed."""
-    privileged: StrictBool = False
-    """Whether the service's MeshService may use `logs`, `from`, `to` and `replies` in its `access` block.
-
-    These keys can reach the queues and event logs of other services.
-    """

@@ -13,6 +13,7 @@ from typing import Annotated, Any
 from pydantic import AfterValidator, BeforeValidator, ConfigDict, Field, ValidationInfo, WithJsonSchema, field_validator
 
 from meshq.core.http import HOP_BY_HOP_HEADERS
+from meshq.core.names import format_service, get_namespace, qualify_name
 from meshq.core.registry import route_policy as core
 from meshq.core.registry.route_policy import (
     MAX_BACKLOG_LIMIT,
@@ -29,7 +30,7 @@ from meshq.formats.types import (
     MAX_VERSIONS,
     Major,
     MapByMajorVersion,
-    ServiceName,
+    ServiceReference,
     check_unique_majors,
     duration,
     duration_pattern,
@@ -181,7 +182,7 @@ class RoutePolicy(StrictModel):
         }
     )
 
-    service: ServiceName | None = None
+    service: ServiceReference | None = None
     """The name of the service. If given, it must be the service that the policy is set for."""
     current: Major | None = None
     """The major version that gets unversioned calls if there are no `weights`. Default: chosen by the registry."""
@@ -217,8 +218,11 @@ class RoutePolicy(StrictModel):
     """The maximum number of queued messages. Further calls are rejected with `overloaded`."""
     fast_path: Annotated[bool, Field(strict=True)] | None = None
     """Send request-reply calls to a ready instance's own queue, and to the shared queue only if they must wait."""
-    allow: Annotated[list[ServiceName], Field(max_length=MAX_ALLOWED_CALLERS)] | None = None
-    """The services that may call this one. Default: all. An empty list allows none."""
+    allow: Annotated[list[ServiceReference], Field(max_length=MAX_ALLOWED_CALLERS)] | None = None
+    """The services that may call this one: `checkout` in its own namespace, or `gateway.meshq`.
+
+    Default: all, in every namespace. An empty list allows none.
+    """
     scale: ServiceScaling | None = None
     """The autoscaling targets: `{min: 0, max: 20, wait: 10s}`."""
     managed_by: str | None = Field(default=None, json_schema_extra={"readOnly": True})
@@ -253,13 +257,15 @@ class RoutePolicy(StrictModel):
             previous_policy: The policy that this one replaces. Its deprecations keep their start.
 
         Raises:
-            ValueError: The `service` key names another service, or the read-only key `managedBy` is set.
+            ValueError: The `service` key names another service, the read-only key `managedBy` is set, or a service
+                without a namespace allows one with a namespace.
         """
         if self.managed_by is not None:
             raise ValueError("managedBy: remove this key, which only `meshq controller` sets")
-        if self.service not in (None, service):
+        namespace = get_namespace(service)
+        if self.service is not None and qualify_name(self.service, namespace) != service:
             raise ValueError(
-                f"service: {self.service!r} does not match {service!r}, the service that the policy is for"
+                f"service: {self.service!r} does not match {format_service(service)!r}, the service that the policy is for"
             )
         deprecated_since_ms = (
             {}
@@ -283,7 +289,7 @@ class RoutePolicy(StrictModel):
             retry=None if self.retry is None else self.retry.to_retry_policy(),
             backlog_limit=self.backlog_limit,
             fast_path=self.fast_path is not False,
-            allow=None if self.allow is None else frozenset(self.allow),
+            allow=None if self.allow is None else frozenset(qualify_name(name, namespace) for name in self.allow),
             scale=None if self.scale is None else self.scale.to_scaling_policies(),
         )
 
@@ -304,7 +310,7 @@ def find_policy_warnings(policy: Policy, majors: Collection[int]) -> list[str]:
     ]
     known_versions = ", ".join(f"v{major}" for major in sorted(majors)) or "no version yet"
     warnings = [
-        f"{key}: no instance of {policy.service} ever served v{major} (it has {known_versions})"
+        f"{key}: no instance of {format_service(policy.service)} ever served v{major} (it has {known_versions})"
         for key, referenced_majors in references
         for major in referenced_majors
         if major not in majors

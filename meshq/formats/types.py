@@ -174,6 +174,16 @@ ServiceName = Annotated[
     AfterValidator(names.validate_service_name),
     with_schema(pattern=f"^{names.SERVICE_PATTERN}$", **{"not": {"enum": sorted(names.RESERVED_NAMES)}}),
 ]
+ServiceReference = Annotated[
+    str,
+    Strict(),
+    AfterValidator(lambda text: names.format_service(names.parse_service(text))),
+    with_schema(
+        pattern=rf"^{names.SERVICE_PATTERN}(\.{names.NAMESPACE_PATTERN})?$",
+        **{"not": {"enum": sorted(names.RESERVED_NAMES)}},
+    ),
+]
+"""A service's name as users write it, with or without a namespace: `orders` or `orders.shop`."""
 MeshName = Annotated[
     str,
     matching_pattern("[a-z0-9]([a-z0-9-]{0,38}[a-z0-9])?", "a name of up to 40 lower-case letters, digits and hyphens"),

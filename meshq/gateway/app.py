@@ -19,7 +19,9 @@ from meshq.adapters.http.server import Limits as HttpLimits
 from meshq.adapters.tls import get_file_fingerprint
 from meshq.aio.tasks import BackgroundTasks
 from meshq.core.diagnostics.findings import abbreviate_list, is_renewal_overdue
+from meshq.core.names import InvalidNameError, format_service, qualify
 from meshq.core.scaling.deployment import KubernetesApiError
+from meshq.core.selectors import Address
 from meshq.gateway.access import AccessGuardFactory
 from meshq.gateway.async_results import AsyncResults
 from meshq.gateway.backend_client import BackendClient, EndpointTable
@@ -94,8 +96,8 @@ class Gateway:
         account: Kubernetes service account. Required if the routes come from Kubernetes objects.
 
     Raises:
-        InvalidSettingsError: A file that the configuration references is unreadable or invalid, or a `maxBody` exceeds
-            MESHQ_MAX_STREAM_BODY.
+        InvalidSettingsError: A file that the configuration references is unreadable or invalid, or the configuration
+            conflicts with `settings`.
     """
 
     def __init__(
@@ -111,7 +113,7 @@ class Gateway:
         tracer: Tracer | None = None,
         account: "ServiceAccount | None" = None,
     ) -> None:
-        _check_body_limits(loaded_config, settings)
+        _check_against_settings(loaded_config, settings)
         self._loaded_config = loaded_config
         # Fingerprint the files now, not when `_watch_config` starts: they may change during startup, which takes
         # seconds.
@@ -201,6 +203,7 @@ class Gateway:
                 is_valid_key_pair,
                 self._set_endpoints,
                 self._max_body_bytes,
+                has_namespaces=bool(self._settings.namespace),
             )
             try:
                 await self._controller.initial_sync()
@@ -271,12 +274,10 @@ class Gateway:
         """Publish this replica's errors in its instance metadata, for `meshq check` and the dashboard."""
         errors, watcher = [*messages, *self._listeners.port_errors.values()], self.sidecar.watcher
         errors += sorted(keys.error for keys in self._proxy.rules.key_sets)
-        if watcher.has_snapshot and (
-            unknown_services := self._proxy.rules.backend_services - watcher.snapshot.services.keys()
-        ):
-            errors.append(
-                f"routes refer to services that are not in the registry: {abbreviate_list(sorted(unknown_services))}"
-            )
+        services = {qualify(service, self._settings.namespace) for service in self._proxy.rules.backend_services}
+        if watcher.has_snapshot and (unknown_services := services - watcher.snapshot.services.keys()):
+            names = abbreviate_list(sorted(map(format_service, unknown_services)))
+            errors.append(f"routes refer to services that are not in the registry: {names}")
         summary = "; ".join(filter(None, errors))[:MAX_REPORTED_ERROR_CHARS]
         if summary != self.sidecar.registration.instance.metadata.get("error", ""):
             self.sidecar.registration.set_metadata({"error": summary} if summary else {})
@@ -313,7 +314,7 @@ class Gateway:
             try:
                 loaded_config = await asyncio.to_thread(load_config, file)
                 files = loaded_config.files
-                _check_body_limits(loaded_config, self._settings)
+                _check_against_settings(loaded_config, self._settings)
                 error_message = ""
                 if (loaded_config.config.kubernetes is None) is not (self._controller is None):
                     error_message = "the `kubernetes` section was added or removed, which requires a restart"
@@ -331,8 +332,8 @@ class Gateway:
             last_error = error_message
 
 
-def _check_body_limits(loaded_config: LoadedConfig, settings: Settings) -> None:
-    """Raise InvalidSettingsError if a `maxBody` is higher than the HTTP server allows."""
+def _check_against_settings(loaded_config: LoadedConfig, settings: Settings) -> None:
+    """Raise InvalidSettingsError if a `maxBody` is too high, or a backend has a namespace and the gateway has none."""
     config, ceiling = loaded_config.config, max(settings.max_body, settings.max_stream_body)
     sizes = {"limits": config.limits.max_body} | {
         f"routes[{route_index}].rules[{rule_index}]": rule.max_body
@@ -347,6 +348,12 @@ def _check_body_limits(loaded_config: LoadedConfig, settings: Settings) -> None:
         for location, size in sizes.items()
         if size is not None and size > ceiling
     ]
+    for backend in dict.fromkeys(config.backends):
+        try:
+            if isinstance(backend, Address):
+                backend.qualify(settings.namespace)
+        except InvalidNameError as error:
+            errors.append(SettingError("routes", str(error)))
     if errors:
         raise InvalidSettingsError(errors)
 

@@ -8,6 +8,7 @@ from functools import partial
 from meshq.aio.tasks import noop
 from meshq.core.errors import Code, Problem
 from meshq.core.http import FailureKind, HttpRequest, HttpResponse, RequestFailure, get_error_code, get_header
+from meshq.core.names import get_namespace
 from meshq.core.protocol.call import DEFAULT_TIMEOUT_MS, Call
 from meshq.core.registry.instances import EMPTY_SNAPSHOT
 from meshq.core.selectors import Address
@@ -35,19 +36,20 @@ class BackendClient:
         self.endpoints: EndpointTable = {}
         """The only addresses to which the gateway forwards requests. It may be replaced at any time."""
         self._caller = caller
+        self._namespace = get_namespace(caller.sender.service)
         self._pool = pool
         self._mirror_count = 0
 
     def resolve(self, backend: Address | ServicePort) -> Address | ServicePort | None:
-        """Return the backend's current destination, or None if it is invalid.
+        """Return the backend's current destination, or None if it is invalid. A bare name is in the gateway's namespace.
 
         The registry is checked for each request, so that a service is never proxied directly once it has registered.
         """
         if isinstance(backend, Address):
-            return backend
+            return backend.qualify(self._namespace)
         snapshot = self.sender.snapshots.snapshot
-        if backend.may_register and (snapshot is EMPTY_SNAPSHOT or backend.service in snapshot.services):
-            return Address(backend.service)
+        if backend.mesh_service and (snapshot is EMPTY_SNAPSHOT or backend.mesh_service in snapshot.services):
+            return Address(backend.mesh_service)
         return backend if backend in self.endpoints else None
 
     def should_stream(self, destination: Address | ServicePort, call: Call) -> bool:

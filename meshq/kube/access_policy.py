@@ -14,12 +14,13 @@ from meshq.core.acl.permissions import mesh_acl_rules, service_acl_rules
 from meshq.core.names import OPERATOR_NAME
 from meshq.core.protocol.declarations import shared_topology
 from meshq.formats.access_policy import AccessPolicy, Network
-from meshq.kube.pod import SETTINGS_FILE
+from meshq.kube.pod import SETTINGS_DIR, SETTINGS_FILE
 from meshq.kube.sidecar_config import SERVICE_METADATA_KEY
 
 DEFAULT_DNS_PEERS = [{"namespaceSelector": {"matchLabels": {"kubernetes.io/metadata.name": "kube-system"}}}]
 DEFAULT_PORTS = {"amqp": 5672, "amqps": 5671, "redis": 6379, "rediss": 6379}
 SENTINEL_PORT = 26379
+CA_FILE = "ca.crt"
 
 
 class PasswordDeriver:
@@ -41,9 +42,9 @@ class PasswordDeriver:
         """Return one password for each root secret, the current one first."""
         return [_derive_secret(secret, f"meshq user\0{user}") for secret in self._root_secrets]
 
-    def for_claim(self, uid: str) -> "PasswordDeriver":
-        """Return the deriver for the MeshServiceClaim with this UID. Each claim of a name has different passwords."""
-        return PasswordDeriver([_derive_secret(secret, f"meshq claim\0{uid}") for secret in self._root_secrets])
+    def for_namespace(self, uid: str) -> "PasswordDeriver":
+        """Return the deriver for the namespace with this UID. A namespace that is recreated has other passwords."""
+        return PasswordDeriver([_derive_secret(secret, f"meshq namespace\0{uid}") for secret in self._root_secrets])
 
     def derive_control_settings(self) -> dict[str, str]:
         """Return the control API's settings: the operator token and the secrets that sign registration tokens."""
@@ -64,7 +65,9 @@ def build_broker_definitions(access_policy: AccessPolicy, password_deriver: Pass
     result["permissions"].append(
         {"user": OPERATOR_NAME, "vhost": vhost, "configure": ".*", "write": ".*", "read": ".*"}
     )
-    users = [definitions.user_definition(name, password_deriver.derive(name)) for name in access_policy.services]
+    users = [
+        definitions.user_definition(name, password_deriver.derive(name)) for name in access_policy.access_by_service
+    ]
     return result | {
         "users": [
             *users,
@@ -83,7 +86,7 @@ def build_redis_acls(
 ) -> dict[str, tuple[str, ...]]:
     """Return the arguments of `ACL SETUSER <name>` for each Redis user. They replace the user's previous ACL."""
     rules_by_name = {
-        name: service_acl_rules(access_policy.mesh, name, cluster=cluster) for name in access_policy.services
+        name: service_acl_rules(access_policy.mesh, name, cluster=cluster) for name in access_policy.access_by_service
     }
     rules_by_name[OPERATOR_NAME] = mesh_acl_rules(access_policy.mesh, cluster=cluster)
     users = {redis_user(access_policy, name): rules for name, rules in rules_by_name.items()}
@@ -100,21 +103,31 @@ def build_sidecar_settings(access_policy: AccessPolicy, name: str, password_deri
     """Return the settings file in a service's Secret."""
     broker_url, registry_url = _build_server_urls(access_policy, name, password_deriver)
     settings = f"mesh: {access_policy.mesh}\nbrokerUrl: {broker_url}\nregistryUrl: {registry_url}\n"
+    if namespace := names.get_namespace(name):
+        settings += f"namespace: {json.dumps(namespace)}\n"
     return settings + (f"blobUrl: {json.dumps(access_policy.blobs)}\n" if access_policy.blobs else "")
 
 
+def build_sidecar_files(access_policy: AccessPolicy, settings: str, ca: str) -> dict[str, str]:
+    """Return the files of a service's Secret: its settings and, if a server uses TLS, the PEM certificates in `ca`."""
+    if ca and (access_policy.broker.startswith("amqps") or access_policy.registry.startswith("rediss")):
+        return {SETTINGS_FILE: f"{settings}tlsCa: {SETTINGS_DIR}/{CA_FILE}\n", CA_FILE: ca}
+    return {SETTINGS_FILE: settings}
+
+
 def build_cluster_resources(
-    access_policy: AccessPolicy, password_deriver: PasswordDeriver, control_namespace: str
+    access_policy: AccessPolicy, password_deriver: PasswordDeriver, control_namespace: str, ca: str = ""
 ) -> list[dict[str, Any]]:
     """Build a Secret for each service, a Secret for `meshq control`, and the NetworkPolicies.
 
     `access_policy` must specify both the broker URL and the registry URL.
     """
     resources = []
-    for name, service in access_policy.services.items():
-        settings = build_sidecar_settings(access_policy, name, password_deriver)
+    for service in access_policy.access_by_service:
+        name, namespace = names.split_namespace(service)
+        settings = build_sidecar_settings(access_policy, service, password_deriver)
         resources.append(
-            build_secret(f"meshq-{name}", service.namespace or access_policy.namespace, {SETTINGS_FILE: settings})
+            build_secret(f"meshq-{name}", namespace or "default", build_sidecar_files(access_policy, settings, ca))
         )
     broker_url, registry_url = _build_server_urls(access_policy, OPERATOR_NAME, password_deriver)
     control_settings = {
@@ -127,9 +140,7 @@ def build_cluster_resources(
         build_secret(OPERATOR_NAME, control_namespace, control_settings | password_deriver.derive_control_settings())
     )
     if access_policy.network:
-        namespaces = dict.fromkeys(
-            service.namespace or access_policy.namespace for service in access_policy.services.values()
-        )
+        namespaces = dict.fromkeys(names.get_namespace(name) or "default" for name in access_policy.access_by_service)
         resources += [
             _build_network_policy(access_policy, access_policy.network, namespace) for namespace in namespaces
         ]

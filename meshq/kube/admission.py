@@ -4,15 +4,17 @@ import asyncio
 import json
 import re
 from base64 import b64encode
-from collections.abc import Iterator, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from typing import Any, Literal, Protocol
 from urllib.parse import quote
+from weakref import WeakValueDictionary
 
 from pydantic import BaseModel, Field, field_validator
 
 from meshq.core.scaling.deployment import KubernetesApiError
-from meshq.kube.detect import JOB_KINDS, ROLLOUT_HASH_LABEL, DetectionContext, PreviousInjection, Workload
+from meshq.kube.detect import JOB_KINDS, ROLLOUT_HASH_LABEL, DetectionContext, PreviousInjection, Workload, is_selecting
 from meshq.kube.pod import InjectedPod, SidecarDefaults, get_previous_injection, inject, is_disabled, is_injected
+from meshq.kube.quota import MIB, limit_total
 from meshq.kube.sidecar_config import (
     SERVICE_METADATA_KEY,
     SKIPPED_ANNOTATION,
@@ -32,12 +34,17 @@ LOOKUP_TIMEOUT_SECONDS = 3.0
 """Timeout for one lookup. It is below the chart's `webhook.timeoutSeconds`, so that the error reaches the user."""
 SERVICE_POLL_DELAYS_SECONDS = (0.1, 0.2, 0.4, 0.8)
 """Delays between lookups of a missing Service. `kubectl apply` often creates it just after the workload."""
+MAX_SELECTING_SERVICES_BYTES = MIB
+MAX_LOOKUPS_PER_NAMESPACE = 8
+"""Limits concurrent lookups, each of which buffers a page of objects whose size the namespace decides."""
+
+_lookup_slots = WeakValueDictionary[str, asyncio.Semaphore]()
 
 
 class ObjectLister(Protocol):
     """The part of the Kubernetes API client that admission uses."""
 
-    async def list_objects(self, path: str) -> tuple[Sequence[Any], str]:
+    async def list_objects(self, path: str, select: Callable[[Any], Any]) -> tuple[Sequence[Any], str]:
         """Return the objects at an API path, and the list's `resourceVersion`. Raises KubernetesApiError."""
 
 
@@ -130,18 +137,32 @@ async def _inject(request: AdmissionRequest, defaults: SidecarDefaults, api: Obj
         return inject(pod, workload, defaults)
     namespace_path = f"/api/v1/namespaces/{quote(request.namespace, safe='')}"
     delays = iter(SERVICE_POLL_DELAYS_SECONDS)
+    slots = _lookup_slots.setdefault(request.namespace, asyncio.Semaphore(MAX_LOOKUPS_PER_NAMESPACE))
     while True:
         try:
-            async with asyncio.timeout(LOOKUP_TIMEOUT_SECONDS):
-                services, _ = await api.list_objects(f"{namespace_path}/services")
+            async with asyncio.timeout(LOOKUP_TIMEOUT_SECONDS), slots:
                 previous = await _find_sibling_injection(pod, namespace_path, api)
+                services = await _find_selecting_services(pod, namespace_path, api)
         except (KubernetesApiError, TimeoutError) as error:
             inject(pod, workload, defaults)  # raises for a pod that gets no sidecar, such as a database
             raise KubernetesApiError(str(error) or "the Kubernetes API did not respond in time") from error
         injected_pod = inject(pod, workload, defaults, DetectionContext(services, previous))
         if previous or not injected_pod.lacks_service or (delay := next(delays, None)) is None:
             return injected_pod
+        del services, injected_pod  # any number of reviews can wait here
         await asyncio.sleep(delay)
+
+
+async def _find_selecting_services(pod: dict[str, Any], namespace_path: str, api: ObjectLister) -> list[Any]:
+    labels = get_mapping(pod["metadata"], "labels")
+
+    def select(service: Any) -> Any:
+        return service if is_selecting(service, labels) else None
+
+    services, _ = await api.list_objects(
+        f"{namespace_path}/services", limit_total(MAX_SELECTING_SERVICES_BYTES, select)
+    )
+    return list(filter(None, services))
 
 
 async def _find_sibling_injection(
@@ -153,10 +174,11 @@ async def _find_sibling_injection(
     if not owner or not revision:
         return None
     selector = quote(",".join([SERVICE_METADATA_KEY, *revision]))
-    pods, _ = await api.list_objects(f"{namespace_path}/pods?labelSelector={selector}&limit={MAX_SIBLING_PODS}")
-    return next(
-        (get_previous_injection(other) for other in pods if _get_owner(other).get("uid") == owner.get("uid")), None
+    injections, _ = await api.list_objects(
+        f"{namespace_path}/pods?labelSelector={selector}&limit={MAX_SIBLING_PODS}",
+        lambda other: get_previous_injection(other) if _get_owner(other).get("uid") == owner.get("uid") else None,
     )
+    return next(filter(None, injections), None)
 
 
 def _get_owner(pod: dict[str, Any]) -> dict[str, Any]:

@@ -1,7 +1,8 @@
-"""Self-managed TLS certificates, which are signed by a CA that all replicas of a server share.
+"""Issues the TLS certificates of an installation.
 
-The API server trusts the CAs in the `caBundle` that registers the server. A new CA is added well before it signs
-anything, and an old one stays until it expires, so a replica never presents an untrusted certificate.
+The replicas of a server that the API server calls share a CA, which the API server trusts through a `caBundle`. A new
+CA is added well before it signs anything, and an old one stays until it expires, so a replica never presents an
+untrusted certificate. The certificate of the bundled RabbitMQ and Redis is long-lived instead.
 """
 
 import re
@@ -16,6 +17,7 @@ from cryptography.x509.oid import ExtendedKeyUsageOID, NameOID
 
 CA_LIFETIME = timedelta(days=730)
 CERTIFICATE_LIFETIME = timedelta(days=90)
+BUNDLED_SERVERS_LIFETIME = timedelta(days=3650)
 MAX_CLOCK_SKEW = timedelta(hours=1)
 """How far an API server's clock may lag. Certificates are backdated by this much."""
 CA_PROPAGATION_DELAY = timedelta(hours=1)
@@ -69,7 +71,14 @@ def select_signer(authorities: Sequence[IssuedCertificate], now: datetime) -> Is
 
 def issue_server_certificate(authority: IssuedCertificate, host: str, now: datetime) -> IssuedCertificate:
     """Issue a server certificate for `host`, signed by `authority`."""
-    return _issue_certificate(host, now, CERTIFICATE_LIFETIME, authority)
+    return _issue_certificate(host, now, CERTIFICATE_LIFETIME, authority, [host])
+
+
+def issue_bundled_servers_certificate(hosts: Sequence[str], now: datetime) -> dict[str, str]:
+    """Return the data of a TLS Secret for `hosts`. The key of its new CA is discarded, so it can sign nothing else."""
+    authority = _issue_certificate(f"meshq servers CA {now:%Y-%m-%d %H:%M:%S}", now, BUNDLED_SERVERS_LIFETIME)
+    server = _issue_certificate("meshq servers", now, BUNDLED_SERVERS_LIFETIME, authority, hosts).pem
+    return {CA_CERT_FIELD: authority.pem.cert.decode(), "tls.crt": server.cert.decode(), "tls.key": server.key.decode()}
 
 
 def parse_validity(cert: bytes) -> tuple[datetime, datetime]:
@@ -83,9 +92,9 @@ def parse_validity(cert: bytes) -> tuple[datetime, datetime]:
 
 
 def _issue_certificate(
-    name: str, now: datetime, lifetime: timedelta, issuer: IssuedCertificate | None = None
+    name: str, now: datetime, lifetime: timedelta, issuer: IssuedCertificate | None = None, hosts: Sequence[str] = ()
 ) -> IssuedCertificate:
-    """Issue a certificate for `name`, or a self-signed CA if `issuer` is None."""
+    """Issue a server certificate for `hosts`, or a self-signed CA if `issuer` is None."""
     key = ec.generate_private_key(ec.SECP256R1())
     signing_key = key if issuer is None else issuer.key
     subject = x509.Name([x509.NameAttribute(NameOID.COMMON_NAME, name[:64])])
@@ -101,8 +110,21 @@ def _issue_certificate(
         .add_extension(x509.SubjectKeyIdentifier.from_public_key(key.public_key()), critical=False)
         .add_extension(x509.AuthorityKeyIdentifier.from_issuer_public_key(signing_key.public_key()), critical=False)
     )
-    if issuer is not None:
-        builder = builder.add_extension(x509.SubjectAlternativeName([x509.DNSName(name)]), critical=False)
+    if issuer is None:  # from Python 3.13, clients reject a CA without this extension (RFC 5280, section 4.2.1.3)
+        usage = x509.KeyUsage(
+            digital_signature=False,
+            content_commitment=False,
+            key_encipherment=False,
+            data_encipherment=False,
+            key_agreement=False,
+            key_cert_sign=True,
+            crl_sign=False,
+            encipher_only=False,
+            decipher_only=False,
+        )
+        builder = builder.add_extension(usage, critical=True)
+    else:
+        builder = builder.add_extension(x509.SubjectAlternativeName(map(x509.DNSName, hosts)), critical=False)
         builder = builder.add_extension(x509.ExtendedKeyUsage([ExtendedKeyUsageOID.SERVER_AUTH]), critical=False)
     return IssuedCertificate(builder.sign(signing_key, hashes.SHA256()), key)
 

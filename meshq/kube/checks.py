@@ -27,7 +27,9 @@ MIN_KUBERNETES_VERSION_FOR_ADMISSION_POLICIES = (1, 30)
 """The first Kubernetes version with the stable ValidatingAdmissionPolicy API, which the chart uses by default."""
 STARTUP_GRACE_PERIOD = timedelta(minutes=2)
 """How long a pod or another resource may be unready before that is a failure, so that a rollout is not one."""
-BROKER_NAME = "meshq-rabbitmq"
+BROKER_NAME, REDIS_NAME = "meshq-rabbitmq", "meshq-redis"
+SERVER_PORT_NAMES = {BROKER_NAME: "amqp", REDIS_NAME: "redis"}
+"""The name of the container port on which each bundled server accepts sidecars."""
 BROKER_REPLICAS = 3
 """The chart's default for `rabbitmq.replicas`."""
 CRASH_LOOP_REASON = "CrashLoopBackOff"
@@ -43,6 +45,15 @@ class DryRunResult(NamedTuple):
     """The version of the injected sidecar; empty if none was injected."""
     error: str
     """The API server's error message, if it rejected the pod."""
+
+
+class PodQuery(NamedTuple):
+    """The result of a query to a pod's port."""
+
+    pod: KubeResource
+    result: Any
+    """None if the query failed."""
+    error: str = ""
 
 
 class ClusterFacts(NamedTuple):
@@ -66,8 +77,29 @@ class ClusterFacts(NamedTuple):
     """None if the user may not list them."""
     api_service: KubeResource | None
     """The APIService of the External Metrics API; None if there is none, or the user may not read it."""
-    secrets: set[str] | None
-    """NAMESPACE/NAME of every Secret; None if the user may not list them."""
+    certificate_expiries: list[PodQuery]
+    """For each pod of `select_server_pods`, the expiry time of the certificate that it presents."""
+    sidecar_checks: list[PodQuery]
+    """For each pod of `select_sidecar_pods`, the result of each `/readyz` check, by its name."""
+
+
+def select_server_pods(component_pods: list[KubeResource]) -> list[tuple[KubeResource, int]]:
+    """Return the ready pods of the bundled servers, each with its TLS port."""
+    pods = [
+        pod for pod in component_pods if _get_component(pod) in SERVER_PORT_NAMES and _is_active(pod) and _is_ready(pod)
+    ]
+    return [(pod, port) for pod in pods if (port := _find_port(pod, SERVER_PORT_NAMES[_get_component(pod)]))]
+
+
+def select_sidecar_pods(injected_pods: list[KubeResource]) -> list[tuple[KubeResource, int]]:
+    """Return the oldest running pod that uses each Secret of credentials, with its sidecar's admin port."""
+    pods_by_secret: dict[tuple[str, str], tuple[KubeResource, int]] = {}
+    for pod in sorted(filter(_is_active, injected_pods), key=lambda pod: pod["metadata"]["creationTimestamp"]):
+        if pod["status"].get("phase") == "Running" and (port := _find_port(pod, "meshq-admin")):
+            volumes = {volume["name"]: volume for volume in pod["spec"].get("volumes", ())}
+            secret_name = volumes.get(SETTINGS_VOLUME, {}).get("secret", {}).get("secretName", "")
+            pods_by_secret.setdefault((pod["metadata"]["namespace"], secret_name), (pod, port))
+    return list(pods_by_secret.values())
 
 
 def get_excluded_namespaces(webhook: KubeResource | None) -> set[str]:
@@ -131,7 +163,7 @@ def check_nodes(nodes: list[KubeResource]) -> Iterator[Finding]:
         for node in nodes
     )
     message = f"the cluster has {pluralize(count, 'schedulable node')}"
-    hint = "add nodes, or install with `--set rabbitmq.replicas=1`, which does not survive the loss of that node"
+    hint = "add nodes, or install with `--profile dev`, which does not survive the loss of its node"
     yield finding_for_problem(
         count < BROKER_REPLICAS,
         message,
@@ -179,10 +211,11 @@ def check_cluster(facts: ClusterFacts, now: datetime) -> Iterator[Finding]:
     yield check_version(facts.version)
     yield from _check_webhook(facts, now)
     yield from _check_components(list(filter(_is_active, facts.component_pods)), now)
+    yield from _check_server_certificates(facts.certificate_expiries, now)
     yield from check_api_service(facts.api_service, now)
     injected_pods = list(filter(_is_active, facts.injected_pods))
     yield from _check_injected_pods(injected_pods, now)
-    yield from _check_credentials(injected_pods, facts.secrets)
+    yield from _check_credentials(facts.sidecar_checks)
     yield from _report_webhook_warnings([*injected_pods, *filter(_is_active, facts.uninjected_pods)])
     yield from _check_mesh_services(facts.mesh_services, now)
     pods_without_sidecar = [
@@ -212,7 +245,7 @@ def _check_components(pods: list[KubeResource], now: datetime) -> Iterator[Findi
         return
     pods_by_component: dict[str, list[KubeResource]] = defaultdict(list)
     for pod in pods:
-        pods_by_component[pod["metadata"].get("labels", {}).get("app.kubernetes.io/name", "")].append(pod)
+        pods_by_component[_get_component(pod)].append(pod)
     unready_pods = [pod for pod in pods if not _is_ready(pod)]
     is_rollout = all(_is_new(pod, now) for pod in unready_pods) and all(
         any(map(_is_ready, replicas)) for replicas in pods_by_component.values()
@@ -226,6 +259,12 @@ def _check_components(pods: list[KubeResource], now: datetime) -> Iterator[Findi
             f"{_format_kubectl_command(unready_pods, 'describe pod')} shows the cause",
         ),
     )
+    # The bundled Redis always has one pod, and most traffic continues without it.
+    if single := [name for name, replicas in pods_by_component.items() if len(replicas) == 1 and name != REDIS_NAME]:
+        hint = "one lost pod or node interrupts the mesh. For production, install the default profile on three nodes"
+        yield Finding(
+            CheckStatus.WARNING, f"the installation is not replicated: one pod of {abbreviate_list(single)}", hint
+        )
     findings = []
     for component, replicas in pods_by_component.items():
         scheduled_pods = [pod for pod in replicas if pod["spec"].get("nodeName")]
@@ -312,29 +351,42 @@ def _check_injected_pods(pods: list[KubeResource], now: datetime) -> Iterator[Fi
         yield Finding(CheckStatus.FAILED, f"pods are stuck in Pending: {_format_names(stuck_pods)}", hint)
 
 
-def _check_credentials(pods: list[KubeResource], secrets: set[str] | None) -> Iterator[Finding]:
-    if not pods:
-        return
-    if secrets is None:
-        yield Finding(CheckStatus.WARNING, "cannot check the pods' credentials", "you lack permission to list Secrets")
-        return
-    waiting_pods = [
-        pod
-        for pod in pods
-        for volume in pod["spec"].get("volumes", ())
-        if volume["name"] == SETTINGS_VOLUME
-        and "secret" in volume
-        and f"{pod['metadata']['namespace']}/{volume['secret']['secretName']}" not in secrets
+def _check_server_certificates(queries: list[PodQuery], now: datetime) -> Iterator[Finding]:
+    yield from _report_failed_queries("the certificate", queries)
+    if results := [query for query in queries if query.result]:
+        pod, expires_at, _ = min(results, key=lambda query: query.result)
+        hint = "replace the certificate in the Secret meshq-tls, and restart the servers: docs/how-to/manage-certificates.md"
+        subject = f"the certificate of {_format_names([pod])}"
+        yield check_expiry("the bundled servers' certificates are", subject, expires_at, now, hint)
+
+
+def _check_credentials(queries: list[PodQuery]) -> Iterator[Finding]:
+    """Check that sidecars are logged in to both servers. A pod stays ready without that, so its status does not show it."""
+    yield from _report_failed_queries("the credentials", queries)
+    failures = [
+        (query.pod, errors[0])
+        for query in queries
+        if query.result
+        and (
+            errors := [
+                error for name in ("settings", "broker", "registry") if (error := query.result.get(name, "ok")) != "ok"
+            ]
+        )
     ]
-    hint = (
-        f"the sidecar's Secret does not exist; the events in `{_format_kubectl_command(waiting_pods, 'describe pod')}` "
-        "show why. For a service that `meshq policy` manages, apply the output of `meshq policy render`"
-    )
-    yield finding_for_problem(
-        waiting_pods,
-        "every sidecar has its credentials",
-        Finding(CheckStatus.WARNING, f"pods are waiting for credentials: {_format_names(waiting_pods)}", hint),
-    )
+    if failures:
+        pods = [pod for pod, _ in failures]
+        hint = f"{failures[0][1]}. See `{_format_kubectl_command(pods, 'describe pod')}` and its sidecar's log"
+        yield Finding(
+            CheckStatus.FAILED, f"pods have no working credentials or connection: {_format_names(pods)}", hint
+        )
+    elif any(query.result for query in queries):
+        yield ok_finding("the services' credentials work")
+
+
+def _report_failed_queries(subject: str, queries: list[PodQuery]) -> Iterator[Finding]:
+    if failed := [query for query in queries if query.error]:
+        message = f"cannot check {subject} of {_format_names(query.pod for query in failed)}"
+        yield Finding(CheckStatus.WARNING, message, failed[0].error)
 
 
 def _report_webhook_warnings(pods: list[KubeResource]) -> Iterator[Finding]:
@@ -392,6 +444,16 @@ def _iter_waiting_states(pod: KubeResource) -> Iterator[tuple[str, KubeResource]
     status = pod.get("status") or {}
     for container in (*(status.get("initContainerStatuses") or ()), *(status.get("containerStatuses") or ())):
         yield container["name"], (container.get("state") or {}).get("waiting") or {}
+
+
+def _get_component(pod: KubeResource) -> str:
+    return str(pod["metadata"].get("labels", {}).get("app.kubernetes.io/name", ""))
+
+
+def _find_port(pod: KubeResource, name: str) -> int | None:
+    containers = (*pod["spec"].get("initContainers", ()), *pod["spec"]["containers"])
+    ports = (port for container in containers for port in container.get("ports", ()))
+    return next((port["containerPort"] for port in ports if port.get("name") == name), None)
 
 
 def _is_active(pod: KubeResource) -> bool:

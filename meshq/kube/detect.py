@@ -127,20 +127,24 @@ def _find_selecting_services(
     """Return the Services whose selector matches the labels, sorted by name."""
     matches: list[SelectingService] = []
     for service in services:
-        spec, metadata = service.get("spec"), service.get("metadata")
-        if not (isinstance(spec, dict) and isinstance(metadata, dict) and isinstance(spec.get("selector"), dict)):
-            continue
-        selector = {key: value for key, value in spec["selector"].items() if key != ROLLOUT_HASH_LABEL}
-        if (
-            selector
-            and len(matches) < MAX_EXAMINED_ITEMS
-            and selector.items() <= labels.items()
-            and PER_POD_LABELS.isdisjoint(selector)
-            and spec.get("type") != "ExternalName"
-        ):
-            ports = list_target_ports(service, containers)
-            matches.append(SelectingService(str(metadata.get("name")), spec.get("clusterIP") == "None", ports))
+        if len(matches) < MAX_EXAMINED_ITEMS and is_selecting(service, labels):
+            name, is_headless = str(service["metadata"].get("name")), service["spec"].get("clusterIP") == "None"
+            matches.append(SelectingService(name, is_headless, list_target_ports(service, containers)))
     return sorted(matches)
+
+
+def is_selecting(service: Mapping[str, Any], labels: Mapping[str, Any]) -> bool:
+    """Return whether a Service selects all pods of a workload whose pods have these labels."""
+    spec, metadata = service.get("spec"), service.get("metadata")
+    if not (isinstance(spec, dict) and isinstance(metadata, dict) and isinstance(spec.get("selector"), dict)):
+        return False
+    selector = {key: value for key, value in spec["selector"].items() if key != ROLLOUT_HASH_LABEL}
+    return (
+        bool(selector)
+        and selector.items() <= labels.items()
+        and PER_POD_LABELS.isdisjoint(selector)
+        and spec.get("type") != "ExternalName"
+    )
 
 
 def _select_main_services(services: Sequence[SelectingService]) -> list[SelectingService]:

@@ -1,4 +1,4 @@
-"""Generates the passwords and tokens of an installation inside the cluster (`meshq generate-secrets`).
+"""Generates an installation's passwords, tokens and certificates inside the cluster (`meshq generate-secrets`).
 
 The chart cannot generate them: `meshq install` and Argo CD render it without access to the cluster, so every upgrade
 would replace them. These Secrets belong to no release. Like the servers' volumes, they outlive an uninstallation.
@@ -7,12 +7,16 @@ would replace them. These Secrets belong to no release. Like the servers' volume
 import os
 import secrets
 from collections.abc import Callable, Iterable
+from datetime import UTC, datetime
 
 from meshq.adapters.kubernetes import SERVICE_ACCOUNT_DIR, KubernetesClient, load_service_account
 from meshq.core.names import OPERATOR_NAME
 from meshq.kube.access_policy import build_secret
+from meshq.kube.certificates import issue_bundled_servers_certificate
 
 SECRET_BYTES = 32
+MAX_BROKER_NODES = 7
+"""The largest `rabbitmq.replicas` that the chart accepts."""
 
 
 def _generate_rabbitmq_values() -> dict[str, str]:
@@ -26,14 +30,25 @@ def _generate_rabbitmq_values() -> dict[str, str]:
     }
 
 
-GENERATORS: dict[str, Callable[[], dict[str, str]]] = {
-    "meshq-tokens": lambda: {
+def _generate_tls_values(namespace: str) -> dict[str, str]:
+    """Return a CA, and a certificate for the bundled servers' Services, RabbitMQ's nodes, and a port-forward."""
+    suffixes = ("", f".{namespace}", f".{namespace}.svc", f".{namespace}.svc.cluster.local")
+    hosts = [service + suffix for service in ("meshq-rabbitmq", "meshq-redis") for suffix in suffixes]
+    for number in range(MAX_BROKER_NODES):
+        hosts.append(f"meshq-rabbitmq-{number}.meshq-rabbitmq-nodes")
+        hosts.append(f"meshq-rabbitmq-server-{number}.meshq-rabbitmq-nodes.{namespace}")  # with the Cluster Operator
+    return issue_bundled_servers_certificate([*hosts, "localhost"], datetime.now(UTC))
+
+
+GENERATORS: dict[str, Callable[[str], dict[str, str]]] = {
+    "meshq-tls": _generate_tls_values,
+    "meshq-tokens": lambda _: {
         key: secrets.token_hex(SECRET_BYTES) for key in ("MESHQ_API_TOKEN", "MESHQ_CONTROL_SECRET")
     },
-    "meshq-rabbitmq": _generate_rabbitmq_values,
-    "meshq-redis": lambda: {"password": secrets.token_hex(SECRET_BYTES)},
+    "meshq-rabbitmq": lambda _: _generate_rabbitmq_values(),
+    "meshq-redis": lambda _: {"password": secrets.token_hex(SECRET_BYTES)},
 }
-"""Returns new random contents for each Secret, by the Secret's name."""
+"""By the Secret's name, the function that returns its new random contents for a namespace."""
 
 
 async def create_missing_secrets(client: KubernetesClient, namespace: str, names: Iterable[str]) -> list[str]:
@@ -44,7 +59,7 @@ async def create_missing_secrets(client: KubernetesClient, namespace: str, names
     """
     created_names = []
     for name in names:
-        secret = build_secret(name, namespace, GENERATORS[name]())
+        secret = build_secret(name, namespace, GENERATORS[name](namespace))
         secret["metadata"]["labels"] = {"app.kubernetes.io/part-of": "meshq"}
         if await client.send("POST", f"/api/v1/namespaces/{namespace}/secrets", secret, ignored_statuses={409}):
             created_names.append(name)

@@ -97,7 +97,7 @@ def get_previous_injection(template: dict[str, Any]) -> PreviousInjection | None
         env = {entry.get("name"): str(entry.get("value")) for entry in container.get("env") or ()}
         if container.get("name") == SIDECAR_CONTAINER and "MESHQ_SERVICE" in env:
             port = env.get("MESHQ_APP_PORT", "")
-            return PreviousInjection(env["MESHQ_SERVICE"], int(port) if port.isdecimal() else None)
+            return PreviousInjection(env["MESHQ_SERVICE"], int(port) if port.isdecimal() and len(port) <= 5 else None)
     return None
 
 
@@ -354,6 +354,7 @@ def _build_sidecar_container(
     if not defaults.native:  # the kubelet starts the next container only after this hook completes
         lifecycle = {"postStart": {"exec": {"command": ["meshq-sidecar", "wait"]}}, **lifecycle}
     env: list[dict[str, Any]] = [{"name": env_var_name(name), "value": value} for name, value in values.items()]
+    env.append({"name": "MESHQ_NAMESPACE", "valueFrom": {"fieldRef": {"fieldPath": "metadata.namespace"}}})
     if "instance" not in values:
         env.append({"name": "MESHQ_INSTANCE", "valueFrom": {"fieldRef": {"fieldPath": "metadata.name"}}})
     return {

@@ -268,6 +268,8 @@ def _parse_annotations(annotations: dict[str, Any]) -> tuple[dict[str, str], dic
             raise InjectionError(f'annotation values must be strings: write {key}: "{value}"')
         if key == INJECT_METADATA_KEY and value.lower() not in ("enabled", "true", "disabled", "false"):
             raise InjectionError(f"annotation {key} is {value[:40]!r}: use enabled or disabled")
+        if name == "namespace":
+            raise InjectionError(f"remove the annotation {key}: a service always belongs to its pod's namespace")
         if name in OPTION_ANNOTATIONS:
             options[name] = value
         elif name.replace("-", "_") in SETTING_RULES or name.startswith("otel-"):
@@ -286,9 +288,14 @@ def _parse_annotations(annotations: dict[str, Any]) -> tuple[dict[str, str], dic
 def _validate_settings(values: dict[str, str]) -> Settings:
     """Validate settings as the sidecar would at startup.
 
-    TLS files and server URLs are not checked, because they are available only inside the pod.
+    TLS files, server URLs and the namespace are not checked, because they are available only inside the pod.
     """
-    placeholders = {"broker_url": "embedded:", "registry_url": "embedded:", "blob_url": "s3://bucket"}
+    placeholders = {
+        "broker_url": "embedded:",
+        "registry_url": "embedded:",
+        "blob_url": "s3://bucket",
+        "namespace": "any",
+    }
     checkable_values = {name: value for name, value in values.items() if not name.startswith("tls_")}
     try:
         return load_settings({env_var_name(name): value for name, value in (placeholders | checkable_values).items()})

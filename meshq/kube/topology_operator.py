@@ -34,10 +34,10 @@ def build_topology_operator_resources(
     if service_match is None:
         message = "must name the Service of a RabbitmqCluster and its namespace, such as amqp://rabbitmq.infra"
         raise InvalidSettingsError([SettingError("broker", message)])
-    cluster_name, namespace = service_match[1], service_match[2] or access_policy.namespace
+    cluster_name, namespace = service_match[1], service_match[2] or access_policy.namespace or "default"
 
     def metadata(*names: str) -> dict[str, str]:
-        return {"name": ".".join(("meshq", *names)), "namespace": namespace}
+        return {"name": ".".join(("meshq", *names)).replace("_", "."), "namespace": namespace}
 
     def build_resource(kind: str, *names: str, **spec: object) -> dict[str, Any]:
         spec["rabbitmqClusterReference"] = {"name": cluster_name}

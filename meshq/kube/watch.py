@@ -2,10 +2,12 @@
 
 import asyncio
 import logging
+from collections import Counter
 from collections.abc import AsyncIterator, Callable, Mapping, Sequence
-from typing import Any, Protocol
+from typing import Any, NamedTuple, Protocol
 
 from meshq.core.scaling.deployment import KubernetesApiError
+from meshq.kube.quota import MAX_OBJECT_BYTES, STATUS_BYTES, NamespaceQuota, measure
 
 logger = logging.getLogger(__name__)
 
@@ -17,6 +19,8 @@ RETRY_DELAY_SECONDS = 1.0
 """Delay before a retry after a Kubernetes API error."""
 MISSING_KIND_POLL_INTERVAL_SECONDS = 10.0
 """Interval between checks whether a missing CRD has been installed."""
+MAX_REJECTIONS_PER_NAMESPACE = 500
+"""The number of rejected objects of one kind that are remembered, so that their rejection can be reported."""
 
 
 class ObjectSource(Protocol):
@@ -37,14 +41,25 @@ def get_namespaced_name(obj: KubeObject) -> NamespacedName:
     return metadata.get("namespace", ""), metadata["name"]
 
 
+class RejectedObject(NamedTuple):
+    """An object that exceeds its namespace's quota."""
+
+    stub: KubeObject
+    """The object's identity and status."""
+    reason: str
+
+
 class ObjectCache:
-    """The objects of one kind. While the Kubernetes API is unreachable, it keeps the last known ones.
+    """The objects of one kind, within a quota for each namespace.
+
+    While the Kubernetes API is unreachable, it keeps the last known objects.
 
     Args:
         source: The Kubernetes API client.
         path: The API path that lists the objects, optionally with a selector.
         on_change: Called with the names of the objects that were added, changed or deleted.
         select: Reduces an object to the parts that are kept. A change to other parts does not call `on_change`.
+        max_object_bytes: The size limit for the kept parts of one object.
     """
 
     def __init__(
@@ -53,12 +68,17 @@ class ObjectCache:
         path: str,
         on_change: Callable[[Sequence[NamespacedName]], None] = lambda _: None,
         select: Callable[[KubeObject], KubeObject] = lambda obj: obj,
+        max_object_bytes: int = MAX_OBJECT_BYTES,
     ) -> None:
         self._source = source
         self._path = path
         self._on_change = on_change
         self._select = select
         self.objects: dict[NamespacedName, KubeObject] = {}
+        self.rejected: dict[NamespacedName, RejectedObject] = {}
+        """The objects that are missing from `objects`, because they exceed the quota."""
+        self._quota = NamespaceQuota(max_object_bytes)
+        self._rejection_counts = Counter[str]()
         self.is_listed = False
         """Whether `objects` is complete. It is False before the first listing, and while the CRD is not installed."""
         self.is_failing = False
@@ -67,13 +87,15 @@ class ObjectCache:
 
     async def refresh(self) -> str:
         """List the objects once, and return the list's resource version. Raises KubernetesApiError."""
-        items, version = await self._source.list_objects(
-            self._path, lambda obj: (get_namespaced_name(obj), self._select(obj))
-        )
-        old, self.objects = self.objects, dict(items)
+        self._rejection_counts.clear()
+        items, version = await self._source.list_objects(self._path, self._admit)
+        old, entries = self.objects | self.rejected, dict(filter(None, items))
+        self.objects = {name: entry for name, entry in entries.items() if not isinstance(entry, RejectedObject)}
+        self.rejected = {name: entry for name, entry in entries.items() if isinstance(entry, RejectedObject)}
+        self._quota.retain(self.objects)
         self.is_listed = bool(version)
         self.is_failing = self._is_crd_removed = not version and (bool(old) or self._is_crd_removed)
-        if changed := [name for name in old.keys() | self.objects.keys() if old.get(name) != self.objects.get(name)]:
+        if changed := [name for name in old.keys() | entries.keys() if old.get(name) != entries.get(name)]:
             self._on_change(changed)
         return version
 
@@ -87,17 +109,44 @@ class ObjectCache:
                     await asyncio.sleep(MISSING_KIND_POLL_INTERVAL_SECONDS)
                     continue
                 async for event_type, obj in self._source.watch(self._path, version):
-                    name = get_namespaced_name(obj)
-                    if event_type == "DELETED":
-                        self.objects.pop(name, None)
-                    elif (selected := self._select(obj)) != self.objects.get(name):
-                        self.objects[name] = selected
-                    else:
-                        continue
-                    self._on_change([name])
+                    self._apply_event(event_type, obj)
                 last_error = ""
             except KubernetesApiError as error:
                 if str(error) != last_error:
                     logger.warning("Kubernetes watch failed: %s; keeping the last known objects and retrying", error)
                 last_error, self.is_failing = str(error), True
                 await asyncio.sleep(RETRY_DELAY_SECONDS)
+
+    def _apply_event(self, event_type: str, obj: KubeObject) -> None:
+        name = get_namespaced_name(obj)
+        self._rejection_counts[name[0]] -= name in self.rejected
+        old = self.rejected.pop(name, None) or self.objects.pop(name, None)
+        self._quota.release(name)
+        _, entry = (event_type != "DELETED" and self._admit(obj)) or (name, None)
+        if isinstance(entry, RejectedObject):
+            self.rejected[name] = entry
+        elif entry is not None:
+            self.objects[name] = entry
+        if entry != old:
+            self._on_change([name])
+
+    def _admit(self, obj: KubeObject) -> tuple[NamespacedName, KubeObject | RejectedObject] | None:
+        """Return the object's name and what is kept of it, or None if its namespace has too many rejected objects."""
+        name = get_namespaced_name(obj)
+        try:
+            selected = self._select(obj)
+        except Exception as error:  # noqa: BLE001 - one tenant's object must not end the watch of all others
+            reason = f"meshq cannot read it: {error!r:.200}"
+        else:
+            if not (reason := self._quota.reserve(name, selected)):
+                return name, selected
+        if self._rejection_counts[name[0]] >= MAX_REJECTIONS_PER_NAMESPACE:
+            return None
+        self._rejection_counts[name[0]] += 1
+        keys = ("namespace", "name", "uid", "generation", "resourceVersion", "creationTimestamp")
+        status = obj.get("status") or {}
+        stub = {
+            "metadata": {key: obj["metadata"].get(key) for key in keys},
+            "status": status if measure(status) <= STATUS_BYTES else {},
+        }
+        return name, RejectedObject(stub, reason)

@@ -2,7 +2,9 @@
 
 import logging
 import os
-from contextlib import AsyncExitStack
+from collections import Counter
+from collections.abc import Iterator
+from contextlib import AsyncExitStack, contextmanager
 from functools import partial
 
 import uvloop
@@ -18,6 +20,7 @@ from meshq.core.http import problem_response
 from meshq.core.scaling.deployment import KubernetesApiError
 from meshq.kube.admission import ObjectLister, ReviewRequest, ReviewResponse, admit
 from meshq.kube.pod import SidecarDefaults
+from meshq.kube.quota import KIB, MIB, estimate_memory
 from meshq.kube.serving_certificate import (
     CertificateFiles,
     CertificateSource,
@@ -45,6 +48,37 @@ SHUTDOWN_TIMEOUT_SECONDS = 5.0
 INVALID_REVIEW_MESSAGE = (
     "expected an admission.k8s.io/v1 AdmissionReview for a Pod, as sent by the Kubernetes API server"
 )
+LIMITS = Limits(max_body=MIB, max_header_bytes=8 * KIB, max_connections=256, idle_timeout=IDLE_TIMEOUT_SECONDS)
+"""Any pod can connect to the webhook, and each connection can buffer about 0.5 MiB."""
+MAX_REVIEW_BYTES = 4 * MIB
+"""The limit for one parsed review. A pod with 1,000 environment variables takes a quarter of it."""
+MAX_IN_FLIGHT_BYTES = 64 * MIB
+REVIEW_OVERHEAD_BYTES = 64 * KIB
+"""The memory that a request takes in addition to its review."""
+
+
+class _OverloadedError(Exception):
+    """The client or the namespace has used its share of `MAX_IN_FLIGHT_BYTES`."""
+
+
+class _ReviewBudget:
+    """Shares `MAX_IN_FLIGHT_BYTES`. No client, and no namespace behind the API server, may hold more than is free."""
+
+    def __init__(self) -> None:
+        self._used = Counter[tuple[str, ...]]()
+        """The bytes in total, by client, and by client and namespace."""
+
+    @contextmanager
+    def reserve(self, client: str, namespace: str, size: int) -> Iterator[None]:
+        """Raises _OverloadedError."""
+        reservation = Counter[tuple[str, ...]]({(): size, (client,): size, (client, namespace): size})
+        if sum(self._used[key] + size for key in reservation) > MAX_IN_FLIGHT_BYTES:
+            raise _OverloadedError
+        self._used += reservation
+        try:
+            yield
+        finally:
+            self._used -= reservation
 
 
 def create_app(defaults: SidecarDefaults, api: ObjectLister | None = None) -> FastAPI:
@@ -53,19 +87,28 @@ def create_app(defaults: SidecarDefaults, api: ObjectLister | None = None) -> Fa
     # The API server sends no credentials by default. A review changes nothing, and reveals only the names and
     # ports of Services, as cluster DNS does.
     router = APIRouter(dependencies=[Depends(apis.allow_anonymous)])
+    budget = _ReviewBudget()
 
     # GET is routed so that a manual check gets INVALID_REVIEW_MESSAGE.
     @router.api_route(
         "/inject", methods=["GET", "POST"], response_model=ReviewResponse, response_model_exclude_none=True
     )
     async def inject(request: Request) -> ReviewResponse | Response:
+        body = await request.body()
+        size = estimate_memory(body)
+        if size > MAX_REVIEW_BYTES:
+            return PlainTextResponse("this pod is too large for meshq: make it smaller, or disable injection", 413)
         try:
             # Parsed by hand: FastAPI would reject a body parameter unless the Content-Type is JSON.
-            review = ReviewRequest.model_validate_json(await request.body())
+            review = ReviewRequest.model_validate_json(body)
         except ValidationError:
             return apis.to_response(problem_response(400, "Bad request", INVALID_REVIEW_MESSAGE))
+        client = request.client.host if request.client else ""
         try:
-            return ReviewResponse(response=await admit(review.request, defaults, api))
+            with budget.reserve(client, review.request.namespace, size + REVIEW_OVERHEAD_BYTES):
+                return ReviewResponse(response=await admit(review.request, defaults, api))
+        except _OverloadedError:
+            return PlainTextResponse("meshq is admitting too many pods concurrently: retry", 503)
         except KubernetesApiError as error:
             logger.warning("failed to look up the Services in namespace %s: %s", review.request.namespace, error)
             # The API server applies the webhook's failurePolicy, and quotes a plain-text body in its own error.
@@ -86,7 +129,7 @@ class Webhook:
     def __init__(self, source: CertificateSource, defaults: SidecarDefaults, api: ObjectLister | None = None) -> None:
         self.certificate = ServingCertificate(source)
         self._app = create_app(defaults, api)
-        self._server = AsgiServer(Limits(idle_timeout=IDLE_TIMEOUT_SECONDS))
+        self._server = AsgiServer(LIMITS)
         self._tasks = BackgroundTasks()
 
     async def start(self, host: str, port: int) -> int:

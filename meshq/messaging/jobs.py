@@ -11,7 +11,7 @@ from itertools import islice
 
 from meshq.core.delivery.results import make_cancelled_result
 from meshq.core.jobs import JobRecord, JobState, JobUpdate, get_job_path
-from meshq.core.names import SERVICE_PATTERN
+from meshq.core.names import SERVICE_ID_PATTERN
 from meshq.core.protocol.message import Request
 from meshq.core.protocol.message_codec import encode_error_reply
 from meshq.interfaces import Store, StoreFullError, StoreUnavailableError
@@ -166,7 +166,7 @@ async def record_purged(store: Store, callee: str, calls: Iterable[Request]) -> 
     """
     updates: defaultdict[str, dict[str, JobUpdate]] = defaultdict(dict)
     for call in calls:
-        if call.is_job and re.fullmatch(SERVICE_PATTERN, call.caller):
+        if call.is_job and re.fullmatch(SERVICE_ID_PATTERN, call.caller):
             updates[call.caller][call.id] = JobUpdate(
                 JobState.CANCELLED, "", 0, "", created_ms=call.accepted_ms, path=get_job_path(call.target)
             )

@@ -20,7 +20,7 @@ from meshq.adapters import factory
 from meshq.adapters.amqp.management import ManagementQueueStats
 from meshq.adapters.amqp.prometheus import PrometheusQueueStats
 from meshq.adapters.clock import SystemClock
-from meshq.adapters.http.asgi import AsgiServer
+from meshq.adapters.http.asgi import READ_ONLY_LIMITS, AsgiServer
 from meshq.adapters.keda_grpc import KedaServer
 from meshq.adapters.metrics import CONTENT_TYPE, SignalMetrics
 from meshq.adapters.tls import ClientTlsFiles, ServerTlsFiles, load_server_files
@@ -219,7 +219,7 @@ class SignalsServer:
         )
         sampler.on_evaluation(metrics.record_evaluation)
         app: ASGIApp = create_app(sampler, metrics.render, CONTENT_TYPE, self._clock)
-        keda_server, http_server = KedaServer(KedaScaler(sampler)), AsgiServer()
+        keda_server, http_server = KedaServer(KedaScaler(sampler)), AsgiServer(READ_ONLY_LIMITS)
         self._exit_stack.push_async_callback(keda_server.close)
         self._exit_stack.push_async_callback(http_server.close, SHUTDOWN_TIMEOUT_SECONDS)
         with _reporting_bind_error("--grpc-port", ports.grpc):

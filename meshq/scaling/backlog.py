@@ -16,6 +16,7 @@ from collections.abc import Iterable, Mapping, Sequence
 from types import MappingProxyType
 from typing import NamedTuple
 
+from meshq.core.names import format_service, get_namespace
 from meshq.core.protocol.topology import (
     is_broadcast_queue,
     is_call_queue,
@@ -23,7 +24,7 @@ from meshq.core.protocol.topology import (
     parse_queue_name,
     parse_results_service,
 )
-from meshq.core.registry.instances import InstanceState
+from meshq.core.registry.instances import EMPTY_SNAPSHOT, InstanceState, Snapshot
 from meshq.core.registry.load_reports import InboundStats, LoadReport, OutboundStats
 from meshq.interfaces import QueueStats
 from meshq.scaling.subscriptions import AttributedStats
@@ -62,6 +63,7 @@ class MeshStats:
         queues: Statistics of all broker queues; None if the broker did not respond.
         reports: The instances' load reports; None if the registry did not respond.
         subscription_stats: Statistics of the durable subscription queues, attributed to topics.
+        snapshot: Provides the `allow` lists.
     """
 
     def __init__(
@@ -69,8 +71,10 @@ class MeshStats:
         queues: Iterable[QueueStats] | None,
         reports: ReportsByInstance | None,
         subscription_stats: Iterable[AttributedStats] = (),
+        snapshot: Snapshot = EMPTY_SNAPSHOT,
     ) -> None:
         self.reports = reports
+        self._snapshot = snapshot
         self.has_queue_stats = queues is not None
         self.shared_queues: dict[str, list[QueueStats]] = defaultdict(list)
         """Queues that all replicas consume, by topic."""
@@ -96,10 +100,16 @@ class MeshStats:
             self._add_report(service, instance_id, report)
 
     def _add_report(self, service: str, instance_id: str, report: LoadReport) -> None:
-        self.waiting_service_by_topic |= dict.fromkeys(report.awaited_topics, service)
-        self.spooled_count_by_topic.update(report.spooled_counts)
+        def may_call(topic: str) -> bool:
+            """A report must not scale another namespace's service whose `allow` list rejects the reporter."""
+            policy = self._snapshot.get_policy(topic.partition(".")[0])
+            return get_namespace(topic) == get_namespace(service) or policy.is_allowed(service)
+
+        self.waiting_service_by_topic |= dict.fromkeys(filter(may_call, report.awaited_topics), service)
+        self.spooled_count_by_topic.update({topic: n for topic, n in report.spooled_counts.items() if may_call(topic)})
         for topic_name, counts in report.outbound_stats.items():
-            self.call_stats_by_topic[topic_name][f"{service}/{instance_id} {topic_name}"] = counts
+            if may_call(topic_name):
+                self.call_stats_by_topic[topic_name][f"{service}/{instance_id} {topic_name}"] = counts
         for topic_name, stats in report.inbound_stats.items():
             if topic_name.rpartition(".v")[0] == service:
                 self.inbound_stats_by_topic[topic_name][f"{instance_id} {topic_name}"] = stats
@@ -164,7 +174,7 @@ def describe_other_work(workload: Workload, mesh_stats: MeshStats, external_queu
         return None
     for name in workload.served_topics:
         if service := mesh_stats.waiting_service_by_topic.get(name):
-            return f"{service} is waiting for it to start"
+            return f"{format_service(service, get_namespace(name))} is waiting for it to start"
     queues_by_description = {
         "events are waiting for individual instances": mesh_stats.instance_queues.get(workload.name, [])
     }

@@ -6,7 +6,8 @@ once they have finished their messages (see `meshq.core.scaling.deployment`). A 
 the next pass, without affecting other workloads.
 
 The targets come from MeshServices (see `meshq.scaling.mesh_services`) and from MESHQ_SIGNALS_DIRECT, which lists
-Deployments and their topics: `shop/orders-v2=orders@2,shop/billing=billing@1`.
+Deployments and their topics: `shop/orders-v2=orders@2,shop/billing=billing@1`. Each service is in the namespace of its
+Deployment.
 """
 
 import asyncio
@@ -32,7 +33,7 @@ from meshq.core.scaling.model import SAMPLE_INTERVAL_SECONDS
 from meshq.interfaces import RegistryUnavailableError
 from meshq.scaling.drain_tracker import DrainTracker
 from meshq.scaling.first_start import needs_first_start
-from meshq.scaling.signals import SignalSource
+from meshq.scaling.signals import SignalSource, resolve_topic
 
 logger = logging.getLogger(__name__)
 TARGET_FORMAT = "<namespace>/<deployment>=<service>@<major>"
@@ -167,7 +168,9 @@ class DirectScaler:
         """
         changed_topics, self._changed_topics = self._changed_topics, set()
         self._change_event.clear()
-        for key, target in self._targets.items():
+        for key, listed_target in self._targets.items():
+            topic = resolve_topic(self._signals, listed_target.topic, listed_target.namespace)
+            target = listed_target._replace(topic=topic)
             if not self._signals.is_leader:  # another leader may change the replica counts
                 self._last_replicas.clear()
                 self._outcomes.clear()
@@ -182,7 +185,7 @@ class DirectScaler:
                 if outcome is not None and outcome != self._outcomes.get(key):
                     self._outcomes[key] = outcome
                     is_problem = outcome.state is ScalingState.FAILED or (
-                        outcome.state is ScalingState.DELEGATED and target in self._explicit_targets
+                        outcome.state is ScalingState.DELEGATED and listed_target in self._explicit_targets
                     )
                     logger.log(logging.WARNING if is_problem else logging.INFO, "%s", outcome.message)
 

@@ -1,8 +1,8 @@
 """The Kubernetes External Metrics API, which an HPA without KEDA queries through the kube-apiserver.
 
-A mesh has no namespaces, so every namespace sees all topics. An HPA sums the values that it receives, so a partial list
-would be too low. If the value of any matching topic is stale or unknown, the response is therefore a 503, and the HPA
-keeps the current replica count.
+A namespace sees its own topics, under their bare names. An HPA sums the values that it receives, so a partial list would
+be too low. If the value of any matching topic is stale or unknown, the response is therefore a 503, and the HPA keeps the
+current replica count.
 """
 
 import math
@@ -16,11 +16,24 @@ from fastapi.responses import JSONResponse
 from pydantic import Field
 from starlette.exceptions import HTTPException
 
-from meshq.core.names import InvalidNameError, parse_major, parse_topic, topic_name, validate_service_name
+from meshq.core.names import (
+    InvalidNameError,
+    parse_major,
+    parse_topic,
+    split_namespace,
+    topic_name,
+    validate_service_name,
+)
 from meshq.scaling.first_start import needs_first_start
 from meshq.scaling.label_selector import LabelRequirement, matches_selector, parse_label_selector
 from meshq.scaling.models import CamelCaseModel
-from meshq.scaling.signals import LABELS, SignalSource, describe_unknown_value, get_gauge_values, get_label_values
+from meshq.scaling.signals import (
+    LABELS,
+    SignalSource,
+    describe_unknown_value,
+    get_gauge_values,
+    resolve_topic,
+)
 from meshq.web import apis
 
 API_GROUP = "external.metrics.k8s.io"
@@ -98,11 +111,11 @@ def add_routes(app: FastAPI, signals: SignalSource) -> None:
     async def get_external_metric(
         namespace: str, metric: str, selector: Annotated[str, Query(alias="labelSelector")] = ""
     ) -> ExternalMetricValueList:
-        """Return the metric's value for each major version that matches the label selector.
+        """Return the metric's value for each major version in the namespace that matches the label selector.
 
-        The namespace is ignored. The response is a 503 if any of the values is unknown.
+        The response is a 503 if any of the values is unknown.
         """
-        return ExternalMetricValueList(items=get_metric_values(signals, metric.rstrip("/"), selector))
+        return ExternalMetricValueList(items=get_metric_values(signals, metric.rstrip("/"), selector, namespace))
 
     app.include_router(router)
     problem_handler: Any = app.exception_handlers[HTTPException]
@@ -121,8 +134,10 @@ def add_routes(app: FastAPI, signals: SignalSource) -> None:
         return await status_handler(request, StatusError(405, "metrics are read-only"))
 
 
-def get_metric_values(signals: SignalSource, metric: str, label_selector: str) -> list[ExternalMetricValue]:
-    """Return the value of `metric` for every topic that matches the label selector.
+def get_metric_values(
+    signals: SignalSource, metric: str, label_selector: str, namespace: str
+) -> list[ExternalMetricValue]:
+    """Return the value of `metric` for every topic in `namespace` that matches the label selector.
 
     Raises:
         StatusError: The selector is invalid (400), the metric does not exist (404) or a value is unavailable (503).
@@ -138,8 +153,9 @@ def get_metric_values(signals: SignalSource, metric: str, label_selector: str) -
         raise StatusError(400, f"labelSelector: {error}") from error
     items = []
     for signal in signals.list_signals():
-        metric_labels = dict(zip(LABELS, get_label_values(signal), strict=True))
-        if matches_selector(selector, metric_labels):
+        service, topic = split_namespace(signal.service)[0], split_namespace(signal.topic)[0]
+        metric_labels = dict(zip(LABELS, (service, str(signal.major), topic), strict=True))
+        if matches_selector(selector, metric_labels) and resolve_topic(signals, service, namespace) == signal.service:
             value = get_gauge_values(signal).get(GAUGE_BY_METRIC_NAME[metric])
             if value is None:
                 raise StatusError(503, f"{metric} is unknown for {describe_unknown_value(signals, signal)}")
@@ -148,7 +164,8 @@ def get_metric_values(signals: SignalSource, metric: str, label_selector: str) -
             )
     if not items and GAUGE_BY_METRIC_NAME[metric] == "desired_replicas":
         required_labels = _get_required_labels(selector)
-        if (name := _topic_from_labels(required_labels)) and needs_first_start(signals, name):
+        name = _topic_from_labels(required_labels)
+        if name and needs_first_start(signals, resolve_topic(signals, name, namespace)):
             items.append(_build_metric_value(metric, required_labels, datetime.now(UTC).replace(microsecond=0), 1))
     if not items and signals.error:
         raise StatusError(503, signals.error)

@@ -1,6 +1,7 @@
 """The read-only HTTP API of `meshq signals`. The HTTP port and the HTTPS port serve the same application."""
 
 from collections.abc import Callable
+from contextlib import suppress
 from typing import Any
 
 from fastapi import APIRouter, Depends, FastAPI, Response
@@ -8,6 +9,7 @@ from fastapi.responses import PlainTextResponse
 from pydantic import BaseModel, Field
 
 from meshq.core.errors import Code, problem_error
+from meshq.core.names import MAX_SERVICE_ID_LENGTH, InvalidNameError, parse_service
 from meshq.interfaces import Clock
 from meshq.scaling import external_metrics
 from meshq.scaling.models import ScaleExplanation, ScaleStatus, build_explanation, build_status
@@ -48,11 +50,16 @@ def create_app(
 
     @router.get("/v1/scale/{service:path}", responses=error_responses)
     async def explain_decisions(service: str) -> list[ScaleExplanation]:
-        """Return the scaling decision and its inputs for each major version of a service, or 404 if it is unknown."""
+        """Return the scaling decision and its inputs for each major version of a service, or 404 if it is unknown.
+
+        A service in a namespace is written `orders.shop`.
+        """
+        with suppress(InvalidNameError):  # reported as unknown
+            service = parse_service(service)
         latest_signals = signals.list_service_signals(service)
         if not latest_signals:
             code = Code.UNAVAILABLE if signals.error else Code.UNKNOWN_SERVICE
-            raise problem_error(code, describe_missing_signal(signals, service[:60], None))
+            raise problem_error(code, describe_missing_signal(signals, service[:MAX_SERVICE_ID_LENGTH], None))
         return [build_explanation(signal) for signal in latest_signals]
 
     @router.get("/metrics", response_class=PlainTextResponse)

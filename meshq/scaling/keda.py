@@ -3,8 +3,8 @@
 The only metric is `desired_replicas`, with a target of 1 per replica, so KEDA's HPA applies it unchanged. If the value
 is stale or unknown, the request fails as unavailable, and KEDA keeps the current replica count.
 
-The metadata of an `external` or `external-push` trigger names the service and its major version. The scaling policy is
-part of the service's route policy.
+The metadata of an `external` or `external-push` trigger names a service in the ScaledObject's namespace, and its major
+version. The scaling policy is part of the service's route policy.
 """
 
 import asyncio
@@ -28,6 +28,7 @@ from meshq.scaling.signals import (
     describe_missing_signal,
     describe_unknown_value,
     get_desired_replicas,
+    resolve_topic,
 )
 
 TRIGGER_KEYS = ("service", "version")
@@ -65,9 +66,7 @@ def parse_trigger(metadata: Mapping[str, str]) -> Trigger:
     reader.errors += [(key[:40], error) for key in metadata if (error := _describe_key_error(key))]
     if "service" not in values:
         reader.errors.append(("service", "is required: the name of a service, such as orders"))
-    trigger = Trigger(
-        reader.get("service", validate_service_name, ""), reader.get("version", _parse_major_version, None)
-    )
+    trigger = Trigger(reader.get("service", _parse_service_name, ""), reader.get("version", _parse_major_version, None))
     if reader.errors:
         raise problem_error(Code.BAD_REQUEST, f"invalid trigger metadata: {MappingValidationError(reader.errors)}")
     return trigger
@@ -90,6 +89,12 @@ def _describe_key_error(key: str) -> str:
     )
 
 
+def _parse_service_name(text: str) -> str:
+    if "." in text:
+        raise ValueError(f"{text[:80]!r} is not a bare name such as orders: the namespace is that of the ScaledObject")
+    return validate_service_name(text)
+
+
 def _parse_major_version(text: str) -> int:
     """Return the major version in `2`, `2.1`, `2.1.0`, `^2` or `~2.1`. Raise `ValueError` for other forms."""
     parse_selector(text)
@@ -102,7 +107,8 @@ def _parse_major_version(text: str) -> int:
 class KedaScaler:
     """The operations of a KEDA external scaler.
 
-    In every method, `metadata` is the trigger's metadata. Invalid metadata raises `ProblemError` (`bad-request`).
+    In every method, `metadata` is the trigger's metadata, and `namespace` is that of its ScaledObject. Invalid metadata
+    raises `ProblemError` (`bad-request`).
     """
 
     def __init__(self, signals: SignalSource) -> None:
@@ -128,13 +134,13 @@ class KedaScaler:
         """Validate a trigger's metadata. Nothing is returned, because the metric spec is the same for every trigger."""
         parse_trigger(metadata)
 
-    def get_desired_replicas(self, metadata: Mapping[str, str]) -> int:
+    def get_desired_replicas(self, metadata: Mapping[str, str], namespace: str = "") -> int:
         """Return the desired replica count for a trigger.
 
         Raises:
             ProblemError: The count is stale or unknown (`unavailable`).
         """
-        trigger = parse_trigger(metadata)
+        trigger = self._resolve(parse_trigger(metadata), namespace)
         signal = self._signals.get_signal(trigger.topic)
         if signal is None:
             if needs_first_start(self._signals, trigger.topic):
@@ -147,14 +153,15 @@ class KedaScaler:
             raise problem_error(Code.UNAVAILABLE, describe_unknown_value(self._signals, signal))
         return replicas
 
-    async def watch_activity(self, metadata: Mapping[str, str]) -> AsyncIterator[bool]:
+    async def watch_activity(self, metadata: Mapping[str, str], namespace: str = "") -> AsyncIterator[bool]:
         """Yield whether the workload should be active (have at least one replica), now and after each change.
 
         Nothing is yielded while the desired replica count is unknown.
         """
-        trigger = parse_trigger(metadata)
+        bare_trigger = parse_trigger(metadata)
         last_sent_is_active: bool | None = None
         while not self._closing:
+            trigger = self._resolve(bare_trigger, namespace)  # each time, because the service may have registered
             # Get the event before reading the signal, so that a change in between is not missed.
             change_event = self._change_events.setdefault(trigger.service, asyncio.Event())
             if (signal := self._signals.get_signal(trigger.topic)) is not None:
@@ -170,6 +177,9 @@ class KedaScaler:
             await wait_for_event(
                 change_event, SAMPLE_INTERVAL_SECONDS if signal is None else None
             )  # a topic without a signal reports no changes
+
+    def _resolve(self, trigger: Trigger, namespace: str) -> Trigger:
+        return trigger._replace(service=resolve_topic(self._signals, trigger.service, namespace))
 
     def _on_change(self, topic_name: str) -> None:
         if change_event := self._change_events.pop(topic_name.partition(".")[0], None):

@@ -53,7 +53,7 @@ class ManifestOptions:
 
     service: str
     major: int | None
-    namespace: str
+    namespace: str | None
     deployment: str
     min: int | None
     max: int | None
@@ -70,7 +70,18 @@ class ManifestOptions:
     def workload_description(self) -> str:
         """A description of the Deployment and the service version that it runs, for manifest comments."""
         version = self.service if self.major is None else topic_name(self.service, self.major)
-        return f"Deployment {self.namespace}/{self.deployment} ({version})"
+        return f"Deployment {self.deployment} ({version})"
+
+    @property
+    def metadata(self) -> str:
+        """The `metadata` of each namespaced object. Without a namespace, it can be applied in any."""
+        namespace = "" if self.namespace is None else f"  namespace: {_format_scalar(self.namespace)}\n"
+        return f"metadata:\n  name: {self.name}\n{namespace}"
+
+    @property
+    def namespace_text(self) -> str:
+        """The namespace, or a placeholder for it, for manifest comments."""
+        return self.namespace or "NAMESPACE"
 
     @property
     def labels(self) -> dict[str, str]:
@@ -88,11 +99,11 @@ class ManifestOptions:
     def server(self) -> ObjectRef:
         """The Service named by the scaler address, or `DEFAULT_SERVER` if the address is an IP address."""
         name, _, domain = self.scaler_address.rpartition(":")[0].partition(".")
-        return (
-            ObjectRef(name, domain.partition(".")[0] or self.namespace)
-            if _SERVICE_PATTERN.fullmatch(name)
-            else DEFAULT_SERVER
-        )
+        if not _SERVICE_PATTERN.fullmatch(name):
+            return DEFAULT_SERVER
+        if not (namespace := domain.partition(".")[0] or self.namespace):
+            raise ManifestOptionError("--address", f"add the namespace of {name}, as in {name}.meshq:{GRPC_PORT}")
+        return ObjectRef(name, namespace)
 
 
 def parse_kubernetes_version(text: str) -> tuple[int, int]:
@@ -127,7 +138,7 @@ def render(options: ManifestOptions, kind: str) -> str:
 
 def _validate(options: ManifestOptions, kind: str) -> None:
     for option, name in (("--namespace", options.namespace), ("--deployment", options.deployment)):
-        if _LABEL_PATTERN.fullmatch(name) is None:
+        if name is not None and _LABEL_PATTERN.fullmatch(name) is None:
             raise ManifestOptionError(
                 option, f"{name[:80]!r} is not a Kubernetes name: use up to 63 letters a-z, digits and hyphens"
             )
@@ -167,7 +178,7 @@ def _render_direct_scaling_rbac(options: ManifestOptions) -> str:
         f"Permissions for `meshq signals` to scale {options.workload_description} directly.",
         "A service whose MeshService has a `scale` block is scaled directly without these manifests.",
         "Otherwise, also add this variable to the chart value signals.env (separate Deployments with commas): "
-        f"MESHQ_SIGNALS_DIRECT={options.namespace}/{options.deployment}={options.service}@{options.major}",
+        f"MESHQ_SIGNALS_DIRECT={options.namespace_text}/{options.deployment}={options.service}@{options.major}",
         _policy_hint(options),
         "To scale down, it drains the least busy instances and marks their pods for deletion when they are idle.",
         "It does not scale a Deployment that an HPA or a ScaledObject also targets.",
@@ -191,7 +202,7 @@ def _render_direct_scaling_rbac(options: ManifestOptions) -> str:
   resources: [scaledobjects]
   verbs: [list]
 """
-    return header + _render_role(options.name, rules, options.server, options.namespace)
+    return header + _render_role(options, rules)
 
 
 def _render_scaled_object(options: ManifestOptions) -> str:
@@ -216,9 +227,7 @@ def _render_scaled_object(options: ManifestOptions) -> str:
 {header}\
 apiVersion: keda.sh/v1alpha1
 kind: ScaledObject
-metadata:
-  name: {options.name}
-  namespace: {_format_scalar(options.namespace)}
+{options.metadata}\
 spec:
   scaleTargetRef:
     name: {_format_scalar(options.deployment)}
@@ -243,7 +252,9 @@ spec:
 
 def _render_hpa(options: ManifestOptions) -> str:
     selector = quote(",".join(f"{label}={value}" for label, value in options.labels.items()))
-    path = f"/apis/external.metrics.k8s.io/v1beta1/namespaces/{options.namespace}/{METRIC}?labelSelector={selector}"
+    path = (
+        f"/apis/external.metrics.k8s.io/v1beta1/namespaces/{options.namespace_text}/{METRIC}?labelSelector={selector}"
+    )
     header = _format_header(
         f"An HPA scales {options.workload_description} to the replica count that meshq computes.",
         _policy_hint(options),
@@ -260,9 +271,7 @@ def _render_hpa(options: ManifestOptions) -> str:
 {header}\
 apiVersion: autoscaling/v2
 kind: HorizontalPodAutoscaler
-metadata:
-  name: {options.name}
-  namespace: {_format_scalar(options.namespace)}
+{options.metadata}\
 spec:
   scaleTargetRef:
     apiVersion: apps/v1
@@ -362,30 +371,26 @@ spec:
 """
 
 
-def _render_role(role: str, rules: str, account: ObjectRef, namespace: str) -> str:
-    """Render a Role in `namespace`, and a RoleBinding that grants it to a service account."""
+def _render_role(options: ManifestOptions, rules: str) -> str:
+    """Render a Role, and a RoleBinding that grants it to the service account of `meshq signals`."""
     return f"""\
 apiVersion: rbac.authorization.k8s.io/v1
 kind: Role
-metadata:
-  name: {role}
-  namespace: {_format_scalar(namespace)}
+{options.metadata}\
 rules:
 {rules}\
 ---
 apiVersion: rbac.authorization.k8s.io/v1
 kind: RoleBinding
-metadata:
-  name: {role}
-  namespace: {_format_scalar(namespace)}
+{options.metadata}\
 roleRef:
   apiGroup: rbac.authorization.k8s.io
   kind: Role
-  name: {role}
+  name: {options.name}
 subjects:
 - kind: ServiceAccount
-  name: {_format_scalar(account.name)}
-  namespace: {_format_scalar(account.namespace)}
+  name: {_format_scalar(options.server.name)}
+  namespace: {_format_scalar(options.server.namespace)}
 """
 
 

@@ -11,10 +11,11 @@ from collections.abc import Container, Mapping, Sequence
 from typing import Any, Protocol
 
 from meshq.aio.tasks import wait_for_event
-from meshq.core.names import format_topic, topic_name
+from meshq.core.names import format_topic, qualify, topic_name
 from meshq.core.scaling.deployment import SCALABLE_KINDS, KubernetesApiError, ScaleTarget, get_workloads_path
 from meshq.kube.detect import Workload
 from meshq.kube.pod import identify_service, is_injected
+from meshq.kube.quota import MAX_MESH_SERVICE_BYTES, MIB, limit_total, select_mesh_service
 from meshq.kube.sidecar_config import INJECT_METADATA_KEY
 from meshq.kube.watch import KubeObject, ObjectCache, ObjectSource
 from meshq.scaling.direct import DirectScaler, Outcome, ScalingState
@@ -26,6 +27,8 @@ POLL_INTERVAL_SECONDS = 10.0
 """Interval at which workloads are listed, unless a MeshService changes sooner."""
 MIN_INTERVAL_SECONDS = 1.0
 """The shortest time between two passes, which limits the load that frequent changes can cause."""
+MAX_WORKLOAD_BYTES = 64 * MIB
+"""The limit for the Services and workloads of a namespace. One namespace at a time is in memory."""
 _API_PATH = "/apis/meshq.io/v1alpha1"
 
 
@@ -46,8 +49,13 @@ class MeshServiceScaling:
         self._sampler = sampler
         self._scaler = scaler
         self._changed = asyncio.Event()
-        self._mesh_services = ObjectCache(cluster, f"{_API_PATH}/meshservices", lambda _: self._changed.set())
-        self._claims = ObjectCache(cluster, f"{_API_PATH}/meshserviceclaims", lambda _: self._changed.set())
+        self._mesh_services = ObjectCache(
+            cluster,
+            f"{_API_PATH}/meshservices",
+            lambda _: self._changed.set(),
+            select_mesh_service,
+            MAX_MESH_SERVICE_BYTES,
+        )
         self._workloads: dict[str, Mapping[str, Sequence[ScaleTarget]]] = {}
         """The last known workloads, by namespace and service name."""
         self._is_status_failing = False
@@ -56,7 +64,6 @@ class MeshServiceScaling:
         """Follow the MeshServices and their workloads until cancelled."""
         async with asyncio.TaskGroup() as group:
             group.create_task(self._mesh_services.run())
-            group.create_task(self._claims.run())
             while True:
                 self._changed.clear()
                 if self._sampler.is_leader:
@@ -67,9 +74,7 @@ class MeshServiceScaling:
                 await asyncio.sleep(MIN_INTERVAL_SECONDS)
 
     async def _reconcile(self) -> None:
-        # `Accepted` is no proof of ownership, because a wildcard role in a namespace includes the status subresource.
-        owned = {(claim["spec"]["namespace"], name) for (_, name), claim in self._claims.objects.items()}
-        scaled = [key for key, item in self._mesh_services.objects.items() if key in owned and _asks_for_scaling(item)]
+        scaled = [key for key, item in self._mesh_services.objects.items() if _asks_for_scaling(item)]
         previous, self._workloads, errors = self._workloads, {}, {}
         for namespace in {namespace for namespace, _ in scaled}:
             try:
@@ -83,7 +88,7 @@ class MeshServiceScaling:
                 errors[namespace] = Outcome(ScalingState.FAILED, message)
         targets, outcomes = [], {}
         for namespace, service in scaled:
-            service_targets, service_outcomes = self._select(service, self._workloads[namespace].get(service, ()))
+            service_targets, service_outcomes = self._select(namespace, service)
             targets += service_targets
             outcomes[namespace, service] = [errors[namespace]] if namespace in errors else service_outcomes
         self._scaler.set_discovered_targets(targets)
@@ -92,16 +97,16 @@ class MeshServiceScaling:
             if status != resource.get("status", {}).get("scaling"):
                 await self._set_status(namespace, service, status)
 
-    def _select(self, service: str, workloads: Sequence[ScaleTarget]) -> tuple[list[ScaleTarget], list[Outcome]]:
+    def _select(self, namespace: str, service: str) -> tuple[list[ScaleTarget], list[Outcome]]:
         """Return those of a service's workloads that can be scaled, and the outcomes to report."""
-        if not workloads:
+        if not (workloads := self._workloads[namespace].get(service)):
             message = (
                 f"no Deployment, StatefulSet or Rollout in this namespace runs {service}: enable injection for the "
                 "workload, and set the annotation meshq.io/service on its pods if they get another name"
             )
             return [], [Outcome(ScalingState.PENDING, message)]
-        snapshot = self._sampler.snapshot
-        if service in snapshot.services and snapshot.get_policy(service).scale is None:
+        snapshot, service_id = self._sampler.snapshot, qualify(service, namespace)
+        if service_id in snapshot.services and snapshot.get_policy(service_id).scale is None:
             # The decisions still follow the default policy, which could scale below this service's minimum.
             return [], [Outcome(ScalingState.PENDING, "waiting for the scaling policy to reach the registry")]
         targets, outcomes = [], []
@@ -123,22 +128,25 @@ class MeshServiceScaling:
         """Return the namespace's workloads whose pods get a sidecar, by service name. Raises KubernetesApiError."""
         path = f"/api/v1/namespaces/{namespace}"
         injects_all = _has_inject_label(await self._cluster.send("GET", path))
-        services, _ = await self._cluster.list_objects(f"{path}/services")
+        select = limit_total(MAX_WORKLOAD_BYTES)
+        services, _ = await self._cluster.list_objects(f"{path}/services", select)
         resources = {
             Workload(kind, resource["metadata"]["name"]): resource
             for kind in SCALABLE_KINDS
-            for resource in (await self._cluster.list_objects(get_workloads_path(kind, namespace)))[0]
+            for resource in (await self._cluster.list_objects(get_workloads_path(kind, namespace), select))[0]
         }
         found = defaultdict(list)
         for workload, template in _get_templates(resources).items():
             is_meshed = injects_all or is_injected(template) or _has_inject_label(template)
             if is_meshed and (identity := identify_service(workload, template, services)):
-                found[identity[0]].append(ScaleTarget(namespace, workload.name, topic_name(*identity), workload.kind))
+                service, major = identity
+                topic = topic_name(qualify(service, namespace), major)
+                found[service].append(ScaleTarget(namespace, workload.name, topic, workload.kind))
             await asyncio.sleep(0)  # a large namespace must not delay the servers
         for service, (target, *others) in found.items():
             # During a rollout to the next major version, most of the load may still be on the previous one.
             if not others and _is_rolling_out(resources[Workload(target.kind, target.name)]):
-                found[service] = [target._replace(topic=service)]
+                found[service] = [target._replace(topic=qualify(service, namespace))]
         return dict(found)
 
     async def _set_status(self, namespace: str, service: str, status: Mapping[str, str] | None) -> None:

@@ -5,6 +5,7 @@ from typing import Any
 from pydantic import BaseModel, ConfigDict, Field
 from pydantic.alias_generators import to_camel
 
+from meshq.core.names import service_as_fields
 from meshq.core.registry.views import format_unix_ms
 from meshq.core.scaling.model import Decision, Sample
 from meshq.core.scaling.policy import policy_as_json
@@ -20,6 +21,7 @@ class CamelCaseModel(BaseModel):
 
 class _Topic(CamelCaseModel):
     service: str
+    namespace: str | None = Field(default=None, exclude_if=lambda value: value is None)
     version: str
     topic: str
 
@@ -75,8 +77,8 @@ class ScaleExplanation(ScaleStatus):
 
 
 def build_status(signal: ScalingSignal) -> ScaleStatus:
-    decision = _decision_fields(signal.sample, signal.decision)
-    return ScaleStatus(service=signal.service, version=signal.version, topic=signal.topic, **decision)
+    fields = _decision_fields(signal.sample, signal.decision) | service_as_fields(signal.service)
+    return ScaleStatus(version=signal.version, topic=signal.topic, **fields)
 
 
 def build_explanation(signal: ScalingSignal) -> ScaleExplanation:

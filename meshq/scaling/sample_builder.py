@@ -72,7 +72,7 @@ class SampleBuilder:
             if observation.queues is None
             else self.subscriptions.attribute(observation.queues, self._snapshot, observation.at)
         )
-        mesh_stats = MeshStats(observation.queues, reports, subscription_stats)
+        mesh_stats = MeshStats(observation.queues, reports, subscription_stats, self._snapshot)
         external_queues = self._assign_external_queues(workloads, mesh_stats)
         samples = {
             workload.name: self._build_sample(

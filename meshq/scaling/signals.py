@@ -8,7 +8,7 @@ from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from typing import NamedTuple, Protocol
 
-from meshq.core.names import format_topic
+from meshq.core.names import format_service, format_topic, qualify
 from meshq.core.scaling.model import Decision, Sample, ScalingPolicy
 
 
@@ -76,6 +76,17 @@ class SignalSource(Protocol):
         """
 
 
+def resolve_topic(signals: SignalSource, topic: str, namespace: str) -> str:
+    """Return what a topic or service name means to an autoscaler in a Kubernetes namespace.
+
+    That is the namespace's service or, if it has none of that name, the service without a namespace. Hand-written
+    sidecars need not have one. It is never the service of another namespace, unless `topic` is already qualified.
+    """
+    name, dot, version = topic.partition(".")
+    service = qualify(name, namespace)
+    return topic if signals.get_signal(service) is None else service + dot + version
+
+
 LABELS = ("service", "version", "topic")
 
 GAUGES = {
@@ -97,7 +108,7 @@ def get_label_values(signal: ScalingSignal) -> tuple[str, str, str]:
 
     `version` is only the major version, so that series and selectors remain valid across releases.
     """
-    return signal.service, str(signal.major), signal.topic
+    return format_service(signal.service), str(signal.major), signal.topic
 
 
 def iter_gauge_rows(signals: SignalSource) -> Iterator[tuple[tuple[str, ...], Mapping[str, float]]]:
@@ -143,9 +154,9 @@ def describe_unknown_value(signals: SignalSource, signal: ScalingSignal) -> str:
 
 def describe_missing_signal(signals: SignalSource, service: str, major: int | None) -> str:
     """Return why there is no signal for a service, or for one of its major versions."""
-    name = service if major is None else f"{service}@{major}"
+    name = format_service(service) + ("" if major is None else f"@{major}")
     if signals.error:
         return f"{name}: {signals.error}"
     known_majors = ", ".join(str(signal.major) for signal in signals.list_service_signals(service))
-    hint = f"; {service} has major versions {known_majors}" if known_majors else ""
+    hint = f"; {format_service(service)} has major versions {known_majors}" if known_majors else ""
     return f"{name} is unknown: it has no instances and no queues, or `meshq signals` has not seen it yet{hint}"

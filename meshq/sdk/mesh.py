@@ -10,7 +10,7 @@ from weakref import WeakSet
 
 from meshq.core.errors import Code
 from meshq.core.http import Headers, HttpRequest, HttpResponse, get_header
-from meshq.core.names import validate_service_name
+from meshq.core.names import parse_service
 from meshq.core.protocol.cloudevents import percent_encode
 from meshq.core.url_rewriting import strip_mount_prefix
 from meshq.sdk.bodies import decode
@@ -624,13 +624,14 @@ class Mesh:
         """Return one service from the sidecar's latest registry snapshot.
 
         Args:
-            name: The service name, without a version.
+            name: The service name, without a version: `orders` or `orders.shop`.
 
         Raises:
             MeshError: The service is not registered (`unknown-service`), or the sidecar is unreachable.
             ValueError: The name is malformed.
         """
-        return await self._fetch_service(validate_service_name(name), b"")
+        parse_service(name)
+        return await self._fetch_service(name, b"")
 
     async def watch(self, service: str) -> AsyncGenerator[ServiceView, None]:
         """Yield the current state of a service, and then its new state after every change.
@@ -639,7 +640,7 @@ class Mesh:
         unavailable. It ends only when the caller exits the loop.
 
         Args:
-            service: The service name, without a version.
+            service: The service name, without a version: `orders` or `orders.shop`.
 
         Raises:
             CallError: The sidecar returned a permanent error.
@@ -651,7 +652,7 @@ class Mesh:
                 print(orders.ready)
             ```
         """
-        validate_service_name(service)
+        parse_service(service)
         previous_view: ServiceView | None = None
         while True:
             query = (

@@ -17,7 +17,7 @@ from starlette.types import Message, Receive, Scope, Send
 
 from meshq.core.delivery.timeouts import parse_app_timeout
 from meshq.core.http import get_header
-from meshq.core.names import format_topic, parse_event, parse_version, validate_service_name
+from meshq.core.names import format_topic, parse_event, parse_version, validate_namespace, validate_service_name
 from meshq.core.subscriptions.model import SubscriptionMode
 from meshq.core.subscriptions.parser import parse_pattern, parse_replay_start, validate_subscription_name
 from meshq.core.subscriptions.records import EVENTS_PATH
@@ -104,6 +104,7 @@ class Service(FastAPI):
         self,
         event: str,
         *,
+        namespace: str | None = None,
         mode: ModeName = "shared",
         name: str | None = None,
         filter: Mapping[str, str] | None = None,
@@ -117,6 +118,7 @@ class Service(FastAPI):
         Args:
             event: An event name or pattern, with an optional major version (default: 1): `payments.settled@2` or
                 `payments.*`.
+            namespace: The publishers' Kubernetes namespace, which must share the event. Default: the service's own.
             mode: `shared` delivers each event to one instance of the service, and `broadcast` to every instance.
                 `ordered` handles one event at a time per ordering key, and `exclusive` one at a time in total. `replay`
                 starts with past events.
@@ -133,7 +135,7 @@ class Service(FastAPI):
         replay_start = None if start is None else parse_replay_start(start)
         create_handler = partial(
             EventHandler,
-            parse_pattern(event),
+            parse_pattern(event)._replace(namespace="" if namespace is None else validate_namespace(namespace)),
             SubscriptionMode(mode),
             subscription_name,
             dict(filter or {}),

@@ -84,7 +84,7 @@ class Subscription:
         """A regular expression that matches the subscribed topics, with a leading dot: `.payments.card.settled.v1`."""
         label = r"\.[^.]+"
         wildcards = {"*": label, "#": f"(?:{label})*"}
-        labels = self.pattern.binding_pattern.split(".")
+        labels = self.pattern._replace(namespace="").binding_pattern.split(".")
         return re.compile("".join(wildcards.get(part, rf"\.{re.escape(part)}") for part in labels).encode())
 
     def declaration(self) -> dict[str, Any]:
@@ -95,6 +95,7 @@ class Subscription:
             "path": self.path,
         }
         optional_fields = {
+            "namespace": self.pattern.namespace or None,
             "mode": handler.mode.value,
             "filter": dict(handler.filter) or None,
             "from": handler.start,

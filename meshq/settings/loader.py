@@ -5,6 +5,7 @@ import os
 import re
 from collections.abc import Callable, Iterable, Mapping
 from contextlib import suppress
+from dataclasses import replace
 from pathlib import Path
 from typing import Any, NamedTuple, TypeVar
 from urllib.parse import unquote
@@ -20,7 +21,7 @@ from meshq.core.subscriptions.parser import parse_subscriptions, validate_path
 from meshq.core.traffic.sinks import parse_sinks, parse_workers
 from meshq.core.units import parse_duration_ms, parse_size
 from meshq.core.validation import parse_each
-from meshq.settings.model import InvalidSettingsError, SettingError, Settings
+from meshq.settings.model import InvalidSettingsError, SettingError, Settings, collect_errors
 
 BROKER_SCHEMES = ("amqp", "amqps", "embedded")
 REGISTRY_SCHEMES = (
@@ -254,6 +255,7 @@ SETTING_RULES = {
     "service_version": SettingRule("version", lambda value: names.parse_version(str(value))),
     "broker_url": _url_rule(BROKER_SCHEMES, "amqp://user:password@host1,host2,host3/vhost"),
     "registry_url": _url_rule(REGISTRY_SCHEMES, "redis://host:6379/0"),
+    "namespace": SettingRule("text", lambda value: names.validate_namespace(_parse_text(value))),
     "serves": SettingRule("list of numbers", _parse_majors),
     "app_port": SettingRule("port", _parse_port),
     "app_health": _pattern_rule(r'/[!"$-~]*', "a path such as /healthz"),
@@ -393,10 +395,26 @@ def load_settings(environment: Mapping[str, str], **defaults: str) -> Settings:
         if not raw_values.get(name)
     ]
     settings = Settings(**_REQUIRED_PLACEHOLDERS | parse_values(raw_values, errors, bool(config_path)))
+    with collect_errors(errors, "MESHQ_NAMESPACE"):
+        settings = _qualify_names(settings)
     errors += find_conflicts(settings)
     if errors:
         raise InvalidSettingsError(errors)
     return settings
+
+
+def _qualify_names(settings: Settings) -> Settings:
+    namespace = settings.namespace
+    return replace(
+        settings,
+        service=names.qualify(settings.service, namespace),
+        intercept={port: address.qualify(namespace) for port, address in settings.intercept.items()},
+        wait_for=tuple(address.qualify(namespace) for address in settings.wait_for),
+        subscribe=tuple(subscription.qualify(namespace) for subscription in settings.subscribe),
+        log_events=tuple(event._replace(namespace=namespace) for event in settings.log_events),
+        publish=tuple(sink._replace(event=sink.event._replace(namespace=namespace)) for sink in settings.publish),
+        call=tuple(worker._replace(service=names.qualify(worker.service, namespace)) for worker in settings.call),
+    )
 
 
 def load_sidecar_settings(environment: Mapping[str, str]) -> tuple[Settings, bool]:

@@ -56,7 +56,8 @@ class InvalidSettingsError(Exception):
 class Settings:
     """The settings of one sidecar. Durations are in seconds, and sizes in bytes.
 
-    Each field's docstring is its description in docs/reference/settings.md, which `make docs` generates.
+    Each field's docstring is its description in docs/reference/settings.md, which `make docs` generates. All names of
+    services and events are qualified with `namespace`, so `service` is an identifier such as `orders_shop`.
     """
 
     service: str
@@ -68,6 +69,11 @@ class Settings:
     registry_url: str
     """The Redis URL: `redis[s]://host:6379/0`, `redis[s]+sentinel://h1,h2,h3/name` or `redis[s]+cluster://h1,h2,h3`. If
     the Sentinels have their own password, add `?sentinel_password=`.
+    """
+    namespace: str = ""
+    """The Kubernetes namespace, which is part of the service's identity. Injection sets it. Within a namespace, `orders`
+    means that namespace's service, and `orders.shop` the one in `shop`. Leave it unset outside Kubernetes, unless the
+    service is to call, or be called by, services that have one.
     """
     serves: tuple[int, ...] = ()
     """Additional major versions that this app serves. List an old version for as long as the app remains compatible
@@ -220,8 +226,8 @@ class Settings:
     last 7 days, up to 1 GiB.
     """
     tls_ca: Path | None = None
-    """The CA certificates for `amqps`, `rediss` and the broker's HTTPS endpoints. The default is the system's trust
-    store. All three TLS files are reloaded when they change.
+    """The CA certificates for `amqps`, `rediss` and the broker's HTTPS endpoints: a file, or a directory of `*.crt`
+    files. The default is the system's trust store. All three TLS files are reloaded when they change.
     """
     tls_cert: Path | None = None
     """The client certificate for the broker and the registry."""

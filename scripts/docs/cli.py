@@ -13,7 +13,14 @@ from scripts.docs.markdown import escape, format_names, format_table, join_block
 
 NO_WRAP_MARKER = "\b\n"
 """Starts a paragraph of a help text that keeps its line breaks."""
-COMMON_OPTIONS = ("Output format. `table`", "Control API URL", "Keep updating the output", "Show what would happen")
+COMMON_OPTIONS = (
+    "Output format. `table`",
+    "Control API URL",
+    "Keep updating the output",
+    "Show what would happen",
+    "Only this namespace.",
+    "All namespaces,",
+)
 """How the descriptions start of the options that many commands share. The page describes each of them once."""
 
 

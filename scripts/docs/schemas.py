@@ -82,6 +82,7 @@ _SUBSCRIPTION = _object_schema(
     name=_optional_schema("string", "The name of the subscription. Default: derived from the event."),
     event=_optional_schema("string", "The event: `payments.settled` or `payments.settled@2`."),
     events=_optional_schema("string", "A pattern of events: `payments.*`."),
+    namespace=_optional_schema("string", "The publishers' Kubernetes namespace. Default: the service's own."),
     path={"type": "string", "description": "The path to which the sidecar posts each message."},
     mode={
         "enum": [*(mode.value for mode in SubscriptionMode), None],

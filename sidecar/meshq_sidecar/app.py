@@ -299,7 +299,7 @@ class Sidecar:
         self.watcher.on_change(self._shovel.on_snapshot)
 
     def _init_status(self) -> None:
-        self._services_api = ServicesApi()
+        self._services_api = ServicesApi(self.settings.namespace)
         self._exit_stack.callback(self._services_api.close)
         self.watcher.on_change(self._services_api.on_snapshot)
         self._status = SidecarStatus(
@@ -344,6 +344,7 @@ class Sidecar:
             self._tasks,
             receives_events=self.app.serving.is_set,
             durable_enabled=settings.durable,
+            namespace=settings.namespace,
             drain_timeout=settings.drain_timeout,
         )
         pause_states = self._membership.app_pause, self._membership.operator_pause
@@ -536,7 +537,8 @@ class Sidecar:
 def create_tracer(settings: Settings, clock: Clock) -> Tracer | None:
     """Return a tracer, or None if no OpenTelemetry collector is configured."""
     resource_attributes = {
-        "service.name": settings.service,
+        "service.name": names.split_namespace(settings.service)[0],
+        **({"service.namespace": settings.namespace} if settings.namespace else {}),
         "service.version": str(settings.service_version),
         "service.instance.id": settings.instance,
     }

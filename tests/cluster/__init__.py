@@ -8,14 +8,19 @@ test_bundled_servers.py
     install          test_three_commands_lead_from_empty_cluster_to_first_call
                      test_access_policy_file_works_beside_controller
     broker-memory    test_broker_memory_alarm_is_below_container_limit
+    encryption       test_bundled_servers_accept_only_tls
     operate          test_cli_needs_only_kubeconfig
                      test_dashboard_needs_only_kubeconfig
+                     test_check_fails_for_ready_pod_without_credentials
     call             test_injected_pod_calls_through_mesh_and_stays_reachable_by_its_service
                      test_unmodified_helm_create_chart_receives_calls
     bystander        test_database_in_labelled_namespace_starts_and_accepts_connections
     batch            test_job_that_calls_at_startup_gets_responses_and_completes
     names            test_dns_capture_routes_first_request_through_mesh
     liveness         test_sidecar_does_not_delay_restart_after_failed_liveness_probe
+    isolation        test_allow_list_closes_the_app_port_unless_another_network_policy_applies
+                     test_oversized_input_from_one_tenant_restarts_nothing
+                     test_gateway_may_read_secrets_only_in_the_listed_namespace
     scale-direct     test_mesh_service_scales_to_zero_and_call_scales_it_up
     scale-hpa        test_hpa_adds_replica_for_backlog
     gateway          test_gateway_serves_ingress_and_http_route_during_its_rollout
@@ -23,9 +28,13 @@ test_bundled_servers.py
     rollout          test_app_rollout_and_pod_deletion_fail_no_call
     drain            test_node_drain_fails_no_call
     broker-restart   test_broker_rollout_fails_no_call
+                     test_server_rollouts_that_replace_certificate_and_ca_fail_no_call
     redis-away       test_redis_outage_fails_no_call_even_from_new_pod
     node-lost        test_node_loss_loses_nothing_and_recovers_within_15_seconds
     uninstall        test_uninstall_leaves_working_cluster
+
+test_dev_profile.py
+    install          test_dev_profile_carries_calls_and_check_reports_no_replication
 
 test_external_servers.py
     own-servers      test_policy_credentials_carry_calls_without_warnings
@@ -38,5 +47,5 @@ test_helm.py
     helm-upgrade     test_helm_upgrade_fails_no_call_and_keeps_generated_secrets
     uninstall        test_helm_uninstall_leaves_working_cluster
 
-The remaining tests cover the access and route policies of a MeshService, and the ownership of service names.
+The remaining tests cover the access and route policies of a MeshService, and namespaces.
 """

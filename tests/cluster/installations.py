@@ -37,9 +37,9 @@ from tests.cluster.workloads import APP_SOURCE, OUTSIDE, SHOP, make_app, make_ap
 MESHQ = "meshq"
 SERVERS = "servers"
 """The namespace of the external RabbitMQ and Redis."""
-INTRUDER = "intruder"
+STAGING = "staging"
 """The namespace that tries to obtain another's service name."""
-NAMESPACES = (MESHQ, SHOP, OUTSIDE, SERVERS, INTRUDER)
+NAMESPACES = (MESHQ, SHOP, OUTSIDE, SERVERS, STAGING)
 
 OWNER_LABEL = "tests.meshq.io/owned"
 """Marks the namespaces and cluster-scoped objects that the tests created."""
@@ -51,7 +51,7 @@ CLUSTER_SCOPED_KINDS = (
     "apiservices,mutatingwebhookconfigurations,validatingadmissionpolicies,validatingadmissionpolicybindings,"
     "clusterroles,clusterrolebindings,ingressclasses"
 )
-MESHQ_CRDS = ("meshservices.meshq.io", "meshserviceclaims.meshq.io", "gatewaypolicies.meshq.io")
+MESHQ_CRDS = ("meshservices.meshq.io", "gatewaypolicies.meshq.io")
 BROKER_NODES = 3
 MAX_UNINSTALL_SECONDS = 240
 

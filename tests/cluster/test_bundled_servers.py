@@ -5,6 +5,7 @@ import os
 import re
 import time
 import urllib.request
+from base64 import b64decode
 from collections import Counter
 from contextlib import ExitStack
 from pathlib import Path
@@ -14,6 +15,7 @@ import pytest
 import yaml
 
 from meshq.core.protocol.topology import work_queue
+from meshq.kube.generated_secrets import GENERATORS
 from tests.cluster import images, installations
 from tests.cluster.app import CALL_URL
 from tests.cluster.commands import (
@@ -40,7 +42,7 @@ from tests.cluster.commands import (
     wait_for_rollouts,
     wait_until_empty,
 )
-from tests.cluster.installations import BROKER_NODES, BROKER_SELECTOR, INTRUDER, MESHQ, NAMESPACES
+from tests.cluster.installations import BROKER_NODES, BROKER_SELECTOR, MESHQ, NAMESPACES, STAGING
 from tests.cluster.workloads import (
     APP_VOLUME,
     IDEMPOTENT_METHODS,
@@ -125,6 +127,35 @@ def test_broker_memory_alarm_is_below_container_limit(mesh: None) -> None:
     assert alarm_bytes < parse_quantity(container["resources"]["limits"]["memory"])
 
 
+TLS_CLIENT = """
+import socket, ssl, sys
+context = ssl.create_default_context(cafile="/etc/meshq/ca.crt")
+for host, port in (address.split(":") for address in sys.argv[1:]):
+    context.wrap_socket(socket.create_connection((host, port), 10), server_hostname=host).close()
+"""
+
+
+def test_bundled_servers_accept_only_tls(mesh: None) -> None:
+    listeners = installations.query_broker("status")["listeners"]
+    assert {each["protocol"] for each in listeners} == {"clustering/ssl", "amqp/ssl", "https", "https/prometheus"}
+    assert "{ok,ssl}" in installations.rabbitmqctl("eval", "application:get_env(osiris, replication_transport).")
+    assert execute(("kubectl", "exec", "-n", MESHQ, "meshq-redis-0", "--", "redis-cli", "ping")).returncode != 0
+
+    addresses = (f"meshq-rabbitmq.{MESHQ}:5671", f"meshq-rabbitmq.{MESHQ}:15691", f"meshq-redis.{MESHQ}:6379")
+    kubectl("exec", "-n", SHOP, "deployment/shop", "--container=meshq", "--", "python3", "-c", TLS_CLIENT, *addresses)
+    assert "the bundled servers' certificates are valid until" in meshq("check")
+
+
+def test_check_fails_for_ready_pod_without_credentials(mesh: None, undo: ExitStack) -> None:
+    service, deployment = make_app("orphan")
+    deployment["spec"]["template"]["metadata"]["annotations"] = {"meshq.io/secret": "missing"}
+    deploy(undo, service, deployment)
+
+    result = execute(meshq_command("check"))
+    assert result.returncode == 1
+    assert f"no working credentials or connection: {SHOP}/orphan-" in result.stdout
+
+
 def test_cli_needs_only_kubeconfig(mesh: None) -> None:
     message_id = shop.call("orders").headers["meshq-message-id"]
     assert {"shop", "orders"} <= {service["name"] for service in json.loads(meshq("services", "--output=json"))}
@@ -144,8 +175,8 @@ def test_dashboard_needs_only_kubeconfig(mesh: None) -> None:
 def test_access_policy_file_works_beside_controller(mesh: None, undo: ExitStack) -> None:
     policy = {
         "namespace": SHOP,
-        "broker": f"amqp://meshq-rabbitmq.{MESHQ}",
-        "registry": f"redis://meshq-redis.{MESHQ}",
+        "broker": f"amqps://meshq-rabbitmq.{MESHQ}",
+        "registry": f"rediss://meshq-redis.{MESHQ}",
         "services": {"ledger": {"calls": "*"}},
     }
     command = ("exec", "--stdin", "-n", MESHQ, "deployment/meshq-control", "--", "meshq", "policy")
@@ -338,6 +369,55 @@ def test_mesh_service_route_is_applied_and_cannot_be_changed_with_cli(mesh: None
     assert "kubectl edit meshservice catalog" in " ".join(result.stderr.split())
 
 
+def test_allow_list_closes_the_app_port_unless_another_network_policy_applies(mesh: None, undo: ExitStack) -> None:
+    deploy(undo, *make_app("ledger"))
+    url = f"http://ledger.{SHOP}/work"
+    outside.wait_for_status(200, url)
+    apply_mesh_service(undo, "ledger", route={"allow": ["shop"]})
+    outside.wait_for_status(0, url, timeout=3)
+
+    kubectl("rollout", "restart", "-n", SHOP, "deployment/ledger")  # the new pod's probes use the closed port
+    wait_for_rollouts(SHOP)
+    shop.wait_for_call("ledger")
+
+    spec = {"podSelector": {"matchLabels": {"app": "ledger"}}}
+    deploy(undo, make_object("networking.k8s.io/v1", "NetworkPolicy", "ledger", SHOP, spec=spec))
+    wait_for(lambda: not find("networkpolicy/meshq-allow-ledger", "-n", SHOP), "meshq to remove its NetworkPolicy")
+    assert f"callers may bypass the allow list of {SHOP}/ledger" in execute(meshq_command("check")).stdout
+
+
+LARGE_REVIEWS = f"""
+import contextlib, json, ssl, urllib.request
+for count in (11_000, 100_000, 450_000) * 3:
+    pod = {{"kind": "Pod", "metadata": {{"name": "a"}}, "spec": {{"containers": [{{"args": [[[[[]]]]] * count}}]}}}}
+    body = json.dumps({{"apiVersion": "admission.k8s.io/v1", "request": {{"uid": "a", "object": pod}}}}, separators=",:")
+    with contextlib.suppress(urllib.error.HTTPError):
+        context = ssl._create_unverified_context()
+        urllib.request.urlopen("https://meshq-webhook.{MESHQ}/inject", body.encode(), 90, context=context)
+"""
+
+
+def test_oversized_input_from_one_tenant_restarts_nothing(mesh: None, undo: ExitStack) -> None:
+    restarts = [installations.count_restarts(namespace) for namespace in (MESHQ, SHOP)]
+    installations.create_namespaces(STAGING)
+    undo.callback(kubectl, "delete", "namespace", STAGING)
+    installations.enable_injection(STAGING)
+    route = {"deprecated": {str(major): {"link": f"https://example.com/{'a' * 1970}"} for major in range(100)}}
+    specs = {f"verbose-{number}": {"route": route} for number in range(30)} | {
+        "long": {"access": {"calls": [0] * 700_000}}
+    }
+    items = [make_object("meshq.io/v1alpha1", "MeshService", name, STAGING, spec=spec) for name, spec in specs.items()]
+
+    kubectl("create", "-f", "-", stdin=json.dumps({"apiVersion": "v1", "kind": "List", "items": items}))
+    kubectl("exec", "-i", "-n", OUTSIDE, "deployment/client", "--", "python3", "-", stdin=LARGE_REVIEWS)
+
+    rejected = '--for=jsonpath={.status.conditions[?(@.type=="Accepted")].reason}=TooLarge'
+    kubectl("wait", "-n", STAGING, "meshservice/verbose-0", "meshservice/long", rejected, "--timeout=120s")
+    deploy(undo, *make_app("newcomer"))
+    shop.wait_for_call("newcomer")
+    assert [installations.count_restarts(namespace) for namespace in (MESHQ, SHOP)] == restarts
+
+
 def test_mesh_service_scales_to_zero_and_call_scales_it_up(mesh: None, undo: ExitStack, report: Report) -> None:
     deploy(undo, *make_app("billing"))
     shop.wait_for_call("billing")
@@ -351,22 +431,43 @@ def test_mesh_service_scales_to_zero_and_call_scales_it_up(mesh: None, undo: Exi
     assert response.status == 200, response
 
 
-def test_second_namespace_cannot_obtain_owned_service_name(mesh: None, undo: ExitStack) -> None:
-    installations.create_namespaces(INTRUDER)
-    undo.callback(kubectl, "delete", "namespace", INTRUDER)
-    installations.enable_injection(INTRUDER)
-    apply(*make_app("orders", INTRUDER))
-    apply_mesh_service(undo, "orders", INTRUDER, route={"allow": ["orders"]})
+def test_same_manifests_run_in_two_namespaces_and_stay_apart(mesh: None, undo: ExitStack) -> None:
+    def count_events(namespace: str) -> float:
+        metrics = Client(namespace, "shop").send("http://localhost:3601/metrics").body
+        return sum(
+            map(float, re.findall(r"^meshq_inbound_requests_total\S*orders.placed\S* (\S+)$", metrics, re.MULTILINE))
+        )
 
-    wait_for_condition("orders", "Accepted", "False", INTRUDER)
-    wait_for_rollouts(INTRUDER)
+    installations.create_namespaces(STAGING)
+    undo.callback(kubectl, "delete", "namespace", STAGING)
+    installations.enable_injection(STAGING)
+    apply(*make_app("shop", STAGING), *make_app("orders", STAGING))
+    wait_for_rollouts(STAGING)
+    staging, api = Client(STAGING, "shop"), {"Meshq-Api": "1"}
+    subscription = "http://localhost:3600/v1/subscriptions/placed"
+    undo.callback(shop.send, subscription, method="DELETE", headers=api)
 
-    assert list_objects("secrets", "-n", INTRUDER) == []
-    assert find("meshserviceclaim", "orders")["spec"]["namespace"] == SHOP
-    assert Client(INTRUDER, "orders").call("shop", timeout=5).status != 200
-    responses = shop.send_many(10, f"{CALL_URL}/orders/work")
-    assert [response for response in responses if response.status != 200] == []
-    assert {response.json()["pod"] for response in responses} <= set(map(get_name, list_pods(SHOP, "app=orders")))
+    for client in (shop, staging):
+        pods = set(map(get_name, list_pods(client.namespace, "app=orders")))
+        client.wait_for_call("orders")
+        assert {response.json()["pod"] for response in client.send_many(5, f"{CALL_URL}/orders/work")} <= pods
+        job = client.call("orders", method="POST", headers={"Prefer": "respond-async"})
+        assert client.wait_for_status(200, f"http://localhost:3600{job.headers['location']}").json()["pod"] in pods
+        body = json.dumps({"event": "orders.placed", "path": "/work"})
+        assert client.send(subscription, method="PUT", headers=api, body=body).status == 201
+    assert Client(STAGING, "orders").send("http://localhost:3600/v1/publish/orders.placed", method="POST").status == 202
+    wait_for(lambda: count_events(STAGING), "the event to be handled")
+    assert count_events(SHOP) == 0
+
+    apply_mesh_service(undo, "orders", route={"allow": ["shop"]})
+    staging.wait_for_call(f"orders.{SHOP}", 403)
+    apply_mesh_service(undo, "orders", route={"allow": ["shop", f"shop.{STAGING}"]})
+    assert staging.wait_for_call(f"orders.{SHOP}").json()["caller"] == f"shop.{STAGING}"
+
+    apply_mesh_service(undo, "orders", STAGING, scale={"min": 0, "max": 2, "idle": "20s", "stabilization": "20s"})
+    wait_until_empty(lambda: [get_name(pod) for pod in list_pods(STAGING, "app=orders")], "staging to scale to zero")
+    assert (shop.call("orders").status, len(list_pods(SHOP, "app=orders"))) == (200, 2)
+    assert list_pods(STAGING, "app=orders") == []
 
 
 # --- Optional components ----------------------------------------------------------------------------------------------
@@ -383,7 +484,7 @@ def enable_external_metrics(undo: ExitStack) -> None:
 def test_hpa_adds_replica_for_backlog(mesh: None, undo: ExitStack, report: Report) -> None:
     def purge_backlog() -> None:
         wait_until_empty(lambda: [get_name(pod) for pod in list_pods(SHOP, "app=stock")], "the consumers to stop")
-        installations.rabbitmqctl("purge_queue", "--vhost=default", work_queue("stock.v1"))
+        installations.rabbitmqctl("purge_queue", "--vhost=default", work_queue(f"stock_{SHOP}.v1"))
 
     enable_external_metrics(undo)
     undo.callback(purge_backlog)
@@ -416,7 +517,8 @@ def install_gateway_api() -> None:
 def gateway_url(mesh: None, undo: ExitStack) -> str:
     """Enable the gateway, with the Gateway `edge`."""
     install_gateway_api()
-    undo.enter_context(installations.changed_chart({"gateway.enabled": "true", "gateway.kubernetes": "true"}))
+    values = {"gateway.enabled": "true", "gateway.kubernetes": "true", "gateway.secretNamespaces": f"{{{SHOP}}}"}
+    undo.enter_context(installations.changed_chart(values))
     wait_for_rollouts(MESHQ)
     listener = {"name": "http", "port": 80, "protocol": "HTTP", "allowedRoutes": {"namespaces": {"from": "All"}}}
     deploy(
@@ -425,6 +527,11 @@ def gateway_url(mesh: None, undo: ExitStack) -> str:
         make_object(GATEWAY_API, "Gateway", "edge", MESHQ, spec={"gatewayClassName": "meshq", "listeners": [listener]}),
     )
     return f"http://meshq-gateway.{MESHQ}"
+
+
+def test_gateway_may_read_secrets_only_in_the_listed_namespace(gateway_url: str) -> None:
+    command = ("kubectl", "auth", "can-i", "list", "secrets", f"--as=system:serviceaccount:{MESHQ}:meshq-gateway")
+    assert [name for name in (MESHQ, SHOP, OUTSIDE) if execute((*command, "-n", name)).returncode == 0] == [SHOP]
 
 
 def test_gateway_serves_direct_protected_and_async_routes_on_one_host(gateway_url: str, undo: ExitStack) -> None:
@@ -463,7 +570,7 @@ def test_gateway_serves_direct_protected_and_async_routes_on_one_host(gateway_ur
         make_route("legacy", "client", OUTSIDE),
     )
 
-    assert expect(200, "/orders").json()["caller"] == "gateway"
+    assert expect(200, "/orders").json()["caller"] == f"gateway.{MESHQ}"
     assert expect(200, "/solver").json()["pod"].startswith("solver-")
     expect(503, "/alias")  # a second Service does not lead past the sidecars
     expect(401, "/admin")
@@ -498,7 +605,10 @@ def test_gateway_serves_ingress_and_http_route_during_its_rollout(
     )
 
     for host in ("route.example", "ingress.example"):
-        assert outside.wait_for_status(200, f"{gateway_url}/work", headers={"Host": host}).json()["caller"] == "gateway"
+        assert (
+            outside.wait_for_status(200, f"{gateway_url}/work", headers={"Host": host}).json()["caller"]
+            == f"gateway.{MESHQ}"
+        )
     # kind, for example, assigns no load balancer addresses.
     if find("service/meshq-gateway", "-n", MESHQ)["status"]["loadBalancer"].get("ingress"):
         wait_for(lambda: find("gateway/edge", "-n", MESHQ)["status"].get("addresses"), "the Gateway's address")
@@ -558,6 +668,45 @@ def test_broker_rollout_fails_no_call(mesh: None, undo: ExitStack, report: Repor
     installations.wait_for_broker_cluster()
 
 
+def test_server_rollouts_that_replace_certificate_and_ca_fail_no_call(
+    mesh: None, undo: ExitStack, report: Report
+) -> None:
+    """Follows docs/how-to/manage-certificates.md."""
+
+    def update(values: dict[str, str]) -> None:
+        patch = json.dumps({"stringData": values})
+        kubectl("patch", "secret/meshq-tls", "-n", MESHQ, "--patch-file=/dev/stdin", stdin=patch)
+
+    def restart_servers() -> None:
+        kubectl("rollout", "restart", "-n", MESHQ, "statefulset")
+        wait_for_rollouts(MESHQ)
+
+    def wait_until_sidecars_trust(ca: str) -> None:
+        def list_outdated() -> list[str]:
+            read = ("--container=meshq", "--", "cat", "/etc/meshq/ca.crt")
+            names = map(get_name, list_pods(SHOP, "app in (shop,orders)"))
+            return [name for name in names if kubectl("exec", "-n", SHOP, name, *read) != ca]
+
+        wait_until_empty(list_outdated, "the sidecars to get the CA certificates")
+
+    new = GENERATORS["meshq-tls"](MESHQ)
+    both = b64decode(find("secret/meshq-tls", "-n", MESHQ)["data"]["ca.crt"]).decode() + new["ca.crt"]
+    load = start_load(undo)
+
+    update({"ca.crt": both})
+    restart_servers()
+    wait_until_sidecars_trust(both)
+    update(new | {"ca.crt": both})
+    restart_servers()
+    update(new)
+    wait_until_sidecars_trust(new["ca.crt"])
+
+    load.assert_no_failures(report)
+    installations.wait_for_broker_cluster()
+    deploy(undo, *make_app("newcomer"))  # has only ever trusted the new CA
+    Client(SHOP, "newcomer").wait_for_call("orders")
+
+
 def test_redis_outage_fails_no_call_even_from_new_pod(mesh: None, undo: ExitStack, report: Report) -> None:
     def scale_redis(replicas: int) -> None:
         kubectl("scale", "-n", MESHQ, "statefulset/meshq-redis", f"--replicas={replicas}")
@@ -595,12 +744,12 @@ def connect_caller_to(broker: int) -> None:
 
     def list_brokers() -> list[str]:
         connections = installations.rabbitmqctl("list_connections", "user", "pid")
-        return re.findall(r"^shop\s+<rabbit@meshq-rabbitmq-(\d+)", connections, re.MULTILINE)
+        return re.findall(rf"^shop_{SHOP}\s+<rabbit@meshq-rabbitmq-(\d+)", connections, re.MULTILINE)
 
     def is_connected() -> bool:
         if str(broker) in wait_for(list_brokers, "the caller's connections"):
             return True
-        installations.rabbitmqctl("close_all_user_connections", "shop", "choosing another broker")
+        installations.rabbitmqctl("close_all_user_connections", f"shop_{SHOP}", "choosing another broker")
         return False
 
     wait_for(is_connected, f"a connection to broker {broker}", timeout=TIMEOUT_SECONDS)

@@ -148,13 +148,20 @@ def prepare(kube: KubernetesCluster, port: int) -> None:
 async def run(kube: KubernetesCluster, folder: Path, arguments: list[str]) -> int:
     """Run the suite and return its exit code."""
     account = ServiceAccount(kube.url, kube.token, kube.ca)
-    gateway = RunningGateway(folder, "kubernetes: {service: infra/gateway, servicePerGateway: true}", account)
+    secrets = "secretNamespaces: [gateway-conformance-infra, gateway-conformance-web-backend]"
+    gateway = RunningGateway(
+        folder,
+        f"kubernetes: {{service: infra/gateway, servicePerGateway: true, {secrets}}}",
+        account,
+        namespace="infra",
+    )
     prepare(kube, gateway.port)
     async with FakeKubelet(kube, folder, BUILD_DIR / "echo-basic") as node:
         ports = {name: node.run(name, namespace) for name, namespace in BACKEND_NAMESPACES.items()}
         async with gateway:
             for service in (*BACKEND_NAMESPACES, *EXTRA_SERVICES):
-                await gateway.start_sidecar(service, ports.get(service, ports[DEFAULT_BACKEND]))
+                backend = service if service in ports else DEFAULT_BACKEND
+                await gateway.start_sidecar(service, ports[backend], namespace=BACKEND_NAMESPACES[backend])
             return await run_suite(account, {**os.environ, "KUBECONFIG": str(kube.kubeconfig)}, arguments)
 
 

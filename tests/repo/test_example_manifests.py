@@ -22,6 +22,6 @@ def test_each_deployment_is_injected_without_warnings_and_has_a_valid_mesh_servi
 
 def test_llm_example_has_the_same_gateway_configuration_in_kubernetes() -> None:
     values = yaml.safe_load((ROOT / "examples/llm/values.yaml").read_text())
-    assert yaml.safe_load(values["gateway"]["config"]) == yaml.safe_load(
+    assert yaml.safe_load(values["gateway"]["config"].replace(".llm]", "]")) == yaml.safe_load(
         (ROOT / "examples/llm/gateway.yaml").read_text()
     )

@@ -116,6 +116,7 @@ ALLOWED_IMPORTS = {
     "meshq.gateway": (
         *SHARED_LAYER,
         "meshq.formats",
+        "meshq.kube.label_selector",
         "meshq.kube.pod",
         "meshq.kube.sidecar_config",
         "meshq.kube.watch",
@@ -126,6 +127,7 @@ ALLOWED_IMPORTS = {
     "meshq.kube.controller": (
         *SHARED_LAYER,
         *("meshq.adapters.amqp", "meshq.adapters.redis.administration", "meshq.formats", "meshq.kube"),
+        "meshq.adapters.tls",
     ),
     "meshq_sidecar.membership": SHARED_LAYER,
     "meshq_sidecar.outbound": SHARED_LAYER,

@@ -9,7 +9,7 @@ from scripts.docs.pages import REFERENCE_DIR
 from tests.support.monitoring import MONITORING_DIR, load_alert_rules, load_queries
 
 METRICS_PATH = REFERENCE_DIR / "metrics.md"
-PROMETHEUS_LABELS = {"instance", "le"}
+PROMETHEUS_LABELS = {"instance", "namespace", "le"}
 
 
 def exported_series() -> dict[str, set[str]]:

@@ -36,12 +36,16 @@ def found(pod: dict[str, Any], sidecar: dict[str, Any], tmp_path_factory: pytest
     assert (mount["name"], volume["secret"]) == (volume["name"], {"secretName": "meshq-greeter"})
     folder = tmp_path_factory.mktemp("secret")
     (folder / "sidecar.yaml").write_text(SECRET)
-    given = {entry["name"]: entry.get("value", "greeter") for entry in sidecar["env"]}
+    fields = {"metadata.name": "greeter", "metadata.namespace": "shop"}
+    given = {
+        entry["name"]: entry["value"] if "value" in entry else fields[entry["valueFrom"]["fieldRef"]["fieldPath"]]
+        for entry in sidecar["env"]
+    }
     return load_settings(given | {"MESHQ_CONFIG": given["MESHQ_CONFIG"].replace(mount["mountPath"], str(folder))})
 
 
 def test_pod_example_has_valid_sidecar_settings(pod: dict[str, Any], found: Settings) -> None:
-    assert (found.service, found.app_port, found.instance) == ("greeter", 8000, "greeter")
+    assert (found.service, found.app_port, found.instance) == ("greeter_shop", 8000, "greeter")
     assert found.drain_timeout < pod.get("terminationGracePeriodSeconds", 30)
     assert found.broker_url.startswith("amqp://greeter:")
 

@@ -43,4 +43,5 @@ def make_entry(
     content_type: str = CONTENT_TYPE,
     message_id: str = "m1",
 ) -> DeadLetterEntry:
-    return dead_letters.parse_dead_letter(body, queue, content_type, message_id, "shop", "shop.results", headers or {})
+    entry = dead_letters.parse_dead_letter(body, queue, content_type, message_id, "shop", "shop.results", headers or {})
+    return entry._replace(is_foreign=False)

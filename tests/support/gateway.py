@@ -64,7 +64,7 @@ class RunningGateway:
 
     async def _start(self) -> None:
         settings = make_settings("gateway", **self._overrides)
-        connections = self._connections("gateway")
+        connections = self._connections(settings.service)
         self.gateway = Gateway(
             load_config(self.file), [LOOPBACK], settings, *connections, self._clock, account=self._account
         )
@@ -98,10 +98,11 @@ class RunningGateway:
 
     async def start_sidecar(self, name: str, port: int, **overrides: str) -> Sidecar:
         """Like `start_service`, for an app that already listens on `port`."""
-        sidecar = Sidecar(make_settings(name, app_port=str(port), **overrides), *self._connections(name), self._clock)
+        settings = make_settings(name, app_port=str(port), **overrides)
+        sidecar = Sidecar(settings, *self._connections(settings.service), self._clock)
         await sidecar.start()
         self._stack.push_async_callback(sidecar.stop)
-        await self.wait_for_state(name, "ready")
+        await self.wait_for_state(settings.service, "ready")
         return sidecar
 
     async def wait_for_state(self, name: str, state: str = "") -> None:

@@ -15,7 +15,7 @@ from meshq.adapters.http.server import Limits
 from meshq.adapters.kubernetes import ServiceAccount
 from meshq.core.http import HttpRequest, HttpResponse
 from meshq.core.scaling.deployment import KubernetesApiError
-from meshq.gateway.kube.objects import Kind
+from meshq.gateway.kube.objects import SECRET_TYPES, Kind
 from meshq.interfaces import HttpExchange, HttpHandler
 from tests.support.fakes.doubles import until
 from tests.support.gateway import RunningGateway, poll_until
@@ -67,8 +67,9 @@ class MemoryApi:
         namespace, name = name.split("/") if "/" in name else ("shop", name)
         obj, version = yaml.safe_load(text), str(next(self._versions))
         obj.setdefault("metadata", {}).update(namespace=namespace, name=name, uid=name, resourceVersion=version)
-        self._objects[kind.value][namespace, name] = obj
-        self._events[kind.value].put_nowait(("MODIFIED", obj))
+        path = kind.list_path(namespace if kind in SECRET_TYPES else "")
+        self._objects[path][namespace, name] = obj
+        self._events[path].put_nowait(("MODIFIED", obj))
 
     async def list_objects(self, path: str, select: Callable[[Any], Any] = dict) -> tuple[list[Any], str]:
         self._events.pop(path, None)
@@ -86,8 +87,8 @@ class MemoryApi:
     async def set_status(self, path: str, version: str, status: Any) -> None:
         self.reports["/".join(path.split("/")[-2:])] = json.dumps(status)
 
-    async def create_warning_event(self, ingress: Any, message: str) -> None:
-        self.reports[f"events/{ingress['metadata']['name']}"] = message
+    async def create_warning_event(self, obj: Any, message: str) -> None:
+        self.reports[f"events/{obj['metadata']['name']}"] = message
 
     async def close(self) -> None: ...
 
@@ -98,9 +99,9 @@ class ClusterGateway(RunningGateway):
     `settings` are keys of its `kubernetes` section, and `config` is the rest of its configuration file.
     """
 
-    def __init__(self, folder: Path, settings: str = "", config: str = "") -> None:
-        text = f"kubernetes: {{service: infra/gateway, {settings}}}\n{config}"
-        super().__init__(folder, text, ServiceAccount("", folder, folder))
+    def __init__(self, folder: Path, settings: str = "", config: str = "", **overrides: str) -> None:
+        text = f"kubernetes: {{service: infra/gateway, secretNamespaces: [infra, shop], {settings}}}\n{config}"
+        super().__init__(folder, text, ServiceAccount("", folder, folder), **overrides)
         self.api = MemoryApi()
         self.put = self.api.put
         listener = (

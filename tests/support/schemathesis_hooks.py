@@ -18,6 +18,8 @@ RULES_BEYOND_JSON_SCHEMA = [
     "there is nothing to copy",
     "is listed twice",
     "two endpoints are named",
+    "only a service that has a namespace",
+    "/.*' is not an? (event|service) name",  # a tap with a namespace in both `of` and `namespace`
     # Limits on the value of a text, or on its size in bytes.
     r"[smhd]\s* is not between",
     "has a major, minor or patch number that is too large",
@@ -28,6 +30,8 @@ RULES_BEYOND_JSON_SCHEMA = [
     "printable",
     # The state of the mesh.
     "several services have an instance",
+    "no service is in the namespace",
+    "an event selector must be a major version",  # `orders.shop` is an event if there is no such namespace
 ]
 """Errors for requests that match the schema. JSON Schema cannot express these rules."""
 
@@ -36,7 +40,7 @@ RULES_BEYOND_JSON_SCHEMA = [
 def before_call(_: Any, case: schemathesis.Case, __: Any) -> None:
     if "Meshq-Token" in case.headers:
         case.headers["Meshq-Token"] = RegistrationTokens("shop", [SECRET]).issue(
-            str(case.path_parameters.get("service"))
+            str(case.path_parameters.get("service")).replace(".", "_")
         )
     if "index" in case.query and re.fullmatch(DURATION_SCHEMA["pattern"], str(case.query.get("wait", "1s"))):
         case.query["wait"] = "1ms"  # a blocking query would otherwise wait for up to ten minutes

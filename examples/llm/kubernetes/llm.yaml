@@ -6,7 +6,7 @@ metadata:
   name: llm
 spec:
   access: {} # it makes no calls
-  route: {allow: [gateway, meshq-control]}
+  route: {allow: [gateway.meshq, meshq-control]}
   scale: {min: 0, max: 3, wait: 2s, idle: 30s, stabilization: 30s} # short periods, for the demo
 ---
 apiVersion: apps/v1

@@ -6,7 +6,7 @@ metadata:
   name: web
 spec:
   access: {} # it makes no calls
-  route: {allow: [gateway, meshq-control]}
+  route: {allow: [gateway.meshq, meshq-control]}
 ---
 apiVersion: apps/v1
 kind: Deployment

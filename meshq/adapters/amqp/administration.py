@@ -5,7 +5,7 @@ It uses the management API, because managed brokers do not offer `rabbitmqctl`.
 
 import json
 import time
-from collections.abc import Iterable, Sequence
+from collections.abc import Callable, Iterable, Sequence
 from typing import Any
 from urllib.parse import quote
 
@@ -99,6 +99,17 @@ class BrokerAdmin:
                 scope = "users" if kind == "users" else f"{kind.replace('_', '-')}/{quote(item['vhost'], safe='')}"
                 body = item | {"tags": ",".join(item["tags"])} if kind == "users" else item
                 self._endpoint.request(f"/api/{scope}/{quote(user, safe='')}", "PUT", json.dumps(body).encode())
+
+    def remove_bindings(self, vhost: str, exchange: str, is_denied: Callable[[str, str], bool]) -> set[str]:
+        """Remove an exchange's bindings for which `is_denied(destination, key)` is true. Return their destinations."""
+        vhost, destinations = quote(vhost, safe=""), set()
+        for binding in self.get_json(f"exchanges/{vhost}/{exchange}/bindings/source"):
+            if is_denied(destination := binding["destination"], binding["routing_key"]):
+                parts = (binding["destination_type"][0], destination, binding["properties_key"])
+                path = "/".join(quote(part, safe="") for part in parts)
+                self._send_change(f"bindings/{vhost}/e/{exchange}/{path}", "DELETE")
+                destinations.add(destination)
+        return destinations
 
     def close_connections(self, user: str) -> None:
         self._endpoint.request(f"/api/connections/username/{quote(user, safe='')}", "DELETE")

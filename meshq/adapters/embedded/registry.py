@@ -20,7 +20,7 @@ from typing import Any, NamedTuple
 
 from meshq.adapters.embedded.leases import NEVER_MS, Lease, LeaseTable
 from meshq.aio.tasks import wait_for_event
-from meshq.core.names import Version, parse_major, parse_topic, parse_version, validate_service_name
+from meshq.core.names import Version, parse_major, parse_topic, parse_version, validate_service_id
 from meshq.core.registry.instances import (
     LEASE_TTL_MS,
     CurrentVersionRecord,
@@ -408,16 +408,16 @@ class EmbeddedRegistry:
         try:
             content = json.loads(self._path.read_text("utf-8"))
             majors = {
-                validate_service_name(name): {
+                validate_service_id(name): {
                     parse_major(major): parse_version(version) for major, version in entries.items()
                 }
                 for name, entries in content["majors"].items()
             }
             policies = {
-                validate_service_name(name): decode_policy(name, policy)[0]
+                validate_service_id(name): decode_policy(name, policy)[0]
                 for name, policy in content["policies"].items()
             }
-            policy_updated_ms = {validate_service_name(name): int(at_ms) for name, at_ms in content["policyMs"].items()}
+            policy_updated_ms = {validate_service_id(name): int(at_ms) for name, at_ms in content["policyMs"].items()}
             subscriptions = {
                 name: {record.record_key: (record, now) for record in map(parse_record, entries)}
                 for name, entries in content["subscriptions"].items()

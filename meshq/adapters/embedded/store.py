@@ -356,7 +356,7 @@ class EmbeddedStore:
     async def list_jobs(self, query: JobQuery, now_ms: int) -> JobListing:
         self._delete_expired_entries()
         jobs = (job for job in self._job_index.jobs if query.matches(job, now_ms))
-        gaps = (gaps for service, gaps in self._job_index.gaps.items() if query.service in ("", service))
+        gaps = (gaps for service, gaps in self._job_index.gaps.items() if query.matches_service(service))
         return build_listing(query, jobs, gaps)
 
     async def count_jobs(self, query: JobQuery, now_ms: int) -> dict[JobState, int]:

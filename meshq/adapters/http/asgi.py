@@ -35,12 +35,14 @@ from meshq.core.http import RAW_REQUEST_KEY, HttpRequest, HttpResponse
 from meshq.core.streams import BodyStream
 from meshq.core.traffic.memory_budget import MemoryReservation
 
-__all__ = ["CLIENT_NAME_KEY", "AsgiServer", "Limits"]
+__all__ = ["CLIENT_NAME_KEY", "READ_ONLY_LIMITS", "AsgiServer", "Limits"]
 
 logger = logging.getLogger(__name__)
 
 CLIENT_NAME_KEY = "meshq.client_name"
 """The ASGI scope key of the common name in the client's verified TLS certificate. The name is empty without one."""
+READ_ONLY_LIMITS = Limits(max_body=4096, max_connections=256)
+"""For a server that needs no request bodies and that any pod can reach. Together, they bound its memory."""
 
 # The control API relays the responses of apps, which may use any three-digit status. uvicorn's table ends at 599.
 STATUS_PHRASES.update(dict.fromkeys(range(600, 1000), b""))

@@ -12,7 +12,7 @@ from meshq.adapters.redis.connection import SentinelClient, ServerConnection, Tl
 from meshq.adapters.redis.errors import REDIS_ERRORS, describe_error
 from meshq.adapters.redis.url import Address, RedisKind, parse_redis_url
 from meshq.aio.tasks import TimeLimit
-from meshq.core.acl.definitions import CLAIM_MARKER_PREFIX
+from meshq.core.acl.definitions import CONTROLLER_MARKER_PREFIX
 from meshq.core.names import format_host_port
 
 OPERATION_TIMEOUT_SECONDS = 10.0
@@ -183,7 +183,7 @@ async def _diff_server_users(
     obsolete_users = (
         user
         for user, rules in actual_users.items()
-        if user.startswith(prefix) and user not in desired_users and CLAIM_MARKER_PREFIX not in rules
+        if user.startswith(prefix) and user not in desired_users and CONTROLLER_MARKER_PREFIX not in rules
     )
     return [*changes, *(UserDifference("remove", server, user) for user in obsolete_users)]
 

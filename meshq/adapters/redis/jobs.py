@@ -106,7 +106,7 @@ class RedisJobHistory:
         jobs: dict[str, Job] = {}  # by ID: a job that finishes during the search is found in both indexes
         gaps, remaining_query = [], query
         for name in names:
-            if query.service in ("", name.partition("/")[0]):
+            if query.matches_service(name.partition("/")[0]):
                 for kind in filter(index_states.__getitem__, index_states):
                     try:
                         found, history_gaps = await self._scan(name, kind, remaining_query, now_ms)
@@ -124,7 +124,7 @@ class RedisJobHistory:
     async def count(self, query: JobQuery, now_ms: int) -> dict[JobState, int]:
         counts = dict.fromkeys(JobState, 0)
         for name in await self._list_histories():
-            if query.service in ("", name.partition("/")[0]):
+            if query.matches_service(name.partition("/")[0]):
                 for kind in ("unfinished", "finished"):
                     async for pairs, _ in self._scan_pages(name, kind, query._replace(limit=0), now_ms):
                         page_counts = dict(zip(pairs[::2], pairs[1::2], strict=True))

@@ -16,6 +16,7 @@ import msgpack
 
 from meshq.adapters.redis.change_log import ChangeLog, LogCursor, MeshState, format_subjects, get_earliest_ms
 from meshq.adapters.redis.keys import RegistryKeys
+from meshq.adapters.redis.quota import read_within_quota
 from meshq.adapters.redis.scripts import FunctionCall, ScriptRunner, build_mark_logged_call
 from meshq.core.registry.instances import (
     DOWN_RETENTION_MS,
@@ -74,14 +75,11 @@ class LeaseSweeper:
     async def sweep(self, now_ms: int) -> None:
         services = (await self.change_log.read_changes(since=LogCursor())).subjects
         args = (self.eviction_grace_ms, DOWN_RETENTION_MS, PAUSE_RETENTION_MS)
-        raw_replies = await self._script_runner.run_skipping_corrupt_data(
-            [FunctionCall("service/sweep", self._keys.service_and_policy_keys(name), args) for name in services]
-        )
-        replies_by_service = {
-            name: msgpack.unpackb(reply, raw=True)
-            for name, reply in zip(services, raw_replies, strict=True)
-            if reply is not None
+        calls = {
+            name: FunctionCall("service/sweep", self._keys.service_and_policy_keys(name), args) for name in services
         }
+        raw_replies = await read_within_quota(self._script_runner, calls)
+        replies_by_service = {name: msgpack.unpackb(reply, raw=True) for name, reply in raw_replies.items()}
         replies = replies_by_service.values()
         changed_ids_by_service = {
             name: set(map(_decode_instance_id, reply[0])) for name, reply in replies_by_service.items()

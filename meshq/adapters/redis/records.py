@@ -10,6 +10,7 @@ from typing import Any, NamedTuple, TypeVar
 import msgpack
 
 from meshq.core.names import MAX_MAJOR_VERSION, OPERATOR_NAME, Version, parse_major, parse_version
+from meshq.core.registry.instance_updates import MAX_METADATA_ENTRIES, MAX_REASON_LENGTH
 from meshq.core.registry.instances import (
     CurrentVersionRecord,
     Instance,
@@ -29,6 +30,8 @@ CURRENT_VERSION_FLAGS = {"asleep": "scaled_to_zero", "chosen": "pinned"}
 """Maps each flag name stored in Redis to the corresponding boolean field of `CurrentVersionRecord`."""
 WHOLE_SERVICE = "all"
 """The field of the hash `pauses` for the pause of the whole service. The other fields are major versions."""
+MAX_INSTANCE_RECORD_BYTES, MAX_SUBSCRIPTION_BYTES = 16 * 1024, 256 * 1024
+"""The limits for one record, which can take 60 times its size once it is parsed."""
 NO_METADATA: Mapping[str, str] = MappingProxyType({})
 NO_COMMANDS = OperatorCommands()
 T = TypeVar("T")
@@ -149,6 +152,9 @@ class RecordCache:
             for field in (instance_id.encode(), _metadata_field(instance_id.encode())):
                 self._entries.pop(field, None)
 
+    def count_bytes(self) -> int:
+        return sum(len(field) + len(text) for field, (text, _) in self._entries.items())
+
     def get_or_parse(self, field: bytes, text: bytes, parse: Callable[[bytes], T]) -> T:
         entry = self._previous_entries.get(field)
         if entry is None or entry[0] != text:
@@ -245,7 +251,7 @@ def _decode_record(packed: bytes) -> InstanceRecord:
         raise ValueError("a field of the instance record has an invalid type")
     return InstanceRecord(
         _share(parse_version(version)),
-        _share(tuple(majors)),
+        _share(tuple(majors)) if len(majors) == 1 else tuple(majors),  # `_share` retains values beyond any quota
         address,
         _validate_string_map(endpoints),
         _share(ttl),
@@ -290,7 +296,7 @@ def _decode_pause(content: Any) -> Pause | None:
     if content is None:
         return None
     until_ms = content.get("until")
-    return Pause(str(content["reason"]), None if until_ms is None else parse_int(until_ms))
+    return Pause(str(content["reason"])[:MAX_REASON_LENGTH], None if until_ms is None else parse_int(until_ms))
 
 
 def decode_service_pause(field: bytes, packed: bytes, now_ms: int) -> ServicePause:
@@ -304,8 +310,10 @@ def decode_service_pause(field: bytes, packed: bytes, now_ms: int) -> ServicePau
 
 
 def _unpack_map(packed: bytes) -> dict[Any, Any]:
+    if len(packed) > MAX_INSTANCE_RECORD_BYTES:
+        raise ValueError(f"the record is larger than {MAX_INSTANCE_RECORD_BYTES} bytes")
     try:
-        content = msgpack.unpackb(packed)
+        content = msgpack.unpackb(packed, max_map_len=MAX_METADATA_ENTRIES)
     except (msgpack.UnpackException, RecursionError) as error:
         raise ValueError("invalid msgpack") from error
     if not isinstance(content, dict):
@@ -340,8 +348,9 @@ def decode_subscriptions(fields_and_values: Sequence[bytes], now_ms: int) -> Ite
     """Parse the hash returned by subscriptions.lua, skipping entries that this release cannot read."""
     for text in fields_and_values[1::2]:
         reported_at, _, payload = text.partition(b" ")
-        with suppress(ValueError):
-            yield records.parse_record(json.loads(payload), max(0, now_ms - int(reported_at)))
+        with suppress(ValueError, RecursionError):
+            if len(payload) <= MAX_SUBSCRIPTION_BYTES:
+                yield records.parse_record(json.loads(payload), max(0, now_ms - int(reported_at)))
 
 
 def decode_current_version(text: bytes) -> CurrentVersionRecord:

@@ -17,6 +17,7 @@ from meshq.adapters.redis.change_log import ChangeLog, format_subject
 from meshq.adapters.redis.connection import RedisCommand, TlsContextFactory, connect
 from meshq.adapters.redis.keys import RegistryKeys
 from meshq.adapters.redis.leases import LeaseSweeper
+from meshq.adapters.redis.quota import read_within_quota
 from meshq.adapters.redis.scripts import (
     CALL_TIMEOUT_SECONDS,
     FunctionCall,
@@ -27,7 +28,7 @@ from meshq.adapters.redis.scripts import (
 )
 from meshq.adapters.redis.snapshot import SnapshotReader
 from meshq.adapters.redis.url import Password, parse_redis_url
-from meshq.core.names import parse_major, parse_topic, validate_service_name
+from meshq.core.names import parse_major, parse_topic, validate_service_id
 from meshq.core.registry.instances import (
     LEASE_TTL_MS,
     PAUSE_RETENTION_MS,
@@ -67,6 +68,8 @@ _CHANGE_LOG_OP_BY_SCRIPT = {
     "put_current_version": "keep_current",
 }
 """Maps a Lua script's name to the `op` value that it stores in the change log, if the two differ."""
+MAX_BROADCAST_BYTES = 2**20
+"""The part of one stream read that is decoded. Every service can write to the stream of activations."""
 MAX_QUEUE_DEPTHS_BYTES = 2**20
 """The size up to which a report of queue depths is read. Another service may have written anything."""
 
@@ -303,7 +306,7 @@ class RedisRegistry:
         for field, called_at in records.pairs_to_dict(fields_and_values or ()).items():
             with suppress(ValueError):  # skip invalid entries: every service can write to this hash
                 major, _, caller = field.decode().partition(" ")
-                callers[parse_major(major), validate_service_name(caller)] = int(called_at)
+                callers[parse_major(major), validate_service_id(caller)] = int(called_at)
         return callers
 
     async def sync_subscriptions(
@@ -314,11 +317,13 @@ class RedisRegistry:
         return list(records.decode_subscriptions(stored_subscriptions, now))
 
     async def list_subscriptions(self, services: Sequence[str]) -> Sequence[Sequence[SubscriptionRecord]]:
-        calls = [FunctionCall("service/subscriptions", self._keys.subscription_keys(name), ("",)) for name in services]
-        replies = [reply or (0, 0, (), 0) for reply in await self._script_runner.run_skipping_corrupt_data(calls)]
-        return [
-            list(records.decode_subscriptions(stored_subscriptions, now)) for now, _, stored_subscriptions, _ in replies
-        ]
+        calls = {
+            name: FunctionCall("service/read_subscriptions", self._keys.subscription_keys(name), ())
+            for name in services
+        }
+        replies = await read_within_quota(self._script_runner, calls)
+        contents = (msgpack.unpackb(replies[name], raw=True) if name in replies else (0, ()) for name in services)
+        return [list(records.decode_subscriptions(stored_subscriptions, now)) for now, stored_subscriptions in contents]
 
     async def remove_subscription(self, service: str, record: SubscriptionRecord) -> bool:
         _, removed, _ = await self._update_subscriptions(service, record.record_key)
@@ -346,9 +351,9 @@ class RedisRegistry:
         key = self._keys.service_list_key
         names = await self._script_runner.execute(RedisCommand(key, ("SRANDMEMBER", key, MAX_SERVICES)))
         services = sorted(self._script_runner.filter_valid_subjects(names, key))
-        calls = [FunctionCall("service/reports", self._keys.service_keys(name), ()) for name in services]
-        replies = zip(services, await self._script_runner.run_skipping_corrupt_data(calls), strict=True)
-        return [report for name, reply in replies if reply is not None for report in self._decode_reports(name, reply)]
+        calls = {name: FunctionCall("service/reports", self._keys.service_keys(name), ()) for name in services}
+        replies = await read_within_quota(self._script_runner, calls)
+        return [report for name, reply in replies.items() for report in self._decode_reports(name, reply)]
 
     def _decode_reports(self, service: str, reply: bytes) -> Iterator[InstanceReport]:
         for raw_id, text in records.pairs_to_dict(msgpack.unpackb(reply, raw=True)).items():
@@ -378,7 +383,10 @@ class RedisRegistry:
         key = self._keys.queue_depths_key(scope)
         report = await self._script_runner.execute(RedisCommand(key, ("GETRANGE", key, 0, MAX_QUEUE_DEPTHS_BYTES)))
         try:
-            return {queue: depth if type(depth) is int else None for queue, depth in msgpack.unpackb(report).items()}
+            return {
+                queue: depth if type(depth) is int else None
+                for queue, depth in msgpack.unpackb(report, max_array_len=0).items()
+            }
         except (ValueError, AttributeError):  # not a msgpack map
             return None
 
@@ -419,5 +427,5 @@ class RedisRegistry:
 
 
 def _extract_messages(entries: Sequence[tuple[bytes, Mapping[bytes, bytes]]]) -> tuple[str, ...]:
-    joined_messages = b" ".join(fields.get(b"topics", b"") for _, fields in entries)
+    joined_messages = b" ".join(fields.get(b"topics", b"") for _, fields in entries)[:MAX_BROADCAST_BYTES]
     return tuple(dict.fromkeys(joined_messages.decode(errors="replace").split()))

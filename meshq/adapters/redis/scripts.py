@@ -27,7 +27,7 @@ from meshq.adapters.redis.errors import (
 )
 from meshq.adapters.redis.keys import RegistryKeys
 from meshq.adapters.redis.url import RedisUrl
-from meshq.core.names import validate_service_name
+from meshq.core.names import validate_service_id
 from meshq.interfaces import RegistryPermissionError, RegistryUnavailableError
 
 log = logging.getLogger(__name__)
@@ -35,7 +35,8 @@ PRELUDE_FILES = {"mesh": "common", "service": "common", "store": "common"}
 """Maps each Lua script directory to the shared file that is prepended to its scripts."""
 READ_ONLY_FUNCTIONS = frozenset(
     (
-        *("service/snapshot", "service/read_instances", "service/reports"),
+        *("service/snapshot", "service/read_instances", "service/read_policy"),
+        *("service/reports", "service/read_subscriptions"),
         *("store/get_request", "store/get", "store/list_histories", "store/scan_jobs"),
     ),
 )
@@ -230,15 +231,18 @@ class ScriptRunner:
         for subject in subjects:
             try:
                 text = subject.decode()
-                validate_service_name(text.partition("/")[0])
+                validate_service_id(text.partition("/")[0])
             except ValueError:
                 self._warn_about_invalid_data(f"{key}: {subject[:MAX_LOGGED_BYTES]!r}")
             else:
                 yield text
 
     def _warn_about_invalid_data(self, location: str) -> None:
-        if self._log_deduplicator.is_new(location):
-            log.warning("ignoring data in Redis that meshq did not write, at %s", location)
+        self.warn_once(f"ignoring data in Redis that meshq did not write, at {location}")
+
+    def warn_once(self, message: str) -> None:
+        if self._log_deduplicator.is_new(message):
+            log.warning("%s", message)
 
     async def execute(self, command: RedisCommand) -> Any:
         return (await self._run_with_timeout(CALL_TIMEOUT_SECONDS, self.connection.execute([command])))[0]

@@ -26,6 +26,7 @@ from meshq.adapters.redis import records
 from meshq.adapters.redis.change_log import LogCursor, MeshState, parse_revision
 from meshq.adapters.redis.keys import RegistryKeys
 from meshq.adapters.redis.leases import LeaseSweeper
+from meshq.adapters.redis.quota import read_within_quota
 from meshq.adapters.redis.scripts import FunctionCall, LogDeduplicator, ScriptRunner, UnreadableReplyError
 from meshq.core.names import Version, parse_major, parse_version
 from meshq.core.registry.instances import (
@@ -44,6 +45,8 @@ T = TypeVar("T")
 
 MAX_LOGGED_NAME_CHARS = 100
 """Maximum length of an instance ID in a log message."""
+INSTANCE_STATUS_BYTES = 100
+"""The approximate size of an instance's status and lease."""
 
 
 class ServiceSnapshot(NamedTuple):
@@ -65,6 +68,10 @@ class ServiceSnapshot(NamedTuple):
     """When an expired lease was last renewed, or 0 if never."""
     cache: records.RecordCache
     pauses: tuple[ServicePause, ...]
+    size_bytes: int
+    """The approximate size of the data in Redis, for the namespace's quota."""
+    is_current: bool = True
+    """False if only the policy and the pauses could be read the last time."""
 
     @property
     def has_data(self) -> bool:
@@ -120,6 +127,7 @@ class ServiceDecoder:
         instances.sort(key=lambda instance: instance.id)
         declarations = tuple(self._decode_declarations(name, service_data))
         service = ServiceRecord(name, MappingProxyType(majors), tuple(instances), current_version, declarations)
+        size_bytes = cache.count_bytes() + INSTANCE_STATUS_BYTES * len(instances) + sum(map(len, service_fields))
         if previous_snapshot is not None and instance_ids is not None:
             created_at = service_data.get(b"created", b"")
             return previous_snapshot._replace(
@@ -129,6 +137,7 @@ class ServiceDecoder:
                 created_at=created_at,
                 cache=cache,
                 pauses=pauses,
+                size_bytes=size_bytes,
             )
         return ServiceSnapshot(
             service,
@@ -142,6 +151,7 @@ class ServiceDecoder:
             _parse_lease_recovery_time(service_data.get(b"returned", b""), now),
             cache,
             pauses,
+            size_bytes,
         )
 
     def _decode_policy(self, name: str, raw_policy: bytes, cache: records.RecordCache) -> tuple[int, Policy | None]:
@@ -347,7 +357,7 @@ class SnapshotReader:
         return self._snapshot
 
     async def read_pauses(self, service: str) -> Sequence[ServicePause]:
-        (reply,) = await self._script_runner.run_skipping_corrupt_data([self._build_read_call(service, [])])
+        (reply,) = await self._script_runner.run_skipping_corrupt_data([self._build_policy_call(service)])
         return () if reply is None else self._decoder.decode(service, reply, None, []).pauses
 
     async def _read_services(self, *, full_read: bool) -> tuple[MeshState, Mapping[str, ServiceSnapshot]]:
@@ -359,16 +369,32 @@ class SnapshotReader:
         ids_by_service = _group_by_service(state.subjects, {} if state.lists_all_services else previous_services)
         if state.is_service_list_truncated:  # previously known services may be missing from the list but still exist
             ids_by_service |= dict.fromkeys(previous_services)
-        replies = await self._script_runner.run_skipping_corrupt_data(
-            [self._build_read_call(name, instance_ids) for name, instance_ids in ids_by_service.items()]
+        replies = await read_within_quota(
+            self._script_runner,
+            {name: self._build_read_call(name, instance_ids) for name, instance_ids in ids_by_service.items()},
+            held_bytes={name: entry.size_bytes for name, entry in previous_services.items()},
+            incremental={name for name, instance_ids in ids_by_service.items() if instance_ids is not None},
         )
-        services: dict[str, ServiceSnapshot] = {}
-        for (name, instance_ids), reply in zip(ids_by_service.items(), replies, strict=True):
+        services = {
+            name: self._decoder.decode(name, reply, previous_services.get(name), ids_by_service[name])
+            for name, reply in replies.items()
+        }
+        # A service must not be able to lift its own route policy, or another's, by making the data unreadable.
+        unread = [name for name in ids_by_service if name not in replies]
+        policy_replies = await self._script_runner.run_skipping_corrupt_data(list(map(self._build_policy_call, unread)))
+        for name, reply in zip(unread, policy_replies, strict=True):
+            entry = previous_services.get(name)
             if reply is not None:
-                services[name] = self._decoder.decode(name, reply, previous_services.get(name), instance_ids)
-            elif name in previous_services:
-                services[name] = previous_services[name]
+                new = self._decoder.decode(name, reply, None, None)
+                entry = (entry or new)._replace(
+                    policy=new.policy, policy_updated_ms=new.policy_updated_ms, pauses=new.pauses
+                )
+            if entry is not None:
+                services[name] = entry._replace(is_current=False)
         return state, services
+
+    def _build_policy_call(self, name: str) -> FunctionCall:
+        return FunctionCall("service/read_policy", self._keys.service_and_policy_keys(name), ())
 
     def _build_read_call(self, name: str, instance_ids: list[str] | None) -> FunctionCall:
         function = "service/snapshot" if instance_ids is None else "service/read_instances"
@@ -389,7 +415,7 @@ def _group_by_service(
     ids_by_service: dict[str, list[str] | None] = {}
     for subject in subjects:
         name, separator, instance_id = subject.partition("/")
-        if not separator or name not in known_services:
+        if not separator or name not in known_services or not known_services[name].is_current:
             ids_by_service[name] = None
         elif (instance_ids := ids_by_service.setdefault(name, [])) is not None and instance_id:
             instance_ids.append(instance_id)

@@ -9,18 +9,24 @@ import typer
 
 from meshq.cli import tables
 from meshq.cli.client import StreamedBody, TruncatedBodyError
-from meshq.cli.connect import open_client
+from meshq.cli.connect import build_request, open_client
 from meshq.cli.exit_codes import EXIT_FAILURE, exit_with_error
 from meshq.cli.options import (
     DataOption,
     HeaderOptions,
+    NamespaceOption,
     duration_option,
     make_validator,
+    namespace_option,
     open_data,
     parse_headers_and_body,
 )
 from meshq.cli.output import ControlOption, OutputFormat, format_option, write_output
-from meshq.cli.targets import Target, address_callback, check_registered
+from meshq.cli.targets import (
+    Target,
+    address_callback,
+    check_registered,
+)
 from meshq.core.errors import Code
 from meshq.core.http import HttpRequest, HttpResponse, are_valid_header_names, get_error_code, get_header
 from meshq.core.labels import parse_labels
@@ -35,7 +41,7 @@ AddressArgument = Annotated[
     str,
     typer.Argument(
         metavar="ADDRESS",
-        help="Service name with an optional version: orders, orders@2, orders@^2.1 or orders@latest.",
+        help="Service name with an optional version: orders, orders.shop, orders@2, orders@^2.1 or orders@latest.",
         callback=address_callback(parse_address),
     ),
 ]
@@ -78,6 +84,7 @@ def call(
     labels: LabelOptions = None,
     output: AsyncFormatOption = None,
     include: IncludeHeadersOption = False,
+    namespace: NamespaceOption = None,
     control: ControlOption = None,
 ) -> None:
     """Call a service and print the response.
@@ -87,6 +94,9 @@ def call(
 
     Exits with 1 if the status is 400 or above, or if the response is incomplete.
     """
+    name, at_sign, selector = address.partition("@")
+    service = Target.from_name(name).within(namespace)
+    address = service.name + at_sign + selector  # the mesh resolves a bare name
     body = open_data(data)
     request = _build_call_request(path, method, body, headers)
     if durable:
@@ -115,9 +125,7 @@ def call(
                     _print_body(chunks)
         except TruncatedBodyError as error:
             exit_with_error(EXIT_FAILURE, f"the response is incomplete: {error}")
-        if code in (Code.UNKNOWN_SERVICE, Code.NO_SUCH_VERSION) and (
-            message := check_registered(client, Target(parse_address(address).service))
-        ):
+        if code in (Code.UNKNOWN_SERVICE, Code.NO_SUCH_VERSION) and (message := check_registered(client, service)):
             exit_with_error(EXIT_FAILURE, f"{message} ({code})")
     if code:
         _exit_with_problem(response)
@@ -180,6 +188,9 @@ def publish(
     data: DataOption = None,
     headers: HeaderOptions = None,
     output: Annotated[OutputFormat | None, format_option("Output format. Default: the raw JSON response.")] = None,
+    namespace: Annotated[
+        str | None, namespace_option("The event's namespace. Required if every service has one.")
+    ] = None,
     control: ControlOption = None,
 ) -> None:
     """Publish an event and print its ID.
@@ -190,7 +201,7 @@ def publish(
     with 1 if any were rejected.
     """
     body = open_data(data)
-    target = f"/v1/publish/{parse_event(event)}".encode()
+    target = build_request("POST", f"/v1/publish/{parse_event(event)}", namespace=namespace).target
     request = HttpRequest(b"POST", target, *parse_headers_and_body(headers, body, b"text/plain"))
     with open_client(control) as client:
         response = client.publish(request, body if isinstance(body, StreamedBody) else None)

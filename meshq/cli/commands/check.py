@@ -37,7 +37,8 @@ def check(
 
     Prints the result of each check, and one problem for each cause.
 
-    Kubernetes is checked if kubectl has a current context, unless `meshq dev` is running this directory's mesh.
+    Kubernetes is checked if kubectl has a current context, unless `meshq dev` is running this directory's mesh. That
+    includes the bundled servers' certificates and each service's credentials, through port-forwards to their pods.
     RabbitMQ and Redis are checked if MESHQ_BROKER_URL and MESHQ_REGISTRY_URL are set, and the object store if
     MESHQ_BLOB_URL is. Each operation that meshq needs is tested on temporary queues, keys and objects, which is safe on
     a running mesh.

@@ -8,7 +8,12 @@ import typer
 from meshq.cli import client, tables
 from meshq.cli.connect import build_request, open_client, request_json
 from meshq.cli.exit_codes import EXIT_FAILURE, exit_with_error
-from meshq.cli.options import duration_option
+from meshq.cli.options import (
+    EveryNamespaceOption,
+    NamespaceOption,
+    duration_option,
+    require_namespace_choice,
+)
 from meshq.cli.output import (
     ControlOption,
     DryRunOption,
@@ -20,8 +25,8 @@ from meshq.cli.output import (
     render_table,
     write_output,
 )
-from meshq.cli.tables import Cell, Columns, Table, build_table, sanitize_line
-from meshq.cli.targets import Target, open_client_for, resolve_version, target_argument
+from meshq.cli.tables import NAMESPACE_COLUMN, Cell, Columns, Table, build_table, sanitize_line
+from meshq.cli.targets import Target, open_client_for, resolve_version, select_target, target_argument
 from meshq.core.names import format_topic
 from meshq.core.units import pluralize
 
@@ -44,6 +49,7 @@ def retire(
     ] = False,
     idle_for: Annotated[str, duration_option("--idle-for", help="Minimum time since the last call, up to 1d.")] = "1h",
     output: FormatOption = OutputFormat.TABLE,
+    namespace: NamespaceOption = None,
     control: ControlOption = None,
 ) -> None:
     """Decommission a major version of a service.
@@ -52,8 +58,8 @@ def retire(
     callers, messages, dead letters, subscriptions or the route policy, the command lists these blockers, changes
     nothing, and exits with 1.
     """
-    with open_client_for(control, service) as mesh_client:
-        path = f"/v1/retire/{resolve_version(mesh_client, service)}"
+    with open_client_for(control, service, namespace) as (mesh_client, target):
+        path = f"/v1/retire/{resolve_version(mesh_client, target)}"
         if dry_run:
             result = request_json(mesh_client, build_request("GET", path, idleFor=idle_for))
         else:
@@ -106,18 +112,24 @@ def gc(
         ),
     ] = False,
     output: FormatOption = OutputFormat.TABLE,
+    namespace: NamespaceOption = None,
+    all_namespaces: EveryNamespaceOption = False,
     control: ControlOption = None,
 ) -> None:
     """Delete orphaned queues.
 
     Deletes the queues of services and versions that are no longer in the registry. Queues that have messages or
     consumers are kept. Subscriptions are kept unless you pass --force. For a version that is still in the registry, use
-    `meshq retire`.
+    `meshq retire`. Deleting queues that belong to a namespace requires -n or -A.
     """
+    target = select_target(None, namespace, all_namespaces)
     with open_client(control) as mesh_client:
         rows = request_json(mesh_client, build_request("GET", "/v1/gc", force=force))
+        rows = [row for row in rows if target is None or target.matches(row)]
         deletable_queues = [row["queue"] for row in rows if row["outcome"] == "deleted"]
         if deletable_queues and not dry_run:
+            if not (namespace or all_namespaces):
+                require_namespace_choice(row.get("namespace") for row in rows if row["outcome"] == "deleted")
             if sys.stdin.isatty():
                 # Print the preview to stderr, so that stdout contains only the final result.
                 typer.echo(f"{render_table(_gc_table(rows, dry_run=True), get_table_width(output))}\n", err=True)
@@ -138,6 +150,7 @@ def gc(
 
 def _gc_table(body: list[dict[str, Any]], dry_run: bool) -> Table:
     columns: Columns = {
+        **NAMESPACE_COLUMN,
         "QUEUE": lambda row: sanitize_line(row["queue"]),
         ">QUEUED": "ready",
         "OUTCOME": lambda row: _outcome_cell(row, dry_run),

@@ -7,10 +7,11 @@ from typing import Annotated
 import typer
 
 from meshq.cli.exit_codes import EXIT_INVALID_SETTINGS, EXIT_UNREACHABLE, exit_on_invalid_settings, exit_with_error
-from meshq.cli.options import listen_option, make_validator, port_option, reject_ineffective_options
+from meshq.cli.options import NamespaceOption, listen_option, make_validator, port_option, reject_ineffective_options
+from meshq.cli.targets import Target
 from meshq.control import PORT
 from meshq.control.tokens import RegistrationTokens
-from meshq.core.names import bare_host, validate_service_name
+from meshq.core.names import bare_host, parse_service
 
 app = typer.Typer(invoke_without_command=True)
 
@@ -64,7 +65,10 @@ def control(
 @app.command()
 def token(
     service: Annotated[
-        str, typer.Argument(metavar="SERVICE", help="Service name.", callback=make_validator(validate_service_name))
+        str,
+        typer.Argument(
+            metavar="SERVICE", help="Service name: orders or orders.shop.", callback=make_validator(parse_service)
+        ),
     ],
     folder: Annotated[
         Path | None,
@@ -74,11 +78,13 @@ def token(
             help="Directory of a running dev mesh. Default: the current directory or its nearest parent with one.",
         ),
     ] = None,
+    namespace: NamespaceOption = None,
 ) -> None:
     """Print the registration token of a service.
 
     Instances of SERVICE use this token to register with the control API. It is derived from MESHQ_CONTROL_SECRET and
-    MESHQ_MESH, or from the secret of the running dev mesh.
+    MESHQ_MESH, or from the secret of the running dev mesh. The command does not query the mesh, so a service that has a
+    namespace must be named with it.
     """
     from meshq.settings.control import parse_secrets
 
@@ -90,7 +96,7 @@ def token(
             exit_with_error(EXIT_INVALID_SETTINGS, f"MESHQ_CONTROL_SECRET: {error}")
     else:
         tokens = _load_dev_mesh_tokens(folder or Path.cwd())
-    typer.echo(tokens.issue(service))
+    typer.echo(tokens.issue(Target.from_name(service).within(namespace).id))
 
 
 def _load_dev_mesh_tokens(folder: Path) -> RegistrationTokens:

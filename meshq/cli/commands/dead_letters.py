@@ -6,6 +6,7 @@ interpret them.
 
 import json
 import sys
+from collections.abc import Collection
 from contextlib import suppress
 from datetime import UTC, datetime
 from typing import Annotated, Any
@@ -15,7 +16,16 @@ import typer
 from meshq.cli import connect
 from meshq.cli.client import ApiError, ControlApiClient, MeshClient, MeshUnreachableError
 from meshq.cli.exit_codes import EXIT_FAILURE, exit_with_error
-from meshq.cli.options import require_terminal, since_option
+from meshq.cli.options import (
+    AllNamespacesOption,
+    EveryNamespaceOption,
+    NamespaceOption,
+    make_validator,
+    reject_ineffective_options,
+    require_namespace_choice,
+    require_terminal,
+    since_option,
+)
 from meshq.cli.output import (
     ControlOption,
     DryRunOption,
@@ -27,6 +37,7 @@ from meshq.cli.output import (
     write_output,
 )
 from meshq.cli.tables import (
+    NAMESPACE_COLUMN,
     Cell,
     Columns,
     Table,
@@ -37,10 +48,26 @@ from meshq.cli.tables import (
     sanitize_text,
     topic_cell,
 )
-from meshq.cli.targets import Target, address_callback, parse_target, resolve_version, resolve_versions
+from meshq.cli.targets import (
+    Target,
+    address_callback,
+    get_service_id,
+    parse_target,
+    resolve_target,
+    resolve_version,
+    resolve_versions,
+    select_target,
+)
 from meshq.core.diagnostics.findings import suggest_name
 from meshq.core.http import HttpRequest, HttpResponse, get_header
-from meshq.core.names import InvalidNameError, format_topic, parse_event, topic_name
+from meshq.core.names import (
+    InvalidNameError,
+    format_topic,
+    get_namespace,
+    parse_event,
+    split_service_or_event,
+    topic_name,
+)
 from meshq.core.selectors import parse_address
 from meshq.core.units import pluralize
 
@@ -54,27 +81,38 @@ PROGRESS_INTERVAL_SECONDS = 1.0
 app = typer.Typer(help="Inspect, replay and delete dead letters.", no_args_is_help=True)
 
 
-def _normalize_topic(text: str | None) -> str | None:
-    """Validate a topic argument, and return a topic such as `orders.v2`, a service name, or `lost`."""
+def _parse_topic(text: str, namespace: str | None = None, known_services: Collection[str] = ()) -> Target | str:
+    """Return the service or version that an argument names, or else the topic of an event, or `lost`."""
     from meshq.core.protocol.dead_letters import LOST_TOPIC
 
-    if text is None or text == LOST_TOPIC:
+    if text == LOST_TOPIC:
         return text
     address = format_topic(text)
+    name, own_namespace = split_service_or_event(address, known_services)
+    if "/" in address:  # events that could not be published are dead-lettered under their own topic
+        return parse_event(name, own_namespace).topic
     with suppress(InvalidNameError):
-        if "." in address:  # events that could not be published are dead-lettered under their own topic
-            return parse_event(address).topic
-    return _to_topic(parse_target(text))
+        if "." in address and not own_namespace:
+            return parse_event(address, namespace or "").topic
+    return parse_target(text).within(namespace)
 
 
-def _to_topic(target: Target) -> str:
-    return target.service if target.major is None else topic_name(target.service, target.major)
+def _resolve_topic(client: MeshClient, text: str, namespace: str | None, all_namespaces: bool) -> Target | str:
+    """Like `_parse_topic`, but query the mesh for the namespace."""
+    topic = _parse_topic(text, namespace, _fetch_queue_owners(client) if "." in format_topic(text) else ())
+    if isinstance(topic, str):
+        return topic
+    return resolve_target(client, select_target(topic, namespace, all_namespaces) or topic)
 
 
-def _is_service_name(topic: str) -> bool:
-    from meshq.core.protocol.dead_letters import LOST_TOPIC
+def _fetch_queue_owners(client: MeshClient) -> set[str]:
+    """Return the services that have queues, which are known even while the registry is unavailable."""
+    return set(map(get_service_id, connect.request_json(client, connect.build_request("GET", "/v1/queues"))))
 
-    return "." not in topic and topic != LOST_TOPIC
+
+def _to_topic(version: Target) -> str:
+    assert version.major is not None
+    return topic_name(version.id, version.major)
 
 
 TopicArgument = Annotated[
@@ -82,7 +120,7 @@ TopicArgument = Annotated[
     typer.Argument(
         metavar="SERVICE",
         help="Service or major version: orders or orders@2. Use `lost` for unroutable delayed messages.",
-        callback=_normalize_topic,
+        callback=make_validator(_parse_topic),
     ),
 ]
 IdsArgument = Annotated[
@@ -109,13 +147,15 @@ def list_dead_letters(
         typer.Argument(
             metavar="SERVICE",
             help="Only this service or major version: orders or orders@2.",
-            callback=_normalize_topic,
+            callback=make_validator(_parse_topic),
         ),
     ] = None,
     reason: ReasonOption = None,
     since: SinceOption = None,
     limit: LimitOption = 100,
     output: FormatOption = OutputFormat.TABLE,
+    namespace: NamespaceOption = None,
+    all_namespaces: AllNamespacesOption = False,
     control: ControlOption = None,
 ) -> None:
     """List dead letters, oldest first.
@@ -123,7 +163,9 @@ def list_dead_letters(
     Possible reasons: rejected, attempts, deadline, no-such-version, key-reused, too-large, bad-request, denied,
     unsendable, undecodable, delivery-limit, queue-gone, body-lost, body-denied.
     """
-    rows, remaining_count = _fetch_dead_letters(control, topic=topic, reason=reason, since=since, limit=limit)
+    rows, remaining_count = _fetch_dead_letters(
+        control, topic, namespace, all_namespaces, reason=reason, since=since, limit=limit
+    )
     if rows or not output.is_table:
         write_output(rows, dead_letters_table, output)
     if not rows and (output.is_table or reason):
@@ -140,6 +182,8 @@ def show(
     limit: LimitOption = 10,
     full_body: Annotated[bool, typer.Option("--all", help="Show the whole body instead of truncating it.")] = False,
     output: FormatOption = OutputFormat.TABLE,
+    namespace: NamespaceOption = None,
+    all_namespaces: AllNamespacesOption = False,
     control: ControlOption = None,
 ) -> None:
     """Show the details of dead letters.
@@ -148,7 +192,16 @@ def show(
     -o json or -o yaml, the output is an object for a single ID, and a list otherwise.
     """
     rows, remaining_count = _fetch_dead_letters(
-        control, topic=topic, id=ids, reason=reason, since=since, limit=limit, full=True, all=full_body
+        control,
+        topic,
+        namespace,
+        all_namespaces,
+        id=ids,
+        reason=reason,
+        since=since,
+        limit=limit,
+        full=True,
+        all=full_body,
     )
     if ids and not rows:
         exit_with_error(EXIT_FAILURE, _format_not_found(topic, ids, remaining_count))
@@ -188,6 +241,8 @@ def replay(
     ] = False,
     select_all: AllOption = False,
     output: FormatOption = OutputFormat.TABLE,
+    namespace: NamespaceOption = None,
+    all_namespaces: EveryNamespaceOption = False,
     control: ControlOption = None,
 ) -> None:
     """Republish dead letters for processing.
@@ -198,7 +253,7 @@ def replay(
     Exits with 1 if a dead letter could not be replayed.
     """
     options = {"ids": ids or None, "reason": reason, "since": since, "limit": limit, "to": to, "force": force or None}
-    _run_action("replay", topic, options, dry_run, select_all, output, control)
+    _run_action("replay", topic, options, dry_run, select_all, namespace, all_namespaces, output, control)
 
 
 @app.command("return")
@@ -214,6 +269,8 @@ def return_dead_letters(
     dry_run: DryRunOption = False,
     select_all: AllOption = False,
     output: FormatOption = OutputFormat.TABLE,
+    namespace: NamespaceOption = None,
+    all_namespaces: EveryNamespaceOption = False,
     control: ControlOption = None,
 ) -> None:
     """Return native AMQP messages to their original queue.
@@ -225,7 +282,7 @@ def return_dead_letters(
     Exits with 1 if a dead letter could not be returned.
     """
     options = {"ids": ids or None, "reason": reason, "since": since, "limit": limit, "queue": queue}
-    _run_action("return", topic, options, dry_run, select_all, output, control)
+    _run_action("return", topic, options, dry_run, select_all, namespace, all_namespaces, output, control)
 
 
 @app.command()
@@ -238,6 +295,8 @@ def drop(
     dry_run: DryRunOption = False,
     select_all: AllOption = False,
     output: FormatOption = OutputFormat.TABLE,
+    namespace: NamespaceOption = None,
+    all_namespaces: EveryNamespaceOption = False,
     control: ControlOption = None,
 ) -> None:
     """Delete dead letters permanently.
@@ -246,22 +305,24 @@ def drop(
     terminal.
     """
     options = {"ids": ids or None, "reason": reason, "since": since, "limit": limit}
-    _run_action("drop", topic, options, dry_run, select_all, output, control)
+    _run_action("drop", topic, options, dry_run, select_all, namespace, all_namespaces, output, control)
 
 
 def _fetch_dead_letters(
-    control: str | None, topic: str | None, limit: int | None, **query: Any
+    control: str | None, text: str | None, namespace: str | None, all_namespaces: bool, limit: int | None, **query: Any
 ) -> tuple[list[dict[str, Any]], int]:
     """Return the matching dead letters, oldest first, and the number of remaining ones."""
     rows, remaining_count = [], 0
+    select_target(None, namespace, all_namespaces)
     with connect.open_client(control) as client:
-        is_service = topic is not None and _is_service_name(topic)
-        for each in map(_to_topic, resolve_versions(client, parse_target(str(topic)))) if is_service else [topic]:
-            request = connect.build_request("GET", "/v1/dead", topic=each, limit=limit, **query)
+        topic = text and _resolve_topic(client, text, namespace, all_namespaces)
+        topics = list(map(_to_topic, resolve_versions(client, topic))) if isinstance(topic, Target) else [topic]
+        for each in topics:
+            request = connect.build_request("GET", "/v1/dead", topic=each, namespace=namespace, limit=limit, **query)
             response = client.request(request, LIST_TIMEOUT_SECONDS)
             rows += json.loads(response.body)
             remaining_count += int(get_header(response.headers, b"meshq-remaining") or 0)
-    if is_service:
+    if len(topics) > 1:
         rows.sort(key=lambda row: row["at"] or "")
     return rows[:limit], remaining_count + len(rows) - len(rows[:limit])
 
@@ -298,6 +359,8 @@ def _run_action(
     options: dict[str, Any],
     dry_run: bool,
     select_all: bool,
+    namespace: str | None,
+    all_namespaces: bool,
     output: OutputFormat,
     control: str | None,
 ) -> None:
@@ -305,21 +368,29 @@ def _run_action(
 
     `options` holds the fields of the request body, with None for an option that was not given.
     """
+    from meshq.core.protocol.dead_letters import LOST_TOPIC
+
     if "" in (options["reason"], *(options["ids"] or ())):  # probably an unset shell variable
         raise typer.BadParameter("an ID or --reason is empty: give it a value, or omit it")
     has_filter = bool(options["ids"] or options["reason"] or options["since"])
-    body = {name: value for name, value in options.items() if value is not None} | {
+    if namespace or topic != LOST_TOPIC:
+        reject_ineffective_options("except on `lost` without -n", {"-A": all_namespaces})
+    body = {name: value for name, value in {**options, "namespace": namespace}.items() if value is not None} | {
         "all": not has_filter,
         "dryRun": dry_run,
     }
     with connect.open_client(control) as client:
-        if _is_service_name(topic):
-            topic = _to_topic(resolve_version(client, parse_target(topic)))
+        if topic == LOST_TOPIC and not (namespace or all_namespaces or dry_run or options["ids"]):
+            require_namespace_choice(map(get_namespace, _fetch_queue_owners(client)))
+        target = _resolve_topic(client, topic, namespace, all_namespaces=False)
+        topic = target if isinstance(target, str) else _to_topic(resolve_version(client, target))
         request = connect.build_request("POST", f"/v1/dead/{connect.quote_segment(topic)}/{action}", body)
         if not (has_filter or select_all or dry_run):
             require_terminal(f"the {action} of all dead letters", "add IDs, --reason, --since or --all")
             limit_prefix = f"the {options['limit']} oldest of " if options["limit"] else ""
             count_text = pluralize(_count_dead_letters(client, topic), "dead letter")
+            if namespace and topic == LOST_TOPIC:  # the broker counts those of all namespaces
+                count_text = f"the namespace {namespace}'s dead letters"
             typer.confirm(f"{action} {limit_prefix}{count_text} of {format_topic(topic)}?", abort=True, err=True)
         result = json.loads(_send_with_progress(client, request, topic, action).body)
     if output.is_table:
@@ -395,6 +466,7 @@ def dead_letters_table(body: list[dict[str, Any]], now: datetime | None = None) 
 
     current_time = now or datetime.now(UTC)
     columns: Columns = {
+        **NAMESPACE_COLUMN,
         "ID": lambda row: shorten_id(row["id"]),
         "TOPIC": topic_cell,
         "REASON": lambda row: sanitize_line(row["reason"]),
@@ -406,7 +478,9 @@ def dead_letters_table(body: list[dict[str, Any]], now: datetime | None = None) 
     }
     if any(row.get("cause") for row in body):
         columns = {**columns, "CAUSE": lambda row: _summarize_cause(row["cause"])}
-    return build_table(body, "no dead letters", columns, drop_order=("SIZE", "ATTEMPTS", "PATH", "STATUS", "CAUSE"))
+    return build_table(
+        body, "no dead letters", columns, drop_order=("NAMESPACE", "SIZE", "ATTEMPTS", "PATH", "STATUS", "CAUSE")
+    )
 
 
 def _summarize_cause(cause: dict[str, Any] | None) -> str:

@@ -10,7 +10,7 @@ import typer
 
 from meshq.cli.client import MeshClient
 from meshq.cli.connect import build_request, open_client, quote_segment, request_json
-from meshq.cli.options import duration_option
+from meshq.cli.options import AllNamespacesOption, NamespaceOption, duration_option
 from meshq.cli.output import (
     ControlOption,
     FormatOption,
@@ -31,11 +31,18 @@ from meshq.cli.tables import (
     sanitize_line,
     sanitize_text,
 )
-from meshq.cli.targets import Target, address_callback, describe_unknown, fetch_majors
+from meshq.cli.targets import (
+    Target,
+    address_callback,
+    describe_unknown,
+    fetch_majors,
+    find_namespace,
+    select_target,
+)
 from meshq.core.diagnostics.findings import abbreviate_list, suggest_name
 from meshq.core.errors import Code
 from meshq.core.http import FailureKind
-from meshq.core.names import format_topic
+from meshq.core.names import format_service, format_topic, split_service_or_event
 
 TAP_POLL_INTERVAL_SECONDS = 1.0
 TAP_TIMEOUT_SECONDS = 20.0
@@ -45,7 +52,9 @@ TAP_TIMEOUT_SECONDS = 20.0
 def _check_tap_target(target: str) -> None:
     from meshq.core.diagnostics.tap import parse_tap_filter
 
-    parse_tap_filter({"of": target})
+    # Whether `orders.shop@^2` is valid depends on the mesh's namespaces, so the control API checks that selector.
+    name = split_service_or_event(target, ())[0]
+    parse_tap_filter({"of": name.partition("@")[0] if name.count(".") == 1 else name})
 
 
 def tap(
@@ -53,7 +62,8 @@ def tap(
         str | None,
         typer.Argument(
             metavar="ADDRESS|EVENT",
-            help="Only messages for this service or event, such as orders, orders@2 or payments.settled.",
+            help="Only messages for this service or event, such as orders, orders.shop@2, payments.settled or "
+            "shop/payments.settled.",
             callback=address_callback(_check_tap_target),
             show_default=False,
         ),
@@ -73,6 +83,8 @@ def tap(
     ] = False,
     limit: Annotated[int | None, typer.Option(metavar="N", min=1, help="Exit after this many messages.")] = None,
     output: FormatOption = OutputFormat.TABLE,
+    namespace: NamespaceOption = None,
+    all_namespaces: AllNamespacesOption = False,
     control: ControlOption = None,
 ) -> None:
     """Stream live messages until interrupted.
@@ -85,12 +97,14 @@ def tap(
     To limit overhead, each instance reports at most 50 messages per second, and the number of omitted messages is
     printed. If the mesh has an operator token (MESHQ_API_TOKEN), this command requires it.
     """
-    tap_id = secrets.token_hex(8)
-    tap_request = build_request(
-        "GET", "/v1/tap", tap=tap_id, of=target, status=status, slow=slow, failed=failed, payload=payload
-    )
+    select_target(None, namespace, all_namespaces)
     with open_client(control) as client:
-        for warning in filter(None, (target and _describe_unknown_target(client, target), _describe_status(status))):
+        unknown_target = ""
+        if target or namespace:
+            target, namespace, unknown_target = _resolve_tap_target(client, target or "", namespace, all_namespaces)
+        filters = {"of": target or None, "namespace": namespace, "status": status, "slow": slow, "failed": failed}
+        tap_request = build_request("GET", "/v1/tap", tap=secrets.token_hex(8), **filters, payload=payload)
+        for warning in filter(None, (unknown_target, _describe_status(status))):
             typer.echo(f"meshq: {warning}", err=True)  # not an error: the tap may be waiting for a new service
         notes = ""
         try:
@@ -108,17 +122,28 @@ def tap(
             return
 
 
-def _describe_unknown_target(client: MeshClient, target: str) -> str:
-    """Return a warning if `target` is neither a registered service nor a subscribed event, and otherwise ""."""
-    name, _, selector = target.partition("@")
+def _resolve_tap_target(
+    client: MeshClient, text: str, namespace: str | None, all_namespaces: bool
+) -> tuple[str, str | None, str]:
+    """Find the namespace of the tapped service. An event without a namespace is tapped in all of them.
+
+    Returns:
+        The service or event without its namespace, the namespace, and a warning if it matches nothing or else "".
+    """
     majors_by_service = fetch_majors(client)
-    if name in majors_by_service:
-        return describe_unknown(Target(name, int(selector) if selector.isdecimal() else None), majors_by_service)
+    address, own_namespace = split_service_or_event(text, majors_by_service)
+    name, _, selector = address.partition("@")
+    target = Target(name, int(selector) if selector.isdecimal() else None, own_namespace or None)
+    target = select_target(target, namespace, all_namespaces) or target
+    if not name or any(map(target.includes, majors_by_service)):
+        target = find_namespace(target, majors_by_service)
+        return address, target.namespace or None, describe_unknown(target, majors_by_service)
     subscriptions = request_json(client, build_request("GET", "/v1/subscriptions"))
-    events = [row["event"].partition("@")[0] for row in subscriptions if row["event"]]
+    events = [row["event"].rpartition("/")[2].partition("@")[0] for row in subscriptions if row["event"]]
     if any(fnmatchcase(name, event.replace("#", "*")) for event in events):
-        return ""
-    return f"no service or subscribed event is named {name}{suggest_name(name, [*majors_by_service, *events])}"
+        return address, target.namespace, ""
+    suggestion = suggest_name(name, [*map(format_service, majors_by_service), *events])
+    return address, target.namespace, f"no service or subscribed event is named {text.partition('@')[0]}{suggestion}"
 
 
 def _describe_status(status: str | None) -> str:

@@ -6,6 +6,7 @@ pods. `meshq inject` and `meshq uninject` add and remove sidecars in a manifest.
 
 import sys
 from collections.abc import Callable
+from enum import StrEnum
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated
 
@@ -19,6 +20,17 @@ if TYPE_CHECKING:
     from meshq.kube.inject import InjectionResult
     from meshq.kube.pod import SidecarDefaults
 
+
+class Profile(StrEnum):
+    """The files in the chart's directory `profiles`."""
+
+    DEV = "dev"
+
+
+ProfileOption = Annotated[
+    Profile | None,
+    typer.Option(help="Preset values, which --values and --set override. dev: one small replica of each component."),
+]
 NamespaceOption = Annotated[
     str, typer.Option("-n", "--namespace", metavar="NAME", help="Namespace of meshq's own components.")
 ]
@@ -46,21 +58,27 @@ ClassicOption = Annotated[
 
 
 def install(
-    namespace: NamespaceOption = "meshq", files: ValuesFilesOption = None, settings: SetValuesOption = None
+    namespace: NamespaceOption = "meshq",
+    profile: ProfileOption = None,
+    files: ValuesFilesOption = None,
+    settings: SetValuesOption = None,
 ) -> None:
     """Print the Kubernetes manifests that install meshq.
 
-    The manifests deploy the control plane and, unless the values name existing servers, RabbitMQ and Redis. Passwords
-    and tokens are generated in the cluster, so the same command also upgrades an installation.
+    The manifests deploy the control plane and, unless the values name existing servers, RabbitMQ and Redis. Passwords,
+    tokens and certificates are generated in the cluster, so the same command also upgrades an installation.
 
     Needs Helm: the command runs `helm template` on the chart in deploy/helm, and passes --values and --set to it.
     """
-    manifests_yaml = _render_manifests(namespace, files, settings, "--include-crds")
+    manifests_yaml = _render_manifests(namespace, profile, files, settings, "--include-crds")
     typer.echo(f"---\napiVersion: v1\nkind: Namespace\nmetadata:\n  name: {namespace}\n{manifests_yaml}", nl=False)
 
 
 def uninstall(
-    namespace: NamespaceOption = "meshq", files: ValuesFilesOption = None, settings: SetValuesOption = None
+    namespace: NamespaceOption = "meshq",
+    profile: ProfileOption = None,
+    files: ValuesFilesOption = None,
+    settings: SetValuesOption = None,
 ) -> None:
     """Print the Kubernetes resources to delete to remove meshq.
 
@@ -71,7 +89,7 @@ def uninstall(
 
     resources = [
         resource
-        for resource in YAML(typ="safe").load_all(_render_manifests(namespace, files, settings))
+        for resource in YAML(typ="safe").load_all(_render_manifests(namespace, profile, files, settings))
         if resource and resource["metadata"].get("annotations", {}).get("helm.sh/resource-policy") != "keep"
     ]
     # The APIService precedes the ClusterRole that owns it, or Kubernetes could delete it before kubectl does.
@@ -93,7 +111,7 @@ UNINSTALL_NOTES = (
     ),
     (
         "- the MeshServices, the GatewayPolicies, the ownership of service names and the services' Secrets: "
-        "kubectl delete crd meshservices.meshq.io meshserviceclaims.meshq.io gatewaypolicies.meshq.io"
+        "kubectl delete crd meshservices.meshq.io gatewaypolicies.meshq.io"
     ),
     "- sidecars in running pods: remove the label meshq.io/inject from their namespaces, and restart their Deployments",
     "- the Secrets and NetworkPolicies that `meshq policy render` generated for services",
@@ -116,10 +134,13 @@ def generate_secrets(names: Annotated[list[str], typer.Argument(metavar="SECRET.
         typer.echo(f"Secret {name} {'created' if name in created_names else 'already exists'}")
 
 
-def _render_manifests(namespace: str, files: list[str] | None, settings: list[str] | None, *options: str) -> str:
-    from meshq.kube.install import HelmError, HelmNotFoundError, render_chart
+def _render_manifests(
+    namespace: str, profile: Profile | None, files: list[str] | None, settings: list[str] | None, *options: str
+) -> str:
+    from meshq.kube.install import CHART_DIR, HelmError, HelmNotFoundError, render_chart
 
-    values = [f"--values={file}" for file in files or ()] + [f"--set={setting}" for setting in settings or ()]
+    values = [f"--values={CHART_DIR / 'profiles' / profile}.yaml"] if profile else []
+    values += [f"--values={file}" for file in files or ()] + [f"--set={setting}" for setting in settings or ()]
     stdin = sys.stdin.buffer.read() if "--values=-" in values else b""
     try:
         return render_chart(namespace, *options, *values, stdin=stdin)

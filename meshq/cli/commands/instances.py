@@ -8,11 +8,23 @@ from meshq.adapters.clock import SystemClock
 from meshq.cli import client, tables
 from meshq.cli.connect import build_request, open_client, quote_segment, request_json
 from meshq.cli.exit_codes import EXIT_FAILURE, exit_with_error
-from meshq.cli.options import check_positive_duration, duration_option, make_validator, reject_ineffective_options
+from meshq.cli.options import (
+    NamespaceOption,
+    check_positive_duration,
+    duration_option,
+    make_validator,
+    reject_ineffective_options,
+)
 from meshq.cli.output import REFRESH_INTERVAL_SECONDS, ControlOption, FormatOption, OutputFormat, write_summary
-from meshq.cli.targets import Target, fetch_majors, parse_target
+from meshq.cli.targets import (
+    Target,
+    fetch_majors,
+    find_namespace,
+    parse_target,
+    resolve_target,
+)
 from meshq.core.diagnostics.findings import suggest_name
-from meshq.core.names import format_topic
+from meshq.core.names import format_service, format_topic, split_namespace
 from meshq.core.units import parse_duration_ms, pluralize
 
 if TYPE_CHECKING:
@@ -62,6 +74,7 @@ def pause(
     reason: Annotated[str | None, typer.Option(metavar="TEXT", help="Reason to show to other operators.")] = None,
     service: ServiceOption = None,
     output: FormatOption = OutputFormat.TABLE,
+    namespace: NamespaceOption = None,
     control: ControlOption = None,
 ) -> None:
     """Pause an instance, a version or a service.
@@ -73,7 +86,7 @@ def pause(
     count while it lasts. An instance receives messages only while neither it, its version nor its service is paused.
     """
     body = {key: value for key, value in (("reason", reason), ("for", duration)) if value is not None}
-    status = _send_pause_command(control, name, service, "pause", body)
+    status = _send_pause_command(control, name, service, namespace, "pause", body)
     write_summary(status, _format_pause_result(status), output)
 
 
@@ -81,6 +94,7 @@ def resume(
     name: InstancesArgument,
     service: ServiceOption = None,
     output: FormatOption = OutputFormat.TABLE,
+    namespace: NamespaceOption = None,
     control: ControlOption = None,
 ) -> None:
     """Resume a paused instance, version or service.
@@ -88,7 +102,7 @@ def resume(
     Ends the pause that `meshq pause` set with the same name, and lists any other pauses that still apply: those of the
     service, of a version or of an instance, including a pause that the app requested itself.
     """
-    status = _send_pause_command(control, name, service, "resume", {})
+    status = _send_pause_command(control, name, service, namespace, "resume", {})
     write_summary(status, _format_resume_result(status), output)
 
 
@@ -106,6 +120,7 @@ def drain(
         str | None, duration_option(help="Time limit for --wait. Default: 60s.", check=check_positive_duration)
     ] = None,
     output: FormatOption = OutputFormat.TABLE,
+    namespace: NamespaceOption = None,
     control: ControlOption = None,
 ) -> None:
     """Drain an instance before it is stopped.
@@ -115,7 +130,9 @@ def drain(
     if not wait:
         reject_ineffective_options("without --wait", {"--timeout": timeout})
     with open_client(control) as mesh_client:
-        status = _send_command(mesh_client, instance, "drain", service.service if service else None, {})
+        status = _send_command(
+            mesh_client, instance, "drain", _find_service(mesh_client, instance, service, namespace), {}
+        )
         outcome = "will drain"
         if wait:
             outcome = _wait_for_drain(mesh_client, status, parse_duration_ms(timeout or "60s") / 1000, SystemClock())
@@ -123,18 +140,44 @@ def drain(
 
 
 def _send_pause_command(
-    control: str | None, name: str, service: Target | None, command: str, body: dict[str, str]
+    control: str | None, name: str, service: Target | None, namespace: str | None, command: str, body: dict[str, str]
 ) -> Any:
     """Send a command to the instance with the ID `name`, or else to that service or version, and return its status."""
     with open_client(control) as mesh_client:
-        instances = [] if service else request_json(mesh_client, build_request("GET", "/v1/instances"))
-        if service or any(row["id"] == name for row in instances):
-            return _send_command(mesh_client, name, command, service.service if service else None, body)
-        address, majors_by_service = format_topic(name), fetch_majors(mesh_client)
-        if address.partition("@")[0] not in majors_by_service:
-            suggestion = suggest_name(name, [*majors_by_service, *(row["id"] for row in instances)])
-            exit_with_error(EXIT_FAILURE, f"there is no instance or service {name!r}{suggestion}")
-        return request_json(mesh_client, build_request("POST", f"/v1/services/{parse_target(name)}/{command}", body))
+        instance_ids = [] if service else [row["id"] for row in _fetch_instances(mesh_client, namespace)]
+        if service or name in instance_ids:
+            return _send_command(mesh_client, name, command, _find_service(mesh_client, name, service, namespace), body)
+        services = fetch_majors(mesh_client)
+        names = {text for each in services for text in (format_service(each), split_namespace(each)[0])}
+        if format_topic(name).partition("@")[0] not in names:
+            place = f" in the namespace {namespace}" if namespace else ""
+            suggestion = suggest_name(name, [*names, *instance_ids])
+            exit_with_error(EXIT_FAILURE, f"there is no instance or service {name!r}{place}{suggestion}")
+        target = find_namespace(parse_target(name).within(namespace), services)
+        return request_json(mesh_client, build_request("POST", f"/v1/services/{target}/{command}", body))
+
+
+def _fetch_instances(mesh_client: client.MeshClient, namespace: str | None) -> list[dict[str, Any]]:
+    rows = request_json(mesh_client, build_request("GET", "/v1/instances"))
+    return list(filter(Target("", None, namespace).matches, rows))
+
+
+def _find_service(
+    mesh_client: client.MeshClient, instance: str, service: Target | None, namespace: str | None
+) -> str | None:
+    """Return the instance's service as --service and -n specify it, or None if neither is given."""
+    if service is not None:
+        return resolve_target(mesh_client, service.within(namespace)).name
+    if namespace is None:
+        return None
+    rows = _fetch_instances(mesh_client, namespace)
+    services = [tables.format_service_field(row) for row in rows if row["id"] == instance]
+    if not services:
+        suggestion = suggest_name(instance, (row["id"] for row in rows))
+        raise client.ApiError(f"there is no instance {instance!r} in the namespace {namespace}{suggestion}")
+    if len(services) > 1:
+        raise typer.BadParameter(f"several services have an instance {instance}: add --service {' or '.join(services)}")
+    return services[0]
 
 
 def _send_command(
@@ -147,7 +190,7 @@ def _send_command(
 
 
 def _format_instance_name(status: dict[str, Any]) -> str:
-    return f"{status['service']}/{status['id']}"
+    return f"{tables.format_service_field(status)}/{status['id']}"
 
 
 def _format_pause_result(status: dict[str, Any]) -> str:
@@ -201,7 +244,7 @@ def _wait_for_drain(
         try:
             status = request_json(
                 mesh_client,
-                build_request("GET", path, service=initial_status["service"]),
+                build_request("GET", path, service=tables.format_service_field(initial_status)),
                 max(MIN_POLL_TIMEOUT_SECONDS, min(remaining_seconds, client.REQUEST_TIMEOUT_SECONDS)),
             )
         except client.ApiError as error:

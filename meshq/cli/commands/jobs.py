@@ -8,8 +8,9 @@ from typing import Annotated, Any
 
 import typer
 
+from meshq.cli.client import ApiError, MeshClient
 from meshq.cli.connect import build_request, open_client, quote_segment, request_json
-from meshq.cli.options import since_option
+from meshq.cli.options import AllNamespacesOption, NamespaceOption, since_option
 from meshq.cli.output import (
     ControlOption,
     FormatOption,
@@ -20,19 +21,21 @@ from meshq.cli.output import (
     write_summary,
 )
 from meshq.cli.tables import (
+    NAMESPACE_COLUMN,
     Cell,
     Columns,
     Table,
     build_table,
     format_duration,
     format_path,
+    format_service_field,
     format_time_ago,
     sanitize_line,
 )
-from meshq.cli.targets import Target, check_registered
+from meshq.cli.targets import Target, check_registered, parse_target, resolve_target, select_target
 from meshq.core.jobs import MAX_JOBS_PER_PAGE, JobState
 from meshq.core.labels import parse_label_filter
-from meshq.core.names import InvalidNameError, format_topic, validate_service_name
+from meshq.core.names import format_topic
 
 _STATE_STYLES = {"running": "cyan", "retrying": "yellow", "succeeded": "green", "failed": "red", "cancelled": "dim"}
 
@@ -41,16 +44,11 @@ app = typer.Typer(help="List, inspect and cancel jobs.", no_args_is_help=True)
 JobIdArgument = Annotated[str, typer.Argument(metavar="ID", help="Job ID, or a unique prefix as shown by `list`.")]
 
 
-def _validate_service(text: str | None) -> str | None:
-    if text is None:
-        return None
-    service, at_sign, _ = format_topic(text).partition("@")
+def _parse_service(text: str) -> Target:
+    name, at_sign, _ = format_topic(text).partition("@")
     if at_sign:
-        raise typer.BadParameter(f"a job has no version until an instance receives it, so specify only {service}")
-    try:
-        return validate_service_name(service)
-    except InvalidNameError as error:
-        raise typer.BadParameter(str(error)) from error
+        raise typer.BadParameter(f"a job has no version until an instance receives it, so specify only {name}")
+    return parse_target(name)
 
 
 def _validate_labels(labels: list[str] | None) -> list[str] | None:
@@ -64,8 +62,8 @@ def _validate_labels(labels: list[str] | None) -> list[str] | None:
 @app.command("list")
 def list_jobs(
     service: Annotated[
-        str | None,
-        typer.Argument(metavar="SERVICE", help="Only jobs sent to this service.", callback=_validate_service),
+        Target | None,
+        typer.Argument(metavar="SERVICE", help="Only jobs sent to this service.", parser=_parse_service),
     ] = None,
     state: Annotated[
         list[JobState] | None,
@@ -84,6 +82,8 @@ def list_jobs(
     since: Annotated[str | None, since_option("jobs created")] = None,
     limit: Annotated[int, typer.Option(metavar="N", min=1, help="Maximum number of jobs, newest first.")] = 50,
     output: FormatOption = OutputFormat.TABLE,
+    namespace: NamespaceOption = None,
+    all_namespaces: AllNamespacesOption = False,
     control: ControlOption = None,
 ) -> None:
     """List jobs, newest first.
@@ -92,17 +92,22 @@ def list_jobs(
     history, so it includes the jobs of services that have scaled to zero. If it may be incomplete, the reason is
     printed to stderr.
     """
-    filters = {"service": service, "state": state or None, "label": label or None, "since": since}
+    target = select_target(service, namespace, all_namespaces)
+    filters = {"state": state or None, "label": label or None, "since": since}
     jobs: list[dict[str, Any]] = []
     notices: list[str] = []
     cursor: str | None = ""
     with open_client(control) as client:
+        if target is not None and not target.all_namespaces:
+            target = resolve_target(client, target, must_exist=False)
+            filters |= {"service": target.name} if target.service else {"namespace": target.namespace}
         while cursor is not None and len(jobs) < limit:
             page_size = min(limit - len(jobs), MAX_JOBS_PER_PAGE)
             page = request_json(client, build_request("GET", "/v1/jobs", **filters, before=cursor, limit=page_size))
-            jobs, notices, cursor = jobs + page["jobs"], notices + page["incomplete"], page["next"]
-        unknown_service = check_registered(client, Target(service)) if service and not jobs else ""
-    empty_message = unknown_service or ("no jobs match" if any(filters.values()) else "no jobs")
+            jobs += (job for job in page["jobs"] if target is None or target.matches(job))
+            notices, cursor = notices + page["incomplete"], page["next"]
+        unknown_service = check_registered(client, target) if target and not jobs else ""
+    empty_message = unknown_service or ("no jobs match" if target or any(filters.values()) else "no jobs")
     write_output(jobs, lambda rows: jobs_table(rows, empty_message), output)
     if unknown_service and not output.is_table:
         typer.echo(unknown_service, err=True)
@@ -113,18 +118,28 @@ def list_jobs(
 
 
 @app.command()
-def show(job_id: JobIdArgument, output: FormatOption = OutputFormat.TABLE, control: ControlOption = None) -> None:
+def show(
+    job_id: JobIdArgument,
+    output: FormatOption = OutputFormat.TABLE,
+    namespace: NamespaceOption = None,
+    control: ControlOption = None,
+) -> None:
     """Show the state, progress and labels of one job.
 
     For a failed job, it also prints the command that shows the cause.
     """
     with open_client(control) as client:
-        job = request_json(client, build_request("GET", f"/v1/jobs/{quote_segment(job_id)}"))
+        job = _fetch_job(client, job_id, namespace)
     write_summary(job, format_job(job), output)
 
 
 @app.command()
-def cancel(job_id: JobIdArgument, output: FormatOption = OutputFormat.TABLE, control: ControlOption = None) -> None:
+def cancel(
+    job_id: JobIdArgument,
+    output: FormatOption = OutputFormat.TABLE,
+    namespace: NamespaceOption = None,
+    control: ControlOption = None,
+) -> None:
     """Cancel a job.
 
     A waiting job never starts. For a running job, the sidecar half-closes the connection to the application. A
@@ -134,7 +149,9 @@ def cancel(job_id: JobIdArgument, output: FormatOption = OutputFormat.TABLE, con
     """
     path = f"/v1/jobs/{quote_segment(job_id)}"
     with open_client(control) as client:
-        job = request_json(client, build_request("DELETE", path)) or request_json(client, build_request("GET", path))
+        if namespace:
+            _fetch_job(client, job_id, namespace)
+        job = request_json(client, build_request("DELETE", path)) or _fetch_job(client, job_id, namespace)
     short_id = _format_id(job)
     summary = f"job {short_id} is cancelled"
     if job["state"] != JobState.CANCELLED:
@@ -145,9 +162,18 @@ def cancel(job_id: JobIdArgument, output: FormatOption = OutputFormat.TABLE, con
     write_summary(job, fit_text(summary), output)
 
 
+def _fetch_job(client: MeshClient, job_id: str, namespace: str | None) -> Any:
+    job = request_json(client, build_request("GET", f"/v1/jobs/{quote_segment(job_id)}"))
+    if namespace not in (None, job.get("namespace")):
+        service = sanitize_line(format_service_field(job))
+        raise ApiError(f"job {_format_id(job)} belongs to {service}, which is not in the namespace {namespace}")
+    return job
+
+
 def jobs_table(jobs: list[dict[str, Any]], empty_message: str) -> Table:
     now = datetime.now(UTC)
     columns: Columns = {
+        **NAMESPACE_COLUMN,
         "ID": _format_id,
         "SERVICE": lambda job: sanitize_line(job["service"]),
         "STATE": lambda job: Cell(job["state"] + "?" * ("stale" in job), _STATE_STYLES.get(job["state"], "")),
@@ -175,7 +201,7 @@ def format_job(job: dict[str, Any]) -> str:
     return format_properties(
         [
             ("id", job["id"]),
-            ("service", " ".join(filter(None, (job["service"], job["version"])))),
+            ("service", " ".join(filter(None, (format_service_field(job), job["version"])))),
             ("caller", job["caller"]),
             ("path", job["path"]),
             ("labels", _format_labels(job)),
@@ -189,7 +215,10 @@ def format_job(job: dict[str, Any]) -> str:
             ("duration", _format_run_time(job, now)),
             ("due", job.get("nextAt")),
             ("timeline", f"meshq trace {short_id}"),
-            ("cause", f"meshq dead show {job['service']} {short_id}" if job["state"] == JobState.FAILED else None),
+            (
+                "cause",
+                f"meshq dead show {format_service_field(job)} {short_id}" if job["state"] == JobState.FAILED else None,
+            ),
         ]
     )
 

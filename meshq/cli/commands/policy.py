@@ -66,9 +66,12 @@ def render(
     """Print the resources generated from an access policy.
 
     The output includes passwords. Nothing is changed. By default it consists of Secrets for each service and the
-    control API, and NetworkPolicies that isolate pods from each other.
+    control API, and NetworkPolicies that isolate pods from each other. If the servers use TLS, the services' Secrets
+    include the CA certificates in MESHQ_TLS_CA.
     """
+    from meshq.adapters.tls import read_ca_certificates
     from meshq.kube import access_policy, topology_operator
+    from meshq.settings.servers import tls_files
 
     policy, password_deriver = _load_policy(file)
     if target is RenderTarget.RABBITMQ:
@@ -82,13 +85,19 @@ def render(
         with exit_on_invalid_settings(file):
             _print_manifests(topology_operator.build_topology_operator_resources(policy, password_deriver))
     else:
+        if not policy.namespace:
+            typer.echo("meshq: the file has no `namespace`, so injected sidecars cannot use these Secrets", err=True)
         missing_url_keys = [name for name in ("broker", "registry") if not getattr(policy, name)]
         if missing_url_keys:
             exit_with_error(
                 EXIT_INVALID_SETTINGS,
                 *(f"{name}: set the URL that pods use, such as {EXAMPLE_URLS[name]}" for name in missing_url_keys),
             )
-        _print_manifests(access_policy.build_cluster_resources(policy, password_deriver, control_namespace))
+        try:
+            ca = read_ca_certificates(tls_files(os.environ)[0])
+        except OSError as error:
+            exit_with_error(EXIT_INVALID_SETTINGS, f"MESHQ_TLS_CA: {error}")
+        _print_manifests(access_policy.build_cluster_resources(policy, password_deriver, control_namespace, ca))
         if not policy.network:
             typer.echo("meshq: no NetworkPolicy was generated, because the file has no `network` key", err=True)
 
@@ -137,7 +146,7 @@ def apply(
             exit_with_error(
                 EXIT_FAILURE,
                 f"nothing was changed, because `meshq controller` manages these services: {services}",
-                "remove them from the file, or take them over with --adopt: see docs/how-to/assign-service-names.md",
+                "remove them from the file, or take them over with --adopt: see docs/how-to/manage-credentials.md",
             )
         redis_users_not_persisted = not changes.apply(prune)
     write_output(rows, _changes_table, output)

@@ -7,7 +7,13 @@ import typer
 from meshq.cli import tables
 from meshq.cli.connect import build_request, open_client, request_json
 from meshq.cli.exit_codes import EXIT_FAILURE, exit_with_error
-from meshq.cli.options import YesOption, reject_ineffective_options, require_terminal
+from meshq.cli.options import (
+    AllNamespacesOption,
+    NamespaceOption,
+    YesOption,
+    reject_ineffective_options,
+    require_terminal,
+)
 from meshq.cli.output import (
     ControlOption,
     DryRunOption,
@@ -17,7 +23,7 @@ from meshq.cli.output import (
     show_resource,
     write_summary,
 )
-from meshq.cli.targets import Target, parse_target
+from meshq.cli.targets import Target, parse_target, resolve_target, select_target
 from meshq.core.units import pluralize
 
 PURGE_TIMEOUT_SECONDS = 180.0
@@ -40,6 +46,8 @@ def queues(
     watch: WatchOption = False,
     dry_run: DryRunOption = False,
     yes: YesOption = False,
+    namespace: NamespaceOption = None,
+    all_namespaces: AllNamespacesOption = False,
     control: ControlOption = None,
 ) -> None:
     """Show backlogs and message rates, or purge a backlog.
@@ -53,14 +61,13 @@ def queues(
     """
     match arguments or []:
         case ["purge", name]:
-            reject_ineffective_options("with `purge`", {"--watch": watch, "--all": include_all})
-            _purge(control, parse_target(name), output, dry_run=dry_run, is_confirmed=yes)
+            reject_ineffective_options("with `purge`", {"--watch": watch, "--all": include_all, "-A": all_namespaces})
+            _purge(control, parse_target(name).within(namespace), output, dry_run=dry_run, is_confirmed=yes)
         case [] | [_] if arguments != ["purge"]:
             reject_ineffective_options("without `purge`", {"--dry-run": dry_run, "--yes": yes})
-            target = parse_target(arguments[0]) if arguments else None
+            target = select_target(parse_target(arguments[0]) if arguments else None, namespace, all_namespaces)
             table_builder = tables.queues_table if include_all else tables.topics_table
-            query = {"service": target and target.service, "all": include_all}
-            show_resource(control, "/v1/queues", query, table_builder, output, watch, target=target)
+            show_resource(control, "/v1/queues", {"all": include_all}, table_builder, output, watch, target=target)
         case _:
             raise typer.BadParameter("expected no arguments, SERVICE, or `purge SERVICE`")
 
@@ -68,8 +75,8 @@ def queues(
 def _purge(control: str | None, target: Target, output: OutputFormat, *, dry_run: bool, is_confirmed: bool) -> None:
     if not (dry_run or is_confirmed):
         require_terminal("the purge", "add --yes")
-    path = f"/v1/purge/{target}"
     with open_client(control) as client:
+        path = f"/v1/purge/{resolve_target(client, target)}"
         if dry_run or not is_confirmed:
             result = request_json(client, build_request("GET", path))
         if not (dry_run or is_confirmed) and result["messages"]:

@@ -11,9 +11,9 @@ from typing import Annotated, Any
 import typer
 
 from meshq.cli import client, tables
-from meshq.cli.connect import build_request, open_client, parse_json_body, quote_segment, request_json
+from meshq.cli.connect import build_request, parse_json_body, request_json
 from meshq.cli.exit_codes import EXIT_FAILURE, exit_with_error
-from meshq.cli.options import read_document
+from meshq.cli.options import AllNamespacesOption, NamespaceOption, read_document
 from meshq.cli.output import (
     ControlOption,
     DryRunOption,
@@ -21,10 +21,13 @@ from meshq.cli.output import (
     WatchOption,
     format_option,
     show_resource,
+    watch_resource,
     write_output,
 )
-from meshq.cli.targets import Target, check_registered, open_client_for, parse_target
+from meshq.cli.output import show as show_bodies
+from meshq.cli.targets import Target, check_registered, open_client_for, parse_target, select_target
 from meshq.core.http import get_header
+from meshq.core.names import parse_service
 from meshq.core.registry.route_policy import WhenAbsent
 from meshq.core.registry.route_policy_codec import POLICY_KEYS
 
@@ -36,28 +39,28 @@ app = typer.Typer(
 )
 
 
-def _get_service_name(text: str | None) -> str | None:
-    if text is None:
-        return None
+def _parse_service(text: str) -> Target:
     target = parse_target(text)
     if target.major is not None:
-        typer.echo(f"meshq: a route policy applies to all versions of {target.service}, not only {target}", err=True)
-    return target.service
+        typer.echo(f"meshq: a route policy applies to all versions of {target.name}, not only {target}", err=True)
+    return Target(target.service, None, target.namespace)
 
 
-ServiceArgument = Annotated[str, typer.Argument(metavar="SERVICE", help="Service name.", callback=_get_service_name)]
+ServiceArgument = Annotated[Target, typer.Argument(metavar="SERVICE", help="Service name.", parser=_parse_service)]
 
 
 @app.command()
 def show(
     service: Annotated[
-        str | None,
-        typer.Argument(metavar="SERVICE", help="Service name. Default: all services.", callback=_get_service_name),
+        Target | None,
+        typer.Argument(metavar="SERVICE", help="Service name. Default: all services.", parser=_parse_service),
     ] = None,
     output: Annotated[
         OutputFormat | None, format_option("Output format. Default: YAML for one policy, a table for all.")
     ] = None,
     watch: WatchOption = False,
+    namespace: NamespaceOption = None,
+    all_namespaces: AllNamespacesOption = False,
     control: ControlOption = None,
 ) -> None:
     """Show route policies.
@@ -65,25 +68,22 @@ def show(
     The YAML for a single service can be passed to `meshq route set --file`. Exits with 1 if the service has no policy;
     with --watch, an empty policy is shown instead.
     """
-    if service is None:
-        show_resource(control, "/v1/routes", {}, tables.policies_table, output or OutputFormat.TABLE, watch)
-    elif watch:
-        show_resource(
-            control,
-            "/v1/routes",
-            {},
-            _single_policy_table,
-            output or OutputFormat.YAML,
-            watch,
-            partial(_find_policy, service),
+    target = select_target(service, namespace, all_namespaces)
+    if service is None or all_namespaces:
+        select = partial(_select_policies, target or Target(""))
+        show_resource(control, "/v1/routes", {}, tables.policies_table, output or OutputFormat.TABLE, watch, select)
+        return
+    with open_client_for(control, service, namespace) as (mesh_client, target):
+        policies = (
+            map(partial(_find_policy, target.name), watch_resource(mesh_client, "/v1/routes", {}))
+            if watch
+            else iter([request_json(mesh_client, build_request("GET", f"/v1/routes/{target.name}"))])
         )
-    else:
-        with open_client_for(control, Target(service)) as mesh_client:
-            write_output(
-                request_json(mesh_client, build_request("GET", f"/v1/routes/{quote_segment(service)}")),
-                _single_policy_table,
-                output or OutputFormat.YAML,
-            )
+        show_bodies(policies, _single_policy_table, output or OutputFormat.YAML, watch)
+
+
+def _select_policies(target: Target, policies: list[dict[str, Any]]) -> list[dict[str, Any]]:
+    return [policy for policy in policies if target.includes(parse_service(policy["service"]))]
 
 
 def _single_policy_table(policy: dict[str, Any]) -> tables.Table:
@@ -184,6 +184,7 @@ def set_policy(
     unset: UnsetKeysOption = None,
     dry_run: DryRunOption = False,
     output: PolicyFormatOption = None,
+    namespace: NamespaceOption = None,
     control: ControlOption = None,
 ) -> None:
     """Create or update the route policy of a service.
@@ -199,11 +200,11 @@ def set_policy(
     if file is None and not unset and all(value is None for value in overrides.values()):
         raise typer.BadParameter("nothing to set: pass an option such as --weight 1=90 --weight 2=10, or --file")
     file_policy = None if file is None else _read_policy(str(file))
-    path = f"/v1/routes/{quote_segment(service)}"
-    with open_client(control) as mesh_client:
-        if message := check_registered(mesh_client, Target(service)):
+    with open_client_for(control, service, namespace) as (mesh_client, target):
+        path = f"/v1/routes/{target.name}"
+        if message := check_registered(mesh_client, target):
             typer.echo(f"meshq: {message}", err=True)  # not an error: a policy may be set before the first deployment
-        old_policy = _fetch_policy(mesh_client, path, service)
+        old_policy = _fetch_policy(mesh_client, path, target.name)
         new_policy = merge_policy(old_policy if file_policy is None else file_policy, overrides, unset or [])
         response = mesh_client.request(
             build_request("PUT", path, new_policy, dryRun=dry_run), client.REQUEST_TIMEOUT_SECONDS
@@ -212,7 +213,7 @@ def set_policy(
     if output is not None:
         write_output(saved_policy, _single_policy_table, output)
     else:
-        for line in format_changes(old_policy, saved_policy) or [f"{service}: nothing changed"]:
+        for line in format_changes(old_policy, saved_policy) or [f"{target}: nothing changed"]:
             typer.echo(line)
     if warnings := get_header(response.headers, b"meshq-warnings"):
         for warning in warnings.decode("latin-1").split("; "):
@@ -229,20 +230,21 @@ def clear(
         ),
     ] = False,
     dry_run: DryRunOption = False,
+    namespace: NamespaceOption = None,
     control: ControlOption = None,
 ) -> None:
     """Delete the route policy of a service.
 
     Unversioned calls then go to the current major version again, and all services are allowed to call.
     """
-    path = f"/v1/routes/{quote_segment(service)}"
-    with open_client_for(control, Target(service)) as mesh_client:
+    with open_client_for(control, service, namespace) as (mesh_client, target):
+        path = f"/v1/routes/{target.name}"
         request = build_request("GET", path) if dry_run else build_request("DELETE", path, force=force)
         policy = request_json(mesh_client, request)
     if dry_run:
-        typer.echo("\n".join(format_changes(policy, {"service": service})))
+        typer.echo("\n".join(format_changes(policy, {"service": target.name})))
     else:
-        typer.echo(f"the route policy of {service} was removed")
+        typer.echo(f"the route policy of {target} was removed")
 
 
 def _read_policy(file: str) -> dict[str, Any]:

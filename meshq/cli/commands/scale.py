@@ -18,6 +18,7 @@ from meshq.cli.connect import (
     open_signals_client,
     request_json,
 )
+from meshq.cli.options import AllNamespacesOption, NamespaceOption
 from meshq.cli.output import (
     ControlOption,
     FormatOption,
@@ -29,6 +30,7 @@ from meshq.cli.output import (
     write_output,
 )
 from meshq.cli.tables import (
+    NAMESPACE_COLUMN,
     Cell,
     Columns,
     Table,
@@ -40,8 +42,17 @@ from meshq.cli.tables import (
     sanitize_line,
     topic_cell,
 )
-from meshq.cli.targets import Target, TargetArgument, TargetFilter, describe_unknown, get_majors
-from meshq.core.diagnostics.findings import suggest_name
+from meshq.cli.targets import (
+    Target,
+    TargetArgument,
+    TargetFilter,
+    describe_unknown,
+    find_namespace,
+    get_majors,
+    get_service_id,
+    select_target,
+    suggest_service,
+)
 from meshq.core.names import InvalidNameError, format_topic, parse_major
 from meshq.core.scaling.model import DEFAULT_MAX_REPLICAS
 
@@ -60,6 +71,8 @@ def status(
     service: TargetFilter = None,
     output: FormatOption = OutputFormat.TABLE,
     watch: WatchOption = False,
+    namespace: NamespaceOption = None,
+    all_namespaces: AllNamespacesOption = False,
     signals: SignalsUrlOption = None,
     control: ControlOption = None,
 ) -> None:
@@ -67,28 +80,35 @@ def status(
 
     The note gives the reason for each decision. Values that start with ~ are estimates.
     """
+    target = select_target(service, namespace, all_namespaces)
     with open_signals_client(signals, control) as client:
+        target = target and find_namespace(target, _fetch_majors(client))
         bodies = poll(client, lambda: _fetch_decisions(client), POLL_INTERVAL_SECONDS)
-        show_matching(bodies, service, partial(_describe_unknown, client), status_table, output, watch)
+        show_matching(bodies, target, partial(_describe_unknown, client), status_table, output, watch)
 
 
 def _fetch_decisions(client: MeshClient, path: str = "/v1/scale") -> Any:
     return request_json(client, build_request("GET", path), SCALE_TIMEOUT_SECONDS)
 
 
-def _describe_unknown(client: MeshClient, target: Target) -> str:
-    """Like `check_registered`, but from the scaling decisions, because `meshq signals` does not list services."""
+def _fetch_majors(client: MeshClient) -> dict[str, set[int]]:
+    """Like `fetch_majors`, but from the scaling decisions, because `meshq signals` does not list services."""
     majors_by_service: dict[str, set[int]] = {}
     for row in _fetch_decisions(client):
-        majors_by_service.setdefault(row["service"], set()).update(get_majors(row))
-    if target.service in majors_by_service:
+        majors_by_service.setdefault(get_service_id(row), set()).update(get_majors(row))
+    return majors_by_service
+
+
+def _describe_unknown(client: MeshClient, target: Target) -> str:
+    majors_by_service = _fetch_majors(client)
+    if not target.service or any(map(target.includes, majors_by_service)):
         return describe_unknown(target, majors_by_service)
-    return f"no scaling signal for {target.service}{suggest_name(target.service, majors_by_service)}"
+    return f"no scaling signal for {target.name}{suggest_service(target, majors_by_service)}"
 
 
 def _fetch_explanations(client: MeshClient, target: Target) -> list[dict[str, Any]]:
     try:
-        rows = list(filter(target.matches, _fetch_decisions(client, f"/v1/scale/{target.service}")))
+        rows = list(filter(target.matches, _fetch_decisions(client, f"/v1/scale/{target.name}")))
     except ApiError as error:
         if error.status != 404:
             raise
@@ -102,6 +122,7 @@ def explain(
     service: TargetArgument,
     output: FormatOption = OutputFormat.TABLE,
     watch: WatchOption = False,
+    namespace: NamespaceOption = None,
     signals: SignalsUrlOption = None,
     control: ControlOption = None,
 ) -> None:
@@ -110,8 +131,9 @@ def explain(
     Shows each input and intermediate term of the decision, and the rule that limited the result, if any.
     """
     with open_signals_client(signals, control) as client:
+        target = find_namespace(service.within(namespace), _fetch_majors(client))
         show(
-            poll(client, lambda: _fetch_explanations(client, service), POLL_INTERVAL_SECONDS),
+            poll(client, lambda: _fetch_explanations(client, target), POLL_INTERVAL_SECONDS),
             explanation_table,
             output,
             watch,
@@ -157,6 +179,7 @@ _TIMESTAMP_DESCRIPTIONS = {
 
 def status_table(body: list[dict[str, Any]]) -> Table:
     columns: Columns = {
+        **NAMESPACE_COLUMN,
         "TOPIC": topic_cell,
         "VERSION": "version",
         ">REPLICAS": "replicas",
@@ -172,7 +195,9 @@ def status_table(body: list[dict[str, Any]]) -> Table:
             f"{'stale: ' if row['stale'] else ''}{sanitize_line(row['reason'])}", "red" if row["stale"] else ""
         ),
     }
-    return build_table(body, "no scaling signals", columns, ("VERSION", "SERVICE TIME", "IN FLIGHT", "IN/S", "OLDEST"))
+    return build_table(
+        body, "no scaling signals", columns, ("NAMESPACE", "VERSION", "SERVICE TIME", "IN FLIGHT", "IN/S", "OLDEST")
+    )
 
 
 def explanation_table(body: list[dict[str, Any]]) -> Table:
@@ -287,7 +312,15 @@ VersionOption = Annotated[
     str | None,
     typer.Option(metavar="MAJOR", help="Major version that the Deployment runs, if the service has several."),
 ]
-NamespaceOption = Annotated[str, typer.Option(metavar="NAME", help="Namespace of the Deployment.")]
+ManifestNamespaceOption = Annotated[
+    str | None,
+    typer.Option(
+        "--namespace",
+        "-n",
+        metavar="NAME",
+        help="Namespace of the Deployment. Default: the one in which you apply the manifests.",
+    ),
+]
 DeploymentOption = Annotated[
     str | None, typer.Option(metavar="NAME", help="Name of the Deployment. Default: the service name.")
 ]
@@ -327,7 +360,7 @@ def manifest(
     service: TargetArgument,
     autoscaler: AutoscalerOption,
     version: VersionOption = None,
-    namespace: NamespaceOption = "default",
+    namespace: ManifestNamespaceOption = None,
     deployment: DeploymentOption = None,
     min_replicas: MinReplicasOption = None,
     max_replicas: MaxReplicasOption = None,
@@ -350,7 +383,7 @@ def manifest(
         options = ManifestOptions(
             service=service.service,
             major=service.major if version is None else parse_major(version),
-            namespace=namespace,
+            namespace=service.within(namespace).namespace,
             deployment=deployment or service.service,
             min=min_replicas,
             max=max_replicas,

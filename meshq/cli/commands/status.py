@@ -3,14 +3,17 @@
 from functools import partial
 
 from meshq.cli import stats_table, tables
+from meshq.cli.options import AllNamespacesOption, NamespaceOption
 from meshq.cli.output import ControlOption, FormatOption, OutputFormat, WatchOption, show_resource
-from meshq.cli.targets import TargetFilter
+from meshq.cli.targets import TargetFilter, select_target
 
 
 def services(
     service: TargetFilter = None,
     output: FormatOption = OutputFormat.TABLE,
     watch: WatchOption = False,
+    namespace: NamespaceOption = None,
+    all_namespaces: AllNamespacesOption = False,
     control: ControlOption = None,
 ) -> None:
     """List services and their versions.
@@ -19,24 +22,29 @@ def services(
     version.
     """
     table_builder = partial(tables.services_table, major=service.major if service else None)
-    show_resource(control, "/v1/services", {}, table_builder, output, watch, target=service)
+    target = select_target(service, namespace, all_namespaces)
+    show_resource(control, "/v1/services", {}, table_builder, output, watch, target=target)
 
 
 def instances(
     service: TargetFilter = None,
     output: FormatOption = OutputFormat.TABLE,
     watch: WatchOption = False,
+    namespace: NamespaceOption = None,
+    all_namespaces: AllNamespacesOption = False,
     control: ControlOption = None,
 ) -> None:
     """List instances and their states."""
-    query = {"service": service.service if service else None}
-    show_resource(control, "/v1/instances", query, tables.instances_table, output, watch, target=service)
+    target = select_target(service, namespace, all_namespaces)
+    show_resource(control, "/v1/instances", {}, tables.instances_table, output, watch, target=target)
 
 
 def stat(
     service: TargetFilter = None,
     output: FormatOption = OutputFormat.TABLE,
     watch: WatchOption = False,
+    namespace: NamespaceOption = None,
+    all_namespaces: AllNamespacesOption = False,
     control: ControlOption = None,
 ) -> None:
     """Show success rate, request rate and latency percentiles.
@@ -50,5 +58,5 @@ def stat(
     and PROC is the app's processing time. Percentiles are estimates, accurate to about 9 %.
     """
     table_builder = stats_table.versions_table if service is None else stats_table.callers_table
-    query = {"service": service.service if service else None}
-    show_resource(control, "/v1/stats", query, table_builder, output, watch, target=service)
+    target = select_target(service, namespace, all_namespaces)
+    show_resource(control, "/v1/stats", {}, table_builder, output, watch, target=target)

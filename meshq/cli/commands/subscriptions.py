@@ -6,7 +6,13 @@ import typer
 
 from meshq.cli import tables
 from meshq.cli.connect import build_request, quote_segment, request_json
-from meshq.cli.options import YesOption, reject_ineffective_options, require_terminal
+from meshq.cli.options import (
+    AllNamespacesOption,
+    NamespaceOption,
+    YesOption,
+    reject_ineffective_options,
+    require_terminal,
+)
 from meshq.cli.output import (
     ControlOption,
     DryRunOption,
@@ -16,7 +22,7 @@ from meshq.cli.output import (
     show_resource,
     write_summary,
 )
-from meshq.cli.targets import Target, open_client_for, parse_target
+from meshq.cli.targets import Target, open_client_for, parse_target, select_target
 from meshq.core.units import pluralize
 
 REMOVE_TIMEOUT_SECONDS = 60.0
@@ -36,6 +42,8 @@ def subscriptions(
     watch: WatchOption = False,
     dry_run: DryRunOption = False,
     yes: YesOption = False,
+    namespace: NamespaceOption = None,
+    all_namespaces: AllNamespacesOption = False,
     control: ControlOption = None,
 ) -> None:
     """List or remove event subscriptions.
@@ -46,21 +54,28 @@ def subscriptions(
     match arguments or []:
         case [] | [_]:
             reject_ineffective_options("without `remove`", {"--dry-run": dry_run, "--yes": yes})
-            target = parse_target(arguments[0]) if arguments else None
-            query = {"service": target and target.service}
-            show_resource(control, "/v1/subscriptions", query, tables.subscriptions_table, output, watch, target=target)
+            target = select_target(parse_target(arguments[0]) if arguments else None, namespace, all_namespaces)
+            show_resource(control, "/v1/subscriptions", {}, tables.subscriptions_table, output, watch, target=target)
         case ["remove", service, name]:
-            reject_ineffective_options("with `remove`", {"--watch": watch})
-            _remove_subscription(control, parse_target(service).service, name, output, dry_run=dry_run, yes=yes)
+            reject_ineffective_options("with `remove`", {"--watch": watch, "-A": all_namespaces})
+            _remove_subscription(control, parse_target(service), namespace, name, output, dry_run=dry_run, yes=yes)
         case _:
             raise typer.BadParameter("expected no arguments, SERVICE, or `remove SERVICE NAME`")
 
 
 def _remove_subscription(
-    control: str | None, service: str, name: str, output: OutputFormat, *, dry_run: bool, yes: bool
+    control: str | None,
+    target: Target,
+    namespace: str | None,
+    name: str,
+    output: OutputFormat,
+    *,
+    dry_run: bool,
+    yes: bool,
 ) -> None:
-    path = f"/v1/subscriptions/{quote_segment(service)}/{quote_segment(name)}"
-    with open_client_for(control, Target(service)) as client:
+    with open_client_for(control, target, namespace) as (client, resolved_target):
+        service = resolved_target.name
+        path = f"/v1/subscriptions/{service}/{quote_segment(name)}"
         if dry_run or not yes:
             result = request_json(client, build_request("GET", path), REMOVE_TIMEOUT_SECONDS)
             event_count_text = pluralize(result["dropped"], "event")

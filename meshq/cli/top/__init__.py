@@ -4,10 +4,14 @@ import sys
 
 from meshq.cli.connect import build_request, open_client, request_json
 from meshq.cli.exit_codes import EXIT_USAGE, exit_with_error
+from meshq.cli.options import AllNamespacesOption, NamespaceOption
 from meshq.cli.output import ControlOption
+from meshq.cli.targets import select_target
 
 
-def top(control: ControlOption = None) -> None:
+def top(
+    namespace: NamespaceOption = None, all_namespaces: AllNamespacesOption = False, control: ControlOption = None
+) -> None:
     """Show a live view of services, queues and instances.
 
     Runs full-screen and requires a terminal. In scripts, use `meshq queues --watch` instead.
@@ -15,10 +19,11 @@ def top(control: ControlOption = None) -> None:
     Keys: 1 to 5 switch views, Enter opens a row, Escape goes back, / filters and s sorts. On an instance, p pauses, u
     resumes and d drains. On a queue, r replays its dead letters. Every action prompts for confirmation.
     """
+    select_target(None, namespace, all_namespaces)
     if not (sys.stdin.isatty() and sys.stdout.isatty()):
         exit_with_error(EXIT_USAGE, "top needs a terminal: use `meshq queues --watch` instead, optionally with -o json")
     with open_client(control) as client:
         request_json(client, build_request("GET", "/v1/status"))
         from meshq.cli.top.screen import TopApp
 
-        TopApp(client).run()
+        TopApp(client, namespace).run()

@@ -26,9 +26,13 @@ OverviewEvent = tuple[str, Any]
 
 
 class Overview:
-    """The local copy of the control API's overview (services, topics, problems), with backlog history by topic."""
+    """The local copy of the control API's overview (services, topics, problems), with backlog history by topic.
 
-    def __init__(self) -> None:
+    With a `namespace`, `get_records` returns only its records, and those about the mesh as a whole.
+    """
+
+    def __init__(self, namespace: str | None = None) -> None:
+        self.namespace = namespace
         self.records_by_kind: dict[str, dict[str, Record]] = {}
         """Maps a record kind, such as `services` or `topics`, to its records by name.
 
@@ -68,7 +72,11 @@ class Overview:
                 self.backlog_history[topic].append(record["waiting"])
 
     def get_records(self, kind: str) -> dict[str, Record]:
-        return self.records_by_kind.get(kind, {})
+        records = self.records_by_kind.get(kind, {})
+        if self.namespace is None or kind == "mesh":
+            return records
+        namespaces = (self.namespace, None) if kind == "problems" else (self.namespace,)
+        return {name: record for name, record in records.items() if record["namespace"] in namespaces}
 
 
 def to_records(raw_records: Iterable[Any] | None) -> list[Record]:

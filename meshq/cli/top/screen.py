@@ -19,7 +19,7 @@ from textual.widgets import Footer, Input, Static
 from meshq.cli.client import ApiError, MeshClient, MeshUnreachableError
 from meshq.cli.connect import build_request, quote_segment, request_json
 from meshq.cli.output import render_table
-from meshq.cli.tables import UNKNOWN_PLACEHOLDER, format_instance_note, sanitize_line
+from meshq.cli.tables import UNKNOWN_PLACEHOLDER, format_instance_note, format_service_field, sanitize_line
 from meshq.cli.top import views
 from meshq.cli.top.feed import POLL_INTERVAL_SECONDS, Overview, OverviewEvent, Record, to_records, watch_overview
 from meshq.cli.top.views import (
@@ -163,11 +163,11 @@ class TopApp(App[None]):
         Binding("q", "quit", "quit"),
     ]
 
-    def __init__(self, client: MeshClient) -> None:
+    def __init__(self, client: MeshClient, namespace: str | None = None) -> None:
         super().__init__(ansi_color=True)
         self.theme = "ansi-dark"
         self._client = client
-        self._overview = Overview()
+        self._overview = Overview(namespace)
         self._view = SERVICES_VIEW
         self._view_options = ViewOptions()
 
@@ -208,6 +208,8 @@ class TopApp(App[None]):
         problems = self._overview.get_records("problems")
         header = Text(no_wrap=True, overflow="ellipsis")
         header.append(f"mesh {sanitize_line(str(mesh['name'] or UNKNOWN_PLACEHOLDER))}  ", "bold")
+        if self._overview.namespace:
+            header.append(f"namespace {self._overview.namespace}  ", "bold")
         if self._overview.connection_error:
             header.append(f"stale data: {sanitize_line(self._overview.connection_error)}", "red")
         elif problems:
@@ -313,9 +315,9 @@ class TopApp(App[None]):
         except (MeshUnreachableError, ApiError) as error:
             self.notify(str(error), severity="error", markup=False)
             return
-        rows_by_key = {f"{row['service']}/{row['id']}": row for row in to_records(body)}
+        rows = [Record(row, of=format_service_field(row)) for row in to_records(body)]
         self._overview.records_by_kind["instances"] = {
-            key: Record(row, key=key, of=row["service"]) for key, row in rows_by_key.items()
+            (key := f"{row['of']}/{row['id']}"): Record(row, key=key) for row in rows
         }
         self._draw()
 
@@ -340,9 +342,9 @@ class TopApp(App[None]):
             "drain": "It finishes in-flight messages and receives no more until restarted.",
         }[command]
         path = f"/v1/instances/{quote_segment(row['id'])}/{command}"
-        command_request = build_request("POST", path, {}, service=row["service"])
+        command_request = build_request("POST", path, {}, service=row["of"])
         self._confirm_and_send(
-            f"{command} {row['service']}/{row['id']}?\n{explanation}",
+            f"{command} {row['key']}?\n{explanation}",
             command_request,
             lambda result: f"{row['id']} is {result['state']}",
         )

@@ -144,8 +144,9 @@ def _version_rows(overview: Overview) -> Iterable[Record]:
 
 def _caller_rows(overview: Overview) -> Iterable[Record]:
     for name, stats in overview.get_records("stats").items():
+        service = tables.format_service_field(stats)
         for caller in to_records(stats["callers"]):
-            yield Record({**stats, **caller}, key=f"{name} {caller['caller']} {caller['event']}", of=stats["service"])
+            yield Record({**stats, **caller}, key=f"{name} {caller['caller']} {caller['event']}", of=service)
 
 
 def _topic_rows(overview: Overview) -> Iterable[Record]:
@@ -249,7 +250,7 @@ INSTANCES_VIEW = View(
         "CAPACITY": number_column("capacity"),
         "LIMITED BY": Column(lambda row: row.get("admission", {}).get("reason"), align_right=False),
         "VERSION": text_column("version"),
-        "SERVICE": text_column("service"),
+        "SERVICE": text_column("of"),
     },
     "no instances",
     ("CAPACITY", "LAST SEEN", "LIMITED BY", "IN FLIGHT", "SERVICE"),

@@ -6,7 +6,7 @@ from fastapi.requests import HTTPConnection
 from fastapi.security import APIKeyHeader
 
 from meshq.control.api.context import get_context, get_raw_request
-from meshq.control.api.parameters import check_service_name
+from meshq.control.api.parameters import parse_service_param
 
 
 class Permission(APIKeyHeader):
@@ -41,7 +41,7 @@ def _check_change_permission(request: HTTPConnection) -> None:
 
 def _check_registration_permission(request: HTTPConnection) -> None:
     context = get_context(request)
-    service = check_service_name(request.path_params["service"])
+    service = parse_service_param(request.path_params["service"])
     context.access_rules.check_registration(get_raw_request(request), context.registration_tokens, service)
 
 

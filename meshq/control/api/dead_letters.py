@@ -11,6 +11,7 @@ from meshq.control.api.context import Mesh
 from meshq.control.api.parameters import (
     ADDRESS_PATTERN,
     MAJOR_PATTERN,
+    NAMESPACE_PARAM,
     Flag,
     SinceParam,
     integer_param,
@@ -52,7 +53,10 @@ def _check_external_queue(name: str) -> str:
     return name
 
 
-_TOPIC_PARAM = string_param(rf"{names.EVENT_PATTERN}\.v{MAJOR_PATTERN}|lost", examples=["orders.v1"])
+_TOPIC_PARAM = string_param(
+    rf"((_{names.NAMESPACE_PATTERN}\.)?{names.EVENT_PATTERN}|{names.SERVICE_ID_PATTERN})\.v{MAJOR_PATTERN}|lost",
+    examples=["orders.v1", "orders_shop.v1"],
+)
 Topic = Annotated[str, _TOPIC_PARAM]
 
 
@@ -61,6 +65,8 @@ class DeadLetterQuery(StrictModel):
 
     id: list[str] = Field(default_factory=list)
     """Only the dead letter with this id or id prefix. The parameter may be repeated."""
+    namespace: Annotated[str | None, NAMESPACE_PARAM] = None
+    """Only the dead letters of this namespace's services and events."""
     reason: str = ""
     since: SinceParam | None = None
     """Only messages dead-lettered since this time."""
@@ -100,12 +106,18 @@ class Selection(StrictModel):
     since: SinceParam | None = None
     """Only messages dead-lettered since this time."""
     limit: Annotated[int, integer(1, MAX_LIMIT_PARAMETER)] | None = None
+    namespace: Annotated[str, Field(pattern=f"^{names.NAMESPACE_PATTERN}$")] | None = None
+    """Only the dead letters of this namespace. The topic `lost` has those of every namespace."""
     all: StrictBool | None = None
     dry_run: StrictBool | None = None
 
     def to_filter(self, mesh: ControlledMesh) -> DeadLetterFilter:
         selection_filter = DeadLetterFilter(
-            frozenset(self.ids or ()), self.reason or "", parse_since_ms(self.since, mesh.clock), self.limit
+            frozenset(self.ids or ()),
+            self.reason or "",
+            parse_since_ms(self.since, mesh.clock),
+            self.limit,
+            self.namespace or "",
         )
         if selection_filter.matches_all and not self.all:
             raise problem_error(
@@ -118,7 +130,7 @@ class Replay(Selection):
     """The dead letters to replay, and the replay options."""
 
     to: Annotated[str, Field(json_schema_extra={"pattern": f"^{ADDRESS_PATTERN}$"})] | None = None
-    """Replay to this address, such as `orders@2`, instead of the original queue."""
+    """Replay to this address, such as `orders@2`, instead of the original queue. A bare name is in the topic's namespace."""
     force: StrictBool | None = None
     """Also replay messages that have reached the replay limit, or whose recorded queue belongs to another topic."""
 
@@ -147,7 +159,7 @@ async def _list_dead_letters(
     topic: str | None, query: DeadLetterQuery, mesh: ControlledMesh, response: Response
 ) -> Any:
     selection_filter = DeadLetterFilter(
-        frozenset(query.id), query.reason, parse_since_ms(query.since, mesh.clock), query.limit
+        frozenset(query.id), query.reason, parse_since_ms(query.since, mesh.clock), query.limit, query.namespace or ""
     )
     listing = await (
         mesh.dead_letters.list_details(topic, selection_filter, query.all)
@@ -182,6 +194,8 @@ async def get_dead_letter(
 @change_router.post("/v1/dead/{topic}/replay", response_model=models.DeadLetterChange, responses=error_responses(404))
 async def replay_dead_letters(topic: Topic, body: Replay, mesh: Mesh) -> Any:
     target_address, selection_filter = None if body.to is None else parse_call_address(body.to), body.to_filter(mesh)
+    if target_address is not None and (namespace := names.get_namespace(topic) or body.namespace):
+        target_address = target_address.qualify(namespace)
     result = await mesh.dead_letters.replay(
         topic, selection_filter, target_address, dry_run=bool(body.dry_run), force=bool(body.force)
     )

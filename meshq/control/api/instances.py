@@ -17,6 +17,7 @@ from meshq.control.api.parameters import (
     YEAR_MS,
     Paging,
     ServiceFilter,
+    ServiceName,
     ServiceOrVersion,
     parse_service_or_version,
     seconds_or_duration_field,
@@ -27,6 +28,7 @@ from meshq.control.mesh import ControlledMesh
 from meshq.control.registry_cache import resolve_majors
 from meshq.core.diagnostics.findings import suggest_name
 from meshq.core.errors import Code, problem_error
+from meshq.core.names import format_service
 from meshq.core.registry import views
 from meshq.core.registry.instance_updates import MAX_REASON_LENGTH
 from meshq.core.registry.instances import Instance, InstanceState, ServiceRecord, select_pauses
@@ -66,7 +68,7 @@ async def list_services(snapshot: WatchedSnapshot, paging: Paging) -> Any:
 @read_router.get(
     "/v1/services/{service}", response_model=models.ServiceWithInstances, responses=error_responses(404, 429)
 )
-async def get_service(service: str, snapshot: WatchedSnapshot, mesh: Mesh) -> Any:
+async def get_service(service: ServiceName, snapshot: WatchedSnapshot, mesh: Mesh) -> Any:
     service_json = views.service_detail_as_json(snapshot, service)
     await _add_reported_status(mesh, service_json["instances"])
     return service_json
@@ -75,14 +77,14 @@ async def get_service(service: str, snapshot: WatchedSnapshot, mesh: Mesh) -> An
 @read_router.get(
     "/v1/services/{service}/instances", response_model=list[models.Instance], responses=error_responses(404, 429)
 )
-async def list_service_instances(service: str, snapshot: WatchedSnapshot, paging: Paging, mesh: Mesh) -> Any:
+async def list_service_instances(service: ServiceName, snapshot: WatchedSnapshot, paging: Paging, mesh: Mesh) -> Any:
     return paging.paginate((await get_service(service, snapshot, mesh))["instances"], "service", "id")
 
 
 @read_router.get(
     "/v1/services/{service}/instances/{instance}", response_model=models.Instance, responses=error_responses(404)
 )
-async def get_service_instance(service: str, instance: str, mesh: Mesh) -> Any:
+async def get_service_instance(service: ServiceName, instance: str, mesh: Mesh) -> Any:
     return await get_instance(instance, mesh, service)
 
 
@@ -166,7 +168,7 @@ async def drain_instance(instance: str, mesh: Mesh, service: ServiceFilter = Non
 
 async def _fetch_updated_instance_json(mesh: ControlledMesh, instance: Instance, is_registered: bool) -> dict[str, Any]:
     if not is_registered:
-        raise NotFoundError(f"{instance.service}/{instance.id} is no longer registered")
+        raise NotFoundError(f"{format_service(instance.service)}/{instance.id} is no longer registered")
     return await _fetch_instance_json(mesh, instance.id, instance.service)
 
 
@@ -188,13 +190,13 @@ async def _find_instance(mesh: ControlledMesh, instance_id: str, service: str | 
     candidates = [i for record in snapshot.services.values() for i in record.instances if service in (None, i.service)]
     matches = [i for i in candidates if i.id == instance_id]
     if len(matches) > 1:
-        services = ", ".join(sorted(i.service for i in matches))
+        services = ", ".join(sorted(format_service(i.service) for i in matches))
         raise problem_error(
             Code.BAD_REQUEST,
             f"several services have an instance {instance_id}: {services}. Choose one with ?service= (--service)",
         )
     if not matches:
-        service_suffix = f" of {service}" if service is not None else ""
+        service_suffix = f" of {format_service(service)}" if service is not None else ""
         suggestion = suggest_name(instance_id, (i.id for i in candidates))
         raise NotFoundError(f"there is no instance {instance_id[:80]!r}{service_suffix}{suggestion}")
     return matches[0]

@@ -8,10 +8,10 @@ from pydantic import Field
 from meshq.control.api import models
 from meshq.control.api.context import Mesh
 from meshq.control.api.parameters import (
-    SERVICE_PATTERN,
+    NAMESPACE_PARAM,
+    SERVICE_PARAM,
     MessageId,
     SinceParam,
-    check_service_name,
     integer_param,
     parse_since_ms,
     string_param,
@@ -27,8 +27,10 @@ from meshq.formats.model import StrictModel
 class JobFilters(StrictModel):
     """Filters for jobs. A job must pass every filter."""
 
-    service: Annotated[str | None, string_param(SERVICE_PATTERN, check_service_name, examples=["orders"])] = None
+    service: Annotated[str | None, SERVICE_PARAM] = None
     """Only jobs sent to this service."""
+    namespace: Annotated[str | None, NAMESPACE_PARAM] = None
+    """Only jobs sent to the services of this namespace."""
     label: list[Annotated[str, string_param("[^,=]+=[^,]+", examples=["order=7"])]] = Field(default_factory=list)
     """Only jobs with this label. If the parameter is repeated, a job needs all of the labels."""
     since: SinceParam | None = None
@@ -66,7 +68,7 @@ def _build_query(filters: JobFilters, mesh: Mesh) -> JobQuery:
     with as_problem_error(Code.BAD_REQUEST, "label"):
         labels = parse_label_filter(filters.label)
     since_ms = max(0, parse_since_ms(filters.since, mesh.clock) or 0)
-    return JobQuery(filters.service or "", labels=labels, since_ms=since_ms)
+    return JobQuery(filters.service or "", labels=labels, since_ms=since_ms, namespace=filters.namespace or "")
 
 
 @operator_router.get("/v1/jobs/{job}", response_model=models.Job, responses=error_responses(404))

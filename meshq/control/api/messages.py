@@ -15,12 +15,15 @@ from meshq.control.api.parameters import (
     ADDRESS_PATTERN,
     EVENT_PATTERN,
     ID_PATTERN,
+    NAMESPACE_PARAM,
     DurationMs,
+    EventNamespace,
     Flag,
     MessageId,
     string_param,
 )
 from meshq.control.api.routers import error_responses, operator_router
+from meshq.core.names import NAMESPACE_PATTERN
 from meshq.core.protocol.call import split_path
 from meshq.web.apis import to_response, wait_for_disconnect
 
@@ -33,7 +36,8 @@ def _path_parameter(name: str, pattern: str, example: str) -> dict[str, Any]:
 async def call(request: Request, mesh: Mesh) -> Response:
     """Call a service with the operator's identity, in the same way as through a sidecar. Any method is allowed.
 
-    Large request bodies and streamed responses pass through. A client that disconnects cancels its call.
+    Large request bodies and streamed responses pass through. A client that disconnects cancels its call. The
+    address needs no namespace if only one namespace has a service with that name.
     """
     # An HTTP/1.0 client could not tell a truncated stream from a complete one.
     raw_request = get_raw_request(request)._replace(accepts_stream=request.scope.get("http_version") == "1.1")
@@ -75,9 +79,9 @@ for _method in ("get", "post", "put", "patch", "delete"):
         "requestBody": {"content": {"*/*": {"schema": {}}}},
     },
 )
-async def publish(request: Request, mesh: Mesh) -> Response:
+async def publish(request: Request, mesh: Mesh, namespace: EventNamespace = None) -> Response:
     """Publish an event or a batch of events, in the same way as through a sidecar."""
-    return to_response(await mesh.publish(get_raw_request(request)))
+    return to_response(await mesh.publish(get_raw_request(request), namespace or ""))
 
 
 @operator_router.get("/v1/trace/{message}", response_model=models.Trace, responses=error_responses(404))
@@ -90,8 +94,12 @@ class TapQuery(BaseModel):
     """The name of a tap, and the filters that select its messages."""
 
     tap: Annotated[str, string_param(ID_PATTERN)] = Field(description="The tap's name, chosen by the client.")
-    of: Annotated[str, string_param(f"|{ADDRESS_PATTERN}|(?=[^@]*\\.){EVENT_PATTERN}")] = Field(
-        "", description="Only this service or event: `orders@2`, `payments.settled`."
+    of: Annotated[str, string_param(f"|{ADDRESS_PATTERN}|({NAMESPACE_PATTERN}/|(?=[^@]*\\.)){EVENT_PATTERN}")] = Field(
+        "",
+        description="Only this service or event: `orders@2`, `orders.shop`, `payments.settled`, `shop/payments.settled`.",
+    )
+    namespace: Annotated[str | None, NAMESPACE_PARAM] = Field(
+        None, description="Only the services and events of this namespace. `of` must then name no namespace."
     )
     status: Annotated[str, string_param(r"[\x00-\x7f]{0,40}")] = Field(
         "", description="Only this status or mesh error: `404`, `5xx`, `timeout`."

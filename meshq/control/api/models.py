@@ -13,9 +13,13 @@ Timestamp = Annotated[str, Field(json_schema_extra={"format": "date-time"})]
 Number = int | float
 
 
-def optional_field() -> Any:
+def optional_field(description: str | None = None) -> Any:
     """Return a pydantic field that is omitted from the JSON if it is None."""
-    return Field(default=None, exclude_if=lambda value: value is None)
+    return Field(default=None, exclude_if=lambda value: value is None, description=description)
+
+
+def namespace_field() -> Any:
+    return optional_field(description="Absent if the service has no namespace.")
 
 
 class _Model(BaseModel):
@@ -76,6 +80,7 @@ class Instance(_Model):
 
     id: str
     service: str
+    namespace: str | None = namespace_field()
     version: str
     state: InstanceState
     last_seen: Timestamp | None
@@ -106,6 +111,7 @@ class Service(_Model):
     """A registered service."""
 
     name: str
+    namespace: str | None = namespace_field()
     versions: list[ServiceVersion]
     current: int | None = optional_field()
     """The major version that gets unversioned calls, if there are several."""
@@ -164,6 +170,7 @@ class RegistrationResponse(_Model):
 
     id: str
     service: str
+    namespace: str | None = namespace_field()
     version: str
     state: InstanceState
     ttl: Number
@@ -178,6 +185,7 @@ class Queue(_Model):
 
     topic: str | None
     queue: str
+    namespace: str | None = namespace_field()
     kind: str
     ready: int | None
     in_flight: int | None
@@ -228,6 +236,7 @@ class VersionStats(_GoldenMetrics):
     """The golden metrics of one service version."""
 
     service: str
+    namespace: str | None = namespace_field()
     topic: str
     version: str | None
     """Null for calls that got no reply while the topic had no instance, or instances of several versions."""
@@ -239,6 +248,7 @@ class OrphanedQueue(_Model):
 
     queue: str
     topic: str | None
+    namespace: str | None = namespace_field()
     kind: str
     ready: int | None
     outcome: Literal["deleted", "kept"]
@@ -249,6 +259,7 @@ class EventLog(_Model):
     """The stream that retains an event for replay."""
 
     event: str
+    namespace: str | None = namespace_field()
     topic: str
     queue: str
 
@@ -264,6 +275,7 @@ class Subscription(_Model):
     """A service's subscription to an event."""
 
     service: str
+    namespace: str | None = namespace_field()
     topic: str | None
     versions: list[VersionShare]
     name: str
@@ -279,6 +291,7 @@ class SubscriptionRemoval(_Model):
     """The result or preview of removing a subscription."""
 
     service: str
+    namespace: str | None = namespace_field()
     name: str
     queues: list[str]
     dropped: int | None
@@ -298,6 +311,7 @@ class Retirement(_Model):
     """The result or preview of retiring a major version."""
 
     service: str
+    namespace: str | None = namespace_field()
     version: str
     topic: str
     retired: bool
@@ -321,6 +335,7 @@ class DeadLetter(_Model, extra="allow"):
 
     id: str
     topic: str | None
+    namespace: str | None = namespace_field()
     at: Timestamp | None
     reason: str
     status: int | None
@@ -367,6 +382,7 @@ class Job(_Model):
 
     id: str
     service: str
+    namespace: str | None = namespace_field()
     version: str | None
     """The version of the instance that last received the job."""
     caller: str
@@ -427,6 +443,7 @@ class Trace(_Model):
     id: str
     request: str | None
     topic: str | None
+    namespace: str | None = namespace_field()
     state: str
     summary: str
     steps: list[TraceStep]
@@ -441,6 +458,7 @@ class TappedMessage(_Model):
     at: Timestamp | None
     caller: str = Field(alias="from")
     to: str | None
+    namespace: str | None = namespace_field()
     event: str | None
     request: str | None
     code: int | str | None

@@ -12,7 +12,7 @@ from pydantic import GetPydanticSchema, PlainValidator, WithJsonSchema
 from meshq.control.dead_letters.views import parse_since
 from meshq.core import names
 from meshq.core.errors import Code, as_problem_error
-from meshq.core.names import parse_major, validate_service_name
+from meshq.core.names import parse_major
 from meshq.core.registry.instance_updates import coerce_duration_ms
 from meshq.core.selectors import MAX_COMPARATORS
 from meshq.formats.types import duration_pattern, number_range_pattern
@@ -24,7 +24,9 @@ YEAR_MS = 366 * 86_400_000
 # Patterns for the OpenAPI document.
 MAJOR_PATTERN = number_range_pattern(names.MAX_MAJOR_VERSION)
 ID_PATTERN = "[A-Za-z0-9_-]{1,64}"
-SERVICE_PATTERN = f"(?!({'|'.join(sorted(names.RESERVED_NAMES))})(@|$)){names.SERVICE_PATTERN}"
+SERVICE_PATTERN = (
+    rf"(?!({'|'.join(sorted(names.RESERVED_NAMES))})([.@]|$)){names.SERVICE_PATTERN}(\.{names.NAMESPACE_PATTERN})?"
+)
 EVENT_PATTERN = f"{names.EVENT_PATTERN}(@{MAJOR_PATTERN})?"
 SEMVER_PATTERN = names.SEMVER_PATTERN.replace(r"\d", "[0-9]")  # in some validators, \d matches any Unicode digit
 _COMPARATOR_PATTERN = rf" *([~^=]|[<>]=?)? *({MAJOR_PATTERN}(\.{MAJOR_PATTERN})?|{SEMVER_PATTERN}) *"
@@ -83,14 +85,14 @@ def seconds_or_duration_field(min_ms: int, max_ms: int, bounds_text: str) -> Get
     )
 
 
-def check_service_name(name: str) -> str:
-    """Return `name` if it is a valid service name.
+def parse_service_param(name: str) -> str:
+    """Return the identifier for `orders` or `orders.shop`.
 
     Raises:
-        ProblemError: `bad-address` if it is not.
+        ProblemError: `bad-address` if the name is invalid.
     """
     with as_problem_error(Code.BAD_ADDRESS):
-        return names.validate_service_name(name)
+        return names.parse_service(name)
 
 
 def parse_since_ms(since: str | None, clock: Clock) -> int | None:
@@ -126,11 +128,12 @@ SinceParam = Annotated[
         }
     ),
 ]
-ServiceName = Annotated[str, string_param(SERVICE_PATTERN, check_service_name, examples=["orders"])]
-ServiceFilter = Annotated[
-    str | None,
-    string_param(SERVICE_PATTERN, check_service_name, examples=["orders"]),
-    Query(description="Only this service."),
+SERVICE_PARAM = string_param(SERVICE_PATTERN, parse_service_param, examples=["orders", "orders.shop"])
+NAMESPACE_PARAM = string_param(names.NAMESPACE_PATTERN, names.validate_namespace, examples=["shop"])
+ServiceName = Annotated[str, SERVICE_PARAM]
+ServiceFilter = Annotated[str | None, SERVICE_PARAM, Query(description="Only this service.")]
+EventNamespace = Annotated[
+    str | None, NAMESPACE_PARAM, Query(description="The event's namespace. Required if every service has one.")
 ]
 
 
@@ -152,7 +155,8 @@ class Paginator:
             return rows
 
         def key(row: dict[str, Any]) -> str:
-            return " ".join("~" if row[field] is None else row[field] for field in key_fields)  # null sorts last
+            values = [*(row[field] for field in key_fields), row.get("namespace", "")]
+            return " ".join("~" if value is None else value for value in values).rstrip()  # null sorts last
 
         remaining_rows = sorted((row for row in rows if key(row) > self.after_key), key=key)
         if len(remaining_rows) > self.limit:
@@ -183,7 +187,7 @@ ServiceOrVersion = Annotated[
 
 
 def parse_service_or_version(text: str) -> tuple[str, int | None]:
-    """Return the service and the major version, if any, of `orders` or `orders@2`."""
+    """Return the service and the major version, if any, of `orders` or `orders.shop@2`."""
     service, at_sign, major = text.partition("@")
     with as_problem_error(Code.BAD_ADDRESS):
-        return validate_service_name(service), parse_major(major) if at_sign else None
+        return names.parse_service(service), parse_major(major) if at_sign else None

@@ -10,6 +10,7 @@ from meshq.control.api.parameters import Flag, Paging, ServiceName
 from meshq.control.api.routers import YAML_BODY, change_router, error_responses, read_router
 from meshq.control.errors import ConflictError, NotFoundError
 from meshq.core.errors import Code, as_problem_error
+from meshq.core.names import format_service, split_namespace
 from meshq.core.registry.route_policy import Policy
 from meshq.core.registry.route_policy_codec import policy_as_json
 from meshq.formats.route_policy import RoutePolicy, find_policy_warnings
@@ -74,11 +75,15 @@ async def delete_route_policy(
 
 def _check_not_managed(policy: Policy | None) -> None:
     if policy is not None and policy.managed_by:
+        name, namespace = split_namespace(policy.service)
+        command = f"kubectl edit meshservice {name}" + (f" -n {namespace}" if namespace else "")
         raise ConflictError(
-            f"the route policy of {policy.service} is managed by {policy.managed_by}: change `route` or `scale` in that "
-            f"resource (`kubectl edit meshservice {policy.service}` in its namespace), or remove both blocks"
+            f"the route policy of {format_service(policy.service)} is managed by {policy.managed_by}: change `route` or "
+            f"`scale` in that resource (`{command}`), or remove both blocks"
         )
 
 
 def _no_policy_error(service: str) -> NotFoundError:
-    return NotFoundError(f"{service} has no route policy: calls without a version go to its current major version")
+    return NotFoundError(
+        f"{format_service(service)} has no route policy: calls without a version go to its current major version"
+    )

@@ -15,9 +15,11 @@ from meshq.control.api.parameters import (
     SERVICE_PATTERN,
     YEAR_MS,
     DurationMs,
+    EventNamespace,
     Flag,
     Paging,
     ServiceFilter,
+    ServiceName,
     ServiceOrVersion,
     parse_service_or_version,
     seconds_or_duration_field,
@@ -28,7 +30,7 @@ from meshq.control.mesh import ControlledMesh
 from meshq.control.retire import DEFAULT_IDLE_MS, Retirement, ServiceMajor
 from meshq.core.errors import Code, as_problem_error, problem_error
 from meshq.core.http import problem_response
-from meshq.core.names import format_topic, parse_event
+from meshq.core.names import format_service, format_topic, namespace_as_field, parse_event, service_as_fields
 from meshq.core.protocol.call import parse_call_address
 from meshq.formats.model import StrictModel
 from meshq.web.apis import to_response
@@ -83,12 +85,12 @@ def _mark_incomplete(mesh: ControlledMesh, response: Response) -> None:
 
 
 @read_router.get(SUBSCRIPTION_PATH, response_model=models.SubscriptionRemoval, responses=error_responses(404, 409))
-async def preview_subscription_removal(service: str, subscription: str, mesh: Mesh) -> Any:
+async def preview_subscription_removal(service: ServiceName, subscription: str, mesh: Mesh) -> Any:
     return await mesh.subscription_admin.preview_removal(service, subscription)
 
 
 @change_router.delete(SUBSCRIPTION_PATH, response_model=models.SubscriptionRemoval, responses=error_responses(404, 409))
-async def remove_subscription(service: str, subscription: str, mesh: Mesh) -> Any:
+async def remove_subscription(service: ServiceName, subscription: str, mesh: Mesh) -> Any:
     """Remove a subscription that no instance uses, and delete its queued events."""
     return await mesh.subscription_admin.remove(service, subscription)
 
@@ -99,17 +101,20 @@ async def remove_subscription(service: str, subscription: str, mesh: Mesh) -> An
     responses={201: {"model": models.EventLog, "description": "The log is new."}, **error_responses(409)},
 )
 async def create_event_log(
-    event: Annotated[str, string_param(EVENT_PATTERN, examples=["payments.settled@1"])], mesh: Mesh, response: Response
+    event: Annotated[str, string_param(EVENT_PATTERN, examples=["payments.settled@1"])],
+    mesh: Mesh,
+    response: Response,
+    namespace: EventNamespace = None,
 ) -> Any:
     """Create an event log: a stream that retains this event's messages for replay.
 
     The log exists until its queue is deleted on the broker.
     """
     with as_problem_error(Code.BAD_ADDRESS):
-        address = parse_event(event)
+        address = parse_event(event, namespace or "")
     queue, is_new = await mesh.create_event_log(address)
     response.status_code = 201 if is_new else 200
-    return {"event": str(address), "topic": address.topic, "queue": queue}
+    return {"event": str(address), **namespace_as_field(address.topic), "topic": address.topic, "queue": queue}
 
 
 class QueueNames(StrictModel):
@@ -148,7 +153,7 @@ def _parse_major_version(text: str) -> ServiceMajor:
     if address.selector is None or address.selector.major is None:
         raise problem_error(
             Code.BAD_ADDRESS,
-            f"{address} does not name a single major version: use an address such as {address.service}@1",
+            f"{address} does not name a single major version: use an address such as {format_service(address.service)}@1",
         )
     return ServiceMajor(address.service, address.selector.major)
 
@@ -186,7 +191,7 @@ async def retire_version(address: MajorVersion, mesh: Mesh, options: RetireOptio
 
 def _retirement_as_json(outcome: Retirement) -> dict[str, Any]:
     return {
-        "service": outcome.version.service,
+        **service_as_fields(outcome.version.service),
         "version": str(outcome.version.major),
         "topic": outcome.version.topic,
         "retired": outcome.retired,

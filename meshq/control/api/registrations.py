@@ -164,7 +164,7 @@ async def register_instance(
     pause = last_ending_pause((registered_instance.commands.pause, *service_pauses.values()))
     return {
         "id": instance,
-        "service": service,
+        **names.service_as_fields(service),
         "version": str(registered_instance.version),
         "state": registered_instance.state,
         "ttl": _to_seconds(ttl_ms),

@@ -9,11 +9,12 @@ from fastapi.responses import StreamingResponse
 from meshq.control import dashboard
 from meshq.control.api import models
 from meshq.control.api.context import Mesh, get_context, get_raw_request
-from meshq.control.api.parameters import Paging, ServiceFilter
+from meshq.control.api.parameters import Paging, ServiceFilter, ServiceName
 from meshq.control.api.routers import error_responses, public_router, read_router
 from meshq.control.errors import NotFoundError, UnavailableError
 from meshq.control.mesh import ControlledMesh
 from meshq.control.overview.stats import GoldenMetrics
+from meshq.core.names import format_service, service_from_fields
 from meshq.scaling.models import ScaleExplanation, ScaleStatus
 
 EVENT_STREAM_CONTENT_TYPE = "text/event-stream"
@@ -32,7 +33,7 @@ async def list_stats(mesh: Mesh, paging: Paging, service: ServiceFilter = None) 
     await mesh.registry_cache.fetch()
     reports = await mesh.get_reports(STATS_CACHE_SECONDS)
     rows = GoldenMetrics(mesh.registry_cache.snapshot, reports, mesh.clock.mesh_ms(), mesh.get_own_stats()).build_rows()
-    return paging.paginate([row for row in rows if service in (None, row["service"])], "topic", "version")
+    return paging.paginate([row for row in rows if service in (None, service_from_fields(row))], "topic", "version")
 
 
 @read_router.get("/v1/scale", response_model=list[ScaleStatus])
@@ -41,10 +42,10 @@ async def list_scaling_decisions(mesh: Mesh, paging: Paging) -> Any:
 
 
 @read_router.get("/v1/scale/{service}", response_model=list[ScaleExplanation], responses=error_responses(404))
-async def explain_scaling_decisions(service: str, mesh: Mesh, paging: Paging) -> Any:
+async def explain_scaling_decisions(service: ServiceName, mesh: Mesh, paging: Paging) -> Any:
     rows = await _get_scaling_decisions(mesh, service)
     if not rows:
-        raise NotFoundError(f"{service[:60]!r} has never been registered")
+        raise NotFoundError(f"{format_service(service)!r} has never been registered")
     return paging.paginate(rows, "topic")
 
 

@@ -4,7 +4,7 @@
 import { takeTokenFromUrl } from "./api.js";
 import { h, renderInto } from "./dom.js";
 import { jobPage, jobsPage } from "./jobs.js";
-import { live, subscribe } from "./live.js";
+import { getRecords, live, subscribe } from "./live.js";
 import { messagePage } from "./message.js";
 import { overviewPage } from "./overview.js";
 import { queuesPage } from "./queues.js";
@@ -30,6 +30,8 @@ const byId = (id) => document.getElementById(id);
 const main = byId("main");
 
 let page = null; // recreated whenever the URL changes
+let isDetailPage = false;
+let selectedNamespace = "";
 let announcedProblems = new Set();
 let lastUpdateMs = Date.now();
 
@@ -38,6 +40,7 @@ function openPage() {
   const [path] = location.hash.replace(/^#\/?/, "").split("?");
   const [name = "", ...pathArguments] = path.split("/").map(decodeURIComponent);
   page = (PAGES[name] ?? overviewPage)(render, ...pathArguments);
+  isDetailPage = name in PARENT_PAGES;
   for (const link of document.querySelectorAll("nav a")) {
     const isCurrent = link.getAttribute("href").slice(2) === PARENT_PAGES[name] || link.hash === `#/${name}`;
     if (isCurrent) link.setAttribute("aria-current", "page");
@@ -48,6 +51,7 @@ function openPage() {
 function render() {
   if (document.hidden) return;
   if (live.state) {
+    renderNamespaceFilter();
     renderInto(main, page.draw());
     document.title = `${page.title()} · meshq ${live.state.mesh.mesh.name ?? ""}`.trim();
     byId("mesh").textContent = live.state.mesh.mesh.name ?? "";
@@ -61,6 +65,18 @@ function render() {
     renderInto(main, h("h1", null, "Cannot load the mesh"), h("p", null, live.error));
   }
   renderConnectionStatus();
+}
+
+// The filter applies to the overview and to lists. A detail page shows its subject's relations with every namespace.
+function renderNamespaceFilter() {
+  const services = Object.values(live.state.services);
+  const namespaces = [...new Set(services.map(({ namespace }) => namespace))].filter(Boolean).sort();
+  if (!namespaces.includes(selectedNamespace)) selectedNamespace = "";
+  live.namespace = isDetailPage ? "" : selectedNamespace;
+  const drawOption = (value) =>
+    h("option", { id: `namespace=${value}`, value, selected: value === selectedNamespace }, value || "All namespaces");
+  renderInto(byId("namespace"), ["", ...namespaces].map(drawOption));
+  byId("namespace").hidden = isDetailPage || !namespaces.length;
 }
 
 function renderConnectionStatus() {
@@ -83,6 +99,14 @@ function announceNewProblems() {
   announcedProblems = new Set(problems.map(([name]) => name));
 }
 
+// Returns the full name of a service. A bare name is enough if only one of the services that are shown has it.
+function findService(query) {
+  if (!live.state) return null;
+  if (query in live.state.services) return query;
+  const matches = getRecords("services").filter(([, { name }]) => name === query);
+  return matches.length === 1 ? matches[0][0] : null;
+}
+
 addEventListener("hashchange", () => {
   openPage();
   render();
@@ -97,14 +121,20 @@ document.addEventListener("keydown", (event) => {
     byId("search").elements.name.focus();
   }
 });
+byId("namespace").addEventListener("change", ({ target }) => {
+  selectedNamespace = target.value;
+  render();
+});
+
 byId("search").addEventListener("submit", (event) => {
   event.preventDefault();
   const query = event.target.elements.name.value.trim();
   if (!query) return;
   const topic = Object.keys(live.state?.topics ?? {}).find((name) => [name, formatTopic(name)].includes(query));
-  const kind = live.state?.services[query] ? "service" : topic ? "topic" : "message";
+  const service = findService(query);
+  const kind = service ? "service" : topic ? "topic" : "message";
   event.target.reset();
-  location.hash = `#/${kind}/${encodeURIComponent(topic ?? query)}`;
+  location.hash = `#/${kind}/${encodeURIComponent(service ?? topic ?? query)}`;
 });
 
 openPage();

@@ -73,9 +73,17 @@ export function formatTimestamp(timestamp) {
 export const formatAge = (timestamp, nowMs) =>
   formatDuration(Math.max(1, Math.round((nowMs - Date.parse(timestamp)) / 1000)));
 
-// "orders.v2" becomes "orders@2".
+// "orders.v2" becomes "orders@2", "orders_shop.v2" "orders.shop@2", and "_shop.stock.low.v1" "shop/stock.low@1".
 export const formatTopic = (topic) =>
-  topic === "meshq.lost" ? "Unroutable messages" : topic.replace(/\.v(\d+)$/, "@$1");
+  topic === "meshq.lost"
+    ? "Unroutable messages"
+    : topic
+        .replace(/^_([a-z0-9-]+)\./, "$1/")
+        .replace(/^([a-z0-9-]+)_(?=[a-z0-9-]+\.v\d+$)/, "$1.")
+        .replace(/\.v(\d+)$/, "@$1");
+
+// Returns "orders.shop", which is the service's name in the overview and in the control API's paths.
+export const formatService = (name, namespace) => (namespace ? `${name}.${namespace}` : name);
 
 // The path of a dead-lettered event is its topic.
 export const formatPath = (path) => (path && !path.startsWith("/") ? formatTopic(path) : path);

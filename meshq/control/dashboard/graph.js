@@ -148,12 +148,15 @@ function countQueuedCalls({ queues }) {
   return counts.length && !counts.includes(null) ? counts.reduce((sum, ready) => sum + ready, 0) : null;
 }
 
+// Omits the namespace, which would leave little room for the name. The connected services show it.
+const formatEvent = (source) => formatTopic(source.replace(/^_[a-z0-9-]+\./, ""));
+
 const drawEvent = ({ source }, incomingEdges) =>
   h(
     "div.row",
     { title: source },
     // An external source names its own kind, as in "queue jobs".
-    h("span.name", null, !source.includes(" ") && h("span.muted", null, "event "), formatTopic(source)),
+    h("span.name", null, !source.includes(" ") && h("span.muted", null, "event "), formatEvent(source)),
     drawOrigins(incomingEdges),
   );
 

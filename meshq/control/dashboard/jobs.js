@@ -3,8 +3,16 @@ import { getJson, request } from "./api.js";
 import { REASON_LABELS } from "./dead_letters.js";
 import { openDialog } from "./dialog.js";
 import { h } from "./dom.js";
-import { formatCount, formatDuration, formatInlineCode, formatOrUnknown, formatTimestamp, notApplicable } from "./format.js";
-import { live } from "./live.js";
+import {
+  formatCount,
+  formatDuration,
+  formatInlineCode,
+  formatOrUnknown,
+  formatService,
+  formatTimestamp,
+  notApplicable,
+} from "./format.js";
+import { getRecords, live } from "./live.js";
 import { healthIcon } from "./problems.js";
 import { createTable } from "./table.js";
 
@@ -93,7 +101,7 @@ export function jobsPage(render) {
         onchange: ({ target }) => setFilter(target),
         onsubmit: (event) => event.preventDefault(),
       },
-      drawSelect("service", "Service", "All services", asOptions(Object.keys(live.state.services).sort())),
+      drawSelect("service", "Service", "All services", asOptions(getRecords("services").map(([name]) => name).sort())),
       drawSelect("since", "Created", "At any time", Object.entries(PERIODS)),
       h(
         "p",
@@ -113,9 +121,9 @@ export function jobsPage(render) {
   const drawTable = createTable(render, "Jobs", [
     {
       name: "Job",
-      cell: ({ jobId, path, service }) => [
+      cell: ({ jobId, path, service, namespace }) => [
         h("a.clipped", { href: `#/job/${encodeURIComponent(jobId)}`, title: path }, path || jobId),
-        h("span.muted.clipped", null, service),
+        h("span.muted.clipped", null, formatService(service, namespace)),
       ],
     },
     { name: "State", cell: drawState },
@@ -128,7 +136,7 @@ export function jobsPage(render) {
   ]);
 
   const getParameters = () =>
-    getFilters().flatMap(([name, value]) =>
+    [...getFilters(), ["namespace", query.get("service") ? "" : live.namespace]].flatMap(([name, value]) =>
       (name === "label" ? value.split(",") : [value]).filter((item) => item.trim()).map((item) => [name, item.trim()]),
     );
 
@@ -204,7 +212,7 @@ export function jobPage(render, id) {
 
   async function cancel(job) {
     const formData = await openDialog({
-      title: `Cancel this job of ${job.service}?`,
+      title: `Cancel this job of ${formatService(job.service, job.namespace)}?`,
       text:
         "The job is neither retried nor dead-lettered. " +
         "If it is running, its handler is asked to stop, and the work that it has already done is not undone.",
@@ -255,7 +263,7 @@ function drawDetails(job) {
     ["Reason", job.reason && (REASON_LABELS[job.reason] ?? job.reason)],
     ["App response", job.status ?? job.lastStatus],
     ["Exception", job.lastError],
-    ["Service", [serviceLink(job.service), job.version && ` ${job.version}`]],
+    ["Service", [serviceLink(formatService(job.service, job.namespace)), job.version && ` ${job.version}`]],
     ["Caller", job.caller && serviceLink(job.caller)],
     ["Labels", drawLabels(job)],
     ["Attempt", job.attempt],

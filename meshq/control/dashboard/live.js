@@ -12,6 +12,7 @@ export const live = {
   times: [], // the sample times of the history
   maxSamples: 0,
   history: new Map(), // maps each topic to {waiting, inRate, outRate}, each with one value per sample time
+  namespace: "", // the namespace to which `getRecords` is restricted; "" for all
   error: "", // why the stream is disconnected; "" while it is connected
 };
 
@@ -104,5 +105,10 @@ function appendSample(at) {
   }
 }
 
-// Returns the records of one kind as [name, record] pairs.
-export const getRecords = (kind) => Object.entries(live.state[kind]);
+// Returns the records of one kind as [name, record] pairs. Events can cross namespaces, so they are never restricted,
+// and neither are the problems of the mesh as a whole.
+export const getRecords = (kind) =>
+  Object.entries(live.state[kind]).filter(
+    ([, { namespace }]) =>
+      !live.namespace || namespace === live.namespace || kind === "events" || (kind === "problems" && !namespace),
+  );

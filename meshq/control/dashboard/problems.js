@@ -9,7 +9,7 @@ const HEALTH_LABELS = { bad: "critical:", warning: "warning:", unknown: "unknown
 let cachedIndex = { at: null, sorted: [], worstSeverity: new Map() };
 
 function getProblemIndex() {
-  if (cachedIndex.at === live.at) return cachedIndex;
+  if (cachedIndex.at === live.at && cachedIndex.namespace === live.namespace) return cachedIndex;
   const sorted = getRecords("problems").sort(
     ([, a], [, b]) => a.severity.localeCompare(b.severity) || a.since.localeCompare(b.since),
   );
@@ -19,7 +19,7 @@ function getProblemIndex() {
       if (name && !worstSeverity.has(name)) worstSeverity.set(name, severity);
     }
   }
-  return (cachedIndex = { at: live.at, sorted, worstSeverity });
+  return (cachedIndex = { at: live.at, namespace: live.namespace, sorted, worstSeverity });
 }
 
 // Returns [name, problem] pairs: critical problems first, and the oldest first within each severity.

@@ -66,7 +66,7 @@ export function servicesPage(render) {
   return {
     title: () => "Services",
     draw: () => {
-      const rows = getVersionRows(Object.values(live.state.services));
+      const rows = getVersionRows(getRecords("services").map(([, service]) => service));
       return [
         h("h1", null, "Services"),
         rows.length

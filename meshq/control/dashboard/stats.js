@@ -1,5 +1,5 @@
 // The golden metrics: success rate, requests per second and latency percentiles, as in `meshq stat`.
-import { formatLatency, formatOrUnknown, formatRate, formatSuccessRate } from "./format.js";
+import { formatLatency, formatOrUnknown, formatRate, formatService, formatSuccessRate } from "./format.js";
 import { getRecords } from "./live.js";
 import { numericColumn } from "./table.js";
 
@@ -33,16 +33,18 @@ export const ALL_METRIC_COLUMNS = [
 export function getVersionRows(services) {
   const statsByService = Map.groupBy(
     getRecords("stats").map(([, stats]) => stats),
-    ({ service }) => service,
+    ({ service, namespace }) => formatService(service, namespace),
   );
-  return services.flatMap(({ name, versions }) => {
+  return services.flatMap(({ name: bareName, namespace, versions }) => {
+    const name = formatService(bareName, namespace);
     const allStats = statsByService.get(name) ?? [];
     const rows = versions.flatMap((record) => {
       const matches = allStats.filter(({ version }) => version === record.version);
-      return (matches.length ? matches : [{}]).map((stats) => ({ service: name, callers: [], ...record, ...stats }));
+      return (matches.length ? matches : [{}]).map((stats) => ({ callers: [], ...record, ...stats }));
     });
     return [...rows, ...allStats.filter(({ version }) => version === null)].map((row) => ({
       ...row,
+      service: name,
       id: `version-${name}-${row.topic}-${row.version}`,
     }));
   });

@@ -7,7 +7,7 @@ from dataclasses import dataclass
 
 from meshq.control.dead_letters.replay_plan import ReplayMessage, ReplaySkipped
 from meshq.core.jobs import JobState, JobUpdate, get_job_path
-from meshq.core.names import OPERATOR_NAME, SERVICE_PATTERN
+from meshq.core.names import OPERATOR_NAME, SERVICE_ID_PATTERN
 from meshq.core.protocol import topology
 from meshq.core.protocol.dead_letters import DeadLetterEntry
 from meshq.core.protocol.message import Message, Request
@@ -60,4 +60,6 @@ class DeadLetterJobs:
             return None
         is_republished = letter.sender in (topology.parse_job_service(letter.queue), OPERATOR_NAME)
         is_genuine = job.caller == ((is_republished and letter.request.verified_caller) or letter.sender)
-        return job if re.fullmatch(SERVICE_PATTERN, job.caller) and (is_genuine or not self.verifies_senders) else None
+        return (
+            job if re.fullmatch(SERVICE_ID_PATTERN, job.caller) and (is_genuine or not self.verifies_senders) else None
+        )

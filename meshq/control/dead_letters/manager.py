@@ -139,7 +139,7 @@ class DeadLetterManager:
         remaining_count = 0
         async with self._exclusive_access(READ_TIMEOUT_SECONDS):
             budget_deadline = self._clock.monotonic() + READ_BUDGET_SECONDS
-            queues = await self._resolve_queues(topic)
+            queues = await self._resolve_queues(topic, selection.namespace)
             for start in range(0, len(queues.names), MAX_CONCURRENT_QUEUES):
                 queue_batch = queues.names[start : start + MAX_CONCURRENT_QUEUES]
                 queue_selection = (
@@ -180,7 +180,7 @@ class DeadLetterManager:
             return
         max_messages = (
             min(selection.limit or MAX_FETCHED_MESSAGES, MAX_FETCHED_MESSAGES)
-            if selection.matches_all
+            if selection.matches_all and not (selection.namespace and queue == topology.LOST_QUEUE)
             else MAX_FETCHED_MESSAGES
         )
         browse_result = await self._broker.browse(queue, max_messages)
@@ -278,7 +278,7 @@ class DeadLetterManager:
         outcomes: list[dict[str, Any]] = []
         remaining_count, error = 0, ""
         async with self._exclusive_access(CHANGE_TIMEOUT_SECONDS):
-            queues = await self._resolve_queues(topic)
+            queues = await self._resolve_queues(topic, selection.namespace)
             for queue in queues.names:
                 queue_selection = (
                     selection if selection.limit is None else selection._replace(limit=selection.limit - len(outcomes))
@@ -299,8 +299,8 @@ class DeadLetterManager:
             outcomes, remaining_count, selection.find_missing_ids(entry["id"] for entry in outcomes), error
         )
 
-    async def _resolve_queues(self, topic: str | None) -> TopicQueues:
-        """Return the queues to search for `topic`, or for all topics if it is None.
+    async def _resolve_queues(self, topic: str | None, namespace: str) -> TopicQueues:
+        """Return the queues to search for `topic`, or if it is None, for all topics of `namespace` or of the mesh.
 
         Raises:
             ProblemError: The topic is malformed.
@@ -310,7 +310,7 @@ class DeadLetterManager:
             non_empty_queues = [
                 stats.queue
                 for stats in await self._broker.stats(await self._list_dead_letter_queues())
-                if stats.ready != 0
+                if stats.ready != 0 and namespace in ("", topology.get_queue_namespace(stats.queue))
             ]
             return TopicQueues([*non_empty_queues, topology.LOST_QUEUE])
         if topic == LOST_TOPIC:

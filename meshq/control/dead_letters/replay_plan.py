@@ -19,7 +19,7 @@ A native AMQP message can also be returned: the original message is published to
 from typing import NamedTuple
 
 from meshq.core.delivery.results import get_serving_service
-from meshq.core.names import format_topic
+from meshq.core.names import OPERATOR_NAME, format_service, format_topic
 from meshq.core.protocol import topology
 from meshq.core.protocol.dead_letters import MAX_REPLAYS, REPLAY_LOOP, UNDECODABLE, UNSENDABLE, DeadLetterEntry
 from meshq.core.protocol.message import ErrorReply, Request, Response
@@ -84,6 +84,10 @@ def plan_replay(
             UNDECODABLE,
         )
     requests = [record for record in dead_letter.records if isinstance(record, Request)]
+    # Services trust the sender that a replay names, and a replay that names the operator.
+    claims_operator = dead_letter.sender != OPERATOR_NAME and any(each.caller == OPERATOR_NAME for each in requests)
+    if is_operator and (dead_letter.is_foreign or (claims_operator and not force)):
+        return ReplaySkipped("cannot replay: its sender may be forged. You can show or drop it")
     if requests and len(requests) == len(dead_letter.records):
         return _plan_request_replay(dead_letter, requests, target_route, now_ms, force)
     replies = [record for record in dead_letter.records if isinstance(record, Response | ErrorReply)]
@@ -142,7 +146,9 @@ def _plan_callback_replay(
     # Any called service can publish a request to a results queue, where it is dead-lettered as undecodable.
     is_from_own_sidecar = dead_letter.served_by and _get_owner(dead_letter) == service
     if dead_letter.request is None or dead_letter.reason == UNDECODABLE or not is_from_own_sidecar:
-        return ReplaySkipped(f"cannot replay: it may not be a callback that {service} created. You can show or drop it")
+        return ReplaySkipped(
+            f"cannot replay: it may not be a callback that {format_service(service)} created. You can show or drop it"
+        )
     body = encode_request(_reset_request(dead_letter.request, None, now_ms, dead_letter.sender))
     return ReplayMessage(
         topology.REPLIES_EXCHANGE, topology.results_routing_key(service), body, KIND_RESULT, "", dead_letter.queue, ""
@@ -268,7 +274,9 @@ def _plan_reply_replay(
     publisher = owner if is_foreign or dead_letter.reason == UNSENDABLE else dead_letter.sender
     if is_operator and any(get_serving_service(reply) != publisher for reply in replies):
         if is_foreign:  # --force was needed to get here, so it does not show that the operator knows of this
-            return ReplaySkipped(f"cannot replay: {owner} dead-lettered a result in the name of another service")
+            return ReplaySkipped(
+                f"cannot replay: {format_service(str(owner))} dead-lettered a result in the name of another service"
+            )
         if not force:
             return ReplaySkipped("the result may not be from the service that it names: use --force to replay it")
     body = b"".join(

@@ -11,9 +11,10 @@ from typing import Any, NamedTuple
 
 from meshq.core.blobs import BlobRef
 from meshq.core.http import get_header
+from meshq.core.names import format_instance, format_sender, format_service, get_namespace
 from meshq.core.protocol.dead_letters import LOST_TOPIC, DeadLetterEntry
 from meshq.core.protocol.message import DeadLetter, ErrorReply, Request, Response
-from meshq.core.protocol.topology import delayed_event_topic
+from meshq.core.protocol.topology import delayed_event_topic, get_queue_namespace
 from meshq.core.registry.views import format_unix_ms
 from meshq.core.units import parse_duration_ms
 
@@ -39,9 +40,11 @@ class DeadLetterFilter(NamedTuple):
     since_ms: int | None = None
     limit: int | None = None
     """The maximum number of dead letters to select, oldest first."""
+    namespace: str = ""
 
     @property
     def matches_all(self) -> bool:
+        """Whether the filter selects every dead letter of its namespace, apart from the limit."""
         return not self.ids and not self.reason and self.since_ms is None
 
     def find_missing_ids(self, matched_ids: Iterable[str]) -> list[str]:
@@ -59,9 +62,15 @@ class DeadLetterFilter(NamedTuple):
         """Return whether the dead letter matches the filter. One without a timestamp never matches `since_ms`."""
         if self.ids and self.ids.isdisjoint(_id_prefixes(dead_letter.id)):
             return False
+        if self.namespace not in ("", _get_namespace(dead_letter)):
+            return False
         if self.reason and dead_letter.reason != self.reason:
             return False
         return self.since_ms is None or (dead_letter.at_ms is not None and dead_letter.at_ms >= self.since_ms)
+
+
+def _get_namespace(dead_letter: DeadLetterEntry) -> str:
+    return get_namespace(dead_letter.topic) if dead_letter.topic else get_queue_namespace(dead_letter.queue)
 
 
 def shorten_id(message_id: str) -> str:
@@ -112,10 +121,11 @@ def parse_since(text: str, now_ms: int) -> int:
 
 def summary_row(dead_letter: DeadLetterEntry) -> dict[str, Any]:
     """Return the JSON row for `meshq dead list`. `path` is the request path with its query, or an event's topic."""
-    blob, cause = _get_blob(dead_letter), dead_letter.cause
+    blob, cause, namespace = _get_blob(dead_letter), dead_letter.cause, _get_namespace(dead_letter)
     return {
         "id": dead_letter.id,
         "topic": dead_letter.topic,
+        **({"namespace": namespace} if namespace else {}),
         "at": format_unix_ms(dead_letter.at_ms),
         "reason": dead_letter.reason,
         "status": dead_letter.status,
@@ -143,8 +153,8 @@ def detail_row(dead_letter: DeadLetterEntry, full_body: bool) -> dict[str, Any]:
         "queue": dead_letter.queue or None,
         "externalQueue": (dead_letter.native and dead_letter.native.queue) or None,
         "storedIn": dead_letter.stored_in,
-        "servedBy": dead_letter.served_by or None,
-        "sender": dead_letter.sender or None,
+        "servedBy": format_instance(dead_letter.served_by) or None,
+        "sender": format_sender(dead_letter.sender, _get_namespace(dead_letter)) or None,
         **request_fields,
         **_body_fields(_get_payload(dead_letter), full_body, dead_letter.truncated),
         "bodyObject": None if blob is None else blob.key,
@@ -161,7 +171,7 @@ def _request_fields(request: Request) -> dict[str, Any]:
         "method": request.method,
         "event": request.event or None,
         "key": request.key or None,
-        "claimedCaller": request.caller or None,
+        "claimedCaller": format_service(request.caller) or None,
         "selector": request.selector or None,
         "acceptedAt": format_unix_ms(request.accepted_ms),
         "deadline": format_unix_ms(request.deadline_ms),

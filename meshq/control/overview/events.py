@@ -79,7 +79,7 @@ def _find_subscribers(snapshot: Snapshot, topics: Records) -> dict[str, list[dic
             queues = queues_by_subscription[name, subscription]
             subscribers_by_source[source].append(
                 {
-                    "service": name,
+                    "service": names.format_service(name),
                     "subscription": subscription,
                     "topic": names.topic_name(name, major),
                     "waiting": sum_if_all_known(queues, "ready"),

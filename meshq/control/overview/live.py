@@ -249,6 +249,7 @@ class LiveOverview:
         for problem in detected_problems:
             if now - self._problem_started_ms[problem.name] >= 1000 * problem.after:
                 record = {key: value for key, value in problem._asdict().items() if key not in ("name", "after")}
+                record |= {"namespace": problem.namespace} if problem.namespace else {}
                 records[problem.name] = {**record, "since": format_unix_ms(self._problem_started_ms[problem.name])}
         return records
 

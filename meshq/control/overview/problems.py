@@ -10,8 +10,8 @@ from typing import Any, NamedTuple
 
 from meshq.control.overview.state import WORK_QUEUE_KINDS, Overview, collect_admission_reasons, summarize_backlog
 from meshq.core.diagnostics.findings import abbreviate_list
-from meshq.core.names import format_topic
-from meshq.core.protocol.topology import LOST_QUEUE, parse_subscription_name
+from meshq.core.names import format_service, format_topic, get_namespace, service_from_fields
+from meshq.core.protocol.topology import LOST_QUEUE, NAME_PREFIX, parse_subscription_name
 from meshq.core.traffic.admission import ORDINARY_REASONS, AdmissionReason, describe_reasons
 from meshq.core.units import pluralize
 
@@ -65,6 +65,10 @@ class MeshProblem(NamedTuple):
     @property
     def kind(self) -> str:
         return self.name.partition(":")[0]
+
+    @property
+    def namespace(self) -> str:
+        return (self.service or "").partition(".")[2] or get_namespace((self.topic or "").removeprefix(NAME_PREFIX))
 
 
 def find_problems(overview: Overview) -> list[MeshProblem]:
@@ -247,7 +251,8 @@ def _find_unused_subscriptions(topic_name: str, queues: Sequence[Record]) -> Ite
     for queue in queues:
         if subscription := parse_subscription_name(queue["queue"]):
             counts[subscription] += queue["ready"]
-    for (service, name), count in counts.items():
+    for (service_id, name), count in counts.items():
+        service = format_service(service_id)
         yield MeshProblem(
             f"subscription:{topic_name}:{name}",
             WARNING,
@@ -328,7 +333,7 @@ def _find_service_problems(overview: Overview) -> Iterator[MeshProblem]:
 
 
 def _is_paused(topic: str, pause_address: str) -> bool:
-    return pause_address in (topic.rpartition(".v")[0], format_topic(topic))
+    return pause_address in (format_service(topic.rpartition(".v")[0]), format_topic(topic))
 
 
 def _pause_problem(service: str, pause: Record, overview: Overview) -> MeshProblem:
@@ -350,7 +355,7 @@ def _pause_problem(service: str, pause: Record, overview: Overview) -> MeshProbl
 
 
 def _find_instance_problems(service: Record, version: Record) -> Iterator[MeshProblem]:
-    name, topic, states = service["name"], version["topic"], Counter[str](version["states"])
+    name, topic, states = _get_name(service), version["topic"], Counter[str](version["states"])
     subject, label = f"{name}@{version['version']}", _format_version(service, version)
     if count := states["suspect"] + states["down"]:
         summary = f"{pluralize(count, 'instance')} of {label} stopped sending heartbeats."
@@ -374,7 +379,7 @@ def _find_instance_problems(service: Record, version: Record) -> Iterator[MeshPr
 def _find_admission_problems(service: Record, version: Record, topic: Record) -> Iterator[MeshProblem]:
     """Yield the admission reasons that are problems in themselves. The others only explain a backlog."""
     counts = Counter[str](version.get("admissionReasons", {}))
-    subject, label = f"{service['name']}@{version['version']}", _format_version(service, version)
+    subject, label = f"{_get_name(service)}@{version['version']}", _format_version(service, version)
     # Without messages, a circuit stays half-open even after the app has recovered.
     half_open_count = counts[AdmissionReason.CIRCUIT_HALF_OPEN] if topic.get("waiting") else 0
     if count := counts[AdmissionReason.CIRCUIT_OPEN] + half_open_count:
@@ -383,8 +388,8 @@ def _find_admission_problems(service: Record, version: Record, topic: Record) ->
             WARNING,
             f"The circuit breaker has paused jobs and events on {pluralize(count, 'instance')} of {label}.",
             _describe_failures(version.get("failures", ())),
-            f"Fix the app or its dependency. `meshq instances {service['name']}` shows the affected instances.",
-            service["name"],
+            f"Fix the app or its dependency. `meshq instances {_get_name(service)}` shows the affected instances.",
+            _get_name(service),
             version["topic"],
         )
     if count := counts[AdmissionReason.CONSUMER_TIMEOUT]:
@@ -393,7 +398,7 @@ def _find_admission_problems(service: Record, version: Record, topic: Record) ->
             CRITICAL,
             f"{pluralize(count, 'instance')} of {label} cannot consume a queue with long jobs.",
             _describe_admission([AdmissionReason.CONSUMER_TIMEOUT]),
-            service=service["name"],
+            service=_get_name(service),
             topic=version["topic"],
         )
 
@@ -407,7 +412,7 @@ def _find_failures(service: Record, version: Record, topic: Record) -> Iterator[
     else:
         return
     yield MeshProblem(
-        f"failures:{service['name']}@{version['version']}",
+        f"failures:{_get_name(service)}@{version['version']}",
         CRITICAL if ratio >= CRITICAL_FAILURE_RATIO else WARNING,
         summary,
         _describe_failures(version.get("failures", ())),
@@ -428,12 +433,12 @@ def _find_slow_version(service: Record) -> Iterator[MeshProblem]:
     fastest, *_, slowest = sorted(versions, key=lambda version: version["seconds"])
     if slowest["seconds"] >= max(SLOW_VERSION_MIN_SECONDS, SLOW_VERSION_FACTOR * fastest["seconds"]):
         yield MeshProblem(
-            f"slow:{service['name']}",
+            f"slow:{_get_name(service)}",
             WARNING,
             f"{_format_version(service, slowest)} is much slower than {_format_version(service, fastest)}.",
             f"Its median processing time is {_format_duration(slowest['seconds'])}, "
             f"compared with {_format_duration(fastest['seconds'])}.",
-            service=service["name"],
+            service=_get_name(service),
             topic=slowest["topic"],
         )
 
@@ -457,11 +462,15 @@ def _ratio(part: float | None, total: float | None) -> float:
     return part / max(part, total or 0.0) if part else 0.0
 
 
+def _get_name(service: Record) -> str:
+    return format_service(service_from_fields(service, "name"))
+
+
 def _format_version(service: Record, version: Record) -> str:
     """Return `ocr@1`, or `ocr@1.4.3` if the service has several versions with that major version."""
     major = version["version"].partition(".")[0]
     is_ambiguous = sum(other["version"].startswith(f"{major}.") for other in service["versions"]) > 1
-    return f"{service['name']}@{version['version'] if is_ambiguous else major}"
+    return f"{_get_name(service)}@{version['version'] if is_ambiguous else major}"
 
 
 def _join_sentences(*texts: str) -> str:

@@ -1,7 +1,7 @@
 """Builds the overview: the state of the mesh that the dashboard and `meshq top` display.
 
 It consists of named records, so that a client can be sent only the records that changed. Unknown values are None, never
-0.
+0. Service records are named, and referred to, as users write them: `orders.shop`.
 """
 
 from collections import defaultdict
@@ -10,6 +10,7 @@ from typing import Any
 
 from meshq.control.overview.stats import GoldenMetrics, Traffic, VersionKey
 from meshq.core import names
+from meshq.core.protocol.topology import NAME_PREFIX
 from meshq.core.registry import views
 from meshq.core.registry.instances import ServiceRecord, Snapshot
 from meshq.core.registry.request_stats import estimate_percentile
@@ -44,7 +45,10 @@ def build_overview(
     """
     return {
         "mesh": {"mesh": mesh_info},
-        "services": {name: _service_record(record, snapshot, stats) for name, record in snapshot.services.items()},
+        "services": {
+            names.format_service(name): _service_record(record, snapshot, stats)
+            for name, record in snapshot.services.items()
+        },
         "topics": build_topic_records(snapshot, queue_rows),
         "calls": build_call_records(stats, callers),
         "stats": {f"{row['topic']} {row['version'] or ''}".rstrip(): row for row in stats.build_rows()},
@@ -121,7 +125,8 @@ def summarize_backlog(queues: Sequence[Mapping[str, Any]]) -> dict[str, Any]:
 def _topic_record(name: str, queues: Sequence[Mapping[str, Any]], snapshot: Snapshot) -> dict[str, Any]:
     service = name.rpartition(".v")[0]
     return {
-        "service": service if service in snapshot.services else None,
+        "service": names.format_service(service) if service in snapshot.services else None,
+        **names.namespace_as_field(name.removeprefix(NAME_PREFIX)),
         **summarize_backlog(queues),
         "retrying": sum(row["ready"] or 0 for row in queues if row["kind"] == "delay"),
         "failures": [failure for row in queues for failure in row.get("failures", ())],
@@ -165,8 +170,9 @@ def _call_record(name: str, stats: GoldenMetrics) -> dict[str, Any]:
     caller, _, topic = name.partition(">")
     traffic = stats.calls.get((caller, topic), Traffic())
     return {
-        "from": caller,
+        "from": names.format_sender(caller, names.get_namespace(topic)),
         "to": topic,
+        **names.namespace_as_field(topic),
         "rate": round_finite(traffic.rate, 5),
         "timeoutRate": None if traffic.rate is None else round_finite(traffic.timeout_rate, 5),
         "inFlight": stats.pending_calls.get((caller, topic), 0),

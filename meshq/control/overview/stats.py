@@ -172,12 +172,16 @@ class GoldenMetrics:
         """Return the JSON rows of `GET /v1/stats`: one per service version, each with a row per caller."""
         return [
             {
-                "service": key.topic.rpartition(".v")[0],
+                **names.service_as_fields(key.topic.rpartition(".v")[0]),
                 "topic": key.topic,
                 "version": key.version or None,
                 **traffic.as_json(),
                 "callers": [
-                    {"caller": caller or None, "event": event or None, **caller_traffic.as_json()}
+                    {
+                        "caller": names.format_sender(caller, names.get_namespace(key.topic)) or None,
+                        "event": event or None,
+                        **caller_traffic.as_json(),
+                    }
                     for (caller, event), caller_traffic in sorted(self._by_caller.get(key, {}).items())
                 ],
             }

@@ -16,7 +16,7 @@ Definitions = dict[str, list[dict[str, Any]]]
 
 MESHQ_USER_TAG = "meshq"
 """The tag on users that `meshq policy` created. It never removes a user without this tag."""
-CLAIM_MARKER_PREFIX = "meshq-claim:"
+CONTROLLER_MARKER_PREFIX = "meshq-controller:"
 """The start of the RabbitMQ tag and the Redis channel that mark the users of `meshq controller`."""
 
 IDENTITY_KEYS = {

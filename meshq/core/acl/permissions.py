@@ -22,11 +22,11 @@ service writes them.
 """
 
 import re
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from typing import NamedTuple
 
-from meshq.core.names import InvalidNameError, validate_event_name, validate_service_name
+from meshq.core.names import InvalidNameError, get_namespace, qualify_event, validate_event_name, validate_service_id
 from meshq.core.protocol.topology import (
     CALLS_EXCHANGE,
     DEAD_LETTER_EXCHANGE,
@@ -42,7 +42,10 @@ MATCH_NOTHING_REGEX = "(?!)"
 """A regular expression that matches nothing, not even an empty routing key."""
 
 _SERVICE_REGEX = "[a-z][a-z0-9-]*"
+_SERVICE_ID_REGEX = "[a-z][a-z0-9_-]*"
 _LABEL_REGEX = "[a-z0-9-]+"
+_BINDING_WILDCARD_REGEXES = r"([a-z0-9-]+|\*)", "[a-z0-9*#-]+"
+"""What a binding key may have in place of `*` and `#`: a label, or a wildcard that is no wider."""
 _MAJOR_VERSION_REGEX = "v[0-9]+"
 _DURABLE_KEY_SUFFIX_REGEX = r"(work|key\.[0-9]+)"
 _REPLY_KEY_SUFFIX_REGEX = rf"({_LABEL_REGEX}\.{_LABEL_REGEX}|results)"
@@ -80,6 +83,7 @@ def build_permissions(
     called_by: Sequence[str] | None = None,
     may_publish: Sequence[str] | None = None,
     may_subscribe: Sequence[str] | None = None,
+    shared_events: Mapping[str, Sequence[str]] | None = None,
     logged_events: Sequence[str] = (),
     external_sources: Sequence[ExternalSource] = (),
     external_destinations: Sequence[ExternalSource] = (),
@@ -87,8 +91,11 @@ def build_permissions(
 ) -> UserPermissions:
     """Build the least-privilege RabbitMQ permissions for a service.
 
+    Services are given by their identifiers, and events by their names within the service's namespace. A service without
+    a namespace cannot call those that have one.
+
     Args:
-        service: The service name, which is also the user name.
+        service: The service, whose identifier is also the user name.
         may_call: Services that it may call, by request-reply or durably, in addition to itself. None allows all.
         may_not_call: Services that it may not call, even if `may_call` allows them.
         called_by: Services that may call it, and to which it may therefore reply, in addition to itself. None allows
@@ -96,6 +103,8 @@ def build_permissions(
         may_publish: Event names or patterns (`payments.*`, `payments.#`) that it may publish. None allows all.
         may_subscribe: Event names or patterns that it may subscribe to, and whose event logs it may read. A
             subscription must not be wider than its pattern here. None allows all.
+        shared_events: For each other namespace, the event names or patterns that it shares with this service's.
+            `may_subscribe` applies to them too.
         logged_events: Events whose event log it maintains (MESHQ_LOG_EVENTS).
         external_sources: Queues, exchanges and streams of external AMQP clients that it may subscribe to.
         external_destinations: External exchanges, each with a routing key pattern, and external queues that it may
@@ -106,19 +115,23 @@ def build_permissions(
     Raises:
         InvalidNameError: A service name or event pattern is invalid.
     """
-    service_name = validate_service_name(service)
+    service_name = validate_service_id(service)
     callee_regex, caller_regex = _services_regex(service_name, may_call), _services_regex(service_name, called_by)
     if excluded_callees := sorted(name for name in may_not_call if may_call is None or name in may_call):
         callee_regex = rf"(?!({'|'.join(map(re.escape, excluded_callees))})\.){callee_regex}"
-    publish_regex = _events_regex(may_publish, _LABEL_REGEX, _LABEL_REGEX)
-    subscribe_regex = _events_regex(may_subscribe, r"([a-z0-9-]+|\*)", "[a-z0-9*#-]+")
-    logged_event_regex = _events_regex(logged_events, _LABEL_REGEX, _LABEL_REGEX)
+    namespace = get_namespace(service)
+    own_prefix_regex = re.escape(qualify_event("", namespace))
+    readable_prefix_regex = build_namespace_regex(namespace, shared_events) if shared_events else own_prefix_regex
+    publish_regex = own_prefix_regex + _events_regex(may_publish, _LABEL_REGEX, _LABEL_REGEX)
+    subscribe_regex = readable_prefix_regex + _events_regex(may_subscribe, *_BINDING_WILDCARD_REGEXES)
+    logged_event_regex = own_prefix_regex + _events_regex(logged_events, _LABEL_REGEX, _LABEL_REGEX)
     bind_regex = f"({subscribe_regex}|{logged_event_regex})" if logged_events else subscribe_regex
 
     own_queue_regex = rf"meshq\.{service_name}\."
     event_log_regex = rf"meshq\.log\.{logged_event_regex}\.{_MAJOR_VERSION_REGEX}$" if logged_events else ""
     readable_log_regex = (
-        rf"meshq\.log\.{_events_regex(may_subscribe, _LABEL_REGEX, _LABEL_REGEX)}\.{_MAJOR_VERSION_REGEX}$"
+        rf"meshq\.log\.{readable_prefix_regex}{_events_regex(may_subscribe, _LABEL_REGEX, _LABEL_REGEX)}"
+        rf"\.{_MAJOR_VERSION_REGEX}$"
     )
     exchange_regex_template = r"meshq\.(calls|events|replies|dead|{})$"
     delay_bits_regex = rf"([01]\.){{{DELAY_LEVELS}}}"
@@ -211,8 +224,19 @@ def _prefix_match_regex(*expressions: str) -> str:
 
 def _services_regex(own_service: str, names: Sequence[str] | None) -> str:
     if names is None:
-        return _SERVICE_REGEX
-    return f"({'|'.join(sorted({own_service, *map(validate_service_name, names)}))})"
+        return _SERVICE_ID_REGEX if get_namespace(own_service) else _SERVICE_REGEX
+    return f"({'|'.join(sorted({own_service, *map(validate_service_id, names)}))})"
+
+
+def build_namespace_regex(own_namespace: str, shared_events: Mapping[str, Sequence[str]]) -> str:
+    """Build an expression for an event's namespace label, which matches only if the event is local or shared."""
+    suffix_regex = rf"\.{_MAJOR_VERSION_REGEX}(\.(\*|[0-9]+))?$"  # of an event log's name, or a binding key
+    shared_regexes = (
+        rf"_{namespace}\.{_events_regex(patterns, *_BINDING_WILDCARD_REGEXES)}{suffix_regex}"
+        for namespace, patterns in sorted(shared_events.items())
+    )
+    alternatives = "|".join((rf"_{own_namespace}\.", *shared_regexes))
+    return rf"(?={alternatives})_{_LABEL_REGEX}\."
 
 
 def _events_regex(patterns: Sequence[str] | None, star_regex: str, hash_regex: str) -> str:
@@ -297,7 +321,7 @@ def service_acl_rules(mesh: str, service: str, *, cluster: bool = False) -> tupl
     Raises:
         InvalidNameError: The service name is invalid.
     """
-    service_name, store_key_prefix = validate_service_name(service), f"~meshq:{mesh}"
+    service_name, store_key_prefix = validate_service_id(service), f"~meshq:{mesh}"
     return _acl_rules(
         cluster,
         f"~mq:{{{mesh}:{service_name}}}:*",

@@ -14,7 +14,14 @@ from typing import Any, NamedTuple
 from meshq.core.diagnostics.journal import DECISION_NAMES, AttemptEntry, MeshTimeConverter, SendEntry, format_request
 from meshq.core.diagnostics.redaction import MAX_DISPLAYED_BODY_BYTES, redact_body, redact_headers, redact_text
 from meshq.core.http import Headers, HttpResponse, RequestFailure
-from meshq.core.names import InvalidNameError, Version, validate_event_name, validate_service_name
+from meshq.core.names import (
+    InvalidNameError,
+    Version,
+    split_namespace,
+    validate_event_name,
+    validate_namespace,
+    validate_service_name,
+)
 from meshq.core.protocol.message import Request
 from meshq.core.selectors import Selector, parse_selector
 from meshq.core.units import parse_duration_ms
@@ -31,7 +38,7 @@ class TapFilter(NamedTuple):
     """Selects the messages to capture. A message must meet every condition that is set."""
 
     name: str = ""
-    """A service or event name."""
+    """A service or event name, without a namespace."""
     selector: Selector | None = None
     status: str = ""
     """A status, status class or error code, such as `404`, `5xx` or `timeout`."""
@@ -40,6 +47,8 @@ class TapFilter(NamedTuple):
     failed_only: bool = False
     include_payload: bool = False
     """Whether to capture headers and bodies too."""
+    namespace: str = ""
+    """The namespace of the service or event. If empty, `name` matches in every namespace."""
 
     def matches(self, entry: SendEntry | AttemptEntry, event: str, version: Version | None) -> bool:
         """Return whether a journal entry passes the filter.
@@ -56,14 +65,15 @@ class TapFilter(NamedTuple):
             return False
         if entry.ended_at - entry.started_at < self.min_duration_seconds:
             return False
-        return (
-            not self.name
-            or self._matches_topic(entry.topic, version)
-            or (event != "" and self._matches_topic(event, None))
-        )
+        return self._matches_topic(entry.topic, version) or (event != "" and self._matches_topic(event, None))
 
     def _matches_topic(self, topic: str, version: Version | None) -> bool:
-        name, _, major = topic.rpartition(".v")
+        bare_topic, namespace = split_namespace(topic)
+        if topic and self.namespace not in ("", namespace):  # a call that was not routed has no topic
+            return False
+        if not self.name:
+            return True
+        name, _, major = bare_topic.rpartition(".v")
         if name != self.name or self.selector is None:
             return name == self.name
         if self.selector.major is not None or version is None:
@@ -92,6 +102,7 @@ def parse_tap_filter(query: Mapping[str, str]) -> TapFilter:
         parse_duration_ms(query["slow"]) / 1000 if "slow" in query else 0.0,
         query.get("failed") == "true",
         query.get("payload") == "true",
+        validate_namespace(query["namespace"]) if "namespace" in query else "",
     )
 
 

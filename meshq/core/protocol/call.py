@@ -28,7 +28,7 @@ from meshq.core.http import (
     split_headers,
 )
 from meshq.core.labels import parse_labels
-from meshq.core.names import InvalidNameError
+from meshq.core.names import InvalidNameError, split_namespace
 from meshq.core.protocol.message import MAX_ORDERING_KEY_LENGTH, ErrorReply, Response
 from meshq.core.selectors import Address, Selector, parse_address, parse_selector
 from meshq.core.streams import BodyStream
@@ -106,7 +106,7 @@ def as_response(message: Response | ErrorReply, method: str) -> HttpResponse:
         response = HttpResponse(message.status, headers, message.body)
         response.headers.append((b"Meshq-Attempt", b"%d" % message.attempt))
     if message.served_by:
-        response.headers.append((b"Meshq-Served-By", message.served_by.encode()))
+        response.headers.append((b"Meshq-Served-By", split_namespace(message.served_by)[0].encode()))
     return response
 
 

@@ -14,7 +14,7 @@ from datetime import UTC, datetime
 from hashlib import sha256
 from typing import Any, NamedTuple
 
-from meshq.core.names import format_topic
+from meshq.core.names import OPERATOR_NAME, format_topic
 from meshq.core.protocol import topology
 from meshq.core.protocol.cause import Cause
 from meshq.core.protocol.message import DeadLetter, Message, NativeMessage, Request, is_valid_message_id
@@ -105,6 +105,8 @@ class DeadLetterEntry(NamedTuple):
     """The encoded AMQP properties of a native AMQP message that the broker itself dead-lettered; otherwise None."""
     cause: Cause | None = None
     """The exception that the app reported with its last response."""
+    is_foreign: bool = False
+    """Whether a broker user other than the queue's service wrote the record. With per-service users, it is forged."""
 
     @property
     def request(self) -> Request | None:
@@ -140,7 +142,8 @@ def parse_dead_letter(
     records, decode_error = _decode_records(body, content_type)
     only_record = records[0] if len(records) == 1 else None
     if isinstance(only_record, DeadLetter):
-        return _entry_from_record(only_record, stored_in, reply_to)
+        entry = _entry_from_record(only_record, stored_in, reply_to)
+        return entry._replace(is_foreign=user not in (stored_in.split(".")[1], OPERATOR_NAME))
     entry_id = _choose_entry_id(message_id, records, body)
     entry = DeadLetterEntry(
         entry_id, None, UNDECODABLE, decode_error, None, "", stored_in, body, records, sender=user, reply_to=reply_to

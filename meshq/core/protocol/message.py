@@ -132,6 +132,14 @@ class Request(NamedTuple):
     def is_job(self) -> bool:
         return self.durable and not (self.event or self.mirrored)
 
+    def republished_by(self, user: str, verified_caller: str) -> "Request":
+        """Return the request as the broker user `user` republishes it, with its authenticated sender or "".
+
+        An unauthenticated claim to be `user` is removed, because the broker would now seem to confirm it.
+        """
+        caller = "" if self.caller == user and not verified_caller else self.caller
+        return self._replace(caller=caller, verified_caller=verified_caller)
+
     @property
     def counted_attempts(self) -> int:
         """The number of attempts that count against the retry limit, including this one."""

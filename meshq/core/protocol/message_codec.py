@@ -124,6 +124,7 @@ from meshq.core.http import (
     is_valid_path,
     is_valid_target,
 )
+from meshq.core.names import MAX_SERVICE_ID_LENGTH, MAX_TOPIC_LENGTH
 from meshq.core.protocol.cause import Cause
 from meshq.core.protocol.job_ids import may_use_id
 from meshq.core.protocol.message import (
@@ -381,14 +382,14 @@ def _decode_request(message_id: str, fields: dict[str, Any], payload: bytes) -> 
         target,
         decode_headers(get_field("h")),
         payload if payload or get_field("e") is True else None,
-        _decode_token(get_field("f", ""), "f", 63),
+        _decode_token(get_field("f", ""), "f", MAX_SERVICE_ID_LENGTH),
         # Most messages have none of these keys. Looking for a key costs less than checking its default.
         _decode_text(fields["s"], "s", 100) if "s" in fields else "",
         _decode_uint(fields["d"], "d") if "d" in fields else None,
         _decode_uint(fields["w"], "w") if "w" in fields else None,
         _decode_uint(fields["n"], "n") or 1 if "n" in fields else 1,
         _decode_uint(fields["o"], "o") or 0 if "o" in fields else 0,
-        _decode_token(fields["c"], "c", 63) if "c" in fields else "",
+        _decode_token(fields["c"], "c", MAX_SERVICE_ID_LENGTH) if "c" in fields else "",
         accepted_ms,
         _decode_ordering_key(fields["x"]) if "x" in fields else "",
         *(_NO_DURABLE_FIELDS if accepted_ms is None else _decode_durable_fields(fields)),
@@ -458,7 +459,7 @@ _NO_DURABLE_FIELDS = ("", b"", "", 0)
 
 def _decode_durable_fields(fields: dict[str, Any]) -> tuple[str, bytes, str, int]:
     return (
-        _decode_token(fields["v"], "v", 160) if "v" in fields else "",
+        _decode_token(fields["v"], "v", MAX_TOPIC_LENGTH) if "v" in fields else "",
         _decode_path(fields["b"], "b") if "b" in fields else b"",
         _decode_token(fields["r"], "r", 255) if "r" in fields else "",
         _decode_uint(fields["j"], "j") or 0 if "j" in fields else 0,
@@ -525,7 +526,7 @@ def _decode_dead_letter(message_id: str, fields: dict[str, Any], payload: bytes)
         _decode_uint(fields["s"], "s") if "s" in fields else None,
         _decode_excerpt(get_field("e", b"")),
         _decode_uint(get_field("n", 0), "n") or 0,
-        _decode_token(get_field("u", ""), "u", 63),
+        _decode_token(get_field("u", ""), "u", MAX_SERVICE_ID_LENGTH),
         _decode_uint(get_field("g", 0), "g") or 0,
         _decode_cause(fields["x"]) if "x" in fields else None,
     )
@@ -552,7 +553,9 @@ def _decode_frame(message_id: str, fields: dict[str, Any], payload: bytes) -> St
         message_id,
         frame_type,
         StreamAddress(
-            _decode_token(address[0], "s", 63), _decode_uint(address[1], "s") or 0, _decode_number(address[2], "s")
+            _decode_token(address[0], "s", MAX_SERVICE_ID_LENGTH),
+            _decode_uint(address[1], "s") or 0,
+            _decode_number(address[2], "s"),
         ),
         "c" in fields and _decode_flag(fields["c"], "c"),
         _decode_number(fields["n"], "n") if "n" in fields else 0,

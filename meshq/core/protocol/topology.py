@@ -8,7 +8,7 @@ from functools import lru_cache
 from typing import NamedTuple
 from zlib import crc32
 
-from meshq.core.names import InvalidNameError, parse_topic
+from meshq.core.names import InvalidNameError, get_namespace, parse_topic
 
 CALLS_EXCHANGE = "meshq.calls"
 EVENTS_EXCHANGE = "meshq.events"
@@ -163,7 +163,9 @@ def version_queue(queue: str, major: int) -> str:
 
 
 def broadcast_queue(topic: str, name: str, instance: str) -> str:
-    return f"meshq.{topic}.on.{name}.{instance}"
+    """Return the name of an instance's `broadcast` queue, shortened if it would not fit in a delay routing key."""
+    queue = f"meshq.{topic}.on.{name}.{instance}"
+    return queue if len(queue) <= 255 - 2 * DELAY_LEVELS else f"meshq.{topic}.on.{name}.{crc32(instance.encode()):08x}"
 
 
 def event_routing_key(event_topic: str, partition: int = 0) -> str:
@@ -236,11 +238,11 @@ _TOPIC_QUEUE_REGEX = re.compile(
 )
 _DELAY_KEY_REGEX = re.compile(rf"(?:[01]\.){{{DELAY_LEVELS}}}(?P<destination>.+)", re.ASCII)
 _SUBSCRIPTION_QUEUE_REGEX = re.compile(
-    r"(?P<base>meshq\.(?P<service>[a-z][a-z0-9-]*)\.on\.(?P<name>[a-z0-9-]+)\.[0-9a-f]{8})"
+    r"(?P<base>meshq\.(?P<service>[a-z][a-z0-9_-]*)\.on\.(?P<name>[a-z0-9-]+)\.[0-9a-f]{8})"
     r"(\.k(?P<partition>[0-7])|\.v(?P<major>[0-9]{1,9}|[12][0-9]{9}))?",
     re.ASCII,
 )
-_REPLY_KEY_REGEX = re.compile(r"(?P<service>[a-z][a-z0-9-]*)\.([a-z0-9-]+\.[a-z0-9-]+|results)", re.ASCII)
+_REPLY_KEY_REGEX = re.compile(r"(?P<service>[a-z][a-z0-9_-]*)\.([a-z0-9-]+\.[a-z0-9-]+|results)", re.ASCII)
 _EVENT_KEY_REGEX = re.compile(r".+\.v[0-9]+\.[0-9]+", re.ASCII)
 
 
@@ -308,6 +310,11 @@ def _validate_queue_name(topic: str, kind: str) -> QueueName | None:
     except InvalidNameError:
         return None
     return QueueName(topic, kind)
+
+
+def get_queue_namespace(queue: str) -> str:
+    """Return the namespace of the service or event that a queue or an `event.<routing key>` belongs to, or ""."""
+    return get_namespace(re.sub(r"^(meshq\.(log\.)?|event\.)", "", queue))
 
 
 def parse_results_service(queue: str) -> str | None:

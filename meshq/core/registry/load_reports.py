@@ -30,6 +30,8 @@ import msgpack
 
 from meshq.core.traffic.admission import AdmissionReason, AdmissionStatus
 
+MAX_REPORT_BYTES = 2**20
+"""The limit for one report, which can take 60 times its size once it is parsed."""
 MAX_TOPICS = 200
 """The maximum number of topics in each section of a load report, so that heartbeats stay small."""
 MAX_TEXT_LENGTH = 200
@@ -195,6 +197,8 @@ def encode_report(report: LoadReport) -> bytes:
 
 def decode_report(packed_report: bytes) -> LoadReport:
     """Decode a load report, ignoring topics beyond `MAX_TOPICS`. Raise ValueError if it is malformed."""
+    if len(packed_report) > MAX_REPORT_BYTES:
+        raise ValueError(f"the load report is larger than {MAX_REPORT_BYTES} bytes")
     try:
         content = msgpack.unpackb(packed_report)
     except (ValueError, msgpack.UnpackException, RecursionError) as error:

@@ -11,7 +11,14 @@ from datetime import UTC, datetime, timedelta
 from types import MappingProxyType
 from typing import Any, TypeVar
 
-from meshq.core.names import OPERATOR_NAME, parse_major, validate_service_name
+from meshq.core.names import (
+    OPERATOR_NAME,
+    format_service,
+    get_namespace,
+    parse_major,
+    parse_service,
+    qualify,
+)
 from meshq.core.protocol.call import MAX_CALL_DELAY_SECONDS, MAX_TIMEOUT_MS
 from meshq.core.registry.route_policy import (
     MAX_BACKLOG_LIMIT,
@@ -39,7 +46,7 @@ _T = TypeVar("_T")
 
 def policy_as_json(policy: Policy) -> dict[str, Any]:
     """Return the route policy in its normalised JSON form, which omits defaults and is valid control API input."""
-    result: dict[str, Any] = {"service": policy.service}
+    result: dict[str, Any] = {"service": format_service(policy.service)}
     if policy.current is not None:
         result["current"] = policy.current
     if policy.weights:
@@ -70,7 +77,7 @@ def policy_as_json(policy: Policy) -> dict[str, Any]:
     if not policy.fast_path:
         result["fastPath"] = False
     if policy.allow is not None:
-        result["allow"] = sorted(policy.allow)
+        result["allow"] = sorted(format_service(caller, get_namespace(policy.service)) for caller in policy.allow)
     if policy.scale is not None:
         result["scale"] = scaling_as_json(policy.scale)
     if policy.managed_by:
@@ -193,7 +200,7 @@ _DECODERS: dict[str, tuple[str, Callable[[Any], Any]]] = {
     "retry": ("retry", parse_retry_policy),
     "backlogLimit": ("backlog_limit", lambda value: _decode_integer(value, 0, MAX_BACKLOG_LIMIT)),
     "fastPath": ("fast_path", lambda value: value is not False),
-    "allow": ("allow", lambda value: frozenset(_decode_list(value, validate_service_name))),
+    "allow": ("allow", lambda value: frozenset(_decode_list(value, parse_service))),
     "scale": ("scale", lambda value: _decode_scaling(**value)),
 }
 """Maps each JSON key to the `Policy` field that it sets, and to its decoder."""
@@ -217,6 +224,8 @@ def decode_policy(service: str, stored_policy: object) -> tuple[Policy, str]:
         try:
             if key in stored_policy:
                 fields[field] = decode(stored_policy[key])
+                if key == "allow":
+                    fields[field] = frozenset(qualify(caller, get_namespace(service)) for caller in fields[field])
         except (ValueError, TypeError, AttributeError, RecursionError) as error:
             if key == "allow":
                 fields[field], allow_error = operator_allow_list, f"allow: {error}"

@@ -11,7 +11,7 @@ from typing import Any
 
 from meshq.core.errors import Code, as_problem_error, problem_error
 from meshq.core.http import HttpResponse, json_response
-from meshq.core.names import Version, topic_name
+from meshq.core.names import Version, format_service, service_as_fields, service_from_fields, topic_name
 from meshq.core.registry.current_version import current_major
 from meshq.core.registry.instances import (
     Instance,
@@ -76,7 +76,7 @@ def service_detail_as_json(snapshot: Snapshot, name: str) -> dict[str, Any]:
     """Return one service and its instances as JSON. Raise an `unknown-service` ProblemError if it is unknown."""
     service = snapshot.services.get(name)
     if service is None:
-        raise problem_error(Code.UNKNOWN_SERVICE, f"service {name[:60]!r} was never registered")
+        raise problem_error(Code.UNKNOWN_SERVICE, f"service {format_service(name)[:110]!r} was never registered")
     return {**service_as_json(service, snapshot), "instances": instances_as_json(snapshot, name)}
 
 
@@ -87,7 +87,7 @@ def service_as_json(service: ServiceRecord, snapshot: Snapshot) -> dict[str, Any
     weights, `pauses` only if the service or a version is paused, and `panic` only in panic mode.
     """
     policy = snapshot.policies.get(service.name)
-    result: dict[str, Any] = {"name": service.name, "versions": versions_as_json(service)}
+    result: dict[str, Any] = {**service_as_fields(service.name, "name"), "versions": versions_as_json(service)}
     if len(service.majors) > 1:
         result["current"] = current_major(service, None if policy is None else policy.current)
     if policy is not None and policy.weights:
@@ -132,7 +132,7 @@ def instance_as_json(instance: Instance, service_pauses: Iterable[ServicePause] 
     """Return an instance as JSON. The keys `endpoints` and `pause` are omitted if the instance has none."""
     result: dict[str, Any] = {
         "id": instance.id,
-        "service": instance.service,
+        **service_as_fields(instance.service),
         "version": str(instance.version),
         "state": instance.state.value,
         "lastSeen": format_unix_ms(instance.last_seen_ms),
@@ -158,7 +158,7 @@ def get_admission_limit(state: InstanceState, report: LoadReport | None) -> Admi
 
 def add_reported_status(instances: Iterable[dict[str, Any]], reports: Iterable[InstanceReport]) -> None:
     """Add the field `admission` to each limited instance, and `error` to each starting or unhealthy one."""
-    rows = {(row["service"], row["id"]): row for row in instances}
+    rows = {(service_from_fields(row), row["id"]): row for row in instances}
     for service, instance_id, at_ms, report in reports:
         if (row := rows.get((service, instance_id))) is None:
             continue
@@ -185,8 +185,9 @@ def service_pauses_as_json(
     service: str, records: Iterable[ServicePause], majors: Collection[int] | None = None
 ) -> list[dict[str, Any]]:
     """Return the active pauses of a service and of its major versions (only `majors`, if given) as JSON."""
+    name = format_service(service)
     pauses = (
-        {**pause_as_json(pause), "by": "operator", "address": service if major is None else f"{service}@{major}"}
+        {**pause_as_json(pause), "by": "operator", "address": name if major is None else f"{name}@{major}"}
         for major, pause in select_pauses(records, majors).items()
     )
     return sorted(pauses, key=lambda pause: pause["address"])

@@ -7,13 +7,13 @@ consumers never see a message that meshq wrote.
 
 from collections.abc import Callable, Iterable
 from contextlib import suppress
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from datetime import UTC, datetime
 from enum import Enum
 from typing import Any, Literal, NamedTuple
 
 from meshq.core.amqp_fields import header_aliases
-from meshq.core.names import parse_major, topic_name
+from meshq.core.names import parse_major, qualify_event, topic_name
 from meshq.core.protocol import topology
 from meshq.core.protocol.cloudevents import percent_encode
 from meshq.core.protocol.declarations import (
@@ -48,6 +48,8 @@ class EventPattern(NamedTuple):
 
     text: str
     major: int = 1
+    namespace: str = ""
+    """The publishers' namespace. Until the subscription is qualified, "" means the subscriber's."""
 
     @property
     def has_wildcard(self) -> bool:
@@ -57,7 +59,7 @@ class EventPattern(NamedTuple):
     def binding_pattern(self) -> str:
         """The pattern in AMQP topic exchange syntax, with the major version appended, as in `payments.*.v1`."""
         labels = ("#" if label in MULTI_LABEL_WILDCARDS else label for label in self.text.split("."))
-        return f"{'.'.join(labels)}.v{self.major}"
+        return topic_name(qualify_event(".".join(labels), self.namespace), self.major)
 
     def __str__(self) -> str:
         return f"{self.text}@{self.major}"
@@ -118,6 +120,14 @@ class Subscription:
         """A string that identifies the subscribed events or external source, as in `payments.*.v1` or `queue jobs`."""
         return self.events.binding_pattern if isinstance(self.events, EventPattern) else str(self.events)
 
+    def qualify(self, namespace: str) -> "Subscription":
+        """Return what the subscription means within `namespace`. Raise ValueError if only it has a namespace."""
+        if isinstance(self.events, ExternalSource):
+            return self
+        if self.events.namespace and not namespace:
+            raise ValueError("namespace: only a service that has a namespace (MESHQ_NAMESPACE) can name one")
+        return replace(self, events=self.events._replace(namespace=self.events.namespace or namespace))
+
     def to_declaration(self, major: int) -> "SubscriptionDeclaration":
         return SubscriptionDeclaration(major, self.name, self.mode, self.source)
 
@@ -133,6 +143,7 @@ class Subscription:
             source_json: dict[str, Any] = {"from": events.as_json() | ({"offset": self.start} if events.stream else {})}
         else:
             source_json = {"events" if events.has_wildcard else "event": str(events)}
+            source_json |= {"namespace": events.namespace} if events.namespace else {}
         body = {"name": self.name, **source_json, "path": self.path, "mode": self.mode.value}
         if self.filter:
             body["filter"] = dict(self.filter)

@@ -37,6 +37,7 @@ SUBSCRIPTION_KEYS = (
     "name",
     "event",
     "events",
+    "namespace",
     "path",
     "mode",
     "filter",
@@ -68,6 +69,9 @@ def parse_subscription(raw_subscription: object, name: str | None = None) -> Sub
         read_key("from", parse_external_source, None) if is_external else None
     )
     events = events or read_key("event", _parse_exact_event, None) or read_key("events", parse_pattern, None)
+    namespace = read_key("namespace", _reject_namespace if is_external else _parse_namespace, "")
+    if isinstance(events, EventPattern):
+        events = events._replace(namespace=namespace)
     path = read_key("path", validate_path_template if is_external else validate_path, "")
     is_stream = isinstance(events, ExternalSource) and bool(events.stream)
     mode = read_key("mode", parse_mode, SubscriptionMode.REPLAY if is_stream else SubscriptionMode.SHARED)
@@ -166,6 +170,14 @@ def _parse_dead_letters(value: object) -> ExternalSource:
     return parse_external_source(value)._replace(key=value.get("key", ""))
 
 
+def _parse_namespace(value: object) -> str:
+    return names.validate_namespace(str(value))
+
+
+def _reject_namespace(_: object) -> NoReturn:
+    raise ValueError("applies only to events: an external queue or exchange has no namespace")
+
+
 def _reject_dead_letters(_: object) -> NoReturn:
     raise ValueError("applies only to an external queue or exchange: events use the mesh's dead-letter queue")
 
@@ -260,6 +272,7 @@ def default_subscription_name(events: EventPattern | ExternalSource, *suffixes: 
     else:
         wildcard_names = {"*": "any", "**": "all", "#": "all"}
         labels = [wildcard_names.get(label, label) for label in events.text.split(".")]
+        labels += ["in", events.namespace] if events.namespace else []
         text = slug = "-".join([*labels, f"v{events.major}", *suffixes])
     digest = f"-{crc32(text.encode()):08x}"
     return (

@@ -28,7 +28,7 @@ from typing import NamedTuple
 
 from meshq.core.errors import Code, Problem
 from meshq.core.http import Headers, get_header
-from meshq.core.names import parse_topic, topic_name
+from meshq.core.names import format_service, get_namespace, parse_topic, topic_name
 from meshq.core.protocol.call import Call
 from meshq.core.registry.current_version import current_major, get_default_weights, highest_major
 from meshq.core.registry.instances import (
@@ -201,7 +201,7 @@ def explain_unroutable(address: Address, snapshot: Snapshot, key: str = "", *, d
     if key and (snapshot is EMPTY_SNAPSHOT or (service is not None and _has_selected_major(service, address.selector))):
         return Problem(
             Code.BAD_HEADER,
-            f"Meshq-Key: {address.service} accepts no messages with an ordering key: "
+            f"Meshq-Key: {format_service(address.service)} accepts no messages with an ordering key: "
             "set MESHQ_ORDERED=1 at that service",
         )
     if service is None or not service.majors:
@@ -235,9 +235,8 @@ def check_destination_known(address: Address, snapshot: Snapshot) -> Problem | N
 def _check_access(address: Address, snapshot: Snapshot, caller: str) -> Problem | None:
     if snapshot.get_policy(address.service).is_allowed(caller):
         return None
-    return Problem(
-        Code.DENIED, f"the route policy of {address.service} does not allow {caller or 'this caller'} (see `allow`)"
-    )
+    name, caller = format_service(address.service), caller and format_service(caller)
+    return Problem(Code.DENIED, f"the route policy of {name} does not allow {caller or 'this caller'} (see `allow`)")
 
 
 def _resolve(address: Address, snapshot: Snapshot) -> Route | Problem | WeightedRoutes:
@@ -375,20 +374,20 @@ def _has_selected_major(service: ServiceRecord, selector: Selector | None) -> bo
 
 
 def _explain_unknown_service(address: Address, snapshot: Snapshot) -> Problem:
+    name, namespace = format_service(address.service), get_namespace(address.service)
     if snapshot is EMPTY_SNAPSHOT:
         return Problem(
             Code.UNAVAILABLE,
             f"the registry has not responded yet, so the version for {address} is unknown; "
-            f"an address with a major version ({address.service}@1) needs no registry",
+            f"an address with a major version ({name}@1) needs no registry",
         )
     if address.service in snapshot.services:
-        return Problem(
-            Code.UNKNOWN_SERVICE, f"{address.service!r} is registered, but serves no version: it is a client-only app"
-        )
-    known_services = ", ".join(sorted(snapshot.services)[:10]) or "none yet"
+        return Problem(Code.UNKNOWN_SERVICE, f"{name!r} is registered, but serves no version: it is a client-only app")
+    neighbours = [format_service(service) for service in snapshot.services if get_namespace(service) == namespace]
+    known_services = ", ".join(sorted(neighbours)[:10]) or "none yet"
     return Problem(
         Code.UNKNOWN_SERVICE,
-        f"service {address.service!r} was never registered and has no queue; services known: {known_services}",
+        f"service {name!r} was never registered and has no queue; services known: {known_services}",
     )
 
 

@@ -83,8 +83,8 @@ class ServicePort(NamedTuple):
     service: str
     port: int | str | None
     """The port's number or name, as in the reference."""
-    may_register: bool
-    """Whether a registry entry with the name `service` means that this Service has joined the mesh."""
+    mesh_service: str
+    """The identifier under which this Service registers if it joins the mesh; empty if its name is invalid there."""
 
     def __str__(self) -> str:
         return f"{self.namespace}/{self.service}"
@@ -97,7 +97,7 @@ class BackendName(StrictModel):
     """A reference to a service."""
 
     name: Annotated[Address | ServicePort, ADDRESS_ANNOTATION, ALLOW_SERVICE_PORT]
-    """The address of the service, such as `orders@3`."""
+    """The address of the service, such as `orders@3` or, in another namespace, `orders.shop@3`."""
 
 
 def string_shorthand(model: type[StrictModel], key: str) -> BeforeValidator:

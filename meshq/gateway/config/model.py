@@ -6,10 +6,11 @@ from typing import Annotated
 
 from pydantic import Field
 
+from meshq.core.selectors import Address
 from meshq.formats.model import StrictModel
 from meshq.formats.types import Port, Size, Text, duration, integer, matching_pattern
 from meshq.gateway.config.access import AccessRules
-from meshq.gateway.config.fields import FilePath, Hostname, Network, UrlPath
+from meshq.gateway.config.fields import FilePath, Hostname, Network, ServicePort, UrlPath
 from meshq.gateway.config.routes import HttpRoute
 
 DEFAULT_STATUS_PATH = "/.meshq/requests/"
@@ -90,6 +91,8 @@ class KubernetesSettings(StrictModel):
 
     service: Annotated[Text, matching_pattern("[a-z0-9-]+/[a-z0-9-]+", "the gateway's Service as namespace/name")]
     """The Kubernetes Service that exposes the gateway, as `namespace/name`."""
+    secret_namespaces: tuple[Annotated[Text, matching_pattern("[a-z0-9-]+", "a namespace")], ...] = ()
+    """The namespaces whose Secrets the gateway reads, for certificates and policies. Default: that of `service`."""
     service_per_gateway: bool = False
     """Whether to create a separate Kubernetes Service, with its own address, for each Gateway object."""
     proxy_protocol: bool = False
@@ -130,6 +133,16 @@ class GatewayFile(StrictModel):
             section for route in self.routes for section in (route.access, *(rule.access for rule in route.rules))
         )
         return [section for section in sections if section is not None]
+
+    @property
+    def backends(self) -> list[Address | ServicePort | None]:
+        """Every backend in the configuration, including mirrors and authorization servers."""
+        rules = [rule for route in self.routes for rule in route.rules]
+        return [
+            *(ref.name for rule in rules for ref in rule.backend_refs or ()),
+            *(item.request_mirror.backend_ref.name for rule in rules for item in rule.filters if item.request_mirror),
+            *(access.external_auth.backend_ref.name for access in self.access_rules if access.external_auth),
+        ]
 
 
 @dataclass(frozen=True, slots=True)

@@ -249,7 +249,7 @@ class BackendRef(StrictModel):
     # The name is None only for an unresolved Kubernetes backend. Its requests get a 500 response, as the Gateway API
     # requires for a Service that does not exist.
     name: Annotated[Address | ServicePort | None, ADDRESS_ANNOTATION, ALLOW_SERVICE_PORT]
-    """The address of the service, such as `orders` or `orders@^2.1`."""
+    """The address of the service, such as `orders`, `orders@^2.1` or, in another namespace, `orders.shop`."""
     weight: Annotated[int, integer(0, 1_000_000)] = 1
     """The backend's share of the requests, relative to the other weights."""
     filters: Annotated[tuple[BackendFilter, ...], AfterValidator(_validate_unique_filters)] = ()

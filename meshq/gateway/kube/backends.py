@@ -1,7 +1,7 @@
 """Resolves backend references to mesh addresses or, for Services outside the mesh, to their endpoints.
 
-A meshed Kubernetes Service refers to the mesh service of the same name. `group: meshq.io, kind: Service` refers to a
-mesh service directly, with an optional selector (`orders@2`), and needs no Kubernetes Service.
+A meshed Kubernetes Service refers to the mesh service of the same name and namespace. `group: meshq.io, kind: Service`
+refers to a mesh service directly, with an optional selector (`orders@2`), and needs no Kubernetes Service.
 """
 
 import re
@@ -10,7 +10,7 @@ from fnmatch import fnmatchcase
 from functools import cached_property
 
 from meshq.core.ip import is_forbidden_backend_address, parse_ip_address
-from meshq.core.names import SERVICE_PATTERN
+from meshq.core.names import SERVICE_PATTERN, format_service, get_namespace, qualify
 from meshq.core.selectors import parse_address
 from meshq.gateway.config.fields import ServicePort
 from meshq.gateway.config.model import KubernetesSettings
@@ -40,13 +40,17 @@ class BackendResolver:
 
     Args:
         objects: The cluster's objects.
-        services: Names of the services in the registry.
+        services: Identifiers of the services in the registry.
         settings: The `kubernetes` section of the gateway configuration.
+        has_namespaces: Whether the mesh's services have namespaces. They do if the gateway has one.
     """
 
-    def __init__(self, objects: ObjectSnapshot, services: frozenset[str], settings: KubernetesSettings) -> None:
+    def __init__(
+        self, objects: ObjectSnapshot, services: frozenset[str], settings: KubernetesSettings, has_namespaces: bool
+    ) -> None:
         self._objects = objects
-        self._mesh_service_names = services
+        self._mesh_services = services
+        self._has_namespaces = has_namespaces
         self._settings = settings
         self.ignored_annotations = settings.ignored_annotations
         self.endpoints: dict[ServicePort, list[Endpoint]] = {}
@@ -71,66 +75,67 @@ class BackendResolver:
     ) -> ResolvedBackend:
         """Resolve a backend reference of an object in `namespace`, whose group and kind are `referrer`."""
         group, kind, name = ref.get("group") or "", ref.get("kind") or "Service", ref["name"]
+        qualified_kind = f"{group}/{kind}" if group else kind
         if kind != "Service" or group not in ("", MESH_API_GROUP):
-            qualified_kind = f"{group}/{kind}" if group else kind
             return None, unresolved_condition(
                 "InvalidKind", f"{qualified_kind} {name} is not a supported backend: reference a Service"
             )
-        if group == MESH_API_GROUP:
-            return self._resolve_mesh_address(name, "")
+        if group == MESH_API_GROUP and not self._has_namespaces:
+            return self._resolve_mesh_address(name, namespace)
         target_namespace = ref.get("namespace") or namespace
-        if not self._objects.is_reference_allowed((*referrer, namespace), "Service", (target_namespace, name)):
+        target = target_namespace, name.partition("@")[0]
+        if not self._objects.is_reference_allowed((*referrer, namespace), "Service", target, group):
             message = (
                 f"no ReferenceGrant in {target_namespace} allows the kind {referrer[1]} in {namespace} "
-                f"to reference Service {name}"
+                f"to reference {qualified_kind} {target[1]}"
             )
             return None, unresolved_condition("RefNotPermitted", message)
+        if group == MESH_API_GROUP:
+            return self._resolve_mesh_address(name, target_namespace)
         service = self._objects.get(Kind.SERVICE, target_namespace, name)
         if service is None:
             return None, unresolved_condition("BackendNotFound", f"there is no Service {name} in {target_namespace}")
-        other_owner = self._find_other_owner(service)
-        if name in self._mesh_service_names and not other_owner:
-            return name, None
+        mesh_service = self._get_mesh_service(service)
+        if mesh_service in self._mesh_services:
+            return format_service(mesh_service), None
         if evidence := find_sidecar_evidence(service, self._objects):
             explanation = f". Its Service is not proxied directly, because {evidence}"
-            if other_owner:
-                message = f"the mesh service {name} belongs to namespace {other_owner}{explanation}"
-                return None, unresolved_condition("RefNotPermitted", message)
-            return self._resolve_mesh_address(name, explanation)
-        may_register = not other_owner and re.fullmatch(SERVICE_PATTERN, name) is not None
-        backend = ServicePort(target_namespace, name, ref.get("port"), may_register)
+            return self._resolve_mesh_address(name, target_namespace, explanation)
+        backend = ServicePort(target_namespace, name, ref.get("port"), mesh_service)
         if backend not in self._errors:
             self._errors[backend] = self._add_endpoints(backend, service)
         return backend, self._errors[backend]
 
-    def _find_other_owner(self, service: KubeObject) -> str:
-        """Return the namespace of an unrelated mesh service that has the name of this Service, if there is one.
-
-        Mesh names have no namespace. Without this check, any namespace could take over the traffic of another's `web`.
-        """
+    def _get_mesh_service(self, service: KubeObject) -> str:
+        """Return the identifier that a Service has once it is in the mesh, or "" if its name is invalid there."""
         namespace, name = get_namespaced_name(service)
-        claim = self._objects.get(Kind.SERVICE_CLAIM, "", name)
-        owner: str = namespace if claim is None else claim["spec"]["namespace"]
-        return owner if owner != namespace and self._may_have_endpoints(service) else ""
+        return qualify(name, namespace if self._has_namespaces else "") if re.fullmatch(SERVICE_PATTERN, name) else ""
 
     def _may_have_endpoints(self, service: KubeObject) -> bool:
         name, patterns = "/".join(get_namespaced_name(service)), self._settings.selectorless_services
         return bool(service["spec"].get("selector")) or any(fnmatchcase(name, pattern) for pattern in patterns)
 
-    def _resolve_mesh_address(self, name: str, explanation: str) -> ResolvedBackend:
+    def _resolve_mesh_address(self, name: str, namespace: str, explanation: str = "") -> ResolvedBackend:
         try:
-            service = parse_address(name).service
+            address = parse_address(name)
         except ValueError as error:
             message = f"{name} is not a valid mesh address: {error}{explanation}"
             return None, unresolved_condition("BackendNotFound", message)
-        if service in self._mesh_service_names:
-            return name, None
+        if get_namespace(address.service):
+            message = f"remove the namespace from the name {name}: set `namespace`, and create a ReferenceGrant there"
+            return None, unresolved_condition("RefNotPermitted", message)
+        if self._has_namespaces:
+            address = address.qualify(namespace)
+        if address.service in self._mesh_services:
+            return str(address), None
         # Keep the address: the first instance may be starting, and requests must then succeed without an object change.
         message = (
-            f"{service} has never registered with the mesh: inject a sidecar into its pods or, if they have one, "
-            f"use the name in their label meshq.io/service{explanation}"
+            f"{format_service(address.service)} has never registered with the mesh: inject a sidecar into its pods "
+            f"or, if they have one, use the name in their label meshq.io/service{explanation}"
         )
-        return name, unresolved_condition("BackendNotFound", message)
+        if qualify(address.service, namespace) in self._mesh_services:
+            message = f"{name} has a namespace, but the gateway has none: ask an operator to set its MESHQ_NAMESPACE"
+        return str(address), unresolved_condition("BackendNotFound", message)
 
     def _add_endpoints(self, backend: ServicePort, service: KubeObject) -> Condition | None:
         """Add a Service's ready endpoints to `endpoints`. Return the reason if it, or one of them, is rejected."""
@@ -186,7 +191,7 @@ class BackendResolver:
             self._meshed_endpoints[namespace] = {
                 (endpoint["addresses"][0], port.get("port"))
                 for service in self._objects.find(Kind.SERVICE, namespace)
-                if service["metadata"]["name"] in self._mesh_service_names and not self._find_other_owner(service)
+                if self._get_mesh_service(service) in self._mesh_services
                 for item in self._find_slices(service)
                 for endpoint in item.get("endpoints") or ()
                 for port in item.get("ports") or ()

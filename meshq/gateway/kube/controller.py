@@ -21,7 +21,7 @@ from meshq.aio.tasks import BackgroundTasks, wait_for_event
 from meshq.core.scaling.deployment import KubernetesApiError
 from meshq.gateway.backend_client import EndpointTable
 from meshq.gateway.config.model import Certificate, LoadedConfig
-from meshq.gateway.kube.objects import WORKLOAD_KINDS, IngressWarning, Kind, ObjectSnapshot
+from meshq.gateway.kube.objects import OBJECT_TYPES, SECRET_TYPES, WORKLOAD_KINDS, Kind, ObjectSnapshot, ObjectWarning
 from meshq.gateway.kube.services import DIGEST_ANNOTATION
 from meshq.gateway.kube.sidecars import summarize_pod
 from meshq.gateway.kube.translate import Translation, translate_objects
@@ -32,6 +32,7 @@ from meshq.kube.watch import (
     NamespacedName,
     ObjectCache,
     ObjectSource,
+    RejectedObject,
     get_namespaced_name,
 )
 from meshq.settings import InvalidSettingsError
@@ -48,6 +49,11 @@ EVENT_REFRESH_INTERVAL_SECONDS = 600.0
 """Interval at which warning Events are recreated, because Kubernetes deletes them after an hour."""
 TMPFS_DIR = "/dev/shm" if os.access("/dev/shm", os.W_OK) else None
 """In-memory directory for private keys; None selects the default temporary directory."""
+_SELECTORS: dict[Kind, Callable[[KubeObject], KubeObject]] = {
+    **dict.fromkeys((Kind.POD, *WORKLOAD_KINDS), summarize_pod),
+    Kind.MESH_SERVICE: lambda _: {},
+}
+"""Reduce the objects of some kinds to the parts that the gateway needs."""
 
 
 class KubernetesApi(ObjectSource, Protocol):
@@ -62,8 +68,8 @@ class KubernetesApi(ObjectSource, Protocol):
     async def set_status(self, path: str, version: str, status: KubeObject) -> None:
         """Set the object's status, unless its resource version has changed from `version`."""
 
-    async def create_warning_event(self, ingress: KubeObject, message: str) -> None:
-        """Create a warning Event for an Ingress, unless an identical one exists."""
+    async def create_warning_event(self, obj: KubeObject, message: str) -> None:
+        """Create a warning Event for an object that has `apiVersion` and `kind`, unless an identical one exists."""
 
 
 class ReplicaState(NamedTuple):
@@ -102,6 +108,7 @@ class KubernetesController:
         is_valid_key_pair: Validates the certificate and key from a TLS Secret.
         set_endpoints: Called with the endpoints of the backends outside the mesh, which change more often than routes.
         max_body_bytes: The highest `maxBody` that a policy may set.
+        has_namespaces: Whether the mesh's services have namespaces.
     """
 
     def __init__(
@@ -113,26 +120,25 @@ class KubernetesController:
         is_valid_key_pair: KeyPairValidator,
         set_endpoints: Callable[[EndpointTable], None],
         max_body_bytes: int,
+        has_namespaces: bool = False,
     ) -> None:
         self._set_endpoints = set_endpoints
         self._endpoints: EndpointTable = {}
         self._max_body_bytes = max_body_bytes
+        self._has_namespaces = has_namespaces
         self._kubernetes_api = cluster
         self._clock = clock
         self._base_config = base_config
         self._apply_config = apply_config
         self._is_valid_key_pair = is_valid_key_pair
-        self._caches = {
-            kind: ObjectCache(
-                cluster,
-                kind.value,
-                partial(self._mark_changed, kind),
-                summarize_pod if kind in (Kind.POD, *WORKLOAD_KINDS) else dict,
-            )
-            for kind in Kind
-        }
+        self._caches = {kind: self._create_cache(kind) for kind in Kind if kind not in SECRET_TYPES}
+        self._secret_caches: dict[tuple[Kind, str], ObjectCache] = {}
+        """By kind and namespace, because the gateway has no permission to list the Secrets of the whole cluster."""
+        self._secret_watches: dict[tuple[Kind, str], asyncio.Task[None]] = {}
+        self._update_secret_caches()
         self._routes_and_policies: dict[Kind, dict[NamespacedName, KubeObject]] = {}
         """The HTTPRoutes, Ingresses and GatewayPolicies from the last time that the policies could be read."""
+        self._rejected_routes_and_policies: dict[Kind, dict[NamespacedName, RejectedObject]] = {}
         self._reconcile_needed = asyncio.Event()
         """Set when the base configuration or an object that the routes depend on changes."""
         self._applied_config: LoadedConfig | None = None
@@ -145,7 +151,7 @@ class KubernetesController:
         """The latest result, with the statuses to write to Kubernetes. None unless this replica is the leader."""
         self._write_needed = asyncio.Event()
         self._created_events: set[tuple[str, str]] = set()
-        """The Events already created, as (Ingress uid, message)."""
+        """The Events already created, as (object uid, message)."""
         self._tasks = BackgroundTasks()
 
     async def initial_sync(self) -> None:
@@ -155,7 +161,8 @@ class KubernetesController:
             KubernetesApiError: The objects cannot be listed, or the resulting configuration is invalid.
         """
         # The CRD affects only the GatewayClass status, so startup does not require permission to read it.
-        await asyncio.gather(*(self._caches[kind].refresh() for kind in Kind if kind is not Kind.DEFINITION))
+        caches = (cache for kind, cache in self._caches.items() if kind is not Kind.DEFINITION)
+        await asyncio.gather(*(cache.refresh() for cache in (*caches, *self._secret_caches.values())))
         try:
             await self._reconcile(ReplicaState(frozenset(), {}, is_leader=False))
         except InvalidSettingsError as error:
@@ -164,8 +171,8 @@ class KubernetesController:
     def start(self, get_replica_state: Callable[[], ReplicaState]) -> None:
         """Start the background tasks that watch objects, reconcile them and write statuses."""
         self._reconcile_needed.set()  # `initial_sync` ran without the registry
-        for kind in Kind:
-            self._tasks.start(self._caches[kind].run(), f"watch Kubernetes objects: {kind.name}")
+        for kind, cache in self._caches.items():
+            self._tasks.start(cache.run(), f"watch Kubernetes objects: {kind.name}")
         self._tasks.start(self._reconcile_loop(get_replica_state), "reconcile Kubernetes objects")
         self._tasks.start(self._write_loop(), "write statuses to Kubernetes")
         self._tasks.start(self._refresh_events(), "recreate expired Kubernetes Events")
@@ -178,6 +185,31 @@ class KubernetesController:
         self._reconcile_needed.set()
 
     # --- Watching -----------------------------------------------------------------------------------------------------
+
+    def _create_cache(self, kind: Kind, namespace: str = "") -> ObjectCache:
+        return ObjectCache(
+            self._kubernetes_api,
+            kind.list_path(namespace),
+            partial(self._mark_changed, kind),
+            _SELECTORS.get(kind, dict),
+        )
+
+    def _update_secret_caches(self) -> None:
+        settings = self._base_config.config.kubernetes
+        assert settings is not None
+        self._secret_caches = {
+            (kind, namespace): self._secret_caches.get((kind, namespace)) or self._create_cache(kind, namespace)
+            for kind in SECRET_TYPES
+            for namespace in settings.secret_namespaces or (settings.service.partition("/")[0],)
+        }
+
+    def _watch_secrets(self) -> None:
+        """Start and stop watches, so that they follow `secretNamespaces`."""
+        self._update_secret_caches()
+        for key in self._secret_watches.keys() - self._secret_caches.keys():
+            self._secret_watches.pop(key).cancel()
+        for key in self._secret_caches.keys() - self._secret_watches.keys():
+            self._secret_watches[key] = self._tasks.start(self._secret_caches[key].run(), f"watch Secrets in {key[1]}")
 
     def _mark_changed(self, kind: Kind, names: Iterable[NamespacedName]) -> None:
         """Trigger reconciliation if the configuration depends on one of these objects."""
@@ -199,6 +231,7 @@ class KubernetesController:
             if state == reconciled_state and is_frozen == was_frozen and not self._reconcile_needed.is_set():
                 continue
             self._reconcile_needed.clear()
+            self._watch_secrets()
             reconciled_state = None  # forces a retry if reconciliation fails
             try:
                 translation = await self._reconcile(state)
@@ -220,12 +253,19 @@ class KubernetesController:
     def _take_snapshot(self) -> ObjectSnapshot:
         """Return the cached objects. Routes stay as they were while their policies are unknown, so that none opens."""
         objects = {kind: dict(cache.objects) for kind, cache in self._caches.items() if cache.is_listed}
-        if self._caches[Kind.POLICY].is_failing:
-            return ObjectSnapshot(objects | self._routes_and_policies)
-        self._routes_and_policies = {
-            kind: objects.get(kind, {}) for kind in (Kind.HTTP_ROUTE, Kind.INGRESS, Kind.POLICY)
-        }
-        return ObjectSnapshot(objects)
+        rejected = {kind: dict(cache.rejected) for kind, cache in self._caches.items()}
+        for (kind, _), cache in self._secret_caches.items():
+            objects.setdefault(kind, {}).update(cache.objects)
+            rejected.setdefault(kind, {}).update(cache.rejected)
+        if not self._caches[Kind.POLICY].is_failing:
+            kinds = Kind.HTTP_ROUTE, Kind.INGRESS, Kind.POLICY
+            self._routes_and_policies = {kind: objects.get(kind, {}) for kind in kinds}
+            self._rejected_routes_and_policies = {kind: rejected[kind] for kind in kinds}
+        return ObjectSnapshot(
+            objects | self._routes_and_policies,
+            {namespace for _, namespace in self._secret_caches},
+            rejected | self._rejected_routes_and_policies,
+        )
 
     async def _reconcile(self, state: ReplicaState) -> Translation:
         """Translate the cached objects and apply the result if it has changed. Raises InvalidSettingsError."""
@@ -246,6 +286,7 @@ class KubernetesController:
                 store_certificate,
                 now,
                 self._max_body_bytes,
+                self._has_namespaces,
             )
             try:
                 translation = await asyncio.shield(future)
@@ -322,13 +363,13 @@ class KubernetesController:
                 update.obj["metadata"]["resourceVersion"],
             )
             yield (path, version), partial(cluster.set_status, path, version, update.status)
-        warnings = {(service.ingress["metadata"]["uid"], service.message): service for service in translation.warnings}
+        warnings = {(warning.obj["metadata"]["uid"], warning.message): warning for warning in translation.warnings}
         self._created_events.intersection_update(warnings)
         for key in warnings.keys() - self._created_events:
             yield key, partial(self._create_event, key, warnings[key])
 
-    async def _create_event(self, key: tuple[str, str], warning: IngressWarning) -> None:
-        await self._kubernetes_api.create_warning_event(*warning)
+    async def _create_event(self, key: tuple[str, str], warning: ObjectWarning) -> None:
+        await self._kubernetes_api.create_warning_event({**warning.obj, **OBJECT_TYPES[warning.kind]}, warning.message)
         self._created_events.add(key)
 
 

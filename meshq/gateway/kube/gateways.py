@@ -22,11 +22,11 @@ from meshq.gateway.kube.objects import (
     StatusUpdate,
     check_unknown_fields,
     get_annotations,
-    matches_selector,
     rejected_condition,
     serialize_conditions,
     unresolved_condition,
 )
+from meshq.kube.label_selector import matches_selector
 from meshq.kube.watch import KubeObject, NamespacedName, get_namespaced_name
 
 CertificateWriter = Callable[[KubeObject], Certificate | None]
@@ -353,9 +353,10 @@ def load_secret_certificate(
     objects: ObjectSnapshot, namespace: str, name: str, store_certificate: CertificateWriter
 ) -> tuple[Certificate | None, str]:
     """Load the certificate from a TLS Secret. Return (certificate, "") or (None, error message)."""
-    secret = objects.get(Kind.SECRET, namespace, name)
-    if secret is None:
-        return None, f"there is no Secret {name} of type kubernetes.io/tls in {namespace}"
+    try:
+        secret = objects.get_secret(Kind.SECRET, namespace, name)
+    except ValueError as error:
+        return None, str(error)
     certificate = store_certificate(secret)
     return certificate, "" if certificate else f"Secret {name} in {namespace} has no valid certificate and key"
 

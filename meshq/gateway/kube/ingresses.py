@@ -18,9 +18,9 @@ from meshq.gateway.kube.httproutes import REGEX_MATCH_TYPE, build_rejecting_rule
 from meshq.gateway.kube.objects import (
     CONTROLLER_NAME,
     INGRESS_CLASS_NAME,
-    IngressWarning,
     Kind,
     ObjectSnapshot,
+    ObjectWarning,
     StatusUpdate,
     check_unknown_fields,
     get_annotations,
@@ -79,7 +79,7 @@ class IngressTranslator:
         self.default_routes: list[HttpRoute] = []
         """Routes to default backends. They must be ordered after `routes`, so as not to shadow a `/` path."""
         self.statuses: list[StatusUpdate] = []
-        self.warnings: list[IngressWarning] = []
+        self.warnings: list[ObjectWarning] = []
         self._host_errors = {
             host: f"requests for host {host or '*'} are rejected, because annotation {key} of Ingress "
             f"{'/'.join(get_namespaced_name(ingress))} applies to the whole host"
@@ -119,7 +119,7 @@ class IngressTranslator:
         addresses = [{"ip" if kind == "IPAddress" else "hostname": value} for kind, value in self._frontend.addresses]
         status = {"loadBalancer": {"ingress": addresses} if addresses else None}
         self.statuses.append(StatusUpdate(Kind.INGRESS, ingress, status))
-        self.warnings += [IngressWarning(ingress, message) for message in dict.fromkeys(warnings)]
+        self.warnings += [ObjectWarning(Kind.INGRESS, ingress, message) for message in dict.fromkeys(warnings)]
 
     def _review_annotations(self, ingress: KubeObject) -> AnnotationReview:
         annotations = dict(get_annotations(ingress))

@@ -1,10 +1,11 @@
 """Helpers for Kubernetes objects in JSON form: watched kinds, cross-namespace references and status conditions."""
 
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Collection, Iterable, Mapping, Sequence
 from enum import Enum
+from types import MappingProxyType
 from typing import NamedTuple
 
-from meshq.kube.watch import KubeObject, NamespacedName, get_namespaced_name
+from meshq.kube.watch import KubeObject, NamespacedName, RejectedObject, get_namespaced_name
 
 CONTROLLER_NAME = "meshq.io/gateway"
 """The `controllerName` of the GatewayClasses that meshq manages."""
@@ -38,12 +39,15 @@ class Kind(Enum):
     POLICY = f"/apis/{MESH_API_GROUP}/v1alpha1/gatewaypolicies"
     POLICY_SECRET = f"/api/v1/secrets?fieldSelector=type%3D{POLICY_SECRET_TYPE}"
     MESH_SERVICE = f"/apis/{MESH_API_GROUP}/v1alpha1/meshservices"
-    SERVICE_CLAIM = f"/apis/{MESH_API_GROUP}/v1alpha1/meshserviceclaims"
     ENDPOINT_SLICE = "/apis/discovery.k8s.io/v1/endpointslices"
     POD = "/api/v1/pods?fieldSelector=status.phase!%3DSucceeded,status.phase!%3DFailed"
     DEPLOYMENT = "/apis/apps/v1/deployments"
     STATEFUL_SET = "/apis/apps/v1/statefulsets"
     DAEMON_SET = "/apis/apps/v1/daemonsets"
+
+    def list_path(self, namespace: str) -> str:
+        """Return the API path that lists the objects in one namespace, or in all if it is empty."""
+        return self.value.replace("/v1/", f"/v1/namespaces/{namespace}/") if namespace else self.value
 
     def object_path(self, name: NamespacedName) -> str:
         """Return the API path of one object of this kind."""
@@ -53,6 +57,17 @@ class Kind(Enum):
 
 
 WORKLOAD_KINDS = (Kind.DEPLOYMENT, Kind.STATEFUL_SET, Kind.DAEMON_SET)
+SECRET_TYPES = {Kind.SECRET: "kubernetes.io/tls", Kind.POLICY_SECRET: POLICY_SECRET_TYPE}
+OBJECT_TYPES = {
+    kind: {"apiVersion": kind.value.removeprefix("/apis/").rpartition("/")[0], "kind": name}
+    for kind, name in (
+        (Kind.GATEWAY, "Gateway"),
+        (Kind.HTTP_ROUTE, "HTTPRoute"),
+        (Kind.INGRESS, "Ingress"),
+        (Kind.POLICY, "GatewayPolicy"),
+    )
+}
+"""The kinds that decide how requests are served, with the fields that identify their type in an Event."""
 _ROUTING_KINDS = (
     Kind.GATEWAY_CLASS,
     Kind.GATEWAY,
@@ -98,10 +113,27 @@ class ObjectSnapshot:
 
     Args:
         objects_by_kind: The objects of each kind. Kinds that are not installed in the cluster are absent.
+        secret_namespaces: The namespaces whose Secrets are watched.
+        rejected_by_kind: The objects that are missing, because they exceed their namespace's quota.
     """
 
-    def __init__(self, objects_by_kind: Mapping[Kind, Mapping[NamespacedName, KubeObject]]) -> None:
+    def __init__(
+        self,
+        objects_by_kind: Mapping[Kind, Mapping[NamespacedName, KubeObject]],
+        secret_namespaces: Collection[str],
+        rejected_by_kind: Mapping[Kind, Mapping[NamespacedName, RejectedObject]] = MappingProxyType({}),
+    ) -> None:
         self._objects_by_kind = objects_by_kind
+        self._secret_namespaces = secret_namespaces
+        self.rejected_by_kind = rejected_by_kind
+        self._rejections = {
+            (
+                kind,
+                namespace,
+            ): f"{OBJECT_TYPES.get(kind, {}).get('kind', 'the object')} {name} is ignored, because {item.reason}"
+            for kind, rejected in rejected_by_kind.items()
+            for (namespace, name), item in sorted(rejected.items())
+        }
         self._accessed_objects: set[tuple[Kind, NamespacedName | str | None]] = set()
         """The lookups by name, by namespace, and (None) in all namespaces."""
         self._label_indexes: dict[Kind, dict[tuple[str, tuple[str, str] | None], list[KubeObject]]] = {}
@@ -113,6 +145,25 @@ class ObjectSnapshot:
     def get(self, kind: Kind, namespace: str, name: str) -> KubeObject | None:
         self._accessed_objects.add((kind, (namespace, name)))
         return self._objects_by_kind.get(kind, {}).get((namespace, name))
+
+    def get_secret(self, kind: Kind, namespace: str, name: str) -> KubeObject:
+        """Return a Secret, or raise ValueError with the reason why it is not available."""
+        if namespace not in self._secret_namespaces:
+            raise ValueError(
+                f"the gateway may not read Secret {name} in {namespace}: ask an operator to add {namespace} to the "
+                "gateway's secretNamespaces"
+            )
+        secret = self.get(kind, namespace, name)
+        if secret is None:
+            missing = f"there is no Secret {name} of type {SECRET_TYPES[kind]} in {namespace}"
+            rejected = self.rejected_by_kind.get(kind, {}).get((namespace, name))
+            raise ValueError(f"Secret {name} is ignored, because {rejected.reason}" if rejected else missing)
+        return secret
+
+    def describe_rejection(self, namespace: str, *kinds: Kind) -> str:
+        """Describe one of the namespace's rejected objects of these kinds, or return "" if there is none."""
+        self._accessed_objects.update((kind, namespace) for kind in kinds)
+        return next(filter(None, (self._rejections.get((kind, namespace)) for kind in kinds)), "")
 
     def find(self, kind: Kind, namespace: str | None, labels: Mapping[str, str] | None = None) -> Iterable[KubeObject]:
         """Return the objects in a namespace that have these labels or, if `namespace` is None, all objects."""
@@ -144,7 +195,9 @@ class ObjectSnapshot:
         namespace_object = self.get(Kind.NAMESPACE, "", namespace)
         return {} if namespace_object is None else get_labels(namespace_object)
 
-    def is_reference_allowed(self, referrer: tuple[str, str, str], kind: str, target: NamespacedName) -> bool:
+    def is_reference_allowed(
+        self, referrer: tuple[str, str, str], kind: str, target: NamespacedName, target_group: str = ""
+    ) -> bool:
         """Return whether an object may refer to `target`.
 
         A cross-namespace reference requires a ReferenceGrant in the target's namespace.
@@ -153,6 +206,7 @@ class ObjectSnapshot:
             referrer: The referring object's (group, kind, namespace).
             kind: The target's kind, `Service` or `Secret`.
             target: The target's namespace and name.
+            target_group: The target's API group.
         """
         group, referrer_kind, namespace = referrer
         if namespace == target[0]:
@@ -161,34 +215,13 @@ class ObjectSnapshot:
             {"group": group, "kind": referrer_kind, "namespace": namespace} in grant["spec"]["from"]
             and any(
                 grant_target["kind"] == kind
-                and not grant_target.get("group")
+                and (grant_target.get("group") or "") == target_group
                 and grant_target.get("name") in (None, "", target[1])
                 for grant_target in grant["spec"]["to"]
             )
             for grant in self.list_objects(Kind.REFERENCE_GRANT)
             if get_namespaced_name(grant)[0] == target[0] and "spec" in grant  # `spec` is optional before release 1.6
         )
-
-
-def matches_selector(selector: KubeObject, labels: Mapping[str, str]) -> bool:
-    """Return whether a label selector matches these labels."""
-    if any(labels.get(key) != value for key, value in (selector.get("matchLabels") or {}).items()):
-        return False
-    return all(_matches_expression(expression, labels) for expression in selector.get("matchExpressions") or ())
-
-
-def _matches_expression(expression: KubeObject, labels: Mapping[str, str]) -> bool:
-    value, values = labels.get(expression["key"]), expression.get("values") or ()
-    match expression["operator"]:
-        case "In":
-            return value in values
-        case "NotIn":
-            return value not in values
-        case "Exists":
-            return value is not None
-        case "DoesNotExist":
-            return value is None
-    return False
 
 
 # --- Statuses ---------------------------------------------------------------------------------------------------------
@@ -270,8 +303,9 @@ class StatusUpdate(NamedTuple):
         )
 
 
-class IngressWarning(NamedTuple):
-    """A problem with an Ingress. It is reported as an Event, because an Ingress has no status conditions."""
+class ObjectWarning(NamedTuple):
+    """A problem that is reported as an Event: an Ingress has no conditions, and a rejected object no known parents."""
 
-    ingress: KubeObject
+    kind: Kind
+    obj: KubeObject
     message: str

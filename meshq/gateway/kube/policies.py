@@ -25,7 +25,6 @@ from meshq.gateway.kube.objects import (
     CONTROLLER_NAME,
     GATEWAY_API_GROUP,
     MESH_API_GROUP,
-    POLICY_SECRET_TYPE,
     Condition,
     Kind,
     ObjectSnapshot,
@@ -67,6 +66,8 @@ class RoutePolicies:
     """The policies of one HTTPRoute or Ingress."""
 
     attachments: list[_Attachment] = field(default_factory=list)
+    namespace_error: str = ""
+    """Why all routes of the namespace are closed."""
 
     def apply(self, rule: Rule, rule_names: Sequence[str]) -> tuple[Rule, list[str]]:
         """Return the rule with its policies' settings, and the errors for which it must be closed instead.
@@ -76,7 +77,7 @@ class RoutePolicies:
             rule_names: The names of all rules of the route.
         """
         settings: dict[str, Any] = {}
-        errors, mode_source = list[str](), None
+        errors, mode_source = [self.namespace_error] if self.namespace_error else [], None
         for attachment in sorted(self.attachments, key=lambda item: item.section):  # a rule's own policies come last
             if attachment.section and attachment.section not in rule_names:  # any rule may be the intended one
                 attachment.reject("TargetNotFound", f"the route has no rule with the name {attachment.section}")
@@ -126,7 +127,11 @@ class PolicyIndex:
         self._policies = [(policy, list(self._attach(policy))) for policy in objects.list_objects(Kind.POLICY)]
 
     def get(self, kind: str, route: KubeObject) -> RoutePolicies:
-        return self._by_target.get((kind, *get_namespaced_name(route)), RoutePolicies())
+        namespace, name = get_namespaced_name(route)
+        attachments = self._by_target.get((kind, namespace, name), RoutePolicies()).attachments
+        # A rejected policy may protect this route, and a rejected route may protect some of its paths.
+        rejection = self._objects.describe_rejection(namespace, Kind.POLICY, Kind.HTTP_ROUTE, Kind.INGRESS)
+        return RoutePolicies(attachments, rejection)
 
     def _attach(self, policy: KubeObject) -> Iterator[_Attachment]:
         namespace, name = get_namespaced_name(policy)
@@ -196,9 +201,7 @@ class PolicyIndex:
         return attached
 
     def _read_secret(self, namespace: str, name: str) -> dict[str, bytes]:
-        secret = self._objects.get(Kind.POLICY_SECRET, namespace, name)
-        if secret is None:
-            raise ValueError(f"there is no Secret {name} of type {POLICY_SECRET_TYPE} in {namespace}")
+        secret = self._objects.get_secret(Kind.POLICY_SECRET, namespace, name)
         return {key: b64decode(value or "") for key, value in (secret.get("data") or {}).items()}
 
     def build_statuses(self, now: str) -> Iterator[StatusUpdate]:

@@ -64,6 +64,8 @@ def find_sidecar_evidence(service: KubeObject, objects: ObjectSnapshot) -> str:
     namespace, name = get_namespaced_name(service)
     if objects.get(Kind.MESH_SERVICE, namespace, name) is not None:
         return f"there is a MeshService {name}"
+    if rejection := objects.describe_rejection(namespace, Kind.MESH_SERVICE, Kind.POD, *WORKLOAD_KINDS):
+        return f"its pods may have sidecars: {rejection}"
     if not (selector := service["spec"].get("selector")):
         return ""
     current = {pod["injection"] for pod in list_selected(service, objects, Kind.POD)}

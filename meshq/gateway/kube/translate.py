@@ -14,7 +14,15 @@ from meshq.gateway.kube import gateways, httproutes, ingresses
 from meshq.gateway.kube.backends import BackendResolver
 from meshq.gateway.kube.frontend import FrontendService, PortOwners, build_frontend
 from meshq.gateway.kube.gateways import CertificateWriter, GatewayListener
-from meshq.gateway.kube.objects import Condition, IngressWarning, Kind, ObjectSnapshot, StatusUpdate, creation_order_key
+from meshq.gateway.kube.objects import (
+    OBJECT_TYPES,
+    Condition,
+    Kind,
+    ObjectSnapshot,
+    ObjectWarning,
+    StatusUpdate,
+    creation_order_key,
+)
 from meshq.gateway.kube.policies import PolicyIndex
 from meshq.gateway.kube.services import ServiceProvisioner
 from meshq.kube.watch import KubeObject, NamespacedName, get_namespaced_name
@@ -29,7 +37,7 @@ class Translation(NamedTuple):
     routes: Sequence[HttpRoute] = ()
     statuses: Sequence[StatusUpdate] = ()
     """The object statuses that must be written, because they differ from those in the cluster."""
-    warnings: Sequence[IngressWarning] = ()
+    warnings: Sequence[ObjectWarning] = ()
     services_to_apply: Sequence[KubeObject] = ()
     """Services to create or update."""
     services_to_delete: Sequence[NamespacedName] = ()
@@ -48,24 +56,26 @@ def translate_objects(
     store_certificate: CertificateWriter,
     now: str,
     max_body_bytes: int = sys.maxsize,
+    has_namespaces: bool = False,
 ) -> Translation:
     """Translate Gateways, HTTPRoutes and Ingresses into listeners, routes and statuses.
 
     Args:
         objects: The cluster's objects.
         settings: The `kubernetes` section of the gateway configuration.
-        mesh_services: Names of the services in the registry.
+        mesh_services: Identifiers of the services in the registry.
         port_errors: Port number to error message, for each port that the gateway cannot open.
         store_certificate: Stores a TLS Secret's certificate where a listener can load it.
         now: RFC 3339 timestamp for conditions that change.
         max_body_bytes: The highest `maxBody` that a policy may set.
+        has_namespaces: Whether the mesh's services have namespaces.
     """
     service_name, port_owners = settings.service, PortOwners()
     shared_frontend = build_frontend(service_name, objects.get(Kind.SERVICE, *service_name.split("/")), port_errors)
     provisioner = ServiceProvisioner(objects, service_name, port_errors) if settings.service_per_gateway else None
     frontends: dict[NamespacedName, FrontendService] = {}
     accepted_conditions: dict[NamespacedName, Condition] = {}
-    backend_resolver = BackendResolver(objects, mesh_services, settings)
+    backend_resolver = BackendResolver(objects, mesh_services, settings, has_namespaces)
     policies = PolicyIndex(objects, backend_resolver, settings, max_body_bytes)
     gateway_listeners: dict[NamespacedName, Sequence[GatewayListener]] = {}
     ingress_translator = ingresses.IngressTranslator(
@@ -117,13 +127,19 @@ def translate_objects(
             *ingress_translator.default_routes,
         ],
         [item for item in statuses if item.has_changes],
-        ingress_translator.warnings,
+        [*ingress_translator.warnings, *_iter_rejections(objects)],
         () if provisioner is None else provisioner.services_to_apply,
         () if provisioner is None else provisioner.orphaned_services,
         port_owners.owned_hosts,
         backend_resolver.endpoints,
         frozenset(policies.identity_headers),
     )
+
+
+def _iter_rejections(objects: ObjectSnapshot) -> Iterator[ObjectWarning]:
+    for kind in OBJECT_TYPES:
+        for stub, reason in objects.rejected_by_kind.get(kind, {}).values():
+            yield ObjectWarning(kind, stub, f"the gateway ignores this object, because {reason}")
 
 
 @contextmanager

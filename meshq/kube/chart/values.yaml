@@ -25,8 +25,8 @@ controlSecret: ""
 # MESHQ_REGISTRY_URL, MESHQ_MANAGEMENT_URL, MESHQ_API_TOKEN and MESHQ_CONTROL_SECRET. `meshq policy render` generates
 # one named meshq-control, which assumes the default `managementUrl`.
 secret: ""
-# The name of a Secret whose ca.crt is the private CA of the RabbitMQ and Redis certificates. Not needed with a public
-# CA. The controller copies it to the services' Secrets. With `meshq policy`, set MESHQ_TLS_CA for the sidecars.
+# The name of a Secret whose ca.crt is the CA of your own RabbitMQ and Redis. A public CA is needed only if the other
+# server is bundled. The controller copies it to the services' Secrets.
 caSecret: ""
 # The object store for large jobs and events: `s3://bucket/prefix`. The controller copies it to the services' Secrets.
 # If empty, MESHQ_BLOB_URL in `secret` is used. For credentials, see docs/how-to/send-large-messages.md.
@@ -58,7 +58,8 @@ control:
 controller:
   # Whether to deploy this component. Without it, manage credentials with `meshq policy`.
   enabled: true
-  # Limit the controller to writing its own Secrets, with a ValidatingAdmissionPolicy. Needs Kubernetes 1.30 or later.
+  # Limit the controller to writing its own Secrets and NetworkPolicies, with ValidatingAdmissionPolicies. Needs
+  # Kubernetes 1.30 or later.
   admissionPolicy: true
   # The number of replicas. One is the leader, and the others stand by.
   replicas: 2
@@ -115,7 +116,7 @@ webhook:
   resources: {requests: {cpu: 50m, memory: 192Mi}, limits: {memory: 512Mi}}
 
 # `meshq gateway`: the ingress gateway (docs/how-to/run-the-gateway.md). The controller creates its users and Secret,
-# unless `meshq policy` already manages a service `gateway`: `{calls: [orders], namespace: meshq}`.
+# unless `meshq policy` already manages the service `gateway.meshq`.
 gateway:
   # Whether to deploy this component.
   enabled: false
@@ -123,11 +124,15 @@ gateway:
   replicas: 2
   # Additional environment variables.
   env: []
-  # The contents of gateway.yaml. The Service exposes the gateway's port 8080 as port 80, and 8443 as 443.
+  # The contents of gateway.yaml. The Service exposes the gateway's port 8080 as port 80, and 8443 as 443. Name each
+  # backend with its namespace, as in `orders.shop`.
   config: ""
   # Read listeners and routes from Gateway, HTTPRoute and Ingress objects. `config` then contains only the other keys,
-  # or is empty. This grants the gateway permission to read every Secret in the cluster.
+  # or is empty. This grants the gateway permission to read all pod specs, and the Secrets in `secretNamespaces`.
   kubernetes: false
+  # The namespaces in which the gateway may read Secrets, for certificates and GatewayPolicies. They must exist. If this
+  # is empty, it may read those in meshq's own namespace, which include the mesh's credentials, so set it in production.
+  secretNamespaces: []
   # Give each Gateway object its own address (requires `kubernetes`). This grants the gateway permission to create,
   # update and delete Services in its namespace.
   servicePerGateway: false
@@ -164,7 +169,8 @@ securityContext: {allowPrivilegeEscalation: false, readOnlyRootFilesystem: true,
 # --- Bundled RabbitMQ and Redis ---------------------------------------------------------------------------------------
 
 # For clusters without RabbitMQ or Redis. Both keep their data when meshq is uninstalled. Services reach them as
-# amqp://meshq-rabbitmq.meshq and redis://meshq-redis.meshq (the part after the dot is the namespace).
+# amqps://meshq-rabbitmq.meshq and rediss://meshq-redis.meshq (the part after the dot is the namespace). They accept only
+# TLS, with the certificate in the Secret meshq-tls (docs/how-to/manage-certificates.md).
 
 # The administrator password of both bundled servers: at least 16 letters or digits. If empty, passwords are generated in
 # the cluster and stored in the Secrets meshq-rabbitmq and meshq-redis. Do not change it after the first installation:

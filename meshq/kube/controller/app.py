@@ -12,7 +12,7 @@ from typing import Any
 from meshq.adapters import factory
 from meshq.adapters.amqp.administration import BrokerAdmin
 from meshq.adapters.clock import SystemClock
-from meshq.adapters.http.asgi import AsgiServer
+from meshq.adapters.http.asgi import READ_ONLY_LIMITS, AsgiServer
 from meshq.adapters.kubernetes import KubernetesClient, ServiceAccount
 from meshq.adapters.redis.administration import RedisUserAdmin
 from meshq.adapters.tls import ReloadingTlsContext
@@ -20,6 +20,7 @@ from meshq.aio.tasks import BackgroundTasks, create_shutdown_event, wait_for_eve
 from meshq.kube.access_policy import PasswordDeriver
 from meshq.kube.controller.cluster import Cluster, ErrorLog
 from meshq.kube.controller.election import LeaderElection
+from meshq.kube.controller.network_policies import NetworkPolicyReconciler
 from meshq.kube.controller.provisioner import ControllerOptions, Provisioner
 from meshq.kube.controller.services import ServiceReconciler
 from meshq.kube.controller.users import ServerUsers
@@ -73,15 +74,17 @@ class Controller:
 
     async def _lead(self, api: KubernetesClient, metadata_api: KubernetesClient) -> None:
         """Reconcile until cancelled. Each term lists all objects afresh, so it sees the previous leader's writes."""
-        provisioning_due, services_due = asyncio.Event(), asyncio.Event()
+        provisioning_due, services_due, network_due = asyncio.Event(), asyncio.Event(), asyncio.Event()
 
         def on_change(_: object) -> None:
             provisioning_due.set()
             services_due.set()
+            network_due.set()
 
         cluster = Cluster(api, metadata_api, on_change)
         provisioner = Provisioner(cluster, self._users, self._options, self._clock)
         services = ServiceReconciler(cluster, self._registry, self._clock, provisioner.get_result)
+        network_policies = NetworkPolicyReconciler(cluster, self._registry, lambda _: network_due.set())
 
         async def provision() -> float:
             delay = await provisioner.reconcile()
@@ -89,11 +92,12 @@ class Controller:
             return delay
 
         async with asyncio.TaskGroup() as tasks:
-            for cache in cluster.caches:
+            for cache in (*cluster.caches, *network_policies.caches):
                 tasks.create_task(cache.run())
             # Separate tasks, so that an unresponsive broker does not delay route policies.
             tasks.create_task(_repeat(cluster, provision, provisioning_due))
             tasks.create_task(_repeat(cluster, services.reconcile, services_due))
+            tasks.create_task(_repeat(cluster, network_policies.reconcile, network_due))
             await asyncio.sleep(MISSING_OBJECTS_WARNING_SECONDS)
             if not cluster.is_complete:
                 logger.warning("waiting for the Kubernetes API, or for meshq's CRDs, which `meshq install` prints")
@@ -128,7 +132,7 @@ async def run(account: ServiceAccount, options: ControllerOptions, listen_addres
     controller = Controller(os.environ, account, options)
     logs.configure_logging(controller.settings.log_level, controller.settings.log_format)
     servers.warn_about_unused(os.environ, "meshq controller")
-    shutdown_event, health_server, tasks = create_shutdown_event(), AsgiServer(), BackgroundTasks()
+    shutdown_event, health_server, tasks = create_shutdown_event(), AsgiServer(READ_ONLY_LIMITS), BackgroundTasks()
     try:
         await health_server.listen(listen_address, port, _serve_health)
     except OSError as error:

@@ -1,6 +1,7 @@
-"""The Kubernetes objects that the controller watches, the rules of name ownership, and status conditions."""
+"""The Kubernetes objects that the controller watches, and status conditions."""
 
 import logging
+from collections import Counter
 from collections.abc import Callable, Container, Iterator, Mapping
 from contextlib import contextmanager
 from datetime import UTC, datetime
@@ -9,22 +10,23 @@ from typing import Any, NamedTuple, Protocol
 
 from pydantic import ValidationError
 
-from meshq.core.names import InvalidNameError, validate_service_name
+from meshq.core.names import OPERATOR_NAME, InvalidNameError, validate_service_name
 from meshq.core.scaling.deployment import KubernetesApiError
 from meshq.formats.mesh_service import MeshServiceSpec
 from meshq.formats.model import did_you_mean
+from meshq.kube.quota import MAX_MESH_SERVICE_BYTES, select_mesh_service
 from meshq.kube.sidecar_config import ANNOTATION_PREFIX, INJECT_METADATA_KEY, SERVICE_METADATA_KEY
-from meshq.kube.watch import KubeObject, ObjectCache, ObjectSource
+from meshq.kube.watch import KubeObject, ObjectCache, ObjectSource, get_namespaced_name
 
 logger = logging.getLogger(__name__)
 
 API_VERSION = "meshq.io/v1alpha1"
-CLAIMS_PATH = f"/apis/{API_VERSION}/meshserviceclaims"
 CREDENTIALS_ANNOTATION = f"{ANNOTATION_PREFIX}credentials"
-BUILT_IN_USERS = frozenset({"guest", "default"})
-"""The default users of RabbitMQ and Redis, which their administrators may have deleted."""
+PRIVILEGED_LABEL = f"{ANNOTATION_PREFIX}privileged"
 MAX_MESSAGE_CHARS = 1000
 """Maximum length of the message of a condition or Event. Kubernetes accepts 1024 characters in an Event."""
+MAX_SERVICES_PER_NAMESPACE = 200
+"""Each service has users on both servers, and a route policy in every sidecar."""
 
 
 class KubernetesApi(ObjectSource, Protocol):
@@ -91,15 +93,13 @@ class ErrorLog:
 
 
 def check_name(name: str) -> Condition | None:
-    """Return the reason why no namespace may own this name, if there is one."""
+    """Return the reason why no service may have this name, if there is one."""
     try:
         validate_service_name(name)
     except InvalidNameError as error:
         return Condition(False, "InvalidName", str(error))
-    if name in BUILT_IN_USERS or name.partition("-")[0] == "meshq":
-        return Condition(
-            False, "NameReserved", f"the name {name} is reserved for meshq and its servers: choose another"
-        )
+    if name == OPERATOR_NAME:
+        return Condition(False, "NameReserved", f"the name {name} is reserved for meshq's control API: choose another")
     return None
 
 
@@ -114,19 +114,26 @@ class Cluster:
 
     def __init__(self, api: KubernetesApi, metadata_source: ObjectSource, on_change: Callable[[object], None]) -> None:
         self.api = api
-        self._claims = ObjectCache(api, CLAIMS_PATH, on_change)
-        self._services = ObjectCache(api, f"/apis/{API_VERSION}/meshservices", on_change)
+        self._excess_services: set[tuple[str, str]] | None = None
+
+        def on_service_change(names: object) -> None:
+            self._excess_services = None
+            on_change(names)
+
+        self._services = ObjectCache(
+            api, f"/apis/{API_VERSION}/meshservices", on_service_change, select_mesh_service, MAX_MESH_SERVICE_BYTES
+        )
         self._namespaces = ObjectCache(metadata_source, "/api/v1/namespaces", on_change)
         self._pods = ObjectCache(
-            metadata_source, f"/api/v1/pods?labelSelector={SERVICE_METADATA_KEY}", on_change, _select_pod_fields
+            metadata_source, f"/api/v1/pods?labelSelector={SERVICE_METADATA_KEY}", on_service_change, _select_pod_fields
         )
-        self.caches = (self._claims, self._services, self._namespaces, self._pods)
+        self.caches = (self._services, self._namespaces, self._pods)
         self._specs: dict[tuple[str, int], MeshServiceSpec | Condition] = {}
         """The parsed MeshServices, by (UID, generation)."""
 
     @property
     def is_complete(self) -> bool:
-        """Whether all kinds have been listed. Until then, a missing claim does not mean that its name was released."""
+        """Whether all kinds have been listed. Until then, a missing object may not have been deleted."""
         return all(cache.is_listed for cache in self.caches)
 
     @property
@@ -134,66 +141,79 @@ class Cluster:
         """Identifies this cluster among several that share a mesh. `kube-system` lives as long as its cluster."""
         return sha256(self._namespaces.objects["", "kube-system"]["metadata"]["uid"].encode()).hexdigest()[:12]
 
-    def list_claims(self) -> dict[str, KubeObject]:
-        return {name: claim for _, name in self._claims.objects if (claim := self.get_claim(name))}
-
-    def get_claim(self, name: str) -> KubeObject | None:
-        claim = self._claims.objects.get(("", name))
-        return None if claim is None or "deletionTimestamp" in claim["metadata"] else claim
-
     def list_services(self) -> list[KubeObject]:
-        services = list(self._services.objects.values())
+        services = [*self._services.objects.values(), *(item.stub for item in self._services.rejected.values())]
         self._specs = {key: self._specs[key] for key in map(get_revision, services) if key in self._specs}
         return services
-
-    def get_service(self, namespace: str, name: str) -> KubeObject | None:
-        return self._services.objects.get((namespace, name))
 
     def list_pods(self) -> list[Pod]:
         """Return the pods that expect their credentials from the controller."""
         return [obj["pod"] for obj in self._pods.objects.values() if obj["pod"]]
 
+    def get_namespace_uid(self, namespace: str) -> str:
+        """Return the namespace's UID, or "" if it does not exist."""
+        return str(self._get_namespace(namespace).get("uid", ""))
+
     def is_active(self, namespace: str) -> bool:
         """Return whether the namespace exists and is not being deleted."""
-        obj = self._namespaces.objects.get(("", namespace))
-        return obj is not None and "deletionTimestamp" not in obj["metadata"]
+        return bool(metadata := self._get_namespace(namespace)) and "deletionTimestamp" not in metadata
 
     def is_enabled(self, namespace: str) -> bool:
-        """Return whether the namespace has injection enabled, which only a cluster operator can change."""
-        obj = self._namespaces.objects.get(("", namespace))
-        return obj is not None and (obj["metadata"].get("labels") or {}).get(INJECT_METADATA_KEY) == "enabled"
+        """Return whether the namespace's services get credentials. Only a cluster operator can label a namespace."""
+        return self._get_label(namespace, INJECT_METADATA_KEY) in ("enabled", "manual")
 
-    def check_conflict(self, namespace: str, name: str) -> Condition | None:
-        """Return the reason why the name is reserved or belongs to another namespace, if it does."""
-        claim = self.get_claim(name)
-        if claim is None or claim["spec"]["namespace"] == namespace:
-            return check_name(name)
-        return Condition(
-            False,
-            "NameTaken",
-            f"the service name {name} belongs to the namespace {claim['spec']['namespace']}: choose another name, or "
-            f"ask an operator to release it with `kubectl delete meshserviceclaim {name}`",
-        )
+    def check_quota(self, namespace: str, name: str) -> Condition | None:
+        """Return the reason if the namespace has too many services, and this is not among the oldest."""
+        if self._excess_services is None:
+            uses = [(pod.created, (pod.namespace, pod.service)) for pod in self.list_pods()]
+            uses += [(obj["metadata"]["creationTimestamp"], get_namespaced_name(obj)) for obj in self.list_services()]
+            self._excess_services, counts = set(), Counter[str]()
+            for key in dict.fromkeys(key for _, key in sorted(uses)):
+                counts[key[0]] += 1
+                if counts[key[0]] > MAX_SERVICES_PER_NAMESPACE:
+                    self._excess_services.add(key)
+        if (namespace, name) not in self._excess_services:
+            return None
+        message = f"a namespace can have {MAX_SERVICES_PER_NAMESPACE} services: move some to another namespace"
+        return Condition(False, "TooManyServices", message)
 
-    def get_spec(self, service: KubeObject, claim: KubeObject) -> MeshServiceSpec | Condition:
-        """Return the spec of a MeshService whose namespace holds `claim`, or the reason why it is not accepted."""
-        revision = get_revision(service)
+    def is_disabled(self, namespace: str) -> bool:
+        """Return whether the namespace's services lose their credentials. Merely removing the label does not do that."""
+        return self._get_label(namespace, INJECT_METADATA_KEY) == "disabled"
+
+    def is_privileged(self, namespace: str) -> bool:
+        return self._get_label(namespace, PRIVILEGED_LABEL) == "true"
+
+    def _get_label(self, namespace: str, key: str) -> str:
+        return str((self._get_namespace(namespace).get("labels") or {}).get(key, ""))
+
+    def _get_namespace(self, namespace: str) -> KubeObject:
+        metadata: KubeObject = self._namespaces.objects.get(("", namespace), {}).get("metadata", {})
+        return metadata
+
+    def get_spec(self, service: KubeObject) -> MeshServiceSpec | Condition:
+        """Return the spec of a MeshService, or the reason why it is not accepted."""
+        (namespace, name), revision = get_namespaced_name(service), get_revision(service)
+        if rejected := self._services.rejected.get((namespace, name)):
+            return Condition(False, "TooLarge", f"the MeshService is ignored, because {rejected.reason}")
+        if excess := self.check_quota(namespace, name):
+            return excess
         if revision not in self._specs:
-            self._specs[revision] = _parse_spec(service)
+            self._specs[revision] = check_name(name) or _parse_spec(service)
         spec = self._specs[revision]
         keys = spec.access.list_privileged_keys() if isinstance(spec, MeshServiceSpec) and spec.access else ()
-        if keys and not claim["spec"].get("privileged"):
+        if keys and not self.is_privileged(namespace):
             return Condition(
                 False,
                 "PrivilegeRequired",
                 f"spec.access: {', '.join(keys)} can reach other services' messages: remove that, or ask an operator "
-                f"to set `spec.privileged: true` in the MeshServiceClaim {claim['metadata']['name']}",
+                f"to label the namespace {PRIVILEGED_LABEL}=true",
             )
         return spec
 
-    async def set_status(self, obj: KubeObject, conditions: Mapping[str, Condition], **fields: object) -> None:
-        """Write the conditions and other status fields of a MeshService or a claim, if they have changed."""
-        metadata, old_status = obj["metadata"], obj.get("status") or {}
+    async def set_status(self, service: KubeObject, conditions: Mapping[str, Condition], **fields: object) -> None:
+        """Write the conditions and other status fields of a MeshService, if they have changed."""
+        metadata, old_status = service["metadata"], service.get("status") or {}
         old_conditions = {item["type"]: item for item in old_status.get("conditions") or ()}
         status = {
             "conditions": [
@@ -203,9 +223,27 @@ class Cluster:
             **fields,
         }
         if any(old_status.get(key) != value for key, value in status.items()):
-            namespace = metadata.get("namespace")
-            path = f"/apis/{API_VERSION}/namespaces/{namespace}/meshservices" if namespace else CLAIMS_PATH
-            await self.api.set_status(f"{path}/{metadata['name']}", metadata["resourceVersion"], status)
+            path = f"/apis/{API_VERSION}/namespaces/{metadata['namespace']}/meshservices/{metadata['name']}"
+            await self.api.set_status(path, metadata["resourceVersion"], status)
+
+
+def describe_disabled_namespace(namespace: str) -> Condition:
+    return Condition(
+        False,
+        "NamespaceNotEnabled",
+        f"the namespace {namespace} is not part of the mesh: label it {INJECT_METADATA_KEY}=enabled, or "
+        f"{INJECT_METADATA_KEY}=manual to inject only the pods that ask for it",
+    )
+
+
+def join_service(name: str, namespace: str) -> str:
+    """Return the identifier for a name that is not validated yet. Whatever the name, it is in `namespace`."""
+    return f"{name}_{namespace}"
+
+
+def get_service_id(service: KubeObject) -> str:
+    """Return the identifier of a MeshService's service."""
+    return join_service(service["metadata"]["name"], service["metadata"]["namespace"])
 
 
 def get_revision(obj: KubeObject) -> tuple[str, int]:

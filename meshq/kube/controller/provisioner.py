@@ -1,40 +1,40 @@
-"""Claims service names for namespaces, and provisions each claimed name's users and Secret.
+"""Provisions the RabbitMQ user, the Redis user and the Secret of each service.
 
-The controller cannot read Secrets. It records the UID of each Secret that it creates in the claim's status, and sends
-that UID as a precondition with every update. So it never writes to another Secret, whatever that looks like.
+The controller cannot read Secrets. Its own have the type `SECRET_TYPE`, which Kubernetes lets no update change. So it
+never overwrites another Secret that has the same name.
 """
 
-import json
 import logging
-from collections import defaultdict
+from collections import Counter, defaultdict
 from collections.abc import Awaitable, Callable, Hashable, Mapping, Sequence
 from functools import partial
 from hashlib import sha256
 from itertools import islice
 from typing import Any, NamedTuple, TypeVar
 
-from meshq.core.names import GATEWAY_NAME
+from meshq.core.names import GATEWAY_NAME, format_service, qualify, split_namespace
 from meshq.core.scaling.deployment import KubernetesApiError
-from meshq.formats.mesh_service import MeshServiceAccess, MeshServiceSpec
 from meshq.interfaces import Clock
 from meshq.kube.access_policy import build_secret
+from meshq.kube.controller.access import ALLOW_ALL, DENY_ALL, AccessRules
 from meshq.kube.controller.cluster import (
-    API_VERSION,
-    CLAIMS_PATH,
     CREDENTIALS_ANNOTATION,
     MAX_MESSAGE_CHARS,
+    MAX_SERVICES_PER_NAMESPACE,
     PENDING,
     Cluster,
     Condition,
     ErrorLog,
     Pod,
     check_name,
+    describe_disabled_namespace,
     format_now,
     get_revision,
+    get_service_id,
+    join_service,
 )
 from meshq.kube.controller.users import ServerUsers
-from meshq.kube.sidecar_config import INJECT_METADATA_KEY
-from meshq.kube.watch import KubeObject, NamespacedName, get_namespaced_name
+from meshq.kube.watch import KubeObject
 
 logger = logging.getLogger(__name__)
 
@@ -50,10 +50,9 @@ MAX_RECHECKS_PER_RUN = 20
 """Limits the load of those writes in a large mesh, and the time by which they delay a new service."""
 MAX_WARNED_PODS = 5
 """The number of a service's newest pods that get a warning Event."""
+SECRET_TYPE = "meshq.io/credentials"
 MANAGED_BY_LABEL = {"app.kubernetes.io/managed-by": "meshq-controller"}
 
-ALLOW_ALL = MeshServiceAccess.model_validate(dict.fromkeys(("calls", "publishes", "subscribes"), "*"))
-DENY_ALL = MeshServiceAccess.model_validate({})
 PROVISIONED = Condition(True, "Provisioned", "the service's users and Secret exist")
 _UNAVAILABLE, _MANAGED_BY_POLICY, _USER_CONFLICT = "ProvisioningUnavailable", "ManagedByPolicy", "UserConflict"
 EXTERNAL_CREDENTIALS_REASONS = (_UNAVAILABLE, _MANAGED_BY_POLICY, _USER_CONFLICT)
@@ -75,16 +74,14 @@ class ControllerOptions(NamedTuple):
 
 
 class Provisioner:
-    """Reconciles claims, users and Secrets."""
+    """Reconciles users and Secrets."""
 
     def __init__(self, cluster: Cluster, users: ServerUsers, options: ControllerOptions, clock: Clock) -> None:
         self._cluster, self._api, self._users, self._options = cluster, cluster.api, users, options
         self._clock = clock
         self._errors = ErrorLog()
-        self._results: dict[NamespacedName, tuple[object, Condition]] = {}
-        """The result for each requested or claimed name, with the revision of the MeshService that it reflects."""
-        self._secrets: dict[str, KubeObject] = {}
-        """The Secrets that this process created, by claim UID. The claim's status may not have them yet."""
+        self._results: dict[object, Condition] = {}
+        """The result for each MeshService, by the revision that it reflects."""
         self._recent_calls: dict[Hashable, tuple[float, object, Any]] = {}
         """The time, input and result of recent Kubernetes API calls, oldest first. See `_call_once`."""
         self._denial: PermissionError | None = None
@@ -93,69 +90,90 @@ class Provisioner:
 
     def get_result(self, service: KubeObject) -> Condition:
         """Return the state of provisioning for the current generation of a MeshService."""
-        revision, condition = self._results.get(get_namespaced_name(service), (None, PENDING))
-        return condition if revision == get_revision(service) else PENDING
+        return self._results.get(get_revision(service), PENDING)
 
     async def reconcile(self) -> float:
         """Run once, and return the time in seconds after which to run again even if no object has changed."""
         self._expire_recent_calls()
         unavailable = await self._read_users()
         # Read only now, and without waiting in between, so that they are recent and consistent with each other.
-        claims, requests = self._cluster.list_claims(), self._list_requests()
-        services = {get_namespaced_name(service): service for service in self._cluster.list_services()}
-        uids = {name: claim["metadata"]["uid"] for name, claim in claims.items()}
-        self._secrets = {uid: self._secrets[uid] for uid in uids.values() if uid in self._secrets}
+        requests = self._list_requests()
+        access = AccessRules(self._cluster, ALLOW_ALL if self._options.default_allow else DENY_ALL)
+        revisions = {get_service_id(obj): get_revision(obj) for obj in self._cluster.list_services()}
+        uids, results = self._admit(requests)
         unavailable = unavailable or await self._write_users(uids)
 
-        results: dict[NamespacedName, Condition] = {}
-        policy_services = self._users.list_policy_services()
-        for name, claim in sorted(claims.items(), key=lambda item: "status" in item[1]):  # new claims first
-            key = (claim["spec"]["namespace"], name)
-            with self._errors.isolate(f"MeshServiceClaim {name}"):
-                access, accepted_access = self._select_access(claim, services.get(key))
-                result = check_name(name) or unavailable or self._check_users(name)
-                if result is None:
-                    try:
-                        # The access policy lists the callers of its services, and they cannot reply to any other.
-                        permissions = access.to_permissions(name, called_by=None, may_not_call=policy_services)
-                        await self._users.put_broker_user(name, uids[name], permissions)
-                        result = await self._provide_secret(claim, requests.get(key, ()))
-                    except (OSError, KubernetesApiError) as error:
-                        self._errors.add(f"cannot provision {name}: {error}; retrying")
-                        # If the server has gone, do not wait for a timeout for each remaining claim.
-                        unavailable = await self._read_users() if isinstance(error, OSError) else None
-                        result = unavailable or Condition(False, "ProvisioningFailed", str(error))
-                results[key] = result
-                secret = self._get_secret_record(claim)
-                await self._cluster.set_status(claim, {"Ready": result}, secret=secret, acceptedAccess=accepted_access)
-        claimed_names = set(claims)
-        for key, pods in requests.items():
-            with self._errors.isolate(f"the service {key[1]} in {key[0]}"):
-                if key not in results:
-                    result = self._cluster.check_conflict(*key) or unavailable
-                    results[key] = result or (PENDING if key[1] in claimed_names else await self._claim(*key))
-                    if results[key] is PENDING:
-                        claimed_names.add(key[1])
-                await self._warn(key, pods, results[key])
-        self._results = {
-            key: (get_revision(services[key]), result) for key, result in results.items() if key in services
-        }
+        # The access policy lists the callers of its services, and they cannot reply to any other.
+        policy_services, existing = self._users.list_policy_services(), self._users.list_own_services()
+        for service in sorted(uids, key=existing.__contains__):  # new services first
+            with self._errors.isolate(f"the service {format_service(service)}"):
+                try:
+                    if not unavailable:
+                        permissions = access.build_permissions(service, policy_services)
+                        await self._users.put_broker_user(service, uids[service], permissions)
+                    pods = requests.get(service, ())
+                    results[service] = unavailable or await self._provide_secret(service, uids[service], pods)
+                except (OSError, KubernetesApiError) as error:
+                    self._errors.add(f"cannot provision {format_service(service)}: {error}; retrying")
+                    # If the server has gone, do not wait for a timeout for each remaining service.
+                    unavailable = await self._read_users() if isinstance(error, OSError) else None
+                    results[service] = unavailable or Condition(False, "ProvisioningFailed", str(error))
+        if not unavailable:
+            with self._errors.isolate("the bindings to shared events"):
+                await self._call_once("unbind", access.shared, partial(self._users.remove_bindings, access.is_unshared))
+        for service, pods in requests.items():
+            with self._errors.isolate(f"the service {format_service(service)}"):
+                await self._warn(service, pods, results.get(service, PENDING))
+        results |= access.errors
+        self._results = {revision: results.get(service, PENDING) for service, revision in revisions.items()}
         self._errors.flush()
         return RETRY_DELAY_SECONDS if unavailable and not self._denial else RESYNC_INTERVAL_SECONDS
 
-    def _list_requests(self) -> dict[NamespacedName, list[Pod]]:
-        """Return the names that pods and MeshServices use, with their pods. The oldest come first."""
-        requests = [(pod.created, (pod.namespace, pod.service), [pod]) for pod in self._cluster.list_pods()]
+    def _list_requests(self) -> dict[str, list[Pod]]:
+        """Return the services that pods and MeshServices name, with their pods. The oldest come first."""
+        requests = [(pod.created, join_service(pod.service, pod.namespace), [pod]) for pod in self._cluster.list_pods()]
         requests += [
-            (service["metadata"]["creationTimestamp"], get_namespaced_name(service), [])
-            for service in self._cluster.list_services()
+            (obj["metadata"]["creationTimestamp"], get_service_id(obj), []) for obj in self._cluster.list_services()
         ]
         if self._options.gateway:
-            requests.append(("", (self._options.namespace, GATEWAY_NAME), []))
-        pods_by_name: dict[NamespacedName, list[Pod]] = defaultdict(list)
-        for _, key, pods in sorted(requests):
-            pods_by_name[key] += pods
-        return pods_by_name
+            requests.append(("", qualify(GATEWAY_NAME, self._options.namespace), []))
+        pods_by_service: dict[str, list[Pod]] = defaultdict(list)
+        for _, service, pods in sorted(requests):
+            pods_by_service[service] += pods
+        return pods_by_service
+
+    def _admit(self, requests: Mapping[str, object]) -> tuple[dict[str, str], dict[str, Condition]]:
+        """Return the services that get users, with their namespace's UID, and why each other one gets none.
+
+        A service keeps its users without pods, so that it can start while the controller or a server is unavailable.
+        It gives way only if its namespace has too many services.
+        """
+        own_services = self._users.list_own_services()
+        uids: dict[str, str] = {}
+        rejections: dict[str, Condition] = {}
+        counts: Counter[str] = Counter()
+        for service in {**requests, **own_services}:
+            name, _, namespace = service.rpartition("_")
+            uid = self._cluster.get_namespace_uid(namespace)
+            is_kept = own_services.get(service) == uid and not self._cluster.is_disabled(namespace)
+            if service in requests and uid:
+                rejection = self._cluster.check_quota(namespace, name)
+                if not is_kept:
+                    rejection = check_name(name) or self._check_namespace(name, namespace) or rejection
+                    rejection = rejection or self._check_users(service)
+                if rejection:
+                    rejections[service] = rejection
+                    continue
+            elif not is_kept or counts[namespace] >= MAX_SERVICES_PER_NAMESPACE:
+                continue
+            uids[service] = uid
+            counts[namespace] += 1
+        return uids, rejections
+
+    def _check_namespace(self, name: str, namespace: str) -> Condition | None:
+        if self._cluster.is_enabled(namespace) or (name, namespace) == (GATEWAY_NAME, self._options.namespace):
+            return None
+        return describe_disabled_namespace(namespace)
 
     # --- Users --------------------------------------------------------------------------------------------------------
 
@@ -174,13 +192,11 @@ class Provisioner:
         self._denial_delay = RETRY_DELAY_SECONDS
         return None
 
-    async def _write_users(self, claim_uids: Mapping[str, str]) -> Condition | None:
-        """Remove released users, and write all Redis users at once. Return the reason if that is not possible."""
+    async def _write_users(self, uids: Mapping[str, str]) -> Condition | None:
+        """Remove obsolete users, and write all Redis users at once. Return the reason if that is not possible."""
         try:
-            await self._users.remove_released(claim_uids)
-            await self._users.put_redis_users(
-                {name: uid for name, uid in claim_uids.items() if not (check_name(name) or self._check_users(name))}
-            )
+            await self._users.remove_others(uids)
+            await self._users.put_redis_users(uids)
         except OSError as error:
             return self._report_unavailable(error)
         return None
@@ -203,8 +219,8 @@ class Provisioner:
             return Condition(
                 False,
                 _MANAGED_BY_POLICY,
-                f"`meshq policy` manages the credentials and permissions of {name}: its Secret comes from `meshq policy "
-                "render`, and a MeshService can set `route` and `scale` once an operator has created a MeshServiceClaim",
+                f"`meshq policy` manages the credentials and permissions of {format_service(name)}: its Secret "
+                "comes from `meshq policy render`",
             )
         return Condition(
             False,
@@ -212,65 +228,22 @@ class Provisioner:
             f"{user} exists, and this controller did not create it: choose another name, or have that user deleted",
         )
 
-    def _select_access(self, claim: KubeObject, service: KubeObject | None) -> tuple[MeshServiceAccess, str]:
-        """Return the service's access, and the JSON from which it came, for the claim's `status.acceptedAccess`.
+    # --- Secrets ------------------------------------------------------------------------------------------------------
 
-        While the MeshService is not accepted, the last accepted access applies, so that a typo neither stops the
-        service nor lifts its restrictions. Without one, or if it needs a withdrawn privilege, everything is denied.
-        """
-        if service is not None and isinstance(self._cluster.get_spec(service, claim), Condition):
-            text = (claim.get("status") or {}).get("acceptedAccess") or '{"access": {}}'
-        else:
-            spec = (service or {}).get("spec") or {}
-            text = json.dumps({"access": spec["access"]} if "access" in spec else {})
-        access = MeshServiceSpec.model_validate(json.loads(text)).access
-        if access is None:
-            return ALLOW_ALL if self._options.default_allow else DENY_ALL, text
-        return DENY_ALL if access.list_privileged_keys() and not claim["spec"].get("privileged") else access, text
-
-    # --- Claims and Secrets -------------------------------------------------------------------------------------------
-
-    async def _claim(self, namespace: str, name: str) -> Condition:
-        """Create the claim for an unclaimed name and return PENDING, or return the reason why that is not allowed."""
-        if conflict := self._check_users(name):
-            return conflict
-        assign_hint = f"ask an operator to assign the name {name} with a MeshServiceClaim"
-        if name == GATEWAY_NAME:
-            if namespace != self._options.namespace:
-                return Condition(
-                    False, "NameReserved", f"the name is reserved for meshq's gateway: choose another, or {assign_hint}"
-                )
-        elif not self._cluster.is_enabled(namespace):
+    async def _provide_secret(self, service: str, uid: str, pods: Sequence[Pod]) -> Condition:
+        name, namespace = split_namespace(service)
+        if not self._cluster.is_active(namespace):
+            return PENDING
+        # A new pod triggers a check, because it cannot start if the Secret was deleted.
+        state = (uid, pods[-1].uid if pods else "")
+        secret = await self._call_once(("write", service), state, partial(self._write_secret, service, uid))
+        if secret is None:
             return Condition(
                 False,
-                "NamespaceNotEnabled",
-                f"the namespace {namespace} cannot claim service names: label it {INJECT_METADATA_KEY}=enabled, or "
-                f"{assign_hint}",
+                _SECRET_CONFLICT,
+                f"the Secret {namespace}/meshq-{name} exists, and the controller did not create it: delete it, or use "
+                f"it on purpose with the pod annotation meshq.io/secret: meshq-{name}",
             )
-        if await self._secret_exists(namespace, name):
-            return _secret_conflict(namespace, name)
-        claim = {
-            "apiVersion": API_VERSION,
-            "kind": "MeshServiceClaim",
-            "metadata": {"name": name, "labels": MANAGED_BY_LABEL},
-            "spec": {"namespace": namespace},
-        }
-        if await self._api.send("POST", CLAIMS_PATH, claim, {409}):
-            logger.info("assigned the service name %s to the namespace %s", name, namespace)
-        return PENDING
-
-    def _get_secret_record(self, claim: KubeObject) -> KubeObject | None:
-        return self._secrets.get(claim["metadata"]["uid"]) or (claim.get("status") or {}).get("secret")
-
-    async def _provide_secret(self, claim: KubeObject, pods: Sequence[Pod]) -> Condition:
-        namespace, name = claim["spec"]["namespace"], claim["metadata"]["name"]
-        if not self._cluster.is_active(namespace):
-            return Condition(False, "NamespaceMissing", f"the namespace {namespace} does not exist, but owns the name")
-        # A new pod triggers a check, because it cannot start if the Secret was deleted.
-        state = (claim["metadata"]["uid"], pods[-1].uid if pods else "")
-        secret = await self._call_once(("write", name), state, partial(self._write_secret, claim))
-        if secret is None:
-            return _secret_conflict(namespace, name)
         # A kubelet refreshes a pod's volumes at once when the pod changes, and otherwise only about once a minute. The
         # status subresource accepts annotations, and permission to patch it does not allow changing the pod's images.
         patch = {"metadata": {"annotations": {CREDENTIALS_ANNOTATION: secret["uid"]}}}
@@ -282,41 +255,45 @@ class Provisioner:
                     )
         return PROVISIONED
 
-    async def _write_secret(self, claim: KubeObject) -> KubeObject | None:
-        """Update or create the claim's Secret, and return its record. Return None if another Secret has its name."""
-        namespace, name, uid = claim["spec"]["namespace"], claim["metadata"]["name"], claim["metadata"]["uid"]
-        secret = build_secret(f"meshq-{name}", namespace, self._users.build_secret_files(name, uid))
-        # Kubernetes deletes the Secret with its claim, even while the controller is down.
-        owner = {"apiVersion": API_VERSION, "kind": "MeshServiceClaim", "name": name, "uid": uid}
-        secret["metadata"] |= {"labels": MANAGED_BY_LABEL, "ownerReferences": [owner]}
-        path = f"/api/v1/namespaces/{namespace}/secrets"
-        if record := self._get_secret_record(claim):
-            update = secret | {"metadata": secret["metadata"] | {"uid": record["uid"]}}
-            if await self._api.send("PUT", f"{path}/meshq-{name}", update, {404, 409}):
-                return record
-        created = await self._api.send("POST", path, secret, {409})
-        if created is None:
-            return None
-        self._secrets[uid] = {key: created["metadata"][key] for key in ("uid", "creationTimestamp")}
-        logger.info("created the Secret %s/meshq-%s", namespace, name)
-        return self._secrets[uid]
+    async def _write_secret(self, service: str, uid: str) -> KubeObject | None:
+        """Update or create the service's Secret, and return its metadata. Return None if another one has its name."""
+        secret, path = self._build_secret(service, self._users.build_secret_files(service, uid))
+        # Kubernetes rejects a change of the type with 422.
+        written = await self._api.send("PUT", f"{path}/{secret['metadata']['name']}", secret, {404, 422})
+        if written is None and (written := await self._api.send("POST", path, secret, {409})):
+            logger.info("created the Secret of %s", format_service(service))
+        return written and {key: written["metadata"][key] for key in ("uid", "creationTimestamp")}
 
-    async def _secret_exists(self, namespace: str, name: str) -> bool:
+    async def _secret_exists(self, service: str) -> bool:
         """Return whether the service's Secret exists, by a dry run of creating it."""
-        secret = build_secret(f"meshq-{name}", namespace, {})
-        return await self._api.send("POST", f"/api/v1/namespaces/{namespace}/secrets?dryRun=All", secret, {409}) is None
+        secret, path = self._build_secret(service, {})
+        return await self._api.send("POST", f"{path}?dryRun=All", secret, {409}) is None
+
+    def _build_secret(self, service: str, files: dict[str, str]) -> tuple[KubeObject, str]:
+        """Return the service's Secret, and the API path of its collection."""
+        name, _, namespace = service.rpartition("_")
+        secret = build_secret(f"meshq-{name}", namespace, files) | {"type": SECRET_TYPE}
+        # Kubernetes deletes the Secret with meshq's namespace.
+        owner = {"apiVersion": "v1", "kind": "Namespace", "name": self._options.namespace}
+        owner["uid"] = self._cluster.get_namespace_uid(self._options.namespace)
+        secret["metadata"] |= {"labels": MANAGED_BY_LABEL, "ownerReferences": [owner]}
+        return secret, f"/api/v1/namespaces/{namespace}/secrets"
 
     # --- Events -------------------------------------------------------------------------------------------------------
 
-    async def _warn(self, key: NamespacedName, pods: Sequence[Pod], result: Condition) -> None:
+    async def _warn(self, service: str, pods: Sequence[Pod], result: Condition) -> None:
         """Explain to a service's pods why they get no credentials, unless they have them from another source."""
         if not pods or result.is_true or result.is_transient:
             return
-        may_have_own_secret = result.reason not in ("NameTaken", "InvalidName", _SECRET_CONFLICT)
-        if may_have_own_secret and await self._call_once(("exists", key), None, partial(self._secret_exists, *key)):
+        may_have_own_secret = result.reason not in ("InvalidName", _SECRET_CONFLICT)
+        if may_have_own_secret and await self._call_once(
+            ("exists", service), None, partial(self._secret_exists, service)
+        ):
             return
         warned_pods = pods[-MAX_WARNED_PODS:]
-        await self._call_once(("warn", key), (warned_pods, result), partial(self._create_events, warned_pods, result))
+        await self._call_once(
+            ("warn", service), (warned_pods, result), partial(self._create_events, warned_pods, result)
+        )
 
     async def _create_events(self, pods: Sequence[Pod], result: Condition) -> None:
         now = format_now()
@@ -354,12 +331,3 @@ class Provisioner:
         for key, (called_at, _, _) in list(islice(self._recent_calls.items(), MAX_RECHECKS_PER_RUN)):
             if self._clock.monotonic() - called_at >= RECHECK_AFTER_SECONDS:
                 del self._recent_calls[key]
-
-
-def _secret_conflict(namespace: str, name: str) -> Condition:
-    return Condition(
-        False,
-        _SECRET_CONFLICT,
-        f"the Secret {namespace}/meshq-{name} exists, and the controller did not create it for the current claim: "
-        f"delete it, or use it on purpose with the pod annotation meshq.io/secret: meshq-{name}",
-    )

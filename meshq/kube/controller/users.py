@@ -1,14 +1,14 @@
-"""The RabbitMQ and Redis users of claimed service names.
+"""The RabbitMQ and Redis users of services.
 
-Every user that the controller creates has a marker that names the mesh, the cluster and the claim: a tag in RabbitMQ,
-and a Pub/Sub channel in Redis, which grants nothing because services have no Pub/Sub commands. The controller changes
+Every user that the controller creates has a marker that names the mesh, the cluster and the namespace's UID: a tag in
+RabbitMQ, and a Pub/Sub channel in Redis, which grants nothing because services have no Pub/Sub commands. The controller changes
 and removes only users with its own marker, so it needs no other record of what it has created.
 """
 
 import logging
-import re
 from collections import defaultdict
-from collections.abc import Iterable, Mapping
+from collections.abc import Callable, Iterable, Mapping
+from functools import partial
 from pathlib import Path
 from urllib.parse import quote
 
@@ -16,20 +16,24 @@ from meshq.adapters.amqp.administration import BrokerAdmin
 from meshq.adapters.amqp.http_endpoint import run_in_daemon_thread
 from meshq.adapters.amqp.url import parse_amqp_url
 from meshq.adapters.redis.administration import RedisUserAdmin
+from meshq.adapters.tls import read_ca_certificates
 from meshq.core.acl import definitions
-from meshq.core.acl.definitions import CLAIM_MARKER_PREFIX, MESHQ_USER_TAG, Definitions, get_tags
+from meshq.core.acl.definitions import CONTROLLER_MARKER_PREFIX, MESHQ_USER_TAG, Definitions, get_tags
 from meshq.core.acl.permissions import UserPermissions, service_acl_rules
-from meshq.core.names import OPERATOR_NAME
+from meshq.core.names import OPERATOR_NAME, format_service, get_namespace, qualify_event
 from meshq.core.protocol.declarations import shared_topology
+from meshq.core.protocol.topology import EVENTS_EXCHANGE, NAME_PREFIX, RETURN_EXCHANGE, log_queue
 from meshq.formats.access_policy import AccessPolicy
-from meshq.kube.access_policy import PasswordDeriver, build_redis_user_rules, build_sidecar_settings, redis_user
-from meshq.kube.pod import SETTINGS_DIR, SETTINGS_FILE
+from meshq.kube.access_policy import (
+    PasswordDeriver,
+    build_redis_user_rules,
+    build_sidecar_files,
+    build_sidecar_settings,
+    redis_user,
+)
 from meshq.settings.servers import ServerSettings
 
 logger = logging.getLogger(__name__)
-
-CA_FILE = "ca.crt"
-_CERTIFICATE = re.compile(r"-----BEGIN CERTIFICATE-----[^-]+-----END CERTIFICATE-----")
 
 
 class ServerUsers:
@@ -47,8 +51,7 @@ class ServerUsers:
         ca: Path | None,
     ) -> None:
         self._broker, self._redis, self._root_passwords = broker, redis, passwords
-        uses_tls = settings.broker_url.startswith("amqps") or settings.registry_url.startswith("rediss")
-        self._ca = ca if uses_tls else None
+        self._ca = ca
         self._vhost = parse_amqp_url(settings.broker_url).vhost
         self._addresses = AccessPolicy.model_construct(
             mesh=settings.mesh,
@@ -72,7 +75,7 @@ class ServerUsers:
         """Read all users from both servers."""
         if self._root_passwords is None:
             raise PermissionError("passwords are derived from MESHQ_CONTROL_SECRET, which is not set")
-        self._marker_prefix = f"{CLAIM_MARKER_PREFIX}{self._addresses.mesh}:{cluster_id}:"
+        self._marker_prefix = f"{CONTROLLER_MARKER_PREFIX}{self._addresses.mesh}:{cluster_id}:"
         actual = await run_in_daemon_thread(lambda: self._broker.list_users(self._vhost))
         users: dict[str, Definitions] = defaultdict(lambda: defaultdict(list))
         for kind in ("users", "permissions", "topic_permissions"):
@@ -93,34 +96,38 @@ class ServerUsers:
             if MESHQ_USER_TAG in self._get_broker_tags(name) and user["permissions"] and name != OPERATOR_NAME
         ]
 
+    def list_own_services(self) -> dict[str, str]:
+        """Return the services whose RabbitMQ user this controller created, each with the UID of its namespace."""
+        return {name: uid for name in self._broker_users if (uid := self._find_uid(self._get_broker_tags(name)))}
+
     def find_foreign_user(self, name: str) -> str:
         """Return a description of a user with this service's name that the controller did not create, or ""."""
-        if name in self._broker_users and not self._find_claim(self._get_broker_tags(name)):
+        if name in self._broker_users and not self._find_uid(self._get_broker_tags(name)):
             return f"the RabbitMQ user {name}"
         user = redis_user(self._addresses, name)
-        if any(rules and not self._find_redis_claim(rules) for rules in self._redis_users.get(user, ())):
+        if any(rules and not self._find_redis_uid(rules) for rules in self._redis_users.get(user, ())):
             return f"the Redis user {user}"
         return ""
 
-    async def remove_released(self, claim_uids: Mapping[str, str]) -> None:
-        """Remove the controller's users whose claim is not in `claim_uids`. The servers close their connections."""
-        prefix, released_users = redis_user(self._addresses, ""), []
+    async def remove_others(self, namespace_uids: Mapping[str, str]) -> None:
+        """Remove the controller's users, except those of these services and UIDs. The servers close their connections."""
+        prefix, obsolete_users = redis_user(self._addresses, ""), []
         for user, rules_by_server in self._redis_users.items():
-            uids = {self._find_redis_claim(rules) for rules in rules_by_server if rules}
-            if "" not in uids and uids != {claim_uids.get(user.removeprefix(prefix))}:
-                released_users.append(user)
-        if released_users:
-            await self._redis.remove_users(released_users)
+            uids = {self._find_redis_uid(rules) for rules in rules_by_server if rules}
+            if "" not in uids and uids != {namespace_uids.get(user.removeprefix(prefix))}:
+                obsolete_users.append(user)
+        if obsolete_users:
+            await self._redis.remove_users(obsolete_users)
         for name in list(self._broker_users):
-            if self._find_claim(self._get_broker_tags(name)) not in ("", claim_uids.get(name)):
+            if self._find_uid(self._get_broker_tags(name)) not in ("", namespace_uids.get(name)):
                 await run_in_daemon_thread(lambda: self._broker.delete_user(name))  # noqa: B023 - awaited at once
                 del self._broker_users[name]
-                logger.info("removed the users of %s, because its claim was deleted", name)
+                logger.info("removed the users of %s", format_service(name))
 
-    async def put_redis_users(self, claim_uids: Mapping[str, str]) -> None:
+    async def put_redis_users(self, namespace_uids: Mapping[str, str]) -> None:
         """Create or repair the Redis users of these services, which must have no foreign user."""
         desired = {}
-        for name, uid in claim_uids.items():
+        for name, uid in namespace_uids.items():
             user = redis_user(self._addresses, name)
             rules = service_acl_rules(self._addresses.mesh, name, cluster=self._redis.is_cluster)
             desired[user] = build_redis_user_rules(user, self._passwords(uid), (*rules, f"&{self._marker_prefix}{uid}"))
@@ -137,15 +144,17 @@ class ServerUsers:
             for user, rules in desired.items()
         }
 
-    async def put_broker_user(self, name: str, claim_uid: str, permissions: UserPermissions) -> None:
+    async def put_broker_user(self, name: str, namespace_uid: str, permissions: UserPermissions) -> None:
         """Create or repair a service's RabbitMQ user."""
-        user = definitions.user_definition(name, self._passwords(claim_uid).derive(name))
+        user = definitions.user_definition(name, self._passwords(namespace_uid).derive(name))
         desired: Definitions = defaultdict(list, vhosts=[{"name": self._vhost}])
-        desired["users"] = [user | {"tags": [f"{self._marker_prefix}{claim_uid}"]}]
+        desired["users"] = [user | {"tags": [f"{self._marker_prefix}{namespace_uid}"]}]
         desired.update(definitions.permission_definitions([permissions], self._vhost))
         actual = {**self._broker_users.get(name, {}), "vhosts": desired["vhosts"]}
         changes = list(definitions.diff_definitions(desired, actual))
-        if any(change.change == "change" and change.kind != "users" for change in changes):
+        # Other namespaces can change what a service may read, by sharing events. That must not disconnect it.
+        is_changed = any(change.change == "change" and change.kind != "users" for change in changes)
+        if is_changed and _get_write_permissions(actual) != _get_write_permissions(desired):
             self._users_to_disconnect.add(name)
         if changes:
             if not self._has_topology:
@@ -156,13 +165,27 @@ class ServerUsers:
             await run_in_daemon_thread(lambda: self._broker.close_connections(name))
             self._users_to_disconnect.remove(name)
 
-    def build_secret_files(self, name: str, claim_uid: str) -> dict[str, str]:
+    async def remove_bindings(self, is_denied: Callable[[str, str], bool]) -> None:
+        """Remove the denied bindings to events. The broker checks a binding only when it is created.
+
+        Their owners are disconnected, because a busy channel could otherwise bind again.
+        """
+        for exchange in (EVENTS_EXCHANGE, RETURN_EXCHANGE) if self.list_own_services() else ():
+            remove = partial(self._broker.remove_bindings, self._vhost, exchange, is_denied)
+            for destination in await run_in_daemon_thread(remove):
+                logger.info("unbound %s from events that are no longer shared", destination)
+                self._users_to_disconnect |= {
+                    name
+                    for name in self.list_own_services()
+                    if destination.startswith(
+                        (f"{NAME_PREFIX}{name}.", log_queue(qualify_event("", get_namespace(name))))
+                    )
+                }
+
+    def build_secret_files(self, name: str, namespace_uid: str) -> dict[str, str]:
         """Return the files with which the service's sidecars log in: their settings, and the servers' private CA."""
-        settings = build_sidecar_settings(self._addresses, name, self._passwords(claim_uid))
-        if self._ca is None:
-            return {SETTINGS_FILE: settings}
-        certificates = _CERTIFICATE.findall(self._ca.read_text("latin-1"))  # a PEM file can also hold a private key
-        return {SETTINGS_FILE: f"{settings}tlsCa: {SETTINGS_DIR}/{CA_FILE}\n", CA_FILE: "\n".join([*certificates, ""])}
+        settings = build_sidecar_settings(self._addresses, name, self._passwords(namespace_uid))
+        return build_sidecar_files(self._addresses, settings, read_ca_certificates(self._ca))
 
     async def _declare_topology(self) -> None:
         desired: Definitions = defaultdict(list, definitions.topology_definitions(shared_topology(), self._vhost))
@@ -174,20 +197,25 @@ class ServerUsers:
         await run_in_daemon_thread(declare)
         self._has_topology = True
 
-    def _passwords(self, claim_uid: str) -> PasswordDeriver:
+    def _passwords(self, namespace_uid: str) -> PasswordDeriver:
         assert self._root_passwords is not None
-        return self._root_passwords.for_claim(claim_uid)
+        return self._root_passwords.for_namespace(namespace_uid)
 
     def _get_broker_tags(self, name: str) -> list[str]:
         return [tag for user in self._broker_users[name]["users"] for tag in get_tags(user)]
 
-    def _find_redis_claim(self, rules: str) -> str:
-        return self._find_claim(rule.removeprefix("&") for rule in rules.split())
+    def _find_redis_uid(self, rules: str) -> str:
+        return self._find_uid(rule.removeprefix("&") for rule in rules.split())
 
-    def _find_claim(self, markers: Iterable[str]) -> str:
-        """Return the UID of the claim that this controller's marker names, or "" if there is no such marker."""
+    def _find_uid(self, markers: Iterable[str]) -> str:
+        """Return the UID of the namespace that this controller's marker names, or "" if there is no such marker."""
         prefix = self._marker_prefix
         return next((marker.removeprefix(prefix) for marker in markers if marker.startswith(prefix)), "")
+
+
+def _get_write_permissions(user: Definitions) -> set[tuple[str, str]]:
+    items = (*user.get("permissions", ()), *user.get("topic_permissions", ()))
+    return {(item.get("exchange", ""), item["write"]) for item in items}
 
 
 def _strip_credentials(url: str, *, keep_path: bool) -> str:

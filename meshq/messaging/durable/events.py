@@ -23,7 +23,7 @@ from meshq.core.http import (
     get_header,
     method_not_allowed_response,
 )
-from meshq.core.names import EventAddress, InvalidNameError, parse_event
+from meshq.core.names import EventAddress, InvalidNameError, parse_event, split_namespace
 from meshq.core.protocol import topology
 from meshq.core.protocol.call import parse_deadline_header, parse_delay_header, parse_key_header, parse_priority_header
 from meshq.core.protocol.cloudevents import (
@@ -90,17 +90,23 @@ class EventPublisher:
         self._send = send
         self._tasks = tasks
         self._is_received_idempotency_key = is_received_key
-        self._event_source = f"/{sender.service}".encode()
+        name, self._namespace = split_namespace(sender.service)
+        self._event_source = f"/{name}".encode()
 
     def handle(self, exchange: HttpExchange, request_headers: SplitHeaders, target: bytes) -> None:
         """Serve a publish request. Its events are published even if the client disconnects."""
-        self._tasks.start(
-            _respond(exchange, self.publish(exchange.request, request_headers, target)), "publish an event"
-        )
+        response = self.publish(exchange.request, request_headers, target, self._namespace)
+        self._tasks.start(_respond(exchange, response), "publish an event")
 
-    def publish(self, request: HttpRequest, request_headers: SplitHeaders, target: bytes) -> Awaitable[HttpResponse]:
-        """Parse an event or a batch, and return the future response. Raise `ProblemError` if the request is invalid."""
-        address = _parse_event_address(target.partition(b"?")[0])
+    def publish(
+        self, request: HttpRequest, request_headers: SplitHeaders, target: bytes, namespace: str = ""
+    ) -> Awaitable[HttpResponse]:
+        """Parse an event or a batch of `namespace`, and return the future response.
+
+        Raises:
+            ProblemError: The request is invalid.
+        """
+        address = _parse_event_address(target.partition(b"?")[0], namespace)
         if request.method != b"POST":
             return asyncio.sleep(0, method_not_allowed_response(b"POST", "publish events with POST"))
         content_mode = detect_content_mode(get_header(request_headers.headers, b"content-type"))
@@ -287,10 +293,10 @@ def _record_outcome(sender: Sender, context: _PublishContext, event_id: str, out
 
 
 @lru_cache(maxsize=4096)  # an app publishes the same few event types repeatedly
-def _parse_event_address(path: bytes) -> EventAddress:
+def _parse_event_address(path: bytes, namespace: str) -> EventAddress:
     text = unquote(path[len(PATH_PREFIX) :].decode("latin-1"))
     try:
-        return parse_event(text)
+        return parse_event(text, namespace)
     except InvalidNameError as error:
         raise problem_error(Code.BAD_ADDRESS, str(error)) from error
 

@@ -7,8 +7,9 @@ blocking query. A blocked request uses a timer, not a task.
 import asyncio
 from urllib.parse import parse_qsl
 
-from meshq.core.errors import Code, Problem, ProblemError, problem_error
+from meshq.core.errors import Code, Problem, ProblemError, as_problem_error, problem_error
 from meshq.core.http import HttpResponse, SplitHeaders
+from meshq.core.names import get_namespace, qualify_name
 from meshq.core.registry import views
 from meshq.core.registry.instances import EMPTY_SNAPSHOT, Snapshot
 from meshq.interfaces import HttpExchange
@@ -24,9 +25,13 @@ Each of them holds a connection to the sidecar, and the app needs connections fo
 
 
 class ServicesApi:
-    """Handles `/v1/services`. Every new registry snapshot must be passed to `on_snapshot`."""
+    """Handles `/v1/services`. Every new registry snapshot must be passed to `on_snapshot`.
 
-    def __init__(self) -> None:
+    The list has the services of `namespace`. Those of other namespaces can be read by their qualified names.
+    """
+
+    def __init__(self, namespace: str = "") -> None:
+        self._namespace = namespace
         self._snapshot = EMPTY_SNAPSHOT
         self._response_cache: dict[str, HttpResponse] = {}
         """Responses built from the current snapshot, by service name."""
@@ -109,17 +114,21 @@ class ServicesApi:
             return Problem(Code.UNAVAILABLE, "no registry snapshot has been received yet").as_response()
         response = self._response_cache.get(service_name)
         if response is None:
-            response = _build_response(snapshot, service_name)
+            response = _build_response(snapshot, service_name, self._namespace)
             if response.status == 200:  # unknown names would grow the cache without bound
                 self._response_cache[service_name] = response
         return response._replace(headers=list(response.headers))
 
 
-def _build_response(snapshot: Snapshot, service_name: str) -> HttpResponse:
+def _build_response(snapshot: Snapshot, service_name: str, namespace: str) -> HttpResponse:
+    body: object
     try:
-        return views.services_response(
-            snapshot,
-            views.service_detail_as_json(snapshot, service_name) if service_name else views.services_as_json(snapshot),
-        )
+        if service_name:
+            with as_problem_error(Code.UNKNOWN_SERVICE):
+                body = views.service_detail_as_json(snapshot, qualify_name(service_name, namespace))
+        else:
+            names = sorted(name for name in snapshot.services if get_namespace(name) == namespace)
+            body = [views.service_as_json(snapshot.services[name], snapshot) for name in names]
     except ProblemError as error:
-        return views.services_response(snapshot, error.problem.as_response())
+        body = error.problem.as_response()
+    return views.services_response(snapshot, body)

@@ -11,6 +11,7 @@ from meshq import __version__
 from meshq.core.delivery.circuit_breaker import CircuitState
 from meshq.core.errors import Code, as_problem_error, problem_error
 from meshq.core.http import SplitHeaders, json_response
+from meshq.core.names import format_service
 from meshq.core.registry.instance_updates import merge_metadata, parse_patch, parse_pause
 from meshq.core.registry.instances import InstanceLoad
 from meshq.interfaces import BlobStore, Broker, BrokerState, HttpExchange, Metrics, Spool
@@ -186,7 +187,9 @@ class SidecarStatus:
             register_gauge("spool_lost", "Spooled messages lost to disk corruption", lambda: spool.lost_count)
         gauges.register_counters("dns_queries", "Queries to mesh DNS by outcome", "result", self.get_dns_query_counts)
         gauges.register_build_info(
-            version=__version__, service=self.settings.service, service_version=str(self.settings.service_version)
+            version=__version__,
+            service=format_service(self.settings.service),
+            service_version=str(self.settings.service_version),
         )
 
 

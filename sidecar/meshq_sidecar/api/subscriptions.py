@@ -39,6 +39,7 @@ class SubscriptionsApi:
     Attributes:
         receives_events: Whether an app is connected that can receive events.
         durable_enabled: Whether the service accepts durable messages (MESHQ_DURABLE).
+        namespace: MESHQ_NAMESPACE.
         drain_timeout: MESHQ_DRAIN_TIMEOUT, in seconds.
     """
 
@@ -47,6 +48,7 @@ class SubscriptionsApi:
     tasks: BackgroundTasks
     receives_events: Callable[[], bool]
     durable_enabled: bool = True
+    namespace: str = ""
     drain_timeout: float = math.inf
 
     def __post_init__(self) -> None:
@@ -105,7 +107,7 @@ class SubscriptionsApi:
             )
         if not self.durable_enabled:
             raise problem_error(Code.BAD_REQUEST, "cannot subscribe without durable queues: set MESHQ_DURABLE=1")
-        subscription = _parse_subscription(name, body)
+        subscription = _parse_subscription(name, body, self.namespace)
         try:
             previous_record, subscription_json = await self.subscription_manager.put(subscription)
         except SubscriptionConflictError as error:
@@ -142,7 +144,7 @@ class SubscriptionsApi:
         return _not_found_response(name) if remaining_event_count is None else HttpResponse(204, [])
 
 
-def _parse_subscription(name: str, body: bytes | None) -> Subscription:
+def _parse_subscription(name: str, body: bytes | None, namespace: str) -> Subscription:
     with as_problem_error(Code.BAD_REQUEST):
         validate_subscription_name(name)
     try:
@@ -150,7 +152,7 @@ def _parse_subscription(name: str, body: bytes | None) -> Subscription:
     except (ValueError, RecursionError) as error:
         raise problem_error(Code.BAD_REQUEST, f"the body is not JSON: {error}") from error
     with as_problem_error(Code.BAD_REQUEST, "the subscription is malformed"):
-        return parse_subscription(document, name)
+        return parse_subscription(document, name).qualify(namespace)
 
 
 def _not_found_response(name: str) -> HttpResponse:

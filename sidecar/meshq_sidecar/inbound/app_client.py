@@ -7,6 +7,7 @@ from functools import partial
 
 from meshq.aio.tasks import noop, resolve_future
 from meshq.core.http import FailureKind, Headers, HttpRequest, HttpResponse, RequestFailure, get_header, split_headers
+from meshq.core.names import format_service, get_namespace, split_namespace
 from meshq.core.protocol.message import Request
 from meshq.core.streams import BodyStream
 from meshq.core.subscriptions.records import EVENTS_PATH
@@ -140,8 +141,7 @@ class AppClient:
         """Send a request to the app, as `HttpClient.request` does, and return the function that cancels it."""
         if request.unversioned:
             self._on_unversioned_call(source.topic)
-        message_topic = request.event or source.topic
-        headers = self._build_headers(request, message_topic, sender)
+        headers = self._build_headers(request, source, sender)
         if source.holds_results:  # this sidecar built the callback request, so its mesh headers are trusted
             headers += [header for header in request.headers if header[0].lower().startswith(b"meshq-request-")]
         target = request.target if source.path is None else source.path
@@ -176,14 +176,17 @@ class AppClient:
             self._on_connection_refused()
         app_request.on_done(outcome)
 
-    def _build_headers(self, request: Request, topic: str, sender: SenderIdentity) -> Headers:
+    def _build_headers(self, request: Request, source: QueueSource, sender: SenderIdentity) -> Headers:
+        topic = request.event or source.topic
         mesh_headers = [
             (b"Meshq-Message-Id", request.id.encode()),
             (b"Meshq-Attempt", b"%d" % request.attempt),
-            (b"Meshq-Topic", topic.encode()),
+            (b"Meshq-Topic", split_namespace(topic)[0].encode()),
         ]
         if sender.name:
-            mesh_headers.append((b"Meshq-Caller" if sender.verified else b"Meshq-Caller-Claimed", sender.name.encode()))
+            namespace = get_namespace(source.topic)  # without one, the sender may be any broker user, such as my_app
+            caller = (format_service(sender.name, namespace) if namespace else sender.name).encode()
+            mesh_headers.append((b"Meshq-Caller" if sender.verified else b"Meshq-Caller-Claimed", caller))
         if request.deadline_ms is not None:
             mesh_headers.append((b"Meshq-Deadline", b"%d" % request.deadline_ms))
         if request.durable:

@@ -43,6 +43,8 @@ class QueueSource(NamedTuple):
 
     Resubscribing to such a queue would hand it to another instance.
     """
+    event_namespace: str = ""
+    """For a subscription to the events of a namespace: that namespace."""
     timeout: float | None = None
     """The subscription's own app timeout, in seconds."""
 

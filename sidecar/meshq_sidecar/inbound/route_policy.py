@@ -1,7 +1,7 @@
 """Enforces this service's route policy on inbound messages."""
 
 from meshq.core.errors import Code, Problem
-from meshq.core.names import OPERATOR_NAME
+from meshq.core.names import OPERATOR_NAME, format_service, get_namespace
 from meshq.core.protocol.message import Request
 from meshq.core.registry.route_policy import RetryPolicy
 from meshq.messaging.sender import SnapshotSource
@@ -58,6 +58,12 @@ class InboundPolicy:
         """Return the error for a message whose sender is not allowed, or whose body is too large."""
         if source.holds_calls and (problem := self.check_caller(sender)):
             return problem
+        if source.event_namespace and self._verifies_callers and not _is_in(sender, source.event_namespace):
+            # Topic permissions do not apply to a message that its sender's own queue dead-letters to the exchange.
+            return Problem(
+                Code.DENIED,
+                f"the broker did not authenticate the event's publisher as a service of {source.event_namespace}",
+            )
         if request.streamed_body is not None:
             if not request.number:
                 return Problem(Code.BAD_REQUEST, "the call has a streamed body, but no caller that could send it")
@@ -70,16 +76,16 @@ class InboundPolicy:
         policy = self._snapshot_source.snapshot.policies.get(self._service)
         if policy is None or policy.allow is None:
             return None
-        name = sender.name or "an anonymous caller"
+        service, name = format_service(policy.service), format_service(sender.name) or "an anonymous caller"
         if self._verifies_callers and not sender.verified:
             return Problem(
                 Code.DENIED,
-                f"{policy.service} accepts calls only from certain services, and the broker did not authenticate this "
+                f"{service} accepts calls only from certain services, and the broker did not authenticate this "
                 f"call as coming from {name}: give the caller a broker user named after its service",
             )
         if sender.name in policy.allow:
             return None
-        return Problem(Code.DENIED, f"the route policy of {policy.service} does not allow calls from {name}")
+        return Problem(Code.DENIED, f"the route policy of {service} does not allow calls from {name}")
 
     def check_publisher(self, broker_user: str) -> Problem | None:
         """Apply `check_caller` to an undecodable message, of which only the publishing broker user is known.
@@ -90,3 +96,7 @@ class InboundPolicy:
         if not self._verifies_callers or broker_user in (self._service, OPERATOR_NAME):
             return None
         return self.check_caller(SenderIdentity(broker_user, bool(broker_user)))
+
+
+def _is_in(sender: SenderIdentity, namespace: str) -> bool:
+    return sender.verified and (sender.name == OPERATOR_NAME or get_namespace(sender.name) == namespace)

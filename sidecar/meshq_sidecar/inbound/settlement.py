@@ -170,7 +170,10 @@ class Settlement:
 
     async def republish(self, message: Message, request: Request, delay_seconds: int = 0, queue: str = "") -> None:
         """Send `request` through the delay queues to `queue`, by default the one that the message came from."""
-        delivery, request = message.lease.delivery, request._replace(verified_caller=message.sender.verified_name)
+        delivery, request = (
+            message.lease.delivery,
+            request.republished_by(self._broker.user, message.sender.verified_name),
+        )
         if request.attempt_key == message.lease.attempt_key:  # unchanged, it would be dropped as a copy
             request = request._replace(hops=message.request.hops + 1)
         routing_key = topology.delay_routing_key(delay_seconds, queue or delivery.queue)

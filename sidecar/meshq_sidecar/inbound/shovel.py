@@ -206,7 +206,7 @@ class StoppedVersionShovel:
     async def _republish(self, request: Request, target_topic: str, delivery: Delivery) -> bool:
         verifies_callers = self._broker.user == self._identity.service
         sender = identify_sender(request, delivery.user_id, self._identity.service, verifies_callers)
-        request = request._replace(verified_caller=sender.verified_name)
+        request = request.republished_by(self._broker.user, sender.verified_name)
         if request.durable:
             return await self._republish_durable(request, target_topic, delivery)
         remaining_ms = get_remaining_ms(request, self._clock.mesh_ms(), self._clock.is_synchronized, 0)

@@ -5,6 +5,7 @@ skipped a release"). Republishing makes this service the message's broker user, 
 that records the original sender. The envelope is a dead-letter record with the reason `ENVELOPE_REASON`.
 """
 
+from meshq.core.names import MAX_SERVICE_ID_LENGTH
 from meshq.core.protocol import topology
 from meshq.core.protocol.message import DeadLetter, is_valid_message_id
 from meshq.core.protocol.message_codec import DecodeError, decode, encode_dead_letter
@@ -55,7 +56,14 @@ def wrap_delivery(
     # truncated below to the maximum length of a service name
     user = delivery.user_id if is_valid_message_id(delivery.user_id) else ""
     record = DeadLetter(
-        message_id, ENVELOPE_REASON, detail, delivery.queue, first_seen_ms, identity, delivery.body, sender=user[:63]
+        message_id,
+        ENVELOPE_REASON,
+        detail,
+        delivery.queue,
+        first_seen_ms,
+        identity,
+        delivery.body,
+        sender=user[:MAX_SERVICE_ID_LENGTH],
     )
     return encode_dead_letter(record)
 

@@ -14,7 +14,7 @@ from collections.abc import Awaitable, Callable
 from typing import Any
 
 from meshq.aio.tasks import BackgroundTasks, wait_for_event
-from meshq.core.names import format_host_port
+from meshq.core.names import format_host_port, service_as_fields
 from meshq.core.registry.instances import (
     ADMIN_ENDPOINT,
     EMPTY_SNAPSHOT,
@@ -236,7 +236,7 @@ class Membership:
     def as_json(self) -> dict[str, Any]:
         instance, missing_dependencies = self.registration.instance, self.missing_dependencies
         return {
-            "service": instance.service,
+            **service_as_fields(instance.service),
             "version": str(instance.version),
             "instance": instance.id,
             "state": self.state_machine.status.state.value,

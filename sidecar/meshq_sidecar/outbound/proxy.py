@@ -10,7 +10,7 @@ from hmac import compare_digest
 from typing import NamedTuple
 from urllib.parse import SplitResult, urlsplit
 
-from meshq.core.errors import Code, ProblemError, problem_error
+from meshq.core.errors import Code, ProblemError, as_problem_error, problem_error
 from meshq.core.hosts import (
     HostKind,
     classify_host,
@@ -96,6 +96,7 @@ class OutboundProxy:
         self._passthrough_hosts = frozenset(settings.passthrough)
         self._port = settings.port
         self._domain = settings.domain
+        self._namespace = settings.namespace
         self._api_token = settings.api_token.encode()
         self._addresses_by_intercept_port = settings.intercept
         self._checks_origin = settings.origins == "local"
@@ -185,7 +186,9 @@ class OutboundProxy:
             destination = split_path(target).address
         if not isinstance(destination, Address):
             return destination is HostKind.EXTERNAL  # the sidecar's own API needs complete bodies
-        return self._caller.should_stream(parse_call(request, destination, target, b"", parsed_headers))
+        return self._caller.should_stream(
+            parse_call(request, _qualify(destination, self._namespace), target, b"", parsed_headers)
+        )
 
     def _call_scaled_to_zero_service(self, exchange: HttpExchange, address: Address, target: bytes) -> None:
         """Call a service that is scaled to zero. The call waits in its queue and activates the service."""
@@ -259,7 +262,7 @@ class OutboundProxy:
         )
         call = parse_call(
             exchange.request,
-            address,
+            _qualify(address, self._namespace),
             target,
             prefix,
             parsed_headers,
@@ -328,6 +331,12 @@ class OutboundProxy:
     def _get_captured_service(self, host: str) -> str | None:
         name = bare_host(host)
         return None if name is None else self._resolver.get_captured_service(name)
+
+
+@lru_cache(maxsize=4096)  # an app calls the same few addresses repeatedly
+def _qualify(address: Address, namespace: str) -> Address:
+    with as_problem_error(Code.BAD_ADDRESS):
+        return address.qualify(namespace)
 
 
 def _parse_absolute_url(target: bytes) -> SplitResult:

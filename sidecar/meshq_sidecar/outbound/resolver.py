@@ -58,12 +58,12 @@ class HostResolver:
             The fully qualified name, or None if the service has instances or this service may not call it.
         """
         snapshot, cluster_zone = self._get_snapshot(), self.zone.cluster
-        service_record = snapshot.services.get(service)
+        service_record = self.zone.find_service(service, snapshot)
         if (
             cluster_zone is None
             or service_record is None
             or service_record.instances
-            or not snapshot.get_policy(service).is_allowed(self._own_service)
+            or not snapshot.get_policy(service_record.name).is_allowed(self._own_service)
         ):
             return None
         return cluster_fqdn(service, cluster_zone)
@@ -111,6 +111,8 @@ def build_zone(settings: Settings, search_domains: Sequence[str], *, ipv6: bool)
         ipv6: Whether the sidecar listens on ::1.
     """
     cluster_zone = detect_cluster_zone(search_domains) if settings.dns_capture else None
+    if cluster_zone is not None and settings.namespace:
+        cluster_zone = cluster_zone._replace(namespace=settings.namespace)
     excluded_services = frozenset[str]()
     if cluster_zone is not None:
         # The broker, the registry and passthrough hosts have cluster names too, but must not be captured.
@@ -122,7 +124,7 @@ def build_zone(settings: Settings, search_domains: Sequence[str], *, ipv6: bool)
             service for host in hosts if (service := parse_cluster_name(host, cluster_zone)) is not None
         )
     port = HTTP_PORT if HTTP_PORT in settings.host_ports else (*settings.host_ports, settings.port)[0]
-    return Zone(settings.domain, port, ipv6, cluster_zone, excluded_services)
+    return Zone(settings.domain, port, ipv6, cluster_zone, excluded_services, settings.namespace)
 
 
 def _normalize_host(text: str) -> str:

@@ -128,7 +128,12 @@ class LogReader:
         offset = self._last_offset = _get_offset(delivery, self._last_offset + 1)
         message_id = delivery.message_id if is_valid_external_id(delivery.message_id) else f"log-{offset}"
         body = _build_copy_body(
-            delivery, message_id, self._replay_spec.event_topic, self._clock.mesh_ms(), self._replay_started_ms
+            delivery,
+            message_id,
+            self._replay_spec.event_topic,
+            self._clock.mesh_ms(),
+            self._replay_started_ms,
+            self._publisher.broker.user,
         )
         pending_copy = _PendingCopy(
             delivery,
@@ -222,11 +227,11 @@ def _get_offset(delivery: Delivery, default: int) -> int:
 
 
 def _build_copy_body(
-    delivery: Delivery, message_id: str, event_topic: str, now_ms: int, replay_started_ms: int
+    delivery: Delivery, message_id: str, event_topic: str, now_ms: int, replay_started_ms: int, user: str
 ) -> bytes:
     """Encode a message from the event log for the subscription's queue, recording its authenticated sender.
 
-    The broker will report this service as the copy's publisher, so receivers trust the sender named in the body.
+    The broker will report `user`, this service, as the copy's publisher, so receivers trust the sender named in the body.
     Anything other than a single request is therefore wrapped in an envelope: copied unchanged, it could name any
     sender. Messages from an external stream are never decoded as meshq's wire format.
     """
@@ -241,4 +246,4 @@ def _build_copy_body(
         return wrap_delivery(delivery, message_id, now_ms)
     request = messages[0]
     verified_caller = delivery.user_id if delivery.user_id == request.caller else ""
-    return encode_request(request._replace(verified_caller=verified_caller, replay_ms=replay_started_ms))
+    return encode_request(request.republished_by(user, verified_caller)._replace(replay_ms=replay_started_ms))

@@ -104,10 +104,8 @@ def test_check_reports_missing_webhook_crash_loops_missing_sidecars_and_mixed_ve
     _patch_pod_status(
         dedicated_cluster, "orders", containerStatuses=[waits | {"state": {"waiting": {"reason": "CrashLoopBackOff"}}}]
     )
-    dedicated_cluster.kubectl("-n", "shop", "create", "secret", "generic", "meshq-orders")
     exit_code, findings = check(dedicated_cluster.kubeconfig)
     assert exit_code == 1
-    assert "warning: pods are waiting for credentials: shop/bills" in findings
     assert "bad: no webhook is installed to inject sidecars in shop" in findings
     assert (
         findings["bad: containers are in a crash loop: shop/orders"] == "kubectl -n shop logs orders -c app --previous"

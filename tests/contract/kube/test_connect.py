@@ -78,7 +78,7 @@ def test_client_uses_the_cluster_token_and_retries_only_reads_on_another_pod(
     api: FakeControlApi, capsys: pytest.CaptureFixture[str]
 ) -> None:
     with closing(create_client(None)) as client:
-        assert capsys.readouterr().err == "meshq: using Kubernetes context test, namespace infra\n"
+        assert capsys.readouterr().err == "meshq: using Kubernetes context test, installation namespace infra\n"
         request_json(client, STATUS)
         api.requests_to_drop = 1
         request_json(client, STATUS)

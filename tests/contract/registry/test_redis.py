@@ -643,7 +643,9 @@ async def test_watchers_learn_of_an_expired_lease_even_if_the_lease_sweep_was_in
     await backend.advance(5.1)
     async with backend.redis() as client:
         keys = RegistryKeys("test").service_and_policy_keys("orders")
-        reply = await client.fcall(function_name("service/sweep"), len(keys), *keys, 2 * TTL_MS, DOWN_RETENTION_MS, 0)
+        reply = await client.fcall(
+            function_name("service/sweep"), len(keys), *keys, 2 * TTL_MS, DOWN_RETENTION_MS, 0, 999
+        )
         assert msgpack.unpackb(reply)[0] == ["a"]
     assert await reader.wait_for_change(before.revision, 1) > before.revision
     notified = await reader.snapshot()

@@ -392,14 +392,35 @@ async def test_oversized_data_from_one_service_does_not_exhaust_reader_memory(us
                 await read_all()
                 evil.delete(about)
                 evil.zadd(lease, {"a": 2**50})
-                for n in range(20):  # a different value each time
-                    metadata = msgpack.packb({"a": f"{n:07d}" * 150_000})
+                for value in ([[[[]]]] * 300_000, "x" * 1000):
+                    metadata = msgpack.packb({"a": value})
                     evil.hset(inst, mapping={"a": record, "a:status": "1 ready 0 0 1 400 0", "a:meta": metadata})
                     await read_all()
                 assert (await registry.snapshot()).services["evil"].instances
                 assert tracemalloc.get_traced_memory()[1] < 15 * MIB
             finally:
                 tracemalloc.stop()
+
+
+async def test_service_cannot_hide_its_route_policy_by_corrupting_its_data(users: ServiceUsers) -> None:
+    async with users.sidecar(OPERATOR_NAME) as (control, _), users.sidecar("shop") as (registry, _):
+        await control.put_policy("evil", Policy("evil", allow=frozenset()))
+        with redis.Redis.from_url(users.url_for("evil")) as evil:
+            evil.set(RegistryKeys(MESH).service_keys("evil")[0], "not a hash")
+        assert (await registry.snapshot()).policies["evil"].allow == frozenset()
+
+
+@pytest.mark.long  # reads 8 MB
+async def test_services_of_one_namespace_share_a_quota(users: ServiceUsers) -> None:
+    sizes = {"small_evil": 10, "medium_evil": 3 * MIB // 2, "large_evil": 3 * MIB, "large_shop": 3 * MIB}
+    async with users.sidecar(OPERATOR_NAME) as (control, _), users.sidecar("shop") as (registry, _):
+        for name in sizes:
+            await retry_on_timeout(partial(control.put_policy, name, Policy(name, allow=frozenset())))
+        with redis.Redis.from_url(users.url) as admin:
+            for name, size in sizes.items():
+                admin.hset(RegistryKeys(MESH).service_keys(name)[5], mapping={"1": "1.0.0", "x": "x" * size})
+        snapshot = await retry_on_timeout(registry.snapshot)
+        assert (set(snapshot.services), set(snapshot.policies)) == (set(sizes) - {"large_evil"}, set(sizes))
 
 
 def test_acl_rules_reject_invalid_service_names() -> None:

@@ -208,6 +208,14 @@ async def test_late_update_does_not_keep_an_evicted_job_beyond_the_limit(stores:
     assert len([job_id for job_id in ids if await store.get_job("ocr", "front", job_id)]) == 3
 
 
+async def test_jobs_are_filtered_by_the_namespace_of_their_service(stores: StoreBackend) -> None:
+    store, query = await stores.connect(), JobQuery(namespace="shop")
+    await store.update_jobs("ocr_shop", "front_staging", {"j1": accepted()})
+    await store.update_jobs("ocr_staging", "front_shop", {"j2": accepted()})
+    assert [job.id for job in (await store.list_jobs(query, NOW_MS)).jobs] == ["j1"]
+    assert sum((await store.count_jobs(query, NOW_MS)).values()) == 1
+
+
 async def test_matching_jobs_are_counted_by_their_current_state(stores: StoreBackend) -> None:
     store = await stores.connect()
     await store.update_jobs("mail", "front", {f"m{number}": accepted() for number in range(1001)})  # two scan pages

@@ -17,6 +17,7 @@ from tests.support.processes.dev_mesh import (
     echo_app,
     free_port_block,
     http_request,
+    run_meshq,
     running_dev,
     write_mesh,
 )
@@ -109,6 +110,24 @@ def test_dashboard_command_signs_the_tab_in_and_hides_the_key(page: "Page", busy
         page.wait_for_selector("main :text('orders')")
         assert stream.value.headers["meshq-token"] == url.partition("#token=")[2]
         assert "token" not in page.url
+
+
+def test_namespace_filter_separates_services_with_the_same_name(page: "Page", tmp_path: Path) -> None:
+    write_mesh(tmp_path, echo_app("web", free_port_block()))
+    with running_dev(tmp_path, "--control-port", "0") as dev:
+        dev.wait_for("the app is ready")
+        for namespace in ("shop", "staging"):
+            token = run_meshq("control", "token", f"db.{namespace}", cwd=tmp_path).stdout.strip()
+            path, body = f"/v1/services/db.{namespace}/instances/{namespace}-0", '{"version": "1.0.0", "ttl": "10m"}'
+            assert http_request(dev.control_url, "PUT", path, body, Authorization=f"Bearer {token}").status == 201
+
+        page.goto(f"{dev.control_url}/#/services")
+        page.wait_for_selector("a:text-is('db.staging')")
+        page.get_by_label("Namespace").select_option("shop")
+        assert page.locator("tbody th").all_inner_texts() == ["db.shop"]
+        assert find_accessibility_violations(page) == []
+        page.click("a:text-is('db.shop')")
+        assert read_row(page, "Instances", "ready")["Instance"] == "shop-0"
 
 
 def test_golden_metrics_are_shown_for_each_version_and_caller(page: "Page", busy_mesh: tuple[DevProcess, str]) -> None:

@@ -78,12 +78,12 @@ class Installation(NamedTuple):
     def wait(self, resource: str, field: str, value: object) -> None:
         self.run(f"wait {resource} --for=jsonpath={{{field}}}={value} --timeout={TIMEOUT}s")
 
-    def register(self, service: str, scale: dict[str, Any]) -> None:
+    def register(self, service: str, scale: dict[str, Any], namespace: str = "shop") -> None:
         """Set a service's scaling policy, and run it once."""
-        pod, file = self.mesh.pod(service), self.folder / f"{service}.yaml"
+        pod, file = self.mesh.pod(service, namespace=namespace), self.folder / f"{service}.yaml"
         pod.sidecar.wait_ready()
-        file.write_text(json.dumps({"service": service, "scale": scale}))
-        self.cli.run_ok("route", "set", service, "--file", str(file))
+        file.write_text(json.dumps({"scale": scale}))
+        self.cli.run_ok("route", "set", f"{service}.{namespace}", "--file", str(file))
         pod.sidecar.stop()
         pod.app.kill()
 
@@ -91,9 +91,7 @@ class Installation(NamedTuple):
         assert self.caller.call(service, "/", "POST", {"Prefer": "respond-async"}).status == 202
 
     def create_mesh_service(self, name: str, scale: dict[str, Any], namespace: str = "shop") -> None:
-        """Assign the name to `shop`, and create an accepted MeshService. Another namespace can forge that status."""
-        claim = {"kind": "MeshServiceClaim", "metadata": {"name": name}, "spec": {"namespace": "shop"}}
-        self.kube.apply({"apiVersion": "meshq.io/v1alpha1", **claim})
+        """Create a MeshService, and accept it as the controller would."""
         metadata = {"name": name, "namespace": namespace}
         resource = {"apiVersion": "meshq.io/v1alpha1", "kind": "MeshService", "metadata": metadata}
         self.kube.apply(resource | {"spec": {"scale": scale}})
@@ -137,7 +135,7 @@ def shop(
         kube.start_controllers()
         (folder / "token").write_text(kube.kubectl("create", "token", "meshq-signals", "--namespace=meshq"))
         with signals_in_thread(environment, ServiceAccount(kube.url, folder / "token", kube.ca)) as ports:
-            caller = mesh.sidecar("caller").wait_ready()
+            caller = mesh.sidecar("caller", namespace="shop").wait_ready()
             yield Installation(kube, ports, mesh, caller, CliDriver(folder, **servers), folder)
     redis_server.release_database(registry)
     rabbitmq.delete_vhost(vhost)
@@ -145,6 +143,7 @@ def shop(
 
 def test_mesh_service_scales_its_own_namespace_to_zero_and_back(shop: Installation) -> None:
     shop.register("orders", QUICKLY_IDLE)
+    shop.register("orders", QUICKLY_IDLE, "other")
     shop.kube.apply(workload("web", 2, tier="web"), workload("orders", 3, namespace="other"))
     shop.run("create service clusterip orders --tcp=80:8080")
     shop.run("set selector service orders tier=web")
@@ -152,11 +151,12 @@ def test_mesh_service_scales_its_own_namespace_to_zero_and_back(shop: Installati
     shop.create_mesh_service("orders", QUICKLY_IDLE)
 
     shop.wait("deployment/web", ".spec.replicas", 0)
+    shop.wait("deployment/orders --namespace=other", ".spec.replicas", 0)
     shop.send_to("orders")
     shop.wait("deployment/web", ".spec.replicas", 1)
 
     shop.wait("meshservice/orders", ".status.scaling.state", "Active")
-    assert shop.kube.get("deployment", "orders", "--namespace=other")["spec"]["replicas"] == 3
+    assert shop.kube.get("deployment", "orders", "--namespace=other")["spec"]["replicas"] == 0
     shop.run('patch meshservice orders --type=merge -p {"spec":{"scale":null}}')
     wait_for(lambda: not shop.run("get meshservice orders -o jsonpath={.status.scaling}"), TIMEOUT, "no status", 1)
 
@@ -182,7 +182,7 @@ def test_status_says_why_a_service_is_not_scaled(shop: Installation) -> None:
     shop.run("autoscale deployment taken --max=2")
     expected = {
         "absent": ("Pending", "no Deployment, StatefulSet or Rollout in this namespace runs absent"),
-        "twins": ("Failed", "Deployment shop/blue and Deployment shop/green run twins@1"),
+        "twins": ("Failed", "Deployment shop/blue and Deployment shop/green run twins.shop@1"),
         "taken": ("Delegated", "is scaled by HorizontalPodAutoscaler taken"),
     }
     for name in expected:
@@ -249,7 +249,7 @@ def test_keda_scales_with_the_printed_scaled_object(shop: Installation) -> None:
         kedas = meshq("scale manifest ocr --for hpa --with-apiservice --address keda.keda:1").split("---")[-1]
         shop.run("apply -f -", kedas)
         stack.callback(shop.run, f"delete apiservice {API_SERVICE}")
-        command = f"scale manifest ocr@1 --for keda --namespace shop --address {LOOPBACK}:{shop.ports.grpc}"
+        command = f"scale manifest ocr@1 --for keda --address {LOOPBACK}:{shop.ports.grpc}"
         shop.run("apply --validate=strict -f -", meshq(command))
         shop.create_mesh_service("ocr", QUICKLY_IDLE)
 
@@ -287,9 +287,10 @@ def start_keda_operator(shop: Installation) -> ServerProcess:
 
 def test_printed_hpa_scales_and_its_api_service_is_deleted_with_meshq(shop: Installation) -> None:
     shop.register("stock", {"min": 3})
+    shop.register("stock", {"min": 5}, "other")
     shop.kube.apply(workload("stock", 1))
     try:
-        manifests = meshq("scale manifest stock@1 --for hpa --with-apiservice --namespace shop")
+        manifests = meshq("scale manifest stock@1 --for hpa --with-apiservice")
         shop.run("apply --validate=strict -f -", manifests.replace("port: 443", f"port: {shop.ports.https}"))
         shop.run(f"wait apiservice/{API_SERVICE} --for=condition=Available --timeout={TIMEOUT}s")
         shop.wait("deployment/stock", ".spec.replicas", 3)

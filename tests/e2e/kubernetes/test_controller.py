@@ -6,6 +6,7 @@ import threading
 from base64 import b64decode, b64encode
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack, closing, contextmanager, suppress
+from operator import methodcaller
 from pathlib import Path
 from typing import Any
 
@@ -13,7 +14,7 @@ import pika
 import pytest
 import redis
 import yaml
-from pika.exceptions import AMQPError, ChannelClosedByBroker
+from pika.exceptions import AMQPError, ChannelClosedByBroker, ConnectionClosedByBroker
 from typer.testing import CliRunner, Result
 
 from meshq.adapters.kubernetes import KubernetesClient, ServiceAccount
@@ -21,7 +22,9 @@ from meshq.cli.main import app
 from meshq.kube.controller import election, provisioner
 from meshq.kube.controller.app import Controller
 from meshq.kube.controller.provisioner import ControllerOptions
+from meshq.kube.inject import inject
 from meshq.kube.install import CHART_DIR
+from meshq.kube.pod import SidecarDefaults
 from tests.support.chart import parse_manifests, render_manifests
 from tests.support.servers import find
 from tests.support.servers.kubernetes import KubernetesCluster
@@ -33,8 +36,9 @@ pytestmark = [pytest.mark.kubernetes, pytest.mark.long]
 
 TIMEOUT = 90
 HOME, SHOP, EVIL, PLAIN = "controller-home", "controller-shop", "controller-evil", "controller-plain"
-"""meshq's namespace, two namespaces with injection enabled, and one without."""
+"""meshq's namespace, two namespaces in the mesh, and one outside."""
 VHOST = MESH = "controlled"
+APP_CONTAINER = {"name": "app", "image": "app"}
 
 
 class World:
@@ -84,13 +88,7 @@ class World:
         """Apply a MeshService, and return its settled `Ready` condition."""
         metadata = {"namespace": namespace, "name": name}
         self.kube.apply({"apiVersion": "meshq.io/v1alpha1", "kind": "MeshService", "metadata": metadata, "spec": spec})
-        return self.ready("meshservice", name, namespace)
-
-    def put_claim(self, namespace: str, name: str, **spec: Any) -> dict[str, str]:
-        """Apply a claim, and return its settled `Ready` condition."""
-        claim = {"metadata": {"name": name}, "spec": {"namespace": namespace, **spec}}
-        self.kube.apply({"apiVersion": "meshq.io/v1alpha1", "kind": "MeshServiceClaim", **claim})
-        return self.ready("meshserviceclaim", name)
+        return self.ready(namespace, name)
 
     def put_secret(self, namespace: str, name: str, **metadata: Any) -> None:
         metadata |= {"namespace": namespace, "name": name}
@@ -102,9 +100,9 @@ class World:
     def delete(self, kind: str, name: str, namespace: str = HOME) -> None:
         self.kube.kubectl("delete", kind, name, "-n", namespace, f"--timeout={TIMEOUT}s")
 
-    def ready(self, kind: str, name: str, namespace: str = HOME, reason: str = "") -> dict[str, str]:
+    def ready(self, namespace: str, name: str, reason: str = "") -> dict[str, str]:
         def read() -> Any:
-            obj = self.find(kind, name, namespace)
+            obj = self.find("meshservice", name, namespace)
             condition = obj.get("status", {}).get("conditions", [{}])[-1]
             is_current = obj and condition.get("observedGeneration") == obj["metadata"]["generation"]
             return is_current and condition["reason"] != "Pending" and reason in condition["reason"] and condition
@@ -123,8 +121,8 @@ class World:
         self.add_pod(namespace, service)
         return self.credentials(namespace, service)
 
-    def policy(self, service: str) -> Any:
-        stored = str(self.redis.get(f"mq:{{{MESH}:{service}}}/policy") or "")
+    def policy(self, service: str, namespace: str = SHOP) -> Any:
+        stored = str(self.redis.get(f"mq:{{{MESH}:{service}_{namespace}}}/policy") or "")
         return json.loads(stored.partition(" ")[2] or "null")
 
     def assert_denied(self, namespace: str, service: str, reason: str) -> None:
@@ -175,7 +173,7 @@ def logins(credentials: dict[str, str]) -> set[str]:
 
 
 def may_publish(credentials: dict[str, str], key: str, exchange: str = "meshq.calls") -> bool:
-    with connect(credentials) as connection, suppress(ChannelClosedByBroker):
+    with suppress(ChannelClosedByBroker, ConnectionClosedByBroker), connect(credentials) as connection:
         channel = connection.channel()
         channel.confirm_delivery()
         channel.basic_publish(exchange, key, b"")
@@ -188,6 +186,7 @@ def wait_until_closed(connection: pika.BlockingConnection) -> None:
         connection.sleep(TIMEOUT)
 
 
+CART = f"cart_{SHOP}.v1.call"
 BOTH = {"broker", "registry"}
 
 
@@ -197,7 +196,8 @@ def world(kube: KubernetesCluster, tmp_path_factory: pytest.TempPathFactory) -> 
     kube.make_namespaces(HOME, SHOP, EVIL, PLAIN)
     kube.kubectl("apply", "--server-side", "--force-conflicts", "-f", str(CHART_DIR / "crds"))
     kube.kubectl("wait", "--for=condition=Established", "-f", str(CHART_DIR / "crds"))
-    kube.kubectl("label", "namespace", SHOP, EVIL, "meshq.io/inject=enabled")
+    kube.kubectl("label", "namespace", SHOP, "meshq.io/inject=enabled")
+    kube.kubectl("label", "namespace", EVIL, "meshq.io/inject=manual")
     access = [
         obj
         for obj in parse_manifests(render_manifests(HOME))
@@ -217,7 +217,7 @@ def world(kube: KubernetesCluster, tmp_path_factory: pytest.TempPathFactory) -> 
             world.start()
             yield world
     kube.kubectl("delete", "-f", "-", text=yaml.safe_dump_all(access))
-    kube.kubectl("delete", "meshservices,meshserviceclaims", "--all", "--all-namespaces")
+    kube.kubectl("delete", "meshservices", "--all", "--all-namespaces")
 
 
 # --- Provisioning -----------------------------------------------------------------------------------------------------
@@ -227,16 +227,15 @@ def test_new_pod_gets_working_credentials_for_its_own_service_only(world: World)
     credentials = world.provision("cart")
 
     assert logins(credentials) == BOTH
-    assert may_publish(credentials, "anything.v1.call")
-    assert may_publish(credentials, "any.event.v1.0", "meshq.events")
+    assert may_publish(credentials, f"anything_{EVIL}.v1.call")
+    assert may_publish(credentials, f"_{SHOP}.any.event.v1.0", "meshq.events")
     with connect(credentials) as connection, pytest.raises(ChannelClosedByBroker, match="403"):
         connection.channel().queue_declare("meshq.other.v1.call", durable=True)
     with redis.Redis.from_url(credentials["registryUrl"]) as client:
         assert world.redis.function_list()
         with pytest.raises(redis.exceptions.NoPermissionError):
-            client.set(f"mq:{{{MESH}:cart}}/policy", "1 {}")
+            client.set(f"mq:{{{MESH}:cart_{SHOP}}}/policy", "1 {}")
     eventually(lambda: "meshq.io/credentials" in world.find("pod", "cart", SHOP)["metadata"].get("annotations", {}))
-    assert world.ready("meshserviceclaim", "cart")["status"] == "True"
     assert logins(world.credentials(HOME, "gateway")) == BOTH
 
 
@@ -244,7 +243,7 @@ def test_lost_users_and_deleted_secret_are_restored(world: World) -> None:
     credentials = world.provision("restored")
 
     world.registry.kill()
-    world.broker.management.delete_user("restored")
+    world.broker.management.delete_user(f"restored_{SHOP}")
     world.delete("secret", "meshq-restored", SHOP)
     world.registry.start()
 
@@ -257,89 +256,162 @@ def test_controller_waits_for_servers_and_changes_secrets_after_a_rotation(world
     with world.stopped():
         world.registry.kill()
         world.start(MESHQ_CONTROL_SECRET="n" * 64)
-        assert world.put_claim(PLAIN, "patient")["reason"] == "ServerUnavailable"
-        assert not world.find("secret", "meshq-patient", PLAIN)
+        assert world.put_service(SHOP, "patient")["reason"] == "ServerUnavailable"
+        assert not world.find("secret", "meshq-patient", SHOP)
         world.registry.start()
 
-        assert logins(world.credentials(PLAIN, "patient")) == BOTH
+        assert logins(world.credentials(SHOP, "patient")) == BOTH
         eventually(lambda: world.credentials(SHOP, "rotated") != old_credentials)
         assert (logins(old_credentials), logins(world.credentials(SHOP, "rotated"))) == (set(), BOTH)
     eventually(lambda: world.credentials(SHOP, "rotated") == old_credentials)
 
 
-def test_release_revokes_credentials_even_if_the_name_is_reassigned_while_the_controller_is_down(world: World) -> None:
-    old_credentials = world.provision("moved")
+def test_recreated_namespace_inherits_no_credentials_even_if_the_controller_missed_the_deletion(world: World) -> None:
+    def create_namespace() -> None:
+        world.kube.make_namespaces("controller-gone")
+        world.kube.kubectl("label", "namespace", "controller-gone", "meshq.io/inject=enabled")
+
+    create_namespace()
+    old_credentials = world.provision("cart", "controller-gone")
     connection = connect(old_credentials)
     with world.stopped():
-        world.delete("meshserviceclaim", "moved")
-        claim = {"metadata": {"name": "moved"}, "spec": {"namespace": PLAIN}}
-        world.kube.apply({"apiVersion": "meshq.io/v1alpha1", "kind": "MeshServiceClaim", **claim})
+        world.delete("namespace", "controller-gone")
+        create_namespace()
 
-    new_credentials = world.credentials(PLAIN, "moved")
+    new_credentials = world.provision("cart", "controller-gone")
     wait_until_closed(connection)
     assert (logins(old_credentials), logins(new_credentials)) == (set(), BOTH)
-    eventually(lambda: not world.find("secret", "meshq-moved", SHOP))
 
-    world.delete("meshserviceclaim", "moved")
+    world.kube.kubectl("label", "--overwrite", "namespace", "controller-gone", "meshq.io/inject=disabled")
     eventually(lambda: not logins(new_credentials))
+
+
+def test_service_without_pods_keeps_its_users_until_its_namespace_is_full(
+    world: World, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    world.kube.make_namespaces("controller-full")
+    world.kube.kubectl("label", "namespace", "controller-full", "meshq.io/inject=enabled")
+    idle = world.provision("idle", "controller-full")
+    world.delete("pod", "idle", "controller-full")
+    world.provision("first", "controller-full")
+    assert logins(idle) == BOTH
+
+    with world.stopped():  # the limit would also apply to the other tests' namespaces
+        for module in ("cluster", "provisioner"):
+            monkeypatch.setattr(f"meshq.kube.controller.{module}.MAX_SERVICES_PER_NAMESPACE", 1)
+        world.start()
+        eventually(lambda: not logins(idle))
+        assert world.put_service("controller-full", "second")["reason"] == "TooManyServices"
+        monkeypatch.undo()
+    eventually(lambda: logins(world.credentials(HOME, "gateway")) == BOTH)
 
 
 # --- Attacks ----------------------------------------------------------------------------------------------------------
 
 
-def test_other_namespace_cannot_get_an_owned_name_even_after_the_owner_has_gone(world: World) -> None:
-    world.kube.make_namespaces("controller-gone")
-    world.kube.kubectl("label", "namespace", "controller-gone", "meshq.io/inject=enabled")
-    world.provision("owned", "controller-gone")
-    world.assert_denied(EVIL, "owned", "NameTaken")
-    assert world.put_service(EVIL, "owned", route={"allow": []})["reason"] == "NameTaken"
+def test_credentials_for_the_same_name_give_no_access_to_another_namespace(world: World) -> None:
+    victim, attacker = world.provision("vault"), world.provision("vault", EVIL)
+    queue, own_queue, delay = f"meshq.vault_{SHOP}.v1.work", f"meshq.vault_{EVIL}.loot", "0." * 20
+    with connect(victim) as connection:
+        connection.channel().queue_declare(queue, durable=True)
+    bindings = [
+        *(("meshq.events", key) for key in ("#", "#.v1.*", f"_{SHOP}.#.v1.*", "*.paid.v1.*")),
+        *(("meshq.calls", key) for key in (f"vault_{SHOP}.v1.work", "*.v1.work")),
+        ("meshq.replies", f"vault_{SHOP}.results"),
+        ("meshq.dead", f"meshq.vault_{SHOP}.v1.dead"),
+        *(("meshq.return", "*." * 20 + key) for key in (queue, f"event._{SHOP}.paid.v1.*", "event.#.v1.*")),
+    ]
+    attacks: list[Callable[[Any], object]] = [
+        lambda channel: channel.basic_get(queue),
+        lambda channel: channel.queue_purge(queue),
+        lambda channel: channel.queue_delete(queue),
+        lambda channel: channel.queue_declare(f"meshq.vault_{SHOP}.v2.work", durable=True),
+        lambda channel: channel.queue_declare(f"meshq.log._{SHOP}.paid.v1", durable=True),
+        lambda channel: channel.queue_unbind(queue, "meshq.calls", f"vault_{SHOP}.v1.work"),
+        lambda channel: channel.basic_publish("", queue, b""),
+        lambda channel: channel.basic_publish("meshq.events", f"_{SHOP}.paid.v1.0", b""),
+        lambda channel: channel.basic_publish("meshq.delay", f"{delay}event._{SHOP}.paid.v1.0", b""),
+        lambda channel: channel.basic_publish("meshq.calls", CART, b"", pika.BasicProperties(user_id=f"vault_{SHOP}")),
+        *(methodcaller("queue_bind", own_queue, *binding) for binding in bindings),
+    ]
+    with connect(attacker) as connection:
+        connection.channel().queue_declare(own_queue, durable=True)
+        for attack in attacks:
+            channel = connection.channel()
+            channel.confirm_delivery()
+            with pytest.raises(ChannelClosedByBroker, match=r"ACCESS_REFUSED|user_id"):
+                attack(channel)
+    with redis.Redis.from_url(attacker["registryUrl"]) as client:
+        for command in (
+            ("SET", f"mq:{{{MESH}:vault_{SHOP}}}:instances", ""),
+            ("GET", f"meshq:{MESH}:result:{{vault_{SHOP}}}:id"),
+            ("GET", f"meshq:{MESH}:dedup:{{vault_{SHOP}}}:id"),
+            ("GET", f"meshq:{MESH}:job:{{vault_{SHOP}/cart_{SHOP}}}:id"),
+        ):
+            with pytest.raises(redis.exceptions.NoPermissionError):
+                client.execute_command(*command)
 
-    world.delete("namespace", "controller-gone")
 
-    world.ready("meshserviceclaim", "owned", reason="NamespaceMissing")
-    assert not world.find("secret", "meshq-owned", EVIL)
-    assert world.policy("owned") is None
-    patch = ("patch", "meshserviceclaim", "owned", "--type=merge", "-p", json.dumps({"spec": {"namespace": EVIL}}))
-    assert "cannot be changed" in world.kube.kubectl(*patch, expect_error=True)
+def test_shared_events_reach_another_namespace_until_they_are_no_longer_shared(world: World) -> None:
+    publisher, subscriber = world.provision("till"), world.provision("reports", EVIL)
+    queue = f"meshq.reports_{EVIL}.on.paid"
+
+    def may_bind(pattern: str) -> bool:
+        with connect(subscriber) as binder, suppress(ChannelClosedByBroker):
+            return bool(binder.channel().queue_bind(queue, "meshq.events", f"_{SHOP}.{pattern}.v1.*"))
+        return False
+
+    def is_delivered() -> bool:
+        assert may_publish(publisher, f"_{SHOP}.orders.paid.v1.0", "meshq.events")
+        with connect(subscriber) as reader:
+            return bool(reader.channel().queue_purge(queue).method.message_count)
+
+    connection = connect(subscriber)  # sharing does not close it
+    connection.channel().queue_declare(queue, durable=True)
+    world.put_service(SHOP, "till", share={EVIL: ["orders.*"]})
+    eventually(lambda: may_bind("orders.paid"))
+    assert is_delivered()
+    assert [pattern for pattern in ("orders.#", "*.paid", "refunds.paid") if may_bind(pattern)] == []
+    too_many = {EVIL: [f"event-{number}" for number in range(16)]}
+    assert world.put_service(SHOP, "till-two", share=too_many)["reason"] == "TooManySharedEvents"
+
+    world.delete("meshservice", "till-two", SHOP)
+    connection.channel()
+    world.put_service(SHOP, "till")
+    wait_until_closed(connection)
+    assert not is_delivered()
 
 
 @pytest.mark.parametrize(
     ("namespace", "name", "reason"),
     [
-        *((EVIL, name, "NameReserved") for name in ("meshq-control", "guest", "default")),
-        *((EVIL, name, "InvalidName") for name in ("delay", "log", "lost", "dead", "a.b")),
-        (PLAIN, "squatted", "NamespaceNotEnabled"),
+        (EVIL, "meshq-control", "NameReserved"),
+        *((EVIL, name, "InvalidName") for name in ("log", f"cart.{SHOP}")),
+        (PLAIN, "outside", "NamespaceNotEnabled"),
     ],
 )
-def test_name_cannot_be_claimed(world: World, namespace: str, name: str, reason: str) -> None:
+def test_pod_gets_no_credentials(world: World, namespace: str, name: str, reason: str) -> None:
     world.assert_denied(namespace, name, reason)
-    assert not world.find("meshserviceclaim", name)
 
 
-def test_reserved_names_stay_reserved_without_a_claim_and_with_one(world: World) -> None:
-    assert world.put_claim(EVIL, "meshq-signals")["reason"] == "NameReserved"
-    with world.stopped():
-        world.delete("meshserviceclaim", "gateway")
-        world.add_pod(EVIL, "gateway")
-    assert eventually(lambda: world.find("meshserviceclaim", "gateway"))["spec"]["namespace"] == HOME
-    assert eventually(lambda: world.warnings(EVIL, "gateway")) <= {"NameReserved", "NameTaken"}
+def test_label_with_an_identifier_does_not_name_another_namespace(world: World) -> None:
+    world.add_pod(EVIL, f"cart_{SHOP}", "impostor")
+    assert eventually(lambda: world.warnings(EVIL, "impostor")) == {"InvalidName"}
 
 
 def test_users_that_the_controller_did_not_create_are_neither_handed_out_nor_changed(world: World) -> None:
-    world.broker.add_user("legacy", "legacy", VHOST, ("", "", ""))
-    world.redis.execute_command("ACL", "SETUSER", f"{MESH}.cached", "on", ">cached")
-    other_cluster = {"password": "x", "tags": f"meshq-claim:{MESH}:0123456789ab:uid"}
-    world.broker.management.request("PUT", "users/remote", other_cluster)
+    world.broker.add_user(f"legacy_{EVIL}", "legacy", VHOST, ("", "", ""))
+    world.redis.execute_command("ACL", "SETUSER", f"{MESH}.cached_{EVIL}", "on", ">cached")
+    other_cluster = {"password": "x", "tags": f"meshq-controller:{MESH}:0123456789ab:uid"}
+    world.broker.management.request("PUT", f"users/remote_{EVIL}", other_cluster)
 
     def read_users() -> object:
-        users = [world.broker.management.request("GET", f"users/{name}") for name in ("legacy", "remote")]
-        return users, world.redis.acl_getuser(f"{MESH}.cached")
+        users = [world.broker.management.request("GET", f"users/{name}_{EVIL}") for name in ("legacy", "remote")]
+        return users, world.redis.acl_getuser(f"{MESH}.cached_{EVIL}")
 
     users = read_users()
     for name in ("legacy", "cached", "remote"):
         world.assert_denied(EVIL, name, "UserConflict")
-        assert world.put_claim(EVIL, name)["reason"] == "UserConflict"
-        world.delete("meshserviceclaim", name)
     world.provision("after-conflicts")
     assert read_users() == users
 
@@ -348,16 +420,14 @@ def test_look_alike_secret_is_never_filled(world: World) -> None:
     world.put_secret(SHOP, "meshq-early")
     world.add_pod(SHOP, "early")
     assert eventually(lambda: world.warnings(SHOP, "early")) == {"SecretConflict"}
-    assert world.put_claim(SHOP, "early")["reason"] == "SecretConflict"
 
     world.provision("copied")
-    world.ready("meshserviceclaim", "copied")
     metadata = world.find("secret", "meshq-copied", SHOP)["metadata"]
     with world.stopped():
         world.delete("secret", "meshq-copied", SHOP)
         world.put_secret(SHOP, "meshq-copied", labels=metadata["labels"], ownerReferences=metadata["ownerReferences"])
 
-    world.ready("meshserviceclaim", "copied", reason="SecretConflict")
+    assert eventually(lambda: world.warnings(SHOP, "copied")) == {"SecretConflict"}
     for name in ("meshq-early", "meshq-copied"):
         assert world.find("secret", name, SHOP)["data"] == {"a": FOREIGN_DATA}
 
@@ -368,7 +438,7 @@ def test_secret_annotation_does_not_redirect_credentials(world: World) -> None:
     world.provision("after-redirect", EVIL)
 
     assert world.find("secret", "target", EVIL)["data"] == {"a": FOREIGN_DATA}
-    assert not world.find("meshserviceclaim", "redirected")
+    assert not world.find("secret", "meshq-redirected", EVIL)
 
 
 def test_policy_and_controller_leave_each_others_users_alone(world: World) -> None:
@@ -382,13 +452,11 @@ def test_policy_and_controller_leave_each_others_users_alone(world: World) -> No
     )
 
     world.add_pod(SHOP, "ledger")
-    world.assert_denied(EVIL, "ledger", "ManagedByPolicy")
-    assert world.put_service(EVIL, "ledger", route={"allow": []})["reason"] == "ManagedByPolicy"
+    assert world.put_service(SHOP, "ledger", access={})["reason"] == "ManagedByPolicy"
     assert not world.warnings(SHOP, "ledger")
-    assert not may_publish(credentials, "ledger.v1.work")
-    assert may_publish(credentials, "ledger-two.v1.work")
+    assert not may_publish(credentials, f"ledger_{SHOP}.v1.work")
+    assert may_publish(credentials, f"ledger_{EVIL}.v1.work")
 
-    world.put_claim(SHOP, "ledger")
     assert world.put_service(SHOP, "ledger", route={"timeout": "3s"})["status"] == "True"
     assert world.policy("ledger")["timeout"] == "3s"
     assert world.meshq("policy diff -", json.dumps(policy)).exit_code == 0
@@ -399,22 +467,23 @@ def test_policy_and_controller_leave_each_others_users_alone(world: World) -> No
     assert logins(credentials) == BOTH
     with world.stopped():
         assert world.meshq("policy apply - --adopt", takeover).exit_code == 0
-    world.ready("meshserviceclaim", "mine", reason="ManagedByPolicy")
+    assert world.put_service(SHOP, "mine", access={})["reason"] == "ManagedByPolicy"
     assert world.meshq("policy diff -", takeover).exit_code == 0
 
 
-def test_access_beyond_the_services_own_queues_needs_a_privileged_claim(world: World) -> None:
-    for access in ({"replies": True}, {"to": {"queue": "x"}}, {"from": {"queue": "x"}}, {"logs": ["#"]}):
+def test_access_beyond_the_services_own_queues_needs_a_privileged_namespace(world: World) -> None:
+    for access in ({"replies": True}, {"to": {"queue": "x"}}, {"from": {"queue": "x"}}):
         assert world.put_service(EVIL, "greedy", access=access)["reason"] == "PrivilegeRequired"
     world.put_service(EVIL, "greedy", access={"replies": True})
     credentials = world.credentials(EVIL, "greedy")
-    assert not may_publish(credentials, "meshq.cart.v1.work", "")
+    assert not may_publish(credentials, f"meshq.cart_{SHOP}.v1.work", "")
 
-    world.put_claim(EVIL, "greedy", privileged=True)
-    assert may_publish(credentials, "external", "")
+    world.kube.kubectl("label", "namespace", EVIL, "meshq.io/privileged=true")
+    world.ready(EVIL, "greedy", reason="Applied")
+    eventually(lambda: may_publish(credentials, "external", ""))
     world.put_service(EVIL, "greedy", access={"replies": True}, invalid="to keep the last accepted access")
-    world.put_claim(EVIL, "greedy", privileged=False)
-    assert not may_publish(credentials, "external", "")
+    world.kube.kubectl("label", "namespace", EVIL, "meshq.io/privileged-")
+    eventually(lambda: not may_publish(credentials, "external", ""))
 
 
 def test_roles_allow_no_more_than_needed(world: World) -> None:
@@ -423,9 +492,9 @@ def test_roles_allow_no_more_than_needed(world: World) -> None:
 
     world.kube.kubectl("create", "rolebinding", "tenant", "--clusterrole=admin", "--user=tenant", "-n", EVIL)
     eventually(lambda: can("tenant", "create meshservices") and can("tenant", "list meshservices"))
-    assert not can("tenant", "create meshserviceclaims")
+    assert not can("tenant", "patch namespaces")
     assert not can("tenant", "patch meshservices --subresource=status")
-    for action in ("get secrets", "list secrets", "patch secrets", "patch pods", "delete meshserviceclaims"):
+    for action in ("get secrets", "list secrets", "patch secrets", "patch pods"):
         assert not can(f"system:serviceaccount:{HOME}:meshq-controller", action)
 
 
@@ -449,21 +518,21 @@ def test_access_follows_the_resource_and_survives_a_typo(world: World) -> None:
 
     assert world.put_service(SHOP, "narrow", access={"calls": ["cart"]})["status"] == "True"
     wait_until_closed(connection)
-    assert (may_publish(credentials, "cart.v1.call"), may_publish(credentials, "other.v1.call")) == (True, False)
+    assert (may_publish(credentials, CART), may_publish(credentials, f"other_{SHOP}.v1.call")) == (True, False)
 
     world.put_service(SHOP, "narrow", access={})
-    assert not may_publish(credentials, "cart.v1.call")
+    assert not may_publish(credentials, CART)
     world.put_service(SHOP, "narrow", access={"calls": ["other"]})
     world.put_service(SHOP, "narrow")
-    assert may_publish(credentials, "cart.v1.call")
+    assert may_publish(credentials, CART)
 
     world.put_service(SHOP, "narrow", access={"calls": ["cart"]})
     condition = world.put_service(SHOP, "narrow", acess={"calls": ["cart"]})
     assert condition["message"] == "spec.acess: no such key; did you mean access?"
-    world.broker.management.delete_user("narrow")
+    world.broker.management.delete_user(f"narrow_{SHOP}")
     world.provision("after-typo")
     eventually(lambda: logins(credentials) == BOTH)
-    assert (may_publish(credentials, "cart.v1.call"), may_publish(credentials, "other.v1.call")) == (True, False)
+    assert (may_publish(credentials, CART), may_publish(credentials, f"other_{SHOP}.v1.call")) == (True, False)
 
 
 def test_route_and_scale_are_managed_until_their_resource_is_deleted(world: World) -> None:
@@ -471,13 +540,13 @@ def test_route_and_scale_are_managed_until_their_resource_is_deleted(world: Worl
     assert world.put_service(SHOP, "routed", route=route, scale={"max": 10})["status"] == "True"
     policy = world.policy("routed")
     assert (policy["weights"], policy["scale"], list(policy["deprecated"])) == (route["weights"], {"max": 10}, ["1"])
-    assert f"MeshService {SHOP}/routed" in world.meshq("route set routed --timeout 1s").stderr
+    assert f"MeshService {SHOP}/routed" in world.meshq(f"route set routed.{SHOP} --timeout 1s").stderr
 
     assert world.put_service(SHOP, "routed", route={"timeout": "soon"})["reason"] == "InvalidSpec"
     assert world.policy("routed") == policy
     world.put_service(SHOP, "routed")
     assert world.policy("routed") is None
-    assert world.meshq("route set routed --timeout 1s").exit_code == 0
+    assert world.meshq(f"route set routed.{SHOP} --timeout 1s").exit_code == 0
 
     world.put_service(SHOP, "routed", scale={"min": 1})
     with world.stopped():
@@ -485,25 +554,64 @@ def test_route_and_scale_are_managed_until_their_resource_is_deleted(world: Worl
     eventually(lambda: world.policy("routed") is None)
 
 
+def test_oversized_service_is_rejected(world: World, monkeypatch: pytest.MonkeyPatch) -> None:
+    world.kube.make_namespaces(namespace := "controller-crowded")
+    world.kube.kubectl("label", "namespace", namespace, "meshq.io/inject=enabled")
+    monkeypatch.setattr("meshq.adapters.kubernetes.MAX_PAGE_BYTES", 20_000)
+    world.put_service(namespace, "crowd-a", route={"timeout": "3s"})
+    world.ready(namespace, "crowd-a", reason="Applied")
+    with world.stopped():  # so that the controller must list the oversized object
+        spec = json.dumps({"spec": {"access": {"calls": [0] * 20_000}}})
+        world.kube.kubectl("patch", "meshservice/crowd-a", "-n", namespace, "--type=merge", "-p", spec)
+    world.ready(namespace, "crowd-a", reason="TooLarge")
+    assert world.policy("crowd-a", namespace)["timeout"] == "3s"
+    world.delete("namespace", namespace)
+
+
+def test_network_policy_exists_while_callers_are_restricted_and_no_other_policy_applies(world: World) -> None:
+    def read_ports() -> Any:
+        policy = world.find("networkpolicy", "meshq-allow-guarded", SHOP)
+        return policy and [port["port"] for port in policy["spec"]["ingress"][0]["ports"] if "port" in port]
+
+    def add_pod(port: int) -> None:
+        annotations = {"meshq.io/service": "guarded", "meshq.io/app-port": str(port)}
+        metadata = {"name": f"guarded-{port}", "annotations": annotations}
+        pod = {"apiVersion": "v1", "kind": "Pod", "metadata": metadata, "spec": {"containers": [APP_CONTAINER]}}
+        world.kube.kubectl("create", "-n", SHOP, "-f", "-", text=inject(yaml.safe_dump(pod), SidecarDefaults()).text)
+
+    world.put_service(SHOP, "guarded", route={"allow": ["cart"]})
+    add_pod(8080)
+    assert eventually(read_ports) == [1, 8081]
+    add_pod(9090)
+    eventually(lambda: read_ports() == [1, 8081, 9091])
+
+    metadata = {"namespace": SHOP, "name": "deny-all"}
+    world.kube.apply({"apiVersion": "networking.k8s.io/v1", "kind": "NetworkPolicy", "metadata": metadata, "spec": {}})
+    eventually(lambda: not read_ports())
+    as_controller = f"--as=system:serviceaccount:{HOME}:meshq-controller"
+    error = world.kube.kubectl("delete", "networkpolicy/deny-all", "-n", SHOP, as_controller, expect_error=True)
+    assert "the meshq controller may" in error
+    world.delete("networkpolicy", "deny-all", SHOP)
+    eventually(read_ports)
+
+    world.put_service(SHOP, "guarded")
+    eventually(lambda: not read_ports())
+
+
 def test_default_deny(world: World) -> None:
     with world.stopped():
         world.start(default_allow=False)
         credentials = world.provision("denied")
-        assert not may_publish(credentials, "cart.v1.call")
-        assert not may_publish(credentials, "any.event.v1.0", "meshq.events")
+        assert not may_publish(credentials, CART)
+        assert not may_publish(credentials, f"_{SHOP}.any.event.v1.0", "meshq.events")
 
 
-def test_route_works_for_an_assigned_name_if_meshq_may_not_administer_the_servers(
-    world: World, caplog: pytest.LogCaptureFixture
-) -> None:
+def test_route_works_if_meshq_may_not_administer_the_servers(world: World, caplog: pytest.LogCaptureFixture) -> None:
     world.broker.management.request("PUT", "users/limited", {"password": "limited", "tags": "management"})
     with world.stopped():
         world.start(MESHQ_MANAGEMENT_URL=f"http://limited:limited@{world.broker.management_url.rpartition('@')[2]}")
-        assert world.put_service(SHOP, "external", route={"timeout": "2s"})["reason"] == "ProvisioningUnavailable"
-        assert world.policy("external") is None
-
-        assert world.put_claim(SHOP, "external")["reason"] == "ProvisioningUnavailable"
-        world.ready("meshservice", "external", SHOP, reason="Applied")
+        assert world.put_service(SHOP, "external", access={})["reason"] == "ProvisioningUnavailable"
+        assert world.put_service(SHOP, "external", route={"timeout": "2s"})["reason"] == "Applied"
         assert world.policy("external")["timeout"] == "2s"
         assert sum("not an administrator" in message for message in caplog.messages) == 1
 

@@ -104,7 +104,7 @@ def account(kube: KubernetesCluster, tmp_path_factory: pytest.TempPathFactory) -
     kube.install_gateway_api()
     kube.kubectl("apply", "-f", str(CHART_DIR / "crds" / "gatewaypolicies.yaml"))
     kube.kubectl("wait", "--for=condition=Established", "crd/gatewaypolicies.meshq.io")
-    kube.make_namespaces("infra", "web")
+    kube.make_namespaces("infra", "web", "shop")
     files = {each.file: each.text for each in code_blocks(ROOT / "docs" / "how-to" / "gateway-api-and-ingress.md")}
     kube.apply(*yaml.safe_load_all(files["access.yaml"]), *yaml.safe_load_all(files["services.yaml"]))
     wait_for(lambda: can_list_routes(kube), WAIT_TIMEOUT_SECONDS, "the rights of the gateway")
@@ -127,7 +127,7 @@ def test_gateway_applies_kubernetes_objects_and_writes_their_status(
 ) -> None:
     authority, trust = trustme.CA(), ssl.create_default_context()
     authority.configure_trust(trust)
-    gateway = RunningGateway(tmp_path, "kubernetes: {service: infra/gateway}", account)
+    gateway = RunningGateway(tmp_path, "kubernetes: {service: infra/gateway}", account, namespace="infra")
     secure = free_port()
     frontend = service("infra", "gateway", {80: gateway.port, 443: secure})
     frontend["spec"]["externalIPs"] = [f"203.0.113.{number}" for number in range(1, 21)]  # exceeds the status limit
@@ -145,7 +145,8 @@ def test_gateway_applies_kubernetes_objects_and_writes_their_status(
 
     async def scenario() -> None:
         async with gateway:
-            await gateway.start_service("orders")
+            await gateway.start_service("orders", namespace="web")
+            await gateway.start_service("database", namespace="other")  # unrelated to the Service web/database
             async with connected(gateway.port) as peer:
 
                 async def status(path: str, host: str = "shop.example") -> int:
@@ -287,7 +288,8 @@ def test_documented_policies_are_accepted_and_a_null_closes_the_route(
     kube: KubernetesCluster, account: ServiceAccount, tmp_path: Path
 ) -> None:
     jwks = "http://keycloak.auth.svc:8080/realms/shop/protocol/openid-connect/certs"
-    gateway = RunningGateway(tmp_path, f"kubernetes: {{service: infra/gateway, httpJwksUrls: ['{jwks}']}}", account)
+    settings = f"service: infra/gateway, httpJwksUrls: ['{jwks}']"
+    gateway = RunningGateway(tmp_path, f"kubernetes: {{{settings}}}", account)
     blocks = code_blocks(ROOT / "docs" / "how-to" / "gateway-policies.md")
     objects = [
         item for block in blocks if block.text.startswith("apiVersion") for item in yaml.safe_load_all(block.text)
@@ -305,12 +307,27 @@ def test_documented_policies_are_accepted_and_a_null_closes_the_route(
         "create", "secret", "generic", "partners", "-n", "shop", "--type=meshq.io/gateway", "--from-literal=a=b"
     )
 
+    role, binding = (
+        item
+        for block in code_blocks(ROOT / "docs" / "how-to" / "gateway-api-and-ingress.md")
+        if block.file == "access.yaml"
+        for item in yaml.safe_load_all(block.text)
+        if item["metadata"]["name"] == "meshq-gateway-secrets"
+    )
+    kube.apply(*(item | {"metadata": item["metadata"] | {"namespace": "shop"}} for item in (role, binding)))
+
+    async def has_secret_error() -> bool:
+        status = (await in_thread(kube.get, "gatewaypolicy/partners", "-n", "shop")).get("status")
+        return "add shop to the gateway's secretNamespaces" in str(status)
+
     async def has_reasons(*reasons: str) -> bool:
         table = await in_thread(kube.kubectl, "get", "gatewaypolicies", "-n", "shop", "--no-headers")
         return {line.split()[-2] for line in table.splitlines()} == set(reasons)
 
     async def scenario() -> None:
         async with gateway:
+            await poll_until(has_secret_error)
+            gateway.write_config(f"kubernetes: {{{settings}, secretNamespaces: [infra, shop]}}")
             await poll_until(lambda: has_reasons("Accepted"))
             assert (await gateway.request("GET /orders\nHost: policy.example")).status == 401
             patch = json.dumps([{"op": "replace", "path": "/spec/access/clients", "value": None}])

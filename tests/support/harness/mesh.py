@@ -27,6 +27,7 @@ from meshq.adapters.embedded.store import EmbeddedStore
 from meshq.adapters.tls import SYSTEM_TLS_FILES
 from meshq.control import SERVICE as CONTROL_USER
 from meshq.control.app import ControlServer, build_mesh, build_queue_lister
+from meshq.core.names import qualify
 from meshq.dns.resolv import parse_resolv_conf
 from meshq.interfaces import Broker, Publication, PublishOutcome, QueueStats
 from meshq.scaling.sampler import Sampler
@@ -152,7 +153,8 @@ class Harness:
             **({"MESHQ_BLOB_URL": self.blob_url} if self.blob_url else {}),
             **settings,
         }
-        self.pods.append(Pod(self, environment, user or service, application))
+        user = user or qualify(service, settings.get("MESHQ_NAMESPACE", ""))
+        self.pods.append(Pod(self, environment, user, application))
         return self.pods[-1]
 
     async def _start(self, pod: Pod) -> Pod:

@@ -167,6 +167,21 @@ def test_overview_keeps_its_last_data_when_the_control_api_becomes_unreachable()
     assert (overview.connection_error, list(overview.get_records("topics"))) == ("no response", ["a"])
 
 
+def test_namespace_filter_keeps_its_own_records_and_the_problems_of_the_mesh() -> None:
+    overview, version = Overview("shop"), {"versions": [{"version": "1.0.0"}]}
+    records = {
+        "services": {f"orders.{each}": {"namespace": each, **version} for each in ("shop", "staging")},
+        "problems": {"broker": {}, "own": {"namespace": "shop"}, "other": {"namespace": "staging"}},
+    }
+    overview.apply_event(("overview", {"overview": records}))
+
+    keys = [
+        [row["key"] for row in views.select_rows(view, overview, views.ViewOptions())]
+        for view in (views.SERVICES_VIEW, views.PROBLEMS_VIEW)
+    ]
+    assert keys == [["orders.shop 1.0.0"], ["broker", "own"]]
+
+
 def test_fields_missing_from_the_control_api_response_are_shown_as_dashes() -> None:
     overview = Overview()
     records: dict[str, Any] = {

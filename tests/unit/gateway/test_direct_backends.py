@@ -122,7 +122,6 @@ def test_large_bodies_and_websockets_are_streamed(tmp_path: Path) -> None:
         ([INJECTED_NAMESPACE], 503, "has injection enabled"),
         ([INJECTED_NAMESPACE, (Kind.POD, "web-1", pod())], 503, "has injection enabled"),
         ([INJECTED_NAMESPACE, (Kind.POD, "web-1", pod("meshq.io/inject: disabled")), (Kind.STATEFUL_SET, "web", f"spec: {{template: {pod()}}}")], 503, "has injection enabled"),
-        ([INJECTED_NAMESPACE, (Kind.SERVICE_CLAIM, "/web", "spec: {namespace: other}")], 500, "belongs to namespace other"),
         ([service("type: ExternalName, externalName: metadata.internal")], 500, "ExternalName"),
         ([service("")], 500, "selectorlessServices"),
         ([(Kind.SERVICE, "web", "spec: {selector: {app: web}, ports: [{port: 81}]}")], 500, "it has 81"),
@@ -194,17 +193,19 @@ def test_unsafe_endpoint_is_not_used(tmp_path: Path, endpoint: str, report: str)
     run(scenario())
 
 
-@pytest.mark.parametrize(("owner", "body"), [("shop", b"mesh"), ("other", b"direct")])
-def test_registration_moves_a_service_into_the_mesh_unless_another_namespace_owns_the_name(
-    tmp_path: Path, owner: str, body: bytes
+@pytest.mark.parametrize(
+    ("gateway_namespace", "namespace", "body"),
+    [("", "", b"mesh"), ("infra", "shop", b"mesh"), ("infra", "other", b"direct")],
+)
+def test_registration_moves_a_service_into_the_mesh_unless_it_is_in_another_namespace(
+    tmp_path: Path, gateway_namespace: str, namespace: str, body: bytes
 ) -> None:
     async def scenario() -> None:
-        async with ClusterGateway(tmp_path) as gateway:
+        async with ClusterGateway(tmp_path, namespace=gateway_namespace) as gateway:
             await gateway.start_outside("web", RecordingApp(b"direct"))
-            gateway.put(Kind.SERVICE_CLAIM, "/web", f"spec: {{namespace: {owner}}}")
             gateway.put_route("web", f"{{{WEB}}}")
             await gateway.wait_for_status(200)
-            await gateway.start_service("web", RecordingApp(b"mesh"))
+            await gateway.start_service("web", RecordingApp(b"mesh"), namespace=namespace)
             assert (await gateway.request("GET /")).body == body
 
     run(scenario())
@@ -212,9 +213,9 @@ def test_registration_moves_a_service_into_the_mesh_unless_another_namespace_own
 
 def test_second_service_does_not_lead_to_the_endpoints_of_a_registered_one(tmp_path: Path) -> None:
     async def scenario() -> None:
-        async with ClusterGateway(tmp_path) as gateway:
+        async with ClusterGateway(tmp_path, namespace="infra") as gateway:
             port = await gateway.start_outside("bank", RecordingApp())
-            await gateway.start_sidecar("bank", port)
+            await gateway.start_sidecar("bank", port, namespace="shop")
             gateway.put(*service("selector: {app: bank}"))
             gateway.put_endpoint("web", port)
             gateway.put_route("web", f"{{{WEB}}}")

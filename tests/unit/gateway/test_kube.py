@@ -18,10 +18,11 @@ from meshq.gateway.config.loader import parse_config
 from meshq.gateway.config.model import Certificate, GatewayFile, KubernetesSettings, Listener, LoadedConfig
 from meshq.gateway.config.routes import HttpRoute
 from meshq.gateway.kube.controller import KubernetesController, ReplicaState
-from meshq.gateway.kube.objects import Kind, ObjectSnapshot, matches_selector
+from meshq.gateway.kube.objects import Kind, ObjectSnapshot
 from meshq.gateway.kube.translate import Translation, translate_objects
 from meshq.gateway.matching import RequestAttributes
 from meshq.gateway.rules import compile_config
+from meshq.kube.label_selector import matches_selector
 from meshq.kube.watch import get_namespaced_name
 from tests.support.http_tools import WAIT_TIMEOUT_SECONDS, with_timeout
 from tests.support.virtual_time import pass_time, run
@@ -69,7 +70,7 @@ def build_snapshot(*texts: str) -> ObjectSnapshot:
     for text in texts:
         for kind, objects in yaml.safe_load(text).items():
             result.setdefault(Kind[kind], {}).update({get_namespaced_name(each): each for each in objects})
-    return ObjectSnapshot(result)
+    return ObjectSnapshot(result, secret_namespaces=("infra", "shop"))
 
 
 def store_certificate(secret: Mapping[str, Any]) -> Certificate | None:
@@ -410,6 +411,45 @@ def test_unresolved_backend_is_reported_in_resolved_refs_condition() -> None:
         assert list_backends(result.routes[0]) == [backend, "orders"]
 
 
+@pytest.mark.parametrize(
+    ("ref", "granted_group", "backend", "reason"),
+    [
+        ("name: orders", None, "orders.shop", "ResolvedRefs"),
+        ("name: outside", None, "outside.shop", "BackendNotFound"),
+        ("name: parts, namespace: stock", "", "parts.stock", "ResolvedRefs"),
+        ("group: meshq.io, name: orders@2", None, "orders.shop@2", "ResolvedRefs"),
+        ("group: meshq.io, name: parts", None, "parts.shop", "BackendNotFound"),
+        ("group: meshq.io, name: parts.stock", None, 500, "RefNotPermitted"),
+        ("group: meshq.io, name: parts_stock", None, 500, "BackendNotFound"),
+        ("group: meshq.io, name: parts, namespace: stock", None, 500, "RefNotPermitted"),
+        ("group: meshq.io, name: parts, namespace: stock", "", 500, "RefNotPermitted"),
+        ("group: meshq.io, name: orders, namespace: stock", "meshq.io", 500, "RefNotPermitted"),
+        ("group: meshq.io, name: parts@2, namespace: stock", "meshq.io", "parts.stock@2", "ResolvedRefs"),
+    ],
+)
+def test_backend_is_in_the_namespace_of_its_route_unless_another_grants_it(
+    ref: str, granted_group: str | None, backend: str | int, reason: str
+) -> None:
+    grant = f"""
+REFERENCE_GRANT:
+  - metadata: {{namespace: stock, name: shop}}
+    spec:
+      from: [{{group: gateway.networking.k8s.io, kind: HTTPRoute, namespace: shop}}]
+      to: [{{group: "{granted_group}", kind: Service, name: parts}}]
+"""
+    grants = [] if granted_group is None else [grant]
+    objects = build_snapshot(BASE, GATEWAY, route(f"rules: [{{backendRefs: [{{{ref}}}]}}]"), *grants)
+    services = frozenset({"orders_shop", "orders_stock", "parts_stock", "outside_stock", "parts"})
+    result = translate_objects(objects, SHARED_SERVICE, services, {}, store_certificate, NOW, has_namespaces=True)
+    assert outcome(result, "/") == backend
+    assert summarize_conditions(get_route_parent(result)["conditions"])["ResolvedRefs"][1] == reason
+
+
+def test_gateway_without_a_namespace_reports_that_its_backend_has_one() -> None:
+    result = translate_yaml(GATEWAY, route("rules: [{backendRefs: [{name: outside}]}]"), services="outside_shop")
+    assert "set its MESHQ_NAMESPACE" in dump_events_and_statuses(result)
+
+
 def test_reference_grant_allows_cross_namespace_backend() -> None:
     grant = """
 REFERENCE_GRANT:
@@ -620,9 +660,7 @@ def test_ingress_with_an_unsupported_security_or_routing_annotation_returns_500_
     key, value = annotation.split("=")
     result = translate_yaml(ingress("site"), ingress("staff", "/admin", {key: value}), ingress("login", "/admin/login"))
     assert [outcome(result, path) for path in ("/", "/admin/users", "/admin/login")] == ["orders", 500, "orders"]
-    assert [(get_namespaced_name(each.ingress)[1], key in each.message) for each in result.warnings] == [
-        ("staff", True)
-    ]
+    assert [(get_namespaced_name(each.obj)[1], key in each.message) for each in result.warnings] == [("staff", True)]
 
 
 def test_harmless_ingress_annotations_cause_a_warning_unless_they_are_on_the_ignore_list() -> None:
@@ -653,7 +691,7 @@ def test_client_certificate_annotation_blocks_all_ingresses_with_same_host() -> 
     partners = ingress("partners", "/partners", {NGINX + "auth-tls-verify-client": "on"})
     result = translate_yaml(partners, ingress("api", "/api"), ingress("other", host="b.test"))
     assert (outcome(result, "/api"), outcome(result, "/", "b.test")) == (500, "orders")
-    assert {get_namespaced_name(each.ingress)[1] for each in result.warnings} == {"api", "partners"}
+    assert {get_namespaced_name(each.obj)[1] for each in result.warnings} == {"api", "partners"}
 
 
 @pytest.mark.parametrize("host", ["shop.example", "*.example", ""])
@@ -682,7 +720,7 @@ def test_ingress_path_with_a_regex_or_wildcard_returns_500_and_warns(
 ) -> None:
     result = translate_yaml(ingress("api", "/api/v1"), ingress("staff", path, annotations, kind=kind))
     assert (outcome(result, target), outcome(result, "/api/v1/items")) == (500, "orders")
-    assert {get_namespaced_name(each.ingress)[1] for each in result.warnings} == {"staff"}
+    assert {get_namespaced_name(each.obj)[1] for each in result.warnings} == {"staff"}
 
 
 @pytest.mark.parametrize("entry", [{"secretName": "absent"}, {"hosts": ["shop.example"]}])
@@ -859,7 +897,11 @@ class TlsIngressApi(EmptyApi):
                 "rules": [{"host": "shop.example"}],
             },
         }
-        return [{"metadata": metadata, "spec": spec} for kind, spec in result.items() if kind.value == path], "1"
+        return [
+            {"metadata": metadata, "spec": spec}
+            for kind, spec in result.items()
+            if path in (kind.value, kind.list_path("infra"))
+        ], "1"
 
 
 def test_rejected_status_write_backs_off_without_blocking_other_writes(caplog: pytest.LogCaptureFixture) -> None:
@@ -913,7 +955,7 @@ def test_controller_reserves_hostname_of_invalid_listener_in_applied_config() ->
 
     class StaticApi(EmptyApi):
         async def list_unselected(self, path: str) -> tuple[list[Any], str]:
-            return objects.get(Kind(path).name, []), "1"
+            return next((objects.get(kind.name, []) for kind in Kind if kind.value == path), []), "1"
 
     async def apply_config(sources: LoadedConfig) -> None:
         applied.append(sources)

@@ -348,3 +348,18 @@ def test_ip_allow_list_uses_the_address_from_the_proxy_protocol(tmp_path: Path) 
             assert [await get_status("192.0.2.7"), await get_status("198.51.100.7")] == [200, 403]
 
     run(scenario())
+
+
+def test_oversized_policy_closes_only_the_routes_of_its_namespace(tmp_path: Path) -> None:
+    async def scenario() -> None:
+        gateway = ClusterGateway(tmp_path)
+        gateway.put(Kind.POLICY, "admin", policy(f"access: {{networks: ['{',' * 20_000}']}}"))
+        gateway.put_route("admin", f"{{matches: [{{path: {{value: /admin}}}}], {ORDERS}}}")
+        gateway.put_route("other/public", f"{{{ORDERS}}}")
+        async with gateway:
+            await gateway.start_service("orders", RecordingApp())
+            await gateway.wait_for_report("httproutes/admin", "GatewayPolicy admin is ignored, because it exceeds")
+            await gateway.wait_for_report("events/admin", "exceeds the size limit")
+            assert [(await gateway.request(f"GET /{path}")).status for path in ("admin", "")] == [500, 200]
+
+    run(scenario())

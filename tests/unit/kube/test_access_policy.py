@@ -3,9 +3,11 @@
 import json
 import re
 from hashlib import sha256
+from pathlib import Path
 from typing import Any
 
 import pytest
+import trustme
 import yaml
 from typer.testing import CliRunner
 
@@ -32,8 +34,8 @@ POLICY: dict[str, Any] = {
     "broker": "amqp://rabbit-0,rabbit-1:5673",
     "registry": "redis+sentinel://redis-0,redis-1/main",
     "services": {
-        "store": {"calls": ["orders"], "subscribes": "*"},
-        "orders": {"publishes": ["orders.placed"], "namespace": "back"},
+        "store": {"calls": ["orders.back"], "subscribes": "*"},
+        "orders.back": {"publishes": ["orders.placed"]},
     },
     "network": {"broker": [{"podSelector": {}}], "registry": [{"ipBlock": {"cidr": "10.0.0.1/32"}}]},
 }
@@ -58,8 +60,9 @@ def test_each_service_gets_secret_in_its_namespace() -> None:
     settings = yaml.safe_load(secrets["meshq-orders"]["stringData"]["sidecar.yaml"])
     assert settings == {
         "mesh": "shop",
-        "brokerUrl": f"amqp://orders:{PASSWORDS.derive('orders')}@rabbit-0,rabbit-1:5673/shop",
-        "registryUrl": f"redis+sentinel://shop.orders:{PASSWORDS.derive('shop.orders')}@redis-0,redis-1/main",
+        "namespace": "back",
+        "brokerUrl": f"amqp://orders_back:{PASSWORDS.derive('orders_back')}@rabbit-0,rabbit-1:5673/shop",
+        "registryUrl": f"redis+sentinel://shop.orders_back:{PASSWORDS.derive('shop.orders_back')}@redis-0,redis-1/main",
     }
 
 
@@ -71,7 +74,7 @@ def test_mesh_can_use_default_virtual_host() -> None:
         for each in build_cluster_resources(given, PASSWORDS, "meshq")
     }
     settings = yaml.safe_load(secrets["meshq-orders"]["sidecar.yaml"])
-    assert settings["brokerUrl"] == f"amqp://orders:{PASSWORDS.derive('orders')}@rabbit-0/%2F"
+    assert settings["brokerUrl"] == f"amqp://orders_back:{PASSWORDS.derive('orders_back')}@rabbit-0/%2F"
 
 
 def test_control_api_secret_contains_all_its_settings() -> None:
@@ -128,10 +131,10 @@ def test_rendered_resources_match_kubernetes_schema() -> None:
 def test_topic_permissions_cover_only_declared_calls() -> None:
     store, orders = build_policy().iter_permissions()
     calls = {permissions.service: permissions.topics[0].write for permissions in (store, orders)}
-    assert calls == {"store": r"^(orders|store)\.v[0-9]+\.(call|(work|key\.[0-9]+))$", "orders": calls["orders"]}
-    assert calls["orders"].startswith(r"^(orders)\.")
+    assert calls["store_web"] == r"^(orders_back|store_web)\.v[0-9]+\.(call|(work|key\.[0-9]+))$"
+    assert calls["orders_back"].startswith(r"^(orders_back)\.")
     replies = {permissions.service: permissions.topics[2].write for permissions in (store, orders)}
-    assert replies["orders"].startswith(r"^(meshq-control|orders|store)\.")
+    assert replies["orders_back"].startswith(r"^(meshq-control|orders_back|store_web)\.")
 
 
 def test_definitions_diff_removes_permissions_of_obsolete_mesh_users_and_ignores_other_users() -> None:
@@ -165,8 +168,8 @@ def test_service_may_read_only_its_declared_external_queues_and_routing_keys() -
 
 def test_redis_user_accepts_old_and_new_password_during_secret_rotation() -> None:
     two = PasswordDeriver(["the new secret ..", "0123456789abcdef"])
-    rules = build_redis_acls(build_policy(), two, cluster=False)["shop.orders"]
-    old = build_redis_acls(build_policy(), PASSWORDS, cluster=False)["shop.orders"]
+    rules = build_redis_acls(build_policy(), two, cluster=False)["shop.orders_back"]
+    old = build_redis_acls(build_policy(), PASSWORDS, cluster=False)["shop.orders_back"]
     assert rules[:2] == ("reset", "on")
     assert len([rule for rule in rules if rule.startswith("#")]) == 2
     assert set(old) < set(rules)
@@ -194,7 +197,9 @@ def test_redis_user_accepts_old_and_new_password_during_secret_rotation() -> Non
         ({"broker": "amqp://ada:secret@rabbit"}, "broker: remove the user and password"),
         ({"registry": "http://x"}, "registry: must be a URL that begins with redis://"),
         ({"network": {"broker": []}}, "network.registry: is required"),
-        ({"services": {"a": {"namespace": "Back"}}}, "services.a.namespace: 'Back' is not a name"),
+        ({"services": {"a.Back": {}}}, "'Back' is not a namespace"),
+        ({"services": {"a": {}, "a.web": {}}}, "services.a.web: is the same service as a"),
+        ({"namespace": None, "services": {"a.web": {}}}, "set `namespace` at the top of the file"),
         ({"mesh": "My mesh"}, "mesh: 'My mesh' is not a name"),
     ],
 )
@@ -211,7 +216,7 @@ def render(*arguments: str, secret: str = "0123456789abcdef", **other: Any) -> A
 
 
 def test_every_error_in_the_file_is_reported_with_its_line() -> None:
-    text = "services:\n  orders:\n    calls: [biling]\n    publishes: [a..b]\n  billing: {answer: true}\nbroker: x\n"
+    text = "services:\n  orders:\n    calls: [Billing]\n    publishes: [a..b]\n  billing: {answer: true}\nbroker: x\n"
     result = CliRunner(env={"MESHQ_CONTROL_SECRET": "0123456789abcdef"}).invoke(
         app, ["policy", "render", "-"], input=text
     )
@@ -231,8 +236,16 @@ def test_policy_render_outputs_kubernetes_rabbitmq_and_redis_formats() -> None:
     assert json.loads(render("--for", "rabbitmq").stdout) == build_broker_definitions(build_policy(), PASSWORDS)
     lines = render("--for", "redis").stdout.splitlines()
     assert [line.split()[:3] for line in lines] == [
-        ["ACL", "SETUSER", f"shop.{name}"] for name in ("store", "orders", "meshq-control")
+        ["ACL", "SETUSER", f"shop.{name}"] for name in ("store_web", "orders_back", "meshq-control")
     ]
+
+
+def test_policy_render_gives_sidecars_the_private_ca(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setenv("MESHQ_TLS_CA", str(tmp_path))
+    assert "contains no PEM certificate" in render(registry="rediss://redis.infra").stderr
+    (tmp_path / "ca.crt").write_bytes(ca := trustme.CA().cert_pem.bytes())
+    files = next(yaml.safe_load_all(render(registry="rediss://redis.infra").stdout))["stringData"]
+    assert (files["ca.crt"], yaml.safe_load(files["sidecar.yaml"])["tlsCa"]) == (ca.decode(), "/etc/meshq/ca.crt")
 
 
 def test_topology_operator_resources_match_broker_users_and_permissions() -> None:
@@ -244,7 +257,7 @@ def test_topology_operator_resources_match_broker_users_and_permissions() -> Non
     specs = [(each["kind"], each["spec"]) for each in resources if each["kind"] != "Secret"]
     assert {spec["rabbitmqClusterReference"]["name"] for _, spec in specs} == {"rabbit"}
     logins = {each["metadata"]["name"]: each["stringData"] for each in resources if each["kind"] == "Secret"}
-    assert logins["meshq.orders"] == {"username": "orders", "password": PASSWORDS.derive("orders")}
+    assert logins["meshq.orders.back"] == {"username": "orders_back", "password": PASSWORDS.derive("orders_back")}
     expected = build_broker_definitions(build_policy(), PASSWORDS)
     for kind, key in (("Permission", "permissions"), ("TopicPermission", "topic_permissions")):
         assert [
@@ -266,6 +279,7 @@ def test_policy_render_reports_missing_secret_and_invalid_broker_url() -> None:
     unset = render(secret="")
     assert (unset.exit_code, unset.stdout) == (64, "")
     assert "MESHQ_CONTROL_SECRET: passwords are derived from this secret" in unset.stderr
+    assert "injected sidecars cannot use these Secrets" in render(namespace=None, services={"a": {}}).stderr
     without_broker = render(broker="")
     assert (without_broker.exit_code, without_broker.stdout) == (64, "")
     assert "broker: set the URL that pods use, such as amqp://rabbitmq.infra" in without_broker.stderr
@@ -294,7 +308,7 @@ def test_only_the_control_api_has_the_management_tag_and_all_permissions() -> No
 
 @pytest.mark.parametrize("cluster", [False, True])
 def test_each_redis_user_has_its_own_password_and_rules(cluster: bool) -> None:
-    rules = {f"shop.{name}": service_acl_rules("shop", name, cluster=cluster) for name in ("store", "orders")}
+    rules = {f"shop.{name}": service_acl_rules("shop", name, cluster=cluster) for name in ("store_web", "orders_back")}
     rules["shop.meshq-control"] = mesh_acl_rules("shop", cluster=cluster)
     assert build_redis_acls(build_policy(), PASSWORDS, cluster=cluster) == {
         name: ("reset", "on", f"#{sha256(PASSWORDS.derive(name).encode()).hexdigest()}", *each)
@@ -304,6 +318,6 @@ def test_each_redis_user_has_its_own_password_and_rules(cluster: bool) -> None:
 
 def test_service_may_reply_only_to_the_services_that_may_call_it() -> None:
     services = {"orders": {}, "store": {"calls": ["orders"]}, "gateway": {"calls": "*"}, "mail": {"calls": ["store"]}}
-    orders, *_ = build_policy(services=services).iter_permissions()
+    orders, *_ = build_policy(services=services, namespace=None).iter_permissions()
     replies = {each.exchange: each.write for each in orders.topics}[REPLIES_EXCHANGE]
     assert [name for name in services if re.search(replies, f"{name}.results")] == ["orders", "store", "gateway"]

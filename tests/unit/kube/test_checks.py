@@ -8,7 +8,7 @@ import pytest
 
 from meshq.cli.kubectl import Kubectl, KubectlError
 from meshq.core.diagnostics.findings import CheckStatus
-from meshq.kube.checks import ClusterFacts, DryRunResult, check_cluster, get_excluded_namespaces
+from meshq.kube.checks import ClusterFacts, DryRunResult, PodQuery, check_cluster, get_excluded_namespaces
 from tests.support.chart import parse_manifests, render_manifests
 
 NOW = datetime(2026, 6, 1, tzinfo=UTC)
@@ -46,13 +46,15 @@ HEALTHY_CLUSTER = ClusterFacts(
     ca_expires_at=NOW + timedelta(days=300),
     component_pods=[
         *(replica("meshq-control", node) for node in "aab"),
+        replica("meshq-redis", "a"),
         replica("meshq-control", "a", "False", deletionTimestamp=NOW.isoformat()),
     ],
     injected_pods=[pod("orders-1"), pod("job-1", "Succeeded", "False")],
     uninjected_pods=[pod("agent", hostNetwork=True), pod("done", "Succeeded", "False")],
     mesh_services=[with_conditions(Accepted="True", Ready="True")],
     api_service=with_conditions(Available="True"),
-    secrets=set(),
+    certificate_expiries=[PodQuery(pod("meshq-redis-0"), NOW + timedelta(days=3000))],
+    sidecar_checks=[PodQuery(pod("orders-1"), {"broker": "ok", "registry": "ok", "app": "connection refused"})],
 )
 
 
@@ -78,10 +80,10 @@ def test_healthy_cluster_passes_every_check() -> None:
             "kubectl -n mesh logs",
         ),
         (
-            {"component_pods": [pod("meshq-control-1", ready="False")]},
+            {"component_pods": [replica("meshq-redis", "a", "False")]},
             CheckStatus.FAILED,
-            "shop/meshq-control-1 is not ready",
-            "kubectl -n shop describe pod meshq-control-1",
+            "shop/meshq-redis-1 is not ready",
+            "kubectl -n shop describe pod meshq-redis-1",
         ),
         (
             {"component_pods": [replica("x", "a"), replica("x", "b", "False", creationTimestamp=NOW.isoformat())]},
@@ -117,7 +119,18 @@ def test_healthy_cluster_passes_every_check() -> None:
             "skipped shop/x-1",
             "a database",
         ),
-        ({"secrets": None}, CheckStatus.WARNING, "cannot check the pods' credentials", "permission"),
+        ({"component_pods": [replica("x", "a")]}, CheckStatus.WARNING, "not replicated: one pod of x", "three nodes"),
+        (
+            {"certificate_expiries": [PodQuery(pod(f"in-{days}"), NOW + timedelta(days)) for days in (900, 9)]},
+            CheckStatus.WARNING,
+            "shop/in-9 expires on 2026-06-10",
+            "meshq-tls",
+        ),
+        ({"sidecar_checks": [PodQuery(pod("a"), None, "Forbidden")]}, CheckStatus.WARNING, "cannot check", "Forbidden"),
+        *(
+            ({"sidecar_checks": [PodQuery(pod("a"), {name: "the cause"})]}, CheckStatus.FAILED, "shop/a", "the cause")
+            for name in ("settings", "broker", "registry")
+        ),
         (
             {"injected_pods": [pod("orders-1", "Pending", "False")]},
             CheckStatus.FAILED,

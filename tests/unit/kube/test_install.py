@@ -16,6 +16,7 @@ from typer.testing import CliRunner
 from meshq import __version__
 from meshq.cli.main import app
 from meshq.control.authorization import ApiAccessRules
+from meshq.core.units import parse_size
 from meshq.gateway.kube.services import POD_PORT_RANGE
 from meshq.kube.generated_secrets import GENERATORS
 from meshq.kube.install import CHART_DIR
@@ -72,7 +73,10 @@ def test_install_merges_values_from_files_and_set_options(tmp_path: Path) -> Non
             "gateway.enabled=true,gateway.proxyProtocol=true,signals.apiService=true,signals.enabled=false",
             "gateway.config: gateway.proxyProtocol: trustedProxies signals.apiService:",
         ),
-        ("gateway.enabled=true,gateway.config=a,gateway.servicePerGateway=true", "gateway.servicePerGateway:"),
+        (
+            "gateway.enabled=true,gateway.config=a,gateway.servicePerGateway=true,registryUrl=rediss://:hunter2@h",
+            "gateway.servicePerGateway: caSecret:",
+        ),
     ],
 )
 def test_install_reports_invalid_and_ineffective_values_without_leaking_passwords(values: str, rejected: str) -> None:
@@ -115,8 +119,16 @@ def test_default_install_needs_only_the_image_repository_and_contains_no_secret(
     generated = get_first_container("meshq-control")["args"]
     assert generated == list(GENERATORS)
     declared = {each["metadata"]["name"] for each in parse_manifests(text) if each["kind"] == "Secret"}
-    assert set(re.findall(r"(?:secretName: |secretKeyRef: {name: )([\w-]+)", text)) <= {*generated, *declared}
+    assert set(re.findall(r"(?:secretName: |secret(?:KeyRef)?: {name: )([\w-]+)", text)) <= {*generated, *declared}
     assert not declared & set(generated)
+
+
+def test_dev_profile_has_one_replica_of_each_component_and_requests_under_1536_mib() -> None:
+    result = CliRunner().invoke(app, ["install", "--profile=dev", "--set=gateway.enabled=true,gateway.kubernetes=true"])
+    specs = [each["spec"] for each in parse_manifests(result.stdout) if each["kind"] in ("Deployment", "StatefulSet")]
+    assert {spec["replicas"] for spec in specs} == {1}
+    containers = [container for spec in specs for container in spec["template"]["spec"]["containers"]]
+    assert sum(parse_size(each["resources"]["requests"]["memory"] + "B") for each in containers) < 1536 * 2**20
 
 
 def test_values_and_policy_files_in_deployment_docs_are_consistent() -> None:
@@ -208,10 +220,21 @@ def test_chart_gateway_has_valid_config_and_documented_rbac(tmp_path: Path) -> N
         if block.file in ("access.yaml", "services.yaml")
         for each in parse_manifests(block.text)
     ]
-    expected = {each["kind"]: each["rules"] for each in policy if "rules" in each}
+    expected = {each["kind"]: each["rules"] for each in policy if "rules" in each and "secrets" not in str(each)}
     assert {kind: each["rules"] for kind, each in found.items() if "rules" in each} == expected
     (own, *_) = (rule["ports"] for rule in found["NetworkPolicy"]["spec"]["ingress"])
     assert own[-1] == {"port": POD_PORT_RANGE.start, "endPort": POD_PORT_RANGE.stop - 1}
+
+
+@pytest.mark.parametrize(("listed", "expected"), [([], ["meshq"]), (["shop", "123"], ["shop", "123"])])
+def test_gateway_may_read_secrets_only_in_the_listed_namespaces(listed: list[str], expected: list[str]) -> None:
+    values = {"gateway": {"enabled": True, "kubernetes": True, "secretNamespaces": listed}}
+    roles = [
+        (each["kind"], each["metadata"].get("namespace"))
+        for each in parse_manifests(render_manifests("meshq", values))
+        if each["metadata"]["name"].startswith("meshq-gateway") and "secrets" in str(each.get("rules"))
+    ]
+    assert sorted(roles) == sorted(("Role", namespace) for namespace in expected)
 
 
 def render_gateway(**values: Any) -> dict[str, Any]:

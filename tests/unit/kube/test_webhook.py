@@ -11,6 +11,7 @@ from contextlib import suppress
 from pathlib import Path
 from typing import Any
 
+import httpx2
 import pytest
 import trustme
 from fastapi.testclient import TestClient
@@ -89,12 +90,12 @@ class ScriptedApi:
     def __init__(self, *service_lists: list[Any]) -> None:
         self._service_lists = list(service_lists)
 
-    async def list_objects(self, path: str) -> tuple[list[Any], str]:
+    async def list_objects(self, path: str, select: Any) -> tuple[list[Any], str]:
         if "/pods" in path:
             return [], ""
         if not self._service_lists:
             raise KubernetesApiError("too many requests")
-        return self._service_lists.pop(0), ""
+        return list(map(select, self._service_lists.pop(0))), ""
 
 
 def admit_with(api: ScriptedApi, port: int) -> dict[str, Any]:
@@ -156,7 +157,7 @@ def test_json_patch_contains_only_differences() -> None:
     "body",
     [
         b"",
-        b"[" * 100_000,
+        b"[" * 50_000,
         b'{"apiVersion": "admission.k8s.io/v1beta1", "request": {"uid": "7", "object": {"kind": "Pod"}}}',
         b'{"apiVersion": "admission.k8s.io/v1", "request": {"uid": "7", "object": {"kind": "Job"}}}',
         b'{"apiVersion": "admission.k8s.io/v1", "request": {"uid": "7", "object": {"kind": "Pod"}}}',
@@ -227,3 +228,34 @@ def test_webhook_backs_off_when_certificate_source_fails(
     run(ManualClock(), scenario())
     assert len(requests) < 10
     assert len(caplog.messages) == 1
+
+
+def test_review_that_would_be_large_once_parsed_is_rejected() -> None:
+    assert client.post("/inject", content=b"[[[]]]," * 20_000).status_code == 413
+    environment = [{"name": f"NAME_{number}", "value": "x" * 100} for number in range(1000)]
+    assert review({"name": "orders"}, containers=[{"name": "app", "env": environment}])["patch"]
+
+
+def test_one_namespace_cannot_occupy_the_webhook(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("meshq.kube.webhook.MAX_IN_FLIGHT_BYTES", 500_000)
+
+    async def scenario() -> list[int]:
+        app = create_app(SidecarDefaults(), ScriptedApi(*[[]] * 99))  # each review waits for its Service
+        pod = {"kind": "Pod", "metadata": {"name": "a"}, "spec": {"containers": [{"ports": [{"containerPort": 80}]}]}}
+        async with httpx2.AsyncClient(transport=httpx2.ASGITransport(app)) as http:
+            reviews = (
+                {"apiVersion": "admission.k8s.io/v1", "request": {"uid": "7", "namespace": namespace, "object": pod}}
+                for namespace in (*["evil"] * 4, "shop")
+            )
+            responses = asyncio.gather(*(http.post("http://webhook/inject", json=body) for body in reviews))
+            await pass_time(2)
+            return [response.status_code for response in await responses]
+
+    assert run(ManualClock(), scenario()) == [200, 200, 503, 503, 200]
+
+
+def test_only_services_that_select_the_pod_count_toward_the_size_limit() -> None:
+    large = {"metadata": {"name": "large", "annotations": {"a": "x" * 2**20}}, "spec": {"selector": {"app": "other"}}}
+    assert admit_with(ScriptedApi([large, SERVICE]), 8080)["/metadata/labels/meshq.io~1service"] == "prod-orders"
+    with pytest.raises(KubernetesApiError, match="size limit"):
+        admit_with(ScriptedApi([large | {"spec": SERVICE["spec"]}]), 8080)

@@ -7,7 +7,8 @@ import pytest
 from meshq.core.names import parse_version
 from meshq.core.protocol import topology
 from meshq.core.registry.instances import Instance, InstanceLoad, InstanceState, ServiceRecord, Snapshot
-from meshq.core.registry.load_reports import LoadReport
+from meshq.core.registry.load_reports import LoadReport, OutboundStats
+from meshq.core.registry.route_policy import Policy
 from meshq.interfaces import QueueStats
 from meshq.scaling.backlog import MeshStats, count_shared_messages, describe_other_work
 from meshq.scaling.subscriptions import SubscriptionBacklogs
@@ -129,3 +130,15 @@ def test_unknown_backlog_is_reported_as_none_rather_than_zero() -> None:
 @pytest.mark.parametrize("queue", [f"meshq.{NEW}.dead", "meshq.delay.3", "meshq.lost", "meshq.log.paid.v1"])
 def test_dead_letter_delay_and_unsubscribed_stream_queues_do_not_count_as_work(queue: str) -> None:
     assert work_by_topic(NO_INSTANCES, queues_with_backlog(queue)) == {OLD: (0, ""), NEW: (0, "")}
+
+
+@pytest.mark.parametrize(("reporter", "counts"), [("web_friend", True), ("web_other", False)])
+def test_report_from_another_namespace_counts_only_if_the_service_allows_the_caller(
+    reporter: str, counts: bool
+) -> None:
+    topic = "orders_shop.v1"
+    snapshot = Snapshot(1, {}, policies={"orders_shop": Policy("orders_shop", allow=frozenset({"web_friend"}))})
+    report = LoadReport(awaited_topics=(topic,), spooled_counts={topic: 9}, outbound_stats={topic: OutboundStats()})
+    mesh = MeshStats([], {(reporter, "web-1"): report}, snapshot=snapshot)
+    indexes = (mesh.waiting_service_by_topic, mesh.spooled_count_by_topic, mesh.call_stats_by_topic)
+    assert [topic in index for index in indexes] == [counts] * 3

@@ -61,7 +61,7 @@ class FakeSignals:
         service, _, major = topic.partition(".v")
         decision = self.decisions.get(topic)
         return decision and ScalingSignal(
-            service, int(major), topic, f"{major}.0.0", ScalingPolicy(), EMPTY_SAMPLE, decision, 0
+            service, int(major or 2), topic, f"{major}.0.0", ScalingPolicy(), EMPTY_SAMPLE, decision, 0
         )
 
     def list_service_signals(self, service: str) -> Sequence[ScalingSignal]:
@@ -170,6 +170,17 @@ async def _scale_up_scenario(folder: Path) -> None:
 
 def test_scale_up_from_zero_is_applied_immediately(tmp_path: Path) -> None:
     asyncio.run(_scale_up_scenario(tmp_path))
+
+
+def test_deployment_follows_the_service_in_its_own_namespace(tmp_path: Path) -> None:
+    async def scenario() -> None:
+        async with open_scaler(tmp_path, replicas=0) as shop:
+            for topic, desired in {"orders_shop": 2, "orders_shop.v2": 2, "orders_other.v2": 7}.items():
+                shop.signals.decide(topic, desired)
+            await shop.reconcile(9)  # the service without a namespace
+            assert shop.replicas == 2
+
+    asyncio.run(scenario())
 
 
 async def _scale_down_scenario(folder: Path) -> None:

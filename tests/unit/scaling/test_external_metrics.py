@@ -125,6 +125,16 @@ def test_service_scaled_to_zero_reports_value_0(signals: FakeSignals) -> None:
     assert [item["value"] for item in metric_list["items"]] == ["0"]
 
 
+@pytest.mark.parametrize(
+    ("namespace", "selector", "values"),
+    [("shop", "", ["4"]), ("other", "topic=orders.v2", ["7"]), ("third", "", []), ("shop", "service=orders_other", [])],
+)
+def test_namespace_sees_only_its_own_services(namespace: str, selector: str, values: list[str]) -> None:
+    signals = FakeSignals(make_signal("orders_shop", 2, 4), make_signal("orders_other", 2, 7))
+    _, body = request_json(signals, f"{BASE}/namespaces/{namespace}/meshq-desired-replicas?labelSelector={selector}")
+    assert [item["value"] for item in body["items"]] == values
+
+
 # --- label selectors ---
 
 

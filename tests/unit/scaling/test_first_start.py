@@ -28,7 +28,7 @@ def run_sampler(harness: Harness) -> Sampler:
 
 
 def external_metric(sampler: Sampler, selector: str, metric: str = "meshq-desired-replicas") -> list[str]:
-    return [item.value for item in external_metrics.get_metric_values(sampler, metric, selector)]
+    return [item.value for item in external_metrics.get_metric_values(sampler, metric, selector, "shop")]
 
 
 async def test_never_started_version_gets_one_initial_replica_and_then_scales_to_zero(harness: Harness) -> None:

@@ -74,6 +74,15 @@ def test_scale_status_lists_every_topic(signals: FakeSignals) -> None:
     ]  # fmt: skip
 
 
+def test_services_of_one_name_are_distinguished_by_namespace() -> None:
+    signals = FakeSignals(make_signal("orders_shop", 2, 4), make_signal("orders_other", 2, 7))
+    _, (row,) = get_json(signals, "/v1/scale/orders.shop")
+    assert (row["service"], row["namespace"], row["desired"]) == ("orders", "shop", 4)
+    samples = parse_metrics(make_client(signals).get("/metrics").content)
+    desired = {dict(labels)["service"]: n for (name, labels), n in samples.items() if name.endswith("desired_replicas")}
+    assert desired == {"orders.shop": 4, "orders.other": 7}
+
+
 def test_unknown_values_are_null(signals: FakeSignals) -> None:
     signals.update(make_signal_without_counts())
     _, body = get_json(signals, "/v1/scale/orders")

@@ -127,6 +127,21 @@ def test_get_metrics_echoes_metric_name_with_int_and_float_value(run: Run, name:
     run(scenario)
 
 
+def test_trigger_means_the_service_in_the_namespace_of_its_scaled_object(run: Run, signals: FakeSignals) -> None:
+    signals.update(make_signal("orders_shop", 2, 0), make_signal("orders_other", 2, 7), make_signal("bank_other"))
+
+    async def scenario(client: Client) -> None:
+        assert (await client.desired(ORDERS))[1] == 0
+        assert not await client.is_active()
+        assert (await rpc_error(client.desired({"service": "bank"})))[0] == UNAVAILABLE
+        stream = client.stub.StreamIsActive(client.ref(ORDERS))
+        assert not await next_activity(stream)
+        signals.update(make_signal("orders_shop", 2, 1))
+        assert await next_activity(stream)
+
+    run(scenario)
+
+
 def test_trigger_without_version_follows_current_major_version(run: Run, signals: FakeSignals) -> None:
     async def scenario(client: Client) -> None:
         assert (await client.desired({"service": "orders"}))[1] == 3

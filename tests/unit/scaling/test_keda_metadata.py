@@ -31,6 +31,8 @@ def test_trigger_metadata_is_parsed_into_service_and_major_version(metadata: dic
     [
         ({}, "service: is required"),
         ({"service": ""}, "service: is required"),
+        ({"service": "orders.shop"}, "the namespace is that of the ScaledObject"),
+        ({"service": "orders_shop"}, "is not a service name"),
         ({"service": "Orders"}, "service: 'Orders' is not a service name"),
         ({"service": "orders", "version": ">=2,<4"}, "version: '>=2,<4' does not select a single major version"),
         ({"service": "orders", "version": "latest"}, "version: 'latest' does not select a single major version"),

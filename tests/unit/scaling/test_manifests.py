@@ -242,6 +242,12 @@ def test_api_service_name_and_version_match_server_constants() -> None:
 
 
 @pytest.mark.parametrize("kind", ["keda", "hpa", "direct"])
+def test_manifests_without_a_namespace_can_be_applied_in_any(kind: str) -> None:
+    documents = parse_documents(manifest_text("orders@1", "--for", kind))
+    assert [each["metadata"] for each in documents] == [{"name": "meshq-orders-v1"}] * len(documents)
+
+
+@pytest.mark.parametrize("kind", ["keda", "hpa", "direct"])
 def test_names_resembling_yaml_numbers_or_booleans_are_quoted(kind: str) -> None:
     text = manifest_text("orders@1", "--for", kind, "--namespace", "123", "--deployment", "on")
     found = parse_documents(text)
@@ -263,6 +269,7 @@ def test_service_at_version_syntax_and_version_option_give_the_same_manifest(kin
         (("orders", "--for", "keda", "--min", "9", "--max", "3"), "is above --max"),
         (("orders", "--for", "keda", "--namespace", "My_NS"), "is not a Kubernetes name"),
         (("orders", "--for", "keda", "--address", "there"), "is not a host and port"),
+        (("orders@1", "--for", "direct", "--address", "signals:3591"), "add the namespace of signals"),
         (("orders", "--for", "keda", "--kubernetes", "new"), "is not a Kubernetes version"),
         (("orders", "--for", "keda", "--with-apiservice"), "applies only to --for hpa"),
         (("orders@2", "--for", "direct", "--max", "5"), "under `scale` in the service's MeshService"),

@@ -18,11 +18,8 @@ ACCEPTED = {"conditions": [{"type": "Accepted", "status": "True"}]}
 class FakeCluster:
     """Each namespace has an accepted MeshService and a Deployment with the same name."""
 
-    def __init__(self, owners: Mapping[str, str], workloads: Mapping[str, tuple[str, Any]]) -> None:
-        self.objects: dict[str, list[Any]] = {
-            "meshserviceclaims": [{"metadata": {"name": name}, "spec": {"namespace": owners[name]}} for name in owners],
-            "meshservices": [],
-        }
+    def __init__(self, workloads: Mapping[str, tuple[str, Any]]) -> None:
+        self.objects: dict[str, list[Any]] = {"meshservices": []}
         for namespace, (name, container) in workloads.items():
             metadata = {"namespace": namespace, "name": name}
             self.objects["meshservices"].append({"metadata": metadata, "spec": {"scale": {}}, "status": ACCEPTED})
@@ -45,11 +42,10 @@ class FakeCluster:
     [ACCEPTED, {"conditions": [{"type": "Accepted", "status": "False"}], "scaling": {"state": "Active"}}],
     ids=["accepted", "typo after acceptance"],
 )
-def test_scaling_survives_typos_and_other_namespaces_forged_status_and_invalid_templates(status: Any) -> None:
+def test_scaling_is_per_namespace_and_survives_typos_and_invalid_templates(status: Any) -> None:
     app = {"name": "app", "image": "app"}
     cluster = FakeCluster(
-        {"orders": "shop", "odd": "broken"},
-        {"shop": ("orders", app), "forger": ("orders", app), "broken": ("odd", app | {"lifecycle": "none"})},
+        {"shop": ("orders", app), "staging": ("orders", app), "broken": ("odd", app | {"lifecycle": "none"})},
     )
     cluster.objects["meshservices"][0]["status"] = status
 
@@ -65,4 +61,7 @@ def test_scaling_survives_typos_and_other_namespaces_forged_status_and_invalid_t
         await asyncio.wait(futures, timeout=WAIT_TIMEOUT_SECONDS, return_when=asyncio.FIRST_COMPLETED)
         return found.result()
 
-    assert asyncio.run(find_targets()) == [ScaleTarget("shop", "orders", "orders.v1")]
+    assert asyncio.run(find_targets()) == [
+        ScaleTarget("shop", "orders", "orders_shop.v1"),
+        ScaleTarget("staging", "orders", "orders_staging.v1"),
+    ]

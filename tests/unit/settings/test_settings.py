@@ -46,6 +46,7 @@ def test_defaults_match_documented_values() -> None:
 VALID_SETTINGS: list[tuple[str, str, Any]] = [
     ("SERVICE", "billing", "billing"),
     ("SERVICE_VERSION", "1.0.0-rc.1+b", parse_version("1.0.0-rc.1+b")),
+    ("NAMESPACE", "shop", "shop"),
     ("SERVES", "1, 2,1", (1, 2)),
     ("APP_PORT", "8001", 8001),
     ("APP_HEALTH", "/healthz?deep=0", "/healthz?deep=0"),

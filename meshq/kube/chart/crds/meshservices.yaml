@@ -58,8 +58,8 @@ spec:
                   calls:
                     x-kubernetes-preserve-unknown-fields: true
                     nullable: true
-                    description: The services that this service may call, or
-                      `"*"` for all.
+                    description: The services that this service may call, such
+                      as `billing` or `billing.finance`, or `"*"` for all.
                   publishes:
                     x-kubernetes-preserve-unknown-fields: true
                     nullable: true
@@ -92,11 +92,24 @@ spec:
                     type: boolean
                     description: Whether this service may send replies to
                       external AMQP clients that set `reply_to`.
-                description: "What the service may call, publish and subscribe to.
-                  Anything that is not listed is denied. Without this block, the Helm
-                  value `defaultAccess` applies. The keys `logs`, `from`, `to` and
-                  `replies` require `privileged: true` in the service's MeshServiceClaim."
+                description: What the service may call, publish and subscribe
+                  to. Anything that is not listed is denied. Without this block,
+                  the Helm value `defaultAccess` applies. The keys `from`, `to`
+                  and `replies` require the label `meshq.io/privileged=true` on
+                  the namespace.
                 nullable: true
+              share:
+                type: object
+                maxProperties: 64
+                additionalProperties:
+                  type: array
+                  maxItems: 16
+                  items:
+                    type: string
+                    maxLength: 120
+                nullable: true
+                description: 'The events of this namespace that other namespaces may
+                  subscribe to, by namespace: `{analytics: [orders.#]}`.'
               route:
                 type: object
                 x-kubernetes-preserve-unknown-fields: true
@@ -216,8 +229,9 @@ spec:
                     items:
                       type: string
                     nullable: true
-                    description: 'The services that may call this one. Default: all.
-                      An empty list allows none.'
+                    description: 'The services that may call this one: `checkout`
+                      in its own namespace, or `gateway.meshq`. Default: all, in every
+                      namespace. An empty list allows none.'
                 description: 'The route policy: which version gets which calls, and
                   who may call. It replaces `meshq route set`.'
                 nullable: true
@@ -350,8 +364,12 @@ spec:
                     lastTransitionTime:
                       type: string
                       format: date-time
-                description: '`Accepted`: the namespace owns the name, and the spec
-                  is valid. `Ready`: the spec is in effect.'
+                description: '`Accepted`: the spec is valid. `Ready`: the spec is
+                  in effect.'
+              acceptedAccess:
+                type: string
+                description: The last accepted `access` and `share` blocks, as
+                  JSON.
               scaling:
                 type: object
                 description: What `meshq signals` does with the `scale` block.

@@ -28,6 +28,7 @@ metadata:
 {{/* Non-empty if the chart deploys the server. validation.yaml rejects a `create` value that contradicts this. */}}
 {{- define "meshq.bundlesRabbitmq" }}{{ if not (or .Values.secret .Values.brokerUrl) }}true{{ end }}{{ end }}
 {{- define "meshq.bundlesRedis" }}{{ if not (or .Values.secret .Values.registryUrl) }}true{{ end }}{{ end }}
+{{- define "meshq.bundlesServer" }}{{ or (include "meshq.bundlesRabbitmq" .) (include "meshq.bundlesRedis" .) }}{{ end }}
 
 {{/* A Deployment, up to the first fields of its pod spec. Also takes "replicas". */}}
 {{- define "meshq.deployment" -}}
@@ -125,13 +126,13 @@ readinessProbe:
 {{- end }}
 {{- if include "meshq.bundlesRabbitmq" . }}
 {{ include "meshq.secretEnv" (dict "name" "RABBITMQ_PASSWORD" "secret" "meshq-rabbitmq" "key" "password") }}
-- {name: MESHQ_BROKER_URL, value: "amqp://meshq-control:$(RABBITMQ_PASSWORD)@meshq-rabbitmq.{{ .Release.Namespace }}/{{ .Values.mesh }}"}
+- {name: MESHQ_BROKER_URL, value: "amqps://meshq-control:$(RABBITMQ_PASSWORD)@meshq-rabbitmq.{{ .Release.Namespace }}/{{ .Values.mesh }}"}
 {{- else }}
 {{ include "meshq.secretEnv" (dict "name" "MESHQ_BROKER_URL" "secret" $secret) }}
 {{- end }}
 {{- if include "meshq.bundlesRedis" . }}
 {{ include "meshq.secretEnv" (dict "name" "REDIS_PASSWORD" "secret" "meshq-redis" "key" "password") }}
-- {name: MESHQ_REGISTRY_URL, value: "redis://:$(REDIS_PASSWORD)@meshq-redis.{{ .Release.Namespace }}"}
+- {name: MESHQ_REGISTRY_URL, value: "rediss://:$(REDIS_PASSWORD)@meshq-redis.{{ .Release.Namespace }}"}
 {{- else }}
 {{ include "meshq.secretEnv" (dict "name" "MESHQ_REGISTRY_URL" "secret" $secret) }}
 {{- end }}
@@ -150,18 +151,29 @@ readinessProbe:
 {{ include "meshq.secretEnv" (dict "name" .name "secret" $secret "optional" .root.Values.secret) }}
 {{- end }}
 
-{{/* The next three are list items for `env`, `volumeMounts` and `volumes`. They are empty without `caSecret`. */}}
-{{- define "meshq.caEnv" }}{{ if .Values.caSecret }}
-- {name: MESHQ_TLS_CA, value: /etc/meshq-ca/ca.crt}
+{{/* Non-empty if a server's certificate comes from a private CA. */}}
+{{- define "meshq.hasCa" }}{{ or .Values.caSecret (include "meshq.bundlesServer" .) }}{{ end }}
+
+{{/* The next three are list items for `env`, `volumeMounts` and `volumes`. They are empty without a private CA. */}}
+{{- define "meshq.caEnv" }}{{ if include "meshq.hasCa" . }}
+- {name: MESHQ_TLS_CA, value: /etc/meshq-ca}
 {{- end }}{{ end }}
 
-{{- define "meshq.caMount" }}{{ if .Values.caSecret }}
+{{- define "meshq.caMount" }}{{ if include "meshq.hasCa" . }}
 - {name: ca, mountPath: /etc/meshq-ca, readOnly: true}
 {{- end }}{{ end }}
 
-{{- define "meshq.caVolume" }}{{ if .Values.caSecret }}
+{{/* With "generatesCa", the pod starts without the Secret meshq-tls, and trusts that CA once the kubelet adds it. */}}
+{{- define "meshq.caVolume" }}{{ if include "meshq.hasCa" . }}
 - name: ca
-  secret: {secretName: {{ .Values.caSecret }}, items: [{key: ca.crt, path: ca.crt}]}
+  projected:
+    sources:
+      {{- if include "meshq.bundlesServer" . }}
+      - secret: {name: meshq-tls, items: [{key: ca.crt, path: bundled.crt}]{{ if .generatesCa }}, optional: true{{ end }}}
+      {{- end }}
+      {{- with .Values.caSecret }}
+      - secret: {name: {{ . }}, items: [{key: ca.crt, path: ca.crt}]}
+      {{- end }}
 {{- end }}{{ end }}
 
 {{- define "meshq.disruptionBudget" -}}
@@ -214,7 +226,7 @@ kind: ClusterRole
 
 {{/* The values that are set for the `kubernetes` section of gateway.yaml, one per line. */}}
 {{- define "meshq.gatewayKubernetesOptions" }}
-{{- range $name := list "servicePerGateway" "proxyProtocol" "ignoredAnnotations" "selectorlessServices" "httpJwksUrls" }}
+{{- range $name := list "secretNamespaces" "servicePerGateway" "proxyProtocol" "ignoredAnnotations" "selectorlessServices" "httpJwksUrls" }}
 {{- with get $.Values.gateway $name }}
 {{ $name }}: {{ toJson . }}
 {{- end }}

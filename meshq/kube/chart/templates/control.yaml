@@ -11,6 +11,9 @@ automountServiceAccountToken: false
           {{- include "meshq.container" . | nindent 10 }}
           command: [meshq, generate-secrets]
           args:
+            {{- if include "meshq.bundlesServer" . }}
+            - meshq-tls
+            {{- end }}
             - meshq-tokens
             {{- if and (include "meshq.bundlesRabbitmq" .) (not .Values.password) }}
             - meshq-rabbitmq
@@ -55,7 +58,7 @@ automountServiceAccountToken: false
               - serviceAccountToken: {path: token, expirationSeconds: 600}
               - configMap: {name: kube-root-ca.crt, items: [{key: ca.crt, path: ca.crt}]}
               - downwardAPI: {items: [{path: namespace, fieldRef: {fieldPath: metadata.namespace}}]}
-        {{- include "meshq.caVolume" . | indent 8 }}
+        {{- include "meshq.caVolume" (dict "Values" .Values "generatesCa" true) | indent 8 }}
 ---
 apiVersion: v1
 kind: Service

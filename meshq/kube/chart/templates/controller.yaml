@@ -24,7 +24,7 @@ kind: ServiceAccount
             - {name: health, containerPort: 3594}
           {{- include "meshq.probes" (dict "port" "health" "live" "/livez" "ready" "/readyz") | nindent 10 }}
           resources: {{ toJson .Values.controller.resources }}
-          {{- if .Values.caSecret }}
+          {{- if include "meshq.hasCa" . }}
           volumeMounts:
             {{- include "meshq.caMount" . | indent 12 }}
       volumes:
@@ -53,12 +53,14 @@ rules:
   # Enough to annotate a pod, but not to change its images.
   - {apiGroups: [""], resources: [pods/status], verbs: [patch]}
   - {apiGroups: [""], resources: [events], verbs: [create]}
+  - {apiGroups: [networking.k8s.io], resources: [networkpolicies], verbs: [list, watch, create, update, delete]}
+  # The owner of its NetworkPolicies.
+  - {apiGroups: [rbac.authorization.k8s.io], resources: [clusterroles], resourceNames: [meshq-controller], verbs: [get]}
   - {apiGroups: [meshq.io], resources: [meshservices], verbs: [list, watch]}
-  - {apiGroups: [meshq.io], resources: [meshserviceclaims], verbs: [list, watch, create]}
-  - {apiGroups: [meshq.io], resources: [meshservices/status, meshserviceclaims/status], verbs: [patch]}
+  - {apiGroups: [meshq.io], resources: [meshservices/status], verbs: [patch]}
 {{- if .Values.controller.admissionPolicy }}
 ---
-# RBAC cannot limit `create` and `update` to a name prefix or an owner.
+# RBAC cannot limit `create` and `update` to a name prefix or a type. An update cannot change the type.
 apiVersion: admissionregistration.k8s.io/v1
 kind: ValidatingAdmissionPolicy
 {{ include "meshq.clusterMetadata" $component }}
@@ -70,18 +72,45 @@ spec:
     - name: controller
       expression: request.userInfo.username == "system:serviceaccount:{{ .Release.Namespace }}:meshq-controller"
   validations:
-    - expression: object.metadata.name.startsWith("meshq-") && object.type == "Opaque"
-      message: the meshq controller may write only opaque Secrets whose names start with meshq-
-    - expression: oldObject == null || oldObject.metadata.?labels["app.kubernetes.io/managed-by"].orValue("") == "meshq-controller"
-      message: the meshq controller may change only Secrets that it created
+    - expression: object.metadata.name.startsWith("meshq-") && object.type == "meshq.io/credentials"
+      message: the meshq controller may write only Secrets of its own type whose names start with meshq-
 ---
 apiVersion: admissionregistration.k8s.io/v1
 kind: ValidatingAdmissionPolicyBinding
 {{ include "meshq.clusterMetadata" $component }}
 spec: {policyName: meshq-controller, validationActions: [Deny]}
+---
+apiVersion: admissionregistration.k8s.io/v1
+kind: ValidatingAdmissionPolicy
+metadata:
+  name: meshq-controller-network-policies
+  {{ include "meshq.labels" $component }}
+spec:
+  matchConstraints:
+    resourceRules:
+      - {apiGroups: [networking.k8s.io], apiVersions: [v1], resources: [networkpolicies], operations: [CREATE, UPDATE, DELETE]}
+  matchConditions:
+    - name: controller
+      expression: request.userInfo.username == "system:serviceaccount:{{ .Release.Namespace }}:meshq-controller"
+  validations:
+    - expression: >-
+        oldObject == null || oldObject.metadata.name.startsWith("meshq-allow-")
+        && oldObject.metadata.?labels["app.kubernetes.io/managed-by"].orValue("") == "meshq-controller"
+      message: the meshq controller may change only NetworkPolicies that it created
+    - expression: >-
+        object == null || object.spec.policyTypes == ["Ingress"]
+        && object.metadata.name == "meshq-allow-" + object.spec.?podSelector.?matchLabels["meshq.io/service"].orValue("")
+      message: the meshq controller may write only ingress NetworkPolicies for the pods of a mesh service
+---
+apiVersion: admissionregistration.k8s.io/v1
+kind: ValidatingAdmissionPolicyBinding
+metadata:
+  name: meshq-controller-network-policies
+  {{ include "meshq.labels" $component }}
+spec: {policyName: meshq-controller-network-policies, validationActions: [Deny]}
 {{- end }}
 ---
-# These two roles extend Kubernetes' built-in ones. They exclude claims, which are for cluster operators, and the status.
+# These two roles extend Kubernetes' built-in ones. They exclude the status.
 apiVersion: rbac.authorization.k8s.io/v1
 kind: ClusterRole
 metadata:

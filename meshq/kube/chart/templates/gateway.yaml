@@ -27,6 +27,7 @@ data:
           command: [meshq, gateway, --config, /etc/meshq-gateway/gateway.yaml]
           env:
             - {name: MESHQ_CONFIG, value: /etc/meshq/sidecar.yaml}
+            - {name: MESHQ_NAMESPACE, valueFrom: {fieldRef: {fieldPath: metadata.namespace}}}
             - {name: XDG_CACHE_HOME, value: /var/cache}
             {{- include "meshq.caEnv" . | indent 12 }}
             {{- range .Values.gateway.env }}
@@ -92,13 +93,15 @@ spec:
 ---
 {{ include "meshq.clusterRole" $component }}
 rules:
-  - apiGroups: ["", networking.k8s.io, gateway.networking.k8s.io]
-    resources: [services, secrets, namespaces, ingresses, ingressclasses, gatewayclasses, gateways, httproutes, referencegrants]
+  - {apiGroups: [""], resources: [services, namespaces], verbs: [list, watch]}
+  - {apiGroups: [networking.k8s.io], resources: [ingresses, ingressclasses], verbs: [list, watch]}
+  - apiGroups: [gateway.networking.k8s.io]
+    resources: [gatewayclasses, gateways, httproutes, referencegrants]
     verbs: [list, watch]
   - apiGroups: [networking.k8s.io, gateway.networking.k8s.io]
     resources: [ingresses/status, gatewayclasses/status, gateways/status, httproutes/status]
     verbs: [patch]
-  - {apiGroups: [meshq.io], resources: [gatewaypolicies, meshservices, meshserviceclaims], verbs: [list, watch]}
+  - {apiGroups: [meshq.io], resources: [gatewaypolicies, meshservices], verbs: [list, watch]}
   - {apiGroups: [meshq.io], resources: [gatewaypolicies/status], verbs: [patch]}
   # For backends outside the mesh: their endpoints, and whether their pods have or will get sidecars.
   - apiGroups: ["", apps, discovery.k8s.io]
@@ -109,6 +112,22 @@ rules:
     resources: [customresourcedefinitions]
     resourceNames: [gatewayclasses.gateway.networking.k8s.io]
     verbs: [list, watch]
+{{- range .Values.gateway.secretNamespaces | default (list .Release.Namespace) | uniq }}
+{{- $secrets := dict "name" "meshq-gateway-secrets" "root" (dict "Release" (dict "Namespace" (toJson .))) }}
+---
+apiVersion: rbac.authorization.k8s.io/v1
+kind: RoleBinding
+{{ include "meshq.metadata" $secrets }}
+roleRef: {apiGroup: rbac.authorization.k8s.io, kind: Role, name: {{ $secrets.name }}}
+subjects:
+  - {kind: ServiceAccount, name: {{ $component.name }}, namespace: {{ $.Release.Namespace }}}
+---
+apiVersion: rbac.authorization.k8s.io/v1
+kind: Role
+{{ include "meshq.metadata" $secrets }}
+rules:
+  - {apiGroups: [""], resources: [secrets], verbs: [list, watch]}
+{{- end }}
 {{- end }}
 {{- if .Values.gateway.servicePerGateway }}
 ---

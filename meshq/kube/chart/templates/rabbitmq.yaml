@@ -1,4 +1,5 @@
 {{- $component := dict "root" . "name" "meshq-rabbitmq" -}}
+{{- $erlangArgs := "-proto_dist inet_tls -ssl_dist_optfile /etc/rabbitmq/inter-node-tls.config" -}}
 {{- if include "meshq.bundlesRabbitmq" . }}
 {{- if .Values.password }}
 apiVersion: v1
@@ -15,6 +16,18 @@ stringData:
     default_user = meshq-control
     default_pass = {{ .Values.password }}
 {{- end }}
+---
+apiVersion: v1
+kind: ConfigMap
+{{ include "meshq.metadata" (dict "root" . "name" "meshq-rabbitmq-inter-node") }}
+data:
+  # For connections between nodes, including stream replication, and from the CLI tools. The connecting side
+  # verifies the node's host name, and authenticates with the Erlang cookie.
+  inter-node-tls.config: |
+    [
+      {server, [{certfile, "/etc/rabbitmq-tls/tls.crt"}, {keyfile, "/etc/rabbitmq-tls/tls.key"}]},
+      {client, [{cacertfile, "/etc/rabbitmq-tls/ca.crt"}, {verify, verify_peer}]}
+    ].
 {{- if .Values.rabbitmq.operator }}
 ---
 apiVersion: rabbitmq.com/v1beta1
@@ -32,18 +45,28 @@ spec:
       spec:
         template:
           spec:
-            containers: [] # required by the operator's schema; the operator merges this with its own
+            containers: # the operator merges these lists with its own
+              - name: rabbitmq
+                volumeMounts:
+                  - {name: inter-node, mountPath: /etc/rabbitmq/inter-node-tls.config, subPath: inter-node-tls.config}
+            volumes:
+              - name: inter-node
+                configMap: {name: meshq-rabbitmq-inter-node}
             {{- include "meshq.brokerDnsConfig" . | nindent 12 }}
             {{- with .Values.nodeSelector }}
             nodeSelector: {{ toJson . }}
             {{- end }}
   secretBackend: {externalSecret: {name: meshq-rabbitmq}}
+  tls: {secretName: meshq-tls, caSecretName: meshq-tls, disableNonTLSListeners: true}
   persistence:
     storage: {{ .Values.rabbitmq.storage }}
     {{- with .Values.rabbitmq.storageClassName }}
     storageClassName: {{ . }}
     {{- end }}
   rabbitmq:
+    envConfig: |
+      SERVER_ADDITIONAL_ERL_ARGS="{{ $erlangArgs }}"
+      CTL_ERL_ARGS="{{ $erlangArgs }}"
     advancedConfig: {{ toJson (.Files.Get "files/advanced.config") }}
     additionalConfig: {{ printf "%sdefault_vhost = %s\n" (.Files.Get "files/rabbitmq.conf") .Values.mesh | toJson }}
 {{- else }}
@@ -67,6 +90,16 @@ data:
     cluster_formation.target_cluster_size_hint = {{ .Values.rabbitmq.replicas }}
     quorum_queue.continuous_membership_reconciliation.enabled = true
     quorum_queue.continuous_membership_reconciliation.target_group_size = 3
+  tls.conf: |
+    listeners.tcp = none
+    listeners.ssl.default = 5671
+    management.ssl.port = 15671
+    prometheus.tcp.listener = none
+    prometheus.ssl.port = 15691
+    {{- range list "ssl_options" "management.ssl" "prometheus.ssl" }}
+    {{ . }}.certfile = /etc/rabbitmq-tls/tls.crt
+    {{ . }}.keyfile = /etc/rabbitmq-tls/tls.key
+    {{- end }}
 ---
 apiVersion: v1
 kind: Service
@@ -74,9 +107,9 @@ kind: Service
 spec:
   selector: {app.kubernetes.io/name: meshq-rabbitmq}
   ports:
-    - {name: amqp, port: 5672, targetPort: amqp}
-    - {name: management, port: 15672, targetPort: management}
-    - {name: prometheus, port: 15692, targetPort: prometheus}
+    - {name: amqp, port: 5671, targetPort: amqp}
+    - {name: management, port: 15671, targetPort: management}
+    - {name: prometheus, port: 15691, targetPort: prometheus}
 ---
 apiVersion: v1
 kind: Service
@@ -132,10 +165,12 @@ spec:
             - {name: HOME, value: /var/lib/rabbitmq}
             - {name: RABBITMQ_USE_LONGNAME, value: "true"}
             - {name: RABBITMQ_NODENAME, value: rabbit@$(POD_NAME).meshq-rabbitmq-nodes}
+            - {name: RABBITMQ_SERVER_ADDITIONAL_ERL_ARGS, value: {{ toJson $erlangArgs }}}
+            - {name: RABBITMQ_CTL_ERL_ARGS, value: {{ toJson $erlangArgs }}}
           ports:
-            - {name: amqp, containerPort: 5672}
-            - {name: management, containerPort: 15672}
-            - {name: prometheus, containerPort: 15692}
+            - {name: amqp, containerPort: 5671}
+            - {name: management, containerPort: 15671}
+            - {name: prometheus, containerPort: 15691}
             - {name: epmd, containerPort: 4369}
             - {name: nodes, containerPort: 25672}
           readinessProbe:
@@ -167,11 +202,18 @@ spec:
             - {name: config, mountPath: /etc/rabbitmq/enabled_plugins, subPath: enabled_plugins}
             - {name: config, mountPath: /etc/rabbitmq/conf.d/20-cluster.conf, subPath: cluster.conf}
             - {name: secret, mountPath: /etc/rabbitmq/conf.d/30-user.conf, subPath: default_user.conf}
+            - {name: config, mountPath: /etc/rabbitmq/conf.d/40-tls.conf, subPath: tls.conf}
+            - {name: inter-node, mountPath: /etc/rabbitmq/inter-node-tls.config, subPath: inter-node-tls.config}
+            - {name: tls, mountPath: /etc/rabbitmq-tls, readOnly: true}
       volumes:
         - name: config
           configMap: {name: meshq-rabbitmq}
         - name: secret
           secret: {secretName: meshq-rabbitmq}
+        - name: inter-node
+          configMap: {name: meshq-rabbitmq-inter-node}
+        - name: tls
+          secret: {secretName: meshq-tls}
         - name: tmp
           emptyDir: {}
   volumeClaimTemplates:

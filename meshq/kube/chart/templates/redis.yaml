@@ -59,21 +59,27 @@ spec:
         - name: redis
           image: {{ toJson .Values.redis.image }}
           command: [redis-server, /etc/redis/redis.conf, --dir, /data, --aclfile, /data/users.acl, --protected-mode, "yes"]
+          args: [--port, "0", --tls-port, "6379", --tls-auth-clients, "no", --tls-cert-file, /tls/tls.crt, --tls-key-file, /tls/tls.key]
           ports:
             - {name: redis, containerPort: 6379}
           readinessProbe:
-            tcpSocket: {port: redis}
-            periodSeconds: 2
+            # Redis would log a failed handshake for each TCP probe. This one sends no password, and stays in the pod.
+            exec: {command: [redis-cli, --tls, --insecure, ping]}
+            periodSeconds: 5
+            timeoutSeconds: 5
           securityContext: {{ toJson .Values.securityContext }}
           resources: {{ toJson .Values.redis.resources }}
           volumeMounts:
             - {name: data, mountPath: /data}
             - {name: config, mountPath: /etc/redis, readOnly: true}
+            - {name: tls, mountPath: /tls, readOnly: true}
       volumes:
         - name: config
           configMap: {name: meshq-redis}
         - name: secret
           secret: {secretName: meshq-redis}
+        - name: tls
+          secret: {secretName: meshq-tls}
   volumeClaimTemplates:
     - metadata: {name: data}
       spec:

@@ -78,7 +78,7 @@ rules:
   - {apiGroups: [rbac.authorization.k8s.io], resources: [clusterroles], resourceNames: [meshq-signals], verbs: [get]}
   - {apiGroups: [""], resources: [configmaps], resourceNames: [extension-apiserver-authentication], verbs: [get]}
   {{- if .Values.signals.directScaling }}
-  - {apiGroups: [meshq.io], resources: [meshservices, meshserviceclaims], verbs: [list, watch]}
+  - {apiGroups: [meshq.io], resources: [meshservices], verbs: [list, watch]}
   - {apiGroups: [meshq.io], resources: [meshservices/status], verbs: [patch]}
   - {apiGroups: [""], resources: [namespaces], verbs: [get]}
   - {apiGroups: [""], resources: [services, pods], verbs: [list]}

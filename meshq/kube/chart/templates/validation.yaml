@@ -40,8 +40,12 @@ quote the value, which may contain a password, and cannot explain why two values
 {{- if and $values.rabbitmq.operator (not (include "meshq.bundlesRabbitmq" .)) }}
   {{- $errors = append $errors "rabbitmq.operator: remove it, because it applies only to the bundled RabbitMQ" }}
 {{- end }}
-{{- if and $values.password (not (or (include "meshq.bundlesRabbitmq" .) (include "meshq.bundlesRedis" .))) }}
+{{- if and $values.password (not (include "meshq.bundlesServer" .)) }}
   {{- $errors = append $errors "password: remove it, because it applies only to the bundled servers" }}
+{{- end }}
+{{- $ownUrls := printf "%v %v %v" $values.brokerUrl $values.registryUrl $values.managementUrl }}
+{{- if and (include "meshq.bundlesServer" .) (regexMatch "(^| )(amqps|rediss|https)" $ownUrls) (not $values.caSecret) }}
+  {{- $errors = append $errors "caSecret: set it to a Secret with the CA of your own server, even a public one: with a bundled server, the system's CAs are not trusted" }}
 {{- end }}
 
 {{- if and $values.imageRepository $values.image $values.sidecarImage }}

@@ -342,9 +342,8 @@ class CallReceiver:
         remaining_ms = self._context.get_remaining_ms(request, message.received_at)
         if is_expired(remaining_ms):
             return True
-        copy = request._replace(
+        copy = request.republished_by(self._context.broker.user, message.sender.verified_name)._replace(
             remaining_ms=remaining_ms,
-            verified_caller=message.sender.verified_name,
             attempt=request.attempt + (release.reason is ReleaseReason.RETRY),
             crash_count=max(request.crash_count, release.crash_count),
             selector_misses=request.selector_misses + (release.reason is ReleaseReason.SELECTOR),

@@ -152,7 +152,7 @@ def test_binding_key_matches_same_events_as_its_pattern(
 SUBSCRIPTION = st.builds(
     Subscription,
     LABEL,
-    st.builds(EventPattern, EVENT, MAJOR),
+    st.builds(EventPattern, EVENT, MAJOR, st.sampled_from(["", "shop"])),
     st.from_regex(r"/[!-\"$-~]{0,20}", fullmatch=True),
     st.sampled_from(SubscriptionMode),
     st.dictionaries(LABEL, st.text("abc äß%", max_size=5).map(str.strip), max_size=3).map(

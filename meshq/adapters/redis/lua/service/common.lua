@@ -41,7 +41,6 @@ local PAUSE_EXPIRIES, SERVICE_INFO, UNREPORTED, REPORTS, RETAINED_PAUSES = KEYS[
 local TIME = redis.call('TIME')
 local NOW = TIME[1] * 1000 + math.floor(TIME[2] / 1000)
 local MAX_ENTRIES = 10000 -- per service: instances, or other entries of one key
-local MAX_REPLY_BYTES = 4 * 1024 * 1024 -- per service: every sidecar in the mesh holds this data in memory
 local RUN_ID_CACHE_MS = 5000 -- how long the server's run ID is cached, except before an eviction
 
 local function format_int(number)
@@ -64,12 +63,10 @@ local function read_bounded_hash(key, max_fields)
 end
 
 -- Encodes a reply as one msgpack string, which a Python client parses much faster than thousands of small strings.
+-- If it is longer than the last element of ARGV, returns only its length (redis/quota.py).
 local function pack_reply(content)
   local text = cmsgpack.pack(content)
-  if #text > MAX_REPLY_BYTES then
-    error('the data of this service exceeds the reply size limit')
-  end
-  return text
+  return #text <= tonumber(ARGV[#ARGV]) and text or #text
 end
 
 -- --- instances ------------------------------------------------------------------------------------------------------

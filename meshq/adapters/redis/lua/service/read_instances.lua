@@ -1,9 +1,10 @@
 -- Reads the given instances and the service-level data, for an incremental snapshot update.
 -- KEYS: see common.lua; KEYS[10] is the route policy, and KEYS[11] the service's pauses.
--- ARGV: instance IDs.
+-- ARGV: instance IDs, size limit of the reply.
 -- Returns: the same format as snapshot.lua.
 local fields, leases, evicted = {}, {}, {}
-for _, id in ipairs(ARGV) do
+for i = 1, #ARGV - 1 do
+  local id = ARGV[i]
   local names = {id, id .. ':status', id .. ':meta', id .. ':commands'}
   for n, content in ipairs(redis.call('HMGET', INSTANCES, unpack(names))) do
     if content then

@@ -1,6 +1,6 @@
 -- Lists the load reports of instances that are not evicted, and subscriptions' stream replay progress.
 -- KEYS: see common.lua.
--- ARGV: none.
+-- ARGV: size limit of the reply.
 -- Returns: msgpack of a flat list of fields and values from the hash `reports`.
 local entries, reports = read_bounded_hash(REPORTS, MAX_ENTRIES), {}
 for i = 1, #entries, 2 do

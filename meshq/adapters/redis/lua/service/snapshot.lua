@@ -1,6 +1,6 @@
 -- Reads a service's part of the registry snapshot.
 -- KEYS: see common.lua; KEYS[10] is the route policy, and KEYS[11] the service's pauses.
--- ARGV: none.
+-- ARGV: size limit of the reply.
 -- Returns: msgpack of {now, hash `inst`, zset `lease` with scores, zset `evicted` with scores, hash `info`, policy,
 --   hash `pauses`}.
 return pack_reply({

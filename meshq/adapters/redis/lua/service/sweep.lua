@@ -2,7 +2,7 @@
 -- A change is returned by every sweep until mark_reported.lua clears it.
 -- KEYS: see common.lua; KEYS[10] is the route policy, and KEYS[11] the service's pauses.
 -- ARGV: eviction guard period, retention of an evicted instance, retention of its operator pause after that (all in
---   ms).
+--   ms), size limit of the reply.
 -- Returns: msgpack of
 --   1  IDs of the instances with unreported changes ('' for the whole service)
 --   2  number of leases, excluding evicted instances

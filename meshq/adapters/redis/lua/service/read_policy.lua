@@ -1,0 +1,5 @@
+-- Reads only what operators write for a service, for a reader that cannot load the service's own data.
+-- KEYS: see common.lua; KEYS[10] is the route policy, and KEYS[11] the service's pauses.
+-- ARGV: none.
+-- Returns: the same format as snapshot.lua.
+return cmsgpack.pack({NOW, {}, {}, {}, {}, redis.call('GET', KEYS[10]), read_bounded_hash(KEYS[11], MAX_ENTRIES)})

@@ -1,0 +1,14 @@
+# The values of `meshq install --profile dev`: one replica of each component, for a one-node cluster such as kind or k3d.
+# The servers request less memory, but keep their default limits, so that they accept the same backlog.
+control: {replicas: 1}
+controller: {replicas: 1}
+signals: {replicas: 1}
+webhook: {replicas: 1}
+gateway: {replicas: 1}
+rabbitmq:
+  replicas: 1
+  storage: 4Gi # RabbitMQ blocks publishers when less than 2 GB is free
+  resources: {requests: {cpu: 100m, memory: 512Mi}}
+redis:
+  storage: 1Gi
+  resources: {requests: {cpu: 50m, memory: 64Mi}}

@@ -1,0 +1,78 @@
+"""Determines what each service may do, from its own MeshService and from the events that other namespaces share."""
+
+import json
+import re
+from collections import defaultdict
+from collections.abc import Sequence
+
+from meshq.core.acl.permissions import UserPermissions, build_namespace_regex
+from meshq.core.names import get_namespace
+from meshq.formats.mesh_service import MAX_SHARED_EVENTS, MeshServiceAccess, MeshServiceSpec
+from meshq.kube.controller.cluster import Cluster, Condition, get_service_id
+from meshq.kube.watch import KubeObject
+
+ALLOW_ALL = MeshServiceAccess.model_validate(dict.fromkeys(("calls", "publishes", "subscribes"), "*"))
+DENY_ALL = MeshServiceAccess.model_validate({})
+
+
+def get_accepted_access(cluster: Cluster, service: KubeObject) -> str:
+    """Return the `access` and `share` blocks that are in effect, as JSON for `status.acceptedAccess`.
+
+    While a MeshService is not accepted, the last accepted blocks apply, so that a typo neither stops the service nor
+    lifts its restrictions. If there are none, and the spec may have been meant to restrict it, everything is denied.
+    """
+    spec = service.get("spec") or {}
+    if not isinstance(cluster.get_spec(service), Condition):
+        return json.dumps({key: spec[key] for key in ("access", "share") if key in spec})
+    is_unrestricted = "spec" in service and spec.keys() <= {"route", "scale", "share"}
+    return (service.get("status") or {}).get("acceptedAccess") or ("{}" if is_unrestricted else '{"access": {}}')
+
+
+class AccessRules:
+    """The access of all services at one moment. A service without an `access` block gets `default`."""
+
+    def __init__(self, cluster: Cluster, default: MeshServiceAccess) -> None:
+        self._default = default
+        self._access: dict[str, MeshServiceAccess] = {}
+        self.shared: dict[str, dict[str, list[str]]] = defaultdict(lambda: defaultdict(list))
+        """The shared event patterns, by the subscribers' namespace and then the publishers'."""
+        self.errors: dict[str, Condition] = {}
+        """The services whose `share` block is not fully in effect."""
+        for obj in sorted(cluster.list_services(), key=lambda obj: obj["metadata"]["creationTimestamp"]):
+            service, namespace = get_service_id(obj), obj["metadata"]["namespace"]
+            if isinstance(spec := cluster.get_spec(obj), Condition):
+                spec = _parse(get_accepted_access(cluster, obj))
+            if spec.access is not None:
+                is_withdrawn = spec.access.list_privileged_keys() and not cluster.is_privileged(namespace)
+                self._access[service] = DENY_ALL if is_withdrawn else spec.access
+            for subscriber, patterns in (spec.share or {}).items() if cluster.is_enabled(namespace) else ():
+                self._share(service, self.shared[subscriber][namespace], subscriber, patterns)
+
+    def _share(self, service: str, shared: list[str], subscriber: str, patterns: Sequence[str]) -> None:
+        if len({*shared, *patterns}) <= MAX_SHARED_EVENTS:
+            shared += patterns
+        else:
+            self.errors[service] = Condition(
+                False,
+                "TooManySharedEvents",
+                f"spec.share.{subscriber} has no effect, because a namespace may share at most {MAX_SHARED_EVENTS} "
+                "events or patterns with another: combine them, as in orders.#",
+            )
+
+    def build_permissions(self, service: str, may_not_call: Sequence[str]) -> UserPermissions:
+        access = self._access.get(service, self._default)
+        return access.to_permissions(service, None, may_not_call, self.shared.get(get_namespace(service)))
+
+    def is_unshared(self, destination: str, key: str) -> bool:
+        """Return whether a binding gives one namespace's queue or exchange the events that another does not share."""
+        owner, event = re.match(r"meshq\.(?:log\.|[a-z0-9-]+)_([a-z0-9-]+)\.", destination), re.search(r"(^|\.)_", key)
+        if owner is None or event is None:
+            return False
+        return not re.match(build_namespace_regex(owner[1], self.shared.get(owner[1], {})), key[event.end(1) :])
+
+
+def _parse(text: str) -> MeshServiceSpec:
+    try:
+        return MeshServiceSpec.model_validate(json.loads(text))
+    except ValueError:  # someone has edited the status
+        return MeshServiceSpec.model_validate({"access": {}})

@@ -1,0 +1,112 @@
+"""Maintains a NetworkPolicy for each service that restricts its callers."""
+
+import logging
+from collections import defaultdict
+from collections.abc import Callable, Sequence
+
+from meshq.core.names import split_namespace
+from meshq.interfaces import Registry, RegistryUnavailableError
+from meshq.kube.controller.cluster import Cluster, ErrorLog
+from meshq.kube.network_policy import (
+    MANAGED_BY_LABEL,
+    NAME_PREFIX,
+    NETWORK_POLICIES_PATH,
+    AppPod,
+    build_spec,
+    find_other_policies,
+    is_managed,
+    restricts_callers,
+    to_app_pod,
+)
+from meshq.kube.sidecar_config import SERVICE_METADATA_KEY
+from meshq.kube.watch import KubeObject, NamespacedName, ObjectCache, get_namespaced_name
+
+logger = logging.getLogger(__name__)
+
+RESYNC_INTERVAL_SECONDS = 5.0
+"""Interval between checks for `allow` lists that were set with `meshq route`, or have left the registry."""
+OWNER = {"apiVersion": "rbac.authorization.k8s.io/v1", "kind": "ClusterRole", "name": "meshq-controller"}
+"""Kubernetes deletes the policies with this object, so that they do not block the apps once meshq is uninstalled."""
+OWNER_PATH = f"/apis/{OWNER['apiVersion']}/clusterroles/{OWNER['name']}"
+
+
+class NetworkPolicyReconciler:
+    """Reconciles the NetworkPolicies of meshq/kube/network_policy.py.
+
+    Args:
+        cluster: The watched objects.
+        registry: The mesh's registry.
+        on_change: Called when an object in `caches` has changed.
+    """
+
+    def __init__(self, cluster: Cluster, registry: Registry, on_change: Callable[[object], None]) -> None:
+        self._cluster, self._api, self._registry = cluster, cluster.api, registry
+        self._policies = ObjectCache(self._api, NETWORK_POLICIES_PATH, on_change)
+        self._pods = ObjectCache(
+            self._api,
+            f"/api/v1/pods?labelSelector={SERVICE_METADATA_KEY}",
+            on_change,
+            lambda pod: {"pod": to_app_pod(pod)},
+        )
+        self.caches = (self._policies, self._pods)
+        self._errors = ErrorLog()
+
+    async def reconcile(self) -> float:
+        """Run once, and return the time in seconds after which to run again even if no object has changed."""
+        if not all(cache.is_listed for cache in self.caches):
+            return RESYNC_INTERVAL_SECONDS
+        restricted = await self._read_restricted_services()
+        pods = defaultdict[NamespacedName, list[AppPod]](list)
+        for pod in filter(None, (obj["pod"] for obj in self._pods.objects.values())):
+            pods[pod.namespace, pod.service].append(pod)
+        policies = defaultdict[str, list[KubeObject]](list)
+        existing: dict[NamespacedName, KubeObject] = {}
+        for (namespace, name), policy in self._policies.objects.items():
+            policies[namespace].append(policy)
+            if is_managed(policy):
+                existing[namespace, name.removeprefix(NAME_PREFIX)] = policy
+        if restricted is None:  # an outage must not open a port
+            restricted = set(existing)
+        restricted |= {get_namespaced_name(obj) for obj in self._cluster.list_services() if restricts_callers(obj)}
+        unread_policies = {namespace: [name] for namespace, name in self._policies.rejected}
+
+        for key in restricted | existing.keys():
+            namespace, subject = key[0], f"the NetworkPolicy of {key[1]} in {key[0]}"
+            others = unread_policies.get(namespace) or find_other_policies(pods[key], policies[namespace])
+            with self._errors.isolate(subject):
+                if key in restricted and others:
+                    self._errors.add(
+                        f"not maintaining {subject}, because NetworkPolicy {others[0]} may select its pods"
+                    )
+                if key not in restricted or others:
+                    if key in existing:
+                        await self._api.send("DELETE", f"{_get_path(namespace)}/{NAME_PREFIX}{key[1]}", None, {404})
+                        logger.info("removed %s", subject)
+                elif pods[key]:  # without pods, the policy stays, and protects the next one from its start
+                    await self._write(pods[key], existing.get(key))
+        self._errors.flush()
+        return RESYNC_INTERVAL_SECONDS
+
+    async def _read_restricted_services(self) -> set[NamespacedName] | None:
+        """Return the services whose route policy in the registry has `allow`, or None if that is unavailable."""
+        try:
+            policies = (await self._registry.snapshot()).policies
+        except RegistryUnavailableError:
+            return None
+        names = (split_namespace(service) for service, policy in policies.items() if policy.allow is not None)
+        return {(namespace, name) for name, namespace in names}
+
+    async def _write(self, pods: Sequence[AppPod], existing: KubeObject | None) -> None:
+        spec, path, name = build_spec(pods), _get_path(pods[0].namespace), f"{NAME_PREFIX}{pods[0].service}"
+        if existing is None:
+            role = await self._api.send("GET", OWNER_PATH)
+            owner = OWNER | {"uid": role["metadata"]["uid"]}
+            metadata = {"name": name, "labels": MANAGED_BY_LABEL, "ownerReferences": [owner]}
+            if await self._api.send("POST", path, {"metadata": metadata, "spec": spec}, {409}):
+                logger.info("created the NetworkPolicy %s/%s", pods[0].namespace, name)
+        elif existing["spec"] != spec:
+            await self._api.send("PUT", f"{path}/{name}", {"metadata": existing["metadata"], "spec": spec}, {404, 409})
+
+
+def _get_path(namespace: str) -> str:
+    return f"/apis/networking.k8s.io/v1/namespaces/{namespace}/networkpolicies"

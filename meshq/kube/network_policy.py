@@ -1,0 +1,109 @@
+"""The NetworkPolicy that keeps callers from bypassing a service's `allow` list by connecting to its app directly."""
+
+from collections import defaultdict
+from collections.abc import Iterable, Iterator, Sequence
+from typing import Any, NamedTuple
+
+from meshq.core.diagnostics.findings import CheckStatus, Finding, abbreviate_list, ok_finding
+from meshq.kube.label_selector import matches_selector
+from meshq.kube.pod import get_previous_injection
+from meshq.kube.sidecar_config import SERVICE_METADATA_KEY
+from meshq.kube.watch import KubeObject, NamespacedName, get_namespaced_name
+
+NETWORK_POLICIES_PATH = "/apis/networking.k8s.io/v1/networkpolicies"
+NAME_PREFIX = "meshq-allow-"
+MANAGED_BY_LABEL = {"app.kubernetes.io/managed-by": "meshq-controller"}
+MAX_PORT = 65535
+
+
+class AppPod(NamedTuple):
+    """A pod whose sidecar delivers requests to a port of its app."""
+
+    namespace: str
+    service: str
+    port: int
+    labels: KubeObject
+
+
+def to_app_pod(pod: KubeObject) -> AppPod | None:
+    """Return None for a pod that has no sidecar or no app port, or has finished."""
+    injection, labels = get_previous_injection(dict(pod)), pod["metadata"].get("labels") or {}
+    is_finished = (pod.get("status") or {}).get("phase") in ("Succeeded", "Failed")
+    if is_finished or injection is None or not injection.port or injection.port > MAX_PORT:
+        return None
+    return AppPod(get_namespaced_name(pod)[0], labels.get(SERVICE_METADATA_KEY, ""), injection.port, labels)
+
+
+def restricts_callers(mesh_service: KubeObject) -> bool:
+    return ((mesh_service.get("spec") or {}).get("route") or {}).get("allow") is not None
+
+
+def is_managed(policy: KubeObject) -> bool:
+    """Return whether the controller maintains this NetworkPolicy."""
+    _, name = get_namespaced_name(policy)
+    labels: KubeObject = policy["metadata"].get("labels") or {}
+    return name.startswith(NAME_PREFIX) and MANAGED_BY_LABEL.items() <= labels.items()
+
+
+def find_other_policies(pods: Sequence[AppPod], policies: Iterable[KubeObject]) -> list[str]:
+    """Return the names of users' ingress policies that select one of the pods, given the policies of their namespace.
+
+    NetworkPolicies are additive, so meshq's would open the ports that these close.
+    """
+    return sorted(
+        policy["metadata"]["name"]
+        for policy in policies
+        if not is_managed(policy)
+        and "Ingress" in policy["spec"]["policyTypes"]
+        and any(matches_selector(policy["spec"].get("podSelector") or {}, pod.labels) for pod in pods)
+    )
+
+
+def build_spec(pods: Sequence[AppPod]) -> dict[str, Any]:
+    """Return the spec that admits everything to the pods of one service, except TCP connections to the app's ports."""
+    ports = [*_iter_open_ranges({pod.port for pod in pods}), {"protocol": "UDP"}, {"protocol": "SCTP"}]
+    return {
+        "podSelector": {"matchLabels": {SERVICE_METADATA_KEY: pods[0].service}},
+        "policyTypes": ["Ingress"],
+        "ingress": [{"ports": ports}],
+    }
+
+
+def _iter_open_ranges(closed_ports: set[int]) -> Iterator[dict[str, Any]]:
+    first = 1
+    for closed in (*sorted(closed_ports), MAX_PORT + 1):
+        if first < closed:
+            yield {"protocol": "TCP", "port": first, "endPort": closed - 1}
+        first = closed + 1
+
+
+def check_app_ports(
+    mesh_services: Iterable[KubeObject], pods: Iterable[KubeObject], policies: Sequence[KubeObject] | None
+) -> Iterator[Finding]:
+    """Check that the controller protects the app of each MeshService with `allow`. `policies` is None if unreadable."""
+    pods_by_service = defaultdict[NamespacedName, list[AppPod]](list)
+    restricted = {get_namespaced_name(obj) for obj in mesh_services if restricts_callers(obj)}
+    for pod in filter(None, map(to_app_pod, pods)):
+        if (pod.namespace, pod.service) in restricted:
+            pods_by_service[pod.namespace, pod.service].append(pod)
+    if not pods_by_service:
+        return
+    if policies is None:
+        yield Finding(CheckStatus.WARNING, "cannot check NetworkPolicies", "you lack permission to list them")
+        return
+    findings = []
+    for (namespace, service), app_pods in sorted(pods_by_service.items()):
+        local_policies = [policy for policy in policies if policy["metadata"]["namespace"] == namespace]
+        if others := find_other_policies(app_pods, local_policies):
+            hint = (
+                f"meshq maintains no NetworkPolicy for pods that another one selects: make sure that "
+                f"{abbreviate_list(others)} does not admit port {app_pods[0].port}"
+            )
+        elif build_spec(app_pods) not in (policy["spec"] for policy in local_policies):
+            hint = f"NetworkPolicy {NAME_PREFIX}{service} is missing: see the logs of Deployment meshq-controller"
+        else:
+            continue
+        findings.append(
+            Finding(CheckStatus.WARNING, f"callers may bypass the allow list of {namespace}/{service}", hint)
+        )
+    yield from findings or [ok_finding("a NetworkPolicy protects every app that has an allow list")]
