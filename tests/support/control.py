@@ -2,7 +2,7 @@
 
 from typing import Any
 
-from meshq.core.names import parse_version
+from meshq.core.names import get_namespace, parse_version
 from meshq.core.protocol import dead_letters, topology
 from meshq.core.protocol.declarations import Topology, service_topology, shared_topology, subscription_topology
 from meshq.core.protocol.message import DeadLetter, Request
@@ -74,5 +74,6 @@ async def add_dead_letter(
     )  # fmt: skip
     queue = topology.dead_letter_queue(topic)
     await harness.publish_raw(
-        Publication(topology.DEAD_LETTER_EXCHANGE, queue, encode_dead_letter(dead_letter), request.id, "dead"), USER
+        Publication(topology.DEAD_LETTER_EXCHANGE, queue, encode_dead_letter(dead_letter), request.id, "dead"),
+        topic.partition(".")[0] if get_namespace(topic) else USER,
     )

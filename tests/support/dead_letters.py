@@ -43,5 +43,4 @@ def make_entry(
     content_type: str = CONTENT_TYPE,
     message_id: str = "m1",
 ) -> DeadLetterEntry:
-    entry = dead_letters.parse_dead_letter(body, queue, content_type, message_id, "shop", "shop.results", headers or {})
-    return entry._replace(is_foreign=False)
+    return dead_letters.parse_dead_letter(body, queue, content_type, message_id, "shop", "shop.results", headers or {})

@@ -14,7 +14,7 @@ from datetime import UTC, datetime
 from hashlib import sha256
 from typing import Any, NamedTuple
 
-from meshq.core.names import OPERATOR_NAME, format_topic
+from meshq.core.names import OPERATOR_NAME, format_topic, get_namespace
 from meshq.core.protocol import topology
 from meshq.core.protocol.cause import Cause
 from meshq.core.protocol.message import DeadLetter, Message, NativeMessage, Request, is_valid_message_id
@@ -106,7 +106,7 @@ class DeadLetterEntry(NamedTuple):
     cause: Cause | None = None
     """The exception that the app reported with its last response."""
     is_foreign: bool = False
-    """Whether a broker user other than the queue's service wrote the record. With per-service users, it is forged."""
+    """Whether the record is in a tenant's queue, and another broker user wrote it, which means that it is forged."""
 
     @property
     def request(self) -> Request | None:
@@ -143,7 +143,9 @@ def parse_dead_letter(
     only_record = records[0] if len(records) == 1 else None
     if isinstance(only_record, DeadLetter):
         entry = _entry_from_record(only_record, stored_in, reply_to)
-        return entry._replace(is_foreign=user not in (stored_in.split(".")[1], OPERATOR_NAME))
+        service = stored_in.split(".")[1]
+        # Only tenants are known to have a broker user each. Other meshes may share one.
+        return entry._replace(is_foreign=bool(get_namespace(service)) and user not in (service, OPERATOR_NAME))
     entry_id = _choose_entry_id(message_id, records, body)
     entry = DeadLetterEntry(
         entry_id, None, UNDECODABLE, decode_error, None, "", stored_in, body, records, sender=user, reply_to=reply_to
