@@ -1,6 +1,7 @@
 """Version selectors, such as `2`, `^2.1`, `~2.1.3`, `>=2.1,<3`, `2.3.1` and `latest`.
 
-A partial version is a prefix: `2` matches every 2.x.y, and `2.1` every 2.1.y. A full version matches only itself.
+A partial version is a prefix: `2` matches every 2.x.y, and `2.1` every 2.1.y. A full version matches only itself,
+with any build metadata unless it has its own.
 Comma-separated comparators must all match. As in npm's semver, a pre-release matches only if the selector names a
 pre-release of the same major.minor.patch, so `^2` never selects 2.4.0-rc.1 by surprise.
 """
@@ -50,6 +51,8 @@ class Selector(NamedTuple):
     bounds: tuple[VersionBound, ...] = ()
     major: int | None = None
     """The major version if the selector is only that, as in `2`. Any instance of that topic then satisfies it."""
+    build: str = ""
+    """The build metadata of an exact selector such as `1.0.0+3f2a9c1`, or ""."""
 
     @property
     def is_latest(self) -> bool:
@@ -62,7 +65,7 @@ class Selector(NamedTuple):
         if self.major is not None:
             return version.major == self.major
         key = version.sort_key()
-        if not all(bound.matches(key) for bound in self.bounds):
+        if self.build not in ("", version.build) or not all(bound.matches(key) for bound in self.bounds):
             return False
         return not version.prerelease or any(b.version.prerelease and b.version[:3] == version[:3] for b in self.bounds)
 
@@ -108,7 +111,8 @@ def parse_selector(text: str) -> Selector:
     partial_version_match = _PARTIAL_VERSION_REGEX.fullmatch(text)
     if partial_version_match and partial_version_match[2] is None:
         return major_selector(int(partial_version_match[1]))
-    return Selector(text, tuple(bounds))
+    is_exact = len(bounds) == 2 and bounds[0].version == bounds[1].version
+    return Selector(text, tuple(bounds), build=bounds[0].version.build if is_exact else "")
 
 
 def _parse_comparator(part: str, selector_text: str) -> Iterable[VersionBound]:

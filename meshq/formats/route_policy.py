@@ -13,9 +13,10 @@ from typing import Annotated, Any
 from pydantic import AfterValidator, BeforeValidator, ConfigDict, Field, ValidationInfo, WithJsonSchema, field_validator
 
 from meshq.core.http import HOP_BY_HOP_HEADERS
-from meshq.core.names import format_service, get_namespace, qualify_name
+from meshq.core.names import SEMVER_PATTERN, format_service, get_namespace, parse_version, qualify_name
 from meshq.core.registry import route_policy as core
 from meshq.core.registry.route_policy import (
+    CLIENT_AFFINITY,
     MAX_BACKLOG_LIMIT,
     MAX_RETRY_DELAYS,
     MAX_TRAFFIC_WEIGHT,
@@ -41,6 +42,7 @@ from meshq.formats.types import (
 
 MAX_ALLOWED_CALLERS = 1000
 MAX_LINK_LENGTH = 2000
+MAX_MATCH_LABELS = 16
 
 _UNFORWARDED_HEADERS_PATTERN = re.sub(
     "[a-z]",
@@ -56,6 +58,10 @@ def _parse_sticky_header(text: str) -> str:
     if re.fullmatch(_UNFORWARDED_HEADERS_PATTERN, name):
         raise ValueError(f"{name} is not forwarded by the mesh: use an application header, such as X-User")
     return name
+
+
+def _parse_affinity(text: str) -> str:
+    return text if text == CLIENT_AFFINITY else f"header:{_parse_sticky_header(text)}"
 
 
 def _check_weights(weights: dict[int, int]) -> dict[int, int]:
@@ -104,11 +110,27 @@ Weights = Annotated[
     AfterValidator(_check_weights),
     with_schema(**{"not": {"type": "object", "minProperties": 1, "additionalProperties": {"const": 0}}}),
 ]
+_HEADER_PATTERN = r"header: ?[!#$%&'*+.^_`|~0-9A-Za-z-]{1,100}"
+_FORWARDED_HEADER_SCHEMA = with_schema(
+    **{"not": {"type": "string", "pattern": f"^header: ?(?:{_UNFORWARDED_HEADERS_PATTERN})$"}}
+)
 StickyHeader = Annotated[
     str,
-    matching_pattern(r"header: ?[!#$%&'*+.^_`|~0-9A-Za-z-]{1,100}", "of the form header:X-User"),
+    matching_pattern(_HEADER_PATTERN, "of the form header:X-User"),
     AfterValidator(_parse_sticky_header),
-    with_schema(**{"not": {"type": "string", "pattern": f"^header: ?(?:{_UNFORWARDED_HEADERS_PATTERN})$"}}),
+    _FORWARDED_HEADER_SCHEMA,
+]
+Affinity = Annotated[
+    str,
+    matching_pattern(f"(?:{CLIENT_AFFINITY}|{_HEADER_PATTERN})", "client, or of the form header:X-Session"),
+    AfterValidator(_parse_affinity),
+    _FORWARDED_HEADER_SCHEMA,
+]
+VersionText = Annotated[
+    str,
+    Field(max_length=128),
+    matching_pattern(SEMVER_PATTERN, "a SemVer version such as 1.4.3"),
+    AfterValidator(lambda text: str(parse_version(text))),
 ]
 FallbackVersions = Annotated[
     list[Major], Field(max_length=MAX_VERSIONS), AfterValidator(_check_fallback), with_schema(uniqueItems=True)
@@ -116,6 +138,45 @@ FallbackVersions = Annotated[
 AttemptCount = Annotated[int, integer(1, MAX_RETRY_DELAYS + 1)]
 _DELAY_PATTERN = duration_pattern("12d")
 RetryShorthand = Annotated[str, Field(pattern=f"^[1-9][0-9]?(?::{_DELAY_PATTERN}(?:, ?{_DELAY_PATTERN})*)?$")]
+
+
+class Match(StrictModel):
+    """The instances of a subset. They must meet all conditions, and there must be at least one."""
+
+    version: VersionText | None = None
+    """The full version, including any build metadata: `1.4.3` or `1.0.0+3f2a9c1`."""
+    labels: (
+        Annotated[
+            dict[Annotated[str, Field(min_length=1, max_length=317)], Annotated[str, Field(max_length=63)]],
+            Field(max_length=MAX_MATCH_LABELS),
+        ]
+        | None
+    ) = None
+    """Entries of the instance's metadata, which in Kubernetes holds its pod's labels: `{track: stable}`."""
+
+
+class Subset(StrictModel):
+    """One side of a traffic split between releases."""
+
+    match: Match
+    """The instances in this subset."""
+    weight: Annotated[int, integer(0, MAX_TRAFFIC_WEIGHT)]
+    """The subset's share of the messages, relative to the other subset's weight."""
+
+    def to_subset(self) -> core.Subset:
+        version, labels = self.match.version, tuple(sorted((self.match.labels or {}).items()))
+        return core.Subset(None if version is None else parse_version(version), labels, self.weight)
+
+
+def _check_split(subsets: list[Subset]) -> list[Subset]:
+    first, second = (subset.to_subset() for subset in subsets)
+    if not (str(first) and str(second)):
+        raise ValueError("each match needs a version or labels")
+    if not (first.weight or second.weight):
+        raise ValueError("the weights add up to 0, so messages have no destination: set a positive weight")
+    if first.version and second.version and first.version.major != second.version.major:
+        raise ValueError('both releases must have the same major version: use weights such as {"1": 90, "2": 10}')
+    return subsets
 
 
 class Mirror(StrictModel):
@@ -188,8 +249,21 @@ class RoutePolicy(StrictModel):
     """The major version that gets unversioned calls if there are no `weights`. Default: chosen by the registry."""
     weights: Weights | None = None
     """The traffic split for unversioned calls and events, by major version: `{"1": 90, "2": 10}`."""
+    split: Annotated[list[Subset], Field(min_length=2, max_length=2), AfterValidator(_check_split)] | None = None
+    """The traffic split for calls, jobs and events between two subsets of one major version's instances.
+
+    Instances that match both subsets or neither count toward the one with the larger weight.
+    """
     sticky: StickyHeader | None = None
     """Sticky routing: `header:X-User` sends all requests with the same value of that header to the same version."""
+    affinity: Affinity | None = None
+    """Session affinity for request-reply calls, which keeps each session on one instance.
+
+    With `client`, a session is a calling instance or, at the gateway, a client address. With `header:X-Session`, it is a
+    value of that header.
+    """
+    outlier_detection: Annotated[bool, Field(strict=True)] | None = None
+    """Whether callers temporarily eject an instance that fails much more often than its peers. Default: true."""
     mirror: Mirror | None = None
     """Sends a copy of some calls to another major version: `{to: "3", percent: 5}`.
 
@@ -280,7 +354,10 @@ class RoutePolicy(StrictModel):
             service,
             current=self.current,
             weights=MappingProxyType(dict(sorted((self.weights or {}).items()))),
+            split=tuple(subset.to_subset() for subset in self.split or ()),
             sticky=self.sticky or "",
+            affinity=self.affinity or "",
+            outlier_detection=self.outlier_detection is not False,
             mirror=None if self.mirror is None else core.Mirror(self.mirror.to, self.mirror.percent),
             fallback=tuple(self.fallback or ()),
             when_absent=self.when_absent or default_when_absent(self.fallback or ()),
@@ -317,8 +394,8 @@ def find_policy_warnings(policy: Policy, majors: Collection[int]) -> list[str]:
     ]
     if policy.fallback and policy.when_absent is not WhenAbsent.FALLBACK:
         warnings.append(f"whenAbsent: {policy.when_absent.value} turns fallback off")
-    if policy.sticky and not policy.weights:
-        warnings.append("sticky has no effect without weights")
+    if policy.sticky and not (policy.weights or policy.split):
+        warnings.append("sticky has no effect without weights or a split")
     if policy.current is not None and policy.weights:
         warnings.append("weights override current (--unset weights removes them)")
     return warnings

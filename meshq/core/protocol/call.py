@@ -81,6 +81,8 @@ class Call(NamedTuple):
     """The request's `HttpRequest.stream`."""
     accepts_stream: bool = False
     """Whether the response may have a `stream`. Only such a call is cancelled when its client disconnects."""
+    client: str = ""
+    """At the gateway, the client's address, for session affinity."""
 
 
 def without_headers_and_body(call: Call) -> Call:

@@ -13,6 +13,7 @@ The encoding is a msgpack map:
     e   array external queues from which the app receives messages
     u   array why the app is not ready, and for how many seconds its instance has been in that state
     d   array the admission status: its reason and its limit; absent if nothing limits the instance
+    j   array the instances that it has ejected as outliers, each as `<service>/<instance id>`
     g   bin   request counts and latency histograms of the last minute (see request_stats.py)
 
 A reader ignores unknown keys and extra array elements. A missing key means an empty value. Counters start at 0 when the
@@ -84,6 +85,8 @@ class OutboundStats(NamedTuple):
     """The number of calls currently waiting for a reply."""
     oldest_pending_seconds: float = 0.0
     """The age of the oldest pending call."""
+    waiting_calls: int = 0
+    """How many pending calls wait at the caller and not in the queue, because only some instances may take them."""
 
 
 class NotReadyStatus(NamedTuple):
@@ -129,6 +132,8 @@ class LoadReport:
     """The limit of open requests, including streams (MESHQ_APP_MAX_OPEN); 0 if it is unknown."""
     admission: AdmissionStatus | None = None
     """None if nothing limits the instance, or if the reason is from a newer version of meshq."""
+    ejected: tuple[str, ...] = ()
+    """The instances that this caller has ejected as outliers, each as `<service identifier>/<instance id>`."""
 
 
 class InstanceReport(NamedTuple):
@@ -158,6 +163,7 @@ def truncate_report(report: LoadReport) -> LoadReport:
         awaited_topics=report.awaited_topics[:MAX_TOPICS],
         external_queues=report.external_queues[:MAX_TOPICS],
         not_ready_status=not_ready_status,
+        ejected=report.ejected[:MAX_TOPICS],
     )
 
 
@@ -189,6 +195,8 @@ def encode_report(report: LoadReport) -> bytes:
         content["u"] = report.not_ready_status
     if report.admission is not None:
         content["d"] = report.admission
+    if report.ejected:
+        content["j"] = report.ejected
     if report.request_stats:
         content["g"] = report.request_stats
     packed_report: bytes = msgpack.packb(content, default=dict)
@@ -228,7 +236,7 @@ def decode_report(packed_report: bytes) -> LoadReport:
         _decode_topic_map(
             content,
             "c",
-            lambda row: OutboundStats(*_decode_row(row, _decode_count, _decode_count, _decode_count, _decode_seconds)),
+            lambda row: OutboundStats(*_decode_row(row, *[_decode_count] * 3, _decode_seconds, _decode_count)),
         ),
         _decode_topic_map(content, "s", _decode_count),
         _decode_count(content.get("n", 0)),
@@ -240,6 +248,7 @@ def decode_report(packed_report: bytes) -> LoadReport:
         content["g"] if isinstance(content.get("g"), bytes) else b"",
         _decode_count(content.get("o", 0)),
         _decode_admission(content["d"]) if "d" in content else None,
+        _decode_names(content, "j"),
     )
 
 

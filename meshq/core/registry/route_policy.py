@@ -9,10 +9,12 @@ from enum import Enum
 from types import MappingProxyType
 from typing import NamedTuple
 
+from meshq.core.names import Version
 from meshq.core.scaling.model import ScalingPolicies
 
 MAX_TRAFFIC_WEIGHT = 1_000_000
 MAX_BACKLOG_LIMIT = 2**31 - 1
+CLIENT_AFFINITY = "client"
 MAX_RETRY_DELAYS = 98
 """The maximum number of retry delays: one before each attempt except the first."""
 
@@ -34,6 +36,22 @@ class Mirror(NamedTuple):
 
     to: int
     percent: float
+
+
+class Subset(NamedTuple):
+    """One side of a `split`: the instances that have `version`, if it is set, and all of `labels`."""
+
+    version: Version | None
+    labels: tuple[tuple[str, str], ...]
+    """Sorted pairs that must be in `Instance.metadata`."""
+    weight: int
+
+    def matches(self, version: Version, metadata: Mapping[str, str]) -> bool:
+        return self.version in (None, version) and all(metadata.get(name) == value for name, value in self.labels)
+
+    def __str__(self) -> str:
+        conditions = [f"{name}={value}" for name, value in self.labels]
+        return ",".join(conditions if self.version is None else [str(self.version), *conditions])
 
 
 class Deprecation(NamedTuple):
@@ -85,6 +103,11 @@ class Policy:
     """The Kubernetes resource that defines this policy. If it is set, the control API rejects changes."""
     fast_path: bool = True
     """Whether request-reply calls go directly to an instance's own queue while that instance has capacity."""
+    split: tuple[Subset, ...] = ()
+    """Empty, or the two subsets of a major version's instances that share its messages by weight."""
+    outlier_detection: bool = True
+    affinity: str = ""
+    """What identifies a session: `CLIENT_AFFINITY`, or `header:` and a lower-case name. "" if there are no sessions."""
 
     def is_allowed(self, caller: str) -> bool:
         return self.allow is None or caller in self.allow

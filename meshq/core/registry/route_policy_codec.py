@@ -17,6 +17,7 @@ from meshq.core.names import (
     get_namespace,
     parse_major,
     parse_service,
+    parse_version,
     qualify,
 )
 from meshq.core.protocol.call import MAX_CALL_DELAY_SECONDS, MAX_TIMEOUT_MS
@@ -28,6 +29,7 @@ from meshq.core.registry.route_policy import (
     Mirror,
     Policy,
     RetryPolicy,
+    Subset,
     WhenAbsent,
     default_when_absent,
 )
@@ -51,8 +53,14 @@ def policy_as_json(policy: Policy) -> dict[str, Any]:
         result["current"] = policy.current
     if policy.weights:
         result["weights"] = {str(major): weight for major, weight in sorted(policy.weights.items())}
+    if policy.split:
+        result["split"] = [_subset_as_json(subset) for subset in policy.split]
     if policy.sticky:
         result["sticky"] = f"header:{policy.sticky}"
+    if policy.affinity:
+        result["affinity"] = policy.affinity
+    if not policy.outlier_detection:
+        result["outlierDetection"] = False
     if policy.mirror is not None:
         percent = policy.mirror.percent
         result["mirror"] = {
@@ -83,6 +91,11 @@ def policy_as_json(policy: Policy) -> dict[str, Any]:
     if policy.managed_by:
         result["managedBy"] = policy.managed_by
     return result
+
+
+def _subset_as_json(subset: Subset) -> dict[str, Any]:
+    match = {"version": subset.version and str(subset.version), "labels": dict(subset.labels)}
+    return {"match": {key: value for key, value in match.items() if value}, "weight": subset.weight}
 
 
 def _deprecation_as_json(deprecation: Deprecation) -> dict[str, str]:
@@ -157,6 +170,18 @@ def _decode_weights(value: Any) -> Mapping[int, int]:
     return _require(weights, any(weights.values()))
 
 
+def _decode_subset(value: Any) -> Subset:
+    version, labels = value.get("match").get("version"), value.get("match").get("labels", {})
+    _require(labels, all(isinstance(text, str) for text in labels.values()))
+    weight = _decode_integer(value.get("weight"), 0, MAX_TRAFFIC_WEIGHT)
+    return Subset(None if version is None else parse_version(version), tuple(sorted(labels.items())), weight)
+
+
+def _decode_split(value: Any) -> tuple[Subset, ...]:
+    subsets = _decode_list(value, _decode_subset)
+    return _require(subsets, len(subsets) == 2 and any(subset.weight for subset in subsets))
+
+
 def _decode_sticky_header(text: str) -> str:
     return _require(text, re.fullmatch("header:[!-~]+", text)).removeprefix("header:")
 
@@ -191,7 +216,10 @@ def _decode_scaling(versions: Any = MappingProxyType({}), **values: Any) -> Scal
 _DECODERS: dict[str, tuple[str, Callable[[Any], Any]]] = {
     "current": ("current", lambda value: parse_major(str(value))),
     "weights": ("weights", _decode_weights),
+    "split": ("split", _decode_split),
     "sticky": ("sticky", _decode_sticky_header),
+    "affinity": ("affinity", lambda value: _require(value, re.fullmatch("client|header:[!-~]+", value))),
+    "outlierDetection": ("outlier_detection", lambda value: value is not False),
     "mirror": ("mirror", lambda value: _decode_mirror(**value)),
     "fallback": ("fallback", lambda value: _decode_list(value, parse_major)),
     "whenAbsent": ("when_absent", WhenAbsent),

@@ -53,7 +53,7 @@ reports = st.builds(
         ),
         max_size=20,
     ),
-    st.dictionaries(topics, st.builds(OutboundStats, counts, counts, counts, seconds), max_size=20),
+    st.dictionaries(topics, st.builds(OutboundStats, counts, counts, counts, seconds, counts), max_size=20),
     st.dictionaries(topics, counts, max_size=20),
     st.integers(0, 10_000),
     st.dictionaries(topics, counts, max_size=20),

@@ -1,0 +1,68 @@
+"""Decides which instances of a major version may take a message (docs/internals/releases.md).
+
+Callers apply `Eligibility.may_take` when they appoint a call's holder. An instance applies it to each job and event.
+"""
+
+from collections.abc import Iterable, Sequence
+from hashlib import blake2b
+
+from meshq.core.http import get_header
+from meshq.core.protocol.call import Call
+from meshq.core.registry.instances import Instance
+from meshq.core.registry.route_policy import CLIENT_AFFINITY, Subset
+from meshq.core.selectors import Selector
+
+HEAVIER, LIGHTER = 0, 1
+"""The two sides of a split. With equal weights, the first subset is the heavier."""
+
+
+def get_side(split: Sequence[Subset], instance: Instance) -> int:
+    """Return the instance's side. It is `HEAVIER` without a split, and if it matches both subsets or neither."""
+    matches = [subset.matches(instance.version, instance.metadata) for subset in order_by_weight(split)]
+    return LIGHTER if matches == [False, True] else HEAVIER
+
+
+def order_by_weight(split: Sequence[Subset]) -> Sequence[Subset]:
+    """Return the subsets so that `HEAVIER` and `LIGHTER` index them."""
+    return split[::-1] if split and split[1].weight > split[0].weight else split
+
+
+def pick_side(split: Sequence[Subset], key: bytes) -> int:
+    """Return the side whose share includes `key`. If a subset's weight grows, keys move only to it."""
+    if not split:
+        return HEAVIER
+    first, second = split
+    is_second = hash_key(key) % 2**32 * (first.weight + second.weight) < second.weight * 2**32
+    return HEAVIER if is_second == (second.weight > first.weight) else LIGHTER
+
+
+def hash_key(key: bytes) -> int:
+    """Return a 64-bit hash on which all processes agree."""
+    return int.from_bytes(blake2b(key, digest_size=8).digest(), "big")
+
+
+def get_session(affinity: str, call: Call, calling_instance: str) -> bytes:
+    """Return the value that identifies the call's session, or b"" if it has none."""
+    if affinity == CLIENT_AFFINITY:
+        return (call.client or calling_instance).encode()
+    return (affinity and get_header(call.headers, affinity.removeprefix("header:").encode())) or b""
+
+
+class Eligibility:
+    """A route policy's `split`, applied to a major version whose `ready` instances are known."""
+
+    def __init__(self, split: Sequence[Subset], ready: Iterable[Instance]) -> None:
+        self.split = split
+        self._weights = [subset.weight for subset in order_by_weight(split)] or [1, 0]
+        self._ready_sides = {get_side(split, instance) for instance in ready}
+
+    def may_take(self, instance: Instance, selector: Selector | None, side: int) -> bool:
+        """Return whether a ready instance may take a message with this exact or range selector, or for this side."""
+        if selector is not None:
+            return selector.matches(instance.version)
+        own_side = get_side(self.split, instance)
+        return self._weights[own_side] > 0 and (side == own_side or not self.is_active(side))
+
+    def is_active(self, side: int) -> bool:
+        """Return whether a side takes its own share."""
+        return self._weights[side] > 0 and side in self._ready_sides
