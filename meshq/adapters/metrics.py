@@ -86,6 +86,11 @@ EVENT_COUNTERS = {
     "mirror_dropped": ("mirror_dropped", "Mirrored calls that could not be sent"),
     "mirror_failed": ("mirror_failed", "Mirrored calls that were received but could not be handled"),
     "event_unrouted": ("events_unrouted", "Events that had no subscriber"),
+    "instance_ejected": ("outlier_ejections", "Times that this caller ejected an instance as an outlier"),
+    "message_forwarded": (
+        "release_forwarded",
+        "Jobs and events that were passed on to another release, because of a split or their selector",
+    ),
     "event_forwarded": ("events_forwarded", "Events forwarded to the major version that the route policy selected"),
     "event_filtered": ("events_filtered", "Events that did not match a subscription's filter"),
     "result_unroutable": ("results_unroutable", "Results dropped because the caller's results queue no longer exists"),

@@ -36,7 +36,8 @@ def list_purgeable_queues(service: ServiceRecord, majors: Sequence[int]) -> dict
     """
     queues: dict[str, bool] = {}
     for topic in (names.topic_name(service.name, major) for major in majors):
-        queues |= dict.fromkeys((topology.call_queue(topic), topology.work_queue(topic)), False)
+        work_queue = topology.work_queue(topic)
+        queues |= dict.fromkeys((topology.call_queue(topic), work_queue, topology.split_queue(work_queue)), False)
         queues |= {topology.key_queue(topic, partition): True for partition in range(topology.PARTITION_COUNT)}
     other_majors = service.majors.keys() - majors
     shared = {
@@ -46,7 +47,7 @@ def list_purgeable_queues(service: ServiceRecord, majors: Sequence[int]) -> dict
         is_serial = item.mode in (SubscriptionMode.ORDERED, SubscriptionMode.EXCLUSIVE)
         if item.major in majors:
             queues |= {queue: is_serial for queue in item.queues(service.name) if queue not in shared}
-        queues |= dict.fromkeys(item.version_queues(service.name, majors), False)
+        queues |= dict.fromkeys(item.forwarded_queues(service.name, majors), False)
     return queues
 
 

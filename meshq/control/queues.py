@@ -3,7 +3,7 @@
 Unknown values are None, never 0.
 """
 
-from collections import defaultdict
+from collections import Counter, defaultdict
 from collections.abc import Iterable, Mapping
 from types import MappingProxyType
 from typing import Any, NamedTuple
@@ -96,9 +96,12 @@ def build_rows(
 
 
 def add_unqueued_calls(all_stats: Iterable[QueueStats], reports: Iterable[InstanceReport]) -> list[QueueStats]:
-    """Add to each call queue the calls that instances hold or have received directly, which the broker does not count."""
+    """Add to each call queue the calls that the broker does not count: direct ones, held ones, and those at callers."""
+    waiting_counts = Counter[str]()
     reported = defaultdict[str, list[InboundStats]](list)
     for entry in reports:
+        for topic, outbound_stats in entry.report.outbound_stats.items():
+            waiting_counts[topology.call_queue(topic)] += outbound_stats.waiting_calls
         for topic, inbound_stats in entry.report.inbound_stats.items():
             if topic.rpartition(".v")[0] == entry.service:
                 reported[topology.call_queue(topic)].append(inbound_stats)
@@ -107,12 +110,13 @@ def add_unqueued_calls(all_stats: Iterable[QueueStats], reports: Iterable[Instan
         count = sum(each.uncounted_in_flight for each in reported[stats.queue])
         rate = sum(each.fast_path_rate for each in reported[stats.queue])
         return stats._replace(
+            ready=None if stats.ready is None else stats.ready + waiting_counts[stats.queue],
             in_flight=None if stats.in_flight is None else stats.in_flight + count,
             in_rate=(stats.in_rate or 0.0) + rate if rate else stats.in_rate,
             out_rate=(stats.out_rate or 0.0) + rate if rate else stats.out_rate,
         )
 
-    return [add(stats) if stats.queue in reported else stats for stats in all_stats]
+    return [add(stats) if stats.queue in reported or stats.queue in waiting_counts else stats for stats in all_stats]
 
 
 def add_admission_reasons(

@@ -108,7 +108,11 @@ class VersionRetirer:
             *find_policy_obstacles(version.major, snapshot.policies.get(version.service)),
         ]
         queues = [stats.queue for stats in version_queues] + _select_results_queue(version, service, all_queues)
-        queues += [stats.queue for stats in forwarding_queues if stats.queue.endswith(f".v{version.major}")]
+        queues += [
+            stats.queue
+            for stats in forwarding_queues
+            if stats.queue.removesuffix(".split").endswith(f".v{version.major}")
+        ]
         return Retirement(version, False, reasons, queues, format_delay_warning(all_queues))
 
     async def _end_pauses(self, retired_version: ServiceMajor) -> None:

@@ -369,6 +369,7 @@ class GatewayProxy:
             rule.name,
             transparent=True,
             accepts_stream=not rule.is_durable,
+            client=client_id,
         )
         clock, timeout_ms = self._backend_client.sender.clock, rule.timeout_ms
         if rule.is_durable:

@@ -108,7 +108,7 @@ def _list_queues(snapshot: Snapshot, kind: str, recipient: str) -> Iterator[str]
             for subscription in service.subscriptions:
                 if not subscription.is_external and matches_binding_pattern(subscription.source, recipient):
                     yield from subscription.queues(name)
-                    yield from subscription.version_queues(name, service.majors)
+                    yield from subscription.forwarded_queues(name, service.majors)
                     yield from _list_dead_letter_queues(snapshot, name)
         return
     yield from _list_dead_letter_queues(snapshot, recipient)
@@ -117,6 +117,7 @@ def _list_queues(snapshot: Snapshot, kind: str, recipient: str) -> Iterator[str]
         return
     for topic in _list_topics(snapshot, recipient):
         yield topology.work_queue(topic)
+        yield topology.split_queue(topology.work_queue(topic))
         yield from (topology.key_queue(topic, partition) for partition in range(topology.PARTITION_COUNT))
 
 

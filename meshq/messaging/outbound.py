@@ -58,7 +58,7 @@ class Caller:
         self.request_reply_client = client
         self._send = send
         self._tasks = tasks
-        self._routes = RouteTable(sender.service, workers)
+        self._routes = RouteTable(sender.service, workers, sender.instance)
         self._route_lookup = RouteLookup(sender, client, tasks, self._routes)
 
     def call(self, call: Call, on_response: Callable[[HttpResponse], None]) -> Callable[[], None]:

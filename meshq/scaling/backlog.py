@@ -147,13 +147,18 @@ def count_shared_messages(
         for name in workload.served_topics
         for stats in mesh_stats.inbound_stats_by_topic[name].values()
     ]
+    at_callers = sum(
+        stats.waiting_calls
+        for name in workload.served_topics
+        for stats in mesh_stats.call_stats_by_topic[name].values()
+    )
     return SharedQueueCounts(
-        _sum_if_known(queue.ready for queue in queues),
+        _sum_if_known([*(queue.ready for queue in queues), at_callers]),
         _sum_if_known([*(queue.in_flight for queue in queues), *uncounted]),
         None
         if any(queue.dequeued_total is None for queue in queues)
         else {queue.queue: queue.dequeued_total or 0.0 for queue in queues},
-        sum(queue.ready or 0 for queue in queues if is_call_queue(queue.queue)),
+        at_callers + sum(queue.ready or 0 for queue in queues if is_call_queue(queue.queue)),
         {queue.queue: (queue.ready or 0) + (queue.in_flight or 0) for queue in queues if _is_single_consumer(queue)},
     )
 

@@ -141,10 +141,11 @@ class SubscriptionBacklogs:
         for major, weight in weights.items():
             topic, share = names.topic_name(subscription_queue.service, major), weight / sum(weights.values())
             consumed_count = 0.0 if dequeue_delta is None or is_counted_in_base_queue else share * dequeue_delta.amount
-            # Events forwarded to the version queue count as consumed only when they leave that queue.
-            if (version_queue_entry := service_queues.get(topology.version_queue(stats.queue, major))) is not None:
-                depth = _depth(version_queue_entry[1])
-                consumed_count -= depth - self._depths.get(version_queue_entry[1].queue, depth)
+            # Events that were forwarded to another queue count as consumed only when they leave that queue.
+            version_queue = topology.version_queue(stats.queue, major)
+            for queue in service_queues.keys() & {version_queue, topology.split_queue(version_queue)}:
+                depth = _depth(service_queues[queue][1])
+                consumed_count -= depth - self._depths.get(queue, depth)
             total = self._consumed_totals.get((topic, stats.queue), 0.0) + max(0.0, consumed_count)
             self._consumed_totals[topic, stats.queue] = total
             ready_count, in_flight = (

@@ -56,6 +56,7 @@ from meshq_sidecar.inbound.idempotency import LEASE_MARGIN_SECONDS, IdempotencyG
 from meshq_sidecar.inbound.identity import InstanceIdentity
 from meshq_sidecar.inbound.load_counters import InboundCounters
 from meshq_sidecar.inbound.receiver import Receiver
+from meshq_sidecar.inbound.releases import ReleaseRouter
 from meshq_sidecar.inbound.route_policy import InboundPolicy
 from meshq_sidecar.inbound.service_queues import ServiceQueues
 from meshq_sidecar.inbound.settlement import Settlement
@@ -244,6 +245,9 @@ class Sidecar:
                 max(settings.max_body, settings.max_stream_body),
                 verifies_callers=verifies_callers,
             ),
+            releases=ReleaseRouter(
+                self._membership, lambda: self.registration.instance, clock, self.metrics, self._counters
+            ),
             admission=self._admission,
             app_client=self._app_client,
             has_app_died=app.health.has_died,
@@ -268,6 +272,7 @@ class Sidecar:
         self._own(app.links)
         self._exit_stack.callback(holder.streams.reset_all, "the instance stopped before the call had finished")
         self.watcher.on_change(self._admission.on_snapshot)
+        self.watcher.on_change(receiver.on_snapshot)
         topics = self._own_topic, self._served_topics
         self._service_queues = ServiceQueues(
             broker, receiver.consumers, settings.service, *topics, settings.durable, settings.ordered
@@ -439,6 +444,7 @@ class Sidecar:
         await self._subscription_manager.open(settings.subscribe)
         self._tasks.start(self._subscription_manager.run(), "route events among major versions")
         self._tasks.start(self._service_queues.adopt_existing_queues(self.app.serving), "adopt existing queues")
+        self._tasks.start(self._receiver.consumers.consume_split_queues(), "find and declare split queues")
         self._tasks.start(self._orphan_cleaner.run(), "clean up orphaned subscriptions")
         if self._blob_store is not None:
             sweeper = BlobSweeper(
@@ -473,6 +479,7 @@ class Sidecar:
         self._tasks.start(responder, "reply to route lookups")
         while True:
             self._subscription_manager.on_snapshot(membership.snapshot)
+            self._receiver.on_snapshot(membership.snapshot)
             await membership.policy_unknown.wait()
             await membership.learn_policy(look_up)
 

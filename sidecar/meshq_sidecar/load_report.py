@@ -46,6 +46,7 @@ class LoadReporter:
             request_stats=encode_window(self.stats_recorder.get_window(self.clock.monotonic())),
             max_open=status.settings.app_max_open if slots else 0,
             admission=admission if admission.reason and status.is_serving() else None,
+            ejected=status.request_reply_client.list_ejected(),
         )
         return truncate_report(report)
 

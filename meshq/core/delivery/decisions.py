@@ -1,7 +1,7 @@
 """Decides what happens to a message before and after each attempt to deliver it to the app.
 
-`decide_before_call` and `decide_after_call` handle request-reply calls. `decide_before_durable` and `decide_after_durable`
-handle durable messages. The receiver applies a decision in an order that cannot lose a message: it publishes the reply
+`decide_before_call` and `decide_after_call` handle request-reply calls. `decide_after_durable`
+handles durable messages. The receiver applies a decision in an order that cannot lose a message: it publishes the reply
 or the copy before it acknowledges the original. docs/internals/code-tour.md describes the whole path of a call.
 
 A request-reply call whose outcome is unknown is retried only if it is idempotent (guarantee 3 in
@@ -218,24 +218,6 @@ def decide_after_call(
     if failure_kind is FailureKind.TIMEOUT:
         return Problem(Code.DEADLINE, detail, retryable=is_idempotent)
     return Problem(Code.BAD_GATEWAY, detail, retryable=is_idempotent and crash_count < MAX_CRASHES_PER_CALL)
-
-
-def decide_before_durable(
-    request: Request, selector: Selector | None, version: Version, remaining_ms: int | None
-) -> StartAttempt | RetryAfterDelay | SendToDeadLetters:
-    """Decide whether an attempt at a durable message may start. See `decide_before_call` for the arguments."""
-    if is_expired(remaining_ms):
-        return SendToDeadLetters(
-            dead_letters.DEADLINE_EXCEEDED,
-            f"the deadline passed {-(remaining_ms or 0) / 1000:g} s before processing could start",
-        )
-    if selector is not None and not selector.matches(version):
-        if request.selector_misses >= MAX_SELECTOR_MISSES:
-            return SendToDeadLetters(
-                dead_letters.NO_SUCH_VERSION, f"no instance that satisfies {selector.text!r} accepted the message"
-            )
-        return RetryAfterDelay(request._replace(selector_misses=request.selector_misses + 1), 0)
-    return START_ATTEMPT
 
 
 RESULT_LIMITS_HINT = "a result needs MESHQ_BLOB_URL to exceed MESHQ_MAX_BODY"

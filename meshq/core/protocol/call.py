@@ -161,6 +161,7 @@ def parse_call(
     *,
     transparent: bool = False,
     accepts_stream: bool = False,
+    client: str = "",
 ) -> Call:
     """Build a `Call` from an app's HTTP request.
 
@@ -173,6 +174,7 @@ def parse_call(
         route: The addressing mode, as a metric label.
         transparent: Whether the caller is unaware of the mesh, so that its Prefer header is meant for the app.
         accepts_stream: Whether the response may be streamed.
+        client: At the gateway, the client's address.
 
     Raises:
         ProblemError: The method or a `Meshq-*` header is invalid.
@@ -210,6 +212,7 @@ def parse_call(
         parse_key_generated_header(control_headers),
         request.stream,
         accepts_stream,
+        client,
     )
 
 

@@ -233,6 +233,8 @@ class FrameType(Enum):
     GRANT = "grant"  # to the instance: it is the holder. The caller repeats this as a probe
     RUNNING = "running"  # to the caller: the holder still has the call
     RELEASE = "release"  # to the caller: the holder returns the call, and will not start it under this number
+    WAITING = "waiting"  # to the instance: `size` calls wait at the caller. This also ends the instance's last offer
+    ROOM = "room"  # to the caller: the instance holds room for `size` calls
 
 
 class StreamAddress(NamedTuple):

@@ -99,7 +99,8 @@ have the same meaning in every version.
       c   bool  sent by the caller, default false
       n   uint  sequence number, or in an acknowledgement the number of frames received; in a grant the number
                 of the claimed copy, and in a release the crash count; default 0
-      z   uint  head: the length of the body, absent if unknown. Acknowledgement: the credit, in bytes
+      z   uint  head: the length of the body, absent if unknown. Acknowledgement: the credit, in bytes.
+                Waiting and room: a number of calls
       t   str   end or reset: what went wrong; absent if nothing did. Release: the reason
       h   array end: the trailers, like headers
 

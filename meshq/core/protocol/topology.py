@@ -162,6 +162,11 @@ def version_queue(queue: str, major: int) -> str:
     return f"{queue}.v{major}"
 
 
+def split_queue(queue: str) -> str:
+    """Return the name of the queue for the lighter subset's share of a work queue or a version queue."""
+    return f"{queue}.split"
+
+
 def broadcast_queue(topic: str, name: str, instance: str) -> str:
     """Return the name of an instance's `broadcast` queue, shortened if it would not fit in a delay routing key."""
     queue = f"meshq.{topic}.on.{name}.{instance}"
@@ -234,12 +239,12 @@ def _calls_exchange_destination(key: str) -> Destination:
 
 
 _TOPIC_QUEUE_REGEX = re.compile(
-    r"meshq\.(?P<topic>.+?\.v[0-9]+)\.(?P<rest>call|work|dead|key\.[0-9]+|on\..+)", re.ASCII
+    r"meshq\.(?P<topic>.+?\.v[0-9]+)\.(?P<rest>call|work(\.split)?|dead|key\.[0-9]+|on\..+)", re.ASCII
 )
 _DELAY_KEY_REGEX = re.compile(rf"(?:[01]\.){{{DELAY_LEVELS}}}(?P<destination>.+)", re.ASCII)
 _SUBSCRIPTION_QUEUE_REGEX = re.compile(
     r"(?P<base>meshq\.(?P<service>[a-z][a-z0-9_-]*)\.on\.(?P<name>[a-z0-9-]+)\.[0-9a-f]{8})"
-    r"(\.k(?P<partition>[0-7])|\.v(?P<major>[0-9]{1,9}|[12][0-9]{9}))?",
+    r"(\.k(?P<partition>[0-7])|\.v(?P<major>[0-9]{1,9}|[12][0-9]{9})(\.split)?)?",
     re.ASCII,
 )
 _REPLY_KEY_REGEX = re.compile(r"(?P<service>[a-z][a-z0-9_-]*)\.([a-z0-9-]+\.[a-z0-9-]+|results)", re.ASCII)
@@ -263,7 +268,7 @@ class SubscriptionQueue(NamedTuple):
     """The queue name without its partition or major version suffix."""
     partition: int | None
     major: int | None
-    """The major version if this is a per-version queue (see `version_queue`), otherwise None."""
+    """The major version if this is a `version_queue` or its `split_queue`, otherwise None."""
 
 
 def parse_subscription_queue(queue: str) -> SubscriptionQueue | None:

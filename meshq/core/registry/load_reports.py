@@ -52,7 +52,7 @@ class InboundStats(NamedTuple):
     failed: int = 0
     """Messages that failed: retried, dead-lettered or left without a response."""
     requeued: int = 0
-    """Request-reply calls that were taken from their queue, and then sent to it again.
+    """Calls and jobs that were taken from a queue, and then sent to a queue again without an attempt.
 
     The broker counts each as one consumed and one newly published message.
     """

@@ -10,7 +10,7 @@ from meshq.core.subscriptions.routing import majors_with_instances
 
 def get_queues(service: ServiceRecord, declaration: SubscriptionDeclaration) -> list[str]:
     """Return all durable queues that may hold events for the subscription."""
-    return declaration.queues(service.name) + declaration.version_queues(service.name, service.majors)
+    return declaration.queues(service.name) + declaration.forwarded_queues(service.name, service.majors)
 
 
 def is_declared_by_other_version(service: ServiceRecord, declaration: SubscriptionDeclaration) -> bool:

@@ -221,6 +221,11 @@ class SubscriptionDeclaration(NamedTuple):
             else []
         )
 
+    def forwarded_queues(self, service: str, majors: Iterable[int]) -> list[str]:
+        """Return the `version_queues` and their split queues. Any of them may not exist."""
+        queues = self.version_queues(service, majors)
+        return [*queues, *map(topology.split_queue, queues)]
+
 
 def get_deduplication_scope(subscription: Subscription, instance: str) -> str:
     """Return the deduplication scope for events: the subscription, and in `broadcast` mode also the instance."""

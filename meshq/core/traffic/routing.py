@@ -42,6 +42,7 @@ from meshq.core.registry.instances import (
 )
 from meshq.core.registry.route_policy import Deprecation, Policy, WhenAbsent
 from meshq.core.selectors import Address, Selector
+from meshq.core.traffic.eligibility import get_session
 from meshq.core.traffic.sinks import ExternalWorker
 
 HeaderPairs = tuple[tuple[bytes, bytes], ...]
@@ -78,7 +79,7 @@ TERMINATING_STATES = frozenset({InstanceState.DRAINING, InstanceState.DOWN})
 READY_STATES = frozenset({InstanceState.READY})
 """States of preferred instances. `LIVE_STATES` are the usable ones."""
 MAX_SELECTOR_MISSES = 3
-"""The limit on selector misses: how often receivers that do not satisfy a message's selector may republish it."""
+"""How often instances pass a message on, if they know no other that satisfies its selector, before it fails."""
 
 
 class MirrorRoute(NamedTuple):
@@ -115,6 +116,8 @@ class Route(NamedTuple):
     worker: ExternalWorker | None = None
     """The external AMQP client that receives these calls, if any. `topic` is then the service name."""
     fast_path: bool = True
+    selects_instances: bool = False
+    """Whether the route policy has a split or session affinity."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -127,21 +130,23 @@ class NoInstanceProblem(Problem):
 class WeightedRoutes:
     """The routes of an address whose traffic is split among several versions."""
 
-    __slots__ = ("_picker", "_routes_by_major", "_sticky_header", "primary_route")
+    __slots__ = ("_picker", "_policy", "_routes_by_major", "primary_route")
 
     def __init__(
-        self, weights: Mapping[int, int], routes_by_major: Mapping[int, Route | Problem], sticky_header: str
+        self, weights: Mapping[int, int], routes_by_major: Mapping[int, Route | Problem], policy: Policy
     ) -> None:
         self._picker = WeightedPicker(weights)
         self._routes_by_major = routes_by_major
-        self._sticky_header = sticky_header.encode()
+        self._policy = policy
         self.primary_route = routes_by_major[max(weights, key=lambda major: (weights[major], major))]
         """The route with the largest weight."""
 
-    def pick(self, call: Call, random_bytes: bytes) -> Route | Problem:
-        value = get_header(call.headers, self._sticky_header) if self._sticky_header else None
+    def pick(self, call: Call, random_bytes: bytes, calling_instance: str) -> Route | Problem:
+        value = get_header(call.headers, self._policy.sticky.encode()) if self._policy.sticky else None
         if not value and call.key:  # messages with the same ordering key must go to the same version
             value = call.key.encode()
+        if not value and call.durable is None:
+            value = get_session(self._policy.affinity, call, calling_instance)
         if not value:  # a retry must reach the version that handled the original request
             value = get_header(call.headers, b"idempotency-key")
         if value:
@@ -155,8 +160,8 @@ class RouteTable:
     Calls to an external worker's service name go to that worker, unless they name a version: workers have no versions.
     """
 
-    def __init__(self, caller: str, workers: Iterable[ExternalWorker] = ()) -> None:
-        self._caller = caller
+    def __init__(self, caller: str, workers: Iterable[ExternalWorker] = (), instance: str = "") -> None:
+        self._caller, self._instance = caller, instance
         self._worker_routes = {Address(worker.service): Route(worker.service, "", worker=worker) for worker in workers}
         self._snapshot: Snapshot | None = None
         self._cache: dict[Address, Route | Problem | WeightedRoutes] = {}
@@ -183,7 +188,9 @@ class RouteTable:
             resolved_route = _check_access(call.address, snapshot, self._caller) or _resolve(call.address, snapshot)
             if len(self._cache) < MAX_CACHED_ROUTES:
                 self._cache[call.address] = resolved_route
-        return resolved_route.pick(call, random_bytes) if type(resolved_route) is WeightedRoutes else resolved_route  # type: ignore[return-value]
+        if type(resolved_route) is WeightedRoutes:
+            return resolved_route.pick(call, random_bytes, self._instance)
+        return resolved_route  # type: ignore[return-value]
 
 
 def resolve_route(address: Address, snapshot: Snapshot) -> Route | Problem:
@@ -232,6 +239,12 @@ def check_destination_known(address: Address, snapshot: Snapshot) -> Problem | N
     return explain_unroutable(address, snapshot)
 
 
+def check_selector(address: Address, snapshot: Snapshot) -> Problem | None:
+    """Return an error if no version satisfies an address's exact or range selector any longer."""
+    route = None if snapshot.stale or snapshot is EMPTY_SNAPSHOT else _resolve(address, snapshot)
+    return route if isinstance(route, Problem) and route.code is Code.NO_SUCH_VERSION else None
+
+
 def _check_access(address: Address, snapshot: Snapshot, caller: str) -> Problem | None:
     if snapshot.get_policy(address.service).is_allowed(caller):
         return None
@@ -257,7 +270,7 @@ def _resolve(address: Address, snapshot: Snapshot) -> Route | Problem | Weighted
             Code.NO_SUCH_VERSION,
             f"no live version of {service.name} satisfies {selector.text!r}; {_describe_versions(service)}",
         )
-    return _route_to_major(service, policy, major, selector.text)
+    return _route_to_major(service, policy, major, selector)
 
 
 def _route_unversioned(service: ServiceRecord, policy: Policy) -> Route | Problem | WeightedRoutes:
@@ -283,7 +296,7 @@ def _route_by_weight(
 ) -> Route | Problem | WeightedRoutes:
     routes_by_major = {major: _route_with_fallback(service, policy, major) for major in weights}
     return (
-        WeightedRoutes(weights, routes_by_major, policy.sticky)
+        WeightedRoutes(weights, routes_by_major, policy)
         if len(routes_by_major) > 1
         else next(iter(routes_by_major.values()))
     )
@@ -320,17 +333,20 @@ def _route_with_fallback(service: ServiceRecord, policy: Policy, major: int) -> 
     return _route_to_major(service, policy, major)
 
 
-def _route_to_major(service: ServiceRecord, policy: Policy, major: int, selector: str = "") -> Route | Problem:
-    if _has_instance_in(service, major, LIVE_STATES):
-        return _build_route(service, policy, major, selector)
+def _route_to_major(
+    service: ServiceRecord, policy: Policy, major: int, selector: Selector | None = None
+) -> Route | Problem:
+    text = "" if selector is None else selector.text
+    if _has_instance_in(service, major, LIVE_STATES, selector):
+        return _build_route(service, policy, major, text)
     if policy.when_absent is WhenAbsent.FAIL and major in service.majors:
         return NoInstanceProblem(
             Code.NO_INSTANCE,
-            f"no instance of {service.name}@{major} is ready ({_describe_states(service, major)}), "
+            f"no instance of {service.name}@{text or major} is ready ({_describe_states(service, major)}), "
             "and its route policy sets whenAbsent: fail",
             topic_to_activate=_get_topic_to_activate(service, major),
         )
-    return _build_route(service, policy, major, selector, metric_event="panic" if is_in_panic_mode(service) else "")
+    return _build_route(service, policy, major, text, metric_event="panic" if is_in_panic_mode(service) else "")
 
 
 def _build_route(
@@ -346,6 +362,7 @@ def _build_route(
         _build_mirror_route(service, policy, major),
         _get_topic_to_activate(service, major),
         fast_path=policy.fast_path,
+        selects_instances=bool(policy.split or policy.affinity),
     )
 
 
@@ -364,8 +381,12 @@ def _build_mirror_route(service: ServiceRecord, policy: Policy, major: int) -> M
     return MirrorRoute(topic_name(service.name, mirror.to), round(mirror.percent / 100 * RANDOM_DRAW_RANGE))
 
 
-def _has_instance_in(service: ServiceRecord, major: int, states: frozenset[InstanceState]) -> bool:
-    return any(i.state in states for i in service.get_instances(major))
+def _has_instance_in(
+    service: ServiceRecord, major: int, states: frozenset[InstanceState], selector: Selector | None = None
+) -> bool:
+    return any(
+        i.state in states and (selector is None or selector.matches(i.version)) for i in service.get_instances(major)
+    )
 
 
 def _has_selected_major(service: ServiceRecord, selector: Selector | None) -> bool:
@@ -392,15 +413,14 @@ def _explain_unknown_service(address: Address, snapshot: Snapshot) -> Problem:
 
 
 def _find_matching_major(service: ServiceRecord, selector: Selector) -> int | None:
-    """Return the highest major version whose ready instances all satisfy the selector, or None.
+    """Return the highest major version with a ready instance that satisfies the selector, or None.
 
-    Failing that, suspect instances are included, and then versions without instances are matched by their entry in
-    `ServiceRecord.majors`.
+    Failing that, suspect instances are included, then those that may become ready, and finally versions without
+    instances are matched by their entry in `ServiceRecord.majors`.
     """
-    for states in (READY_STATES, LIVE_STATES):
+    for states in (READY_STATES, LIVE_STATES, frozenset(InstanceState) - TERMINATING_STATES):
         for major in sorted(service.majors, reverse=True):
-            versions = [i.version for i in service.get_instances(major) if i.state in states]
-            if versions and all(selector.matches(version) for version in versions):
+            if _has_instance_in(service, major, states, selector):
                 return major
     scaled_to_zero_majors = (major for major in service.majors if not _has_instance_in(service, major, LIVE_STATES))
     return max((major for major in scaled_to_zero_majors if selector.matches(service.majors[major])), default=None)

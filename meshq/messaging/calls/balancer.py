@@ -1,17 +1,42 @@
-"""Selects the instance to which a call is sent directly."""
+"""Tracks a caller's instances: which of them may take a call, which have capacity, and which are ejected."""
 
+import logging
 import math
 import random
-from dataclasses import dataclass
+from dataclasses import dataclass, field
+from typing import TYPE_CHECKING, NamedTuple
 
-from meshq.core.names import parse_topic
-from meshq.core.registry.instances import InstanceState
+from meshq.core.names import format_service, parse_topic
+from meshq.core.registry.instances import Instance, InstanceState
+from meshq.core.selectors import Selector
+from meshq.core.traffic.eligibility import HEAVIER, Eligibility, hash_key, pick_side
+from meshq.core.traffic.outliers import Health
+from meshq.interfaces import Metrics
 from meshq.messaging.sender import SnapshotSource
+
+if TYPE_CHECKING:
+    from meshq.messaging.calls.pending import PendingCall
+
+logger = logging.getLogger(__name__)
 
 BACKOFF_SECONDS = 0.25
 """How long an instance gets no calls after it has rejected this caller's only call, or its queue was missing."""
 OVERDUE_SECONDS = 0.5
 """An instance that has been silent for this long gets no further calls until it responds."""
+SILENT_SECONDS = 3.0
+"""After this long, a silent instance no longer holds its subset's share of the calls, although it is still registered."""
+
+
+class Restriction(NamedTuple):
+    """What limits the instances that may take a call."""
+
+    selector: Selector | None = None
+    split_key: bytes = b""
+    """Selects the side of a split."""
+    session: bytes = b""
+
+
+UNRESTRICTED = Restriction()
 
 
 @dataclass(slots=True, eq=False)
@@ -32,10 +57,21 @@ class Target:
     backoff_until: float = 0.0
     awaited_since: float = math.inf
     """The monotonic time of the oldest message to which the instance has not responded."""
+    instance: Instance | None = None
+    """None if the instance is missing from the snapshot."""
+    health: Health = field(default_factory=Health)
+    waiting: dict["PendingCall", None] = field(default_factory=dict)
+    """The calls that wait at the caller until this instance or another has room, oldest first."""
+    asked_at: float = -math.inf
+    """When the instance was told that calls are waiting, unless it has offered room since."""
 
     def is_available(self, now: float) -> bool:
         is_responsive = now - self.awaited_since <= OVERDUE_SECONDS
-        return self.call_count < self.window and now >= self.backoff_until and is_responsive
+        return self.call_count < self.window and now >= self.backoff_until and is_responsive and not self.waiting
+
+    @property
+    def id(self) -> str:
+        return "" if self.instance is None else self.instance.id
 
     def on_sent(self, now: float) -> None:
         self.awaited_since = min(self.awaited_since, now)
@@ -57,19 +93,26 @@ class Target:
 class Balancer:
     """Tracks the instances that this caller uses."""
 
-    def __init__(self, snapshots: SnapshotSource) -> None:
+    def __init__(self, snapshots: SnapshotSource, metrics: Metrics) -> None:
+        self._metrics = metrics
         self._snapshots = snapshots
         self._snapshot = snapshots.snapshot
         self._targets: dict[tuple[str, int], Target] = {}
         self._ready_by_topic: dict[str, list[Target]] = {}
         """Cached for `_snapshot`."""
+        self._peers: dict[tuple[str, Selector | None, int], list[Target]] = {}
+        """The ready instances that may take a call, by its topic, selector and side. Cached until `refresh`."""
+        self._ejected: dict[Target, list[Target]] = {}
+        """The ejected instances, each with the group in which it is an outlier."""
 
-    def select(self, topic: str, now: float, preferred: Target | None) -> Target | None:
+    def select(self, topic: str, restriction: Restriction, now: float, preferred: Target | None) -> Target | None:
         """Choose the less loaded of two random instances (Mitzenmacher, "The Power of Two Choices", 2001).
 
         Instances with free slots come first, and among those `preferred`.
         """
-        available = [target for target in self._list_ready(topic) if target.is_available(now)]
+        is_restricted = restriction is not UNRESTRICTED or self._ejected
+        targets = self.list_eligible(topic, restriction, now) if is_restricted else self._list_ready(topic)
+        available = [target for target in targets if target.is_available(now)]
         if len(available) < 2:
             return available[0] if available else None
         idle = [target for target in available if target.call_count < target.capacity]
@@ -77,6 +120,89 @@ class Balancer:
             return preferred if preferred in idle else idle[0]
         first, second = random.sample(idle or available, 2)
         return first if first.call_count * second.capacity <= second.call_count * first.capacity else second
+
+    def list_eligible(self, topic: str, restriction: Restriction, now: float) -> list[Target]:
+        """Return the ready instances that may take a call now. A session stays even with an ejected instance."""
+        peers = self._list_peers(topic, restriction, now)
+        if restriction.session and peers:
+            # Rendezvous hashing (Thaler and Ravishankar 1998): a new instance takes only its share of the sessions.
+            return [max(peers, key=lambda target: hash_key(restriction.session + target.id.encode()))]
+        ejected = [target for target in peers if target in self._ejected][: len(peers) // 2]
+        excluded = [target for target in ejected if now < target.health.ejected_until or target.call_count]
+        return [target for target in peers if target not in excluded]
+
+    def may_share_queue(self, topic: str, restriction: Restriction, now: float) -> bool:
+        """Return whether a call can wait in its topic's queue, because every ready instance may take it."""
+        if restriction is UNRESTRICTED and not self._ejected:
+            return True
+        return len(self.list_eligible(topic, restriction, now)) == len(self._list_ready(topic))
+
+    def may_claim(self, target: Target, topic: str, restriction: Restriction, now: float) -> bool:
+        """Return whether an instance may take a call from the queue. The snapshot may not show yet that it is ready."""
+        if (restriction is UNRESTRICTED and not self._ejected) or target.instance is None:
+            return True
+        if target in self._list_ready(topic) or (restriction.session and self._list_peers(topic, restriction, now)):
+            return target in self.list_eligible(topic, restriction, now)
+        eligibility = self._build_eligibility(topic, now)
+        side = pick_side(eligibility.split, restriction.split_key)
+        return eligibility.may_take(target.instance, restriction.selector, side)
+
+    def _list_peers(self, topic: str, restriction: Restriction, now: float) -> list[Target]:
+        ready, selector, side = self._list_ready(topic), restriction.selector, HEAVIER
+        if restriction is UNRESTRICTED:
+            return ready
+        if selector is None:
+            side = pick_side(self._snapshot.get_policy(topic.partition(".")[0]).split, restriction.split_key)
+        if (peers := self._peers.get((topic, selector, side))) is None:
+            eligibility = self._build_eligibility(topic, now)
+            peers = self._peers[topic, selector, side] = [
+                target for target in ready if target.instance and eligibility.may_take(target.instance, selector, side)
+            ]
+        return peers
+
+    def _build_eligibility(self, topic: str, now: float) -> Eligibility:
+        responsive = [each for each in self._list_ready(topic) if now - each.awaited_since < SILENT_SECONDS]
+        split = self._snapshot.get_policy(topic.partition(".")[0]).split
+        return Eligibility(split, [target.instance for target in responsive if target.instance is not None])
+
+    def refresh(self) -> None:
+        """Take into account which instances have fallen silent, or respond again."""
+        self._peers.clear()
+
+    # --- outlier detection --------------------------------------------------------------------------------------------
+
+    def record_outcome(
+        self, target: Target, topic: str, restriction: Restriction, has_failed: bool, now: float
+    ) -> None:
+        """Record the outcome of a call, and eject or readmit instances."""
+        health = target.health
+        health.record(has_failed)
+        if not has_failed:
+            if self._ejected and now >= health.ejected_until and target in self._ejected:
+                del self._ejected[target]
+                health.recover()
+            return
+        # An instance is only the first to fail if its peers follow.
+        self._ejected = {each: group for each, group in self._ejected.items() if _is_outlier(each, group)}
+        is_enabled = self._snapshot.get_policy(target.service).outlier_detection and not restriction.session
+        if not is_enabled or (target in self._ejected and now < health.ejected_until):
+            return
+        group = self._list_peers(topic, restriction, now)
+        others_ejected = sum([each in self._ejected for each in group if each is not target])
+        if target in group and others_ejected < len(group) // 2 and _is_outlier(target, group):
+            self._ejected[target] = group
+            self._metrics.count("instance_ejected")
+            logger.warning(
+                "ejecting instance %s of %s for %g s: %.0f%% of its recent calls failed, far more than at its peers",
+                target.id, format_service(target.service), health.eject(now), 100 * health.failure_rate,
+            )  # fmt: skip
+
+    def list_ejected(self) -> tuple[str, ...]:
+        """Return the value of `LoadReport.ejected`."""
+        self._forget_stopped_instances()
+        return tuple([f"{target.service}/{target.id}" for target in self._ejected])
+
+    # --- instances ----------------------------------------------------------------------------------------------------
 
     def get(self, topic: str, inbox: int) -> Target:
         """Return the instance that has claimed a call. It may be missing from the snapshot."""
@@ -101,6 +227,8 @@ class Balancer:
                 capacity = max(1, instance.load.capacity)
                 new_target = Target(name, instance.inbox, str(instance.version), capacity, capacity)
                 target = self._targets.setdefault((name, instance.inbox), new_target) if instance.inbox else None
+                if target is not None:
+                    target.instance = instance
                 if target is not None and instance.state is InstanceState.READY:
                     target.capacity, target.window = capacity, max(target.window, capacity)
                     targets.append(target)
@@ -111,8 +239,19 @@ class Balancer:
     def _forget_stopped_instances(self) -> None:
         snapshot = self._snapshots.snapshot
         if snapshot is not self._snapshot:
-            self._snapshot, self._ready_by_topic = snapshot, {}
+            self._snapshot, self._ready_by_topic, self._peers = snapshot, {}, {}
             services = [snapshot.services.get(name) for name in {name for name, _ in self._targets}]
             instances = [instance for service in services if service for instance in service.instances]
             listed = {(each.service, each.inbox) for each in instances if each.state is not InstanceState.DOWN}
             self._targets = {key: target for key, target in self._targets.items() if key in listed}
+            self._ejected = {
+                target: group
+                for target, group in self._ejected.items()
+                if (target.service, target.inbox) in listed and snapshot.get_policy(target.service).outlier_detection
+            }
+
+
+def _is_outlier(target: Target, group: list[Target]) -> bool:
+    """A peer whose first calls are still running counts as healthy: a failing instance is often the fastest."""
+    peers = [each for each in group if each is not target and (each.health.call_count or each.call_count)]
+    return target.health.is_outlier([peer.health for peer in peers])

@@ -13,7 +13,7 @@ from meshq.core.delivery.appointments import NUMBER_BITS, ClaimDecision, Grant, 
 from meshq.core.delivery.decisions import ReleaseReason, is_idempotent_call
 from meshq.core.diagnostics.journal import matches_id
 from meshq.core.errors import Code, Problem, ProblemError
-from meshq.core.http import HttpResponse
+from meshq.core.http import HttpResponse, get_header
 from meshq.core.names import format_topic
 from meshq.core.protocol.call import without_headers_and_body
 from meshq.core.protocol.message import FrameType, StreamAddress, StreamedBody, StreamFrame
@@ -29,12 +29,13 @@ from meshq.core.registry.instances import InstanceState, is_in_panic_mode
 from meshq.core.registry.load_reports import OutboundStats
 from meshq.core.registry.request_stats import add_sample
 from meshq.core.streams import BodyStream
+from meshq.core.traffic.eligibility import get_session
 from meshq.core.traffic.limits import MAX_BATCH_CALLS, request_too_large
 from meshq.core.traffic.load_shedding import LoadShedder
-from meshq.core.traffic.routing import explain_unroutable
+from meshq.core.traffic.routing import check_selector, explain_unroutable
 from meshq.interfaces import BrokerState, Publication
 from meshq.messaging.batcher import Batcher
-from meshq.messaging.calls.balancer import BACKOFF_SECONDS, Balancer, Target
+from meshq.messaging.calls.balancer import BACKOFF_SECONDS, UNRESTRICTED, Balancer, Restriction, Target
 from meshq.messaging.calls.counts import CallCounts
 from meshq.messaging.calls.inbox import Inbox, Serve, format_return_id
 from meshq.messaging.calls.pending import PendingCall, Signal
@@ -63,6 +64,8 @@ FIRST_PROBE_SECONDS = 0.1
 TIMER_RESOLUTION_SECONDS = 0.002
 RUNNING_PROBE_SECONDS = 0.75
 """The minimum interval after the holder has reported the call as running."""
+WAITING_REPEAT_SECONDS = 0.75
+"""The minimum interval at which a call that waits at its caller looks for instances again, and reminds them."""
 
 
 class _HolderTimeouts(NamedTuple):
@@ -106,8 +109,8 @@ class RequestReplyClient:
         self._deadlines = DeadlineTimer(sender.clock, self._calls, self._on_deadline)
         self._call_counts = CallCounts()
         self._numbers = count(1 + (int.from_bytes(sender.random_bytes(8)) >> (64 - NUMBER_BITS)))
-        self._balancer = Balancer(sender.snapshots)
-        self.inbox = Inbox(sender, self._calls, self._balancer)
+        self._balancer = Balancer(sender.snapshots, sender.metrics)
+        self.inbox = Inbox(sender, self._calls, self._balancer, self._on_room)
         # Under load the batcher lingers, because fuller messages are less work for the broker.
         self._batcher: Batcher[tuple[str, Target], PendingCall] = Batcher(
             self._send_batch, MAX_BATCH_CALLS, lambda unsent: unsent < min(MAX_BATCH_CALLS, len(self._calls))
@@ -146,6 +149,9 @@ class RequestReplyClient:
         """Return per-topic statistics of the calls that have no ordering key."""
         return self._call_counts.get_stats_by_topic(self._calls, self._clock.monotonic())
 
+    def list_ejected(self) -> tuple[str, ...]:
+        return self._balancer.list_ejected()
+
     def call(self, message: OutboundCall) -> Awaitable[HttpResponse]:
         """Encode a call to a service in the mesh, and `send` it."""
         sender, call, route, stream = self._sender, message.call, message.route, message.call.stream
@@ -166,12 +172,22 @@ class RequestReplyClient:
                 streamed_body=StreamedBody(stream.length, stream.is_tunnel, stream.expects_continue),
                 deadline_ms=None if is_timeout_extensible else request.deadline_ms,
             )
+        restriction = self._get_restriction(message) if route.selector or route.selects_instances else UNRESTRICTED
         pending_call = PendingCall(
             message.id, without_headers_and_body(call), route, destination, encode_request(request),
             now_ms + timeout_ms, timeout_ms, message.started_at, None, is_idempotent_call(call.method, call.headers),
-            request.number, is_timeout_extensible,
+            request.number, is_timeout_extensible, restriction,
         )  # fmt: skip
         return self.send(pending_call)
+
+    def _get_restriction(self, message: OutboundCall) -> Restriction:
+        call, route = message.call, message.route
+        if call.key:  # only its partition's consumer can take it
+            return UNRESTRICTED
+        policy = self._sender.snapshots.snapshot.get_policy(call.address.service)
+        session = get_session(policy.affinity, call, self._sender.instance)
+        split_key = (policy.sticky and get_header(call.headers, policy.sticky.encode())) or session
+        return Restriction(call.address.selector if route.selector else None, split_key or message.id.encode(), session)
 
     def send(self, call: PendingCall) -> Awaitable[HttpResponse]:
         """Admit a call, and return its coroutine, which must be awaited. Cancelling its task cancels the call.
@@ -193,22 +209,68 @@ class RequestReplyClient:
         try:
             is_queued = False
             while True:
-                if call.holder is None and (outcome := await self._await_claim(call, is_queued)):
+                if call.holder is None and (outcome := await self._await_holder(call, is_queued)):
                     break
                 ending = await self._follow_holder(call)
                 if not isinstance(ending, ReleaseReason):
+                    self._record_outcome(call, not isinstance(ending, HttpResponse) or ending.status >= 500)
                     outcome = ending
                     break
+                if ending is ReleaseReason.RETRY:
+                    self._record_outcome(call, True)
                 self._dismiss_holder(call)
                 is_queued = ending is ReleaseReason.REQUEUED
             return self._conclude(call, outcome)
         finally:
             self._remove(call, isinstance(outcome, HttpResponse))
 
-    async def _await_claim(self, call: PendingCall, is_queued: bool) -> HttpResponse | Problem | None:
-        """Keep a copy of the call in its queue until an instance is appointed, or else return the call's outcome.
+    async def _await_holder(self, call: PendingCall, is_queued: bool) -> HttpResponse | Problem | None:
+        """Wait until an instance is appointed, or else return the call's outcome."""
+        while True:
+            if is_queued or self._may_share_queue(call):
+                outcome = await self._await_claim(call, is_queued)
+                if outcome is not None or call.holder is not None:
+                    return outcome
+            outcome, is_queued = await self._await_room(call), False
+            if outcome is not None or call.holder is not None:
+                return outcome
 
-        A copy cannot start without a grant, so sending another one is always safe.
+    async def _await_room(self, call: PendingCall) -> HttpResponse | Problem | None:
+        """Wait here for room at one of the instances that may take the call, until it can use the queue again.
+
+        In the queue, any idle instance that may not take the call would keep claiming it.
+        """
+        targets: list[Target] = []
+        call.is_waiting_for_room = True
+        try:
+            while True:
+                now, previous_targets = self._clock.monotonic(), targets
+                targets = self._balancer.list_eligible(call.route.topic, call.restriction, now)
+                if not targets and (problem := check_selector(call.call.address, self._sender.snapshots.snapshot)):
+                    return problem
+                for target in set(previous_targets).difference(targets):
+                    target.waiting.pop(call, None)
+                for target in targets:
+                    target.waiting[call] = None
+                    self._ask_for_room(target, now)
+                call.probe_at = now + WAITING_REPEAT_SECONDS
+                self._schedule_probes()
+                event = await call.receive()
+                if isinstance(event, HttpResponse | Problem):
+                    return event
+                if isinstance(event, StreamFrame) and event.type is FrameType.CLAIM:  # of an obsolete copy
+                    self.inbox.send_reset(call.id, event.address)
+                if call.holder is not None or (event is Signal.TIMER and self._may_share_queue(call)):
+                    return None
+        finally:
+            call.is_waiting_for_room = False
+            for target in targets:
+                target.waiting.pop(call, None)
+
+    async def _await_claim(self, call: PendingCall, is_queued: bool) -> HttpResponse | Problem | None:
+        """Keep a copy of the call in its queue until it is claimed, or else return the call's outcome.
+
+        The instance is appointed if it may take the call.         A copy cannot start without a grant, so sending another one is always safe.
         """
         oldest_valid_copy = call.number if is_queued or not call.is_sent else next(self._numbers)
         is_due, is_delayed, copy_count = not is_queued, False, 0
@@ -221,7 +283,9 @@ class RequestReplyClient:
             if isinstance(event, HttpResponse | Problem):
                 return event
             if isinstance(event, StreamFrame):
-                if event.type is FrameType.CLAIM and self._on_claim(call, event, oldest_valid_copy):
+                if event.type is FrameType.CLAIM and (
+                    self._try_refuse_claim(call, event) or self._on_claim(call, event, oldest_valid_copy)
+                ):
                     return None
             elif event is Signal.TIMER and is_delayed:
                 is_due, is_delayed = True, False
@@ -355,6 +419,46 @@ class RequestReplyClient:
             call.holder.call_count -= 1
             call.holder = call.grant = None
 
+    def _may_share_queue(self, call: PendingCall) -> bool:
+        if call.call.key or call.external is not None or not self._can_probe:  # the queue's rules for an outage apply
+            return True
+        return self._balancer.may_share_queue(call.route.topic, call.restriction, self._clock.monotonic())
+
+    def _try_refuse_claim(self, call: PendingCall, claim: StreamFrame) -> bool:
+        topic = call.route.topic
+        target = self._balancer.get(topic, claim.address.inbox)
+        if call.call.key or self._balancer.may_claim(target, topic, call.restriction, self._clock.monotonic()):
+            return False
+        self._blocked_calls.pop(call, None)
+        self.inbox.send_reset(call.id, claim.address)
+        return True
+
+    def _ask_for_room(self, target: Target, now: float) -> None:
+        if now >= target.asked_at + WAITING_REPEAT_SECONDS and self._can_probe:
+            target.asked_at = now
+            target.on_sent(now)
+            self.inbox.send_waiting(target)
+
+    def _on_room(self, target: Target, size: int) -> None:
+        """Send the oldest waiting calls to an instance that has offered room, and then tell it how many remain."""
+        now = self._clock.monotonic()
+        while size and target.waiting:
+            del target.waiting[call := next(iter(target.waiting))]
+            if call.holder or target not in self._balancer.list_eligible(call.route.topic, call.restriction, now):
+                continue
+            if (problem := self._prepare_copy(call, True)) is None:
+                self._send_directly(call, target, now)
+                size -= 1
+            call.post(problem or Signal.APPOINTED)
+        self._batcher.flush()
+        target.asked_at = now if target.waiting else -math.inf
+        self.inbox.send_waiting(target)
+
+    def _record_outcome(self, call: PendingCall, has_failed: bool) -> None:
+        if call.holder is not None and not call.call.key:
+            now = self._clock.monotonic()
+            self._balancer.record_outcome(call.holder, call.route.topic, call.restriction, has_failed, now)
+
     def _on_claim(self, call: PendingCall, claim: StreamFrame, oldest_valid_copy: int) -> bool:
         """Grant or reset a claim, and return whether its sender has been appointed."""
         (_, inbox, copy), now = claim.address, self._clock.monotonic()
@@ -422,18 +526,21 @@ class RequestReplyClient:
     # --- sending ------------------------------------------------------------------------------------------------------
 
     def _try_send_directly(self, call: PendingCall) -> None:
-        route, now, size = call.route, call.started_at, len(call.encoded_message)
+        route, now = call.route, call.started_at
         if not route.fast_path or call.call.key or call.external is not None or self._blocked_calls:
             return
         # An instance in a stale snapshot may be gone, and could then not confirm that it has not started the call.
         if not self._broker.reply_to or (self._sender.snapshots.snapshot.stale and not call.is_idempotent):
             return
-        if (holder := self._balancer.select(route.topic, now, self._batching_for)) is not None:
-            self._appoint(call, holder, Grant(holder.inbox, call.number), now)
-            self._batching_for = holder
-            # With two batches per instance, the holder works on one while this sidecar reads the next.
-            if self._batcher.add((route.topic, holder), call, size, min(MAX_BATCH_CALLS, holder.capacity // 2 or 1)):
-                self._batcher.flush((route.topic, holder))
+        if (holder := self._balancer.select(route.topic, call.restriction, now, self._batching_for)) is not None:
+            self._send_directly(call, holder, now)
+
+    def _send_directly(self, call: PendingCall, holder: Target, now: float) -> None:
+        self._appoint(call, holder, Grant(holder.inbox, call.number), now)
+        self._batching_for, key = holder, (call.route.topic, holder)
+        # With two batches per instance, the holder works on one while this sidecar reads the next.
+        if self._batcher.add(key, call, len(call.encoded_message), min(MAX_BATCH_CALLS, holder.capacity // 2 or 1)):
+            self._batcher.flush(key)
 
     def _send_batch(self, key: tuple[str, Target], calls: list[PendingCall]) -> None:
         (topic, holder), reply_to, self._batching_for = key, self._broker.reply_to, None
@@ -466,13 +573,8 @@ class RequestReplyClient:
         can_publish = self._broker.state.can_publish and bool(self._broker.reply_to)
         if can_publish and (self._blocked_since is None or not self._blocked_calls):
             self._blocked_since = None
-            if call.external is None and (call.is_sent or call in self._blocked_calls):
-                call.set_request(call.request._replace(number=next(self._numbers), remaining_ms=remaining_ms))
-            max_bytes = self._broker.max_message_bytes
-            if max_bytes is not None and len(call.encoded_message) > max_bytes:
-                _stream_body(call)
-                if len(call.encoded_message) > max_bytes:
-                    return request_too_large(len(call.encoded_message), max_bytes)
+            if problem := self._prepare_copy(call, call.is_sent or call in self._blocked_calls):
+                return problem
             if self._broker.send(self._build_copy(call, remaining_ms)):
                 self._blocked_calls.pop(call, None)
                 call.is_sent = True
@@ -484,6 +586,18 @@ class RequestReplyClient:
             return self._explain_blocked_broker()
         self._blocked_calls[call] = None
         return False
+
+    def _prepare_copy(self, call: PendingCall, is_outdated: bool) -> Problem | None:
+        """Give an outdated request a new number and its remaining time, and stream a body that the broker rejects."""
+        if is_outdated and call.external is None:
+            remaining_ms = max(1, call.deadline_ms - self._clock.mesh_ms())
+            call.set_request(call.request._replace(number=next(self._numbers), remaining_ms=remaining_ms))
+        max_bytes = self._broker.max_message_bytes
+        if max_bytes is not None and len(call.encoded_message) > max_bytes:
+            _stream_body(call)
+            if len(call.encoded_message) > max_bytes:
+                return request_too_large(len(call.encoded_message), max_bytes)
+        return None
 
     def _build_copy(self, call: PendingCall, remaining_ms: int) -> Publication:
         (exchange, routing_key, _), reply_to, properties = call.destination, self._broker.reply_to, None
@@ -528,8 +642,9 @@ class RequestReplyClient:
     def _probe(self) -> None:
         """Wake the calls whose probe is due, and ask each silent instance that holds none whether it is alive."""
         self._probe_timer, now = None, self._clock.monotonic()
+        self._balancer.refresh()
         for call in self._calls:
-            if call.holder is not None:
+            if call.holder is not None or call.is_waiting_for_room:
                 self._schedule_probes()
                 if now >= call.probe_at:
                     call.post(Signal.TIMER)

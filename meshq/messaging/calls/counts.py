@@ -54,12 +54,13 @@ class CallCounts:
             pending_calls: The currently pending calls, oldest first.
             now: Monotonic time, in seconds.
         """
-        pending_counts = Counter[str]()
+        pending_counts, waiting_counts = Counter[str](), Counter[str]()
         oldest_start_by_topic: dict[str, float] = {}
         for pending_call in pending_calls:
             if not pending_call.call.key:
                 topic = pending_call.route.topic
                 pending_counts[topic] += 1
+                waiting_counts[topic] += pending_call.is_waiting_for_room
                 oldest_start_by_topic.setdefault(topic, pending_call.started_at)
         return {
             topic: OutboundStats(
@@ -67,6 +68,7 @@ class CallCounts:
                 topic_counts.expired_count,
                 pending_counts[topic],
                 max(0.0, now - oldest_start_by_topic.get(topic, now)),
+                waiting_counts[topic],
             )
             for topic, topic_counts in self._counts_by_topic.items()
         }

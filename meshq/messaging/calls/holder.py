@@ -294,6 +294,9 @@ class Holder:
 
     # --- sending ------------------------------------------------------------------------------------------------------
 
+    def send_room(self, reply_to: str, count: int) -> None:
+        self._send(reply_to, encode_frame(StreamFrame("room", FrameType.ROOM, self._get_address(1), False, size=count)))
+
     def _get_address(self, number: int) -> StreamAddress:
         return StreamAddress(self._sender.service, self._sender.inbox, number)
 

@@ -14,7 +14,7 @@ from meshq.core.protocol.message_codec import CONTENT_TYPE, DecodeError, decode,
 from meshq.core.protocol.topology import CALLS_EXCHANGE, call_routing_key, fast_path_routing_key, inbox_routing_key
 from meshq.core.streams import BodyStream
 from meshq.interfaces import Delivery
-from meshq.messaging.calls.balancer import Balancer
+from meshq.messaging.calls.balancer import Balancer, Target
 from meshq.messaging.calls.peers import PeerSender
 from meshq.messaging.calls.pending import PendingCall, Signal
 from meshq.messaging.calls.streams import CALLER_GONE, Stream, StreamEndpoint
@@ -47,7 +47,14 @@ def format_return_id(service: str, inbox: int, batch: int = 0) -> str:
 class Inbox:
     """Implements `interfaces.ReplyHandler`. It turns messages and broker failures into the events of pending calls."""
 
-    def __init__(self, sender: Sender, calls: PendingCalls[PendingCall], balancer: Balancer) -> None:
+    def __init__(
+        self,
+        sender: Sender,
+        calls: PendingCalls[PendingCall],
+        balancer: Balancer,
+        on_room: Callable[[Target, int], None],
+    ) -> None:
+        self._on_room = on_room
         self._sender = sender
         self._metrics = sender.metrics
         self._calls = calls
@@ -102,6 +109,10 @@ class Inbox:
 
     def send_reset(self, call_id: str, address: StreamAddress) -> None:
         self._send(StreamFrame(call_id, FrameType.RESET, address, True, error=CALLER_GONE))
+
+    def send_waiting(self, target: Target) -> None:
+        address = StreamAddress(target.service, target.inbox, 1)
+        self._send(StreamFrame("room", FrameType.WAITING, address, True, size=len(target.waiting)))
 
     def _send(self, frame: StreamFrame) -> None:
         service, inbox, _ = frame.address
@@ -166,6 +177,9 @@ class Inbox:
         stream, call = self.streams.get(frame.id), self._calls.get(frame.id)
         if (target := self._balancer.find(service, inbox)) is not None:
             target.on_heard()
+            if frame.type is FrameType.ROOM:
+                self._on_room(target, frame.size or 0)
+                return
         if stream is not None and stream.address == frame.address:
             stream.on_frame(frame)
             return

@@ -16,13 +16,14 @@ from meshq.core.protocol.message_codec import decode, encode_request
 from meshq.core.protocol.topology import Destination
 from meshq.core.traffic.routing import Route
 from meshq.interfaces import Delivery
-from meshq.messaging.calls.balancer import Target
+from meshq.messaging.calls.balancer import UNRESTRICTED, Restriction, Target
 
 
 class Signal(Enum):
     """An event that the broker or a timer causes."""
 
     TIMER = auto()
+    APPOINTED = auto()  # an instance has offered room, and the call has been sent to it
     BROKER_CHANGED = auto()
     UNROUTABLE = auto()  # a copy for the call's queue has reached no queue
     RETURNED = auto()  # the call was sent directly, and has certainly not reached its holder
@@ -67,6 +68,7 @@ class PendingCall:
     """The `Request.number` in `encoded_message`."""
     is_timeout_extensible: bool = False
     """Whether the timeout restarts whenever the upload of the request body makes progress."""
+    restriction: Restriction = UNRESTRICTED
     holder: Target | None = None
     grant: Grant | None = None
     batch: int = 0
@@ -74,6 +76,8 @@ class PendingCall:
     probe_at: float = 0.0
     crash_count: int = 0
     is_sent: bool = False
+    is_waiting_for_room: bool = False
+    """Whether the call waits at its caller instead of in its queue."""
     _events: list[Event] = field(default_factory=list)
     _woken: "asyncio.Future[None] | None" = None
 

@@ -4,10 +4,11 @@ import asyncio
 from collections.abc import Awaitable, Callable
 
 from meshq.aio.tasks import BackgroundTasks, run_with_timeout
+from meshq.core.protocol.declarations import subscription_topology
 from meshq.core.protocol.message import ErrorReply, Request, Response
 from meshq.core.protocol.topology import DEAD_LETTER_EXCHANGE
 from meshq.core.selectors import Selector
-from meshq.interfaces import ConsumerHandle, Delivery
+from meshq.interfaces import BrokerState, ConsumerHandle, Delivery
 from meshq.interop.deliveries import get_stable_message_id
 from meshq.messaging.ordering import KeyLocks
 from meshq_sidecar.inbound.admission.controller import Prefetch
@@ -97,7 +98,8 @@ class QueueConsumer:
 
     def reconcile(self) -> None:
         """Bring the subscription in line with admission, and requeue the messages that should not wait here."""
-        prefetch = Prefetch(0) if self._serve is None else self._context.admission.get_prefetch(self._source)
+        is_wanted = self._serve is not None and self._context.releases.should_consume(self._source)
+        prefetch = self._context.admission.get_prefetch(self._source) if is_wanted else Prefetch(0)
         waiting, cutoff = self.list_waiting(), self._context.clock.monotonic() - MAX_UNSTARTED_SECONDS
         surplus = [message for message in waiting if message.received_at < cutoff]
         if self._memory.is_full:
@@ -280,7 +282,13 @@ class DurableConsumers:
         self._build_stack = build_stack
         self._settled = SettledMessages()
         self._consumers: dict[str, QueueConsumer] = {}
-        context.admission.on_change(self._reconcile)
+        self._split_sources: dict[str, QueueSource] = {}
+        """For each added queue that can be split, its split queue."""
+        self._checked_split_queues: set[str] = set()
+        """The split queues that have been declared or looked for since the route policy last changed."""
+        self._needs_check = asyncio.Event()
+        context.admission.on_change(self.reconcile)
+        context.broker.on_state_change(self._on_broker_state)
 
     def __contains__(self, queue: str) -> bool:
         return queue in self._consumers
@@ -296,6 +304,15 @@ class DurableConsumers:
     def add(self, source: QueueSource) -> None:
         """Consume a queue whenever admission allows it, replacing any earlier registration of the queue."""
         self.remove(source.queue)
+        self._start(source)
+        if source.split_queue:
+            main_queue = source.forwarded_from_queue or source.queue
+            self._split_sources[source.queue] = source._replace(
+                queue=source.split_queue, event_splitter=None, forwarded_from_queue=main_queue
+            )
+            self._needs_check.set()
+
+    def _start(self, source: QueueSource) -> None:
         if source.queue not in self._consumers:
             self._consumers[source.queue] = QueueConsumer(
                 self._context, self._calls, self._results, self._settled, source
@@ -304,10 +321,47 @@ class DurableConsumers:
 
     def remove(self, queue: str) -> None:
         """Stop consuming a queue. Its active messages finish."""
+        self._stop(queue)
+        if (split := self._split_sources.pop(queue, None)) and split.queue not in self._get_split_sources():
+            self._stop(split.queue)
+            self._context.releases.split_queues.discard(split.queue)
+            self._context.broker.forget_topology(subscription_topology(split.queue))
+            self._checked_split_queues.discard(split.queue)
+
+    def _stop(self, queue: str) -> None:
         if queue in self._consumers:
             self._consumers[queue].stop()
             self._context.admission.consumer_timeouts.forget(queue)
             self._consumers = {name: consumer for name, consumer in self._consumers.items() if not consumer.is_obsolete}
+
+    def on_policy_change(self) -> None:
+        self._checked_split_queues.clear()
+        self._needs_check.set()
+
+    async def consume_split_queues(self) -> None:
+        """Declare the split queues when a split begins, and adopt those that an earlier split has left."""
+        broker, releases = self._context.broker, self._context.releases
+        while True:
+            self._needs_check.clear()
+            while broker.state.can_consume and (
+                queues := self._get_split_sources().keys() - self._checked_split_queues
+            ):
+                self._checked_split_queues.add(queue := min(queues))
+                if releases.split or await broker.stats([queue]):
+                    await broker.declare(subscription_topology(queue))
+                    if (source := self._get_split_sources().get(queue)) is not None:
+                        releases.split_queues.add(queue)
+                        self._stop(queue)  # the messages that wait here are requeued, and so routed again
+                        self._start(source)
+            await self._needs_check.wait()
+
+    def _get_split_sources(self) -> dict[str, QueueSource]:
+        return {source.queue: source for source in self._split_sources.values()}
+
+    def _on_broker_state(self, state: BrokerState) -> None:
+        if not state.can_consume:  # a queue may have seemed to be missing
+            self._checked_split_queues &= self._context.releases.split_queues
+        self._needs_check.set()
 
     def list_waiting(self) -> list[Message]:
         return [message for consumer in self._consumers.values() for message in consumer.list_waiting()]
@@ -321,6 +375,6 @@ class DurableConsumers:
         await asyncio.gather(*[consumer.close() for consumer in self._consumers.values()])
         await self._context.settlement.tasks.close()
 
-    def _reconcile(self) -> None:
+    def reconcile(self) -> None:
         for consumer in self._consumers.values():
             consumer.reconcile()

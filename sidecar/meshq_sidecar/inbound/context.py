@@ -16,6 +16,7 @@ from meshq_sidecar.inbound.app_client import AppClient
 from meshq_sidecar.inbound.idempotency import IdempotencyGuard
 from meshq_sidecar.inbound.identity import InstanceIdentity, SenderIdentity, identify_sender
 from meshq_sidecar.inbound.load_counters import InboundCounters
+from meshq_sidecar.inbound.releases import ReleaseRouter
 from meshq_sidecar.inbound.route_policy import InboundPolicy
 from meshq_sidecar.inbound.settlement import Settlement
 from meshq_sidecar.inbound.telemetry import Telemetry
@@ -34,6 +35,7 @@ class InboundContext:
     verifies_callers: bool
     """Whether each service has a broker user with its own name, so that the broker authenticates senders."""
     policy: InboundPolicy
+    releases: ReleaseRouter
     admission: Admission
     app_client: AppClient
     has_app_died: Callable[[], Awaitable[bool]]

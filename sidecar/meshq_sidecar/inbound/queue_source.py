@@ -34,10 +34,12 @@ class QueueSource(NamedTuple):
     event_splitter: EventSplitter | None = None
     """For a subscription whose events are split between major versions: selects the version for each event."""
     forwarded_from_queue: str = ""
-    """If `queue` holds one major version's share of a subscription's events: the subscription's main queue.
+    """If `queue` holds the share of a major version or a subset: the main queue, from which that share was taken.
 
-    Retries and replayed dead letters go to the main queue, because it outlives the per-version queue.
+    Retries and replayed dead letters go to the main queue, because it outlives the share.
     """
+    split_queue: str = ""
+    """The queue for the lighter subset's share under a `split`; "" if the messages cannot be divided."""
     exclusive: bool = False
     """Whether only one instance at a time consumes this queue (subscription mode `exclusive`).
 
@@ -59,7 +61,7 @@ class QueueSource(NamedTuple):
 
         Ordered queues count attempts in the store instead (see `layers.ordering`).
         """
-        return bool(self.subscriber) and not (self.ordered or self.retry_queue)
+        return bool(self.subscriber or self.forwarded_from_queue) and not (self.ordered or self.retry_queue)
 
     @property
     def is_shared(self) -> bool:

@@ -5,6 +5,7 @@ from functools import partial
 from typing import NamedTuple
 
 from meshq.core.protocol.message import Request
+from meshq.core.registry.instances import Snapshot
 from meshq.messaging.calls.holder import Holder
 from meshq.messaging.durable.claim_check import ClaimCheck
 from meshq.settings import Settings
@@ -39,6 +40,7 @@ class Receiver:
         claim_check: ClaimCheck,
     ) -> None:
         self._context = context
+        self._policy_updated_ms: int | None = None
         self.admission = context.admission
         self.jobs = JobTracker(context)
         self.calls = CallReceiver(context, holder, topics, build_call_stack(context, self._list_running_calls))
@@ -47,6 +49,16 @@ class Receiver:
         self.consumers = DurableConsumers(
             context, self.calls, results, partial(build_stack, context, self.jobs, bodies)
         )
+
+    def on_snapshot(self, snapshot: Snapshot) -> None:
+        """Under a split, the consumed queues depend on the route policy and on which instances are ready."""
+        updated_ms = snapshot.policy_updated_ms.get(self._context.identity.service)
+        has_changed, self._policy_updated_ms = updated_ms != self._policy_updated_ms, updated_ms
+        if has_changed:
+            self.consumers.on_policy_change()
+        if has_changed or self._context.releases.split:
+            self.consumers.reconcile()
+            self.calls.reconcile()
 
     @property
     def in_flight(self) -> int:

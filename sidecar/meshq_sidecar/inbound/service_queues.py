@@ -70,7 +70,8 @@ class ServiceQueues:
             sum((service_topology(topic, self.has_ordered_queues) for topic in self.served_topics), Topology())
         )
         for topic in self.served_topics:
-            self._consume(QueueSource(topology.work_queue(topic), topic))
+            queue = topology.work_queue(topic)
+            self._consume(QueueSource(queue, topic, split_queue=topology.split_queue(queue)))
             for partition in range(topology.PARTITION_COUNT if self.has_ordered_queues else 0):
                 self._consume(QueueSource(topology.key_queue(topic, partition), topic, ordered=True))
 
@@ -124,9 +125,11 @@ class ServiceQueues:
             await asyncio.sleep(REPORT_INTERVAL_SECONDS)
 
     async def _read_depths(self, topic: str) -> dict[str, int | None]:
+        split_queue = topology.split_queue(topology.work_queue(topic))
         is_declared = {
             topology.call_queue(topic): True,
             topology.work_queue(topic): self.has_durable_queues,
+            split_queue: split_queue in self.consumers,
             **{topology.key_queue(topic, n): self.has_ordered_queues for n in range(topology.PARTITION_COUNT)},
         }
         all_stats = await self.broker.stats([queue for queue in is_declared if is_declared[queue]])

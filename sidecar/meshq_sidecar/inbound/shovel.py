@@ -128,8 +128,9 @@ class StoppedVersionShovel:
         partition_queues = (
             topology.key_queue(stopped_topic, partition) for partition in range(topology.PARTITION_COUNT)
         )
+        work_queue = topology.work_queue(stopped_topic)
         for stats in await self._broker.stats(
-            [topology.call_queue(stopped_topic), topology.work_queue(stopped_topic), *partition_queues]
+            [topology.call_queue(stopped_topic), work_queue, topology.split_queue(work_queue), *partition_queues]
         ):
             if stats.ready != self._unmovable_counts_by_queue.get(stats.queue, 0) and stats.ready is not None:
                 await self._move_queue_messages(stats.queue, stats.ready, stopped_topic)

@@ -44,11 +44,13 @@ def build_stack(context: InboundContext, jobs: JobTracker, bodies: StoredBodies,
         partial(observe, context),
         jobs.watch if source.holds_calls else None,
         partial(subscription.split, context, source.event_splitter) if source.event_splitter else None,
+        context.releases.route if source.split_queue else None,
         partial(external.unwrap, source.format) if source.format else None,
         subscription.limit_deliveries if source.enforces_delivery_limit else None,
         partial(subscription.apply_filter, context, source.message_filter) if source.message_filter else None,
         partial(external.translate, context, source.format) if source.format else None,
         partial(ordering.resume_attempts, context) if source.ordered else None,
+        context.releases.route if source.ordered and source.holds_calls else None,  # after the backoff
         partial(decide, context),
         # The remaining layers can reject a message by raising `ProblemError`.
         None if source.holds_results else partial(authorize, context),

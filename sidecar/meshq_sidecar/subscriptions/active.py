@@ -8,7 +8,7 @@ from dataclasses import dataclass
 from meshq.aio.tasks import BackgroundTasks, run_with_timeout
 from meshq.core.names import topic_name
 from meshq.core.protocol.declarations import Topology, subscription_topology
-from meshq.core.protocol.topology import parse_subscription_queue, subscription_queue
+from meshq.core.protocol.topology import parse_subscription_queue, split_queue, subscription_queue, version_queue
 from meshq.core.registry.instances import ServiceRecord
 from meshq.core.subscriptions.declarations import is_declared_by_other_version
 from meshq.core.subscriptions.model import (
@@ -75,7 +75,8 @@ class ActiveSubscription:
         """Remove the queues, bindings and replay position, unless another major version uses them."""
         if self.replay_copier is not None and not is_declared_by_other_version(get_service(), self.declaration):
             await self.replay_copier.clear_position()
-        topologies = [self.topology, *map(subscription_topology, self.version_queues)]
+        forwarded_queues = self.declaration.forwarded_queues(self.identity.service, get_service().majors)
+        topologies = [self.topology, *map(subscription_topology, {*self.version_queues, *forwarded_queues})]
         if is_declared_by_other_version(get_service(), self.declaration):  # the snapshot may have changed meanwhile
             for topology in topologies:
                 self.broker.forget_topology(topology)
@@ -130,5 +131,7 @@ def build_queue_source(
     if queue == subscription.external_queue:
         return source._replace(retry_queue=main_queue)
     if (parsed_name := parse_subscription_queue(queue)) is not None and parsed_name.major is not None:
-        return source._replace(event_splitter=None, forwarded_from_queue=main_queue)
+        return source._replace(event_splitter=None, forwarded_from_queue=main_queue, split_queue=split_queue(queue))
+    if event_splitter is not None:
+        return source._replace(split_queue=split_queue(version_queue(queue, identity.version.major)))
     return source

@@ -86,15 +86,6 @@ async def test_version_range_selector_is_included_in_the_message(harness: Harnes
     assert shown == [("^1.2", False), ("", False), ("", True)]
 
 
-async def test_version_range_must_match_every_ready_instance_of_a_major_version(harness: Harness) -> None:
-    old, _, checkout = await start_versions(harness, "1.0.0", "1.4.0")
-    assert await routed_to(checkout, "orders@^1.2") == "no-such-version"
-
-    await pause(harness, old)
-
-    assert await routed_to(checkout, "orders@^1.2") == 1
-
-
 async def test_new_major_version_gets_unversioned_calls_only_once_it_is_current(harness: Harness) -> None:
     _, checkout = await start_versions(harness, "1.0.0")
     assert await routed_to(checkout) == 1

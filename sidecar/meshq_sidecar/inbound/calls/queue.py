@@ -20,15 +20,22 @@ class CallQueue:
         broker: The broker to consume from.
         queue: The name of the queue.
         line: Decides whether there is room.
+        has_share: Returns False if a split gives this instance no calls.
         receive: Called with each delivery and its place, or None if it must be requeued.
     """
 
     def __init__(
-        self, broker: Broker, queue: str, line: CallLine, receive: Callable[[Delivery, Place | None], None]
+        self,
+        broker: Broker,
+        queue: str,
+        line: CallLine,
+        has_share: Callable[[], bool],
+        receive: Callable[[Delivery, Place | None], None],
     ) -> None:
         self._broker = broker
         self._queue = queue
         self._line = line
+        self._has_share = has_share
         self._receive = receive
         self._subscription: ConsumerHandle | None = None
         self._prefetch = 0
@@ -49,7 +56,7 @@ class CallQueue:
         await self._tasks.close()
 
     def reconcile(self) -> None:
-        prefetch = 0 if self._is_full else self._line.prefetch
+        prefetch = 0 if self._is_full or not self._has_share() else self._line.prefetch
         if not prefetch or prefetch >= 2 * self._prefetch:
             self._unsubscribe()
         if prefetch and self._subscription is None:

@@ -23,7 +23,7 @@ from meshq.core.diagnostics.journal import get_sent_ms
 from meshq.core.errors import CODE_INFO, Code, Problem
 from meshq.core.http import HttpResponse, filter_response_headers
 from meshq.core.protocol import topology
-from meshq.core.protocol.message import ErrorReply, Request, Response, StreamFrame, is_valid_message_id
+from meshq.core.protocol.message import ErrorReply, FrameType, Request, Response, StreamFrame, is_valid_message_id
 from meshq.core.protocol.message import Message as Record
 from meshq.core.protocol.message_codec import (
     DecodeError,
@@ -40,6 +40,7 @@ from meshq.messaging.calls.holder import ClaimFailedError, Hold, Holder, Origin
 from meshq_sidecar.inbound.admission.call_line import LOOKAHEAD_SECONDS, Place
 from meshq_sidecar.inbound.calls.call import InboundCall, wait_until_done
 from meshq_sidecar.inbound.calls.hashed_body import HashedBody
+from meshq_sidecar.inbound.calls.offers import RoomOffers
 from meshq_sidecar.inbound.calls.queue import CallQueue
 from meshq_sidecar.inbound.context import InboundContext
 from meshq_sidecar.inbound.identity import SenderIdentity
@@ -71,6 +72,7 @@ class CallReceiver:
         self._line = context.admission.call_line
         self._served_by = str(context.identity)
         self.holder = holder
+        self._offers = RoomOffers(self._line, holder)
         self._serve = serve
         self._calls: dict[InboundCall, Message] = {}
         """Only this refers to the message, so that a stream can outlive the request's body."""
@@ -81,10 +83,16 @@ class CallReceiver:
             for source in sources
         }
         self._queues = {
-            source.topic: CallQueue(context.broker, source.queue, self._line, partial(self._on_queued_call, source))
+            source.topic: CallQueue(
+                context.broker,
+                source.queue,
+                self._line,
+                partial(context.releases.has_share, source),
+                partial(self._on_queued_call, source),
+            )
             for source in sources
         }
-        context.admission.on_change(self._reconcile)
+        context.admission.on_change(self.reconcile)
 
     # --- the life of a call -------------------------------------------------------------------------------------------
 
@@ -246,8 +254,12 @@ class CallReceiver:
             sender = self._context.identify_sender(claimed, delivery)
             origin = Origin(sender.verified_name, delivery.user_id, sender.authorize_reply_to(delivery.reply_to))
             for frame in records:
-                if isinstance(frame, StreamFrame) and frame.from_caller:
+                if not (isinstance(frame, StreamFrame) and frame.from_caller):
+                    continue
+                if frame.type is not FrameType.WAITING:
                     self.holder.on_frame(frame, origin)
+                elif origin.reply_to and not self._context.policy.check_caller(sender):
+                    self._offers.on_waiting(origin.reply_to, frame.size or 0)
         elif (source := self._direct_sources.get(delivery.published_to)) is None:  # sent with the permission to reply
             self._metrics.count("forged_call")
         else:
@@ -267,7 +279,9 @@ class CallReceiver:
             origin = Origin(message.sender.verified_name, delivery.user_id, message.reply_to)
             if (hold := self.holder.accept(origin, request, call.cancel)) is None:
                 continue
-            if has_memory and self._line.has_room:
+            place = self._offers.take_place(message.reply_to) if has_memory else None
+            if place is not None or (has_memory and self._line.has_room):
+                call.place = place or call.place
                 self._line.add(call.place)
                 self._calls[call] = message
                 self._context.counters.record_fast_path_call(source.topic)
@@ -401,7 +415,7 @@ class CallReceiver:
 
     # --- the instance -------------------------------------------------------------------------------------------------
 
-    def _reconcile(self) -> None:
+    def reconcile(self) -> None:
         for queue in self._queues.values():
             queue.reconcile()
         if self._context.admission.stop_reason:
@@ -436,6 +450,7 @@ class CallReceiver:
     async def close(self) -> None:
         for queue in self._queues.values():
             await queue.close()
+        await self._offers.tasks.close()
         await self._tasks.close()
 
 

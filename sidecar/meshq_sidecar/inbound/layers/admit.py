@@ -3,12 +3,9 @@
 import asyncio
 from collections.abc import Awaitable
 
-from meshq.core.delivery.decisions import (
-    Requeue,
-    StartAttempt,
-    decide_before_durable,
-)
+from meshq.core.delivery.decisions import Requeue, SendToDeadLetters, is_expired
 from meshq.core.errors import Code, problem_error
+from meshq.core.protocol import dead_letters
 from meshq_sidecar.inbound.context import InboundContext
 from meshq_sidecar.inbound.message import Attempt, Message, Serve
 
@@ -33,12 +30,12 @@ def commit(inner: Serve, message: Message) -> Awaitable[Attempt]:
 
 
 def check_deadline(context: InboundContext, inner: Serve, message: Message) -> Awaitable[Attempt]:
-    """Turn away a message that has expired, or whose selector excludes this instance's version."""
     request = message.request
-    if request.deadline_ms is None and request.remaining_ms is None and message.selector is None:
+    if request.deadline_ms is None and request.remaining_ms is None:
         return inner(message)
     remaining_ms = context.get_remaining_ms(request, message.received_at)
-    decision = decide_before_durable(request, message.selector, context.identity.version, remaining_ms)
-    if isinstance(decision, StartAttempt):
+    if remaining_ms is None or not is_expired(remaining_ms):
         return inner(message)
+    detail = f"the deadline passed {-remaining_ms / 1000:g} s before processing could start"
+    decision = SendToDeadLetters(dead_letters.DEADLINE_EXCEEDED, detail)
     return asyncio.sleep(0, Attempt(request, decision, None, context.clock.monotonic()))

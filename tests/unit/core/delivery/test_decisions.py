@@ -21,7 +21,6 @@ from meshq.core.delivery.decisions import (
     decide_after_call,
     decide_after_durable,
     decide_before_call,
-    decide_before_durable,
     get_remaining_ms,
     get_retry_state,
     is_expired,
@@ -428,33 +427,6 @@ def test_retry_decision_respects_attempt_and_delay_limits_for_any_delivery_outco
     if isinstance(decision, SendToDeadLetters):
         assert decision.reason in (dead_letters.REJECTED, dead_letters.ATTEMPTS_EXHAUSTED)
         assert decision.reason == dead_letters.REJECTED or attempt >= retry.attempts
-
-
-@pytest.mark.parametrize("remaining_ms", [None, 1, 10_000])
-def test_unexpired_durable_message_is_delivered_to_app(remaining_ms: int | None) -> None:
-    assert decide_before_durable(DURABLE_REQUEST, None, LOCAL_VERSION, remaining_ms) == StartAttempt()
-
-
-@pytest.mark.parametrize(("remaining_ms", "ago"), [(0, "0"), (-1500, "1.5"), (-3_600_000, "3600")])
-def test_expired_durable_message_is_dead_lettered(remaining_ms: int, ago: str) -> None:
-    expected = SendToDeadLetters(
-        dead_letters.DEADLINE_EXCEEDED, f"the deadline passed {ago} s before processing could start"
-    )
-    assert decide_before_durable(DURABLE_REQUEST, None, LOCAL_VERSION, remaining_ms) == expected
-    assert decide_before_durable(DURABLE_REQUEST, parse_selector("^9"), LOCAL_VERSION, remaining_ms) == expected
-
-
-def test_durable_message_with_mismatched_selector_is_retried_three_times_then_dead_lettered() -> None:
-    selector, request = parse_selector("^2.2"), DURABLE_REQUEST
-    for misses in range(1, MAX_SELECTOR_MISSES + 1):
-        decision = decide_before_durable(request, selector, LOCAL_VERSION, None)
-        assert decision == RetryAfterDelay(request._replace(selector_misses=misses), 0), "at once, and no attempt burnt"
-        request = decision.request
-    dead_letter = decide_before_durable(request, selector, LOCAL_VERSION, None)
-    assert dead_letter == SendToDeadLetters(
-        dead_letters.NO_SUCH_VERSION, "no instance that satisfies '^2.2' accepted the message"
-    )
-    assert decide_before_durable(request, parse_selector("^2.1"), LOCAL_VERSION, None) == StartAttempt()
 
 
 def test_deferrals_count_as_failed_attempts_after_24_hours() -> None:

@@ -71,17 +71,15 @@ def test_paused_version_is_preferred_over_down_version() -> None:
     assert resolve_route(parse_address("orders"), gone) == Route("orders.v2", "", topic_to_activate="orders.v2")
 
 
-def test_range_selector_must_match_every_ready_instance_of_major_version() -> None:
-    mixed = make_snapshot(
-        {1: "1.0.0", 2: "2.0.0"}, make_instance("1.9.0"), make_instance("2.0.0"), make_instance("2.5.0")
-    )
-    assert resolve_route(parse_address("orders@>=1.5,<9"), mixed) == Route("orders.v2", ">=1.5,<9")
-    assert resolve_route(parse_address("orders@>2.4"), mixed) == Problem(
-        Code.NO_SUCH_VERSION,
-        "no live version of orders satisfies '>2.4'; it has v1, v2 (ready now: 1.9.0, 2.0.0, 2.5.0)",
-    )
-    not_ready = make_snapshot({2: "2.0.0"}, make_instance("2.0.0", InstanceState.DRAINING), make_instance("2.5.0"))
-    assert resolve_route(parse_address("orders@>2.4"), not_ready) == Route("orders.v2", ">2.4")
+@pytest.mark.parametrize(
+    ("selector", "topic"),
+    [(">=1.5,<9", "orders.v2"), (">2.4", "orders.v2"), ("<2", "orders.v1"), ("2.7.0", "orders.v2"), ("2.8.0", "")],
+)
+def test_selector_needs_one_instance_that_is_ready_or_may_become_ready(selector: str, topic: str) -> None:
+    instances = [make_instance(version) for version in ("1.9.0", "2.0.0", "2.5.0")]
+    instances += [make_instance("2.7.0", InstanceState.PAUSED), make_instance("2.8.0", InstanceState.DRAINING)]
+    route = resolve_route(parse_address(f"orders@{selector}"), make_snapshot({1: "1.0.0", 2: "2.0.0"}, *instances))
+    assert (route.topic if isinstance(route, Route) else "") == topic
 
 
 def test_selector_for_a_scaled_to_zero_service_is_matched_against_its_last_ready_version() -> None:

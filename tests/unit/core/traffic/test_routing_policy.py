@@ -221,7 +221,8 @@ def test_call_without_a_live_instance_is_rejected_if_when_absent_is_set_to_fail(
     assert isinstance(problem, Problem)
     assert problem.code is Code.NO_INSTANCE
     assert problem.detail == (
-        "no instance of orders@2 is ready (2 paused, 1 starting), and its route policy sets whenAbsent: fail"
+        f"no instance of {address if '@' in address else 'orders@2'} is ready (2 paused, 1 starting), "
+        "and its route policy sets whenAbsent: fail"
     )
     for state in (READY, InstanceState.SUSPECT):
         assert (

@@ -467,7 +467,7 @@ async def test_call_is_dead_lettered_after_three_deferrals_if_its_version_range_
     await publish(harness, encode(CALL._replace(selector="^1.2")))
     await publish(harness, encode(CALL._replace(id="m2", selector="^1.1")))
 
-    (dead_letter,) = await harness.dead_letters("orders.v1")
+    (dead_letter,) = await harness.until(lambda: harness.dead_letters("orders.v1"))
     assert (dead_letter["id"], dead_letter["reason"], dead_letter["attempts"]) == ("m1", "no-such-version", 0)
     assert (len(published(orders, topology.DELAY_EXCHANGE)), ids(orders.app.requests)) == (3, ["m2"])
 

@@ -1,0 +1,60 @@
+"""Outlier detection: a caller ejects an instance that fails much more often than its peers, and later probes it.
+
+The two triggers are Envoy's `consecutive_5xx` and `failure_percentage`. Unlike there, both are relative to the peers,
+so errors that every instance returns eject none.
+"""
+
+from collections.abc import Sequence
+from math import inf
+
+WINDOW_CALLS = 100
+"""How many of an instance's latest calls are considered."""
+MIN_CONSECUTIVE_FAILURES = 5
+MIN_FAILURES_IN_WINDOW = 25
+FAILURE_RATE_FACTOR = 3
+"""An outlier's failure rate is more than this multiple of its peers' median."""
+MIN_EJECTION_SECONDS, MAX_EJECTION_SECONDS = 10.0, 300.0
+"""The duration doubles each time, unless the previous ejection ended longer ago than the maximum."""
+
+_WINDOW_MASK, _CONSECUTIVE_MASK = (1 << WINDOW_CALLS) - 1, (1 << MIN_CONSECUTIVE_FAILURES) - 1
+
+
+class Health:
+    """The outcomes of one caller's calls to one instance."""
+
+    def __init__(self) -> None:
+        self.call_count = 0
+        self._failures = 0
+        """One bit per call. The lowest is for the latest call."""
+        self.ejected_until = -inf
+        """The monotonic time from which an ejected instance is probed."""
+        self._ejection_seconds = 0.0
+
+    def record(self, has_failed: bool) -> None:
+        self.call_count += 1
+        self._failures = (self._failures << 1 | has_failed) & _WINDOW_MASK
+
+    @property
+    def failure_rate(self) -> float:
+        return self._failures.bit_count() / max(1, min(self.call_count, WINDOW_CALLS))
+
+    def is_outlier(self, peers: Sequence["Health"]) -> bool:
+        is_failing = (
+            self._failures & _CONSECUTIVE_MASK == _CONSECUTIVE_MASK
+            or self._failures.bit_count() >= MIN_FAILURES_IN_WINDOW
+        )
+        if not (is_failing and peers):
+            return False
+        median_rate = sorted([peer.failure_rate for peer in peers])[(len(peers) - 1) // 2]
+        return self.failure_rate > FAILURE_RATE_FACTOR * median_rate
+
+    def eject(self, now: float) -> float:
+        """Start or repeat an ejection, and return its duration in seconds."""
+        is_repeated = now < self.ejected_until + MAX_EJECTION_SECONDS
+        seconds = min(2 * self._ejection_seconds, MAX_EJECTION_SECONDS) if is_repeated else MIN_EJECTION_SECONDS
+        self.ejected_until, self._ejection_seconds = now + seconds, seconds
+        return seconds
+
+    def recover(self) -> None:
+        """Forget the failures, after a successful probe."""
+        self.call_count = self._failures = 0

@@ -1,0 +1,56 @@
+"""Offers room to callers whose calls cannot wait in the queue, because only some instances may take them."""
+
+import asyncio
+from dataclasses import dataclass, field
+
+from meshq.aio.tasks import BackgroundTasks, wait_for_event
+from meshq.messaging.calls.holder import Holder
+from meshq_sidecar.inbound.admission.call_line import MAX_CALL_PREFETCH, MAX_UNUSED_SECONDS, CallLine, Place
+
+MAX_WAITING_CALLERS = 10_000
+
+
+@dataclass(slots=True)
+class _Offer:
+    waiting_count: int
+    places: list[Place] = field(default_factory=list)
+    is_answered: asyncio.Event = field(default_factory=asyncio.Event)
+
+
+class RoomOffers:
+    """Keeps one place in the line for each caller that has waiting calls, so that callers and queues take turns."""
+
+    def __init__(self, line: CallLine, holder: Holder) -> None:
+        self._line = line
+        self._holder = holder
+        self._offers: dict[str, _Offer] = {}
+        """By the caller's reply address."""
+        self.tasks = BackgroundTasks()
+
+    def on_waiting(self, reply_to: str, waiting_count: int) -> None:
+        if (offer := self._offers.get(reply_to)) is not None:
+            offer.waiting_count = waiting_count
+            offer.is_answered.set()
+        elif waiting_count and len(self._offers) < MAX_WAITING_CALLERS:
+            offer = self._offers[reply_to] = _Offer(waiting_count)
+            self.tasks.start(self._serve(reply_to, offer), "offer room to a caller")
+
+    def take_place(self, reply_to: str) -> Place | None:
+        """Return a place that is being held for this caller."""
+        offer = self._offers.get(reply_to)
+        return offer.places.pop(0) if offer is not None and offer.places else None
+
+    async def _serve(self, reply_to: str, offer: _Offer) -> None:
+        while offer.waiting_count:
+            first_place = Place(self._line)
+            await self._line.reserve(first_place, None)
+            count, offer.waiting_count = min(offer.waiting_count, MAX_CALL_PREFETCH, 1 + max(0, self._line.room)), 0
+            offer.places = [first_place]
+            if count > 0 and self._line.is_open:
+                offer.places += [self._line.enter() for _ in range(count - 1)]
+                offer.is_answered.clear()
+                self._holder.send_room(reply_to, count)
+                await wait_for_event(offer.is_answered, MAX_UNUSED_SECONDS)
+            while offer.places:
+                offer.places.pop().leave()
+        del self._offers[reply_to]

@@ -1,0 +1,124 @@
+"""Applies a `split` and the messages' selectors to this instance's durable queues (docs/internals/releases.md).
+
+The heavier subset consumes each shared queue, and forwards the lighter subset's share to its split queue. No queue
+belongs to a release, so none outlives its consumers. Instances whose snapshots differ skew the split for a moment, but
+cannot lose or duplicate a message.
+"""
+
+import asyncio
+from collections.abc import Awaitable, Callable
+from typing import NamedTuple
+
+from meshq.core.delivery.decisions import DEFERRAL_SECONDS, Forward, RetryAfterDelay, SendToDeadLetters
+from meshq.core.http import get_header
+from meshq.core.names import parse_topic
+from meshq.core.protocol import dead_letters
+from meshq.core.protocol.topology import is_broadcast_queue
+from meshq.core.registry.instances import EMPTY_SNAPSHOT, Instance, InstanceState
+from meshq.core.registry.route_policy import Subset
+from meshq.core.traffic.eligibility import HEAVIER, LIGHTER, Eligibility, get_side, pick_side
+from meshq.core.traffic.routing import MAX_SELECTOR_MISSES, TERMINATING_STATES
+from meshq.interfaces import Clock, Metrics
+from meshq.messaging.sender import SnapshotSource
+from meshq_sidecar.inbound.load_counters import InboundCounters
+from meshq_sidecar.inbound.message import Attempt, Message, Serve
+from meshq_sidecar.inbound.queue_source import QueueSource
+
+
+class _Peers(NamedTuple):
+    """The instances that can consume a queue."""
+
+    instances: list[Instance]
+    eligibility: Eligibility
+
+
+class ReleaseRouter:
+    """Decides which queues this instance consumes, and passes on the messages that it may not take."""
+
+    def __init__(
+        self,
+        snapshots: SnapshotSource,
+        get_instance: Callable[[], Instance],
+        clock: Clock,
+        metrics: Metrics,
+        counters: InboundCounters,
+    ) -> None:
+        self._snapshots = snapshots
+        self._get_instance = get_instance
+        self._service = get_instance().service
+        self._clock = clock
+        self._metrics = metrics
+        self._counters = counters
+        self._snapshot = EMPTY_SNAPSHOT
+        self._peers: dict[str, _Peers] = {}
+        """By queue. Cached for `_snapshot`."""
+        self.split_queues: set[str] = set()
+        """The split queues that are known to exist."""
+
+    @property
+    def split(self) -> tuple[Subset, ...]:
+        policy = self._snapshots.snapshot.policies.get(self._service)
+        return () if policy is None else policy.split
+
+    def has_share(self, source: QueueSource) -> bool:
+        instance, split = self._get_instance(), self.split
+        return not split or self._get_peers(source).eligibility.may_take(instance, None, get_side(split, instance))
+
+    def should_consume(self, source: QueueSource) -> bool:
+        if not self.split or source.holds_results or is_broadcast_queue(source.queue):
+            return True
+        instance, eligibility = self._get_instance(), self._get_peers(source).eligibility
+        if source.queue == source.split_queue:  # a subset with weight 0 still takes the jobs that select it
+            return get_side(eligibility.split, instance) == LIGHTER or not eligibility.is_active(LIGHTER)
+        return eligibility.may_take(instance, None, HEAVIER)
+
+    def route(self, inner: Serve, message: Message) -> Awaitable[Attempt]:
+        """The layer that passes on a message for other instances. This does not count as an attempt."""
+        source, selector = message.source, message.selector
+        if selector is None and not (self.split and source.split_queue in self.split_queues):
+            return inner(message)
+        request, peers = message.request, self._get_peers(source)
+        sticky = self._snapshot.get_policy(self._service).sticky
+        # A retry draws again, so that a broken canary rarely gets all attempts of a message.
+        key = (sticky and get_header(request.headers, sticky.encode())) or f"{request.id}{request.attempt}".encode()
+        side = pick_side(peers.eligibility.split, key)
+        if peers.eligibility.may_take(self._get_instance(), selector, side):
+            return inner(message)
+        return asyncio.sleep(0, self._pass_on(message, peers, side))
+
+    def _pass_on(self, message: Message, peers: _Peers, side: int) -> Attempt:
+        request, source, selector = message.request, message.source, message.selector
+        takers = [each for each in peers.instances if peers.eligibility.may_take(each, selector, side)]
+        is_certain = request.selector_misses >= MAX_SELECTOR_MISSES and not self._snapshot.stale
+        if selector is not None and not takers and is_certain:
+            detail = f"no instance satisfies {selector.text!r} any longer"
+            return Attempt(
+                request, SendToDeadLetters(dead_letters.NO_SUCH_VERSION, detail), None, self._clock.monotonic()
+            )
+        self._metrics.count("message_forwarded")
+        # Each instance gets a chance before the message is slowed down.
+        delay_seconds = min(request.selector_misses // max(2, len(peers.instances)), DEFERRAL_SECONDS)
+        request = request._replace(selector_misses=request.selector_misses + 1)
+        if source.ordered:
+            return Attempt(request, RetryAfterDelay(request, delay_seconds))
+        if source.holds_calls:  # the autoscaler would count the job twice
+            self._counters.record_requeue(source.topic)
+        sides = {get_side(peers.eligibility.split, each) for each in takers if each.state is InstanceState.READY}
+        is_for_lighter = LIGHTER in sides and source.split_queue in self.split_queues
+        return Attempt(request, Forward(source.split_queue if is_for_lighter else "", delay_seconds))
+
+    def _get_peers(self, source: QueueSource) -> _Peers:
+        if self._snapshots.snapshot is not self._snapshot:
+            self._snapshot, self._peers = self._snapshots.snapshot, {}
+        if (peers := self._peers.get(source.queue)) is None:
+            service, major = self._snapshot.services.get(self._service), parse_topic(source.topic)[1]
+            instances = [
+                instance
+                for instance in (() if service is None else service.get_instances(major))
+                # An instance that also serves older major versions does not consume their subscriptions.
+                if instance.state not in TERMINATING_STATES
+                and (instance.version.major == major or not source.subscriber)
+            ]
+            ready = [instance for instance in instances if instance.state is InstanceState.READY]
+            peers = self._peers[source.queue] = _Peers(instances, Eligibility(self.split, ready))
+        return peers

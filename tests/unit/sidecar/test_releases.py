@@ -1,0 +1,357 @@
+"""Routing between the instances of one major version: splits, selectors, outlier detection and session affinity."""
+
+import asyncio
+from collections import Counter
+from collections.abc import Iterable
+from typing import Any
+
+import pytest
+
+from meshq.core.protocol import topology
+from tests.support.harness import Harness, Pod
+
+STABLE, CANARY = "1.4.2", "1.4.3"
+KINDS = ("call", "job", "event")
+WORK = topology.work_queue("ocr.v1")
+
+
+async def start(harness: Harness, version: str = STABLE, seconds: float = 0.0, **settings: str) -> Pod:
+    pod = harness.create("ocr", version, app=True, **{"MESHQ_SUBSCRIBE": "scans:page.scanned=/event", **settings})
+    pod.app.respond_with(200, after=seconds)
+    await pod.app.start()
+    await pod.start()
+    await harness.until(pod.is_ready)
+    await harness.sync()
+    return pod
+
+
+async def set_split(harness: Harness, canary_weight: int, **policy: Any) -> None:
+    weights = {STABLE: 100 - canary_weight, CANARY: canary_weight}
+    split = [{"match": {"version": version}, "weight": weight} for version, weight in weights.items()]
+    await harness.set_route("ocr", split=split, **policy)
+    await harness.settle()
+
+
+async def send(web: Pod, kind: str, count: int, address: str = "ocr", **options: Any) -> None:
+    """Send messages concurrently. For calls, this returns when all have succeeded."""
+    if kind == "job":
+        await asyncio.gather(*[web.send(address, "POST /job", **options) for _ in range(count)])
+        return
+    requests = [
+        web.call(address, "POST /call", **options) if kind == "call" else web.publish("page.scanned", **options)
+        for _ in range(count)
+    ]
+    assert {response.status for response in await asyncio.gather(*requests)} <= {200, 202}
+
+
+def count_requests(pods: Iterable[Pod]) -> list[int]:
+    return [len(pod.app.requests) for pod in pods]
+
+
+async def wait_for_total(harness: Harness, pods: list[Pod], total: int) -> None:
+    """Wait until the apps have received `total` messages, each once."""
+    await harness.until(lambda: sum(count_requests(pods)) >= total)
+    await asyncio.sleep(2)
+    assert len({request.id for pod in pods for request in pod.app.requests}) == sum(count_requests(pods)) == total
+
+
+async def get_instances(web: Pod, count: int, **options: Any) -> list[str]:
+    responses = [await web.call("ocr", **options) for _ in range(count)]
+    return [response.headers["Meshq-Served-By"].rpartition("/")[2] for response in responses]
+
+
+# --- split ------------------------------------------------------------------------------------------------------------
+
+
+@pytest.mark.parametrize("kind", KINDS)
+async def test_canary_gets_its_weight_of_a_backlog_whatever_its_replica_count(harness: Harness, kind: str) -> None:
+    pods = [await start(harness, version, 0.02, MESHQ_APP_CONCURRENCY="2") for version in (STABLE, CANARY, CANARY)]
+    web = await harness.start_client("web")
+    await set_split(harness, 20)
+
+    await send(web, kind, 200)
+
+    await wait_for_total(harness, pods, 200)
+    assert 15 <= sum(count_requests(pods[1:])) <= 70  # more than four standard deviations
+    assert {request.attempt for pod in pods for request in pod.app.requests} == {1}
+
+
+@pytest.mark.parametrize("kind", KINDS)
+async def test_weight_0_gets_nothing_even_if_it_is_alone(harness: Harness, kind: str) -> None:
+    canary, web = await start(harness, CANARY), await harness.start_client("web")
+    await set_split(harness, 0)
+    sending = harness.spawn(send(web, kind, 5))
+    await asyncio.sleep(5)
+
+    next_release = await start(harness, "1.5.0")
+
+    await sending
+    await wait_for_total(harness, [canary, next_release], 5)
+    assert canary.app.requests == []
+
+
+@pytest.mark.parametrize("kind", KINDS)
+@pytest.mark.parametrize("ending", ["rollback", "kill", "deleted policy"])
+async def test_hanging_canary_strands_nothing(harness: Harness, kind: str, ending: str) -> None:
+    stable, canary = await start(harness), await start(harness, CANARY, 3600, MESHQ_APP_CONCURRENCY="1")
+    web = await harness.start_client("web")
+    await set_split(harness, 40)
+    calls = [web.call("ocr", "POST /call") for _ in range(60 if kind == "call" else 0)]
+    await send(web, kind, 60 - len(calls))
+    await asyncio.sleep(2)
+    assert len(canary.app.requests) == 1 < 60 - len(stable.app.requests)
+
+    if ending == "kill":
+        await canary.kill()
+    else:
+        await (set_split(harness, 0) if ending == "rollback" else harness.set_route("ocr"))
+
+    await harness.until(lambda: len(stable.app.requests) >= 59)
+    assert len(canary.app.requests) == 1 or ending == "deleted policy"  # the release is then like any other
+
+
+@pytest.mark.parametrize("next_version", ["1.5.0", "2.0.0"])
+async def test_next_release_adopts_the_split_queues_of_a_deleted_policy(harness: Harness, next_version: str) -> None:
+    stable, canary = await start(harness), await start(harness, CANARY, 3600, MESHQ_APP_CONCURRENCY="1")
+    web = await harness.start_client("web")
+    await set_split(harness, 50)
+    await asyncio.gather(send(web, "job", 30), send(web, "event", 30))
+    await asyncio.sleep(2)
+    await stable.stop()
+    await canary.kill()
+    await harness.set_route("ocr")
+
+    await wait_for_total(harness, [stable, await start(harness, next_version)], 60)
+
+
+@pytest.mark.parametrize("kind", KINDS)
+async def test_subset_without_ready_instances_gives_its_share_to_the_other(harness: Harness, kind: str) -> None:
+    stable, canary, web = await start(harness), await start(harness, CANARY), await harness.start_client("web")
+    await set_split(harness, 10)
+    await stable.api("POST /v1/self/pause")
+    await harness.sync()
+
+    await send(web, kind, 20)
+
+    await wait_for_total(harness, [canary], 20)
+
+
+async def test_ordered_and_exclusive_queues_go_to_the_heavier_subset(harness: Harness) -> None:
+    settings = {"MESHQ_ORDERED": "1", "MESHQ_SUBSCRIBE": "scans:page.scanned=/event:exclusive"}
+    pods, web = [await start(harness, each, **settings) for each in (STABLE, CANARY)], await harness.start_client("web")
+
+    for canary_weight, expected in ((50, [24, 0]), (51, [24, 24])):
+        await set_split(harness, canary_weight)
+        for key, kind in enumerate(KINDS * 8):
+            await send(web, kind, 1, headers={"Meshq-Key": str(key)})
+        await wait_for_total(harness, pods, sum(expected))
+        assert count_requests(pods) == expected
+
+
+async def test_split_matches_labels_and_keeps_sticky_values_on_one_side(harness: Harness) -> None:
+    pods, web = [await start(harness) for _ in range(2)], await harness.start_client("web")
+    for pod, track in zip(pods, ("stable", "canary"), strict=True):
+        await pod.api("PATCH /v1/self", json={"metadata": {"track": track}})
+    split = [{"match": {"labels": {"track": track}}, "weight": 1} for track in ("stable", "canary")]
+    await harness.set_route("ocr", split=split, sticky="header:X-User")
+    await harness.settle()
+
+    for user in range(10):
+        for kind in KINDS:
+            await send(web, kind, 1, headers={"X-User": str(user)})
+
+    await wait_for_total(harness, pods, 30)
+    users = [Counter(request.headers["X-User"] for request in pod.app.requests) for pod in pods]
+    assert [set(counts.values()) for counts in users] == [{3}, {3}]
+
+
+async def test_operators_and_the_autoscaler_see_everything_that_waits_for_a_canary(harness: Harness) -> None:
+    await start(harness)
+    await start(harness, CANARY, 3600, MESHQ_APP_CONCURRENCY="1")
+    web = await harness.start_client("web")
+    await set_split(harness, 10)
+    await send(web, "job", 10, f"ocr@{CANARY}")
+    harness.spawn(send(web, "call", 4, f"ocr@{CANARY}"))
+    await asyncio.sleep(12)
+
+    rows = {row["queue"]: row for row in (await harness.cli("queues", "-o", "json")).json()}
+    split_queue = rows[topology.split_queue(WORK)]
+    assert (split_queue["topic"], split_queue["ready"] + split_queue["inFlight"]) == ("ocr.v1", 10)
+    assert rows[topology.call_queue("ocr.v1")]["ready"] == 4
+    sampler = harness.sampler()
+    await sampler.evaluate()
+    assert [signal.sample.waiting for signal in sampler.list_service_signals("ocr")] == [split_queue["ready"] + 4]
+
+    assert (await harness.cli("queues", "purge", "ocr", "--yes")).code == 0
+    assert (await harness.depth(topology.split_queue(WORK))).ready == 0
+
+
+# --- selectors --------------------------------------------------------------------------------------------------------
+
+
+@pytest.mark.parametrize("kind", ["call", "job"])
+@pytest.mark.parametrize("canary_weight", [None, 0, 100])
+async def test_selector_reaches_only_its_release(harness: Harness, kind: str, canary_weight: int | None) -> None:
+    versions = (STABLE, CANARY, f"{CANARY}+b7", "1.3.0")
+    pods = [await start(harness, version, 0.1, MESHQ_APP_CONCURRENCY="1") for version in versions]
+    web = await harness.start_client("web")
+    if canary_weight is not None:
+        await set_split(harness, canary_weight)
+
+    for selector, count in ((STABLE, 3), (f"{CANARY}+b7", 5), (CANARY, 20)):
+        await send(web, kind, count, f"ocr@{selector}", headers={"X-Selector": selector})
+
+    await wait_for_total(harness, pods, 28)
+    seen = [{request.headers["X-Selector"] for request in pod.app.requests} - {CANARY} for pod in pods]
+    assert seen == [{STABLE}, set(), {f"{CANARY}+b7"}, set()]
+    assert (count_requests(pods)[0], count_requests(pods)[3]) == (3, 0)
+    assert {request.attempt for pod in pods for request in pod.app.requests} == {1}
+
+
+async def test_messages_wait_for_their_release_and_fail_when_it_is_gone(harness: Harness) -> None:
+    stable, canary, web = await start(harness), await start(harness, CANARY), await harness.start_client("web")
+    await canary.api("POST /v1/self/pause")
+    await harness.sync()
+    call = web.call(f"ocr@{CANARY}", headers={"Meshq-Timeout": "5m"})
+    await web.send(f"ocr@{CANARY}")
+    await asyncio.sleep(40)
+    assert (call.done(), await harness.dead_letters("ocr.v1")) == (False, [])
+
+    await canary.stop()
+
+    assert (await call).error == "no-such-version"
+    (dead_letter,) = await harness.until(lambda: harness.dead_letters("ocr.v1"))
+    assert (dead_letter["reason"], dead_letter["attempts"], stable.app.requests) == ("no-such-version", 0, [])
+
+
+async def test_call_for_a_busy_release_takes_turns_with_other_backlogs(harness: Harness) -> None:
+    await start(harness, STABLE, 3600, MESHQ_APP_CONCURRENCY="1")
+    canary = await start(harness, CANARY, 0.5, MESHQ_APP_CONCURRENCY="1")
+    batch, web = await harness.start_client("batch"), await harness.start_client("web")
+    for address in ("ocr", f"ocr@{CANARY}") * 20:
+        batch.call(address)
+    await asyncio.sleep(2)
+    handled_count = len(canary.app.requests)
+
+    assert (await web.call(f"ocr@{CANARY}")).status == 200
+
+    assert len(canary.app.requests) <= handled_count + 5
+
+
+async def test_waiting_call_goes_to_the_first_instance_of_its_release_that_has_room(harness: Harness) -> None:
+    await start(harness)
+    pods = [await start(harness, CANARY, seconds, MESHQ_APP_CONCURRENCY="1") for seconds in (20, 0.1)]
+    web = await harness.start_client("web")
+    for _ in range(10):
+        web.call(f"ocr@{CANARY}")
+    await asyncio.sleep(2)
+    assert count_requests(pods) == [1, 9]
+
+
+# --- outlier detection ------------------------------------------------------------------------------------------------
+
+
+@pytest.mark.parametrize("fast_path", [True, False])
+async def test_instance_that_fails_fast_does_not_take_the_backlog(harness: Harness, fast_path: bool) -> None:
+    pods = [await start(harness, seconds=0.5, MESHQ_APP_CONCURRENCY="2") for _ in range(4)]
+    pods[0].app.respond_with(500, after=0.005)
+    web = await harness.start_client("web")
+    await harness.set_route("ocr", fastPath=fast_path)
+
+    statuses = Counter(each.status for each in await asyncio.gather(*[web.call("ocr") for _ in range(60)]))
+
+    assert 5 <= statuses[500] <= 10
+    assert statuses[200] == 60 - statuses[500]
+
+
+async def test_ejected_instance_is_probed_ever_less_often_and_returns_when_it_recovers(harness: Harness) -> None:
+    failing, _, web = await start(harness), await start(harness), await harness.start_client("web")
+    failing.app.respond_with(500)
+    await get_instances(web, 60)
+    assert len(failing.app.requests) == 5
+
+    for seconds, probe_count in ((9, 0), (2, 1), (18, 1), (3, 2)):
+        await asyncio.sleep(seconds)
+        await get_instances(web, 30)
+        assert len(failing.app.requests) == 5 + probe_count
+
+    failing.app.respond_with(200)
+    await asyncio.sleep(41)
+    assert (await get_instances(web, 60)).count(failing.instance) > 10
+    assert await web.metric("meshq_outlier_ejections_total") == 3
+
+
+@pytest.mark.parametrize(
+    ("statuses", "policy", "ejected_count"),
+    [
+        ((500, 500, 200, 200), {}, 2),
+        ((500, 500, 200), {}, 1),
+        ((500, 500, 500), {}, 0),
+        ((500,), {}, 0),
+        ((404, 200), {}, 0),
+        ((500, 200), {"outlierDetection": False}, 0),
+    ],
+)
+async def test_ejection_needs_healthier_peers_and_spares_half_of_the_instances(
+    harness: Harness, statuses: tuple[int, ...], policy: dict[str, Any], ejected_count: int
+) -> None:
+    for status in statuses:
+        (await start(harness)).app.respond_with(status)
+    web = await harness.start_client("web")
+    await harness.set_route("ocr", **policy)
+    await get_instances(web, 80)
+
+    assert len(set(await get_instances(web, 50))) == len(statuses) - ejected_count
+
+
+async def test_failing_canary_keeps_its_share(harness: Harness) -> None:
+    _, canary, web = await start(harness), await start(harness, CANARY), await harness.start_client("web")
+    canary.app.respond_with(500)
+    await set_split(harness, 50)
+    assert (await get_instances(web, 80)).count(canary.instance) > 20
+
+
+# --- session affinity -------------------------------------------------------------------------------------------------
+
+
+async def test_sessions_move_only_to_a_new_replica_or_from_one_that_is_not_ready(harness: Harness) -> None:
+    async def locate_sessions() -> list[str]:
+        await harness.sync()
+        return [(await get_instances(web, 1, headers={"X-Session": str(number)}))[0] for number in range(60)]
+
+    pods, web = [await start(harness) for _ in range(3)], await harness.start_client("web")
+    await harness.set_route("ocr", affinity="header:X-Session")
+    before = await locate_sessions()
+    assert set(before) == {pod.instance for pod in pods}
+
+    added = await start(harness)
+    moved = [new for old, new in zip(before, await locate_sessions(), strict=True) if new != old]
+    assert set(moved) == {added.instance}
+    assert len(moved) <= 30
+
+    await added.api("POST /v1/self/pause")
+    assert await locate_sessions() == before
+
+
+@pytest.mark.parametrize("fast_path", [True, False])
+async def test_client_waits_for_its_instance_while_others_are_idle(harness: Harness, fast_path: bool) -> None:
+    pods = [await start(harness, seconds=1, MESHQ_APP_CONCURRENCY="1") for _ in range(3)]
+    web = await harness.start_client("web")
+    await harness.set_route("ocr", affinity="client", fastPath=fast_path)
+
+    await send(web, "call", 10)
+
+    assert sorted(count_requests(pods)) == [0, 0, 10]
+
+
+async def test_session_that_waits_in_the_queue_reaches_its_instance(harness: Harness) -> None:
+    pods, web = [await start(harness) for _ in range(3)], await harness.start_client("web")
+    await harness.set_route("ocr", affinity="client")
+    (instance,) = await get_instances(web, 1)
+
+    with harness.faults.outage("broker", web):
+        calls = [web.call("ocr", "POST /") for _ in range(10)]
+        await asyncio.sleep(1)
+
+    assert {response.status for response in await asyncio.gather(*calls)} == {200}
+    assert {pod.instance for pod in pods if pod.app.requests} == {instance}
