@@ -159,6 +159,7 @@ nav:
       - Compiled build: internals/compiled-build.md
       - Broker topology: internals/broker-topology.md
       - The call protocol: internals/calls.md
+      - Routing between releases: internals/releases.md
       - Streaming: internals/streaming.md
       - Claim check: internals/claim-check.md
       - Wire formats: internals/wire-formats.md

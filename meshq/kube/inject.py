@@ -97,7 +97,7 @@ def inject(text: str, defaults: SidecarDefaults) -> InjectionResult:
             reports.append(WorkloadReport(name, f"NOT injected: {error}", failed=True))
             continue
         reports.append(WorkloadReport(name, f"injected: {injected_pod.summary}"))
-        first_workload = workloads_by_service.setdefault((injected_pod.service, injected_pod.major_version), name)
+        first_workload = workloads_by_service.setdefault((injected_pod.service, injected_pod.version.major), name)
         if first_workload != name:
             injected_pod.warnings.append(
                 f"{first_workload} is also service {injected_pod.service}, so the two share its calls; "

@@ -12,6 +12,7 @@ from typing import Any, NamedTuple
 
 from meshq import __version__
 from meshq.core.blobs import parse_blob_url
+from meshq.core.names import Version
 from meshq.kube.detect import JOB_KINDS, NO_CONTEXT, DetectionContext, PreviousInjection, Workload
 from meshq.kube.sidecar_config import (
     EXIT_MARGIN_SECONDS,
@@ -70,7 +71,7 @@ class InjectedPod(NamedTuple):
 
     template: dict[str, Any]
     service: str
-    major_version: int
+    version: Version
     summary: str
     warnings: list[str]
     lacks_service: bool
@@ -103,8 +104,8 @@ def get_previous_injection(template: dict[str, Any]) -> PreviousInjection | None
 
 def identify_service(
     workload: Workload, template: dict[str, Any], services: Sequence[Mapping[str, Any]]
-) -> tuple[str, int] | None:
-    """Return the service name and major version that the workload's next pod gets, even if it has no pods now.
+) -> tuple[str, Version] | None:
+    """Return the service name and version that the workload's next pod gets, even if it has no pods now.
 
     The caller must check that injection is enabled for the pod or its namespace, unless `is_injected(template)`.
 
@@ -114,7 +115,7 @@ def identify_service(
         services: The Kubernetes Services in its namespace.
 
     Returns:
-        The name and the major version, or None if the pod would get no sidecar.
+        The name and the version, or None if the pod would get no sidecar.
     """
     context = DetectionContext(services)
     if is_injected(template):
@@ -125,7 +126,7 @@ def identify_service(
         injected_pod = inject(template, workload, SidecarDefaults(), context)
     except InjectionError:
         return None
-    return injected_pod.service, injected_pod.major_version
+    return injected_pod.service, injected_pod.version
 
 
 # --- Injection --------------------------------------------------------------------------------------------------------
@@ -158,7 +159,7 @@ def inject(
     return InjectedPod(
         new_template,
         sidecar_config.service.value,
-        sidecar_config.settings.service_version.major,
+        sidecar_config.settings.service_version,
         summary,
         warnings,
         sidecar_config.lacks_service,

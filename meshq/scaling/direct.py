@@ -15,6 +15,7 @@ import logging
 import re
 from collections.abc import Sequence
 from enum import StrEnum
+from math import ceil
 from typing import NamedTuple, Protocol
 
 from meshq.aio.tasks import wait_for_event
@@ -197,7 +198,7 @@ class DirectScaler:
         """Apply the target's decision, or return None if there is none yet. Raises KubernetesApiError."""
         signal = self._signals.get_signal(target.topic)
         if signal is not None and signal.decision.desired is not None:
-            desired_replicas, stale = signal.decision.desired, signal.decision.stale
+            desired_replicas, stale = ceil(round(signal.decision.desired * target.share, 6)), signal.decision.stale
         elif signal is None and needs_first_start(self._signals, target.topic, only_from_zero=True):
             desired_replicas, stale = 1, True
         else:

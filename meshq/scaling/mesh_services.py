@@ -12,7 +12,9 @@ from typing import Any, Protocol
 
 from meshq.aio.tasks import wait_for_event
 from meshq.core.names import format_topic, qualify, topic_name
+from meshq.core.registry.instances import Instance, InstanceState
 from meshq.core.scaling.deployment import SCALABLE_KINDS, KubernetesApiError, ScaleTarget, get_workloads_path
+from meshq.core.traffic.eligibility import get_side, order_by_weight
 from meshq.kube.detect import Workload
 from meshq.kube.pod import identify_service, is_injected
 from meshq.kube.quota import MAX_MESH_SERVICE_BYTES, MIB, limit_total, select_mesh_service
@@ -56,8 +58,8 @@ class MeshServiceScaling:
             select_mesh_service,
             MAX_MESH_SERVICE_BYTES,
         )
-        self._workloads: dict[str, Mapping[str, Sequence[ScaleTarget]]] = {}
-        """The last known workloads, by namespace and service name."""
+        self._workloads: dict[str, Mapping[str, Mapping[ScaleTarget, Instance]]] = {}
+        """The last known workloads and their next instances, by namespace and service name."""
         self._is_status_failing = False
 
     async def run(self) -> None:
@@ -109,22 +111,27 @@ class MeshServiceScaling:
         if service_id in snapshot.services and snapshot.get_policy(service_id).scale is None:
             # The decisions still follow the default policy, which could scale below this service's minimum.
             return [], [Outcome(ScalingState.PENDING, "waiting for the scaling policy to reach the registry")]
-        targets, outcomes = [], []
-        for target in workloads:
-            rivals = [other.description for other in workloads if other.topic == target.topic]
+        targets, outcomes, split = [], [], snapshot.get_policy(service_id).split
+        for target, instance in workloads.items():
+            side = get_side(split, instance)
+            peers = {other: get_side(split, each) for other, each in workloads.items() if other.topic == target.topic}
+            rivals = [other.description for other in peers if peers[other] == side]
+            share = order_by_weight(split)[side].weight / sum(each.weight for each in split) if split else 1.0
             if len(rivals) > 1:
                 message = (
                     f"{' and '.join(rivals)} run {format_topic(target.topic)}, but meshq computes one replica count for each "
-                    "major version: remove all but one of them"
+                    "major version: remove all but one of them, or set a split between them"
                 )
                 outcomes.append(Outcome(ScalingState.FAILED, message))
+            elif not share:  # whoever deploys the canary decides whether it runs
+                outcomes.append(Outcome(ScalingState.ACTIVE, f"{target.description} has weight 0, and is not scaled"))
             else:
-                targets.append(target)
+                targets.append(target._replace(share=share) if len(peers) > 1 else target)
                 waiting = Outcome(ScalingState.PENDING, f"{target.description} has no scaling decision yet")
                 outcomes.append(self._scaler.get_outcome(target) or waiting)
         return targets, outcomes
 
-    async def _find_workloads(self, namespace: str) -> dict[str, list[ScaleTarget]]:
+    async def _find_workloads(self, namespace: str) -> dict[str, dict[ScaleTarget, Instance]]:
         """Return the namespace's workloads whose pods get a sidecar, by service name. Raises KubernetesApiError."""
         path = f"/api/v1/namespaces/{namespace}"
         injects_all = _has_inject_label(await self._cluster.send("GET", path))
@@ -135,18 +142,20 @@ class MeshServiceScaling:
             for kind in SCALABLE_KINDS
             for resource in (await self._cluster.list_objects(get_workloads_path(kind, namespace), select))[0]
         }
-        found = defaultdict(list)
+        found = defaultdict[str, dict[ScaleTarget, Instance]](dict)
         for workload, template in _get_templates(resources).items():
             is_meshed = injects_all or is_injected(template) or _has_inject_label(template)
             if is_meshed and (identity := identify_service(workload, template, services)):
-                service, major = identity
-                topic = topic_name(qualify(service, namespace), major)
-                found[service].append(ScaleTarget(namespace, workload.name, topic, workload.kind))
+                (service, version), labels = identity, template.get("metadata", {}).get("labels") or {}
+                topic = topic_name(qualify(service, namespace), version.major)
+                instance = Instance(service, "", version, (), InstanceState.STARTING, metadata=labels)
+                found[service][ScaleTarget(namespace, workload.name, topic, workload.kind)] = instance
             await asyncio.sleep(0)  # a large namespace must not delay the servers
-        for service, (target, *others) in found.items():
+        for service, instances in found.items():
+            target, *others = instances
             # During a rollout to the next major version, most of the load may still be on the previous one.
             if not others and _is_rolling_out(resources[Workload(target.kind, target.name)]):
-                found[service] = [target._replace(topic=qualify(service, namespace))]
+                found[service] = {target._replace(topic=qualify(service, namespace)): instances[target]}
         return dict(found)
 
     async def _set_status(self, namespace: str, service: str, status: Mapping[str, str] | None) -> None:

@@ -147,9 +147,11 @@ def test_bundled_servers_accept_only_tls(mesh: None) -> None:
 
 
 def test_check_fails_for_ready_pod_without_credentials(mesh: None, undo: ExitStack) -> None:
-    service, deployment = make_app("orphan")
-    deployment["spec"]["template"]["metadata"]["annotations"] = {"meshq.io/secret": "missing"}
-    deploy(undo, service, deployment)
+    replicas = len(list_pods(MESHQ, "app.kubernetes.io/name=meshq-controller"))
+    undo.callback(kubectl, "scale", "-n", MESHQ, "deployment/meshq-controller", f"--replicas={replicas}")
+    kubectl("scale", "-n", MESHQ, "deployment/meshq-controller", "--replicas=0")
+    wait_for_rollouts(MESHQ)
+    deploy(undo, *make_app("orphan"))
 
     result = execute(meshq_command("check"))
     assert result.returncode == 1

@@ -40,6 +40,8 @@ class ScaleTarget(NamedTuple):
     topic: str
     """The topic, or the name of the service to follow all the major versions that the workload is running."""
     kind: str = "Deployment"
+    share: float = 1.0
+    """The workload's fraction of the topic's replicas, which is below 1 if it is one side of a split."""
 
     @property
     def description(self) -> str:

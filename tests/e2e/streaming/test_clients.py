@@ -1,4 +1,4 @@
-"""Real streaming clients (curl, Chromium and the MCP SDK) behave the same through the mesh as they do directly.
+"""Real streaming clients (curl, Chromium, the MCP SDK and Socket.IO) behave the same through the mesh as they do directly.
 
 Each test runs once without the mesh, which validates its expectations, and once for each way into the mesh.
 """
@@ -17,10 +17,12 @@ from typing import TYPE_CHECKING, NamedTuple
 import pytest
 import trustme
 
+from meshq.core.registry.route_policy import Policy
 from tests.support import ROOT
 from tests.support.browser import browser_page
 from tests.support.processes.pods import WAIT_TIMEOUT_SECONDS, environment, http_request, running_process_mesh
-from tests.support.servers.processes import LOOPBACK, ServerProcess, free_port, is_listening, wait_for
+from tests.support.registries import put_policies
+from tests.support.servers.processes import LOOPBACK, ServerProcess, free_port
 from tests.support.servers.rabbitmq import Cluster
 from tests.support.servers.redis import RedisDatabases
 from tests.support.servers.requirements import MissingRequirementError, require_program
@@ -59,34 +61,39 @@ class Deployment(NamedTuple):
 
 @contextmanager
 def deployed(
-    request: pytest.FixtureRequest, service: str, *arguments: str | Path, **variables: str
+    request: pytest.FixtureRequest, service: str, *arguments: str | Path, replicas: int = 1, **variables: str
 ) -> Iterator[Deployment]:
-    """Run a Python app with its sidecar, a calling sidecar and a gateway. The port is the app's last argument."""
+    """Run a Python app with its sidecar, a calling sidecar and a gateway. The port is the app's last argument.
+
+    Several replicas get `affinity: client`.
+    """
     cluster: Cluster = request.getfixturevalue("rabbitmq")
     databases: RedisDatabases = request.getfixturevalue("redis_server")
     folder = request.getfixturevalue("tmp_path_factory").mktemp(service)
     vhost, pem = cluster.new_vhost(), folder / "tls.pem"
-    app_port, intercepted, host_port, tls_port = (free_port() for _ in range(4))
+    intercepted, host_port, tls_port, *app_ports = (free_port() for _ in range(3 + replicas))
     trustme.CA().issue_cert(LOOPBACK).private_key_and_cert_chain_pem.write_to_path(pem)
-    command = [sys.executable, *map(str, arguments), str(app_port)]
-    app = ServerProcess(command, folder / "app.log", environment(variables))
     with ExitStack() as stack:
         stack.callback(cluster.delete_vhost, vhost)
         mesh = stack.enter_context(running_process_mesh(cluster.url(vhost), databases.new_database(), folder))
-        app.start()
-        stack.callback(app.kill)
-        callee = mesh.sidecar(service, app_port=str(app_port))
+        if replicas > 1:
+            put_policies(mesh.registry_url, "default", Policy(service, affinity="client"))
+        for port in app_ports:
+            command = [sys.executable, *map(str, arguments), str(port)]
+            app = ServerProcess(command, folder / f"app-{port}.log", environment(variables))
+            app.start()
+            stack.callback(app.kill)
+        callees = [mesh.sidecar(service, app_port=str(port)) for port in app_ports]
         caller = mesh.sidecar("caller", intercept=f"{intercepted}={service}", host_ports=str(host_port))
         gateway = mesh.gateway(
             f"routes: [{{rules: [{{maxBody: 1GiB, backendRefs: [{service}]}}]}}]",
             f"{{port: {tls_port}, tls: {{cert: {pem}, key: {pem}}}}}",
         )
-        wait_for(lambda: is_listening(app_port), WAIT_TIMEOUT_SECONDS, "the app")
-        for process in (callee, caller, gateway):
+        for process in (*callees, caller, gateway):
             process.wait_ready()
-        caller.wait_for_instances(service, 1)
+        caller.wait_for_instances(service, replicas)
         routes = {
-            "direct": Route(f"http://{LOOPBACK}:{app_port}"),
+            "direct": Route(f"http://{LOOPBACK}:{app_ports[0]}"),
             "path": Route(f"http://{LOOPBACK}:{caller.port}/v1/call/{service}"),
             "host": Route(f"http://{service}.localhost:{caller.port}"),
             "proxy": Route(f"http://{service}.mesh", f"http://{LOOPBACK}:{caller.port}"),
@@ -95,8 +102,12 @@ def deployed(
             "gateway": Route(f"http://{LOOPBACK}:{gateway.port}"),
             "http2": Route(f"https://{LOOPBACK}:{tls_port}"),
         }
-        yield Deployment(app_port, routes)
-        for process, gauge in ((caller, "outbound"), (gateway, "outbound"), (callee, "inbound")):
+        yield Deployment(app_ports[0], routes)
+        for process, gauge in (
+            (caller, "outbound"),
+            (gateway, "outbound"),
+            *[(callee, "inbound") for callee in callees],
+        ):
             process.wait(lambda: process.metric(f"{gauge}_in_flight") == 0, "the end of all calls")  # noqa: B023
 
 
@@ -255,7 +266,7 @@ def test_websocket_carries_subprotocol_messages_and_close_codes(app: Deployment,
 def mcp_server(request: pytest.FixtureRequest) -> Iterator[Deployment]:
     if not MCP_DIR.exists():
         raise MissingRequirementError("needs the MCP SDK (make .venv/mcp)")
-    with deployed(request, "mcp", HERE / "mcp_peer.py", "serve", PYTHONPATH=str(MCP_DIR)) as deployment:
+    with deployed(request, "mcp", HERE / "mcp_peer.py", "serve", replicas=3, PYTHONPATH=str(MCP_DIR)) as deployment:
         yield deployment
 
 
@@ -264,7 +275,7 @@ def mcp_server(request: pytest.FixtureRequest) -> Iterator[Deployment]:
     # A `legacy` session holds an event stream open. With `auto`, the SDK selects the newer, stateless protocol.
     [("direct", "legacy"), ("path", "legacy"), ("gateway", "legacy"), ("port", "auto"), ("proxy", "auto")],
 )
-def test_mcp_sdk_runs_100_sequential_and_100_concurrent_sessions(
+def test_mcp_sdk_runs_100_sequential_and_100_concurrent_sessions_on_three_replicas(
     mcp_server: Deployment, mode: str, protocol: str
 ) -> None:
     route = mcp_server.routes[mode]
@@ -278,3 +289,16 @@ def test_mcp_sdk_runs_100_sequential_and_100_concurrent_sessions(
         check=False,
     )
     assert (done.returncode, done.stderr) == (0, "")
+
+
+# --- Socket.IO --------------------------------------------------------------------------------------------------------
+
+
+def test_polling_socketio_clients_keep_their_sessions_on_three_replicas(request: pytest.FixtureRequest) -> None:
+    if not MCP_DIR.exists():
+        raise MissingRequirementError("needs python-socketio (make .venv/mcp)")
+    peer = HERE / "socketio_peer.py"
+    with deployed(request, "chat", peer, "serve", replicas=3, PYTHONPATH=str(MCP_DIR)) as deployment:
+        for route in (deployment.routes["port"], deployment.routes["gateway"]):
+            env = route.environment(PYTHONPATH=str(MCP_DIR))
+            subprocess.run([sys.executable, peer, "call", route.url], env=env, timeout=120, check=True)

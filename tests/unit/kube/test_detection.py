@@ -5,6 +5,7 @@ from typing import Any
 
 import pytest
 
+from meshq.core.names import Version
 from meshq.kube.detect import Workload
 from meshq.kube.inject import inject
 from meshq.kube.pod import SidecarDefaults, identify_service
@@ -121,7 +122,7 @@ def test_updating_a_sidecar_without_the_service_keeps_name_and_port() -> None:
 def test_workload_without_pods_is_identified_with_or_without_sidecar() -> None:
     workload, services = Workload("Deployment", "prod-orders"), [service("a")]
     for each in (deployment(), run_inject(deployment(), *services)[0]):
-        assert identify_service(workload, each["spec"]["template"], services) == ("a", 2)
+        assert identify_service(workload, each["spec"]["template"], services) == ("a", Version(2, 0, 0))
     assert identify_service(workload, deployment({"sql": 5432})["spec"]["template"], services) is None
 
 
