@@ -18,9 +18,13 @@ PER_POD_LABELS = frozenset(["statefulset.kubernetes.io/pod-name", "apps.kubernet
 """Labels that differ between the pods of a workload. A Service that selects by them cannot name the workload."""
 MAX_IMAGE_CHARS = 512
 """Longer than any valid image reference. Kubernetes does not limit the field, and matching takes quadratic time."""
+MAX_BUILD_CHARS = 120
+"""A version has at most 128 characters. A longer tag loses its start, because it usually ends with the commit."""
 
 _VERSION = re.compile(r"v?(\d+)(?:\.(\d+))?(?:\.(\d+))?(-[^+]*)?(\+.*)?", re.ASCII)
 _IMAGE_TAG = re.compile(r"[^@]*:v?(\d+\.\d+\.\d+(?:[+-][^/@]*)?)(?:@.*)?", re.ASCII)
+_IMAGE_BUILD = re.compile(r"[^@]*?(?::latest|:([\w.-]+))?(?:@\w+:([0-9a-f]{12})[0-9a-f]*)?", re.ASCII)
+"""Captures the parts of an image reference that identify a build: a tag other than `latest`, and a short digest."""
 _PRE_RELEASE = re.compile(
     r"-(?:(?:alpha|beta|rc|pre|preview|dev|snapshot|canary|nightly|next)\d*(?:[.-]\d+)*|m\d\d?)(?:\.[^-]+)?(?=-|$)",
     re.ASCII | re.IGNORECASE,
@@ -211,14 +215,18 @@ def detect_version(labels: Mapping[str, Any], containers: list[dict[str, Any]]) 
     """Detect the version from the pod's labels or the first container's image tag, defaulting to 1.0.0.
 
     A short version in a label, such as `v2`, is expanded to a full SemVer version. A suffix such as `-alpine` is
-    dropped, also from a label, because charts use one value for both the label and the tag.
+    dropped, also from a label, because charts use one value for both the label and the tag. Any other tag and
+    the digest become build metadata, so that each release has its own version: `1.0.0+3f2a9c1`.
     """
     for label in VERSION_LABELS:
         if text := _to_semver(str(labels.get(label, ""))):
             return DetectedValue(text, f"label {label}")
-    tag_match = _IMAGE_TAG.fullmatch(str(containers[0].get("image", ""))[:MAX_IMAGE_CHARS]) if containers else None
-    if tag_match and (text := _to_semver(tag_match[1])):
+    image = str(containers[0].get("image", ""))[:MAX_IMAGE_CHARS] if containers else ""
+    if (match := _IMAGE_TAG.fullmatch(image)) and (text := _to_semver(match[1])):
         return DetectedValue(text, "image tag")
+    build = ".".join(match.groups("")) if (match := _IMAGE_BUILD.fullmatch(image)) else ""
+    if identifiers := re.findall(r"[^.]+", build.replace("_", "-")[-MAX_BUILD_CHARS:]):
+        return DetectedValue(f"{DEFAULT_VERSION}+{'.'.join(identifiers)}", "image")
     return DetectedValue(DEFAULT_VERSION, "default")
 
 

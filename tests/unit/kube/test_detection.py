@@ -161,6 +161,26 @@ def test_image_variant_is_not_a_pre_release(tag: str, version: str) -> None:
         assert get_settings(run_inject(workload)[0], "SERVICE_VERSION") == (version,)
 
 
+@pytest.mark.parametrize(
+    ("image", "version"),
+    [
+        ("orders:3f2a9c1", "1.0.0+3f2a9c1"),
+        ("example.com:5000/orders:pr_7..v1.4.", "1.0.0+pr-7.v1.4"),
+        (f"orders:{'x' * 120}-3f2a9c1", f"1.0.0+{'x' * 111}-3f2a9c1"),
+        (f"orders:main@sha256:{'ab' * 32}", "1.0.0+main.abababababab"),
+        (f"orders:latest@sha256:{'ab' * 32}", "1.0.0+abababababab"),
+        (f"orders@sha256:{'ab' * 32}", "1.0.0+abababababab"),
+        (f"orders:2.3.1@sha256:{'ab' * 32}", "2.3.1"),
+        ("orders:latest", "1.0.0"),
+        ("example.com:5000/orders", "1.0.0"),
+    ],
+)
+def test_image_without_semver_tag_gets_build_metadata_unless_a_label_has_the_version(image: str, version: str) -> None:
+    assert get_settings(run_inject(deployment(image=image))[0], "SERVICE_VERSION") == (version,)
+    labelled = deployment(labels={"version": "v3"}, image=image)
+    assert get_settings(run_inject(labelled)[0], "SERVICE_VERSION") == ("3.0.0",)
+
+
 def test_hostile_pod_does_not_stall_detection() -> None:
     """Without its bound, each of these inputs takes minutes or longer."""
     ports = {f"p{number}": number for number in range(10_000, 50_000)}
