@@ -77,6 +77,8 @@ class SelectingService(NamedTuple):
     name: str
     is_headless: bool
     ports: list[Port]
+    is_flaggers: bool
+    """Whether a Flagger Canary owns the Service."""
 
 
 class DetectedApp(NamedTuple):
@@ -109,6 +111,8 @@ def detect_app(template: Mapping[str, Any], workload: Workload, context: Detecti
     ports = target_ports + [port for port in list_container_ports(containers) if port.number not in targeted_numbers]
     candidates = _select_main_services(services)
     name, warning = _choose_name(_detect_name_from_labels(labels, workload.name), workload.name, candidates)
+    if flagger_name := _find_flagger_name(services):
+        name, warning = DetectedValue(flagger_name, "Flagger's Service"), ""
     named_ports = [port for service in candidates if service.name == name.value for port in service.ports]
     app_ports = select_app_ports(named_ports) or select_app_ports(target_ports) or select_app_ports(ports)
     if previous := context.previous:
@@ -133,8 +137,17 @@ def _find_selecting_services(
     for service in services:
         if len(matches) < MAX_EXAMINED_ITEMS and is_selecting(service, labels):
             name, is_headless = str(service["metadata"].get("name")), service["spec"].get("clusterIP") == "None"
-            matches.append(SelectingService(name, is_headless, list_target_ports(service, containers)))
+            owners = service["metadata"].get("ownerReferences") or ()
+            is_flaggers = any(str(owner.get("apiVersion")).startswith("flagger.app/") for owner in owners)
+            matches.append(SelectingService(name, is_headless, list_target_ports(service, containers), is_flaggers))
     return sorted(matches)
+
+
+def _find_flagger_name(services: Sequence[SelectingService]) -> str:
+    """Return `orders` if Flagger's Service `orders-primary` or `orders-canary` selects the pod, or else ""."""
+    longest_name = max((service.name for service in services if service.is_flaggers), key=len, default="")
+    name = re.sub("-(primary|canary)$", "", longest_name)
+    return "" if _find_name_problem(name) else name
 
 
 def is_selecting(service: Mapping[str, Any], labels: Mapping[str, Any]) -> bool:

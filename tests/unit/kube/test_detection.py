@@ -37,6 +37,11 @@ def service(name: str, target: str | int = "http", app_protocol: str | None = No
     return {"apiVersion": "v1", "kind": "Service", "metadata": {"name": name}, "spec": spec}
 
 
+def flagger_service(name: str) -> dict[str, Any]:
+    owner = {"apiVersion": "flagger.app/v1beta1", "kind": "Canary", "name": "a"}
+    return service(name) | {"metadata": {"name": name, "ownerReferences": [owner]}}
+
+
 def run_inject(*objects: dict[str, Any]) -> tuple[dict[str, Any], list[str]]:
     """Return the first object after injection, and all messages."""
     result = inject(json.dumps({"kind": "List", "items": objects}), SidecarDefaults())
@@ -66,6 +71,10 @@ DETECTION_CASES: dict[str, tuple[list[dict[str, Any]], str, str | None, str]] = 
         [deployment() | ROLLOUT, service("a-canary"), service("a-preview"), service("a-stable", selector=ARGO_SELECTOR)],
         "a-stable", "8080", "",
     ),
+    "Flagger's new primary": ([deployment(), flagger_service("a-primary")], "a", "8080", ""),
+    "Flagger's primary": ([deployment(), service("a"), flagger_service("a-primary")], "a", "8080", ""),
+    "Flagger's canary": ([deployment(), flagger_service("a-canary")], "a", "8080", ""),
+    "primary without Flagger": ([deployment(), service("a-primary")], "a-primary", "8080", ""),
     "undeclared target port": ([deployment({}), service("a", 3000)], "a", "3000", ""),
     "Service chooses the port": ([deployment({"http": 81, "api": 82}), service("a", "api")], "a", "82", ""),
     "two Services": ([deployment(), service("a"), service("b")], "orders", "8080", "Services a, b all select"),
