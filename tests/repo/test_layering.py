@@ -116,6 +116,7 @@ ALLOWED_IMPORTS = {
     "meshq.gateway": (
         *SHARED_LAYER,
         "meshq.formats",
+        "meshq.kube.gateway_api",
         "meshq.kube.label_selector",
         "meshq.kube.pod",
         "meshq.kube.sidecar_config",

@@ -15,16 +15,9 @@ from meshq.core.selectors import parse_address
 from meshq.gateway.config.fields import ServicePort
 from meshq.gateway.config.model import KubernetesSettings
 from meshq.gateway.kube.annotations import review_annotations
-from meshq.gateway.kube.objects import (
-    GATEWAY_API_GROUP,
-    MESH_API_GROUP,
-    Condition,
-    Kind,
-    ObjectSnapshot,
-    get_annotations,
-    unresolved_condition,
-)
+from meshq.gateway.kube.objects import GATEWAY_API_GROUP, MESH_API_GROUP, Kind, ObjectSnapshot, get_annotations
 from meshq.gateway.kube.sidecars import Injection, find_sidecar_evidence, list_selected
+from meshq.kube.gateway_api import Condition, unresolved_condition
 from meshq.kube.watch import KubeObject, get_namespaced_name
 from meshq.web.client_pool import Endpoint
 

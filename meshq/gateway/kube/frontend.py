@@ -3,7 +3,7 @@
 from collections.abc import Mapping
 from typing import Any, NamedTuple
 
-from meshq.gateway.kube.objects import Condition, rejected_condition
+from meshq.kube.gateway_api import Condition, rejected_condition
 from meshq.kube.watch import KubeObject
 
 

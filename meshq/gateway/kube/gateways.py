@@ -11,17 +11,19 @@ from meshq.gateway.config.model import Certificate, KubernetesSettings, Listener
 from meshq.gateway.kube.annotations import review_annotations
 from meshq.gateway.kube.frontend import FrontendService, PortOwners
 from meshq.gateway.kube.objects import (
-    ACCEPTED_CONDITION,
     CONTROLLER_NAME,
     GATEWAY_API_GROUP,
     GATEWAY_CLASS_CRD,
-    RESOLVED_REFS_CONDITION,
-    Condition,
     Kind,
     ObjectSnapshot,
     StatusUpdate,
-    check_unknown_fields,
     get_annotations,
+)
+from meshq.kube.gateway_api import (
+    ACCEPTED_CONDITION,
+    RESOLVED_REFS_CONDITION,
+    Condition,
+    check_unknown_fields,
     rejected_condition,
     serialize_conditions,
     unresolved_condition,

@@ -18,23 +18,25 @@ from meshq.gateway.kube.annotations import review_annotations
 from meshq.gateway.kube.backends import BackendResolver
 from meshq.gateway.kube.gateways import GatewayListener
 from meshq.gateway.kube.objects import (
-    ACCEPTED_CONDITION,
     CONTROLLER_NAME,
     GATEWAY_API_GROUP,
-    RESOLVED_REFS_CONDITION,
-    Condition,
     Kind,
     ObjectSnapshot,
     StatusUpdate,
-    check_unknown_fields,
     get_annotations,
-    is_set,
-    rejected_condition,
-    serialize_conditions,
-    unresolved_condition,
 )
 from meshq.gateway.kube.policies import RoutePolicies
 from meshq.gateway.matching import MatchConditions, RegexMatch, normalize_path
+from meshq.kube.gateway_api import (
+    ACCEPTED_CONDITION,
+    RESOLVED_REFS_CONDITION,
+    Condition,
+    build_parent_statuses,
+    check_unknown_fields,
+    is_set,
+    rejected_condition,
+    unresolved_condition,
+)
 from meshq.kube.watch import KubeObject, NamespacedName, get_namespaced_name
 
 REGEX_MATCH_TYPE = "RegularExpression"
@@ -224,8 +226,7 @@ def translate_route(
     ]
     parsed_rules = parse_rules(route_object["spec"].get("rules") or [{}], namespace, backend_resolver, policies, errors)
     parsed_rules.warnings += annotation_review.warnings
-    current_parents = (route_object.get("status") or {}).get("parents") or ()
-    parents = [entry for entry in current_parents if entry["controllerName"] != CONTROLLER_NAME]
+    results: list[tuple[KubeObject, Iterator[Condition]]] = []
     attached_listeners, listener_names = list[GatewayListener](), list[str]()
     for ref in route_object["spec"].get("parentRefs") or ():
         gateway_name = ref.get("namespace") or namespace, ref["name"]
@@ -241,16 +242,8 @@ def translate_route(
         if accepted_condition.is_true:
             attached_listeners += matched_listeners
         listener_names += [entry.config.name for entry in matched_listeners if entry.config is not None]
-        own_parent_statuses = (
-            entry
-            for entry in current_parents
-            if entry["parentRef"] == ref and entry["controllerName"] == CONTROLLER_NAME
-        )
-        previous_conditions = next((entry.get("conditions") or () for entry in own_parent_statuses), ())
-        conditions = serialize_conditions(
-            _build_route_conditions(accepted_condition, parsed_rules), route_object, previous_conditions, now
-        )
-        parents.append({"parentRef": ref, "controllerName": CONTROLLER_NAME, "conditions": conditions})
+        results.append((ref, _build_route_conditions(accepted_condition, parsed_rules)))
+    parents = build_parent_statuses(route_object, CONTROLLER_NAME, results, now)
     route = None
     if listener_names:
         policies.mark_served()
@@ -260,25 +253,7 @@ def translate_route(
         )
     for gateway_listener in attached_listeners:  # done last, so that a route that fails to translate is not counted
         gateway_listener.attached_routes.add((namespace, name))
-    return route, StatusUpdate(
-        Kind.HTTP_ROUTE, route_object, {"parents": _preserve_parent_order(parents, current_parents)}
-    )
-
-
-def _preserve_parent_order(
-    parents: Sequence[KubeObject], current_parents: Sequence[KubeObject]
-) -> Sequence[KubeObject]:
-    """Sort `parents` into the order of `current_parents`.
-
-    Two controllers that each moved their own entries to the end would overwrite each other indefinitely.
-    """
-    keys = [(parent["controllerName"], parent["parentRef"]) for parent in current_parents]
-
-    def get_position(parent: KubeObject) -> int:
-        key = parent["controllerName"], parent["parentRef"]
-        return keys.index(key) if key in keys else len(keys)
-
-    return sorted(parents, key=get_position)
+    return route, StatusUpdate(Kind.HTTP_ROUTE, route_object, {"parents": parents})
 
 
 def _build_route_conditions(accepted_condition: Condition, parsed_rules: ParsedRules) -> Iterator[Condition]:

@@ -22,10 +22,10 @@ from meshq.gateway.kube.objects import (
     ObjectSnapshot,
     ObjectWarning,
     StatusUpdate,
-    check_unknown_fields,
     get_annotations,
 )
 from meshq.gateway.kube.policies import PolicyIndex
+from meshq.kube.gateway_api import check_unknown_fields
 from meshq.kube.watch import KubeObject, get_namespaced_name
 
 HTTP_PORT, HTTPS_PORT = 80, 443

@@ -5,6 +5,7 @@ from enum import Enum
 from types import MappingProxyType
 from typing import NamedTuple
 
+from meshq.kube.gateway_api import creation_order_key
 from meshq.kube.watch import KubeObject, NamespacedName, RejectedObject, get_namespaced_name
 
 CONTROLLER_NAME = "meshq.io/gateway"
@@ -17,8 +18,6 @@ POLICY_SECRET_TYPE = "meshq.io/gateway"
 """The type of the Secrets that a GatewayPolicy can name, so that the gateway need not load all others."""
 GATEWAY_CLASS_CRD = f"gatewayclasses.{GATEWAY_API_GROUP}"
 """The name of the GatewayClass CRD, whose schema differs between Gateway API releases."""
-MAX_CONDITION_MESSAGE_CHARS = 32_768
-"""The Kubernetes API's limit on the length of a status condition's message."""
 
 
 class Kind(Enum):
@@ -85,27 +84,6 @@ def get_annotations(obj: KubeObject) -> Mapping[str, str]:
 
 def get_labels(obj: KubeObject) -> Mapping[str, str]:
     return obj["metadata"].get("labels") or {}
-
-
-def check_unknown_fields(spec: KubeObject, known_fields: str, prefix: str) -> list[str]:
-    """Return an error message for each unknown field that is set in `spec`.
-
-    Args:
-        spec: The object or sub-object to check.
-        known_fields: The supported field names, separated by spaces.
-        prefix: The path of `spec`, for the messages.
-    """
-    unknown_names = [name for name, value in spec.items() if name not in known_fields.split() and is_set(value)]
-    return [f"{prefix}.{name} is not supported and may restrict access: remove it" for name in unknown_names]
-
-
-def is_set(value: object) -> bool:
-    """Return whether a field has a value. `{}` counts as a value, because it can enable a feature with its defaults."""
-    return value not in (None, "", [])
-
-
-def creation_order_key(obj: KubeObject) -> tuple[str, NamespacedName]:
-    return obj["metadata"].get("creationTimestamp") or "", get_namespaced_name(obj)
 
 
 class ObjectSnapshot:
@@ -225,67 +203,6 @@ class ObjectSnapshot:
 
 
 # --- Statuses ---------------------------------------------------------------------------------------------------------
-
-
-class Condition(NamedTuple):
-    """A status condition, without its timestamp and generation."""
-
-    type: str
-    is_true: bool
-    reason: str
-    message: str = ""
-
-
-ACCEPTED_CONDITION = Condition("Accepted", True, "Accepted")
-RESOLVED_REFS_CONDITION = Condition("ResolvedRefs", True, "ResolvedRefs")
-
-
-def rejected_condition(reason: str, message: str) -> Condition:
-    return Condition("Accepted", False, reason, message)
-
-
-def unresolved_condition(reason: str, message: str) -> Condition:
-    return Condition("ResolvedRefs", False, reason, message)
-
-
-MANAGED_CONDITION_TYPES = frozenset({"Accepted", "Conflicted", "PartiallyInvalid", "Programmed", "ResolvedRefs"})
-"""The condition types that this controller writes."""
-
-
-def serialize_conditions(
-    conditions: Iterable[Condition], obj: KubeObject, previous_conditions: Sequence[KubeObject], now: str
-) -> list[KubeObject]:
-    """Build the `conditions` list of an object's status.
-
-    An unchanged condition keeps its transition time. Other controllers' conditions are preserved, because those
-    controllers would otherwise restore them in an endless loop.
-
-    Args:
-        conditions: The conditions that this controller sets.
-        obj: The object, which provides `observedGeneration`.
-        previous_conditions: The conditions that are currently in the status.
-        now: RFC 3339 timestamp for conditions that change.
-    """
-    transition_times = {
-        (condition["type"], condition.get("status")): condition.get("lastTransitionTime", now)
-        for condition in previous_conditions
-    }
-    generation = obj["metadata"].get("generation", 0)
-    managed_conditions = [
-        {
-            "type": condition.type,
-            "status": str(condition.is_true),
-            "reason": condition.reason,
-            "message": condition.message[:MAX_CONDITION_MESSAGE_CHARS],
-            "observedGeneration": generation,
-            "lastTransitionTime": transition_times.get((condition.type, str(condition.is_true)), now),
-        }
-        for condition in conditions
-    ]
-    return [
-        *managed_conditions,
-        *(condition for condition in previous_conditions if condition["type"] not in MANAGED_CONDITION_TYPES),
-    ]
 
 
 class StatusUpdate(NamedTuple):

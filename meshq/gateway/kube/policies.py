@@ -21,14 +21,16 @@ from meshq.gateway.config.policy import GatewayPolicySpec, PolicyAccess
 from meshq.gateway.config.routes import ResponseMode, Rule
 from meshq.gateway.kube.backends import BackendResolver
 from meshq.gateway.kube.objects import (
-    ACCEPTED_CONDITION,
     CONTROLLER_NAME,
     GATEWAY_API_GROUP,
     MESH_API_GROUP,
-    Condition,
     Kind,
     ObjectSnapshot,
     StatusUpdate,
+)
+from meshq.kube.gateway_api import (
+    ACCEPTED_CONDITION,
+    Condition,
     check_unknown_fields,
     rejected_condition,
     serialize_conditions,

@@ -14,17 +14,10 @@ from meshq.gateway.kube import gateways, httproutes, ingresses
 from meshq.gateway.kube.backends import BackendResolver
 from meshq.gateway.kube.frontend import FrontendService, PortOwners, build_frontend
 from meshq.gateway.kube.gateways import CertificateWriter, GatewayListener
-from meshq.gateway.kube.objects import (
-    OBJECT_TYPES,
-    Condition,
-    Kind,
-    ObjectSnapshot,
-    ObjectWarning,
-    StatusUpdate,
-    creation_order_key,
-)
+from meshq.gateway.kube.objects import OBJECT_TYPES, Kind, ObjectSnapshot, ObjectWarning, StatusUpdate
 from meshq.gateway.kube.policies import PolicyIndex
 from meshq.gateway.kube.services import ServiceProvisioner
+from meshq.kube.gateway_api import Condition, creation_order_key
 from meshq.kube.watch import KubeObject, NamespacedName, get_namespaced_name
 
 logger = logging.getLogger(__name__)
