@@ -129,11 +129,66 @@ spec:
                     nullable: true
                     description: 'The traffic split for unversioned calls and events,
                       by major version: `{"1": 90, "2": 10}`.'
+                  split:
+                    type: array
+                    maxItems: 2
+                    items:
+                      type: object
+                      required:
+                      - match
+                      - weight
+                      x-kubernetes-preserve-unknown-fields: true
+                      properties:
+                        match:
+                          type: object
+                          x-kubernetes-preserve-unknown-fields: true
+                          properties:
+                            version:
+                              type: string
+                              maxLength: 128
+                              nullable: true
+                              description: 'The full version, including any build
+                                metadata: `1.4.3` or `1.0.0+3f2a9c1`.'
+                            labels:
+                              type: object
+                              maxProperties: 16
+                              additionalProperties:
+                                type: string
+                                maxLength: 63
+                              nullable: true
+                              description: "Entries of the instance's metadata, which
+                                in Kubernetes holds its pod's labels: `{track: stable}`."
+                          description: The instances in this subset.
+                        weight:
+                          type: integer
+                          minimum: 0
+                          maximum: 1000000
+                          description: The subset's share of the messages,
+                            relative to the other subset's weight.
+                      description: One side of a traffic split between releases.
+                    nullable: true
+                    description: The traffic split for calls, jobs and events
+                      between two subsets of one major version's instances.
+                      Instances that match both subsets or neither count toward
+                      the one with the larger weight.
                   sticky:
                     type: string
                     nullable: true
                     description: 'Sticky routing: `header:X-User` sends all requests
                       with the same value of that header to the same version.'
+                  affinity:
+                    type: string
+                    nullable: true
+                    description: Session affinity for request-reply calls, which
+                      keeps each session on one instance. With `client`, a
+                      session is a calling instance or, at the gateway, a client
+                      address. With `header:X-Session`, it is a value of that
+                      header.
+                  outlierDetection:
+                    type: boolean
+                    nullable: true
+                    description: 'Whether callers temporarily eject an instance that
+                      fails much more often than its peers. Default: true.'
                   mirror:
                     type: object
                     required:
