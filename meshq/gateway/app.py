@@ -279,8 +279,9 @@ class Gateway:
             names = abbreviate_list(sorted(map(format_service, unknown_services)))
             errors.append(f"routes refer to services that are not in the registry: {names}")
         summary = "; ".join(filter(None, errors))[:MAX_REPORTED_ERROR_CHARS]
-        if summary != self.sidecar.registration.instance.metadata.get("error", ""):
-            self.sidecar.registration.set_metadata({"error": summary} if summary else {})
+        registration = self.sidecar.registration
+        labels = {name: value for name, value in registration.instance.metadata.items() if name != "error"}
+        registration.set_metadata(labels | {"error": summary} if summary else labels)
 
     async def _watch_config(self) -> None:
         """Reload the configuration when its files change, and run other periodic maintenance.

@@ -40,7 +40,8 @@ CACHE_EMPTY_DIR = {"medium": "Memory", "sizeLimit": "64Mi"}
 
 It is in memory, because the cluster autoscaler does not evict a pod that has an emptyDir on disk.
 """
-INJECTED_VOLUMES = (SETTINGS_VOLUME, EPHEMERAL_SPOOL_VOLUME, CACHE_VOLUME)
+LABELS_VOLUME, LABELS_DIR, LABELS_FILE = "meshq-labels", "/etc/meshq-pod", "labels"
+INJECTED_VOLUMES = (SETTINGS_VOLUME, EPHEMERAL_SPOOL_VOLUME, CACHE_VOLUME, LABELS_VOLUME)
 SETTINGS_DIR = "/etc/meshq"
 SETTINGS_FILE = "sidecar.yaml"
 UNPRIVILEGED_PORT_SYSCTL = "net.ipv4.ip_unprivileged_port_start"
@@ -210,6 +211,10 @@ def _with_sidecar(
         volumes.append({"name": CACHE_VOLUME, "emptyDir": dict(CACHE_EMPTY_DIR)})
         container["volumeMounts"].append({"name": CACHE_VOLUME, "mountPath": CACHE_DIR})
         container["env"].append({"name": "XDG_CACHE_HOME", "value": CACHE_DIR})
+    labels_item = {"path": LABELS_FILE, "fieldRef": {"fieldPath": "metadata.labels"}}
+    volumes.append({"name": LABELS_VOLUME, "downwardAPI": {"items": [labels_item]}})
+    container["volumeMounts"].append({"name": LABELS_VOLUME, "mountPath": LABELS_DIR, "readOnly": True})
+    container["env"].append({"name": env_var_name("labels"), "value": f"{LABELS_DIR}/{LABELS_FILE}"})
     if defaults.native:
         _ensure_field(spec, "initContainers", [], preserved_fields, before_field="containers").insert(0, container)
     else:

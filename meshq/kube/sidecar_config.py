@@ -270,6 +270,8 @@ def _parse_annotations(annotations: dict[str, Any]) -> tuple[dict[str, str], dic
             raise InjectionError(f"annotation {key} is {value[:40]!r}: use enabled or disabled")
         if name == "namespace":
             raise InjectionError(f"remove the annotation {key}: a service always belongs to its pod's namespace")
+        if name == "labels":
+            raise InjectionError(f"remove the annotation {key}: the sidecar registers its pod's labels")
         if name in OPTION_ANNOTATIONS:
             options[name] = value
         elif name.replace("-", "_") in SETTING_RULES or name.startswith("otel-"):

@@ -15,6 +15,7 @@ from meshq.core.blobs import parse_blob_url
 from meshq.core.delivery.timeouts import DEFAULT_CONSUMER_TIMEOUT_SECONDS, parse_app_timeout
 from meshq.core.hosts import split_server_url
 from meshq.core.names import Version, parse_event
+from meshq.core.registry.instance_updates import merge_metadata
 from meshq.core.registry.route_policy_codec import parse_retry_policy
 from meshq.core.selectors import Address, parse_address
 from meshq.core.subscriptions.parser import parse_subscriptions, validate_path
@@ -196,6 +197,28 @@ def _parse_path_timeouts(value: Any) -> dict[str, float]:
     return timeouts
 
 
+def parse_labels(text: str) -> dict[str, str]:
+    """Parse `track=stable,zone=a`, or the lines `track="stable"` of a Kubernetes downward API file."""
+
+    def parse_label(item: str) -> tuple[str, str]:
+        if (match := re.fullmatch(r'([\w./-]+)=("?)([\w.-]*)\2', item, re.ASCII)) is None:
+            raise ValueError(f"{item[:80]!r} is not a label such as track=stable")
+        return match[1], match[3]
+
+    return dict(_list_parser(parse_label, "labels")(text.replace("\n", ",")))
+
+
+def _parse_labels_or_file(value: Any) -> Mapping[str, str] | Path:
+    text = ",".join(f"{name}={item}" for name, item in value.items()) if isinstance(value, Mapping) else str(value)
+    if not text.startswith("/"):
+        return merge_metadata({}, parse_labels(text))
+    try:
+        parse_labels(Path(text).read_text())
+    except OSError as error:
+        raise ValueError(f"the file cannot be read: {error.strerror}") from error
+    return Path(text)
+
+
 def _parse_consumer_timeout(value: Any) -> float:
     seconds: float = _duration_rule().parse(value)
     if seconds < DEFAULT_CONSUMER_TIMEOUT_SECONDS:
@@ -292,6 +315,7 @@ SETTING_RULES = {
     "retry": SettingRule("attempts and delays", parse_retry_policy),
     "instance": SettingRule("text", lambda value: names.sanitize_instance_id(_parse_text(value))),
     "workload": _pattern_rule(r"[A-Za-z0-9._/-]{0,253}", "the name of a Deployment"),
+    "labels": SettingRule("map of name to value, or path", _parse_labels_or_file),
     "wait_for": SettingRule("list of services", _parse_addresses),
     "wait_for_config": _FLAG_RULE,
     "log_events": SettingRule(

@@ -212,6 +212,10 @@ class Settings:
     """The Deployment that runs this instance. Major versions in the same Deployment replace each other. By default it
     is derived from the pod name.
     """
+    labels: Mapping[str, str] | Path = field(default_factory=dict)
+    """Labels that the instance registers as its metadata, for a `split` to match: `track=stable,zone=a`. An absolute
+    path names a file with one label per line, which is read again every 2 s. Injection sets it to the pod's labels.
+    """
     wait_for: tuple[Address, ...] = ()
     """Services that the app needs in order to start. The sidecar is not ready until each has a ready instance. Two
     services that wait for each other never become ready.

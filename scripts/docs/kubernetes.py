@@ -18,7 +18,7 @@ def render_annotation_parts() -> dict[str, str]:
     settings = [
         [f"`{ANNOTATION_PREFIX}{name.replace('_', '-')}`", f"`{variable_name(name)}`", rule.type_description]
         for name, rule in sorted(SETTING_RULES.items())
-        if name != "namespace"  # always the pod's
+        if name not in ("namespace", "labels")  # always the pod's
     ]
     return {
         "options": format_table(["Annotation", "Description"], options),

@@ -31,16 +31,20 @@ def sidecar(pod: dict[str, Any]) -> dict[str, Any]:
 
 @pytest.fixture(scope="module")
 def found(pod: dict[str, Any], sidecar: dict[str, Any], tmp_path_factory: pytest.TempPathFactory) -> Settings:
-    """The settings as the sidecar reads them, with the Secret mounted as a directory."""
-    (mount, _), (volume, _) = sidecar["volumeMounts"], pod["volumes"]
+    """The settings as the sidecar reads them, with the Secret and the pod's labels mounted as directories."""
+    (mount, _, labels_mount), (volume, _, labels_volume) = sidecar["volumeMounts"], pod["volumes"]
     assert (mount["name"], volume["secret"]) == (volume["name"], {"secretName": "meshq-greeter"})
     folder = tmp_path_factory.mktemp("secret")
     (folder / "sidecar.yaml").write_text(SECRET)
+    (item,) = labels_volume["downwardAPI"]["items"]
+    assert (labels_mount["name"], item["fieldRef"]) == (labels_volume["name"], {"fieldPath": "metadata.labels"})
+    (folder / item["path"]).write_text('app="greeter"')
     fields = {"metadata.name": "greeter", "metadata.namespace": "shop"}
     given = {
         entry["name"]: entry["value"] if "value" in entry else fields[entry["valueFrom"]["fieldRef"]["fieldPath"]]
         for entry in sidecar["env"]
     }
+    given["MESHQ_LABELS"] = given["MESHQ_LABELS"].replace(labels_mount["mountPath"], str(folder))
     return load_settings(given | {"MESHQ_CONFIG": given["MESHQ_CONFIG"].replace(mount["mountPath"], str(folder))})
 
 

@@ -11,6 +11,7 @@ import asyncio
 import logging
 import secrets
 from collections.abc import Awaitable, Callable
+from pathlib import Path
 from typing import Any
 
 from meshq.aio.tasks import BackgroundTasks, wait_for_event
@@ -36,6 +37,7 @@ from meshq.interfaces import Clock, Registry
 from meshq.messaging.topic_usage import TopicUsage
 from meshq.settings import Settings
 from meshq_sidecar.membership.current_version import CurrentVersionWriter
+from meshq_sidecar.membership.labels import LabelFile
 from meshq_sidecar.membership.own_address import detect_own_address
 from meshq_sidecar.membership.pause import PauseState
 from meshq_sidecar.membership.registration import Registration
@@ -132,6 +134,12 @@ class Membership:
         endpoints = {} if port is None else {"http": format_host_port(address, port)}
         endpoints[ADMIN_ENDPOINT] = format_host_port(address, self._settings.admin_port)
         self.registration.set_address(format_host_port(address, self._settings.port), endpoints)
+        if isinstance(labels := self._settings.labels, Path):
+            label_file = LabelFile(labels, self.registration)
+            label_file.refresh()
+            tasks.start(label_file.run(), "follow the labels")
+        else:
+            self.registration.set_metadata(labels)
         tasks.start(self.registration.run(), "send heartbeats")
         tasks.start(self.watcher.watch(), "watch the registry")
         tasks.start(self.watcher.run_save_loop(), "save the registry snapshot")

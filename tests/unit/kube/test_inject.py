@@ -131,7 +131,7 @@ def test_annotations_override_sidecar_settings() -> None:
     assert "MESHQ_APP_HEALTH" not in found, "that is of another port"
     assert pod["initContainers"][0]["resources"]["limits"] == {"memory": "1Gi"}
     assert pod["volumes"][0]["secret"] == {"secretName": "meshq-bills"}
-    del found["MESHQ_CONFIG"]
+    del found["MESHQ_CONFIG"], found["MESHQ_LABELS"]
     assert (
         load_settings({**found, "MESHQ_BROKER_URL": "embedded:", "MESHQ_REGISTRY_URL": "embedded:"}).service == "bills"
     )
@@ -156,6 +156,7 @@ def test_annotations_override_sidecar_settings() -> None:
         (ORDERS.replace("9090", "3601"), "move the sidecar's port with the annotation meshq.io/admin-port"),
         (with_pod_field("os: {name: windows}"), "does not run on Windows"),
         (with_annotations(app_prot="80"), "unknown annotation meshq.io/app-prot; did you mean meshq.io/app-port?"),
+        (with_annotations(labels="a=b"), "remove the annotation meshq.io/labels"),
         (with_annotations(app_port="eighty"), "annotation meshq.io/app-port: 'eighty' is not a whole number"),
         (with_annotations(drain_timeout="60s"), "set terminationGracePeriodSeconds to 65"),
         (

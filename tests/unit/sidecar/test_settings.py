@@ -101,6 +101,14 @@ async def test_workload_makes_major_versions_share_unversioned_calls(
     assert bool(new.app.requests) is new_version_is_called
 
 
+async def test_labels_are_in_the_first_registration(harness: Harness) -> None:
+    orders = await harness.start("orders", MESHQ_LABELS="track=stable, example.com/zone=a")
+
+    (instance,) = (await harness.registry.snapshot()).services["orders"].instances
+    assert instance.metadata == {"track": "stable", "example.com/zone": "a"}
+    assert "set_metadata" not in orders.registry.calls
+
+
 async def test_wait_for_delays_readiness_until_the_dependency_is_ready(harness: Harness) -> None:
     orders = harness.create("orders", MESHQ_WAIT_FOR="billing@2")
     await orders.app.start()

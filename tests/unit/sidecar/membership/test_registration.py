@@ -2,10 +2,12 @@
 
 import asyncio
 from datetime import datetime
+from pathlib import Path
 from typing import Any
 
 import pytest
 
+from meshq.settings import InvalidSettingsError
 from tests.support.harness import Harness, Pod
 
 MAX_RETRY_SECONDS = 6.01
@@ -37,6 +39,30 @@ async def test_instance_registers_its_version_addresses_and_capacity(harness: Ha
     assert instance["endpoints"] == {"http": f"{host}:{orders.app.port}", "meshq-admin": f"{host}:{orders.admin_port}"}
     assert (await harness.registry.snapshot()).services["orders"].instances[0].workload == "orders-blue"
     assert harness.clock.is_synchronized, "the sidecar takes mesh time from the registry"
+
+
+async def test_metadata_follows_the_label_file_and_keeps_the_apps_entries(harness: Harness, tmp_path: Path) -> None:
+    async def read_metadata() -> Any:
+        await asyncio.sleep(2.1)
+        return (await registrations(harness))[0]["metadata"]
+
+    file = tmp_path / "labels"
+    file.write_text('app="orders"\nrole="canary"\nempty=""')
+    orders = await harness.start("orders", MESHQ_LABELS=str(file))
+    assert await read_metadata() == {"app": "orders", "role": "canary", "empty": ""}
+    assert "set_metadata" not in pop_registry_writes(orders)
+
+    await orders.api("PATCH /v1/self", json={"metadata": {"zone": "a"}})
+    file.write_text(f'app="orders"\nrole="stable"\noversized="{"x" * 5000}"')
+    assert await read_metadata() == {"app": "orders", "role": "stable", "zone": "a"}
+    file.unlink()
+    assert await read_metadata() == {"app": "orders", "role": "stable", "zone": "a"}
+
+
+@pytest.mark.parametrize("labels", ["track", "/missing/labels", ",".join(f"a{index}=b" for index in range(65))])
+async def test_invalid_labels_stop_the_sidecar_from_starting(harness: Harness, labels: str) -> None:
+    with pytest.raises(InvalidSettingsError, match="MESHQ_LABELS"):
+        await harness.start("orders", MESHQ_LABELS=labels)
 
 
 async def test_idle_instance_sends_only_a_heartbeat_every_five_seconds(harness: Harness) -> None:

@@ -1,0 +1,45 @@
+"""Copies the labels in a file, such as a pod's downward API volume, to the instance's metadata."""
+
+import asyncio
+import logging
+from pathlib import Path
+
+from meshq.core.registry.instance_updates import merge_metadata
+from meshq.settings.loader import parse_labels
+from meshq_sidecar.membership.registration import Registration
+
+logger = logging.getLogger(__name__)
+
+POLL_INTERVAL_SECONDS = 2.0
+
+
+class LabelFile:
+    """Applies only the labels that have changed, so that the entries from `PATCH /v1/self` remain."""
+
+    def __init__(self, path: Path, registration: Registration) -> None:
+        self._path, self._registration = path, registration
+        self._labels: dict[str, str] = {}
+        self._error = ""
+
+    async def run(self) -> None:
+        while True:
+            await asyncio.sleep(POLL_INTERVAL_SECONDS)
+            self.refresh()
+
+    def refresh(self) -> None:
+        try:
+            labels = parse_labels(self._path.read_text())
+        except (OSError, ValueError) as error:
+            if str(error) != self._error:
+                logger.warning("failed to read MESHQ_LABELS: %s; keeping the previous labels", error)
+            self._error = str(error)
+            return
+        metadata = merge_metadata(self._registration.instance.metadata, dict.fromkeys(self._labels.keys() - labels))
+        # The shortest come first, so that a few long labels do not displace those that selectors use.
+        for name, value in sorted(labels.items() - self._labels.items(), key=lambda item: (len("".join(item)), item)):
+            try:
+                metadata = merge_metadata(metadata, {name: value})
+            except ValueError as error:
+                logger.warning("not registering the label %s, so no split can match it: %s", name, error)
+        self._labels, self._error = labels, ""
+        self._registration.set_metadata(metadata)
