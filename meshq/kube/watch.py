@@ -81,6 +81,8 @@ class ObjectCache:
         self._rejection_counts = Counter[str]()
         self.is_listed = False
         """Whether `objects` is complete. It is False before the first listing, and while the CRD is not installed."""
+        self.is_known = False
+        """Whether a listing has succeeded, or has found that the CRD is not installed."""
         self.is_failing = False
         """Whether `objects` may be wrong: the watch fails, or the CRD vanished without its objects being deleted."""
         self._is_crd_removed = False
@@ -93,7 +95,7 @@ class ObjectCache:
         self.objects = {name: entry for name, entry in entries.items() if not isinstance(entry, RejectedObject)}
         self.rejected = {name: entry for name, entry in entries.items() if isinstance(entry, RejectedObject)}
         self._quota.retain(self.objects)
-        self.is_listed = bool(version)
+        self.is_listed, self.is_known = bool(version), True
         self.is_failing = self._is_crd_removed = not version and (bool(old) or self._is_crd_removed)
         if changed := [name for name in old.keys() | entries.keys() if old.get(name) != entries.get(name)]:
             self._on_change(changed)

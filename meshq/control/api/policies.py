@@ -77,9 +77,11 @@ def _check_not_managed(policy: Policy | None) -> None:
     if policy is not None and policy.managed_by:
         name, namespace = split_namespace(policy.service)
         command = f"kubectl edit meshservice {name}" + (f" -n {namespace}" if namespace else "")
+        remedy = f"change `route` or `scale` in the MeshService (`{command}`), or remove both blocks"
+        if policy.managed_by.startswith("HTTPRoute"):
+            remedy = "change the weights in that resource, and set other keys in a MeshService"
         raise ConflictError(
-            f"the route policy of {format_service(policy.service)} is managed by {policy.managed_by}: change `route` or "
-            f"`scale` in that resource (`{command}`), or remove both blocks"
+            f"the route policy of {format_service(policy.service)} is managed by {policy.managed_by}: {remedy}"
         )
 
 

@@ -23,6 +23,7 @@ from meshq.kube.controller.election import LeaderElection
 from meshq.kube.controller.network_policies import NetworkPolicyReconciler
 from meshq.kube.controller.provisioner import ControllerOptions, Provisioner
 from meshq.kube.controller.services import ServiceReconciler
+from meshq.kube.controller.splits import RouteSplits
 from meshq.kube.controller.users import ServerUsers
 from meshq.settings import InvalidSettingsError, SettingError, collect_errors, servers
 from meshq.settings.control import load_control_settings
@@ -83,7 +84,8 @@ class Controller:
 
         cluster = Cluster(api, metadata_api, on_change)
         provisioner = Provisioner(cluster, self._users, self._options, self._clock)
-        services = ServiceReconciler(cluster, self._registry, self._clock, provisioner.get_result)
+        splits = RouteSplits(cluster, lambda _: services_due.set())
+        services = ServiceReconciler(cluster, splits, self._registry, self._clock, provisioner.get_result)
         network_policies = NetworkPolicyReconciler(cluster, self._registry, lambda _: network_due.set())
 
         async def provision() -> float:
@@ -92,7 +94,7 @@ class Controller:
             return delay
 
         async with asyncio.TaskGroup() as tasks:
-            for cache in (*cluster.caches, *network_policies.caches):
+            for cache in (*cluster.caches, *splits.caches, *network_policies.caches):
                 tasks.create_task(cache.run())
             # Separate tasks, so that an unresponsive broker does not delay route policies.
             tasks.create_task(_repeat(cluster, provision, provisioning_due))

@@ -141,6 +141,11 @@ class Cluster:
         """Identifies this cluster among several that share a mesh. `kube-system` lives as long as its cluster."""
         return sha256(self._namespaces.objects["", "kube-system"]["metadata"]["uid"].encode()).hexdigest()[:12]
 
+    @property
+    def owner_suffix(self) -> str:
+        """The end of `Policy.managed_by` if a resource in this cluster manages the policy."""
+        return f" in cluster {self.id}"
+
     def list_services(self) -> list[KubeObject]:
         services = [*self._services.objects.values(), *(item.stub for item in self._services.rejected.values())]
         self._specs = {key: self._specs[key] for key in map(get_revision, services) if key in self._specs}

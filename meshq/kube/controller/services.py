@@ -1,10 +1,11 @@
-"""Writes the route policies that MeshServices define to the registry, and reports each MeshService's status."""
+"""Writes the route policies that MeshServices and HTTPRoutes define to the registry, and reports their status."""
 
 import logging
 from collections.abc import Callable
 from dataclasses import replace
 
 from meshq.core.names import format_service
+from meshq.core.registry.instances import EMPTY_SNAPSHOT
 from meshq.core.registry.route_policy import Policy
 from meshq.core.registry.route_policy_codec import policy_as_json
 from meshq.formats.mesh_service import MeshServiceSpec
@@ -19,6 +20,7 @@ from meshq.kube.controller.cluster import (
     get_service_id,
 )
 from meshq.kube.controller.provisioner import EXTERNAL_CREDENTIALS_REASONS
+from meshq.kube.controller.splits import RouteSplits
 from meshq.kube.watch import KubeObject, get_namespaced_name
 
 logger = logging.getLogger(__name__)
@@ -34,71 +36,91 @@ class ServiceReconciler:
 
     Args:
         cluster: The watched objects.
+        splits: The HTTPRoutes of Services.
         registry: The mesh's registry.
         clock: Provides the start time of a new deprecation.
         get_provisioning: Returns the state of a MeshService's users and Secret.
     """
 
     def __init__(
-        self, cluster: Cluster, registry: Registry, clock: Clock, get_provisioning: Callable[[KubeObject], Condition]
+        self,
+        cluster: Cluster,
+        splits: RouteSplits,
+        registry: Registry,
+        clock: Clock,
+        get_provisioning: Callable[[KubeObject], Condition],
     ) -> None:
         self._cluster, self._registry, self._clock, self._get_provisioning = cluster, registry, clock, get_provisioning
+        self._splits = splits
         self._errors = ErrorLog()
         self._unavailable: Condition | None = None
 
     async def reconcile(self) -> float:
         """Run once, and return the time in seconds after which to run again even if no object has changed."""
+        if not all(cache.is_known for cache in self._splits.caches):
+            return RESYNC_INTERVAL_SECONDS
         self._unavailable = None
         try:
-            policies = dict((await self._registry.snapshot()).policies)
+            snapshot = await self._registry.snapshot()
         except RegistryUnavailableError as error:
-            policies = {}
+            snapshot = EMPTY_SNAPSHOT
             self._report_unavailable(error)
-        for service in self._cluster.list_services():
-            namespace, name = get_namespaced_name(service)
-            with self._errors.isolate(f"MeshService {namespace}/{name}"):
-                spec = self._cluster.get_spec(service)
-                if not self._cluster.is_enabled(namespace) and not self._get_provisioning(service).is_true:
-                    spec = describe_disabled_namespace(namespace)
-                policy = policies.pop(get_service_id(service), None)  # it stays in effect while the spec is invalid
-                if isinstance(spec, Condition):
-                    accepted = ready = spec
-                else:
-                    accepted = ACCEPTED
-                    ready = await self._apply_route(service, spec, policy) or self._get_ready(service, spec)
+
+        policies = {name: self._splits.remove_from(policy) for name, policy in snapshot.policies.items()}
+        services = self._cluster.list_services()
+        for name in policies.keys() - map(get_service_id, services):
+            if self._is_from_this_cluster(policies[name]):
+                policies[name] = None
+        results: list[tuple[KubeObject, Condition, Condition]] = []
+        for service in services:
+            with self._errors.isolate(_describe(service)):
+                results.append((service, *self._apply(service, policies)))
+        route_statuses = self._splits.apply(policies, snapshot, self._errors)
+
+        for name, policy in policies.items():
+            stored = snapshot.policies.get(name)
+            if policy is not stored and (policy and policy_as_json(policy)) != (stored and policy_as_json(stored)):
+                with self._errors.isolate(f"the route policy of {format_service(name)}"):
+                    await self._put_policy(name, policy)
+        for service, accepted, ready in results:
+            with self._errors.isolate(_describe(service)):
+                conditions = {"Accepted": accepted, "Ready": (accepted.is_true and self._unavailable) or ready}
                 access = get_accepted_access(self._cluster, service)
-                await self._cluster.set_status(service, {"Accepted": accepted, "Ready": ready}, acceptedAccess=access)
-        for name, orphan in policies.items():
-            if self._is_from_this_cluster(orphan):
-                await self._put_policy(name, None)
+                await self._cluster.set_status(service, conditions, acceptedAccess=access)
+        # An outdated `observedGeneration` shows that the weights are not in effect yet.
+        for path, version, status in () if self._unavailable else route_statuses:
+            with self._errors.isolate(path):
+                await self._cluster.api.set_status(path, version, status)
         self._errors.flush()
         return RESYNC_INTERVAL_SECONDS
 
-    async def _apply_route(
-        self, service: KubeObject, spec: MeshServiceSpec, old_policy: Policy | None
-    ) -> Condition | None:
-        """Write or remove the service's route policy. Return the reason if that is not possible."""
-        name = get_service_id(service)
-        is_ours = old_policy is not None and self._is_from_this_cluster(old_policy)
+    def _apply(self, service: KubeObject, policies: dict[str, Policy | None]) -> tuple[Condition, Condition]:
+        """Set or remove a MeshService's entry in `policies`, and return its `Accepted` and `Ready` conditions."""
+        name, namespace, spec = (
+            get_service_id(service),
+            service["metadata"]["namespace"],
+            self._cluster.get_spec(service),
+        )
+        if not self._cluster.is_enabled(namespace) and not self._get_provisioning(service).is_true:
+            spec = describe_disabled_namespace(namespace)
+        if isinstance(spec, Condition):  # the last accepted policy stays in effect
+            return spec, spec
+        old_policy = policies.get(name)
+        is_ours = self._is_from_this_cluster(old_policy)
         if spec.route is None and spec.scale is None:
-            if is_ours:
-                await self._put_policy(name, None)
-            return self._unavailable
-        if old_policy is not None and old_policy.managed_by and not is_ours:
-            return Condition(
+            policies[name] = None if is_ours else old_policy
+        elif old_policy is not None and old_policy.managed_by and not is_ours:
+            return ACCEPTED, Condition(
                 False,
                 "RouteConflict",
                 f"the route policy is managed by {old_policy.managed_by}: remove `route` and `scale` from one of the "
                 f"two resources or, if that one no longer exists, run `meshq route clear {format_service(name)} --force`",
             )
-        route = (spec.route or RoutePolicy()).model_copy(update={"scale": spec.scale})
-        policy = route.to_policy(name, now_ms=self._clock.mesh_ms(), previous_policy=old_policy)
-        policy = replace(
-            policy, managed_by=f"MeshService {'/'.join(get_namespaced_name(service))} in cluster {self._cluster.id}"
-        )
-        if old_policy is None or policy_as_json(policy) != policy_as_json(old_policy):
-            await self._put_policy(name, policy)
-        return self._unavailable
+        else:
+            route = (spec.route or RoutePolicy()).model_copy(update={"scale": spec.scale})
+            policy = route.to_policy(name, now_ms=self._clock.mesh_ms(), previous_policy=old_policy)
+            policies[name] = replace(policy, managed_by=_describe(service) + self._cluster.owner_suffix)
+        return ACCEPTED, self._get_ready(service, spec)
 
     def _get_ready(self, service: KubeObject, spec: MeshServiceSpec) -> Condition:
         provisioning = self._get_provisioning(service)
@@ -122,5 +144,9 @@ class ServiceReconciler:
         self._unavailable = Condition(False, "ServerUnavailable", f"waiting for the registry: {error}", True)
         self._errors.add(self._unavailable.message)
 
-    def _is_from_this_cluster(self, policy: Policy) -> bool:
-        return policy.managed_by.endswith(f" in cluster {self._cluster.id}")
+    def _is_from_this_cluster(self, policy: Policy | None) -> bool:
+        return policy is not None and policy.managed_by.endswith(self._cluster.owner_suffix)
+
+
+def _describe(service: KubeObject) -> str:
+    return f"MeshService {'/'.join(get_namespaced_name(service))}"

@@ -544,6 +544,18 @@ def test_route_status_keeps_parents_of_other_controllers_and_drops_own_stale_par
     assert [each["parentRef"]["name"] for each in get_status(translate_yaml(text), "HTTP_ROUTE")["parents"]] == ["edge"]
 
 
+def test_route_of_a_service_is_left_to_the_controller() -> None:
+    text = """
+    HTTP_ROUTE:
+      - metadata: {namespace: shop, name: orders}
+        spec: {parentRefs: [{group: "", kind: Service, name: edge}], rules: [{backendRefs: [{name: absent}]}]}
+        status: {parents: [{controllerName: meshq.io/controller, parentRef: {name: edge}, conditions: []}]}
+    """
+    result = translate_yaml(GATEWAY, text)
+    assert not result.routes
+    assert Kind.HTTP_ROUTE not in [status.kind for status in result.statuses]
+
+
 # --- Ingress ---------------------------------------------------------------------------------------------------------------
 
 INGRESS = """

@@ -47,7 +47,7 @@ rules:
 ---
 {{ include "meshq.clusterRole" $component }}
 rules:
-  - {apiGroups: [""], resources: [namespaces, pods], verbs: [list, watch]}
+  - {apiGroups: [""], resources: [namespaces, pods, services], verbs: [list, watch]}
   # Neither verb reveals a Secret's data. `patch` would, in its response.
   - {apiGroups: [""], resources: [secrets], verbs: [create, update]}
   # Enough to annotate a pod, but not to change its images.
@@ -58,6 +58,8 @@ rules:
   - {apiGroups: [rbac.authorization.k8s.io], resources: [clusterroles], resourceNames: [meshq-controller], verbs: [get]}
   - {apiGroups: [meshq.io], resources: [meshservices], verbs: [list, watch]}
   - {apiGroups: [meshq.io], resources: [meshservices/status], verbs: [patch]}
+  - {apiGroups: [gateway.networking.k8s.io], resources: [httproutes], verbs: [list, watch]}
+  - {apiGroups: [gateway.networking.k8s.io], resources: [httproutes/status], verbs: [patch]}
 {{- if .Values.controller.admissionPolicy }}
 ---
 # RBAC cannot limit `create` and `update` to a name prefix or a type. An update cannot change the type.

@@ -1,0 +1,170 @@
+"""Turns an HTTPRoute whose parent is a Service into that service's `split`. Flagger and Argo Rollouts write such routes.
+
+A route contributes only the `split` to a route policy, and adds itself to `managed_by`, so that a later leader can take
+exactly that part out again.
+"""
+
+from collections.abc import Callable, Iterator
+from dataclasses import replace
+
+from pydantic import ValidationError
+
+from meshq.core.names import format_service
+from meshq.core.registry.instances import Snapshot
+from meshq.core.registry.route_policy import Policy, Subset
+from meshq.core.registry.route_policy_codec import policy_as_json
+from meshq.formats.route_policy import RoutePolicy
+from meshq.kube.controller.cluster import Cluster, ErrorLog, describe_disabled_namespace, format_now, join_service
+from meshq.kube.gateway_api import (
+    ACCEPTED_CONDITION,
+    RESOLVED_REFS_CONDITION,
+    Condition,
+    build_parent_statuses,
+    check_unknown_fields,
+    creation_order_key,
+    rejected_condition,
+    unresolved_condition,
+)
+from meshq.kube.watch import KubeObject, ObjectCache, get_namespaced_name
+
+CONTROLLER_NAME = "meshq.io/controller"
+API_PATH = "/apis/gateway.networking.k8s.io/v1"
+MATCH_ALL = [{"path": {"type": "PathPrefix", "value": "/"}}]
+"""The `matches` that the API server gives a rule without any."""
+ACCEPTED = ACCEPTED_CONDITION._replace(message="the weights apply to the service's calls, jobs and events, on any port")
+
+
+class RouteSplits:
+    """Applies the HTTPRoutes of Services to route policies. `on_change` is called when an object in `caches` changes."""
+
+    def __init__(self, cluster: Cluster, on_change: Callable[[object], None]) -> None:
+        self._cluster = cluster
+        self._routes = ObjectCache(cluster.api, f"{API_PATH}/httproutes", on_change, _select_route)
+        self._services = ObjectCache(
+            cluster.api, "/api/v1/services", on_change, lambda obj: {"selector": obj["spec"].get("selector")}
+        )
+        self.caches = (self._routes, self._services)
+
+    def remove_from(self, policy: Policy) -> Policy | None:
+        """Return the policy without the part from an HTTPRoute of this cluster, or None if nothing else remains."""
+        others, separator, _ = policy.managed_by.partition("HTTPRoute ")
+        if not (separator and policy.managed_by.endswith(self._cluster.owner_suffix)):
+            return policy
+        owner = others and others.removesuffix(" and ") + self._cluster.owner_suffix
+        policy = replace(policy, split=(), managed_by=owner)
+        return None if policy_as_json(policy) == policy_as_json(Policy(policy.service)) else policy
+
+    def apply(
+        self, policies: dict[str, Policy | None], snapshot: Snapshot, errors: ErrorLog
+    ) -> list[tuple[str, str, KubeObject]]:
+        """Add the splits to `policies`. Return the arguments of `set_status` for each route whose status changes."""
+        for (namespace, name), rejected in self._routes.rejected.items():
+            errors.add(f"HTTPRoute {namespace}/{name} is ignored, because {rejected.reason}")
+        updates: list[tuple[str, str, KubeObject]] = []
+        for route in sorted(filter(None, self._routes.objects.values()), key=creation_order_key):
+            namespace, name = get_namespaced_name(route)
+            with errors.isolate(f"HTTPRoute {namespace}/{name}"):
+                parents = build_parent_statuses(
+                    route, CONTROLLER_NAME, self._attach(route, policies, snapshot), format_now()
+                )
+                if parents != ((route.get("status") or {}).get("parents") or []):
+                    path = f"{API_PATH}/namespaces/{namespace}/httproutes/{name}"
+                    updates.append((path, route["metadata"]["resourceVersion"], {"parents": parents}))
+        return updates
+
+    def _attach(
+        self, route: KubeObject, policies: dict[str, Policy | None], snapshot: Snapshot
+    ) -> Iterator[tuple[KubeObject, list[Condition]]]:
+        """Set the split of each parent Service, and yield its parentRef and conditions."""
+        namespace, name = get_namespaced_name(route)
+        owner = f"HTTPRoute {namespace}/{name}{self._cluster.owner_suffix}"
+        split, route_condition, refs_condition = self._translate(route)
+        for ref in filter(_is_service, route["spec"].get("parentRefs") or ()):
+            service = join_service(ref["name"], namespace)
+            if not self._cluster.is_enabled(namespace) and service not in snapshot.services:
+                continue  # the route may be meant for another service mesh
+            policy, stored = policies.get(service) or Policy(service), snapshot.get_policy(service)
+            condition = self._check_parent(ref, namespace, policy, owner)
+            if condition is None and not policy.managed_by.endswith(owner):
+                # A split stays in effect while its route is invalid. Without it, the canary would get a full share.
+                last_split = stored.split if stored.managed_by.endswith(owner) else ()
+                if not last_split and service not in snapshot.services:
+                    message = f"{format_service(service)} has never registered with the mesh: inject its pods"
+                    condition = rejected_condition("NoMatchingParent", message)
+                elif split or last_split:
+                    others = policy.managed_by.replace(self._cluster.owner_suffix, " and ")
+                    policies[service] = replace(policy, split=split or last_split, managed_by=others + owner)
+            yield ref, [condition or route_condition, refs_condition]
+
+    def _check_parent(self, ref: KubeObject, namespace: str, policy: Policy, owner: str) -> Condition | None:
+        """Return the reason why the route `owner` may not set the split in its parent's policy, if there is one."""
+        if not self._cluster.is_enabled(namespace):
+            return rejected_condition("NamespaceNotEnabled", describe_disabled_namespace(namespace).message)
+        if ref.get("namespace", namespace) != namespace:
+            return rejected_condition("UnsupportedValue", "the parent Service must be in the route's namespace")
+        is_foreign = policy.managed_by and not policy.managed_by.endswith(self._cluster.owner_suffix)
+        if is_foreign or (policy.split and not policy.managed_by.endswith(owner)):
+            source = policy.managed_by or "`meshq route set`"
+            return rejected_condition("RouteConflict", f"the service's split is set by {source}: remove one of the two")
+        return None
+
+    def _translate(self, route: KubeObject) -> tuple[tuple[Subset, ...], Condition, Condition]:
+        """Return the route's split, which is empty if it is invalid, and its `Accepted` and `ResolvedRefs` conditions."""
+        refs = [ref for rule in route["spec"].get("rules") or () for ref in rule.get("backendRefs") or ()]
+        namespace = route["metadata"]["namespace"]
+        unresolved = next(filter(None, (self._check_backend(ref, namespace) for ref in refs)), None)
+        errors = [*_check_spec(route["spec"]), *([unresolved.message] if unresolved else ())]
+        if not errors:
+            selectors = [self._services.objects[namespace, ref["name"]]["selector"] for ref in refs]
+            subsets = [
+                {"match": {"labels": selector}, "weight": ref.get("weight", 1)}
+                for ref, selector in zip(refs, selectors, strict=True)
+            ]
+            try:
+                split = RoutePolicy.model_validate({"split": subsets}).to_policy("").split
+                return split, ACCEPTED, RESOLVED_REFS_CONDITION
+            except ValidationError as error:
+                errors = [f"{'.'.join(map(str, item['loc']))}: {item['msg']}" for item in error.errors()]
+        return (), rejected_condition("UnsupportedValue", "; ".join(errors)), unresolved or RESOLVED_REFS_CONDITION
+
+    def _check_backend(self, ref: KubeObject, namespace: str) -> Condition | None:
+        name = ref["name"]
+        if not _is_service({"group": "", "kind": "Service", **ref}):
+            return unresolved_condition("InvalidKind", f"the backend {name} must be a Service")
+        if ref.get("namespace", namespace) != namespace:
+            return unresolved_condition("RefNotPermitted", f"the backend {name} must be in the route's namespace")
+        if rejected := self._services.rejected.get((namespace, name)):
+            return unresolved_condition("BackendNotFound", f"Service {name} is ignored, because {rejected.reason}")
+        if (namespace, name) not in self._services.objects:
+            return unresolved_condition("BackendNotFound", f"there is no Service {name} in {namespace}")
+        if not self._services.objects[namespace, name]["selector"]:
+            return unresolved_condition("BackendNotFound", f"Service {name} needs a selector, to identify its release")
+        return None
+
+
+def _is_service(ref: KubeObject) -> bool:
+    """Return whether a reference names a Service. Linkerd's documentation, and so Flagger's, uses the group `core`."""
+    return ref.get("kind") == "Service" and ref.get("group") in ("", "core")
+
+
+def _select_route(route: KubeObject) -> KubeObject:
+    """Return {} for a route that does not concern the controller, so that it takes no memory and causes no work."""
+    parents = (route.get("status") or {}).get("parents") or ()
+    has_own_status = any(entry["controllerName"] == CONTROLLER_NAME for entry in parents)
+    return route if has_own_status or any(map(_is_service, route["spec"].get("parentRefs") or ())) else {}
+
+
+def _check_spec(spec: KubeObject) -> Iterator[str]:
+    """Yield an error for each part of a route that a split cannot enforce."""
+    # Hostnames apply only to a parent that is a Gateway.
+    is_mesh_only = all(map(_is_service, spec.get("parentRefs") or ()))
+    yield from check_unknown_fields(spec, "parentRefs rules" if is_mesh_only else "parentRefs rules hostnames", "spec")
+    rule, *other_rules = spec.get("rules") or [{}]
+    refs = rule.get("backendRefs") or ()
+    if other_rules or len(refs) != 2:
+        yield "the route of a Service must have one rule with two backends"
+    if (rule.get("matches") or MATCH_ALL) != MATCH_ALL:
+        yield "rules[0].matches is not supported, because the weights apply to all messages: remove it"
+    yield from check_unknown_fields(rule, "name matches backendRefs", "rules[0]")
+    for index, ref in enumerate(refs):
+        yield from check_unknown_fields(ref, "group kind namespace name port weight", f"rules[0].backendRefs[{index}]")
