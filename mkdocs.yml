@@ -114,6 +114,7 @@ nav:
       - Operate:
           - Connect the CLI: how-to/connect-the-cli.md
           - Release a canary: how-to/release-a-canary.md
+          - Automate canaries: how-to/automate-canaries.md
           - Find, inspect and cancel jobs: how-to/operate-jobs.md
           - Find and replay dead letters: how-to/replay-dead-letters.md
           - Autoscale a service: how-to/autoscale.md
