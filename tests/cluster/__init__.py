@@ -41,6 +41,9 @@ test_external_servers.py
     call             test_network_policy_blocks_requests_that_bypass_mesh
     broker-away      test_broker_outage_leaves_pods_in_their_services
 
+test_flagger.py
+    canary           test_flagger_promotes_good_release_and_rolls_back_bad_one
+
 test_helm.py
     helm-install     test_helm_install_spreads_replicas_over_unevenly_filled_nodes
     spread           test_helm_install_spreads_replicas_over_unevenly_filled_nodes

@@ -114,6 +114,7 @@ class Handler(BaseHTTPRequestHandler):
                 Handler.is_healthy = False
             case ["work"]:
                 time.sleep(WORK_SECONDS)
+                status = int(os.environ.get("WORK_STATUS", "200"))
             case ["slow"]:
                 time.sleep(5)
             case ["job", seconds]:

@@ -33,6 +33,7 @@ from tests.cluster.commands import (
     wait_until_empty,
 )
 from tests.cluster.workloads import APP_SOURCE, OUTSIDE, SHOP, make_app, make_app_source, shop
+from tests.support.servers.kubernetes import GATEWAY_API_CRDS
 
 MESHQ = "meshq"
 SERVERS = "servers"
@@ -128,6 +129,23 @@ def deploy_shop() -> None:
     apply(*make_app("shop"), *make_app("orders", replicas=2))
     wait_for_rollouts(SHOP)
     shop.wait_for_call("orders")
+
+
+def install_dev_profile() -> None:
+    kubectl("apply", "-f", "-", stdin=meshq("install", "--profile=dev", *get_chart_options()))
+    enable_injection(SHOP)
+    deploy_shop()
+
+
+def install_crds(definitions: list[Object]) -> None:
+    """Install the CRDs that the cluster lacks. `reset` removes them."""
+    if missing := [mark_owned(crd) for crd in definitions if not find("crd", get_name(crd))]:
+        apply(*missing)
+        kubectl("wait", "--for=condition=Established", "crd", *map(get_name, missing))
+
+
+def install_gateway_api() -> None:
+    install_crds(json.loads(GATEWAY_API_CRDS.read_text()))
 
 
 def get_chart_options(values: Mapping[str, str] | None = None) -> list[str]:

@@ -67,7 +67,6 @@ from tests.cluster.workloads import (
 from tests.fault.call_paths import both_paths
 from tests.support.processes.dev_mesh import meshq_command
 from tests.support.processes.example_mesh import EXAMPLES
-from tests.support.servers.kubernetes import GATEWAY_API_CRDS
 
 MAX_RECOVERY_SECONDS = 15
 """Calls that start this long after the loss of a node must succeed with normal latency."""
@@ -507,18 +506,10 @@ def test_hpa_adds_replica_for_backlog(mesh: None, undo: ExitStack, report: Repor
     report(f"a second replica {time.monotonic() - started:.0f} s after the burst")
 
 
-def install_gateway_api() -> None:
-    """Install the Gateway API CRDs that the cluster lacks. `installations.reset` removes them."""
-    definitions = json.loads(GATEWAY_API_CRDS.read_text())
-    if missing := [installations.mark_owned(crd) for crd in definitions if not find("crd", get_name(crd))]:
-        apply(*missing)
-        kubectl("wait", "--for=condition=Established", "crd", *map(get_name, missing))
-
-
 @pytest.fixture
 def gateway_url(mesh: None, undo: ExitStack) -> str:
     """Enable the gateway, with the Gateway `edge`."""
-    install_gateway_api()
+    installations.install_gateway_api()
     values = {"gateway.enabled": "true", "gateway.kubernetes": "true", "gateway.secretNamespaces": f"{{{SHOP}}}"}
     undo.enter_context(installations.changed_chart(values))
     wait_for_rollouts(MESHQ)
