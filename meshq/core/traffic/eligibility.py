@@ -3,8 +3,9 @@
 Callers apply `Eligibility.may_take` when they appoint a call's holder. An instance applies it to each job and event.
 """
 
-from collections.abc import Iterable, Sequence
+from collections.abc import Iterable, Iterator, Sequence
 from hashlib import blake2b
+from itertools import count
 
 from meshq.core.http import get_header
 from meshq.core.protocol.call import Call
@@ -27,13 +28,21 @@ def order_by_weight(split: Sequence[Subset]) -> Sequence[Subset]:
     return split[::-1] if split and split[1].weight > split[0].weight else split
 
 
-def pick_side(split: Sequence[Subset], key: bytes) -> int:
-    """Return the side whose share includes `key`. If a subset's weight grows, keys move only to it."""
+def pick_side(split: Sequence[Subset], draw: int) -> int:
+    """Return the side whose share includes a 64-bit `draw`. If a subset's weight grows, draws move only to it."""
     if not split:
         return HEAVIER
     first, second = split
-    is_second = hash_key(key) % 2**32 * (first.weight + second.weight) < second.weight * 2**32
+    is_second = draw % 2**64 * (first.weight + second.weight) < second.weight * 2**64
     return HEAVIER if is_second == (second.weight > first.weight) else LIGHTER
+
+
+def generate_draws(seed: bytes) -> Iterator[int]:
+    """Return draws for `pick_side` that follow the weights closely even over few messages.
+
+    Multiples of the golden ratio are evenly spread, and line up with no periodic pattern (Knuth, TAOCP vol. 3, 6.4).
+    """
+    return count(hash_key(seed), 0x9E3779B97F4A7C15)
 
 
 def hash_key(key: bytes) -> int:

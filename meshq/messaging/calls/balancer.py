@@ -31,7 +31,7 @@ class Restriction(NamedTuple):
     """What limits the instances that may take a call."""
 
     selector: Selector | None = None
-    split_key: bytes = b""
+    draw: int = 0
     """Selects the side of a split."""
     session: bytes = b""
 
@@ -144,7 +144,7 @@ class Balancer:
         if target in self._list_ready(topic) or (restriction.session and self._list_peers(topic, restriction, now)):
             return target in self.list_eligible(topic, restriction, now)
         eligibility = self._build_eligibility(topic, now)
-        side = pick_side(eligibility.split, restriction.split_key)
+        side = pick_side(eligibility.split, restriction.draw)
         return eligibility.may_take(target.instance, restriction.selector, side)
 
     def _list_peers(self, topic: str, restriction: Restriction, now: float) -> list[Target]:
@@ -152,7 +152,7 @@ class Balancer:
         if restriction is UNRESTRICTED:
             return ready
         if selector is None:
-            side = pick_side(self._snapshot.get_policy(topic.partition(".")[0]).split, restriction.split_key)
+            side = pick_side(self._snapshot.get_policy(topic.partition(".")[0]).split, restriction.draw)
         if (peers := self._peers.get((topic, selector, side))) is None:
             eligibility = self._build_eligibility(topic, now)
             peers = self._peers[topic, selector, side] = [

@@ -29,7 +29,7 @@ from meshq.core.registry.instances import InstanceState, is_in_panic_mode
 from meshq.core.registry.load_reports import OutboundStats
 from meshq.core.registry.request_stats import add_sample
 from meshq.core.streams import BodyStream
-from meshq.core.traffic.eligibility import get_session
+from meshq.core.traffic.eligibility import generate_draws, get_session, hash_key
 from meshq.core.traffic.limits import MAX_BATCH_CALLS, request_too_large
 from meshq.core.traffic.load_shedding import LoadShedder
 from meshq.core.traffic.routing import check_selector, explain_unroutable
@@ -109,6 +109,7 @@ class RequestReplyClient:
         self._deadlines = DeadlineTimer(sender.clock, self._calls, self._on_deadline)
         self._call_counts = CallCounts()
         self._numbers = count(1 + (int.from_bytes(sender.random_bytes(8)) >> (64 - NUMBER_BITS)))
+        self._draws = generate_draws(sender.instance.encode())
         self._balancer = Balancer(sender.snapshots, sender.metrics)
         self.inbox = Inbox(sender, self._calls, self._balancer, self._on_room)
         # Under load the batcher lingers, because fuller messages are less work for the broker.
@@ -186,8 +187,9 @@ class RequestReplyClient:
             return UNRESTRICTED
         policy = self._sender.snapshots.snapshot.get_policy(call.address.service)
         session = get_session(policy.affinity, call, self._sender.instance)
-        split_key = (policy.sticky and get_header(call.headers, policy.sticky.encode())) or session
-        return Restriction(call.address.selector if route.selector else None, split_key or message.id.encode(), session)
+        sticky_value = (policy.sticky and get_header(call.headers, policy.sticky.encode())) or session
+        draw = hash_key(sticky_value) if sticky_value else next(self._draws)
+        return Restriction(call.address.selector if route.selector else None, draw, session)
 
     def send(self, call: PendingCall) -> Awaitable[HttpResponse]:
         """Admit a call, and return its coroutine, which must be awaited. Cancelling its task cancels the call.

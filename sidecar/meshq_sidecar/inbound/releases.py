@@ -16,7 +16,7 @@ from meshq.core.protocol import dead_letters
 from meshq.core.protocol.topology import is_broadcast_queue
 from meshq.core.registry.instances import EMPTY_SNAPSHOT, Instance, InstanceState
 from meshq.core.registry.route_policy import Subset
-from meshq.core.traffic.eligibility import HEAVIER, LIGHTER, Eligibility, get_side, pick_side
+from meshq.core.traffic.eligibility import HEAVIER, LIGHTER, Eligibility, generate_draws, get_side, hash_key, pick_side
 from meshq.core.traffic.routing import MAX_SELECTOR_MISSES, TERMINATING_STATES
 from meshq.interfaces import Clock, Metrics
 from meshq.messaging.sender import SnapshotSource
@@ -46,6 +46,7 @@ class ReleaseRouter:
         self._snapshots = snapshots
         self._get_instance = get_instance
         self._service = get_instance().service
+        self._draws = generate_draws(get_instance().id.encode())
         self._clock = clock
         self._metrics = metrics
         self._counters = counters
@@ -77,11 +78,13 @@ class ReleaseRouter:
         source, selector = message.source, message.selector
         if selector is None and not (self.split and source.split_queue in self.split_queues):
             return inner(message)
-        request, peers = message.request, self._get_peers(source)
-        sticky = self._snapshot.get_policy(self._service).sticky
-        # A retry draws again, so that a broken canary rarely gets all attempts of a message.
-        key = (sticky and get_header(request.headers, sticky.encode())) or f"{request.id}{request.attempt}".encode()
-        side = pick_side(peers.eligibility.split, key)
+        peers, sticky = self._get_peers(source), self._snapshots.snapshot.get_policy(self._service).sticky
+        if sticky and (value := get_header(message.request.headers, sticky.encode())):
+            side = pick_side(peers.eligibility.split, hash_key(value))
+        elif source.queue == source.split_queue:
+            side = LIGHTER
+        else:  # a retry draws again, so a broken canary rarely gets all attempts of a message
+            side = pick_side(peers.eligibility.split, next(self._draws))
         if peers.eligibility.may_take(self._get_instance(), selector, side):
             return inner(message)
         return asyncio.sleep(0, self._pass_on(message, peers, side))

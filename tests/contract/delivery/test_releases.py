@@ -70,7 +70,7 @@ async def test_canary_gets_its_share_of_2000_messages(harness: Harness, kind: st
 
     await harness.until(lambda: len(mesh.count(mesh.pods)) == 2000)
     assert mesh.count(mesh.pods).total() == 2000
-    assert 140 <= mesh.count(mesh.pods[1:]).total() <= 260  # 4.5 standard deviations
+    assert 160 <= mesh.count(mesh.pods[1:]).total() <= 240
 
 
 async def test_weight_changes_rollback_and_promotion_under_load_lose_and_duplicate_nothing(harness: Harness) -> None:

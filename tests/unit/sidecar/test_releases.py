@@ -69,10 +69,10 @@ async def test_canary_gets_its_weight_of_a_backlog_whatever_its_replica_count(ha
     web = await harness.start_client("web")
     await set_split(harness, 20)
 
-    await send(web, kind, 200)
+    await send(web, kind, 50)
 
-    await wait_for_total(harness, pods, 200)
-    assert 15 <= sum(count_requests(pods[1:])) <= 70  # more than four standard deviations
+    await wait_for_total(harness, pods, 50)
+    assert 8 <= sum(count_requests(pods[1:])) <= 12
     assert {request.attempt for pod in pods for request in pod.app.requests} == {1}
 
 
