@@ -178,17 +178,17 @@ def test_access_policy_file_works_beside_controller(mesh: None, undo: ExitStack)
         "namespace": SHOP,
         "broker": f"amqps://meshq-rabbitmq.{MESHQ}",
         "registry": f"rediss://meshq-redis.{MESHQ}",
-        "services": {"ledger": {"calls": "*"}},
+        "services": {"archive": {"calls": "*"}},
     }
     command = ("exec", "--stdin", "-n", MESHQ, "deployment/meshq-control", "--", "meshq", "policy")
     kubectl(*command, "apply", "-", stdin=json.dumps(policy))
     kubectl("apply", "-f", "-", stdin=kubectl(*command, "render", "-", stdin=json.dumps(policy)))
-    credentials = find("secret/meshq-ledger", "-n", SHOP)["data"]
+    credentials = find("secret/meshq-archive", "-n", SHOP)["data"]
 
-    deploy(undo, *make_app("ledger"))
+    deploy(undo, *make_app("archive"))
 
-    assert Client(SHOP, "ledger").wait_for_call("orders").json()["caller"] == "ledger"
-    assert find("secret/meshq-ledger", "-n", SHOP)["data"] == credentials
+    assert Client(SHOP, "archive").wait_for_call("orders").json()["caller"] == "archive"
+    assert find("secret/meshq-archive", "-n", SHOP)["data"] == credentials
 
 
 # --- Injected workloads -----------------------------------------------------------------------------------------------
