@@ -45,6 +45,7 @@ EXAMPLES = {
         "pause orders-7d9f-k3m2qa --for 10m --reason 'new disk'",
         "pause orders --reason migration",
         "pause orders@2",
+        "pause orders@2.4.3",
     ),
     "resume": ("resume orders-7d9f-k3m2qa",),
     "drain": ("drain orders-7d9f-k3m2qa --wait",),

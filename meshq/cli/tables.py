@@ -171,7 +171,8 @@ def _format_version_note(row: dict[str, Any]) -> str:
         "current" if is_current else "",
         f"the weight is for all of {format_topic(row['topic'])}" if shares_topic else "",
     )
-    addresses = (name, f"{name}@{row['version'].partition('.')[0]}")
+    selectors = (row["version"], row["version"].partition("+")[0], row["version"].partition(".")[0])
+    addresses = (name, *(f"{name}@{selector}" for selector in selectors))
     pauses = [_format_pause(pause, None) for pause in service.get("pauses", ()) if pause["address"] in addresses]
     return "; ".join(filter(None, (*pauses, *notes)))
 

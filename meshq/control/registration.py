@@ -22,7 +22,6 @@ from meshq.core.registry.instances import (
     InstanceState,
     Snapshot,
     last_ending_pause,
-    select_pauses,
     visible_state,
 )
 from meshq.interfaces import FencedError
@@ -113,9 +112,7 @@ async def _renew_lease(
     except FencedError:
         return None
     now_ms = heartbeat.now_ms
-    service_pauses = select_pauses(
-        cache.snapshot.pauses.get(existing_instance.service, ()), existing_instance.pausable_majors
-    )
+    service_pauses = existing_instance.select_pauses(cache.snapshot.pauses.get(existing_instance.service, ()))
     state = visible_state(
         requested_instance.state,
         last_ending_pause((existing_instance.pause, *service_pauses.values())),

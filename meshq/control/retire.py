@@ -118,9 +118,9 @@ class VersionRetirer:
     async def _end_pauses(self, retired_version: ServiceMajor) -> None:
         """End the pauses of a retired version, and of a service that is gone, so that no later deployment gets them."""
         snapshot, service = await self.registry_cache.fetch(), retired_version.service
-        for major in select_pauses(snapshot.pauses.get(service, ()), [retired_version.major]):
-            if major is not None or service not in snapshot.services:
-                await self.registry_cache.registry.resume_service(service, major)
+        for selector in select_pauses(snapshot.pauses.get(service, ())):
+            if service not in snapshot.services or selector.partition(".")[0] == str(retired_version.major):
+                await self.registry_cache.registry.resume_service(service, selector)
 
     async def retire(
         self, version: ServiceMajor, min_idle_ms: int = DEFAULT_IDLE_MS, *, force: bool = False

@@ -127,15 +127,15 @@ class Registry(Protocol):
             False if the instance is unknown.
         """
 
-    async def pause_service(self, service: str, major: int | None, reason: str, duration_ms: int | None) -> None:
-        """Start or replace the pause of a major version or, if `major` is None, of the whole service.
+    async def pause_service(self, service: str, selector: str, reason: str, duration_ms: int | None) -> None:
+        """Start or replace the pause of a major version (`1`), a release (`1.4.3`) or the whole service ("").
 
         It is independent of all other pauses, and applies to every instance, including those that register later. The
         revision increases now, and again when the pause expires. A `duration_ms` of None lasts until `resume_service`.
         """
 
-    async def resume_service(self, service: str, major: int | None) -> None:
-        """End the pause that `pause_service` started with the same `major`."""
+    async def resume_service(self, service: str, selector: str) -> None:
+        """End the pause that `pause_service` started with the same `selector`."""
 
     async def get_service_pauses(self, service: str) -> Sequence[ServicePause]:
         """Return one service's entry of `Snapshot.pauses`, without the cost of a snapshot."""

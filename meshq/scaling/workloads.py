@@ -34,7 +34,7 @@ class Workload(NamedTuple):
     is_primary: bool = True
     """Whether work that belongs to the whole service, such as its durable calls' results, counts for this workload."""
     is_paused: bool = False
-    """Whether an operator has paused the service, or a major version that this workload serves."""
+    """Whether an operator has paused the service, a major version that this workload serves, or all its releases."""
 
 
 def list_workloads(snapshot: Snapshot) -> list[Workload]:
@@ -65,6 +65,7 @@ def _list_service_workloads(
             if serving_major == major
         )
         majors = {major, *(served for served, serving in serving_majors.items() if serving == major)}
+        is_paused = bool(select_pauses(pauses, majors.union(*(instance.majors for instance in instances))))
         yield Workload(
             service.name,
             major,
@@ -73,7 +74,7 @@ def _list_service_workloads(
             instances,
             served_topics,
             major == primary_major,
-            bool(select_pauses(pauses, majors.union(*(instance.majors for instance in instances)))),
+            is_paused or (bool(instances) and all(instance.select_pauses(pauses) for instance in instances)),
         )
 
 

@@ -142,24 +142,24 @@ class EmbeddedRegistry:
     async def resume(self, service: str, instance: str, generation: int | None) -> bool:
         return self._set_pause(service, instance, None, generation)
 
-    async def pause_service(self, service: str, major: int | None, reason: str, duration_ms: int | None) -> None:
+    async def pause_service(self, service: str, selector: str, reason: str, duration_ms: int | None) -> None:
         until_ms = None if duration_ms is None else self._apply_due_changes() + duration_ms
-        self._set_service_pause(service, major, Pause(reason, until_ms))
+        self._set_service_pause(service, selector, Pause(reason, until_ms))
 
-    async def resume_service(self, service: str, major: int | None) -> None:
-        self._set_service_pause(service, major, None)
+    async def resume_service(self, service: str, selector: str) -> None:
+        self._set_service_pause(service, selector, None)
 
     async def get_service_pauses(self, service: str) -> Sequence[ServicePause]:
         self._apply_due_changes()
         return self._pauses.get(service, ())
 
-    def _set_service_pause(self, service: str, major: int | None, pause: Pause | None, updated_ms: int = 0) -> None:
+    def _set_service_pause(self, service: str, selector: str, pause: Pause | None, updated_ms: int = 0) -> None:
         """Store a pause record. `updated_ms` is the original time of a restored record, or 0 for a new one."""
         now = self._apply_due_changes()
-        records = {record.major: record for record in self._pauses.get(service, ())}
-        stored_ms = records[major].updated_ms if major in records else 0
+        records = {record.selector: record for record in self._pauses.get(service, ())}
+        stored_ms = records[selector].updated_ms if selector in records else 0
         if (updated_ms := updated_ms or max(now, stored_ms + 1)) > stored_ms:
-            self._pauses[service] = tuple({**records, major: ServicePause(major, pause, updated_ms)}.values())
+            self._pauses[service] = tuple({**records, selector: ServicePause(selector, pause, updated_ms)}.values())
             self._note_change()
 
     @property

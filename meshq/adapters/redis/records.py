@@ -23,13 +23,14 @@ from meshq.core.registry.instances import (
 )
 from meshq.core.registry.route_policy import Policy
 from meshq.core.registry.route_policy_codec import decode_policy, policy_as_json
+from meshq.core.selectors import parse_selector
 from meshq.core.subscriptions import records
 from meshq.core.subscriptions.records import SubscriptionRecord
 
 CURRENT_VERSION_FLAGS = {"asleep": "scaled_to_zero", "chosen": "pinned"}
 """Maps each flag name stored in Redis to the corresponding boolean field of `CurrentVersionRecord`."""
 WHOLE_SERVICE = "all"
-"""The field of the hash `pauses` for the pause of the whole service. The other fields are major versions."""
+"""The field of the hash `pauses` for the pause of the whole service. The other fields are major versions or releases."""
 MAX_INSTANCE_RECORD_BYTES, MAX_SUBSCRIPTION_BYTES = 16 * 1024, 256 * 1024
 """The limits for one record, which can take 60 times its size once it is parsed."""
 NO_METADATA: Mapping[str, str] = MappingProxyType({})
@@ -303,7 +304,7 @@ def decode_service_pause(field: bytes, packed: bytes, now_ms: int) -> ServicePau
     """Decode an entry of the hash `pauses`. A malformed entry can raise any exception."""
     content, scope = _unpack_map(packed), field.decode()
     return ServicePause(
-        None if scope == WHOLE_SERVICE else parse_major(scope),
+        "" if scope == WHOLE_SERVICE else parse_selector(scope).text,
         _decode_pause(content) if "reason" in content else None,
         parse_int(content["updated"]),
     ).without_expired(now_ms)

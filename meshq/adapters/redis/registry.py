@@ -187,19 +187,19 @@ class RedisRegistry:
     async def resume(self, service: str, instance: str, generation: int | None) -> bool:
         return await self._update_instance("resume", service, instance, generation)
 
-    async def pause_service(self, service: str, major: int | None, reason: str, duration_ms: int | None) -> None:
-        await self._put_pause(service, major, Pause(reason), duration_ms=duration_ms)
+    async def pause_service(self, service: str, selector: str, reason: str, duration_ms: int | None) -> None:
+        await self._put_pause(service, selector, Pause(reason), duration_ms=duration_ms)
 
-    async def resume_service(self, service: str, major: int | None) -> None:
-        await self._put_pause(service, major, None)
+    async def resume_service(self, service: str, selector: str) -> None:
+        await self._put_pause(service, selector, None)
 
     async def get_service_pauses(self, service: str) -> Sequence[ServicePause]:
         return await self._snapshot_reader.read_pauses(service)
 
     async def _put_pause(
-        self, service: str, major: int | None, pause: Pause | None, updated_ms: int = 0, duration_ms: int | None = None
+        self, service: str, selector: str, pause: Pause | None, updated_ms: int = 0, duration_ms: int | None = None
     ) -> None:
-        scope = records.WHOLE_SERVICE if major is None else major
+        scope = selector or records.WHOLE_SERVICE
         args = (scope, records.encode_pause(pause), "" if duration_ms is None else duration_ms, updated_ms or "")
         await self._update_service("put_pause", service, self._keys.service_and_policy_keys(service), *args)
 

@@ -24,7 +24,7 @@ from meshq.cli.targets import (
     resolve_target,
 )
 from meshq.core.diagnostics.findings import suggest_name
-from meshq.core.names import format_service, format_topic, split_namespace
+from meshq.core.names import format_service, format_topic, parse_major_or_release, split_namespace
 from meshq.core.units import parse_duration_ms, pluralize
 
 if TYPE_CHECKING:
@@ -51,7 +51,7 @@ InstancesArgument = Annotated[
     str,
     typer.Argument(
         metavar="INSTANCE|SERVICE",
-        help="Instance ID, as shown by `meshq instances`, or a service or major version: orders or orders@2.",
+        help="Instance ID, as shown by `meshq instances`, or a service or version: orders, orders@2 or orders@2.4.3.",
         callback=make_validator(_validate_instance_id),
     ),
 ]
@@ -82,8 +82,9 @@ def pause(
     A paused instance stays registered and finishes its in-flight messages, but receives no new ones. The pause ends
     after the --for duration or with `meshq resume`; the app itself cannot end it.
 
-    The pause of a version or a service also applies to instances that start later, and the autoscaler keeps the replica
-    count while it lasts. An instance receives messages only while neither it, its version nor its service is paused.
+    The pause of a version or a service also applies to instances that start later. The autoscaler keeps the replica
+    count while it lasts, unless another release of the major version is running. An instance receives messages only
+    while neither it, its version nor its service is paused.
     """
     body = {key: value for key, value in (("reason", reason), ("for", duration)) if value is not None}
     status = _send_pause_command(control, name, service, namespace, "pause", body)
@@ -149,12 +150,16 @@ def _send_pause_command(
             return _send_command(mesh_client, name, command, _find_service(mesh_client, name, service, namespace), body)
         services = fetch_majors(mesh_client)
         names = {text for each in services for text in (format_service(each), split_namespace(each)[0])}
-        if format_topic(name).partition("@")[0] not in names:
+        service_name, at_sign, selector = format_topic(name).partition("@")
+        if service_name not in names:
             place = f" in the namespace {namespace}" if namespace else ""
             suggestion = suggest_name(name, [*names, *instance_ids])
             exit_with_error(EXIT_FAILURE, f"there is no instance or service {name!r}{place}{suggestion}")
-        target = find_namespace(parse_target(name).within(namespace), services)
-        return request_json(mesh_client, build_request("POST", f"/v1/services/{target}/{command}", body))
+        make_validator(parse_major_or_release)(selector if at_sign else None)
+        target = find_namespace(parse_target(service_name).within(namespace), services)
+        return request_json(
+            mesh_client, build_request("POST", f"/v1/services/{target}{at_sign}{selector}/{command}", body)
+        )
 
 
 def _fetch_instances(mesh_client: client.MeshClient, namespace: str | None) -> list[dict[str, Any]]:

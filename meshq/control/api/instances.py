@@ -1,7 +1,7 @@
 """Endpoints that list services and instances, pause and resume them, and drain an instance.
 
-The pauses of an instance, of a major version and of a service are independent: an instance consumes messages only while
-none applies to it. An instance cannot resume itself from an operator's pause.
+The pauses of an instance, a release, a major version and a service are independent: an instance consumes messages only
+while none applies to it. An instance cannot resume itself from an operator's pause.
 """
 
 from contextlib import suppress
@@ -18,8 +18,8 @@ from meshq.control.api.parameters import (
     Paging,
     ServiceFilter,
     ServiceName,
-    ServiceOrVersion,
-    parse_service_or_version,
+    ServiceOrRelease,
+    parse_service_or_release,
     seconds_or_duration_field,
 )
 from meshq.control.api.routers import change_router, error_responses, read_router
@@ -31,7 +31,7 @@ from meshq.core.errors import Code, problem_error
 from meshq.core.names import format_service
 from meshq.core.registry import views
 from meshq.core.registry.instance_updates import MAX_REASON_LENGTH
-from meshq.core.registry.instances import Instance, InstanceState, ServiceRecord, select_pauses
+from meshq.core.registry.instances import Instance, InstanceState, ServicePause, ServiceRecord, select_pauses
 from meshq.formats.model import StrictModel
 
 MAX_REPORT_AGE_SECONDS = 1.0
@@ -52,7 +52,7 @@ class NoOptions(StrictModel):
 
 
 class PauseOptions(StrictModel):
-    """Options for pausing an instance, a major version or a service."""
+    """Options for pausing an instance, a version or a service."""
 
     reason: Annotated[str, Field(max_length=MAX_REASON_LENGTH), AfterValidator(_check_reason)] | None = None
     """The reason for the pause, as one line of printable text."""
@@ -101,34 +101,39 @@ async def get_instance(instance: str, mesh: Mesh, service: ServiceFilter = None)
 
 
 @change_router.post("/v1/services/{address}/pause", response_model=models.PauseStatus, responses=error_responses(404))
-async def pause_service(address: ServiceOrVersion, mesh: Mesh, options: PauseOptions | None = None) -> Any:
-    """Pause a service or a major version, including instances that start later. Replaces its earlier pause."""
-    (service, major), options = parse_service_or_version(address), options or PauseOptions.model_validate({})
+async def pause_service(address: ServiceOrRelease, mesh: Mesh, options: PauseOptions | None = None) -> Any:
+    """Pause a service, a major version or a release, including instances that start later. Replaces its earlier pause."""
+    (service, major, _), options = parse_service_or_release(address), options or PauseOptions.model_validate({})
     resolve_majors(await mesh.registry_cache.fetch(), service, major)
-    await mesh.registry_cache.registry.pause_service(service, major, options.reason or "", options.for_ms)
+    selector = address.partition("@")[2]
+    await mesh.registry_cache.registry.pause_service(service, selector, options.reason or "", options.for_ms)
     return await _fetch_pause_status(mesh, address)
 
 
 @change_router.post("/v1/services/{address}/resume", response_model=models.PauseStatus, responses=error_responses(404))
-async def resume_service(address: ServiceOrVersion, mesh: Mesh, _: NoOptions | None = None) -> Any:
-    """End the pause of exactly this service or major version. The response lists the pauses that still apply."""
-    (service, major), snapshot = parse_service_or_version(address), await mesh.registry_cache.fetch()
-    if major not in select_pauses(snapshot.pauses.get(service, ())):
+async def resume_service(address: ServiceOrRelease, mesh: Mesh, _: NoOptions | None = None) -> Any:
+    """End the pause of exactly this address. The response lists the pauses that still apply."""
+    (service, major, _release), snapshot = parse_service_or_release(address), await mesh.registry_cache.fetch()
+    selector = address.partition("@")[2]
+    if selector not in select_pauses(snapshot.pauses.get(service, ())):
         resolve_majors(snapshot, service, major)
-    await mesh.registry_cache.registry.resume_service(service, major)
+    await mesh.registry_cache.registry.resume_service(service, selector)
     return await _fetch_pause_status(mesh, address)
 
 
 async def _fetch_pause_status(mesh: ControlledMesh, address: str) -> dict[str, Any]:
-    (service, major), snapshot = parse_service_or_version(address), await mesh.registry_cache.fetch()
+    (service, major, release), snapshot = parse_service_or_release(address), await mesh.registry_cache.fetch()
     pauses = snapshot.pauses.get(service, ())
+    scope = ServicePause(address.partition("@")[2], None, 0)
     return {
         "address": address,
-        "pauses": views.service_pauses_as_json(service, pauses, None if major is None else [major]),
+        "pauses": views.service_pauses_as_json(
+            service, select_pauses(pauses, None if major is None else [major], release)
+        ),
         "instances": [
             views.instance_as_json(instance, pauses)
             for instance in snapshot.services.get(service, ServiceRecord(service, {})).instances
-            if instance.state is InstanceState.PAUSED and major in (None, *instance.pausable_majors)
+            if instance.state is InstanceState.PAUSED and scope.covers(instance.majors, instance.version)
         ],
     }
 

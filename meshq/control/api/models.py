@@ -48,14 +48,14 @@ class RestartedReplica(_Model):
 
 
 class Pause(_Model):
-    """An active pause of an instance, a major version or a service."""
+    """An active pause of an instance, a version or a service."""
 
     reason: str
     until: Timestamp | None
     """When the pause expires. Null if it lasts until it is resumed."""
     by: Literal["operator", "self"] | None = optional_field()
     address: str | None = optional_field()
-    """The paused service or major version, such as `orders` or `orders@2`. Absent for the pause of one instance."""
+    """What is paused, such as `orders`, `orders@2` or `orders@2.4.3`. Absent for the pause of one instance."""
 
 
 class NotReadyReason(_Model):
@@ -118,7 +118,7 @@ class Service(_Model):
     weights: dict[str, int] | None = optional_field()
     """The route policy's weights by major version, if it has any. They take precedence over `current`."""
     pauses: list[Pause] | None = optional_field()
-    """The pauses of the service and of its major versions, if there are any."""
+    """The pauses of the service and of its versions, if there are any."""
     panic: bool | None = optional_field()
     """Present if all instances are unhealthy (panic mode)."""
 
@@ -130,11 +130,11 @@ class ServiceWithInstances(Service):
 
 
 class PauseStatus(_Model):
-    """The pauses that apply to a service or a major version."""
+    """The pauses that apply to a service, a major version or a release."""
 
     address: str
     pauses: list[Pause]
-    """The pauses of the service and of its major versions that affect `address`."""
+    """The pauses of the service and of its versions that affect `address`."""
     instances: list[Instance]
     """The instances of `address` that are paused, for any reason."""
 

@@ -184,6 +184,21 @@ Paging = Annotated[Paginator, Depends(_get_paginator)]
 ServiceOrVersion = Annotated[
     str, string_param(f"{SERVICE_PATTERN}(@{MAJOR_PATTERN})?", examples=["orders", "orders@2"])
 ]
+ServiceOrRelease = Annotated[
+    str,
+    string_param(
+        f"{SERVICE_PATTERN}(@({MAJOR_PATTERN}|{names.SEMVER_PATTERN}))?",
+        examples=["orders", "orders@2", "orders@2.4.3"],
+    ),
+]
+
+
+def parse_service_or_release(text: str) -> tuple[str, int | None, names.Version | None]:
+    """Return the service, the major version and the release of `orders`, `orders@2` or `orders@2.4.3`."""
+    service, at_sign, selector = text.partition("@")
+    with as_problem_error(Code.BAD_ADDRESS):
+        major, release = names.parse_major_or_release(selector) if at_sign else (None, None)
+        return names.parse_service(service), major, release
 
 
 def parse_service_or_version(text: str) -> tuple[str, int | None]:

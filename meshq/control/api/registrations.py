@@ -26,7 +26,6 @@ from meshq.core.registry.instances import (
     InstanceLoad,
     InstanceState,
     last_ending_pause,
-    select_pauses,
 )
 from meshq.formats.model import StrictModel
 from meshq.formats.types import integer, number_range_pattern
@@ -160,7 +159,7 @@ async def register_instance(
     )
     registered_instance, now_ms, is_new = await registration.register(mesh.registry_cache, requested_instance)
     response.status_code = 201 if is_new else 200
-    service_pauses = select_pauses(mesh.registry_cache.snapshot.pauses.get(service, ()), [body.version.major])
+    service_pauses = registered_instance.select_pauses(mesh.registry_cache.snapshot.pauses.get(service, ()))
     pause = last_ending_pause((registered_instance.commands.pause, *service_pauses.values()))
     return {
         "id": instance,

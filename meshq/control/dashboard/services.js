@@ -149,11 +149,11 @@ function drawDependencies(name) {
   ];
 }
 
-// Returns a function that draws a Pause or Resume button for the service and, if it has several, each major version.
+// Returns a function that draws a Pause or Resume button for the service and, if it has several, each version.
 function pauseControls(render, name, onChange) {
   let error = "";
   const sendCommand = async (address, command) => {
-    const text = "Running and future instances receive no new messages, and the autoscaler keeps the replica count.";
+    const text = "Running and future instances finish their in-flight messages and receive no new ones.";
     const options = command === "pause" ? await promptForPauseOptions(address, text) : {};
     if (options === null) return;
     try {
@@ -168,12 +168,13 @@ function pauseControls(render, name, onChange) {
   return ({ versions, pauses = [] }) => {
     const paused = pauses.map(({ address }) => address);
     const majors = new Set(versions.map(({ version }) => `${name}@${parseInt(version, 10)}`));
+    const releases = versions.length > majors.size ? versions.map(({ version }) => `${name}@${version}`) : [];
     const drawButton = (address) => {
       const [command, label] = paused.includes(address) ? ["resume", "Resume"] : ["pause", "Pause"];
       return [h("button", { type: "button", onclick: () => sendCommand(address, command) }, `${label} ${address}`), " "];
     };
     return [
-      h("p", null, [...new Set([name, ...(majors.size > 1 ? majors : []), ...paused])].map(drawButton)),
+      h("p", null, [...new Set([name, ...(majors.size > 1 ? majors : []), ...releases, ...paused])].map(drawButton)),
       error && h("p.error", { role: "alert" }, error),
     ];
   };

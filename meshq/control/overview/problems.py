@@ -342,7 +342,7 @@ def _pause_problem(service: str, pause: Record, overview: Overview) -> MeshProbl
     sentences = (
         pause["reason"] and f"Reason: {pause['reason']}",
         f"The pause ends at {pause['until']}" if pause["until"] else "The pause has no time limit",
-        "" if None in counts else _format_waiting(sum(counts), "message"),
+        "" if None in counts or not counts else _format_waiting(sum(counts), "message"),
     )
     return MeshProblem(
         f"paused:{address}",

@@ -23,6 +23,7 @@ from typing import NamedTuple
 
 from meshq.core.names import Version
 from meshq.core.registry.route_policy import Policy
+from meshq.core.selectors import parse_selector
 from meshq.core.subscriptions.model import SubscriptionDeclaration
 
 LEASE_TTL_MS = 15_000
@@ -82,10 +83,10 @@ class Pause(NamedTuple):
 
 
 class ServicePause(NamedTuple):
-    """An operator's pause of a service or of one major version. It also applies to instances that start later."""
+    """An operator's pause of a service, a major version or a release. It also applies to instances that start later."""
 
-    major: int | None
-    """The paused major version, or None for the whole service."""
+    selector: str
+    """The paused major version (`1`) or release (`1.4.3`), or "" for the whole service."""
     pause: Pause | None
     """None once the pause has ended. The record stays, so that no cached copy restores the pause after a data loss."""
     updated_ms: int
@@ -94,12 +95,18 @@ class ServicePause(NamedTuple):
     def without_expired(self, now_ms: int) -> "ServicePause":
         return self if self.pause is None or self.pause.is_active(now_ms) else self._replace(pause=None)
 
+    def covers(self, majors: Collection[int], version: Version | None) -> bool:
+        if not self.selector:
+            return True
+        selector = parse_selector(self.selector)
+        return selector.major in majors or (version is not None and selector.matches(version))
 
-def select_pauses(records: Iterable[ServicePause], majors: Collection[int] | None = None) -> dict[int | None, Pause]:
-    """Return the pauses that affect any of `majors` (default: all), by major version; None is the whole service."""
-    return {
-        major: pause for major, pause, _ in records if pause and (majors is None or major is None or major in majors)
-    }
+
+def select_pauses(
+    records: Iterable[ServicePause], majors: Collection[int] | None = None, version: Version | None = None
+) -> dict[str, Pause]:
+    """Return the active pauses by selector: all, or only those that cover one of `majors` or the release `version`."""
+    return {r.selector: r.pause for r in records if r.pause and (majors is None or r.covers(majors, version))}
 
 
 def last_ending_pause(pauses: Iterable[Pause | None]) -> Pause | None:
@@ -146,10 +153,9 @@ class Instance:
     holds_policy: bool = False
     """Whether it had a route policy for its service when it registered. This reveals a policy that the registry lost."""
 
-    @property
-    def pausable_majors(self) -> tuple[int, ...]:
-        """The major versions whose pause applies to this instance: its own, and all that it serves."""
-        return (self.version.major, *self.majors)
+    def select_pauses(self, records: Iterable[ServicePause]) -> dict[str, Pause]:
+        """Return the active pauses of its service, its release, and its own and served major versions."""
+        return select_pauses(records, self.majors, self.version)
 
 
 class CurrentVersionRecord(NamedTuple):
@@ -194,7 +200,7 @@ class ServiceRecord:
             return self
         instances = (
             replace(i, state=InstanceState.PAUSED)
-            if i.state not in (InstanceState.DOWN, InstanceState.DRAINING) and select_pauses(records, i.pausable_majors)
+            if i.state not in (InstanceState.DOWN, InstanceState.DRAINING) and i.select_pauses(records)
             else i
             for i in self.instances
         )
@@ -240,7 +246,7 @@ class Snapshot:
     self_preservation: bool = False
     """Whether evictions are suspended because many leases expired together. Those instances stay `suspect`."""
     pauses: Mapping[str, tuple[ServicePause, ...]] = field(default_factory=lambda: MappingProxyType({}))
-    """The pauses of each service and its major versions, including those that have ended (see `select_pauses`)."""
+    """The pauses of each service and its versions, including those that have ended (see `select_pauses`)."""
 
     @cached_property
     def instance_count(self) -> int:

@@ -184,7 +184,7 @@ def _with_newer_pauses(snapshot: Snapshot, previous_snapshot: Snapshot) -> Snaps
     for name, previous_records in previous_snapshot.pauses.items():
         # The registry's record wins a tie, because it shows whether the pause has expired.
         records = sorted((*previous_records, *pauses.get(name, ())), key=lambda record: record.updated_ms)
-        pauses[name] = tuple({record.major: record for record in records}.values())
+        pauses[name] = tuple({record.selector: record for record in records}.values())
     return replace(snapshot, pauses=MappingProxyType(pauses))
 
 

@@ -127,7 +127,10 @@ def decode_service_pauses(content: Mapping[str, Any]) -> Mapping[str, tuple[Serv
     """Rebuild `Snapshot.pauses` from its plain form, in which the tuples are lists."""
     return MappingProxyType(
         {
-            name: tuple(ServicePause(major, _decode_pause(pause), int(updated_ms)) for major, pause, updated_ms in rows)
+            name: tuple(
+                ServicePause("" if selector is None else str(selector), _decode_pause(pause), int(updated_ms))
+                for selector, pause, updated_ms in rows
+            )
             for name, rows in content.items()
         }
     )

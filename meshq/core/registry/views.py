@@ -92,7 +92,7 @@ def service_as_json(service: ServiceRecord, snapshot: Snapshot) -> dict[str, Any
         result["current"] = current_major(service, None if policy is None else policy.current)
     if policy is not None and policy.weights:
         result["weights"] = {str(major): weight for major, weight in policy.weights.items()}
-    if pauses := service_pauses_as_json(service.name, snapshot.pauses.get(service.name, ())):
+    if pauses := service_pauses_as_json(service.name, select_pauses(snapshot.pauses.get(service.name, ()))):
         result["pauses"] = pauses
     return {**result, "panic": True} if is_in_panic_mode(service) else result
 
@@ -176,19 +176,16 @@ def _latest_pause_as_json(instance: Instance, service_pauses: Iterable[ServicePa
     pauses = [("operator", instance.commands.pause), ("self", instance.pause)]
     candidates = [
         *({**pause_as_json(pause), "by": author} for author, pause in pauses if pause is not None),
-        *service_pauses_as_json(instance.service, service_pauses, instance.pausable_majors),
+        *service_pauses_as_json(instance.service, instance.select_pauses(service_pauses)),
     ]
     return max(candidates, key=lambda pause: (pause["until"] is None, pause["until"] or ""), default=None)
 
 
-def service_pauses_as_json(
-    service: str, records: Iterable[ServicePause], majors: Collection[int] | None = None
-) -> list[dict[str, Any]]:
-    """Return the active pauses of a service and of its major versions (only `majors`, if given) as JSON."""
+def service_pauses_as_json(service: str, pauses_by_selector: Mapping[str, Pause]) -> list[dict[str, Any]]:
     name = format_service(service)
     pauses = (
-        {**pause_as_json(pause), "by": "operator", "address": name if major is None else f"{name}@{major}"}
-        for major, pause in select_pauses(records, majors).items()
+        {**pause_as_json(pause), "by": "operator", "address": f"{name}@{selector}" if selector else name}
+        for selector, pause in pauses_by_selector.items()
     )
     return sorted(pauses, key=lambda pause: pause["address"])
 

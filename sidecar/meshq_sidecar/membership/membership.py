@@ -186,7 +186,8 @@ class Membership:
         if own_record is not None:  # the previous commands stay in effect while the instance is unregistered
             self._apply_commands(own_record, snapshot.stale)
         # A service's pause must apply before this instance has registered, so it is read from the snapshot itself.
-        service_pauses = select_pauses(snapshot.pauses.get(self._settings.service, ()), self._settings.served_majors)
+        records = snapshot.pauses.get(self._settings.service, ())
+        service_pauses = select_pauses(records, self._settings.served_majors, self._settings.service_version)
         self.operator_pause.apply_command(last_ending_pause((self.operator_commands.pause, *service_pauses.values())))
         self._set_panic_mode(service is not None and is_in_panic_mode(service))
         if self.missing_dependencies:

@@ -59,33 +59,37 @@ async def test_heartbeats_of_a_paused_instance_update_its_load_but_keep_it_pause
 
 async def test_version_pause_applies_to_later_instances_until_it_expires(registries: RegistryBackend) -> None:
     owner, reader = await registries.connect(), await registries.connect()
-    await owner.pause_service("orders", 1, "another version", None)
+    await owner.pause_service("orders", "1", "another version", None)
+    await owner.pause_service("orders", "2.9.9+abc", "another release", None)
     await owner.register(make_instance(ttl_ms=LONG_TTL_MS))
     assert get_only_instance(await reader.snapshot()).state is InstanceState.READY
 
-    await owner.pause_service("orders", 2, "zu heiß", TTL_MS)
+    await owner.pause_service("orders", "2", "zu heiß", TTL_MS)
     await owner.register(make_instance(ttl_ms=LONG_TTL_MS))
     paused = await reader.snapshot()
     assert get_only_instance(paused).state is InstanceState.PAUSED
-    assert select_pauses(paused.pauses["orders"])[2].reason == "zu heiß"
+    assert select_pauses(paused.pauses["orders"])["2"].reason == "zu heiß"
 
     watch = await start_watch(reader.wait_for_change(paused.revision, 90))
     await registries.advance(1 + STEP_TTLS)
     async with asyncio.timeout(WATCH_TIMEOUT_SECONDS):
         assert await watch > paused.revision
     assert get_only_instance(await reader.snapshot()).state is InstanceState.READY
-    assert select_pauses(await reader.get_service_pauses("orders")) == {1: Pause("another version")}
+    assert select_pauses(await reader.get_service_pauses("orders")) == {
+        "1": Pause("another version"),
+        "2.9.9+abc": Pause("another release"),
+    }
 
 
 async def test_restored_service_pause_does_not_overwrite_a_later_resume(registries: RegistryBackend) -> None:
     registry = await registries.connect()
-    await registry.pause_service("orders", None, "wait", 3_600_000)
+    await registry.pause_service("orders", "", "wait", 3_600_000)
     observed = (await registry.snapshot()).pauses["orders"]
     await registries.lose_data()
 
     await registry.restore("orders", LostServiceData({}, pauses=observed))
     assert (await registry.snapshot()).pauses["orders"] == observed
-    await registry.resume_service("orders", None)
+    await registry.resume_service("orders", "")
     await registry.restore("orders", LostServiceData({}, pauses=observed))
     assert select_pauses((await registry.snapshot()).pauses["orders"]) == {}
 

@@ -226,7 +226,7 @@ async def test_service_acl_denies_access_to_other_services_data(users: ServiceUs
             with pytest.raises(RegistryPermissionError, match="denied a command"):
                 await registry.put_policy(name, Policy(name, allow=frozenset({"evil"})))
             with pytest.raises(RegistryPermissionError, match="denied a command"):
-                await registry.resume_service(name, None)
+                await registry.resume_service(name, "")
             with pytest.raises(RegistryPermissionError, match="denied a command"):
                 await registry.restore(name, LostServiceData({}, Policy(name, allow=frozenset({"evil"})), 2**50))
         with pytest.raises(RegistryUnavailableError, match="denied a command"):

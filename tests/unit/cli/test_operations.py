@@ -167,6 +167,30 @@ async def test_resume_ends_only_the_named_pause_and_lists_those_that_remain(harn
     assert (await harness.cli("pause", "orders@3")).err.endswith("orders has no v3; it has v1, v2\n")
 
 
+@pytest.mark.parametrize(("release", "unpaused"), [("2.1.1", {"2.1.0"}), ("2.1.1+abc", {"2.1.0", "2.1.1+def"})])
+async def test_paused_release_and_its_later_instances_receive_nothing(
+    harness: Harness, release: str, unpaused: set[str]
+) -> None:
+    await start_orders(harness, "2.1.0")
+    shop = await harness.start_client("shop")
+    assert (await run(harness, f"pause orders@{release}")).startswith(f"orders@{release} is paused until it is resumed")
+    canary, _ = await start_orders(harness, "2.1.1+abc"), await start_orders(harness, "2.1.1+def")
+
+    await asyncio.gather(*(shop.call("orders") for _ in range(12)))
+    assert not canary.app.requests
+    assert {row["version"] for row in await run_json(harness, "instances orders") if "pause" not in row} == unpaused
+    assert (await run(harness, "services orders")).count(f"orders@{release} is paused") == 3 - len(unpaused)
+
+    assert await run(harness, f"resume orders@{release}") == f"orders@{release} is no longer paused\n"
+    assert {row["state"] for row in await run_json(harness, "instances orders")} == {"ready"}
+
+
+async def test_pause_rejects_a_range(harness: Harness) -> None:
+    await start_orders(harness)
+    result = await harness.cli("pause", "orders@^2.1")
+    assert (result.code, "'^2.1' is not a major version" in result.err) == (2, True)
+
+
 async def test_retiring_a_service_ends_its_pauses(harness: Harness) -> None:
     await (await start_orders(harness)).terminate()
     for command in ("pause orders", "pause orders@2", "retire orders@2"):

@@ -167,6 +167,19 @@ async def test_backlog_of_a_paused_service_adds_no_replica_until_it_is_resumed(h
     assert desired(sampler) > replicas
 
 
+@pytest.mark.parametrize(("versions", "is_held"), [(["2.1.0"], True), (["2.1.0", "2.1.1"], False)])
+async def test_paused_release_holds_the_replica_count_only_if_no_other_release_runs(
+    harness: Harness, versions: list[str], is_held: bool
+) -> None:
+    for version in versions:
+        await harness.start("orders", version)
+    await harness.control("POST /v1/services/orders@2.1.0/pause")
+    sampler, _ = await run_sampler(harness)
+    await asyncio.sleep(2 * SAMPLE_INTERVAL_SECONDS)
+
+    assert sampler.get_signal(TOPIC).decision.reason.startswith("paused") is is_held
+
+
 async def test_scale_from_zero_request_for_a_running_service_changes_nothing(harness: Harness) -> None:
     await start_orders(harness)
     sampler, changes = await run_sampler(harness)

@@ -118,7 +118,7 @@ async def test_instance_without_a_snapshot_looks_up_its_policy_and_pause(harness
         await peer.terminate()
         await harness.control_port()
     await harness.registry.put_policy("vault", Policy("vault", allow=frozenset({"shop"})))
-    await harness.registry.pause_service("vault", None, "migration", 30_000)
+    await harness.registry.pause_service("vault", "", "migration", 30_000)
     await asyncio.sleep(2)
 
     with harness.faults.outage("registry"):

@@ -284,7 +284,7 @@ def test_service_pause_survives_a_restart(tmp_path: Path) -> None:
     async def scenario() -> None:
         clock, path = ManualClock(), tmp_path / "registry.json"
         registry = EmbeddedRegistry(clock, path)
-        await registry.pause_service("orders", 2, "migration", 60_000)
+        await registry.pause_service("orders", "2", "migration", 60_000)
         restarted = EmbeddedRegistry(clock, path)
         assert await restarted.get_service_pauses("orders") == await registry.get_service_pauses("orders")
 

@@ -373,11 +373,11 @@ async def test_saved_snapshot_is_used_only_for_the_same_mesh_and_from_a_trusted_
 async def test_old_cache_does_not_revive_a_deleted_policy_or_an_ended_pause(harness: Harness, tmp_path: Path) -> None:
     await harness.control_port()
     orders = await harness.start("orders", **disk_cache_settings(tmp_path))
-    await harness.registry.pause_service("orders", None, "migration", None)
+    await harness.registry.pause_service("orders", "", "migration", None)
     await deny_all_callers(harness, "orders")
     await orders.terminate()
     await harness.registry.put_policy("orders", None)
-    await harness.registry.resume_service("orders", None)
+    await harness.registry.resume_service("orders", "")
     await asyncio.sleep(2)
     harness.faults.lose_registry_data()
     await asyncio.sleep(RECOVERY_SECONDS + 5)

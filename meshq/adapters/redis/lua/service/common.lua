@@ -28,7 +28,7 @@
 -- Additional keys, used by some scripts:
 --   policy         string  "<time set or removed> <route policy as JSON, or nothing>". The service's own user cannot
 --                          write this key (redis/keys.py).
---   pauses         hash    <major>, or `all` for the whole service: msgpack of {updated, reason, until}; only `updated`
+--   pauses         hash    <selector>, or `all` for the whole service: msgpack of {updated, reason, until}; only `updated`
 --                          once it is resumed. The service's own user cannot write this key either.
 --   subscriptions  hash    <record key>: "<time of last report> <subscription>" (core/subscriptions/records.py)
 --   callers        hash    <major> <caller>: time of the last report

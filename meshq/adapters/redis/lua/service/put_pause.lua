@@ -1,7 +1,7 @@
--- Starts, replaces or ends the pause of a service or of one major version, or restores it after data loss.
+-- Starts, replaces or ends the pause of a service, a major version or a release, or restores it after data loss.
 -- A restored pause never overwrites a newer one.
 -- KEYS: see common.lua; KEYS[11] is the service's pauses.
--- ARGV: the major version or 'all'; the pause as msgpack ('' to end it); its duration in ms ('' to use the pause's own
+-- ARGV: the selector or 'all'; the pause as msgpack ('' to end it); its duration in ms ('' to use the pause's own
 --   `until`); its timestamp ('' for now, the original time when restoring).
 -- Returns: {now, whether the change must be logged, time at which the pause expires or -1}.
 local scope, pause = ARGV[1], unpack_table(ARGV[2])
