@@ -18,8 +18,8 @@ class Handler(BaseHTTPRequestHandler):
         self.rfile.read(int(self.headers.get("Content-Length", 0)))
         with workers:
             time.sleep(0.2)
-        body = f"{os.environ.get('VERSION', 'v1')}\n".encode()
-        self.send_response(200)
+        body = b"done\n"
+        self.send_response(int(os.environ.get("STATUS", "200")))
         self.send_header("Content-Length", str(len(body)))
         with suppress(ConnectionError):  # the client has disconnected
             self.end_headers()

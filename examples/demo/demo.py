@@ -48,7 +48,7 @@ async def restart(mesh: DevMesh) -> str:
     )
     async with DirectService() as service:
         await service.add_replica()
-        direct, meshed = Load(service.call), mesh.load("orders@1")
+        direct, meshed = Load(service.call), mesh.load("orders")
 
         def draw() -> str:
             return "\n".join(
@@ -58,7 +58,7 @@ async def restart(mesh: DevMesh) -> str:
 
         async def restart_both() -> None:
             await asyncio.sleep(2)
-            await asyncio.gather(service.restart(), mesh.control("POST /v1/apps/orders@1/restart"))
+            await asyncio.gather(service.restart(), mesh.control("POST /v1/apps/orders/restart"))
 
         with Live(get_renderable=draw, console=console, refresh_per_second=10, transient=True):
             await asyncio.gather(direct.run(52, 8), meshed.run(52, 8), restart_both())
@@ -119,27 +119,45 @@ async def wake(mesh: DevMesh) -> str:
     return f"From zero  the first call was served in {load.calls[0].seconds:.1f} s"
 
 
-async def shift(mesh: DevMesh) -> str:
-    """Traffic moves from v1 to v2
+async def canary(mesh: DevMesh) -> str:
+    """A bad patch release is noticed and rolled back
 
-    The caller keeps calling `orders` while a route policy changes the weights.
+    ocr 1.4.3 is ready, but fails every call. It is half of the replicas, and a
+    route policy gives it 10 % of the calls.
     """
-    count, weights = 40, (0, 50, 100)
-    say()
-    for weight in weights:
-        await mesh.control("PUT /v1/routes/orders", {"service": "orders", "weights": {"1": 100 - weight, "2": weight}})
-        load = mesh.load("orders")
-        await load.run(8, 16)  # while the sidecars receive the policy
-        await load.run(count, 16)
-        require(not load.failed, "serve every call while the weights change")
-        versions = [call.response for call in load.calls[-count:]]
-        marks = "".join("[cyan]1[/]" if version == "v1" else "[bold magenta]2[/]" for version in versions)
-        say(f"  {weight:3} % to v2  {marks}  {versions.count('v2'):2} of {count} on v2")
-        require(set(versions) == {0: {"v1"}, 50: {"v1", "v2"}, 100: {"v2"}}[weight], f"send {weight} % to v2")
-    return f"Release    traffic moved to v2, and none of {len(weights) * len(load.calls)} calls failed"
+
+    async def set_weight(weight: int) -> None:
+        weights = {"1.4.2": 100 - weight, "1.4.3": weight}
+        split = [{"match": {"version": version}, "weight": share} for version, share in weights.items()]
+        await mesh.control("PUT /v1/routes/ocr", {"split": split})
+        say(f"\n  [bold]meshq route set ocr --weight 1.4.2={100 - weight} --weight 1.4.3={weight}")
+        await asyncio.sleep(1)  # while the sidecars receive the policy
+
+    async def send_calls() -> int:
+        load = mesh.load("ocr")
+        await load.run(40, 16)
+        say(f"  {''.join(map(draw_call, load.calls))}  [bold]{load.failed:2} failed[/]")
+        return load.failed
+
+    await set_weight(10)
+    failures = []
+    for _ in range(8):
+        failures.append(await send_calls())
+        releases = await mesh.control("GET /v1/stats?service=ocr")
+        if all(release["requests"] for release in releases):
+            break
+    require([release["successRate"] for release in releases] == [1, 0], "show that only 1.4.3 fails")
+    say("\n  [bold]meshq stat ocr[/]\n  [dim]VERSION  READY  WEIGHT  SUCCESS")
+    for release in releases:
+        say("  {version:7}  {ready:3}/{instances}  {share:6.0%}  {successRate:7.0%}".format(**release))
+    await set_weight(0)
+    require(not await send_calls(), "send no call to a release with weight 0")
+    failed, total = sum(failures), 40 * len(failures)
+    require(failed < total / 3, "send only a small share of the calls to the canary")
+    return f"Canary     a bad release failed {failed} of {total} calls, and none after the rollback"
 
 
-SCENES = ((restart, 10), (burst, 16), (wake, 5), (shift, 13))
+SCENES = ((restart, 10), (burst, 16), (wake, 5), (canary, 15))
 """Each scene, and the seconds that it needs. Its docstring is its title and introduction."""
 
 
@@ -166,12 +184,12 @@ async def stay(mesh: DevMesh, deadline: float) -> None:
     meshq = os.path.relpath(os.path.join(sys.prefix, "bin", "meshq"))
     say(f"\nThe mesh is still running. Its dashboard is at http://127.0.0.1:{mesh.control_port}")
     say("Try these in a second terminal, and press Ctrl-C here to stop:\n")
-    for command in ("stat", "call reports /", "route set orders --weight 1=90 --weight 2=10"):
+    for command in ("stat", "call reports /", "route set ocr --weight 1.4.2=90 --weight 1.4.3=10"):
         say(f"  [bold]{meshq} {command}", soft_wrap=True)
     if deadline < math.inf:
         say(f"\n[dim]The time limit stops it in {max(0, deadline - time.monotonic()):.0f} s.")
     while time.monotonic() < deadline:
-        await asyncio.gather(mesh.load("orders").run(5, 5), mesh.load("images").run(2, 2))
+        await asyncio.gather(mesh.load("ocr").run(5, 5), mesh.load("images").run(2, 2))
 
 
 async def main(seconds: float) -> None:

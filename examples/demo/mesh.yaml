@@ -11,10 +11,14 @@ apps:
   - service: orders
     version: 1.0.0
     command: python3 app.py
-  - service: orders
-    version: 2.0.0
+
+  - service: ocr
+    version: 1.4.2
     command: python3 app.py
-    env: {VERSION: v2}
+  - service: ocr
+    version: 1.4.3
+    command: python3 app.py
+    env: {STATUS: 500}     # the bad release
 
   - service: images
     version: 1.0.0
