@@ -146,7 +146,8 @@ class Plan:
         for spec in self.replicas:
             service, version = spec.app.service, spec.app.version
             topic = names.topic_name(service, version.major)
-            for alias in (service, f"{service}@{version.major}", topic, f"{service}@{version}"):
+            selectors = (version.major, version, version._replace(build=""))
+            for alias in (service, topic, *(f"{service}@{selector}" for selector in selectors)):
                 indexes_by_name[alias].add(spec.app_index)
         if name in indexes_by_name:
             return indexes_by_name[name]
@@ -434,7 +435,7 @@ def _check_scaling(apps: tuple[App, ...]) -> Iterable[SettingError]:
             yield SettingError(
                 location,
                 f"{format_location(apps[other_index], other_index, 'version')} also serves {format_topic(topics[index])}: "
-                "only a topic with a single app can be scaled",
+                "only a topic with a single app can be scaled, so use replicas instead",
             )
         elif not app.scale.min and any(subscription.mode is SubscriptionMode.REPLAY for subscription in app.subscribe):
             yield SettingError(

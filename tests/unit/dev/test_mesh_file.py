@@ -690,7 +690,7 @@ def test_autoscaling_is_rejected_when_two_apps_serve_the_same_major_version() ->
 
 
 def test_app_is_found_by_service_major_version_or_topic() -> None:
-    plan = build_plan(f"apps:\n{APP}}}\n{APP.replace('1.0.0', '2.1.0')}}}\n")
+    plan = build_plan(f"apps:\n{APP}}}\n{APP.replace('1.0.0', '2.1.0+abc')}}}\n")
     found = [plan.find_app_indexes(name) for name in ("orders", "orders@2", "orders.v1", "orders@2.1.0")]
     assert found == [{0, 1}, {1}, {0}, {1}]
     with pytest.raises(LookupError, match="did you mean orders@2"):
