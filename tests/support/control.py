@@ -20,11 +20,16 @@ USER = "orders"
 
 
 async def register(
-    harness: Harness, service: str, instance_id: str, version: str = "1.0.0", state: InstanceState = InstanceState.READY
+    harness: Harness,
+    service: str,
+    instance_id: str,
+    version: str = "1.0.0",
+    state: InstanceState = InstanceState.READY,
+    **metadata: str,
 ) -> int:
     """Register an instance as a sidecar does, and return its generation. Its lease expires after 15 s."""
     parsed = parse_version(version)
-    instance = Instance(service, instance_id, parsed, (parsed.major,), state, f"{instance_id}:3600")
+    instance = Instance(service, instance_id, parsed, (parsed.major,), state, f"{instance_id}:3600", metadata)
     return await harness.registry.register(instance)
 
 

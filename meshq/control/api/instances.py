@@ -185,7 +185,7 @@ async def _fetch_instance_json(mesh: ControlledMesh, instance_id: str, service: 
 async def _add_reported_status(mesh: ControlledMesh, instances: list[dict[str, Any]]) -> list[dict[str, Any]]:
     if not mesh.registry_cache.snapshot.stale:
         with suppress(UnavailableError):
-            views.add_reported_status(instances, await mesh.get_reports(MAX_REPORT_AGE_SECONDS))
+            views.add_reported_status(instances, await mesh.get_reports(MAX_REPORT_AGE_SECONDS), mesh.clock.mesh_ms())
     return instances
 
 

@@ -93,9 +93,18 @@ class Instance(_Model):
     error: NotReadyReason | None = optional_field()
     admission: Admission | None = optional_field()
     """Present only while the instance reports a limit."""
+    ejected_by: int | None = optional_field()
+    """The number of calling instances that have ejected it as an outlier, if any have."""
 
 
-class ServiceVersion(_Model):
+class _SplitShare(_Model):
+    subsets: list[str] | None = optional_field()
+    """The subsets of the route policy's `split` that the version's instances count toward. Absent without a split."""
+    share: Number | None = optional_field()
+    """The configured share of these subsets, from 0 to 1. Other versions may count toward them too."""
+
+
+class ServiceVersion(_SplitShare):
     """One version of a service, with its instance counts."""
 
     version: str
@@ -232,7 +241,7 @@ class CallerStats(_GoldenMetrics):
     """The event topic. Null for calls."""
 
 
-class VersionStats(_GoldenMetrics):
+class VersionStats(_GoldenMetrics, _SplitShare):
     """The golden metrics of one service version."""
 
     service: str
@@ -240,6 +249,11 @@ class VersionStats(_GoldenMetrics):
     topic: str
     version: str | None
     """Null for calls that got no reply while the topic had no instance, or instances of several versions."""
+    instances: int | None = optional_field()
+    """The number of instances of this version. Like `ready` and `ejected`, it is absent if `version` is null."""
+    ready: int | None = optional_field()
+    ejected: int | None = optional_field()
+    """The number of instances that at least one caller has ejected as an outlier."""
     callers: list[CallerStats]
 
 

@@ -31,6 +31,15 @@ export const getProblems = (predicate = () => true) =>
 export const getHealth = (name) =>
   getProblemIndex().worstSeverity.get(name) ?? (hasServerOutage() ? "unknown" : "good");
 
+// Like `getHealth`, but ignores the problems of the service's other versions, whose names end in "service@version".
+export function getVersionHealth(name, ownVersion) {
+  const others = live.state.services[name].versions.filter(({ version }) => version !== ownVersion);
+  const worst = getProblems(({ service, topic }) => (service ?? live.state.topics[topic]?.service) === name).find(
+    ([problemName]) => !others.some(({ version }) => problemName.endsWith(`:${name}@${version}`)),
+  );
+  return worst?.[1].severity ?? (hasServerOutage() ? "unknown" : "good");
+}
+
 const hasServerOutage = () => ["broker", "registry"].some((name) => name in live.state.problems);
 
 export const healthIcon = (health) =>

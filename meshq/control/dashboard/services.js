@@ -6,7 +6,7 @@ import { h } from "./dom.js";
 import { jobsUrl } from "./jobs.js";
 import { getRecords, live } from "./live.js";
 import { policyEditor } from "./policy.js";
-import { getHealth, getProblems, healthIcon, problemList } from "./problems.js";
+import { getProblems, getVersionHealth, healthIcon, problemList } from "./problems.js";
 import { ALL_METRIC_COLUMNS, METRICS_NOTE, RATE_COLUMNS, getVersionRows, percentileColumns } from "./stats.js";
 import { createTable } from "./table.js";
 import {
@@ -15,12 +15,14 @@ import {
   formatDuration,
   formatEstimate,
   formatOrUnknown,
+  formatPercent,
   formatRate,
   formatReady,
   formatTimestamp,
   formatTopic,
   isScaledToZero,
   notApplicable,
+  pluralize,
 } from "./format.js";
 
 // A caller may not be a registered service, for example the CLI.
@@ -29,8 +31,12 @@ export const serviceLink = (name) => (name in live.state.services ? h("a", { hre
 const VERSION_COLUMN = {
   name: "Version",
   sortKey: ({ version }) => version,
-  cell: ({ version }) => version ?? h("span.muted", null, "unknown (timed out)"),
+  cell: (row) => (row.version ? [row.version, drawWeight(row)] : h("span.muted", null, "unknown (timed out)")),
 };
+// Names the subsets of the split, unless the version itself is the only one.
+const drawWeight = ({ version, share, subsets }) =>
+  subsets &&
+  h("span.muted", null, ` weight ${formatPercent(share)}`, `${subsets}` !== version && ` (${subsets.join(" + ")})`);
 const TOPIC_COLUMN = {
   name: "Topic",
   cell: ({ topic }) => (topic ? h("a", { href: `#/topic/${topic}` }, formatTopic(topic)) : notApplicable()),
@@ -39,7 +45,7 @@ const READY_COLUMN = {
   name: "Ready",
   numeric: true,
   sortKey: ({ ready }) => ready,
-  cell: (row) => (row.version ? formatReady([row]) : notApplicable()),
+  cell: (row) => (row.version ? formatReady([row], row.ejected > 0 && `, ${row.ejected} ejected`) : notApplicable()),
 };
 
 export function servicesPage(render) {
@@ -51,7 +57,7 @@ export function servicesPage(render) {
       {
         name: "Service",
         sortKey: ({ service }) => service,
-        cell: ({ service }) => [healthIcon(getHealth(service)), serviceLink(service)],
+        cell: ({ service, version }) => [healthIcon(getVersionHealth(service, version)), serviceLink(service)],
       },
       VERSION_COLUMN,
       { ...TOPIC_COLUMN, wideOnly: true },
@@ -83,7 +89,7 @@ export function servicePage(render, name) {
   const policy = policyEditor(render, name);
   const scaling = scalingSection(render, name);
   const drawVersions = createTable(render, "Versions", [
-    VERSION_COLUMN,
+    { ...VERSION_COLUMN, cell: (row) => [healthIcon(getVersionHealth(name, row.version)), VERSION_COLUMN.cell(row)] },
     TOPIC_COLUMN,
     READY_COLUMN,
     ...ALL_METRIC_COLUMNS,
@@ -276,7 +282,8 @@ function instancesSection(render, name) {
   };
 }
 
-const drawInstanceState = ({ state, pause, error, admission }) => [
+const drawInstanceState = ({ state, pause, error, admission, ejectedBy }) => [
+  state === "ready" && ejectedBy && healthIcon("warning"),
   state === "unhealthy" && healthIcon("bad"),
   state,
   pause &&
@@ -288,6 +295,7 @@ const drawInstanceState = ({ state, pause, error, admission }) => [
       pause.until && [" until ", formatTimestamp(pause.until)],
     ),
   error && h("span.muted", null, error.since && ` for ${formatAge(error.since, live.at)}`, `: ${error.reason}`),
+  ejectedBy && `, ejected as an outlier by ${pluralize(ejectedBy, "caller")}`,
   state === "ready" && admission && h("span.muted", null, ` with limit ${admission.limit}, because ${admission.detail}`),
 ];
 
@@ -326,7 +334,7 @@ async function confirmDrain(instance) {
 function scalingSection(render, name) {
   const poller = createPoller(render, `/v1/scale/${name}`);
   const drawDecisions = createTable(render, "Scaling", [
-    { name: "Version", cell: ({ version }) => version },
+    TOPIC_COLUMN,
     { name: "Replicas", numeric: true, cell: ({ replicas }) => formatOrUnknown(replicas, formatCount) },
     { name: "Desired", numeric: true, cell: ({ desired }) => formatOrUnknown(desired, formatCount) },
     { name: "Reason", cell: ({ reason }) => reason },
@@ -361,9 +369,9 @@ function scalingSection(render, name) {
         h(
           "div.charts",
           null,
-          versionsWithHistory().map(({ version, past }) =>
+          versionsWithHistory().map(({ topic, past }) =>
             lineChart({
-              title: `Replicas of ${version}`,
+              title: `Replicas of ${formatTopic(topic)}`,
               unit: "Replicas",
               isCount: true,
               isStepped: true,
@@ -371,11 +379,11 @@ function scalingSection(render, name) {
             }),
           ),
         ),
-      versionsWithHistory().map(({ version, past }) =>
+      versionsWithHistory().map(({ topic, past }) =>
         h(
           "details",
-          { id: `decisions-${version}` },
-          h("summary", null, `Scaling history of ${version}`),
+          { id: `decisions-${topic}` },
+          h("summary", null, `Scaling history of ${formatTopic(topic)}`),
           drawHistory([...past].reverse()),
         ),
       ),

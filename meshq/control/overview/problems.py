@@ -361,6 +361,10 @@ def _find_instance_problems(service: Record, version: Record) -> Iterator[MeshPr
         summary = f"{pluralize(count, 'instance')} of {label} stopped sending heartbeats."
         detail = "The registry removes an instance after 10 min without a heartbeat."
         yield MeshProblem(f"heartbeats:{subject}", WARNING, summary, detail, service=name, topic=topic)
+    if count := version.get("ejected"):
+        summary = f"Outlier detection has ejected {pluralize(count, 'instance')} of {label}."
+        remedy = f"`meshq instances {name}` shows the affected instances."
+        yield MeshProblem(f"ejected:{subject}", WARNING, summary, remedy=remedy, service=name, topic=topic)
     if topic and not any(other["topic"] == topic and "ready" in other["states"] for other in service["versions"]):
         return  # `_find_unavailable` reports it
     is_stuck = topic and version.get("notReadySeconds", 0) >= STARTUP_GRACE_SECONDS

@@ -81,6 +81,8 @@ def _service_record(service: ServiceRecord, snapshot: Snapshot, stats: GoldenMet
             version["failures"] = sorted(failures)[:MAX_ERRORS_PER_VERSION]
         if key in stats.last_attempt_failed:
             version["lastAttemptFailed"] = True
+        if ejected_count := stats.ejected[service.name, version["version"]]:
+            version["ejected"] = ejected_count
         if reasons := stats.admission_reasons.get((service.name, version["version"])):
             version["admissionReasons"] = dict(reasons)
         if statuses := stats.not_ready.get((service.name, version["version"])):

@@ -4,7 +4,7 @@ The metrics cover about the last minute (see core/registry/request_stats.py). An
 """
 
 from collections import Counter, defaultdict
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterator, Sequence
 from dataclasses import dataclass, field
 from typing import Any, NamedTuple
 
@@ -13,11 +13,15 @@ from meshq.core import names
 from meshq.core.registry.instances import Instance, Snapshot
 from meshq.core.registry.load_reports import InstanceReport, NotReadyStatus
 from meshq.core.registry.request_stats import Histogram, RequestStats, StatsWindow, decode_window, estimate_percentile
-from meshq.core.registry.views import NOT_READY_STATES, get_admission_limit
+from meshq.core.registry.views import (
+    MAX_REPORT_AGE_MS,
+    NOT_READY_STATES,
+    count_ejections,
+    get_admission_limit,
+    versions_as_json,
+)
 from meshq.core.units import round_finite
 
-MAX_REPORT_AGE_MS = 20_000
-"""The age, four heartbeat intervals, from which a load report no longer describes the present and is ignored."""
 MIN_WINDOW_SECONDS = 1.0
 """Rates are averaged over at least this time, so that the first request of a new instance does not cause a spike."""
 PERCENTILES = (50, 95, 99)
@@ -87,12 +91,13 @@ class GoldenMetrics:
         pending_calls: The number of request-reply calls that are waiting for a reply, keyed like `calls`.
         not_ready: Why instances are not ready, keyed by (service, version).
         admission_reasons: The number of instances that each reason limits, keyed like `not_ready`.
+        ejected: The number of instances that a caller has ejected as outliers, keyed like `not_ready`.
         last_failures: The latest failure of each instance, however long ago.
         last_attempt_failed: The versions with an instance whose most recent attempt failed.
     """
 
     def __init__(
-        self, snapshot: Snapshot, reports: Iterable[InstanceReport], now_ms: int, own_window: StatsWindow
+        self, snapshot: Snapshot, reports: Sequence[InstanceReport], now_ms: int, own_window: StatsWindow
     ) -> None:
         self.by_version: defaultdict[VersionKey, Traffic] = defaultdict(Traffic)
         self.attempts_by_version: defaultdict[VersionKey, Traffic] = defaultdict(Traffic)
@@ -114,6 +119,17 @@ class GoldenMetrics:
             (instance.service, instance.id): instance
             for service in snapshot.services.values()
             for instance in service.instances
+        }
+        ejections = count_ejections(reports, now_ms)
+        self.ejected = Counter(
+            (i.service, str(i.version)) for i in instances.values() if ejections[f"{i.service}/{i.id}"]
+        )
+        self._release_fields = {
+            (name, row["version"]): {key: row[key] for key in ("instances", "ready", "subsets", "share") if key in row}
+            | {"ejected": self.ejected[name, row["version"]]}
+            for name, service in snapshot.services.items()
+            for row in versions_as_json(service, snapshot.get_policy(name).split)
+            if row["instances"]
         }
         for instance in instances.values():
             for key in _get_version_keys(instance):
@@ -175,6 +191,7 @@ class GoldenMetrics:
                 **names.service_as_fields(key.topic.rpartition(".v")[0]),
                 "topic": key.topic,
                 "version": key.version or None,
+                **self._release_fields.get((key.topic.rpartition(".v")[0], key.version), {}),
                 **traffic.as_json(),
                 "callers": [
                     {

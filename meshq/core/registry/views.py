@@ -5,7 +5,7 @@ None, never 0.
 """
 
 from collections import Counter
-from collections.abc import Collection, Iterable, Mapping
+from collections.abc import Collection, Iterable, Mapping, Sequence
 from datetime import UTC, datetime
 from typing import Any
 
@@ -24,11 +24,16 @@ from meshq.core.registry.instances import (
     select_pauses,
 )
 from meshq.core.registry.load_reports import InstanceReport, LoadReport
+from meshq.core.registry.route_policy import Subset
 from meshq.core.traffic.admission import AdmissionReason, AdmissionStatus, describe_reasons
+from meshq.core.traffic.eligibility import get_side, order_by_weight
 from meshq.core.units import parse_duration_ms
 
 MAX_BLOCKING_WAIT_SECONDS = 600.0
 """The longest time that a blocking query may wait for a change, as in Consul."""
+
+MAX_REPORT_AGE_MS = 20_000
+"""The age, four heartbeat intervals, from which a load report no longer describes the present and is ignored."""
 
 MAX_TIMESTAMP_MS = int(datetime(9999, 12, 31, tzinfo=UTC).timestamp() * 1000)
 
@@ -87,7 +92,8 @@ def service_as_json(service: ServiceRecord, snapshot: Snapshot) -> dict[str, Any
     weights, `pauses` only if the service or a version is paused, and `panic` only in panic mode.
     """
     policy = snapshot.policies.get(service.name)
-    result: dict[str, Any] = {**service_as_fields(service.name, "name"), "versions": versions_as_json(service)}
+    versions = versions_as_json(service, () if policy is None else policy.split)
+    result: dict[str, Any] = {**service_as_fields(service.name, "name"), "versions": versions}
     if len(service.majors) > 1:
         result["current"] = current_major(service, None if policy is None else policy.current)
     if policy is not None and policy.weights:
@@ -97,7 +103,7 @@ def service_as_json(service: ServiceRecord, snapshot: Snapshot) -> dict[str, Any
     return {**result, "panic": True} if is_in_panic_mode(service) else result
 
 
-def versions_as_json(service: ServiceRecord) -> list[dict[str, Any]]:
+def versions_as_json(service: ServiceRecord, split: Sequence[Subset] = ()) -> list[dict[str, Any]]:
     """Return one JSON object for each version that has instances, and for each major version that has none.
 
     Major versions without instances are included because their queues may still hold messages.
@@ -106,7 +112,7 @@ def versions_as_json(service: ServiceRecord) -> list[dict[str, Any]]:
     for instance in service.instances:
         instances_by_version.setdefault(instance.version, []).append(instance)
     rows = [
-        (version.sort_key(), _version_row(service.name, version, instances))
+        (version.sort_key(), _version_row(service.name, version, instances) | _get_split_fields(split, instances))
         for version, instances in instances_by_version.items()
     ]
     served_majors = {major for instance in service.instances for major in instance.majors}
@@ -156,9 +162,19 @@ def get_admission_limit(state: InstanceState, report: LoadReport | None) -> Admi
     return status if state in _STATES_BY_ADMISSION_REASON.get(status.reason, (InstanceState.READY,)) else None
 
 
-def add_reported_status(instances: Iterable[dict[str, Any]], reports: Iterable[InstanceReport]) -> None:
-    """Add the field `admission` to each limited instance, and `error` to each starting or unhealthy one."""
+def count_ejections(reports: Iterable[InstanceReport], now_ms: int) -> Counter[str]:
+    """Return how many calling instances have ejected each `<service>/<instance id>`."""
+    recent_reports = (report for _, _, at_ms, report in reports if now_ms - at_ms <= MAX_REPORT_AGE_MS)
+    return Counter(name for report in recent_reports for name in set(report.ejected))
+
+
+def add_reported_status(instances: Iterable[dict[str, Any]], reports: Sequence[InstanceReport], now_ms: int) -> None:
+    """Add `admission` to each limited instance, `error` to each starting or unhealthy one, and `ejectedBy` to outliers."""
     rows = {(service_from_fields(row), row["id"]): row for row in instances}
+    ejections = count_ejections(reports, now_ms)
+    for (service, instance_id), outlier in rows.items():
+        if caller_count := ejections[f"{service}/{instance_id}"]:
+            outlier["ejectedBy"] = caller_count
     for service, instance_id, at_ms, report in reports:
         if (row := rows.get((service, instance_id))) is None:
             continue
@@ -205,6 +221,16 @@ def format_unix_ms(unix_ms: int | None) -> str | None:
 def _version_row(name: str, version: Version, instances: list[Instance]) -> dict[str, Any]:
     served_majors = {major for instance in instances for major in instance.majors}
     return _make_row(name, str(version), version.major if served_majors else None, instances)
+
+
+def _get_split_fields(split: Sequence[Subset], instances: list[Instance]) -> dict[str, Any]:
+    """Return the subsets that these instances count toward, and their share. Empty if the split is for other majors."""
+    majors = {major for instance in instances for major in instance.majors}
+    if not (split and majors) or any(subset.version and subset.version.major not in majors for subset in split):
+        return {}
+    subsets = [order_by_weight(split)[side] for side in sorted({get_side(split, instance) for instance in instances})]
+    share = sum(subset.weight for subset in subsets) / sum(subset.weight for subset in split)
+    return {"subsets": [*map(str, subsets)], "share": share}
 
 
 def _make_row(name: str, version: str, major: int | None, instances: list[Instance]) -> dict[str, Any]:
