@@ -7,6 +7,7 @@ from typing import Any
 from meshq.cli import tables
 from meshq.cli.tables import Cell, Table
 from meshq.core.names import format_topic
+from meshq.core.units import pluralize
 
 Row = Mapping[str, Any]
 
@@ -50,7 +51,14 @@ def _format_metric(heading: str, row: Row) -> object:
 
 def _build_table(rows: Iterable[Row], key_columns: tables.Columns) -> Table:
     metric_columns = {f">{heading}": partial(_format_metric, heading) for heading in METRIC_COLUMNS}
-    columns: tables.Columns = {**tables.NAMESPACE_COLUMN, **key_columns, **metric_columns, "NOTE": _format_note}
+    columns: tables.Columns = {
+        **tables.NAMESPACE_COLUMN,
+        **key_columns,
+        ">READY": lambda row: tables.ready_cell(row.get("ready"), row.get("instances"), False),
+        ">WEIGHT": lambda row: tables.format_share(row.get("share")),
+        **metric_columns,
+        "NOTE": _format_note,
+    }
     return tables.build_table(rows, "no running instances", columns, DROP_ORDER)
 
 
@@ -59,7 +67,12 @@ def _format_note(row: Row) -> str:
         return f"event {tables.sanitize_line(format_topic(row['event']))}"
     if row["version"] is None:
         return f"calls to {format_topic(row['topic'])} that got no reply"
-    return "no recent report from its instances" if row["requestsPerSecond"] is None else ""
+    notes = (
+        "no recent report from its instances" if row["requestsPerSecond"] is None else "",
+        f"{pluralize(row['ejected'], 'instance')} ejected" if row.get("ejected") else "",
+        tables.format_subsets_note(row),
+    )
+    return "; ".join(filter(None, notes))
 
 
 def versions_table(body: list[dict[str, Any]]) -> Table:
@@ -68,8 +81,13 @@ def versions_table(body: list[dict[str, Any]]) -> Table:
 
 
 def callers_table(body: list[dict[str, Any]]) -> Table:
-    """Return the total of each version, followed by one row per caller."""
-    rows = [{**version, **caller} for version in body for caller in ({"caller": "(all)"}, *version["callers"])]
+    """Return the totals of all versions, followed by one row per version and caller."""
+    rows = [{**version, "caller": "(all)"} for version in body]
+    rows += [
+        {key: version.get(key) for key in ("namespace", "topic", "version")} | caller
+        for version in body
+        for caller in version["callers"]
+    ]
     return _build_table(
         rows, {"VERSION": "version", "CALLER": lambda row: tables.sanitize_line(row["caller"] or "(unknown)")}
     )

@@ -14,7 +14,9 @@ from meshq.core.names import (
     service_as_fields,
     service_from_fields,
 )
+from meshq.core.registry.route_policy import Subset
 from meshq.core.traffic.admission import ORDINARY_REASONS, describe_reasons
+from meshq.core.units import pluralize
 
 UNKNOWN_PLACEHOLDER = "-"
 COLUMN_GAP = "  "
@@ -92,7 +94,7 @@ def build_table(body: Iterable[Any], empty_message: str, columns: Columns, drop_
     Args:
         body: The rows.
         empty_message: The message to print if there are no rows.
-        columns: The columns. A NOTE column comes last. It and `NAMESPACE_COLUMN` are omitted if empty in every row.
+        columns: The columns. A NOTE column comes last. It, NAMESPACE and WEIGHT are omitted if empty in every row.
         drop_order: The headings (without `>`) of the columns that a narrow terminal may omit, least important first.
             The other columns are always shown.
     """
@@ -105,7 +107,7 @@ def build_table(body: Iterable[Any], empty_message: str, columns: Columns, drop_
 
 
 def _is_omitted(column: Column) -> bool:
-    empty_text = {"NOTE": "", "NAMESPACE": UNKNOWN_PLACEHOLDER}.get(column.heading)
+    empty_text = {"NOTE": "", "NAMESPACE": UNKNOWN_PLACEHOLDER, "WEIGHT": UNKNOWN_PLACEHOLDER}.get(column.heading)
     return empty_text is not None and all(cell.text == empty_text for cell in column.cells)
 
 
@@ -128,7 +130,7 @@ def services_table(body: list[dict[str, Any]], major: int | None = None) -> Tabl
         "VERSION": "version",
         "TOPIC": topic_cell,
         ">READY": lambda row: ready_cell(row["ready"], row["instances"], row.get("scaledToZero", False)),
-        ">WEIGHT": lambda row: _get_traffic_shares(row["service"]).get(row["topic"]),
+        ">WEIGHT": lambda row: row["topic"] and format_share(_get_topic_share(row) * row.get("share", 1)),
         "STATES": lambda row: _states_cell(row["states"]),
         "NOTE": _format_version_note,
     }
@@ -148,18 +150,27 @@ def ready_cell(ready_count: int | None, instance_count: int | None, is_scaled_to
     return Cell(f"{ready_count}/{instance_count}", "red" if instance_count and not ready_count else "")
 
 
-def _get_traffic_shares(service: dict[str, Any]) -> dict[str, str]:
-    """Return each topic's share of the unversioned calls. As in routing, weights of unknown versions are ignored."""
+def _get_topic_share(version: dict[str, Any]) -> float:
+    """Return the topic's share of the unversioned calls. As in routing, weights of unknown versions are ignored."""
+    service = version["service"]
     majors = {row["topic"]: row["topic"].rpartition(".v")[2] for row in service["versions"] if row["topic"]}
     weights = service.get("weights") or dict.fromkeys(
         [str(service["current"])] if "current" in service else majors.values(), 1
     )
-    return _format_shares({topic: weights.get(major, 0) for topic, major in majors.items()})
+    total = sum(weights.get(major, 0) for major in majors.values()) or 1
+    return float(weights.get(majors[version["topic"]], 0) / total)
 
 
-def _format_shares(weights: Mapping[str, int]) -> dict[str, str]:
-    total = sum(weights.values()) or 1
-    return {name: f"{100 * weight / total:.3g}%" for name, weight in weights.items()}
+def format_share(share: float | None) -> str:
+    return UNKNOWN_PLACEHOLDER if share is None else f"{100 * share:.3g}%"
+
+
+def format_subsets_note(version: Mapping[str, Any]) -> str:
+    """Name the subsets of a split that a version's instances count toward, unless that is just the version itself."""
+    subsets = version.get("subsets") or [version["version"]]
+    if len(subsets) > 1:
+        return sanitize_line(f"combines the subsets {' and '.join(subsets)}")
+    return "" if subsets == [version["version"]] else sanitize_line(f"the weight is for the subset {subsets[0]}")
 
 
 def _format_version_note(row: dict[str, Any]) -> str:
@@ -169,7 +180,8 @@ def _format_version_note(row: dict[str, Any]) -> str:
     shares_topic = row["topic"] and sum(other["topic"] == row["topic"] for other in service["versions"]) > 1
     notes = (
         "current" if is_current else "",
-        f"the weight is for all of {format_topic(row['topic'])}" if shares_topic else "",
+        f"the weight is for all of {format_topic(row['topic'])}" if shares_topic and "share" not in row else "",
+        format_subsets_note(row),
     )
     selectors = (row["version"], row["version"].partition("+")[0], row["version"].partition(".")[0])
     addresses = (name, *(f"{name}@{selector}" for selector in selectors))
@@ -197,15 +209,31 @@ def policies_table(body: list[dict[str, Any]]) -> Table:
     columns: Columns = {
         **NAMESPACE_COLUMN,
         "SERVICE": "service",
-        "WEIGHT": lambda row: (
-            ", ".join(f"v{major} {share}" for major, share in _format_shares(row.get("weights", {})).items()) or None
-        ),
+        "WEIGHT": _format_policy_weights,
         "OPTIONS": lambda row: "; ".join(
-            f"{key}: {format_policy_value(value)}" for key, value in row.items() if key not in _POLICY_COLUMN_KEYS
+            f"{key}: {format_policy_value(row, key)}" for key in row if key not in _POLICY_COLUMN_KEYS
         ),
     }
     rows = [row | service_as_fields(parse_service(row["service"])) for row in body]
     return build_table(rows, "no route policies: unversioned calls go to the current major version", columns)
+
+
+def _format_policy_weights(policy: Mapping[str, Any]) -> str | None:
+    majors = _format_weights([(f"v{major}", weight) for major, weight in policy.get("weights", {}).items()])
+    return "; ".join(filter(None, (majors, _format_split(policy.get("split", ()))))) or None
+
+
+def _format_split(split: Iterable[Mapping[str, Any]]) -> str:
+    """Format a split as `1.4.2 90%, 1.4.3 10%`, or `track=stable 90%, track=canary 10%`."""
+    matches = [
+        (row["match"].get("version"), tuple(row["match"].get("labels", {}).items()), row["weight"]) for row in split
+    ]
+    return sanitize_line(_format_weights([(str(Subset(*match)), match[2]) for match in matches]))
+
+
+def _format_weights(weights: Sequence[tuple[str, int]]) -> str:
+    total = sum(weight for _, weight in weights)
+    return ", ".join(f"{name} {format_share(weight / total)}" for name, weight in weights)
 
 
 def retire_blockers_table(body: dict[str, Any]) -> Table:
@@ -353,13 +381,15 @@ def published_events_table(body: dict[str, Any] | list[dict[str, Any]]) -> Table
     return build_table(body if isinstance(body, list) else [body], "no events: the batch is empty", columns)
 
 
-_POLICY_COLUMN_KEYS = ("service", "namespace", "weights")
+_POLICY_COLUMN_KEYS = ("service", "namespace", "weights", "split")
 
 
-def format_policy_value(value: Any) -> str:
+def format_policy_value(policy: Mapping[str, Any], key: str) -> str:
     """Format a value of a route policy on one line, in the style of YAML."""
-    if value is None:
+    if (value := policy.get(key)) is None:
         return "not set"
+    if key == "split":
+        return _format_split(value)
     return value if isinstance(value, str) else json.dumps(value, ensure_ascii=False).replace('"', "")
 
 
@@ -372,7 +402,7 @@ def format_pause_duration(pause: dict[str, Any], now: datetime | None = None) ->
 
 
 def format_instance_note(instance: dict[str, Any], now: datetime) -> str:
-    """Return the NOTE text of an instance: its pause or health error, else its admission limit and reported error."""
+    """Return the NOTE text of an instance: its pause or health error, else its ejection, limit and reported error."""
     if pause := instance.get("pause"):
         return _format_pause(pause, now)
     if error := instance.get("error"):
@@ -381,6 +411,8 @@ def format_instance_note(instance: dict[str, Any], now: datetime) -> str:
     notes = [(instance.get("metadata") or {}).get("error", "")]
     if instance["state"] == "ready" and (admission := instance.get("admission")):
         notes.insert(0, f"limit {admission['limit']}, because {admission['detail']}")
+    if caller_count := instance.get("ejectedBy"):
+        notes.insert(0, f"ejected as an outlier by {pluralize(caller_count, 'caller')}")
     return sanitize_line("; ".join(filter(None, notes)))
 
 

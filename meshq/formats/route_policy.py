@@ -15,6 +15,7 @@ from pydantic import AfterValidator, BeforeValidator, ConfigDict, Field, Validat
 from meshq.core.http import HOP_BY_HOP_HEADERS
 from meshq.core.names import SEMVER_PATTERN, format_service, get_namespace, parse_version, qualify_name
 from meshq.core.registry import route_policy as core
+from meshq.core.registry.instances import Instance, InstanceState
 from meshq.core.registry.route_policy import (
     CLIENT_AFFINITY,
     MAX_BACKLOG_LIMIT,
@@ -371,12 +372,13 @@ class RoutePolicy(StrictModel):
         )
 
 
-def find_policy_warnings(policy: Policy, majors: Collection[int]) -> list[str]:
+def find_policy_warnings(policy: Policy, majors: Collection[int], instances: Collection[Instance] = ()) -> list[str]:
     """Return warnings about likely mistakes in a valid policy: unknown versions, and keys that have no effect.
 
     Args:
         policy: The policy to check.
         majors: The major versions that the registry has for the service.
+        instances: The service's registered instances.
     """
     references = [
         ("current", [] if policy.current is None else [policy.current]),
@@ -391,6 +393,13 @@ def find_policy_warnings(policy: Policy, majors: Collection[int]) -> list[str]:
         for key, referenced_majors in references
         for major in referenced_majors
         if major not in majors
+    ]
+    running = [instance for instance in instances if instance.state is not InstanceState.DOWN]
+    releases = ", ".join(sorted({str(instance.version) for instance in running})) or "none"
+    warnings += [
+        f"split: {str(subset)!a} matches no running instance (running releases: {releases})"
+        for subset in policy.split
+        if subset.weight and not any(subset.matches(instance.version, instance.metadata) for instance in running)
     ]
     if policy.fallback and policy.when_absent is not WhenAbsent.FALLBACK:
         warnings.append(f"whenAbsent: {policy.when_absent.value} turns fallback off")

@@ -102,7 +102,8 @@ WeightsOption = Annotated[
     list[str] | None,
     typer.Option(
         metavar="VERSION=WEIGHT",
-        help="A version's share of unversioned calls, such as 1=90. Can be repeated; unlisted versions get none.",
+        help="A major version's share of unversioned calls, such as 1=90. Can be repeated; unlisted versions get none. "
+        "Two releases, such as 1.4.2=90 and 1.4.3=10, set `split` instead, which divides one major version's messages.",
     ),
 ]
 FileOption = Annotated[
@@ -113,6 +114,20 @@ StickyHeaderOption = Annotated[
     str | None,
     typer.Option(
         metavar="HEADER", help="Route calls with the same value of this header, such as X-User, to one version."
+    ),
+]
+AffinityOption = Annotated[
+    str | None,
+    typer.Option(
+        metavar="client|header:NAME",
+        help="Session affinity: keep each client, or each value of a header such as header:X-Session, on one instance.",
+    ),
+]
+OutlierDetectionOption = Annotated[
+    bool | None,
+    typer.Option(
+        "--outlier-detection/--no-outlier-detection",
+        help="Temporarily eject an instance that fails much more often than its peers. Default: on.",
     ),
 ]
 MirrorOption = Annotated[
@@ -172,6 +187,8 @@ def set_policy(
     weight: WeightsOption = None,
     file: FileOption = None,
     sticky: StickyHeaderOption = None,
+    affinity: AffinityOption = None,
+    outlier_detection: OutlierDetectionOption = None,
     mirror: MirrorOption = None,
     fallback: FallbackOption = None,
     when_absent: WhenAbsentOption = None,
@@ -193,9 +210,10 @@ def set_policy(
     sidecar applies the change within 2 s.
     """
     overrides = {
-        "current": current, "weights": weight, "sticky": sticky, "mirror": mirror, "fallback": fallback,
+        "current": current, **_parse_weights(weight or []), "sticky": sticky, "mirror": mirror, "fallback": fallback,
         "whenAbsent": None if when_absent is None else when_absent.value, "deprecated": deprecate, "timeout": timeout,
-        "retry": retry, "backlogLimit": backlog_limit, "fastPath": fast_path, "allow": allow,
+        "retry": retry, "backlogLimit": backlog_limit, "fastPath": fast_path, "allow": allow, "affinity": affinity,
+        "outlierDetection": outlier_detection,
     }  # fmt: skip
     if file is None and not unset and all(value is None for value in overrides.values()):
         raise typer.BadParameter("nothing to set: pass an option such as --weight 1=90 --weight 2=10, or --file")
@@ -263,7 +281,7 @@ def _read_policy(file: str) -> dict[str, Any]:
 def format_changes(old_policy: dict[str, Any], new_policy: dict[str, Any]) -> list[str]:
     """Return one `key: old -> new` line for each policy key that changed."""
     return [
-        f"{key}: {tables.format_policy_value(old_policy.get(key))} -> {tables.format_policy_value(new_policy.get(key))}"
+        f"{key}: {tables.format_policy_value(old_policy, key)} -> {tables.format_policy_value(new_policy, key)}"
         for key in POLICY_KEYS
         if old_policy.get(key) != new_policy.get(key)
     ]
@@ -315,11 +333,21 @@ def _parse_weight(text: str) -> tuple[str, int]:
     return version.strip(), int(weight)
 
 
-def _parse_weights(options: list[str], _: Any) -> dict[str, int]:
+def _parse_weights(options: list[str]) -> dict[str, Any]:
+    """Return the policy key that the --weight options set: `weights` for major versions, or `split` for releases."""
     weights = dict(map(_parse_weight, options))
     if len(weights) < len(options):
         raise typer.BadParameter("a version is listed twice: give each version one weight", param_hint="--weight")
-    return weights
+    releases = [version for version in weights if "." in version]
+    if not releases:
+        return {"weights": weights or None}
+    if len(releases) < len(weights):
+        message = "give either major versions (1=90) or releases (1.4.2=90); to set both, run the command twice"
+        raise typer.BadParameter(message, param_hint="--weight")
+    if len(releases) != 2:
+        message = "a split needs exactly two releases, such as 1.4.2=100 and 1.4.3=0; --unset split removes it"
+        raise typer.BadParameter(message, param_hint="--weight")
+    return {"split": [{"match": {"version": version}, "weight": weight} for version, weight in weights.items()]}
 
 
 def _parse_mirror(text: str, _: Any) -> dict[str, Any]:
@@ -347,7 +375,6 @@ def _parse_deprecations(options: list[str], existing_deprecations: Any) -> dict[
 
 
 _OPTION_PARSERS: dict[str, Callable[[Any, Any], Any]] = {
-    "weights": _parse_weights,
     "sticky": lambda text, _: text if ":" in text else f"header:{text}",
     "mirror": _parse_mirror,
     "deprecated": _parse_deprecations,

@@ -188,11 +188,12 @@ SERVICES_VIEW = View(
             lambda row: None if row["ready"] is None else (row["ready"], row["instances"], bool(row["scaledToZero"])),
             lambda counts: counts and tables.ready_cell(*counts),
         ),
+        "WEIGHT": number_column("share", tables.format_share),
         "QUEUED": number_column("waiting"),
         **_METRIC_COLUMNS,
     },
     "no services",
-    ("WAIT P99", "PROC P99", "WAIT P50", "PROC P50", "WAIT P95", "PROC P95", "P50", "P99", "RPS", "QUEUED"),
+    ("WAIT P99", "PROC P99", "WAIT P50", "PROC P50", "WAIT P95", "PROC P95", "P50", "P99", "RPS", "QUEUED", "WEIGHT"),
 )
 CALLERS_VIEW = View(
     "callers",

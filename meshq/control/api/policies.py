@@ -11,6 +11,7 @@ from meshq.control.api.routers import YAML_BODY, change_router, error_responses,
 from meshq.control.errors import ConflictError, NotFoundError
 from meshq.core.errors import Code, as_problem_error
 from meshq.core.names import format_service, split_namespace
+from meshq.core.registry.instances import ServiceRecord
 from meshq.core.registry.route_policy import Policy
 from meshq.core.registry.route_policy_codec import policy_as_json
 from meshq.formats.route_policy import RoutePolicy, find_policy_warnings
@@ -52,8 +53,8 @@ async def set_route_policy(
         policy = body.to_policy(service, now_ms=mesh.clock.mesh_ms(), previous_policy=snapshot.policies.get(service))
     if not dry_run:
         await mesh.registry_cache.registry.put_policy(service, policy)
-    record = snapshot.services.get(service)
-    if warnings := find_policy_warnings(policy, record.majors if record is not None else ()):
+    record = snapshot.services.get(service, ServiceRecord(service, {}))
+    if warnings := find_policy_warnings(policy, record.majors, record.instances):
         response.headers["Meshq-Warnings"] = "; ".join(warnings)
     return policy_as_json(policy)
 

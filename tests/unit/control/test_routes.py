@@ -167,6 +167,40 @@ async def test_route_set_merges_options_and_prints_the_changes(harness: Harness)
     assert sorted(result.json()["deprecated"]) == ["1", "2"]
 
 
+async def test_route_set_splits_two_releases_and_warns_about_one_that_is_not_running(harness: Harness) -> None:
+    await register(harness, "ocr", "host-a", "1.4.2")
+    options = "--weight 1.4.2=90 --weight 1.4.2+abc=10 --affinity header:X-Session --no-outlier-detection"
+    result = await harness.cli("route", "set", "ocr", *options.split())
+    assert result.out.splitlines() == [
+        "split: not set -> 1.4.2 90%, 1.4.2+abc 10%",
+        "affinity: not set -> header:x-session",
+        "outlierDetection: not set -> false",
+    ]
+    assert result.err == "meshq: split: '1.4.2+abc' matches no running instance (running releases: 1.4.2)\n"
+    assert "1.4.2 90%, 1.4.2+abc 10%  affinity: header:x-session" in (await harness.cli("route", "show")).out
+
+    result = await harness.cli("route", "set", "ocr", "--weight", "1.4.2=1", "--weight", "1.4.3=0")
+    assert (result.code, result.err) == (0, "")
+    options = "--unset split --unset affinity --unset outlierDetection -o json"
+    assert (await harness.cli("route", "set", "ocr", *options.split())).json() == {"service": "ocr"}
+
+
+@pytest.mark.parametrize(
+    ("weights", "message"),
+    [
+        ("1=90 1.4.3=10", "either major versions"),
+        ("1.4.3=10", "exactly two releases"),
+        ("1.4=90 1.5=10", "a SemVer version such as 1.4.3"),
+        ("1.4.2=90 2.0.0=10", "the same major version"),
+    ],
+)
+async def test_route_set_rejects_weights_that_are_not_two_releases(
+    harness: Harness, weights: str, message: str
+) -> None:
+    result = await harness.cli("route", "set", "ocr", *(f"--weight={weight}" for weight in weights.split()))
+    assert (result.code > 0, message in result.err) == (True, True)
+
+
 async def test_route_set_fallback_option_enables_fallback_unless_when_absent_is_also_given(harness: Harness) -> None:
     await register(harness, "orders", "host-a", "1.0.0")
 

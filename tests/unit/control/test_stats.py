@@ -1,12 +1,13 @@
 """Golden metrics: what `GET /v1/stats`, the overview and `meshq stat` report about real traffic."""
 
 import asyncio
+import re
 from typing import Any
 
 import msgpack
 import pytest
 
-from meshq.core.registry.instances import InstanceLoad
+from meshq.core.registry.instances import InstanceLoad, InstanceState
 from meshq.core.registry.load_reports import LoadReport
 from meshq.core.registry.request_stats import MAX_SERIES, StatsRecorder, decode_window, encode_window
 from tests.support.control import register
@@ -163,6 +164,44 @@ async def test_stat_command_lists_versions_or_the_callers_of_one_service(harness
 
     versions, callers = [(await harness.cli("stat", *words)).out.splitlines() for words in ((), ("orders.v2",))]
 
-    assert versions[0].split()[:7] == ["SERVICE", "VERSION", "SUCCESS", "RPS", "P50", "P95", "P99"]
-    assert versions[1].split()[:3] == ["orders", "2.1.0", "50.0%"]
-    assert [line.split()[:3] for line in callers[1:]] == [["2.1.0", "(all)", "50.0%"], ["2.1.0", "web", "50.0%"]]
+    assert versions[0].split()[:7] == ["SERVICE", "VERSION", "READY", "SUCCESS", "RPS", "P50", "P95"]
+    assert versions[1].split()[:4] == ["orders", "2.1.0", "1/1", "50.0%"]
+    assert [line.split()[1:4] for line in callers[1:]] == [["(all)", "1/1", "50.0%"], ["web", "-", "50.0%"]]
+
+
+async def test_each_release_has_its_own_replicas_and_weight(harness: Harness) -> None:
+    for instance, version in enumerate(("1.4.1", "1.4.2", "1.4.2", "2.0.0")):
+        await register(harness, "ocr", f"host-{instance}", version)
+    await register(harness, "ocr", "canary", "1.4.3", InstanceState.UNHEALTHY)
+    await harness.cli("route", "set", "ocr", "--weight", "1.4.2=9", "--weight", "1.4.3=1", "--current", "1")
+
+    stat, services = [(await harness.cli(command)).out for command in ("stat", "services")]
+
+    assert re.findall(r"ocr +(\S+) +(\S+) +(\S+)", stat) == [
+        ("1.4.1", "1/1", "90%"), ("1.4.2", "2/2", "90%"), ("1.4.3", "0/1", "10%"), ("2.0.0", "1/1", "-")
+    ]  # fmt: skip
+    assert re.findall(r"\d+%", services) == ["90%", "90%", "10%", "0%"]
+    assert [text.count("the weight is for the subset 1.4.2") for text in (stat, services)] == [1, 1]
+
+
+async def test_subsets_that_run_the_same_version_are_shown_as_combined(harness: Harness) -> None:
+    for track in ("stable", "canary"):
+        await register(harness, "ocr", track, track=track)
+    split = [{"match": {"labels": {"track": track}}, "weight": 1} for track in ("stable", "canary")]
+    await harness.control("PUT /v1/routes/ocr", json={"split": split})
+
+    assert "combines the subsets track=stable and track=canary" in (await harness.cli("stat")).out
+
+
+async def test_ejection_is_shown_while_callers_report_it(harness: Harness) -> None:
+    await harness.start("ocr", MESHQ_INSTANCE="bad")
+    for caller in ("web-a", "web-b"):
+        generation = await register(harness, "web", caller)
+        await harness.registry.heartbeat("web", caller, generation, InstanceLoad(), LoadReport(ejected=("ocr/bad",)))
+
+    assert (await harness.cli("instances", "ocr", "-o", "json")).json()[0]["ejectedBy"] == 2
+    assert "ejected as an outlier by 2 callers" in (await harness.cli("instances")).out
+    assert "1 instance ejected" in (await harness.cli("stat")).out
+    assert "has ejected 1 instance of ocr@1" in (await harness.cli("check")).out
+    await asyncio.sleep(25)  # the callers have crashed
+    assert "ejected" not in (await harness.cli("instances")).out
