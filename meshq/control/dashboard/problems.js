@@ -31,12 +31,14 @@ export const getProblems = (predicate = () => true) =>
 export const getHealth = (name) =>
   getProblemIndex().worstSeverity.get(name) ?? (hasServerOutage() ? "unknown" : "good");
 
-// Like `getHealth`, but ignores the problems of the service's other versions, whose names end in "service@version".
-export function getVersionHealth(name, ownVersion) {
-  const others = live.state.services[name].versions.filter(({ version }) => version !== ownVersion);
-  const worst = getProblems(({ service, topic }) => (service ?? live.state.topics[topic]?.service) === name).find(
-    ([problemName]) => !others.some(({ version }) => problemName.endsWith(`:${name}@${version}`)),
-  );
+// Like `getHealth`, but for one version. A problem of a version is named "kind:service@version".
+export function getVersionHealth({ service, version, topic }) {
+  const worst = getProblemIndex().sorted.find(([name, problem]) => {
+    if (problem.topic ? problem.topic !== topic : problem.service !== service) return false;
+    const [, kind, selector] = name.match(/^([^:]+):.*@(.+)$/) ?? [];
+    const isCovered = kind === "paused" && [".", "+"].some((separator) => version?.startsWith(selector + separator));
+    return !selector || selector === version || isCovered;
+  });
   return worst?.[1].severity ?? (hasServerOutage() ? "unknown" : "good");
 }
 

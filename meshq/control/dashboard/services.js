@@ -57,7 +57,7 @@ export function servicesPage(render) {
       {
         name: "Service",
         sortKey: ({ service }) => service,
-        cell: ({ service, version }) => [healthIcon(getVersionHealth(service, version)), serviceLink(service)],
+        cell: (row) => [healthIcon(getVersionHealth(row)), serviceLink(row.service)],
       },
       VERSION_COLUMN,
       { ...TOPIC_COLUMN, wideOnly: true },
@@ -89,7 +89,7 @@ export function servicePage(render, name) {
   const policy = policyEditor(render, name);
   const scaling = scalingSection(render, name);
   const drawVersions = createTable(render, "Versions", [
-    { ...VERSION_COLUMN, cell: (row) => [healthIcon(getVersionHealth(name, row.version)), VERSION_COLUMN.cell(row)] },
+    { ...VERSION_COLUMN, cell: (row) => [healthIcon(getVersionHealth(row)), VERSION_COLUMN.cell(row)] },
     TOPIC_COLUMN,
     READY_COLUMN,
     ...ALL_METRIC_COLUMNS,

@@ -361,7 +361,7 @@ def _find_instance_problems(service: Record, version: Record) -> Iterator[MeshPr
         summary = f"{pluralize(count, 'instance')} of {label} stopped sending heartbeats."
         detail = "The registry removes an instance after 10 min without a heartbeat."
         yield MeshProblem(f"heartbeats:{subject}", WARNING, summary, detail, service=name, topic=topic)
-    if count := version.get("ejected"):
+    if count := version.get("ejected", 0):
         summary = f"Outlier detection has ejected {pluralize(count, 'instance')} of {label}."
         remedy = f"`meshq instances {name}` shows the affected instances."
         yield MeshProblem(f"ejected:{subject}", WARNING, summary, remedy=remedy, service=name, topic=topic)

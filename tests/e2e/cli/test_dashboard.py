@@ -148,6 +148,26 @@ def test_golden_metrics_are_shown_for_each_version_and_caller(page: "Page", busy
     assert all(re.search(r"\d m?s$", duration) for duration in durations), durations
 
 
+def test_releases_have_their_own_weight_and_health_and_can_be_paused(page: "Page", tmp_path: Path) -> None:
+    write_mesh(tmp_path, echo_app("web", free_port_block()))
+    with running_dev(tmp_path, "--control-port", "0") as dev:
+        dev.wait_for("the app is ready")
+        token = run_meshq("control", "token", "ocr", cwd=tmp_path).stdout.strip()
+        for name, version in (("a", "1.0.0"), ("b", "1.0.0"), ("c", "1.0.0+abc")):
+            path, body = f"/v1/services/ocr/instances/{name}", f'{{"version": "{version}", "ttl": "10m"}}'
+            http_request(dev.control_url, "PUT", path, body, Authorization=f"Bearer {token}")
+        run_meshq("route", "set", "ocr", "--weight", "1.0.0=90", "--weight", "1.0.0+abc=10", cwd=tmp_path)
+
+        page.goto(f"{dev.control_url}/#/service/ocr")
+        page.click("button:text-is('Pause ocr@1.0.0+abc')")
+        page.click("dialog button:text-is('Pause')")
+
+        assert read_row(page, "Versions", "0/1")["Version"] == "1.0.0+abc weight 10%"
+        assert read_row(page, "Versions", "2/2")["Version"] == "1.0.0 weight 90%"
+        page.wait_for_selector("[aria-label=Versions] tr:has-text('0/1') .health-icon.warning")
+        page.wait_for_selector("[aria-label=Versions] tr:has-text('2/2') .health-icon.good")
+
+
 def test_graph_connects_publishers_and_subscribers(page: "Page", busy_mesh: tuple[DevProcess, str]) -> None:
     dev, web_url = busy_mesh
     page.goto(dev.control_url)
