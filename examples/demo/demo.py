@@ -135,7 +135,7 @@ async def canary(mesh: DevMesh) -> str:
 
     async def send_calls() -> int:
         load = mesh.load("ocr")
-        await load.run(40, 16)
+        await load.run(40, 12)
         say(f"  {''.join(map(draw_call, load.calls))}  [bold]{load.failed:2} failed[/]")
         return load.failed
 
@@ -157,7 +157,7 @@ async def canary(mesh: DevMesh) -> str:
     return f"Canary     a bad release failed {failed} of {total} calls, and none after the rollback"
 
 
-SCENES = ((restart, 10), (burst, 16), (wake, 5), (canary, 15))
+SCENES = ((restart, 10), (burst, 16), (wake, 5), (canary, 18))
 """Each scene, and the seconds that it needs. Its docstring is its title and introduction."""
 
 

@@ -149,13 +149,10 @@ def test_golden_metrics_are_shown_for_each_version_and_caller(page: "Page", busy
 
 
 def test_releases_have_their_own_weight_and_health_and_can_be_paused(page: "Page", tmp_path: Path) -> None:
-    write_mesh(tmp_path, echo_app("web", free_port_block()))
+    port = free_port_block()
+    write_mesh(tmp_path, echo_app("ocr", port, replicas=2), echo_app("ocr", port + 20, version="1.0.0+abc"))
     with running_dev(tmp_path, "--control-port", "0") as dev:
-        dev.wait_for("the app is ready")
-        token = run_meshq("control", "token", "ocr", cwd=tmp_path).stdout.strip()
-        for name, version in (("a", "1.0.0"), ("b", "1.0.0"), ("c", "1.0.0+abc")):
-            path, body = f"/v1/services/ocr/instances/{name}", f'{{"version": "{version}", "ttl": "10m"}}'
-            http_request(dev.control_url, "PUT", path, body, Authorization=f"Bearer {token}")
+        dev.wait_for("apps are ready")
         run_meshq("route", "set", "ocr", "--weight", "1.0.0=90", "--weight", "1.0.0+abc=10", cwd=tmp_path)
 
         page.goto(f"{dev.control_url}/#/service/ocr")

@@ -177,12 +177,15 @@ async def test_paused_release_and_its_later_instances_receive_nothing(
     canary, _ = await start_orders(harness, "2.1.1+abc"), await start_orders(harness, "2.1.1+def")
 
     await asyncio.gather(*(shop.call("orders") for _ in range(12)))
+    await shop.send("orders@2.1.1+abc")
+    await asyncio.sleep(5)
     assert not canary.app.requests
     assert {row["version"] for row in await run_json(harness, "instances orders") if "pause" not in row} == unpaused
     assert (await run(harness, "services orders")).count(f"orders@{release} is paused") == 3 - len(unpaused)
 
     assert await run(harness, f"resume orders@{release}") == f"orders@{release} is no longer paused\n"
     assert {row["state"] for row in await run_json(harness, "instances orders")} == {"ready"}
+    await canary.app.next_request()
 
 
 async def test_pause_rejects_a_range(harness: Harness) -> None:
