@@ -69,6 +69,9 @@ class Target:
         is_responsive = now - self.awaited_since <= OVERDUE_SECONDS
         return self.call_count < self.window and now >= self.backoff_until and is_responsive and not self.waiting
 
+    def is_silent(self, now: float) -> bool:
+        return now - self.awaited_since >= SILENT_SECONDS
+
     @property
     def id(self) -> str:
         return "" if self.instance is None else self.instance.id
@@ -135,7 +138,12 @@ class Balancer:
         """Return whether a call can wait in its topic's queue, because every ready instance may take it."""
         if restriction is UNRESTRICTED and not self._ejected:
             return True
-        return len(self.list_eligible(topic, restriction, now)) == len(self._list_ready(topic))
+        eligible = self.list_eligible(topic, restriction, now)
+        if self._snapshot.stale and not eligible:  # only the queue leads to instances that have started since
+            return True
+        if restriction.selector is not None and self._snapshot.get_policy(topic.partition(".")[0]).split:
+            return False  # a subset with weight 0 does not consume the queue
+        return len(eligible) == len(self._list_ready(topic))
 
     def may_claim(self, target: Target, topic: str, restriction: Restriction, now: float) -> bool:
         """Return whether an instance may take a call from the queue. The snapshot may not show yet that it is ready."""
@@ -155,13 +163,15 @@ class Balancer:
             side = pick_side(self._snapshot.get_policy(topic.partition(".")[0]).split, restriction.draw)
         if (peers := self._peers.get((topic, selector, side))) is None:
             eligibility = self._build_eligibility(topic, now)
+            if self._snapshot.stale:  # the registry cannot report that an instance has stopped
+                ready = [target for target in ready if not target.is_silent(now)]
             peers = self._peers[topic, selector, side] = [
                 target for target in ready if target.instance and eligibility.may_take(target.instance, selector, side)
             ]
         return peers
 
     def _build_eligibility(self, topic: str, now: float) -> Eligibility:
-        responsive = [each for each in self._list_ready(topic) if now - each.awaited_since < SILENT_SECONDS]
+        responsive = [each for each in self._list_ready(topic) if not each.is_silent(now)]
         split = self._snapshot.get_policy(topic.partition(".")[0]).split
         return Eligibility(split, [target.instance for target in responsive if target.instance is not None])
 

@@ -5,6 +5,7 @@ import math
 from collections import Counter
 from collections.abc import Awaitable
 from contextlib import suppress
+from heapq import nlargest
 from itertools import count
 from typing import NamedTuple
 
@@ -15,7 +16,7 @@ from meshq.core.diagnostics.journal import matches_id
 from meshq.core.errors import Code, Problem, ProblemError
 from meshq.core.http import HttpResponse, get_header
 from meshq.core.names import format_topic
-from meshq.core.protocol.call import without_headers_and_body
+from meshq.core.protocol.call import PRIORITIES, without_headers_and_body
 from meshq.core.protocol.message import FrameType, StreamAddress, StreamedBody, StreamFrame
 from meshq.core.protocol.message_codec import encode_request
 from meshq.core.protocol.topology import (
@@ -272,7 +273,8 @@ class RequestReplyClient:
     async def _await_claim(self, call: PendingCall, is_queued: bool) -> HttpResponse | Problem | None:
         """Keep a copy of the call in its queue until it is claimed, or else return the call's outcome.
 
-        The instance is appointed if it may take the call.         A copy cannot start without a grant, so sending another one is always safe.
+        The instance is appointed if it may take the call. A copy cannot start without a grant, so sending another one
+        is always safe.
         """
         oldest_valid_copy = call.number if is_queued or not call.is_sent else next(self._numbers)
         is_due, is_delayed, copy_count = not is_queued, False, 0
@@ -442,15 +444,14 @@ class RequestReplyClient:
             self.inbox.send_waiting(target)
 
     def _on_room(self, target: Target, size: int) -> None:
-        """Send the oldest waiting calls to an instance that has offered room, and then tell it how many remain."""
+        """Send the most urgent, oldest calls to an instance that has offered room, and then tell it how many remain."""
         now = self._clock.monotonic()
-        while size and target.waiting:
-            del target.waiting[call := next(iter(target.waiting))]
+        for call in nlargest(size, target.waiting, key=lambda call: call.call.priority or PRIORITIES[b"normal"]):
+            del target.waiting[call]
             if call.holder or target not in self._balancer.list_eligible(call.route.topic, call.restriction, now):
                 continue
             if (problem := self._prepare_copy(call, True)) is None:
                 self._send_directly(call, target, now)
-                size -= 1
             call.post(problem or Signal.APPOINTED)
         self._batcher.flush()
         target.asked_at = now if target.waiting else -math.inf

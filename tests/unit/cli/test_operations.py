@@ -185,7 +185,7 @@ async def test_paused_release_and_its_later_instances_receive_nothing(
 
     assert await run(harness, f"resume orders@{release}") == f"orders@{release} is no longer paused\n"
     assert {row["state"] for row in await run_json(harness, "instances orders")} == {"ready"}
-    await canary.app.next_request()
+    await harness.until(lambda: bool(canary.app.requests))
 
 
 async def test_pause_rejects_a_range(harness: Harness) -> None:

@@ -355,3 +355,42 @@ async def test_session_that_waits_in_the_queue_reaches_its_instance(harness: Har
 
     assert {response.status for response in await asyncio.gather(*calls)} == {200}
     assert {pod.instance for pod in pods if pod.app.requests} == {instance}
+
+
+# --- calls that wait at their caller ------------------------------------------------------------------------------------
+
+
+async def test_selector_reaches_a_busy_canary_with_weight_0_that_runs_alone(harness: Harness) -> None:
+    await start(harness, CANARY, 0.2, MESHQ_APP_CONCURRENCY="1")
+    web = await harness.start_client("web")
+    await set_split(harness, 0)
+    await send(web, "call", 4, f"ocr@{CANARY}")
+
+
+async def test_high_priority_call_overtakes_those_waiting_at_the_caller(harness: Harness) -> None:
+    pods = [await start(harness, version, 0.5, MESHQ_APP_CONCURRENCY="1") for version in (STABLE, CANARY)]
+    web = await harness.start_client("web")
+    await set_split(harness, 0)
+    backlog = harness.spawn(send(web, "call", 30))
+    await harness.until(lambda: len(pods[0].app.requests) > 1)
+
+    await web.call("ocr", headers={"Meshq-Priority": "high"})
+
+    assert len(pods[0].app.requests) < 10
+    await backlog
+
+
+@pytest.mark.parametrize("restriction", ["split", "affinity"])
+async def test_calls_continue_when_their_instance_is_replaced_during_a_registry_outage(
+    harness: Harness, restriction: str
+) -> None:
+    pods = [await start(harness, version) for version in (STABLE, CANARY)]
+    web = await harness.start_client("web")
+    await (set_split(harness, 0) if restriction == "split" else harness.set_route("ocr", affinity="client"))
+    (instance,) = await get_instances(web, 1)
+
+    with harness.faults.outage("registry", web):
+        await asyncio.sleep(20)
+        await next(pod for pod in pods if pod.instance == instance).terminate()
+        await start(harness)
+        await send(web, "call", 10)
