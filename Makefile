@@ -239,7 +239,7 @@ release: $(ready)  ## Build the release artifacts and SBOMs in dist/
 
 # Finds servers and programs. As root on Debian it installs the missing ones; otherwise tests that lack a program are skipped.
 prepare := $(bin)/python -m tests.support.servers
-test-tools := node dig ip ss
+test-tools := node dig ip ss nft jq busybox
 
 need-servers: $(ready)
 	@$(prepare) servers

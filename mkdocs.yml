@@ -99,6 +99,7 @@ nav:
           - Install with Helm: how-to/install-with-helm.md
           - Manage certificates: how-to/manage-certificates.md
           - Inject sidecars: how-to/inject-sidecars.md
+          - Capture an application's calls: how-to/capture-calls.md
           - Run without Kubernetes: how-to/run-without-kubernetes.md
           - Configure RabbitMQ and Redis: how-to/configure-rabbitmq-and-redis.md
           - Manage services with MeshService: how-to/manage-services.md
@@ -161,6 +162,7 @@ nav:
       - Broker topology: internals/broker-topology.md
       - The call protocol: internals/calls.md
       - Routing between releases: internals/releases.md
+      - Transparent capture: internals/capture.md
       - Streaming: internals/streaming.md
       - Claim check: internals/claim-check.md
       - Wire formats: internals/wire-formats.md

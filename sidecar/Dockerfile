@@ -45,6 +45,10 @@ RUN pip --python /opt/meshq install --no-cache-dir --no-compile --no-deps --no-i
 
 FROM ${PYTHON} AS installed
 
+# nft installs the capture rules, from an init container or from the CNI plugin.
+RUN apt-get update && apt-get install -y --no-install-recommends nftables && rm -rf /var/lib/apt/lists/* /var/log/* /var/cache/*
+COPY sidecar/capture.nft /usr/share/meshq/
+
 # Remove pip, so that an attacker cannot use it to install packages.
 RUN rm -rf /usr/local/lib/python3*/site-packages/pip* /usr/local/lib/python3*/ensurepip /usr/local/bin/pip* \
     /usr/lib/python3/dist-packages/pip* /usr/bin/pip*
@@ -58,11 +62,16 @@ USER 65532:65532
 
 
 FROM installed AS meshq
+# The CNI plugin needs busybox on the node, and its installer needs jq.
+USER 0
+RUN apt-get update && apt-get install -y --no-install-recommends busybox-static jq && rm -rf /var/lib/apt/lists/* /var/log/* /var/cache/*
+COPY sidecar/cni /usr/share/meshq/cni
+USER 65532:65532
 ENTRYPOINT ["meshq"]
 
 
 FROM installed
-# Only the admin port is exposed. Ports 3600 and 3602 serve the local app and listen on loopback only.
+# Only the admin port is exposed. Ports 3600, 3602 and 3603 serve the local app and listen on loopback only.
 EXPOSE 3601
 HEALTHCHECK --interval=10s --timeout=3s --start-period=10s --retries=3 CMD ["python", "-c", "import os, http.client as h; c = h.HTTPConnection('127.0.0.1', int(os.environ.get('MESHQ_ADMIN_PORT', '3601')), timeout=2); c.request('GET', '/livez'); raise SystemExit(c.getresponse().status != 200)"]
 ENTRYPOINT ["meshq-sidecar"]

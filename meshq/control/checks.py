@@ -24,6 +24,8 @@ from meshq.core.units import pluralize
 
 DESTRUCTIVE_POLICY_KEYS = {"expires": "deletes queues", "message-ttl": "deletes messages"}
 """RabbitMQ policy keys that cause data loss, mapped to their effect."""
+EXPECTED_REASONS = ("opted-out", "headless", "no-selector", "not-tcp", "no-pods", "unmeshed-pods", "other-port")
+"""The reasons against capture that a healthy installation has, for its databases and metrics ports."""
 LENGTH_LIMIT_KEYS = ("max-length", "max-length-bytes")
 REDIS_CONNECTIONS_PER_SIDECAR = 5
 MAX_CLOCK_SKEW_SECONDS = 30
@@ -330,6 +332,18 @@ def check_mesh(overview: Overview) -> Iterator[Finding]:
         yield _unchecked(value, "it has not been reported yet: try again in a few seconds")
     if not (mesh_problems or missing_data):
         yield ok_finding(f"no problems detected in {get_mesh_size(overview).description}")
+
+
+def check_capture(overview: Overview) -> Iterator[Finding]:
+    """List each Service port of the labelled namespaces. One that is meant to stay outside the mesh is no warning."""
+    for name, record in sorted(overview["capture"].items(), key=lambda item: (item[1]["namespace"], item[0])):
+        subject = f"{name} is" if record["port"] else f"the calls from {name} are"
+        if record["captured"]:
+            yield ok_finding(f"{subject} captured")
+        elif record["reason"] in EXPECTED_REASONS:
+            yield ok_finding(f"{subject} not captured: {record['detail']}")
+        else:
+            yield Finding(CheckStatus.WARNING, f"{subject} not captured", record["detail"] or record["reason"])
 
 
 def _unchecked(subject: str, hint: str) -> Finding:

@@ -20,6 +20,7 @@ from meshq.core.names import (
     parse_version,
     qualify,
 )
+from meshq.core.registry.capture import ServicePort
 
 MAX_SELECTOR_LENGTH = 100
 MAX_COMPARATORS = 8
@@ -75,6 +76,8 @@ class Address(NamedTuple):
 
     service: str
     selector: Selector | None = None
+    port: ServicePort | None = None
+    """For a captured call, the Kubernetes Service port that the app has connected to."""
 
     def __str__(self) -> str:
         return format_service(self.service) + ("" if self.selector is None else f"@{self.selector.text}")

@@ -194,7 +194,6 @@ class App(StrictModel):
     scale: Annotated[ScalingPolicy | None, ValidateAs(AppScaling, AppScaling.to_policy)] = None
     """The autoscaling policy, used instead of `replicas`: `{min: 0, max: 5, wait: 10s}`."""
     host_ports: PodOnlySetting = None
-    dns_capture: PodOnlySetting = None
     proxy: bool = False
     """Whether to set `HTTP_PROXY` for the app, so that it can reach `http://orders.mesh/` through its sidecar."""
     sidecar_port: Annotated[int, integer(1, 65533)] | None = None

@@ -44,11 +44,8 @@ The others are specific to one app, or are often exported to point the `meshq` C
 
 def read_inherited_settings(environment: Mapping[str, str], errors: list[SettingError]) -> dict[str, Any]:
     """Return the settings that all sidecars inherit, by `Settings` field, and append any errors to `errors`."""
-    errors += [
-        SettingError(name, f"{POD_ONLY_MESSAGE}; unset it")
-        for name in ("MESHQ_HOST_PORTS", "MESHQ_DNS_CAPTURE")
-        if environment.get(name, "").lower() not in ("", "0", "false", "off", "no")
-    ]
+    if environment.get("MESHQ_HOST_PORTS"):
+        errors.append(SettingError("MESHQ_HOST_PORTS", f"{POD_ONLY_MESSAGE}; unset it"))
     values = parse_values({name: environment.get(variable_name(name)) for name in INHERITED_SETTINGS}, errors)
     return {"origins": "local", "log_level": "warning", "log_format": "text"} | values
 

@@ -24,9 +24,9 @@ from dns.exception import DNSException
 from dns.message import Message
 from dns.name import Name
 from dns.rcode import Rcode
-from dns.rdatatype import AAAA, A, RdataType
+from dns.rdatatype import RdataType
 
-from meshq.aio.tasks import BackgroundTasks, resolve_future
+from meshq.aio.tasks import BackgroundTasks
 from meshq.interfaces import Clock
 
 logger = logging.getLogger(__name__)
@@ -206,20 +206,6 @@ class Forwarder:
                 self._callbacks_by_question[question] = []
                 self._tasks.start(self._fetch(question), "query the upstream resolvers")
             self._callbacks_by_question[question].append(on_done)
-
-    async def lookup(self, host: str) -> str | None:
-        """Return an IP address of `host`, preferring IPv4, or None if it cannot be resolved."""
-        for rdtype in (A, AAAA):
-            response = await self._resolve(Question(dns.name.from_text(host), rdtype))
-            for rrset in () if response is None else response.answer:
-                if rrset.rdtype == rdtype:
-                    return str(rrset[0].address)
-        return None
-
-    async def _resolve(self, question: Question) -> Message | None:
-        future: asyncio.Future[Message | None] = asyncio.get_running_loop().create_future()
-        self.forward(question, lambda response, result: resolve_future(future, response))
-        return await future
 
     async def close(self) -> None:
         await self._tasks.close()

@@ -79,9 +79,6 @@ class MeshResolver:
             return self._build_response(name, rdtype, self._loopback_records(rdtype), "localhost")
         if labels[-1] == "arpa":
             return self._resolve_reverse(name, rdtype)
-        host = ".".join(labels)
-        if self.zone.match_captured_service(host, self.snapshot) is not None:
-            return self._build_response(name, rdtype, self._loopback_records(rdtype), host)
         return None
 
     def _resolve_mesh_name(self, labels: Sequence[str], rdtype: RdataType) -> list[Rdata] | None:

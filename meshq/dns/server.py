@@ -17,7 +17,7 @@ from typing import TYPE_CHECKING, Any, cast
 
 from meshq.aio.tasks import BackgroundTasks
 from meshq.core.registry.instances import Snapshot
-from meshq.dns.resolv import ResolvConf, Zone, parse_resolv_conf
+from meshq.dns.resolv import Zone, parse_nameservers
 from meshq.interfaces import Clock
 
 if TYPE_CHECKING:
@@ -56,13 +56,12 @@ MAX_BIND_RETRIES = 5
 RESOLV_CONF_PATH = Path("/etc/resolv.conf")
 
 
-def read_system_resolv_conf(path: Path = RESOLV_CONF_PATH) -> ResolvConf:
-    """Read and parse resolv.conf. If it cannot be read, log a warning and return an empty configuration."""
+def read_nameservers(path: Path = RESOLV_CONF_PATH) -> tuple[str, ...]:
     try:
-        return parse_resolv_conf(path.read_text(errors="replace"))
+        return parse_nameservers(path.read_text(errors="replace"))
     except OSError as error:
         logger.warning("failed to read %s: %s", path, error.strerror)
-        return ResolvConf()
+        return ()
 
 
 class DnsServer:
@@ -97,10 +96,6 @@ class DnsServer:
             forwarder = Forwarder(self._resolvers, self._clock)
             self._responder = Responder(self._zone, self._get_snapshot, forwarder, self._clock, self.counts)
         return self._responder
-
-    async def lookup(self, host: str) -> str | None:
-        """Return an IP address of a host outside the mesh, or None if it cannot be resolved."""
-        return await self.responder.forwarder.lookup(host)
 
     async def listen(self, host: str, port: int) -> int:
         for _ in range(0 if port else MAX_BIND_RETRIES):

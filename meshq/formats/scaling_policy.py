@@ -25,7 +25,7 @@ class ScalingTargets(StrictModel):
     max: Annotated[int, integer(1, MAX_REPLICAS)] | None = None
     """The maximum number of replicas. Default: 20."""
     min: Annotated[int, integer(0, MAX_REPLICAS)] | None = None
-    """The minimum number of replicas, at most `max`. Default: 0."""
+    """The minimum number of replicas, at most `max`. Default: 0, or 1 while it has clients outside the mesh."""
     lead: _DurationUpToOneDay | None = None
     """The startup time of a replica, from the scale-up to its first message. Default: measured."""
     idle: _DurationUpToOneDay | None = None
@@ -51,6 +51,7 @@ class ScalingTargets(StrictModel):
     def to_policy(self, defaults: ScalingPolicy = _DEFAULT_POLICY) -> ScalingPolicy:
         """Return `defaults`, overridden by the keys that are set in this model."""
         values = self.model_dump(include=set(ScalingTargets.model_fields), exclude_none=True)
+        values["is_min_set"] = defaults.is_min_set or "min" in values
         return replace(defaults, **values | {key: values[key] / 1000 for key in DURATION_FIELDS if key in values})
 
 

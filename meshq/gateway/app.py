@@ -62,7 +62,7 @@ MAX_BUFFERED_RESPONSE_BYTES = 128 * 1024
 
 SIDECAR_ONLY_SETTINGS = (
     "api_token", "app_concurrency", "app_health", "app_health_headers",
-    "app_host", "app_max_open", "app_port", "app_timeout", "app_token", "broker_consumer_timeout", "dns_capture",
+    "app_host", "app_max_open", "app_port", "app_timeout", "app_token", "broker_consumer_timeout",
     "dns_port", "domain", "host_ports", "intercept", "origins", "passthrough", "path_timeouts", "port", "publish",
     "serves", "subscribe",
 )  # fmt: skip
@@ -144,7 +144,7 @@ class Gateway:
             max_connections=2 * loaded_config.config.limits.waiting,
             max_slow_request_bytes=settings.max_memory // 4,
             max_unread_stream_bytes=settings.max_memory // 2,
-            stream_write_timeout=settings.stream_idle_timeout,
+            stream_write_timeout=settings.stream_idle_seconds,
         )
         self._listeners = GatewayListeners(
             addresses,
@@ -161,7 +161,7 @@ class Gateway:
             max_response=MAX_BUFFERED_RESPONSE_BYTES,
             max_header=settings.max_header,
             max_connections=limits.max_connections,
-            stream_idle_timeout=settings.stream_idle_timeout,
+            stream_idle_timeout=settings.stream_idle_seconds,
             is_local=False,
         )
         self._client_pool = ClientPool(create_client, MAX_BACKEND_CLIENTS)

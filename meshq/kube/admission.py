@@ -16,11 +16,13 @@ from meshq.kube.detect import JOB_KINDS, ROLLOUT_HASH_LABEL, DetectionContext, P
 from meshq.kube.pod import InjectedPod, SidecarDefaults, get_previous_injection, inject, is_disabled, is_injected
 from meshq.kube.quota import MIB, limit_total
 from meshq.kube.sidecar_config import (
+    CAPTURE_METADATA_KEY,
     SERVICE_METADATA_KEY,
     SKIPPED_ANNOTATION,
     WARNINGS_ANNOTATION,
     InjectionError,
     asks_for_mesh,
+    get_capture_choice,
     get_mapping,
 )
 
@@ -32,6 +34,8 @@ MAX_SIBLING_PODS = 5
 """The number of pods to fetch in search of one with the same owner. Revision hashes of other owners rarely collide."""
 LOOKUP_TIMEOUT_SECONDS = 3.0
 """Timeout for one lookup. It is below the chart's `webhook.timeoutSeconds`, so that the error reaches the user."""
+NAMESPACE_TIMEOUT_SECONDS = 1.5
+POD_SECURITY_LABEL = "pod-security.kubernetes.io/enforce"
 SERVICE_POLL_DELAYS_SECONDS = (0.1, 0.2, 0.4, 0.8)
 """Delays between lookups of a missing Service. `kubectl apply` often creates it just after the workload."""
 MAX_SELECTING_SERVICES_BYTES = MIB
@@ -114,20 +118,49 @@ async def admit(request: AdmissionRequest, defaults: SidecarDefaults, api: Objec
     if is_injected(pod) or is_disabled(pod):
         return AdmissionResponse(uid=uid)
     is_requested = asks_for_mesh(pod)
+    defaults, capture_warnings = await _choose_capture(request, defaults._replace(requires_secret=is_requested), api)
     try:
-        injected_pod = await _inject(request, defaults._replace(requires_secret=is_requested), api)
+        injected_pod = await _inject(request, defaults, api)
     except InjectionError as error:
         if is_requested:
             status = Rejection(message=f"meshq cannot inject a sidecar into this pod: {error}")
             return AdmissionResponse(uid=uid, allowed=False, status=status)
         new_pod, record, warnings = pod, {SKIPPED_ANNOTATION: str(error)}, [f"sidecar not injected: {error}"]
     else:
-        new_pod, warnings = injected_pod.template, injected_pod.warnings
+        new_pod, warnings = injected_pod.template, injected_pod.warnings + capture_warnings
         record = {WARNINGS_ANNOTATION: "\n".join(warnings)} if warnings else {}
     metadata = {**new_pod["metadata"], "annotations": get_mapping(new_pod["metadata"], "annotations") | record}
     patch = json.dumps(list(build_json_patch(pod, {**new_pod, "metadata": metadata}))).encode()
     warnings = [f"meshq: {warning}" for warning in warnings]
     return AdmissionResponse(uid=uid, patchType="JSONPatch", patch=b64encode(patch).decode(), warnings=warnings)
+
+
+async def _choose_capture(
+    request: AdmissionRequest, defaults: SidecarDefaults, api: ObjectLister | None
+) -> tuple[SidecarDefaults, list[str]]:
+    """Omit the init container where the namespace might reject it, and return the warning about that."""
+    without_rules = defaults._replace(installs_capture_rules=False)
+    if api is None or defaults == without_rules or get_capture_choice(request.pod["metadata"]) == "disabled":
+        return without_rules, []
+    path = f"/api/v1/namespaces?fieldSelector=metadata.name%3D{quote(request.namespace, safe='')}"
+    try:
+        async with asyncio.timeout(NAMESPACE_TIMEOUT_SECONDS):
+            namespaces, _ = await api.list_objects(path, lambda namespace: namespace["metadata"])
+    except (KubernetesApiError, TimeoutError) as error:
+        return without_rules, [
+            f"its calls are not captured, because the lookup of its namespace failed: {error!r:.200}"
+        ]
+    metadata: dict[str, Any] = next(iter(namespaces), {})
+    level = get_mapping(metadata, "labels").get(POD_SECURITY_LABEL, "privileged")
+    if get_capture_choice(metadata) == "disabled":
+        return without_rules, []
+    if level == "privileged":
+        return defaults, []
+    warning = (
+        f"its calls are not captured, because the {level} Pod Security Standard forbids NET_ADMIN: install meshq with "
+        f"capture.mode=cni, or label the namespace {CAPTURE_METADATA_KEY}=disabled"
+    )
+    return without_rules, [warning]
 
 
 async def _inject(request: AdmissionRequest, defaults: SidecarDefaults, api: ObjectLister | None) -> InjectedPod:

@@ -22,6 +22,8 @@ MAX_BUILD_CHARS = 120
 """A version has at most 128 characters. A longer tag loses its start, because it usually ends with the commit."""
 
 _VERSION = re.compile(r"v?(\d+)(?:\.(\d+))?(?:\.(\d+))?(-[^+]*)?(\+.*)?", re.ASCII)
+_BUILD_LABEL = re.compile(r"[0-9]{3,40}|[0-9a-f]{7,40}", re.ASCII)
+"""A build number or a commit. As a major version, each would get its own queues, and strand those of the previous one."""
 _IMAGE_TAG = re.compile(r"[^@]*:v?(\d+\.\d+\.\d+(?:[+-][^/@]*)?)(?:@.*)?", re.ASCII)
 _IMAGE_BUILD = re.compile(r"[^@]*?(?::latest|:([\w.-]+))?(?:@\w+:([0-9a-f]{12})[0-9a-f]*)?", re.ASCII)
 """Captures the parts of an image reference that identify a build: a tag other than `latest`, and a short digest."""
@@ -232,7 +234,10 @@ def detect_version(labels: Mapping[str, Any], containers: list[dict[str, Any]]) 
     the digest become build metadata, so that each release has its own version: `1.0.0+3f2a9c1`.
     """
     for label in VERSION_LABELS:
-        if text := _to_semver(str(labels.get(label, ""))):
+        value = str(labels.get(label, ""))
+        if _BUILD_LABEL.fullmatch(value):
+            return DetectedValue(f"{DEFAULT_VERSION}+{value}", f"label {label}")
+        if text := _to_semver(value):
             return DetectedValue(text, f"label {label}")
     image = str(containers[0].get("image", ""))[:MAX_IMAGE_CHARS] if containers else ""
     if (match := _IMAGE_TAG.fullmatch(image)) and (text := _to_semver(match[1])):

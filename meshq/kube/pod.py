@@ -25,13 +25,15 @@ from meshq.kube.sidecar_config import (
     SidecarConfig,
     env_var_name,
     find_ignored_config,
+    get_capture_choice,
     get_mapping,
     resolve_sidecar_config,
 )
 from meshq.settings import Settings
 
 DEFAULT_CONTAINER_ANNOTATION = "kubectl.kubernetes.io/default-container"
-SIDECAR_CONTAINER = "meshq"
+SIDECAR_CONTAINER, CAPTURE_CONTAINER = "meshq", "meshq-init"
+CAPTURE_COMMAND = "nft -f /usr/share/meshq/capture.nft || echo 'the pod starts without capturing calls' >&2"
 SETTINGS_VOLUME, SPOOL_VOLUME, EPHEMERAL_SPOOL_VOLUME = "meshq-settings", "meshq-spool", "meshq-spool-of-pod"
 BLOB_VOLUME = "meshq-blobs"
 CACHE_VOLUME, CACHE_DIR = "meshq-cache", "/var/cache/meshq"
@@ -65,6 +67,8 @@ class SidecarDefaults(NamedTuple):
     """Whether the sidecar is a restartable init container, which needs Kubernetes 1.29 or later."""
     requires_secret: bool = True
     """Whether the pod waits for the sidecar's Secret. If not, the app starts and only the sidecar waits."""
+    installs_capture_rules: bool = False
+    """Whether an init container installs the rules of transparent capture, for which it needs NET_ADMIN."""
 
 
 class InjectedPod(NamedTuple):
@@ -222,6 +226,9 @@ def _with_sidecar(
             preserved_fields.append(DEFAULT_CONTAINER_ANNOTATION)
         annotations.setdefault(DEFAULT_CONTAINER_ANNOTATION, str(spec["containers"][0].get("name")))
         spec["containers"].insert(0, container)
+    if defaults.installs_capture_rules and get_capture_choice(metadata) != "disabled":
+        init_containers = _ensure_field(spec, "initContainers", [], preserved_fields, before_field="containers")
+        init_containers.insert(0, _build_capture_container(container))
     _ensure_field(spec, "volumes", [], preserved_fields).extend(volumes)
     if sidecar_config.grace_seconds > _get_grace_seconds(spec):
         _raise_grace_period(spec, sidecar_config.grace_seconds, preserved_fields)
@@ -293,7 +300,12 @@ def _check_injectable(spec: dict[str, Any], workload: Workload, defaults: Sideca
         for item in spec.get(field) or ()
     }
     for kind, name in sorted(
-        existing_names & {("container", SIDECAR_CONTAINER), *(("volume", name) for name in INJECTED_VOLUMES)}
+        existing_names
+        & {
+            ("container", SIDECAR_CONTAINER),
+            ("container", CAPTURE_CONTAINER),
+            *(("volume", name) for name in INJECTED_VOLUMES),
+        }
     ):
         raise InjectionError(f"the pod has a {kind} named {name} that `meshq inject` did not add: remove it")
     if not defaults.native and workload.kind in JOB_KINDS:
@@ -386,6 +398,18 @@ def _build_sidecar_container(
     }
 
 
+def _build_capture_container(sidecar: dict[str, Any]) -> dict[str, Any]:
+    """It has the sidecar's resources, which a ResourceQuota may demand, and which add nothing to the pod's total."""
+    privileges = {"runAsNonRoot": False, "runAsUser": 0, "capabilities": {"drop": ["ALL"], "add": ["NET_ADMIN"]}}
+    return {
+        "name": CAPTURE_CONTAINER,
+        "image": sidecar["image"],
+        "command": ["sh", "-c", CAPTURE_COMMAND],
+        "securityContext": deepcopy(sidecar["securityContext"]) | privileges,
+        "resources": deepcopy(sidecar["resources"]),
+    }
+
+
 def _build_probe(path: str, period_seconds: int) -> dict[str, Any]:
     return {"httpGet": {"path": path, "port": "meshq-admin"}, "periodSeconds": period_seconds}
 
@@ -413,7 +437,7 @@ def uninject(template: dict[str, Any]) -> dict[str, Any]:
         and DEFAULT_CONTAINER_ANNOTATION not in preserved_fields
     ):
         annotations.pop(DEFAULT_CONTAINER_ANNOTATION, None)
-    _remove_items(spec, "initContainers", SIDECAR_CONTAINER)
+    _remove_items(spec, "initContainers", SIDECAR_CONTAINER, CAPTURE_CONTAINER)
     _remove_items(spec, "containers", SIDECAR_CONTAINER)
     _remove_items(spec, "volumes", *INJECTED_VOLUMES)
     _restore_grace_period(spec, preserved_fields)

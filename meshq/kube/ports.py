@@ -131,6 +131,13 @@ def find_readiness_probe(containers: Sequence[Mapping[str, Any]], number: int) -
     return None
 
 
+def is_probed_by_sidecar(container: Mapping[str, Any], number: int) -> bool:
+    """Return whether the container has no readiness probe, or one that the sidecar repeats on its app port."""
+    probe = container.get("readinessProbe") or {}
+    is_tcp = _resolve_port((probe.get("tcpSocket") or {}).get("port"), [container]) == number
+    return not probe or is_tcp or find_readiness_probe([container], number) is not None
+
+
 def _parse_protocol(name: str) -> str:
     patterns = _PROTOCOL_BY_NAME.items()
     return next((protocol for word, protocol in patterns if re.search(rf"\b({word})\b", name, re.IGNORECASE)), "")

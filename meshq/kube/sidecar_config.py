@@ -2,10 +2,11 @@
 
 import math
 import re
-from collections.abc import Iterator
+from collections.abc import Iterator, Mapping
 from difflib import get_close_matches
 from typing import Any, NamedTuple
 
+from meshq.core.registry.capture import CAPTURE_PORT
 from meshq.core.units import parse_size
 from meshq.kube import detect, ports
 from meshq.kube.detect import DetectionContext, Workload
@@ -23,6 +24,7 @@ SKIPPED_ANNOTATION, WARNINGS_ANNOTATION = ANNOTATION_PREFIX + "skipped", ANNOTAT
 
 Kubernetes shows a webhook's warnings only to the client that creates the pod, which is usually a controller.
 """
+CAPTURE_METADATA_KEY = ANNOTATION_PREFIX + "capture"
 ACME_SOLVER_LABEL = "acme.cert-manager.io/http01-solver"
 EXIT_MARGIN_SECONDS = 5
 """Seconds of the pod's termination grace period reserved for the app and the sidecar to exit after draining."""
@@ -31,6 +33,7 @@ SETTLEMENT_MARGIN_SECONDS = 5
 
 OPTION_ANNOTATIONS = {
     "inject": "`disabled` skips injection for this pod. `enabled` injects a pod that would be skipped, such as a gRPC server.",
+    "capture": "`disabled` turns off transparent capture, as on a namespace or a Service. `enabled` captures the pod's calls although an egress NetworkPolicy selects it.",
     "secret": "The Secret that holds the sidecar's settings. Default: `meshq-<service>`.",
     "blob-secret": "A Secret whose keys become environment variables of the sidecar: the `AWS_*` credentials for `MESHQ_BLOB_URL`.",
     "sidecar-image": "The sidecar's image. Default: `--image` of `meshq inject`, or the Helm value `sidecarImage`.",
@@ -84,10 +87,16 @@ def asks_for_mesh(template: dict[str, Any]) -> bool:
     """
     metadata = get_mapping(template, "metadata")
     return any(
-        key.startswith(ANNOTATION_PREFIX) and key not in (SKIPPED_ANNOTATION, WARNINGS_ANNOTATION)
+        key.startswith(ANNOTATION_PREFIX) and key not in (SKIPPED_ANNOTATION, WARNINGS_ANNOTATION, CAPTURE_METADATA_KEY)
         for field in ("labels", "annotations")
         for key in get_mapping(metadata, field)
     )
+
+
+def get_capture_choice(metadata: Mapping[str, Any]) -> str:
+    """Return `enabled`, `disabled` or "" for an object's `meshq.io/capture`. An unknown value counts as `disabled`."""
+    values = {(metadata.get(field) or {}).get(CAPTURE_METADATA_KEY) for field in ("labels", "annotations")} - {None}
+    return "enabled" if values == {"enabled"} else "disabled" if values else ""
 
 
 def resolve_sidecar_config(
@@ -134,9 +143,7 @@ def resolve_sidecar_config(
         values["dns_port"] = "53"  # resolv.conf cannot specify a port
     values |= annotated_settings
     settings = _validate_settings(values)
-    longest_timeout = find_longest_timeout(
-        settings.app_timeout if "app_timeout" in annotated_settings else 0.0, settings.path_timeouts, settings.subscribe
-    )
+    longest_timeout = find_longest_timeout(settings.app_timeout or 0.0, settings.path_timeouts, settings.subscribe)
     if longest_timeout > max(1, grace_seconds - EXIT_MARGIN_SECONDS):
         if "drain_timeout" not in annotated_settings:
             values["drain_timeout"] = f"{math.ceil(longest_timeout) + SETTLEMENT_MARGIN_SECONDS}s"
@@ -208,6 +215,8 @@ def _copy_readiness_probe(containers: list[dict[str, Any]], port: ports.Port) ->
 
 
 def _check_port_conflicts(app: detect.DetectedApp, settings: Settings) -> None:
+    if CAPTURE_PORT in (port.number for port in app.ports):
+        raise InjectionError(f"the pod uses port {CAPTURE_PORT}, on which the sidecar receives captured calls")
     for name in ("port", "admin_port"):
         if getattr(settings, name) in (port.number for port in app.ports):
             raise InjectionError(
@@ -226,8 +235,14 @@ def find_ignored_config(template: dict[str, Any], sidecar_config: SidecarConfig)
             f"without {ANNOTATION_PREFIX}otel-exporter-otlp-endpoint"
         )
     metadata = get_mapping(template, "metadata")
+    if sidecar_config.injection_options.get("capture", "enabled") not in ("enabled", "disabled"):
+        yield f"annotation {CAPTURE_METADATA_KEY} is neither enabled nor disabled, so the pod captures no calls"
     for key in map(str, get_mapping(metadata, "labels")):
-        if key.startswith(ANNOTATION_PREFIX) and key not in (INJECT_METADATA_KEY, SERVICE_METADATA_KEY):
+        if key.startswith(ANNOTATION_PREFIX) and key not in (
+            INJECT_METADATA_KEY,
+            SERVICE_METADATA_KEY,
+            CAPTURE_METADATA_KEY,
+        ):
             yield f"label {key} has no effect: the sidecar is configured by annotations"
     for key in map(str, get_mapping(metadata, "annotations")):
         prefix, slash, name = key.partition("/")

@@ -67,6 +67,7 @@ def build_request(message: OutboundCall, caller: str, now_ms: int, timeout_ms: i
         sent_ms=now_ms if job is None and call.accepts_stream else None,
         submission=message.submission,
         proof=message.proof,
+        captured=call.address.port is not None,
     )
 
 

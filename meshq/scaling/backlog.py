@@ -26,6 +26,7 @@ from meshq.core.protocol.topology import (
 )
 from meshq.core.registry.instances import EMPTY_SNAPSHOT, InstanceState, Snapshot
 from meshq.core.registry.load_reports import InboundStats, LoadReport, OutboundStats
+from meshq.core.scaling.model import ScalingPolicies
 from meshq.interfaces import QueueStats
 from meshq.scaling.subscriptions import AttributedStats
 from meshq.scaling.workloads import Workload
@@ -63,7 +64,7 @@ class MeshStats:
         queues: Statistics of all broker queues; None if the broker did not respond.
         reports: The instances' load reports; None if the registry did not respond.
         subscription_stats: Statistics of the durable subscription queues, attributed to topics.
-        snapshot: Provides the `allow` lists.
+        snapshot: Provides the route policies and the capture tables.
     """
 
     def __init__(
@@ -74,7 +75,9 @@ class MeshStats:
         snapshot: Snapshot = EMPTY_SNAPSHOT,
     ) -> None:
         self.reports = reports
-        self._snapshot = snapshot
+        self.snapshot = snapshot
+        ports = [port for table in snapshot.capture_tables.values() for port in table.ports]
+        self.public_services = {port.service for port in ports if port.is_public}
         self.has_queue_stats = queues is not None
         self.shared_queues: dict[str, list[QueueStats]] = defaultdict(list)
         """Queues that all replicas consume, by topic."""
@@ -102,7 +105,7 @@ class MeshStats:
     def _add_report(self, service: str, instance_id: str, report: LoadReport) -> None:
         def may_call(topic: str) -> bool:
             """A report must not scale another namespace's service whose `allow` list rejects the reporter."""
-            policy = self._snapshot.get_policy(topic.partition(".")[0])
+            policy = self.snapshot.get_policy(topic.partition(".")[0])
             return get_namespace(topic) == get_namespace(service) or policy.is_allowed(service)
 
         self.waiting_service_by_topic |= dict.fromkeys(filter(may_call, report.awaited_topics), service)
@@ -203,6 +206,14 @@ def describe_other_work(workload: Workload, mesh_stats: MeshStats, external_queu
         return "its instances have spooled messages to send"
     if any(any(item.retrying_counts.values()) for item in reports):
         return "messages are waiting for a retry"
+    if (
+        not (mesh_stats.snapshot.get_policy(workload.service).scale or ScalingPolicies())
+        .get_policy(workload.major)
+        .is_min_set
+    ):
+        is_public = workload.is_primary and workload.service in mesh_stats.public_services
+        if is_public or any(item.has_direct_traffic for item in reports):
+            return "it has clients outside the mesh, which cannot wake it (scale.min: 0 overrides this)"
     return next((f"it consumes the external queue {name}" for name in external_queues), "")
 
 

@@ -299,7 +299,6 @@ SETTING_RULES = {
     "passthrough": SettingRule("list", _list_parser(_parse_host, "hosts such as example.com,api.example.com:8080")),
     "origins": _choice_rule("any", "local"),
     "domain": _pattern_rule(r"[a-z]([a-z0-9-]{0,30}[a-z0-9])?", "one label of lower-case letters, digits and hyphens"),
-    "dns_capture": _FLAG_RULE,
     "subscribe": SettingRule("list of subscriptions", parse_subscriptions),
     "publish": SettingRule("list of events and exchanges", parse_sinks),
     "call": SettingRule("list of services and queues", parse_workers),

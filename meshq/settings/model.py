@@ -7,7 +7,11 @@ from pathlib import Path
 from typing import NamedTuple
 
 from meshq.core.blobs import DEFAULT_RETENTION_SECONDS
-from meshq.core.delivery.timeouts import DEFAULT_APP_TIMEOUT_SECONDS, DEFAULT_CONSUMER_TIMEOUT_SECONDS
+from meshq.core.delivery.timeouts import (
+    DEFAULT_APP_TIMEOUT_SECONDS,
+    DEFAULT_CONSUMER_TIMEOUT_SECONDS,
+    DEFAULT_IDLE_TIMEOUT_SECONDS,
+)
 from meshq.core.names import EventAddress, Version
 from meshq.core.registry.route_policy import RetryPolicy
 from meshq.core.selectors import Address
@@ -105,9 +109,10 @@ class Settings:
     toward `MESHQ_APP_CONCURRENCY`. At this limit, further calls stay in the queue. Set it to the number of streams that
     the app can produce concurrently.
     """
-    app_timeout: float = DEFAULT_APP_TIMEOUT_SECONDS
+    app_timeout: float | None = None
     """The time that the app has to start its response. Set it slightly above that of the slowest successful request. A
-    request-reply call also ends at its deadline, and after 20 minutes at most.
+    request-reply call also ends at its deadline, and after 20 minutes at most. If it is unset, the time is 60 s, and
+    unlimited for a captured call.
     """
     path_timeouts: Mapping[str, float] = field(default_factory=dict)
     """Timeouts that replace `MESHQ_APP_TIMEOUT` for path prefixes, such as `/convert=2h,/reports=10m`. The longest prefix
@@ -139,7 +144,7 @@ class Settings:
     """Loopback ports that each forward to one service, such as `8081=billing@1,8082=orders`."""
     host_ports: tuple[int, ...] = ()
     """Loopback ports on which a request's `Host` header selects the service. List the ports in the URLs that the app
-    calls, such as 80 for `http://orders/`. The app itself cannot listen on them.
+    calls, such as 80 for `http://orders.mesh/`. The app itself cannot listen on them.
     """
     passthrough: tuple[str, ...] = ()
     """External hosts that the app may reach through the sidecar as its HTTP proxy, each `name` or `name:port`."""
@@ -149,10 +154,6 @@ class Settings:
     """
     domain: str = "mesh"
     """The last label of mesh host names, as in `orders.mesh`."""
-    dns_capture: bool = False
-    """Whether mesh DNS also resolves the Kubernetes names of services. Enable it for an app whose URLs use those names,
-    provided that all these services use HTTP on a port in `MESHQ_HOST_PORTS`.
-    """
     subscribe: tuple[Subscription, ...] = ()
     """The app's static subscriptions, each as `name:event@1=/path[:mode]`. The YAML form also supports patterns,
     filters, and consuming `from` an existing queue or exchange.
@@ -189,9 +190,9 @@ class Settings:
     """The age, at least `1d`, after which this service deletes the objects that it stored at `MESHQ_BLOB_URL`, unless a
     queued or dead-lettered message may need them. Most objects of calls and results are deleted much earlier.
     """
-    stream_idle_timeout: float = 300.0
+    stream_idle_timeout: float | None = None
     """The time after which a stream or WebSocket is aborted if no data has moved. Both sidecars of a call apply their
-    own value.
+    own value. If it is unset, the time is 5 minutes, and unlimited for a captured call.
     """
     max_header: int = 64 * 2**10
     """The maximum total size of a message's headers, and the maximum length of the request line."""
@@ -271,6 +272,14 @@ class Settings:
     @property
     def max_concurrency(self) -> int:
         return self.app_concurrency or DEFAULT_APP_CONCURRENCY
+
+    @property
+    def app_timeout_seconds(self) -> float:
+        return self.app_timeout or DEFAULT_APP_TIMEOUT_SECONDS
+
+    @property
+    def stream_idle_seconds(self) -> float:
+        return self.stream_idle_timeout or DEFAULT_IDLE_TIMEOUT_SECONDS
 
     @property
     def majors(self) -> tuple[int, ...]:

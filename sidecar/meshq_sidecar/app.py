@@ -21,7 +21,7 @@ from meshq.core.protocol.declarations import log_topology
 from meshq.core.registry.instances import InstanceState, Snapshot
 from meshq.core.traffic.memory_budget import ResponseBufferBudget
 from meshq.dns.resolv import DNS_PORT, filter_upstream_servers
-from meshq.dns.server import DnsServer, read_system_resolv_conf
+from meshq.dns.server import DnsServer, read_nameservers
 from meshq.interfaces import Broker, Clock, Registry, Store, Tracer
 from meshq.interop.workers import DivertToSinks, DivertToWorkers
 from meshq.messaging.activator import Activator
@@ -40,7 +40,7 @@ from meshq.messaging.stacks import build_call_stack, build_event_stack
 from meshq.settings import Settings
 from meshq_sidecar.api import access_log
 from meshq_sidecar.api.debug import DebugRequestLimiter, TapApi, TraceApi
-from meshq_sidecar.api.listeners import SidecarListeners, SidecarPorts, has_ipv6_loopback
+from meshq_sidecar.api.listeners import SidecarListeners, SidecarPorts, build_zone
 from meshq_sidecar.api.probes import PodProbes
 from meshq_sidecar.api.progress import ProgressApi
 from meshq_sidecar.api.requests import RequestsApi
@@ -48,6 +48,7 @@ from meshq_sidecar.api.routes import AdminApi, ApiRouter
 from meshq_sidecar.api.services import ServicesApi
 from meshq_sidecar.api.status import SelfApi, SidecarStatus
 from meshq_sidecar.api.subscriptions import SubscriptionsApi
+from meshq_sidecar.capture import Capture
 from meshq_sidecar.drain import DrainController
 from meshq_sidecar.inbound.admission.controller import Admission
 from meshq_sidecar.inbound.app_client import AppClient
@@ -67,7 +68,6 @@ from meshq_sidecar.local_app import LocalApp
 from meshq_sidecar.membership.membership import Membership
 from meshq_sidecar.outbound.passthrough import PassthroughProxy
 from meshq_sidecar.outbound.proxy import OutboundProxy
-from meshq_sidecar.outbound.resolver import HostResolver, build_zone
 from meshq_sidecar.outbound.spool_forwarder import SpoolForwarder
 from meshq_sidecar.subscriptions.manager import SubscriptionManager
 from meshq_sidecar.subscriptions.orphans import OrphanCleaner
@@ -165,19 +165,16 @@ class Sidecar:
         return component
 
     def _init_dns(self) -> None:
-        settings, resolv_conf = self.settings, read_system_resolv_conf()
-        zone = build_zone(settings, resolv_conf.search_domains, ipv6=has_ipv6_loopback())
-        self._upstream_resolvers = filter_upstream_servers(resolv_conf.servers, settings.dns_port)
+        self._upstream_resolvers = filter_upstream_servers(read_nameservers(), self.settings.dns_port)
         resolvers = [(server, DNS_PORT) for server in self._upstream_resolvers]
-        self._host_resolver = HostResolver(zone, lambda: self.watcher.snapshot, settings.service)
-        self._dns_server = DnsServer(zone, lambda: self.watcher.snapshot, resolvers, self._clock)
+        self._dns_server = DnsServer(build_zone(self.settings), lambda: self.watcher.snapshot, resolvers, self._clock)
 
     def _init_outbound(self, tracer: Tracer | None) -> None:
         settings, broker, clock, tasks = self.settings, self._broker, self._clock, self._tasks
         self._queue_depths = QueueDepths(broker, self._registry)
         self._backlog_limiter = BacklogLimiter(self._queue_depths.get, self.watcher)
         self._blob_store = factory.create_blob_store(settings.blob_url, settings.mesh)
-        claim_check = ClaimCheck(settings.service, self._blob_store, settings.stream_idle_timeout, settings.result_ttl)
+        claim_check = ClaimCheck(settings.service, self._blob_store, settings.stream_idle_seconds, settings.result_ttl)
         self._sender = sender = Sender(
             settings.service,
             settings.instance,
@@ -252,7 +249,7 @@ class Sidecar:
             app_client=self._app_client,
             has_app_died=app.health.has_died,
             idempotency_guard=IdempotencyGuard(
-                self._store, clock, self.metrics, name, settings.app_timeout + LEASE_MARGIN_SECONDS
+                self._store, clock, self.metrics, name, settings.app_timeout_seconds + LEASE_MARGIN_SECONDS
             ),
             settlement=Settlement(sender, name, self._spool_forwarder),
             telemetry=Telemetry(sender, self._counters, self._admission),
@@ -326,7 +323,9 @@ class Sidecar:
             get_dns_query_counts=lambda: self._dns_server.counts,
         )
         self._status.register_gauges(self.metrics)
-        self._load_reporter = LoadReporter(self._status, self._counters, self._sender.stats_recorder, self._clock)
+        self._load_reporter = LoadReporter(
+            self._status, self._counters, self._sender.stats_recorder, self._clock, lambda: self._capture.problem
+        )
 
     def _init_api(self, listeners: SidecarPorts | None) -> None:
         settings = self.settings
@@ -335,14 +334,13 @@ class Sidecar:
             max_unread_stream_bytes=settings.max_memory // 2,
             max_body=settings.max_body,
             max_stream_body=settings.max_stream_body,
-            body_timeout=settings.stream_idle_timeout,
+            body_timeout=settings.stream_idle_seconds,
             min_body_bytes_per_second=0,
-            stream_write_timeout=settings.stream_idle_timeout,
+            stream_write_timeout=settings.stream_idle_seconds,
             max_header_bytes=settings.max_header,
         )
-        self._listeners = listeners or SidecarListeners(
-            Server(limits, self._response_budget), Server(ADMIN_LIMITS), self._dns_server
-        )
+        server = Server(limits, self._response_budget)
+        self._listeners = listeners or SidecarListeners(server, Server(ADMIN_LIMITS), self._dns_server)
         self._subscriptions_api = SubscriptionsApi(
             self._subscription_manager,
             self._orphan_cleaner,
@@ -377,16 +375,15 @@ class Sidecar:
                 port,
                 max_response=settings.max_body,
                 max_header=settings.max_header,
-                stream_idle_timeout=settings.stream_idle_timeout,
+                stream_idle_timeout=settings.stream_idle_seconds,
                 is_local=False,
-            ),
-            self._dns_server.lookup,
+            )
         )
+        self._capture = Capture(server, self.caller, passthrough)
         self._outbound_proxy = OutboundProxy(
             settings,
             self.caller,
             api_router.handle,
-            self._host_resolver,
             self._own(passthrough),
             has_received_key=has_received_key,
             get_in_flight_requests=self._receiver.list_running_requests,
@@ -418,8 +415,13 @@ class Sidecar:
         """
         settings = self.settings
         await self._listeners.open(settings, self._outbound_proxy, self._admin_api)
-        if not self._listeners.dns_error:
-            self._host_resolver.log_config_warnings(settings, self._upstream_resolvers)
+        if not (self._listeners.dns_error or self._upstream_resolvers):
+            logger.warning(
+                "/etc/resolv.conf names no resolver besides this sidecar, so mesh DNS cannot resolve names outside "
+                "the mesh: add the cluster's resolver as the second nameserver"
+            )
+        if settings.namespace and isinstance(self._listeners, SidecarListeners):
+            await self._capture.open(self.watcher)
         self.caller.request_reply_client.open(self._receiver.calls.on_records)
         await self._service_queues.open()  # before opening the broker, so that its first connection declares everything
         if settings.app_port is not None:
@@ -521,18 +523,20 @@ class Sidecar:
         await self.drain_inbound()
         self._services_api.close()  # not earlier: a client that long-polls in a loop would start to spin
         self.requests_api.abort_event_streams()
+        await self._capture.close()
         await self._listeners.close_app_ports(max(MIN_SHUTDOWN_GRACE_SECONDS, deadline - loop.time()))
         if self._spool_forwarder is not None:
             await self._spool_forwarder.drain(max(0.0, deadline - loop.time()))
 
     async def stop(self) -> None:
         await run_with_timeout(self.registration.deregister(), DEREGISTER_TIMEOUT_SECONDS)
+        await self._capture.close()
         await self._listeners.close(MIN_SHUTDOWN_GRACE_SECONDS if len(self.caller.request_reply_client) else 0.1)
         await self._tasks.close()  # first, so that no request changes a subscription during shutdown
         await self._exit_stack.aclose()
 
     def _get_dns_status(self) -> dict[str, Any]:
-        status = self._host_resolver.as_json(self.settings.dns_port, self._upstream_resolvers)
+        status = {"port": self.settings.dns_port, "resolvers": list(self._upstream_resolvers)}
         return {**status, "error": self._listeners.dns_error or "ok"}
 
     @property

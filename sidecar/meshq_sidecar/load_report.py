@@ -1,15 +1,17 @@
 """Builds the load report that is sent with each heartbeat, for the autoscaler and the golden metrics."""
 
+from collections.abc import Callable
 from dataclasses import dataclass
 
 from meshq.core.registry.load_reports import InboundStats, LoadReport, NotReadyStatus, truncate_report
 from meshq.core.registry.request_stats import StatsRecorder, encode_window
 from meshq.interfaces import Clock
 from meshq_sidecar.api.status import SidecarStatus
+from meshq_sidecar.direct_traffic import DirectTraffic
 from meshq_sidecar.inbound.load_counters import InboundCounters
 
 
-@dataclass(frozen=True, slots=True)
+@dataclass
 class LoadReporter:
     """Collects the load report from the sidecar's components."""
 
@@ -17,10 +19,15 @@ class LoadReporter:
     inbound_counters: InboundCounters
     stats_recorder: StatsRecorder
     clock: Clock
+    get_capture_problem: Callable[[], str]
+
+    def __post_init__(self) -> None:
+        settings, port = self.status.settings, self.status.settings.app_port
+        self._direct_traffic = DirectTraffic(port, settings.admin_port) if port and settings.namespace else None
 
     def build_report(self) -> LoadReport:
-        status = self.status
-        slots = min(status.get_load().capacity, status.settings.app_max_open)
+        status, load = self.status, self.status.get_load()
+        slots = min(load.capacity, status.settings.app_max_open)
         slots = min(slots, status.receiver.admission.long_job_limit or slots)
         inbound_stats = dict.fromkeys(status.topics, InboundStats())
         inbound_stats |= self.inbound_counters.get_stats_by_topic(self.clock.monotonic())
@@ -47,6 +54,11 @@ class LoadReporter:
             max_open=status.settings.app_max_open if slots else 0,
             admission=admission if admission.reason and status.is_serving() else None,
             ejected=status.request_reply_client.list_ejected(),
+            capture_problem=self.get_capture_problem(),
+            # Reading the socket tables takes milliseconds, and matters only while the mesh has no work for the app.
+            has_direct_traffic=not load.in_flight
+            and self._direct_traffic is not None
+            and self._direct_traffic.is_present(),
         )
         return truncate_report(report)
 

@@ -20,7 +20,7 @@ from meshq.adapters.lock import StorageUnavailableError
 from meshq.aio.tasks import create_shutdown_event
 from meshq.core.scaling.deployment import KubernetesApiError
 from meshq.dns.resolv import DNS_PORT, filter_upstream_servers
-from meshq.dns.server import read_system_resolv_conf
+from meshq.dns.server import read_nameservers
 from meshq.interfaces import Broker, Clock, Registry, Store, Tracer
 from meshq.settings import EXIT_INVALID_SETTINGS, InvalidSettingsError, Settings, with_instance_defaults
 from meshq.settings.ignored import find_ineffective_settings, find_unknown_variables, log_warnings
@@ -110,7 +110,7 @@ def _bypass_own_dns_port(dns_port: int) -> None:
     """If resolv.conf names this sidecar, make the sidecar's own lookups use only the other nameservers."""
     if dns_port != DNS_PORT:
         return
-    servers = read_system_resolv_conf().servers
+    servers = read_nameservers()
     upstream_servers = filter_upstream_servers(servers, dns_port)
     if upstream_servers and upstream_servers != servers:
         from meshq.dns.bypass import override_getaddrinfo  # imported lazily: dnspython slows the start

@@ -16,16 +16,15 @@ from meshq.core.errors import Code, Problem
 from meshq.core.http import HttpRequest
 from meshq.core.registry.instances import EMPTY_SNAPSHOT
 from meshq.dns.resolv import DNS_PORT, filter_upstream_servers
-from meshq.dns.server import DnsServer, read_system_resolv_conf
+from meshq.dns.server import DnsServer, read_nameservers
 from meshq.interfaces import Clock, HttpExchange, HttpHandler
 from meshq.settings import Settings
 from meshq.settings.loader import load_sidecar_settings
-from meshq_sidecar.api.listeners import SidecarListeners, has_ipv6_loopback
+from meshq_sidecar.api.listeners import SidecarListeners, build_zone
 from meshq_sidecar.api.probes import STARTUP_WAIT_SECONDS
 from meshq_sidecar.api.routes import AdminApi
 from meshq_sidecar.app import ADMIN_LIMITS
 from meshq_sidecar.drain import drain_response
-from meshq_sidecar.outbound.resolver import build_zone
 
 logger = logging.getLogger(__name__)
 
@@ -55,16 +54,16 @@ class Standby:
             f"{environment.get('MESHQ_CONFIG') or 'the file that MESHQ_CONFIG names'}. "
             "The events in `kubectl describe pod` show why its Secret is missing"
         )
-        resolv_conf = read_system_resolv_conf()
-        zone = build_zone(settings, resolv_conf.search_domains, ipv6=has_ipv6_loopback())
-        resolvers = [(server, DNS_PORT) for server in filter_upstream_servers(resolv_conf.servers, settings.dns_port)]
+        resolvers = [(server, DNS_PORT) for server in filter_upstream_servers(read_nameservers(), settings.dns_port)]
         limits = Limits(
             max_buffered_bytes=settings.max_memory // 4,
             max_body=settings.max_body,
             max_header_bytes=settings.max_header,
         )
         self._listeners = SidecarListeners(
-            Server(limits), Server(ADMIN_LIMITS), DnsServer(zone, lambda: EMPTY_SNAPSHOT, resolvers, clock)
+            Server(limits),
+            Server(ADMIN_LIMITS),
+            DnsServer(build_zone(settings), lambda: EMPTY_SNAPSHOT, resolvers, clock),
         )
 
     async def wait_for_settings(self, shutdown_event: asyncio.Event) -> Settings | None:

@@ -16,7 +16,6 @@ test_bundled_servers.py
                      test_unmodified_helm_create_chart_receives_calls
     bystander        test_database_in_labelled_namespace_starts_and_accepts_connections
     batch            test_job_that_calls_at_startup_gets_responses_and_completes
-    names            test_dns_capture_routes_first_request_through_mesh
     liveness         test_sidecar_does_not_delay_restart_after_failed_liveness_probe
     isolation        test_allow_list_closes_the_app_port_unless_another_network_policy_applies
                      test_oversized_input_from_one_tenant_restarts_nothing
@@ -32,6 +31,9 @@ test_bundled_servers.py
     redis-away       test_redis_outage_fails_no_call_even_from_new_pod
     node-lost        test_node_loss_loses_nothing_and_recovers_within_15_seconds
     uninstall        test_uninstall_leaves_working_cluster
+
+test_capture.py
+    names            all its tests, some of which lift the `restricted` standard for the init container
 
 test_dev_profile.py
     install          test_dev_profile_carries_calls_and_check_reports_no_replication

@@ -272,21 +272,6 @@ def test_cronjob_example_processes_a_run_once_even_if_its_job_is_recreated(mesh:
     assert output.count(f"building the report for {scheduled_at}") == 1
 
 
-def test_dns_capture_routes_first_request_through_mesh(mesh: None, undo: ExitStack) -> None:
-    job = make_job("dns-capture", "http://orders/work")
-    (cluster_dns,) = list_objects("services", "-n", "kube-system", "--selector=k8s-app=kube-dns")
-    template = job["spec"]["template"]
-    template["metadata"]["annotations"] = {"meshq.io/dns-capture": "1", "meshq.io/host-ports": "80"}
-    template["spec"]["dnsPolicy"] = "None"
-    template["spec"]["dnsConfig"] = {
-        "nameservers": ["127.0.0.1", cluster_dns["spec"]["clusterIP"]],
-        "searches": [f"{SHOP}.svc.cluster.local", "svc.cluster.local", "cluster.local"],
-        "options": [{"name": "ndots", "value": "5"}],
-    }
-    responses = run_job(undo, job)
-    assert [response for response in responses if "meshq-served-by" not in response.headers] == []
-
-
 def test_sidecar_does_not_delay_restart_after_failed_liveness_probe(
     mesh: None, undo: ExitStack, report: Report
 ) -> None:

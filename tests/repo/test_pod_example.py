@@ -19,7 +19,8 @@ SECRET = "brokerUrl: amqp://greeter:secret@rabbitmq:5672/default\nregistryUrl: r
 @pytest.fixture(scope="module")
 def pod() -> dict[str, Any]:
     injected = inject(MANIFEST.read_text(), SidecarDefaults()).text
-    found: dict[str, Any] = YAML(typ="safe").load(injected)["spec"]["template"]["spec"]
+    _, greeter, _ = YAML(typ="safe").load_all(injected)
+    found: dict[str, Any] = greeter["spec"]["template"]["spec"]
     return found
 
 

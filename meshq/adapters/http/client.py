@@ -225,7 +225,7 @@ class _ClientConnection(asyncio.BufferedProtocol):
         self._pending_request = pending_request
         pending_request.connection = self
         pending_request.send_count += 1
-        method, _, _, body, stream, accepts_stream = pending_request.request
+        method, _, _, body, stream, accepts_stream, _ = pending_request.request
         self.reader.start_response(method, accepts_stream, stream is not None and stream.is_tunnel and accepts_stream)
         if not body or stream is not None:  # the head declares only the stream
             self._transport.write(pending_request.encoded_head)
@@ -312,7 +312,7 @@ class _ClientConnection(asyncio.BufferedProtocol):
         if (on_done := pending_request.on_done) is not None:
             pending_request.detach()
             pending_request.on_done, pending_request.connection = None, self
-            if (idle_timeout := self._client.stream_idle_timeout) is not None:
+            if (idle_timeout := pending_request.request.idle_timeout or self._client.stream_idle_timeout) is not None:
                 pending_request.timeout = idle_timeout
                 pending_request.on_timeout()  # sets the timer, because progress was just recorded
             self._update_reservation()
@@ -787,7 +787,7 @@ class Client:
 
 def _encode_head(request: HttpRequest) -> bytes | None:
     """Serialise the request line and headers. Return None if any part is not valid HTTP."""
-    method, target, headers, body, stream, _ = request
+    method, target, headers, body, stream, _, _ = request
     names, values = [name for name, _ in headers], [value for _, value in headers]
     if has_control_chars(b"".join(values)) or not (
         are_valid_header_names(names) and is_valid_method(method) and is_valid_target(target, method)

@@ -59,7 +59,8 @@ def check(
         findings_by_group["Kubernetes"] = _collect_findings(lambda: run_checks(Kubectl(context)))
     if not pre:
         try:
-            findings_by_group["Mesh"], mesh_size = _check_mesh(control)
+            mesh_findings, mesh_size = _check_mesh(control)
+            findings_by_group |= mesh_findings
         except client.MeshUnreachableError as unreachable_error:
             if not findings_by_group:
                 exit_with_error(EXIT_UNREACHABLE, str(unreachable_error))
@@ -110,13 +111,14 @@ def _get_context_to_check(control: str | None) -> str:
     return "" if is_dev_mesh else get_current_context()
 
 
-def _check_mesh(control: str | None) -> "tuple[list[Finding], MeshSize]":
-    from meshq.control.checks import MeshSize, check_mesh, get_mesh_size
+def _check_mesh(control: str | None) -> "tuple[dict[str, list[Finding]], MeshSize]":
+    from meshq.control.checks import MeshSize, check_capture, check_mesh, get_mesh_size
 
     with closing(create_client(control)) as mesh_client:
         overview = request_json(mesh_client, build_request("GET", "/v1/overview"))["overview"]
     services, instances = get_mesh_size(overview)
-    return list(check_mesh(overview)), MeshSize(max(1, services), max(1, instances))
+    findings = {"Mesh": list(check_mesh(overview)), "Capture": list(check_capture(overview))}
+    return {group: items for group, items in findings.items() if items}, MeshSize(max(1, services), max(1, instances))
 
 
 def _check_blob_store(url: str, mesh: str) -> Finding:

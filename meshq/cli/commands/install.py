@@ -52,6 +52,10 @@ FileArgument = Annotated[str, typer.Argument(metavar="FILE", help="YAML or JSON 
 ImageOption = Annotated[
     str | None, typer.Option(metavar="IMAGE", help="Sidecar image. The cluster's nodes must be able to pull it.")
 ]
+CaptureOption = Annotated[
+    bool,
+    typer.Option("--capture", help="Add the init container that enables transparent capture. It needs NET_ADMIN."),
+]
 ClassicOption = Annotated[
     bool, typer.Option("--classic", help="Use a regular container instead of a native sidecar (Kubernetes < 1.29).")
 ]
@@ -155,6 +159,7 @@ def webhook(
     listen: Annotated[str, listen_option("Address to listen on.")] = "0.0.0.0",
     sidecar_image: ImageOption = None,
     classic: ClassicOption = False,
+    capture: CaptureOption = False,
     tls_cert: Annotated[
         Path | None, typer.Option(metavar="FILE", help="PEM certificate. Default: meshq generates and renews its own.")
     ] = None,
@@ -173,12 +178,14 @@ def webhook(
 
         files = None if tls_cert is None or tls_key is None else serving_certificate.CertificateFiles(tls_cert, tls_key)
         with exit_on_invalid_settings():
-            webhook.run(listen, port, _build_sidecar_options(sidecar_image, classic), files)
+            webhook.run(listen, port, _build_sidecar_options(sidecar_image, classic, capture), files)
     except ModuleNotFoundError as error:
         exit_with_error(EXIT_INVALID_SETTINGS, describe_missing_package(error))
 
 
-def inject(file: FileArgument, image: ImageOption = None, classic: ClassicOption = False) -> None:
+def inject(
+    file: FileArgument, image: ImageOption = None, classic: ClassicOption = False, capture: CaptureOption = False
+) -> None:
     """Add the sidecar to every pod spec in a manifest.
 
     Prints the modified manifest, preserving comments, key order and quoting. A report of the injected and skipped
@@ -188,7 +195,7 @@ def inject(file: FileArgument, image: ImageOption = None, classic: ClassicOption
     """
     from meshq.kube.inject import inject as inject_sidecars
 
-    _transform_file(file, lambda text: inject_sidecars(text, _build_sidecar_options(image, classic)))
+    _transform_file(file, lambda text: inject_sidecars(text, _build_sidecar_options(image, classic, capture)))
 
 
 def uninject(file: FileArgument) -> None:
@@ -198,10 +205,10 @@ def uninject(file: FileArgument) -> None:
     _transform_file(file, remove_sidecars)
 
 
-def _build_sidecar_options(image: str | None, use_regular_container: bool) -> "SidecarDefaults":
+def _build_sidecar_options(image: str | None, use_regular_container: bool, capture: bool) -> "SidecarDefaults":
     from meshq.kube.pod import SidecarDefaults
 
-    options = SidecarDefaults(native=not use_regular_container)
+    options = SidecarDefaults(native=not use_regular_container, installs_capture_rules=capture)
     return options if image is None else options._replace(image=image)
 
 

@@ -25,7 +25,8 @@ _POLICY_RESPONSES: dict[int | str, dict[str, Any]] = {200: {"model": RoutePolicy
     "/v1/routes", response_model=None, responses={200: {"model": list[RoutePolicy]}, **error_responses(429)}
 )
 async def list_route_policies(snapshot: WatchedSnapshot, paging: Paging) -> Any:
-    return paging.paginate([policy_as_json(policy) for _, policy in sorted(snapshot.policies.items())], "service")
+    policies = [policy for _, policy in sorted(snapshot.policies.items()) if policy.capture is None]
+    return paging.paginate(list(map(policy_as_json, policies)), "service")
 
 
 @read_router.get(POLICY_PATH, response_model=None, responses=_POLICY_RESPONSES | error_responses(404))

@@ -48,6 +48,13 @@ const READY_COLUMN = {
   cell: (row) => (row.version ? formatReady([row], row.ejected > 0 && `, ${row.ejected} ejected`) : notApplicable()),
 };
 
+const CAPTURE_COLUMNS = [
+  { name: "Calls", sortKey: ({ name }) => name, cell: ({ name, port }) => `${port ? "to" : "from"} ${name}` },
+  { name: "Captured", sortKey: ({ captured }) => Number(captured), cell: ({ captured }) => (captured ? "yes" : "no") },
+  { name: "Mesh service", wideOnly: true, cell: ({ service }) => (service ? serviceLink(service) : notApplicable()) },
+  { name: "Reason", cell: ({ detail }) => detail ?? notApplicable() },
+];
+
 export function servicesPage(render) {
   const [p50, p95, p99] = percentileColumns("latencySeconds");
   const drawTable = createTable(
@@ -69,15 +76,22 @@ export function servicesPage(render) {
     ],
     "Service",
   );
+  const drawCapture = createTable(render, "Transparent capture", CAPTURE_COLUMNS, "Calls");
   return {
     title: () => "Services",
     draw: () => {
       const rows = getVersionRows(getRecords("services").map(([, service]) => service));
+      const ports = getRecords("capture").map(([name, record]) => ({ name, ...record }));
       return [
         h("h1", null, "Services"),
         rows.length
           ? [h("p.subtitle", null, `Success rate, request rate and latency. ${METRICS_NOTE}`), drawTable(rows)]
           : h("p.empty", null, "No service has registered yet."),
+        ports.length > 0 && [
+          h("h2", null, "Transparent capture"),
+          h("p.subtitle", null, "Whether calls to each Kubernetes Service in a labelled namespace use the mesh."),
+          drawCapture(ports),
+        ],
       ];
     },
   };

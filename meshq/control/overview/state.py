@@ -12,6 +12,7 @@ from meshq.control.overview.stats import GoldenMetrics, Traffic, VersionKey
 from meshq.core import names
 from meshq.core.protocol.topology import NAME_PREFIX
 from meshq.core.registry import views
+from meshq.core.registry.capture import REASONS
 from meshq.core.registry.instances import ServiceRecord, Snapshot
 from meshq.core.registry.request_stats import estimate_percentile
 from meshq.core.units import round_finite
@@ -50,9 +51,39 @@ def build_overview(
             for name, record in snapshot.services.items()
         },
         "topics": build_topic_records(snapshot, queue_rows),
+        "capture": _build_capture_records(snapshot, stats),
         "calls": build_call_records(stats, callers),
         "stats": {f"{row['topic']} {row['version'] or ''}".rstrip(): row for row in stats.build_rows()},
     }
+
+
+def _build_capture_records(snapshot: Snapshot, stats: GoldenMetrics) -> Records:
+    """Return a record for each Service port, and one without `port` for each service that captures none of its calls."""
+    records: Records = {}
+    for key, table in snapshot.capture_tables.items():
+        namespace = names.get_namespace(key)
+        for port in table.ports:
+            is_captured = not port.reason and (port.addresses[0], port.port) in snapshot.captured_ports
+            records[f"{port.name}.{namespace}:{port.port}"] = {
+                "namespace": namespace,
+                "port": port.port,
+                "service": names.format_service(port.service) if port.service else None,
+                **_describe_reason("" if is_captured else port.reason or "unregistered"),
+            }
+    for service, reason in snapshot.capturing_services.items():
+        if reason := reason or stats.capture_problems.get(service, ""):
+            name = names.format_service(service)
+            records[name] = {
+                **names.namespace_as_field(service),
+                "port": None,
+                "service": name,
+                **_describe_reason(reason),
+            }
+    return records
+
+
+def _describe_reason(reason: str) -> dict[str, Any]:
+    return {"captured": not reason, "reason": reason or None, "detail": REASONS.get(reason)}
 
 
 def diff_overviews(old_overview: Overview, new_overview: Overview) -> dict[str, dict[str, dict[str, Any] | None]]:

@@ -92,6 +92,7 @@ class GoldenMetrics:
         not_ready: Why instances are not ready, keyed by (service, version).
         admission_reasons: The number of instances that each reason limits, keyed like `not_ready`.
         ejected: The number of instances that a caller has ejected as outliers, keyed like `not_ready`.
+        capture_problems: For each service with a pod that cannot capture calls, the reason.
         last_failures: The latest failure of each instance, however long ago.
         last_attempt_failed: The versions with an instance whose most recent attempt failed.
     """
@@ -105,6 +106,7 @@ class GoldenMetrics:
         self.pending_calls: defaultdict[tuple[str, str], int] = defaultdict(int)
         self.not_ready: defaultdict[tuple[str, str], set[NotReadyStatus]] = defaultdict(set)
         self.admission_reasons: defaultdict[tuple[str, str], Counter[str]] = defaultdict(Counter)
+        self.capture_problems: dict[str, str] = {}
         self.last_attempt_failed: set[VersionKey] = set()
         self.last_failures: defaultdict[VersionKey, set[str]] = defaultdict(set)
         self._by_caller: defaultdict[VersionKey, defaultdict[tuple[str, str], Traffic]] = defaultdict(
@@ -143,6 +145,8 @@ class GoldenMetrics:
 
     def _add_report(self, instance: Instance, instance_report: InstanceReport) -> None:
         report = instance_report.report
+        if report.capture_problem:
+            self.capture_problems[instance.service] = report.capture_problem
         if report.not_ready_status is not None and instance.state in NOT_READY_STATES:
             self.not_ready[instance.service, str(instance.version)].add(report.not_ready_status)
         if admission := get_admission_limit(instance.state, report):

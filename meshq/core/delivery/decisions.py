@@ -14,7 +14,7 @@ from typing import NamedTuple
 
 from meshq.core.delivery.completion import is_completed
 from meshq.core.errors import Code, Problem
-from meshq.core.http import IDEMPOTENT_METHODS, FailureKind, Headers, HttpResponse, RequestFailure, get_header
+from meshq.core.http import IDEMPOTENT_METHODS, FailureKind, HttpResponse, RequestFailure, get_header
 from meshq.core.names import Version
 from meshq.core.protocol import dead_letters
 from meshq.core.protocol.cause import Cause, parse_cause
@@ -140,11 +140,7 @@ def decide_after_rejection(request: Request, problem: Problem) -> DurableDecisio
 
 def is_safe_to_retry(request: Request) -> bool:
     """Return whether the request is idempotent. Mirrored requests are never retried."""
-    return not request.mirrored and is_idempotent_call(request.method, request.headers)
-
-
-def is_idempotent_call(method: str, headers: Headers) -> bool:
-    return method in IDEMPOTENT_METHODS or get_header(headers, b"idempotency-key") is not None
+    return not request.mirrored and (request.method in IDEMPOTENT_METHODS or request.has_idempotency_key)
 
 
 def is_expired(remaining_ms: int | None) -> bool:

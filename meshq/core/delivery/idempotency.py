@@ -143,7 +143,7 @@ def should_deduplicate(request: Request) -> bool:
     """
     return (
         request.method not in READ_ONLY_METHODS
-        and get_header(request.headers, b"idempotency-key") is not None
+        and request.has_idempotency_key
         and not (request.key_forwarded and request.streamed_body is not None)
     )
 

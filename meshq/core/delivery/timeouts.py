@@ -10,6 +10,8 @@ from meshq.core.units import parse_duration_ms
 
 DEFAULT_APP_TIMEOUT_SECONDS = 60.0
 """The default of MESHQ_APP_TIMEOUT. A durable message with a longer timeout is a long job."""
+DEFAULT_IDLE_TIMEOUT_SECONDS = 300.0
+"""The default of MESHQ_STREAM_IDLE_TIMEOUT."""
 MAX_APP_TIMEOUT_SECONDS = 24 * 3600.0
 DEFAULT_CONSUMER_TIMEOUT_SECONDS = 30 * 60.0
 """RabbitMQ's default `consumer_timeout`, which broker-config/rabbitmq.conf also sets."""
@@ -34,21 +36,21 @@ class AppTimeouts:
     """The app's timeouts by request path.
 
     Args:
-        default: The timeout of a path that no prefix matches, in seconds (MESHQ_APP_TIMEOUT).
+        default: The timeout of a path that no prefix matches, in seconds (MESHQ_APP_TIMEOUT); None if it is unset.
         by_prefix: Path prefix to timeout in seconds (MESHQ_PATH_TIMEOUTS).
     """
 
-    def __init__(self, default: float, by_prefix: Mapping[str, float] | None = None) -> None:
-        self.default = default
+    def __init__(self, default: float | None, by_prefix: Mapping[str, float] | None = None) -> None:
+        self._configured, self.default = default, default or DEFAULT_APP_TIMEOUT_SECONDS
         prefixes = {prefix.rstrip("/").encode() + b"/": seconds for prefix, seconds in (by_prefix or {}).items()}
         self._prefixes = sorted(prefixes.items(), reverse=True)  # a prefix sorts after the prefixes that it extends
-        self.longest = max([default, *prefixes.values()])
+        self.longest = max([self.default, *prefixes.values()])
 
-    def find(self, target: bytes) -> float:
+    def find(self, target: bytes, if_unset: float = DEFAULT_APP_TIMEOUT_SECONDS) -> float:
         """Return the timeout of the longest prefix that matches whole segments of a request target, in seconds."""
         if self._prefixes:
             path = target.partition(b"?")[0] + b"/"
             for prefix, seconds in self._prefixes:
                 if path.startswith(prefix):
                     return seconds
-        return self.default
+        return self._configured or if_unset

@@ -12,6 +12,7 @@ from meshq.core.blobs import BlobRef
 from meshq.core.errors import Code, Problem
 from meshq.core.http import (
     Headers,
+    get_header,
 )
 from meshq.core.protocol.cause import Cause
 
@@ -127,6 +128,12 @@ class Request(NamedTuple):
     deferrals: int = 0
     """How many earlier attempts the app has deferred."""
     first_deferred_ms: int = 0
+    captured: bool = False
+    """Whether the caller is unaware of the mesh. Its `Idempotency-Key` is for the app, and default timeouts do not apply."""
+
+    @property
+    def has_idempotency_key(self) -> bool:
+        return not self.captured and get_header(self.headers, b"idempotency-key") is not None
 
     @property
     def is_job(self) -> bool:

@@ -22,6 +22,7 @@ from types import MappingProxyType
 from typing import NamedTuple
 
 from meshq.core.names import Version
+from meshq.core.registry.capture import CaptureTable, Endpoint, ServicePort
 from meshq.core.registry.route_policy import Policy
 from meshq.core.selectors import parse_selector
 from meshq.core.subscriptions.model import SubscriptionDeclaration
@@ -251,6 +252,33 @@ class Snapshot:
     @cached_property
     def instance_count(self) -> int:
         return sum(len(s.instances) for s in self.services.values())
+
+    @cached_property
+    def capture_tables(self) -> Mapping[str, CaptureTable]:
+        return {name: policy.capture for name, policy in self.policies.items() if policy.capture is not None}
+
+    @cached_property
+    def capturing_services(self) -> Mapping[str, str]:
+        """Each service in a labelled namespace, with the reason why it may not capture its calls, or ""."""
+        is_ambiguous = len({name.partition("_")[0] for name in self.capture_tables}) > 1
+        callers = [caller for table in self.capture_tables.values() for caller in table.callers]
+        return {service: "several-clusters" if is_ambiguous else reason for service, reason in callers}
+
+    @cached_property
+    def captured_ports(self) -> Mapping[Endpoint, ServicePort]:
+        """The ports to capture. Their services have registered at some time, and so have queues."""
+        return {
+            (address, port.port): port
+            for table in self.capture_tables.values()
+            for port in table.ports
+            if not port.reason and port.service in self.services and self.services[port.service].majors
+            for address in port.addresses
+        }
+
+    def get_latest(self, port: ServicePort) -> ServicePort:
+        """Return the current state of a call's port, or `port` itself if that no longer leads to the same service."""
+        latest = self.captured_ports.get((port.addresses[0], port.port), port)
+        return latest if latest.service == port.service else port
 
     def get_policy(self, service: str) -> Policy:
         """Return the service's route policy, or an empty policy if it has none."""

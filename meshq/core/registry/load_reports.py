@@ -14,6 +14,8 @@ The encoding is a msgpack map:
     u   array why the app is not ready, and for how many seconds its instance has been in that state
     d   array the admission status: its reason and its limit; absent if nothing limits the instance
     j   array the instances that it has ejected as outliers, each as `<service>/<instance id>`
+    p   str   why its pod cannot capture calls: a key of `capture.REASONS`
+    t   bool  clients reach its app without the mesh
     g   bin   request counts and latency histograms of the last minute (see request_stats.py)
 
 A reader ignores unknown keys and extra array elements. A missing key means an empty value. Counters start at 0 when the
@@ -134,6 +136,8 @@ class LoadReport:
     """None if nothing limits the instance, or if the reason is from a newer version of meshq."""
     ejected: tuple[str, ...] = ()
     """The instances that this caller has ejected as outliers, each as `<service identifier>/<instance id>`."""
+    capture_problem: str = ""
+    has_direct_traffic: bool = False
 
 
 class InstanceReport(NamedTuple):
@@ -197,6 +201,10 @@ def encode_report(report: LoadReport) -> bytes:
         content["d"] = report.admission
     if report.ejected:
         content["j"] = report.ejected
+    if report.capture_problem:
+        content["p"] = report.capture_problem
+    if report.has_direct_traffic:
+        content["t"] = True
     if report.request_stats:
         content["g"] = report.request_stats
     packed_report: bytes = msgpack.packb(content, default=dict)
@@ -249,6 +257,8 @@ def decode_report(packed_report: bytes) -> LoadReport:
         _decode_count(content.get("o", 0)),
         _decode_admission(content["d"]) if "d" in content else None,
         _decode_names(content, "j"),
+        _decode_text(content.get("p", "")),
+        content.get("t") is True,
     )
 
 

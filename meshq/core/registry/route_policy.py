@@ -10,6 +10,7 @@ from types import MappingProxyType
 from typing import NamedTuple
 
 from meshq.core.names import Version
+from meshq.core.registry.capture import CaptureTable
 from meshq.core.scaling.model import ScalingPolicies
 
 MAX_TRAFFIC_WEIGHT = 1_000_000
@@ -108,6 +109,8 @@ class Policy:
     outlier_detection: bool = True
     affinity: str = ""
     """What identifies a session: `CLIENT_AFFINITY`, or `header:` and a lower-case name. "" if there are no sessions."""
+    capture: CaptureTable | None = None
+    """Set only under a name that starts with `capture.TABLE_PREFIX`, which is not a service."""
 
     def is_allowed(self, caller: str) -> bool:
         return self.allow is None or caller in self.allow

@@ -6,6 +6,7 @@ sidecar needs no pydantic. It checks just enough that a corrupt or newer record 
 
 import re
 from collections.abc import Callable, Mapping
+from contextlib import suppress
 from dataclasses import replace
 from datetime import UTC, datetime, timedelta
 from types import MappingProxyType
@@ -21,6 +22,7 @@ from meshq.core.names import (
     qualify,
 )
 from meshq.core.protocol.call import MAX_CALL_DELAY_SECONDS, MAX_TIMEOUT_MS
+from meshq.core.registry.capture import TABLE_PREFIX, decode_table
 from meshq.core.registry.route_policy import (
     MAX_BACKLOG_LIMIT,
     MAX_RETRY_DELAYS,
@@ -90,6 +92,8 @@ def policy_as_json(policy: Policy) -> dict[str, Any]:
         result["scale"] = scaling_as_json(policy.scale)
     if policy.managed_by:
         result["managedBy"] = policy.managed_by
+    if policy.capture is not None:
+        result["capture"] = [list(map(list, policy.capture.ports)), policy.capture.callers]
     return result
 
 
@@ -201,7 +205,7 @@ def _decode_scaling_policy(defaults: ScalingPolicy, /, **values: Any) -> Scaling
         for key in DURATION_FIELDS
         if key in values
     }
-    policy = replace(defaults, **values)
+    policy = replace(defaults, **values, is_min_set=defaults.is_min_set or "min" in values)
     _decode_integer(policy.min, 0, _decode_integer(policy.max, 1, MAX_REPLICAS))
     return _require(policy, policy.wait > 0 and 0 < policy.quantile < 1)
 
@@ -259,6 +263,9 @@ def decode_policy(service: str, stored_policy: object) -> tuple[Policy, str]:
                 fields[field], allow_error = operator_allow_list, f"allow: {error}"
     if isinstance(managed_by := stored_policy.get("managedBy"), str):
         fields["managed_by"] = managed_by
+    if service.startswith(TABLE_PREFIX):  # a service can write its own policy, and must not claim addresses there
+        with suppress(ValueError, TypeError):
+            fields["capture"] = decode_table(stored_policy.get("capture"))
     if fields.get("when_absent") in (None, WhenAbsent.FALLBACK):
         fields["when_absent"] = default_when_absent(fields.get("fallback", ()))
     return Policy(service, **fields), allow_error

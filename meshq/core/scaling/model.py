@@ -37,6 +37,7 @@ class ScalingPolicy:
         lead: Startup time of a replica; overrides the measured value.
         idle: Time without work before scaling to zero.
         stabilization: Length of the scale-down stabilization window.
+        is_min_set: Whether `min` is explicit. If not, a service with clients outside the mesh keeps one replica.
     """
 
     wait: float = 10.0
@@ -46,6 +47,7 @@ class ScalingPolicy:
     lead: float | None = None
     idle: float | None = None
     stabilization: float | None = None
+    is_min_set: bool = field(default=False, compare=False)
 
 
 @dataclass(frozen=True, slots=True)

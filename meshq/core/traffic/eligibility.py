@@ -3,12 +3,13 @@
 Callers apply `Eligibility.may_take` when they appoint a call's holder. An instance applies it to each job and event.
 """
 
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Iterator, Sequence
 from hashlib import blake2b
 from itertools import count
 
 from meshq.core.http import get_header
 from meshq.core.protocol.call import Call
+from meshq.core.registry.capture import ServicePort
 from meshq.core.registry.instances import Instance
 from meshq.core.registry.route_policy import CLIENT_AFFINITY, Subset
 from meshq.core.selectors import Selector
@@ -58,15 +59,26 @@ def get_session(affinity: str, call: Call, calling_instance: str) -> bytes:
 
 
 class Eligibility:
-    """A route policy's `split`, applied to a major version whose `ready` instances are known."""
+    """A route policy's `split`, applied to a major version whose `ready` instances are known.
 
-    def __init__(self, split: Sequence[Subset], ready: Iterable[Instance]) -> None:
-        self.split = split
+    For a captured call, only the pods that its Service `port` selects are eligible. If the Service singles out pods of
+    one side, as a canary's own Service does, the split does not apply.
+    """
+
+    def __init__(self, split: Sequence[Subset], ready: Sequence[Instance], port: ServicePort | None = None) -> None:
+        if port is not None:
+            selected = [instance for instance in ready if port.selects(instance.metadata)]
+            if len(selected) < len(ready) and len({get_side(split, instance) for instance in selected}) < 2:
+                split = ()
+            ready = [instance for instance in selected if instance.id not in port.unready]
+        self.split, self._port = split, port
         self._weights = [subset.weight for subset in order_by_weight(split)] or [1, 0]
         self._ready_sides = {get_side(split, instance) for instance in ready}
 
     def may_take(self, instance: Instance, selector: Selector | None, side: int) -> bool:
         """Return whether a ready instance may take a message with this exact or range selector, or for this side."""
+        if (port := self._port) is not None and (instance.id in port.unready or not port.selects(instance.metadata)):
+            return False
         if selector is not None:
             return selector.matches(instance.version)
         own_side = get_side(self.split, instance)

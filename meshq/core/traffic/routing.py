@@ -18,8 +18,9 @@ only from it.
 """
 
 from bisect import bisect_right
+from collections import Counter
 from collections.abc import Iterable, Mapping
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from datetime import UTC, datetime
 from hashlib import blake2b
 from itertools import accumulate
@@ -30,6 +31,7 @@ from meshq.core.errors import Code, Problem
 from meshq.core.http import Headers, get_header
 from meshq.core.names import format_service, get_namespace, parse_topic, topic_name
 from meshq.core.protocol.call import Call
+from meshq.core.registry.capture import ServicePort
 from meshq.core.registry.current_version import current_major, get_default_weights, highest_major
 from meshq.core.registry.instances import (
     EMPTY_SNAPSHOT,
@@ -40,7 +42,7 @@ from meshq.core.registry.instances import (
     Snapshot,
     is_in_panic_mode,
 )
-from meshq.core.registry.route_policy import Deprecation, Policy, WhenAbsent
+from meshq.core.registry.route_policy import CLIENT_AFFINITY, Deprecation, Policy, WhenAbsent
 from meshq.core.selectors import Address, Selector
 from meshq.core.traffic.eligibility import get_session
 from meshq.core.traffic.sinks import ExternalWorker
@@ -260,6 +262,8 @@ def _resolve(address: Address, snapshot: Snapshot) -> Route | Problem | Weighted
         return _route_to_major(service or ServiceRecord(address.service, {}), policy, selector.major)
     if service is None or not service.majors:
         return _explain_unknown_service(address, snapshot)
+    if address.port is not None:
+        return _route_captured(service, policy, snapshot.get_latest(address.port))
     if selector is None:
         return _route_unversioned(service, policy)
     if selector.is_latest:
@@ -271,6 +275,24 @@ def _resolve(address: Address, snapshot: Snapshot) -> Route | Problem | Weighted
             f"no live version of {service.name} satisfies {selector.text!r}; {_describe_versions(service)}",
         )
     return _route_to_major(service, policy, major, selector)
+
+
+def _route_captured(service: ServiceRecord, policy: Policy, port: ServicePort) -> Route | Problem | WeightedRoutes:
+    """Spread calls over the pods that a Service selects, of any major version, unless the route policy chooses."""
+    running = [each for each in service.instances if each.majors and each.state not in TERMINATING_STATES]
+    selected = [each for each in running if port.selects(each.metadata)]
+    ready = [each for each in selected if each.state is InstanceState.READY and each.id not in port.unready]
+    excluded = {major for each in running for major in each.majors}.difference(*[each.majors for each in selected])
+    chosen = policy.weights or ({} if policy.current is None else {policy.current: 1})
+    weights = {
+        major: weight for major, weight in chosen.items() if weight and major in service.majors.keys() - excluded
+    }
+    weights = weights or Counter([each.version.major for each in ready or selected])
+    if not weights and current_major(service, policy.current) in excluded:  # the selected pods have another version
+        weights = dict.fromkeys(sorted(service.majors.keys() - excluded)[-1:], 1)
+    if port.has_affinity:
+        policy = replace(policy, affinity=policy.affinity or CLIENT_AFFINITY)
+    return _route_by_weight(service, policy, weights) if weights else _route_unversioned(service, policy)
 
 
 def _route_unversioned(service: ServiceRecord, policy: Policy) -> Route | Problem | WeightedRoutes:

@@ -115,6 +115,16 @@ webhook:
   # The container's resources.
   resources: {requests: {cpu: 50m, memory: 192Mi}, limits: {memory: 512Mi}}
 
+# Transparent capture of the calls to meshed Services (docs/how-to/capture-calls.md).
+capture:
+  # What installs the rules in a pod. init: an init container with NET_ADMIN, except in namespaces whose Pod Security
+  # label forbids it. cni: a chained CNI plugin on every node, which works in any namespace. none: nothing.
+  mode: init
+  # The nodes' directory of CNI plugins, for `mode: cni`.
+  cniBinDir: /opt/cni/bin
+  # The nodes' directory of CNI configuration, for `mode: cni`.
+  cniConfDir: /etc/cni/net.d
+
 # `meshq gateway`: the ingress gateway (docs/how-to/run-the-gateway.md). The controller creates its users and Secret,
 # unless `meshq policy` already manages the service `gateway.meshq`.
 gateway:

@@ -18,6 +18,7 @@ from meshq.adapters.redis.administration import RedisUserAdmin
 from meshq.adapters.tls import ReloadingTlsContext
 from meshq.aio.tasks import BackgroundTasks, create_shutdown_event, wait_for_event
 from meshq.kube.access_policy import PasswordDeriver
+from meshq.kube.controller.capture import CaptureReconciler
 from meshq.kube.controller.cluster import Cluster, ErrorLog
 from meshq.kube.controller.election import LeaderElection
 from meshq.kube.controller.network_policies import NetworkPolicyReconciler
@@ -75,18 +76,25 @@ class Controller:
 
     async def _lead(self, api: KubernetesClient, metadata_api: KubernetesClient) -> None:
         """Reconcile until cancelled. Each term lists all objects afresh, so it sees the previous leader's writes."""
-        provisioning_due, services_due, network_due = asyncio.Event(), asyncio.Event(), asyncio.Event()
+        provisioning_due, services_due, network_due, capture_due = (asyncio.Event() for _ in range(4))
 
-        def on_change(_: object) -> None:
+        def on_network_change(_: object) -> None:
+            network_due.set()
+            capture_due.set()
+
+        def on_change(names: object) -> None:
             provisioning_due.set()
             services_due.set()
-            network_due.set()
+            on_network_change(names)
 
         cluster = Cluster(api, metadata_api, on_change)
         provisioner = Provisioner(cluster, self._users, self._options, self._clock)
         splits = RouteSplits(cluster, lambda _: services_due.set())
         services = ServiceReconciler(cluster, splits, self._registry, self._clock, provisioner.get_result)
-        network_policies = NetworkPolicyReconciler(cluster, self._registry, lambda _: network_due.set())
+        network_policies = NetworkPolicyReconciler(cluster, self._registry, on_network_change)
+        capture = CaptureReconciler(
+            cluster, metadata_api, network_policies, self._registry, lambda _: capture_due.set()
+        )
 
         async def provision() -> float:
             delay = await provisioner.reconcile()
@@ -94,12 +102,13 @@ class Controller:
             return delay
 
         async with asyncio.TaskGroup() as tasks:
-            for cache in (*cluster.caches, *splits.caches, *network_policies.caches):
+            for cache in (*cluster.caches, *splits.caches, *network_policies.caches, *capture.caches):
                 tasks.create_task(cache.run())
             # Separate tasks, so that an unresponsive broker does not delay route policies.
             tasks.create_task(_repeat(cluster, provision, provisioning_due))
             tasks.create_task(_repeat(cluster, services.reconcile, services_due))
             tasks.create_task(_repeat(cluster, network_policies.reconcile, network_due))
+            tasks.create_task(_repeat(cluster, capture.reconcile, capture_due))
             await asyncio.sleep(MISSING_OBJECTS_WARNING_SECONDS)
             if not cluster.is_complete:
                 logger.warning("waiting for the Kubernetes API, or for meshq's CRDs, which `meshq install` prints")

@@ -11,11 +11,12 @@ from typing import Any, NamedTuple, Protocol
 from pydantic import ValidationError
 
 from meshq.core.names import OPERATOR_NAME, InvalidNameError, validate_service_name
+from meshq.core.registry.capture import TABLE_PREFIX
 from meshq.core.scaling.deployment import KubernetesApiError
 from meshq.formats.mesh_service import MeshServiceSpec
 from meshq.formats.model import did_you_mean
 from meshq.kube.quota import MAX_MESH_SERVICE_BYTES, select_mesh_service
-from meshq.kube.sidecar_config import ANNOTATION_PREFIX, INJECT_METADATA_KEY, SERVICE_METADATA_KEY
+from meshq.kube.sidecar_config import ANNOTATION_PREFIX, INJECT_METADATA_KEY, SERVICE_METADATA_KEY, get_capture_choice
 from meshq.kube.watch import KubeObject, ObjectCache, ObjectSource, get_namespaced_name
 
 logger = logging.getLogger(__name__)
@@ -98,8 +99,8 @@ def check_name(name: str) -> Condition | None:
         validate_service_name(name)
     except InvalidNameError as error:
         return Condition(False, "InvalidName", str(error))
-    if name == OPERATOR_NAME:
-        return Condition(False, "NameReserved", f"the name {name} is reserved for meshq's control API: choose another")
+    if name == OPERATOR_NAME or name.startswith(TABLE_PREFIX):
+        return Condition(False, "NameReserved", f"the name {name} is reserved for meshq itself: choose another")
     return None
 
 
@@ -185,6 +186,9 @@ class Cluster:
     def is_disabled(self, namespace: str) -> bool:
         """Return whether the namespace's services lose their credentials. Merely removing the label does not do that."""
         return self._get_label(namespace, INJECT_METADATA_KEY) == "disabled"
+
+    def disables_capture(self, namespace: str) -> bool:
+        return get_capture_choice(self._get_namespace(namespace)) == "disabled"
 
     def is_privileged(self, namespace: str) -> bool:
         return self._get_label(namespace, PRIVILEGED_LABEL) == "true"

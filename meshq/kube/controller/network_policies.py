@@ -6,6 +6,7 @@ from collections.abc import Callable, Sequence
 
 from meshq.core.names import split_namespace
 from meshq.interfaces import Registry, RegistryUnavailableError
+from meshq.kube.capture import to_pod
 from meshq.kube.controller.cluster import Cluster, ErrorLog
 from meshq.kube.network_policy import (
     MANAGED_BY_LABEL,
@@ -41,14 +42,14 @@ class NetworkPolicyReconciler:
 
     def __init__(self, cluster: Cluster, registry: Registry, on_change: Callable[[object], None]) -> None:
         self._cluster, self._api, self._registry = cluster, cluster.api, registry
-        self._policies = ObjectCache(self._api, NETWORK_POLICIES_PATH, on_change)
-        self._pods = ObjectCache(
+        self.policies = ObjectCache(self._api, NETWORK_POLICIES_PATH, on_change)
+        self.pods = ObjectCache(
             self._api,
             f"/api/v1/pods?labelSelector={SERVICE_METADATA_KEY}",
             on_change,
-            lambda pod: {"pod": to_app_pod(pod)},
+            lambda pod: {"pod": to_app_pod(pod), "capture": to_pod(pod)},
         )
-        self.caches = (self._policies, self._pods)
+        self.caches = (self.policies, self.pods)
         self._errors = ErrorLog()
 
     async def reconcile(self) -> float:
@@ -57,18 +58,18 @@ class NetworkPolicyReconciler:
             return RESYNC_INTERVAL_SECONDS
         restricted = await self._read_restricted_services()
         pods = defaultdict[NamespacedName, list[AppPod]](list)
-        for pod in filter(None, (obj["pod"] for obj in self._pods.objects.values())):
+        for pod in filter(None, (obj["pod"] for obj in self.pods.objects.values())):
             pods[pod.namespace, pod.service].append(pod)
         policies = defaultdict[str, list[KubeObject]](list)
         existing: dict[NamespacedName, KubeObject] = {}
-        for (namespace, name), policy in self._policies.objects.items():
+        for (namespace, name), policy in self.policies.objects.items():
             policies[namespace].append(policy)
             if is_managed(policy):
                 existing[namespace, name.removeprefix(NAME_PREFIX)] = policy
         if restricted is None:  # an outage must not open a port
             restricted = set(existing)
         restricted |= {get_namespaced_name(obj) for obj in self._cluster.list_services() if restricts_callers(obj)}
-        unread_policies = {namespace: [name] for namespace, name in self._policies.rejected}
+        unread_policies = {namespace: [name] for namespace, name in self.policies.rejected}
 
         for key in restricted | existing.keys():
             namespace, subject = key[0], f"the NetworkPolicy of {key[1]} in {key[0]}"

@@ -7,6 +7,7 @@ from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, NamedTuple
 
 from meshq.core.names import format_service, parse_topic
+from meshq.core.registry.capture import ServicePort
 from meshq.core.registry.instances import Instance, InstanceState
 from meshq.core.selectors import Selector
 from meshq.core.traffic.eligibility import HEAVIER, Eligibility, hash_key, pick_side
@@ -34,6 +35,7 @@ class Restriction(NamedTuple):
     draw: int = 0
     """Selects the side of a split."""
     session: bytes = b""
+    port: ServicePort | None = None
 
 
 UNRESTRICTED = Restriction()
@@ -103,8 +105,8 @@ class Balancer:
         self._targets: dict[tuple[str, int], Target] = {}
         self._ready_by_topic: dict[str, list[Target]] = {}
         """Cached for `_snapshot`."""
-        self._peers: dict[tuple[str, Selector | None, int], list[Target]] = {}
-        """The ready instances that may take a call, by its topic, selector and side. Cached until `refresh`."""
+        self._peers: dict[tuple[str, Selector | None, int, ServicePort | None], list[Target]] = {}
+        """The ready instances that may take a call, by its topic, selector, side and port. Cached until `refresh`."""
         self._ejected: dict[Target, list[Target]] = {}
         """The ejected instances, each with the group in which it is an outlier."""
 
@@ -147,11 +149,13 @@ class Balancer:
 
     def may_claim(self, target: Target, topic: str, restriction: Restriction, now: float) -> bool:
         """Return whether an instance may take a call from the queue. The snapshot may not show yet that it is ready."""
-        if (restriction is UNRESTRICTED and not self._ejected) or target.instance is None:
+        if restriction is UNRESTRICTED and not self._ejected:
             return True
+        if target.instance is None:  # its labels are unknown, but a captured call cannot wait out a registry outage
+            return restriction.port is None or self._snapshot.stale
         if target in self._list_ready(topic) or (restriction.session and self._list_peers(topic, restriction, now)):
             return target in self.list_eligible(topic, restriction, now)
-        eligibility = self._build_eligibility(topic, now)
+        eligibility = self._build_eligibility(topic, restriction.port, now)
         side = pick_side(eligibility.split, restriction.draw)
         return eligibility.may_take(target.instance, restriction.selector, side)
 
@@ -161,19 +165,20 @@ class Balancer:
             return ready
         if selector is None:
             side = pick_side(self._snapshot.get_policy(topic.partition(".")[0]).split, restriction.draw)
-        if (peers := self._peers.get((topic, selector, side))) is None:
-            eligibility = self._build_eligibility(topic, now)
+        if (peers := self._peers.get(key := (topic, selector, side, restriction.port))) is None:
+            eligibility = self._build_eligibility(topic, restriction.port, now)
             if self._snapshot.stale:  # the registry cannot report that an instance has stopped
                 ready = [target for target in ready if not target.is_silent(now)]
-            peers = self._peers[topic, selector, side] = [
+            peers = self._peers[key] = [
                 target for target in ready if target.instance and eligibility.may_take(target.instance, selector, side)
             ]
         return peers
 
-    def _build_eligibility(self, topic: str, now: float) -> Eligibility:
+    def _build_eligibility(self, topic: str, port: ServicePort | None, now: float) -> Eligibility:
         responsive = [each for each in self._list_ready(topic) if not each.is_silent(now)]
         split = self._snapshot.get_policy(topic.partition(".")[0]).split
-        return Eligibility(split, [target.instance for target in responsive if target.instance is not None])
+        instances = [target.instance for target in responsive if target.instance is not None]
+        return Eligibility(split, instances, None if port is None else self._snapshot.get_latest(port))
 
     def refresh(self) -> None:
         """Take into account which instances have fallen silent, or respond again."""

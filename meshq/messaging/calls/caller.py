@@ -11,7 +11,7 @@ from typing import NamedTuple
 
 from meshq.core.backoff import backoff_seconds
 from meshq.core.delivery.appointments import NUMBER_BITS, ClaimDecision, Grant, decide_claim, may_replace_holder
-from meshq.core.delivery.decisions import ReleaseReason, is_idempotent_call
+from meshq.core.delivery.decisions import ReleaseReason, is_safe_to_retry
 from meshq.core.diagnostics.journal import matches_id
 from meshq.core.errors import Code, Problem, ProblemError
 from meshq.core.http import HttpResponse, get_header
@@ -29,11 +29,12 @@ from meshq.core.protocol.topology import (
 from meshq.core.registry.instances import InstanceState, is_in_panic_mode
 from meshq.core.registry.load_reports import OutboundStats
 from meshq.core.registry.request_stats import add_sample
+from meshq.core.registry.route_policy import CLIENT_AFFINITY
 from meshq.core.streams import BodyStream
 from meshq.core.traffic.eligibility import generate_draws, get_session, hash_key
 from meshq.core.traffic.limits import MAX_BATCH_CALLS, request_too_large
 from meshq.core.traffic.load_shedding import LoadShedder
-from meshq.core.traffic.routing import check_selector, explain_unroutable
+from meshq.core.traffic.routing import check_selector, explain_unroutable, resolve_route
 from meshq.interfaces import BrokerState, Publication
 from meshq.messaging.batcher import Batcher
 from meshq.messaging.calls.balancer import BACKOFF_SECONDS, UNRESTRICTED, Balancer, Restriction, Target
@@ -165,19 +166,20 @@ class RequestReplyClient:
         now_ms = self._clock.mesh_ms()
         timeout_ms = get_timeout_ms(message, now_ms)
         request = build_request(message, sender.service, now_ms, timeout_ms, next(self._numbers))
-        is_timeout_extensible = False
+        # Nobody has chosen the default timeout for an upload of any size, or for an app that is unaware of the mesh.
+        is_timeout_extensible = (request.captured or (stream is not None and not stream.is_tunnel)) and not (
+            call.timeout_ms or route.timeout_ms or call.deadline_ms
+        )
+        if is_timeout_extensible:
+            request = request._replace(deadline_ms=None)
         if stream is not None:
-            # The default timeout suits a body that is already there. Nobody has chosen it for an upload of any size.
-            is_timeout_extensible = not (stream.is_tunnel or call.timeout_ms or route.timeout_ms or call.deadline_ms)
-            request = request._replace(
-                body=None,
-                streamed_body=StreamedBody(stream.length, stream.is_tunnel, stream.expects_continue),
-                deadline_ms=None if is_timeout_extensible else request.deadline_ms,
-            )
-        restriction = self._get_restriction(message) if route.selector or route.selects_instances else UNRESTRICTED
+            streamed_body = StreamedBody(stream.length, stream.is_tunnel, stream.expects_continue)
+            request = request._replace(body=None, streamed_body=streamed_body)
+        is_restricted = route.selector or route.selects_instances or request.captured
+        restriction = self._get_restriction(message) if is_restricted else UNRESTRICTED
         pending_call = PendingCall(
             message.id, without_headers_and_body(call), route, destination, encode_request(request),
-            now_ms + timeout_ms, timeout_ms, message.started_at, None, is_idempotent_call(call.method, call.headers),
+            now_ms + timeout_ms, timeout_ms, message.started_at, None, is_safe_to_retry(request),
             request.number, is_timeout_extensible, restriction,
         )  # fmt: skip
         return self.send(pending_call)
@@ -187,10 +189,12 @@ class RequestReplyClient:
         if call.key:  # only its partition's consumer can take it
             return UNRESTRICTED
         policy = self._sender.snapshots.snapshot.get_policy(call.address.service)
-        session = get_session(policy.affinity, call, self._sender.instance)
+        port = call.address.port
+        affinity = policy.affinity or (CLIENT_AFFINITY if port is not None and port.has_affinity else "")
+        session = get_session(affinity, call, self._sender.instance)
         sticky_value = (policy.sticky and get_header(call.headers, policy.sticky.encode())) or session
         draw = hash_key(sticky_value) if sticky_value else next(self._draws)
-        return Restriction(call.address.selector if route.selector else None, draw, session)
+        return Restriction(call.address.selector if route.selector else None, draw, session, port)
 
     def send(self, call: PendingCall) -> Awaitable[HttpResponse]:
         """Admit a call, and return its coroutine, which must be awaited. Cancelling its task cancels the call.
@@ -247,6 +251,7 @@ class RequestReplyClient:
         call.is_waiting_for_room = True
         try:
             while True:
+                self._try_reroute(call)
                 now, previous_targets = self._clock.monotonic(), targets
                 targets = self._balancer.list_eligible(call.route.topic, call.restriction, now)
                 if not targets and (problem := check_selector(call.call.address, self._sender.snapshots.snapshot)):
@@ -283,6 +288,9 @@ class RequestReplyClient:
                 if isinstance(is_sent := self._try_enqueue(call), Problem):
                     return is_sent
                 is_due, copy_count = not is_sent, copy_count + is_sent
+            if call.restriction.port is not None:
+                call.probe_at = self._clock.monotonic() + WAITING_REPEAT_SECONDS
+                self._schedule_probes()
             event, delay = await call.receive(), None
             if isinstance(event, HttpResponse | Problem):
                 return event
@@ -291,6 +299,8 @@ class RequestReplyClient:
                     self._try_refuse_claim(call, event) or self._on_claim(call, event, oldest_valid_copy)
                 ):
                     return None
+            elif event is Signal.TIMER and not is_due and self._try_reroute(call):
+                return None
             elif event is Signal.TIMER and is_delayed:
                 is_due, is_delayed = True, False
             elif is_due or is_delayed:
@@ -427,6 +437,18 @@ class RequestReplyClient:
         if call.call.key or call.external is not None or not self._can_probe:  # the queue's rules for an outage apply
             return True
         return self._balancer.may_share_queue(call.route.topic, call.restriction, self._clock.monotonic())
+
+    def _try_reroute(self, call: PendingCall) -> bool:
+        """Move a captured call that no instance of its topic may take to a major version that its Service selects."""
+        restriction, now = call.restriction, self._clock.monotonic()
+        if restriction.port is None or self._balancer.list_eligible(call.route.topic, restriction, now):
+            return False
+        route = resolve_route(call.call.address, self._sender.snapshots.snapshot)
+        if isinstance(route, Problem) or not self._balancer.list_eligible(route.topic, restriction, now):
+            return False
+        call.route, call.destination = route, call_destination(route.topic, "")
+        self._call_counts.record_sent(call)
+        return True
 
     def _try_refuse_claim(self, call: PendingCall, claim: StreamFrame) -> bool:
         topic = call.route.topic
@@ -647,7 +669,7 @@ class RequestReplyClient:
         self._probe_timer, now = None, self._clock.monotonic()
         self._balancer.refresh()
         for call in self._calls:
-            if call.holder is not None or call.is_waiting_for_room:
+            if call.holder is not None or call.is_waiting_for_room or call.restriction.port is not None:
                 self._schedule_probes()
                 if now >= call.probe_at:
                     call.post(Signal.TIMER)
@@ -658,14 +680,17 @@ class RequestReplyClient:
 
     def _on_deadline(self, call: PendingCall) -> None:
         stream = self.inbox.streams.get(call.id)
-        if stream is not None and call.is_timeout_extensible:
+        now, since = self._clock.monotonic(), -math.inf
+        if call.restriction.port is not None and call.holder is not None:  # the timeout limits only the wait for one
+            since = now
+        elif stream is not None:
             body = call.call.stream  # a pause of its client is limited by the stream's idle timeout
-            since = self._clock.monotonic() if body is not None and body.is_starved else stream.last_progress_at
-            deadline = since + call.timeout_ms / 1000
-            if deadline > self._clock.monotonic():
-                with suppress(CallTableFullError):
-                    self._calls.add(call.id, deadline, len(call.encoded_message), call)
-                    return
+            since = now if body is not None and body.is_starved else stream.last_progress_at
+        if call.is_timeout_extensible and (deadline := since + call.timeout_ms / 1000) > now:
+            with suppress(CallTableFullError):
+                self._calls.add(call.id, deadline, len(call.encoded_message), call)
+                call.deadline_ms = self._clock.mesh_ms() + int(1000 * (deadline - now))
+                return
         call.post(_DEADLINE_PASSED)
 
     # --- failures -----------------------------------------------------------------------------------------------------
@@ -718,7 +743,8 @@ def _explain_unknown_outcome(call: PendingCall) -> Problem:
     reason = (
         "it is not retried again"
         if call.is_idempotent
-        else "it is not retried, because the app might handle it twice (send an Idempotency-Key to allow retries)"
+        else "it is not retried, because the app might handle it twice"
+        + ("" if call.restriction.port else " (send an Idempotency-Key to allow retries)")
     )
     return Problem(
         Code.BAD_GATEWAY,

@@ -67,7 +67,7 @@ class PendingCall:
     number: int = 0
     """The `Request.number` in `encoded_message`."""
     is_timeout_extensible: bool = False
-    """Whether the timeout restarts whenever the upload of the request body makes progress."""
+    """Whether the timeout restarts whenever the request's upload makes progress, or while a captured call runs."""
     restriction: Restriction = UNRESTRICTED
     holder: Target | None = None
     grant: Grant | None = None

@@ -7,11 +7,13 @@ docs/internals/streaming.md describes the protocol.
 
 import asyncio
 import logging
+import math
 from collections import Counter, deque
 from collections.abc import Callable
 from enum import Enum, auto
 
 from meshq.aio.tasks import call_logging_errors, noop
+from meshq.core.delivery.timeouts import DEFAULT_IDLE_TIMEOUT_SECONDS
 from meshq.core.errors import Problem
 from meshq.core.http import filter_response_headers
 from meshq.core.protocol.message import FrameType, StreamAddress, StreamFrame
@@ -49,7 +51,6 @@ KEEPALIVE_TICKS = RETRANSMIT_TICKS = 4
 PEER_TIMEOUT_TICKS = 20
 """10 s, like `RECOVERY_TIMEOUT_SECONDS`: longer than a peer needs to leave a failed broker node and reach another."""
 BROKER_TIMEOUT_TICKS = 40
-DEFAULT_IDLE_TIMEOUT_SECONDS = 300.0
 BODY_TOO_LARGE_ERROR = "the body exceeds MESHQ_MAX_STREAM_BODY"
 CALLER_GONE = "the caller is no longer waiting for the response"
 """The reason of a reset that is a cancellation, as opposed to a failure."""
@@ -82,7 +83,7 @@ class Stream:
         self.id, self.address, self.peer = call_id, address, peer
         self.on_head: Callable[[StreamFrame], None] = noop
         self.on_close: Callable[[str], None] = noop
-        self.is_closed = self.has_head = False
+        self.is_closed = self.has_head = self.is_captured = False
         self.last_progress_at = self._opened_at = endpoint.clock.monotonic()
         self._endpoint = endpoint
         self._ticks_since_received = self._ticks_since_sent = self._ticks_since_acked = 0
@@ -343,7 +344,7 @@ class Stream:
         self._ticks_since_received += 1
         self._ticks_since_sent += 1
         self._ticks_since_acked = self._ticks_since_acked + 1 if self._unacked_frames else 0
-        idle_timeout = self._endpoint.idle_timeout
+        idle_timeout = self._endpoint.idle_timeout or (math.inf if self.is_captured else DEFAULT_IDLE_TIMEOUT_SECONDS)
         awaits_data = self.has_head or (self._incoming_body is not None and self._incoming_body.is_starved)
         if self._ticks_since_received > PEER_TIMEOUT_TICKS:
             self.time_out(f"the other sidecar has been silent for {PEER_TIMEOUT_TICKS * TICK_SECONDS:g} s")
@@ -399,7 +400,7 @@ class StreamEndpoint:
         budget: The memory budget to which the streams' bodies and unacknowledged frames are charged, if any.
 
     Attributes:
-        idle_timeout: The time after which a stream is aborted if no data has moved, in seconds.
+        idle_timeout: The time after which a stream is aborted if no data has moved, in seconds, if it is configured.
     """
 
     def __init__(
@@ -413,7 +414,7 @@ class StreamEndpoint:
         budget: MemoryBudget | None,
     ) -> None:
         self.broker, self.clock, self.metrics, self.is_caller = broker, clock, metrics, is_caller
-        self.idle_timeout = DEFAULT_IDLE_TIMEOUT_SECONDS
+        self.idle_timeout: float | None = None
         self.window_growth_bytes = self.retained_bytes = 0
         self._budget = budget
         self._retained_reservation = None if budget is None else MemoryReservation(budget, 0)

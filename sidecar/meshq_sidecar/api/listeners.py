@@ -11,6 +11,7 @@ from functools import partial
 from typing import Protocol
 
 from meshq.core.http import HttpRequest
+from meshq.dns.resolv import Zone
 from meshq.interfaces import HttpExchange, HttpHandler, HttpServer, NameServer
 from meshq.settings import DEFAULT_DNS_PORT, Settings
 from meshq_sidecar.api.routes import AdminApi
@@ -91,7 +92,7 @@ class SidecarListeners:
         try:
             await _listen_on_loopback(self._dns_server.listen, settings.dns_port, "MESHQ_DNS_PORT")
         except PortUnavailableError as error:
-            if settings.dns_port != DEFAULT_DNS_PORT or settings.host_ports or settings.dns_capture:
+            if settings.dns_port != DEFAULT_DNS_PORT or settings.host_ports:
                 raise
             await self._dns_server.close()
             self.dns_error = str(error)
@@ -139,6 +140,12 @@ async def listen_at(listen: ListenFunction, host: str, port: int, setting_name: 
             f"cannot listen on {host}:{port}: {error.strerror or error}. "
             f"Stop the process that uses the port, or set {setting_name} to another port"
         ) from error
+
+
+def build_zone(settings: Settings) -> Zone:
+    """Return the zone of mesh DNS. Its SRV records prefer port 80, and then the first host port."""
+    port = 80 if 80 in settings.host_ports else (*settings.host_ports, settings.port)[0]
+    return Zone(settings.domain, port, has_ipv6_loopback(), settings.namespace)
 
 
 def has_ipv6_loopback() -> bool:

@@ -6,6 +6,7 @@ from dataclasses import dataclass
 from functools import partial
 
 from meshq.aio.tasks import noop, resolve_future
+from meshq.core.delivery.timeouts import MAX_APP_TIMEOUT_SECONDS
 from meshq.core.http import FailureKind, Headers, HttpRequest, HttpResponse, RequestFailure, get_header, split_headers
 from meshq.core.names import format_service, get_namespace, split_namespace
 from meshq.core.protocol.message import Request
@@ -147,7 +148,9 @@ class AppClient:
         target = request.target if source.path is None else source.path
         if source.path is not None and source.path.startswith(_EVENTS_PATH):
             headers.append((b"Meshq-Event", b"1"))  # lets the SDK distinguish events from calls to the same path
-        http_request = HttpRequest(request.method.encode(), target, headers, request.body, stream, accepts_stream)
+        idle_timeout = MAX_APP_TIMEOUT_SECONDS if request.captured else None  # the call's stream has any configured one
+        method = request.method.encode()
+        http_request = HttpRequest(method, target, headers, request.body, stream, accepts_stream, idle_timeout)
         timeout = source.get_timeout(request, self.timeouts)
         app_request = _AppRequest(request, on_done)
         cancel = self._client.request(http_request, timeout, partial(self._on_outcome, app_request))

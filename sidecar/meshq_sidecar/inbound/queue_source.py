@@ -3,7 +3,7 @@
 from collections.abc import Callable
 from typing import NamedTuple
 
-from meshq.core.delivery.timeouts import MAX_CALL_TIMEOUT_SECONDS, AppTimeouts
+from meshq.core.delivery.timeouts import MAX_APP_TIMEOUT_SECONDS, MAX_CALL_TIMEOUT_SECONDS, AppTimeouts
 from meshq.core.protocol.message import (
     Request,
 )
@@ -52,6 +52,8 @@ class QueueSource(NamedTuple):
 
     def get_timeout(self, request: Request, timeouts: AppTimeouts) -> float:
         """Return the time that the app has for a message, in seconds."""
+        if request.captured:
+            return timeouts.find(request.target, MAX_APP_TIMEOUT_SECONDS)
         timeout = self.timeout or timeouts.find(self.path or request.target)
         return timeout if request.accepted_ms is not None else min(timeout, MAX_CALL_TIMEOUT_SECONDS)
 

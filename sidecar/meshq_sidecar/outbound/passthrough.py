@@ -1,7 +1,7 @@
 """Forwards HTTP requests to hosts outside the mesh.
 
-This covers proxy requests to the hosts in MESHQ_PASSTHROUGH, and requests to the captured DNS names of services that
-have left the mesh.
+This covers proxy requests to the hosts in MESHQ_PASSTHROUGH, and requests on a captured connection whose Service is no
+longer captured.
 
 To prevent DNS rebinding, a name is resolved once per request and the connection goes to the checked address. The
 sidecar never connects to this machine or to a cloud metadata service.
@@ -9,9 +9,10 @@ sidecar never connects to this machine or to a cloud metadata service.
 
 import asyncio
 import socket
-from collections.abc import Awaitable, Callable
+from collections.abc import Callable
 
 from meshq.aio.tasks import BackgroundTasks
+from meshq.core.delivery.timeouts import MAX_APP_TIMEOUT_SECONDS
 from meshq.core.errors import Code, Problem
 from meshq.core.http import (
     FailureKind,
@@ -27,41 +28,21 @@ from meshq.web.client_pool import ClientPool
 REQUEST_TIMEOUT_SECONDS = 60.0
 MAX_CLIENTS = 64
 """Above this number of HTTP clients, the oldest unused one is closed."""
-REACHABILITY_CHECK_TIMEOUT_SECONDS = 0.5
-"""Time allowed for the TCP connection that tests whether a host in the Kubernetes cluster is reachable."""
-REACHABILITY_CACHE_TTL_SECONDS = 5.0
-"""How long to cache whether a host in the Kubernetes cluster accepts connections."""
 
 
 class PassthroughProxy:
-    """A forward proxy for hosts outside the mesh.
+    """A forward proxy for hosts outside the mesh. `create_client` creates an HTTP client for an IP address and port."""
 
-    Args:
-        create_client: Creates an HTTP client for an IP address and port.
-        resolve_cluster_host: Resolves a host name through the cluster's DNS. Returns None if it has no address.
-    """
-
-    def __init__(
-        self,
-        create_client: Callable[[str, int], HttpClient],
-        resolve_cluster_host: Callable[[str], Awaitable[str | None]],
-    ) -> None:
+    def __init__(self, create_client: Callable[[str, int], HttpClient]) -> None:
         self._pool = ClientPool(create_client, MAX_CLIENTS)
-        self._resolve_cluster_host = resolve_cluster_host
-        self._reachability_cache: dict[tuple[str, int], tuple[str | None, float]] = {}
-        """Maps (host, port) to the host's IP address (None if it is unreachable) and the entry's expiry time."""
         self._tasks = BackgroundTasks()
 
     def forward(self, exchange: HttpExchange, host: str, port: int, target: bytes) -> None:
         self._tasks.start(self._forward(exchange, host, port, target), f"forward to {host}")
 
-    def try_forward(
-        self, exchange: HttpExchange, host: str, port: int, target: bytes, on_connection_refused: Callable[[], None]
-    ) -> None:
-        """Forward a request to a cluster host, or call `on_connection_refused` if it accepts no connections."""
-        self._tasks.start(
-            self._try_forward(exchange, host, port, target, on_connection_refused), f"try to reach {host}"
-        )
+    def forward_to(self, exchange: HttpExchange, address: tuple[str, int]) -> None:
+        """Forward a request to the address that its client has connected to."""
+        self._send(exchange, address[0], address, exchange.request.target, MAX_APP_TIMEOUT_SECONDS)
 
     async def close(self) -> None:
         await self._tasks.close()
@@ -72,65 +53,17 @@ class PassthroughProxy:
         if isinstance(ip, Problem):
             _respond(exchange, ip.as_response())
         else:
-            self._send(exchange, host, (ip, port), target)
+            self._send(exchange, host, (ip, port), target, REQUEST_TIMEOUT_SECONDS)
 
-    async def _try_forward(
-        self, exchange: HttpExchange, host: str, port: int, target: bytes, on_connection_refused: Callable[[], None]
-    ) -> None:
-        ip = await self._find_reachable_address(host, port)
-        if ip is None:
-            on_connection_refused()
-        else:
-            self._send(exchange, host, (ip, port), target, on_connection_refused)
-
-    async def _find_reachable_address(self, host: str, port: int) -> str | None:
-        """Return the IP address at which a cluster host accepts connections, or None.
-
-        A network policy may drop packets silently, so the attempt has a short timeout and its result is cached.
-        """
-        get_time = asyncio.get_running_loop().time
-        ip, expires_at = self._reachability_cache.get((host, port), (None, 0.0))
-        if get_time() < expires_at:
-            return ip
-        try:
-            async with asyncio.timeout(REACHABILITY_CHECK_TIMEOUT_SECONDS):
-                ip = await self._resolve_cluster_host(host)
-                if ip is not None and (is_forbidden_address(ip) or _is_local_address(ip)):
-                    ip = None
-                if ip is not None:
-                    _, writer = await asyncio.open_connection(ip, port)
-                    writer.close()
-        except OSError:
-            ip = None
-        self._reachability_cache = {
-            key: entry for key, entry in self._reachability_cache.items() if get_time() < entry[1]
-        }
-        self._reachability_cache[host, port] = ip, get_time() + REACHABILITY_CACHE_TTL_SECONDS
-        return ip
-
-    def _send(
-        self,
-        exchange: HttpExchange,
-        host: str,
-        address: tuple[str, int],
-        target: bytes,
-        on_connection_refused: Callable[[], None] | None = None,
-    ) -> None:
+    def _send(self, exchange: HttpExchange, host: str, address: tuple[str, int], target: bytes, timeout: float) -> None:
         request = exchange.request
         headers = split_headers(request.headers).headers
         upstream_request = HttpRequest(request.method, target, headers, request.body, request.stream, True)
 
         def on_outcome(outcome: HttpResponse | RequestFailure) -> None:
-            if (
-                on_connection_refused is not None
-                and isinstance(outcome, RequestFailure)
-                and outcome.kind is FailureKind.CONNECTION_REFUSED  # so the request's stream has not been started
-            ):
-                on_connection_refused()
-            else:
-                _respond(exchange, _to_response(outcome, host))
+            _respond(exchange, _to_response(outcome, host))
 
-        exchange.on_disconnect(self._pool.request(address, upstream_request, REQUEST_TIMEOUT_SECONDS, on_outcome))
+        exchange.on_disconnect(self._pool.request(address, upstream_request, timeout, on_outcome))
 
 
 def _respond(exchange: HttpExchange, response: HttpResponse) -> None:

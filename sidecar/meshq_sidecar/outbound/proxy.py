@@ -10,7 +10,7 @@ from hmac import compare_digest
 from typing import NamedTuple
 from urllib.parse import SplitResult, urlsplit
 
-from meshq.core.errors import Code, ProblemError, as_problem_error, problem_error
+from meshq.core.errors import Code, as_problem_error, problem_error
 from meshq.core.hosts import (
     HostKind,
     classify_host,
@@ -20,7 +20,6 @@ from meshq.core.hosts import (
     is_preflight,
 )
 from meshq.core.http import HttpRequest, SplitHeaders, get_header, split_headers, to_origin_form
-from meshq.core.names import bare_host
 from meshq.core.protocol.call import PATH_PREFIX, parse_call, parse_deadline_header, split_path
 from meshq.core.protocol.message import Request
 from meshq.core.selectors import Address
@@ -29,7 +28,6 @@ from meshq.messaging.durable.events import PATH_PREFIX as PUBLISH_PREFIX
 from meshq.messaging.outbound import Caller
 from meshq.settings import Settings
 from meshq_sidecar.outbound.passthrough import PassthroughProxy
-from meshq_sidecar.outbound.resolver import HostResolver
 
 ApiHandler = Callable[[HttpExchange, SplitHeaders, bytes], None]
 """Handler of requests to the sidecar's own API, which is every `/v1/` path except `/v1/call/`.
@@ -73,7 +71,6 @@ class OutboundProxy:
         settings: The sidecar's configuration.
         caller: Sends the calls.
         api_handler: Handles requests to the sidecar's own API.
-        resolver: Maps captured cluster DNS names to services.
         passthrough: Forwards requests to hosts outside the mesh.
         has_received_key: Returns whether the app received this idempotency key from another service.
         get_in_flight_requests: Returns the inbound requests that the app is processing.
@@ -84,14 +81,12 @@ class OutboundProxy:
         settings: Settings,
         caller: Caller,
         api_handler: ApiHandler,
-        resolver: HostResolver,
         passthrough_proxy: PassthroughProxy,
         has_received_key: Callable[[bytes], bool] = lambda idempotency_key: False,
         get_in_flight_requests: Callable[[], Iterable[Request]] = tuple,
     ) -> None:
         self._caller = caller
         self._api_handler = api_handler
-        self._resolver = resolver
         self._passthrough_proxy = passthrough_proxy
         self._passthrough_hosts = frozenset(settings.passthrough)
         self._port = settings.port
@@ -158,22 +153,7 @@ class OutboundProxy:
         if not isinstance(destination, Address):
             detail = f"{_quote_truncated(host)} is not a host of the mesh: use a name under .{self._domain}"
             raise problem_error(Code.MISDIRECTED, detail)
-        cluster_host = (
-            self._resolver.get_fallback_host(destination.service)
-            if self._get_captured_service(host) is not None
-            else None
-        )
-        if cluster_host is None:
-            self._call(exchange, parsed_headers, destination, target, BY_DNS_NAME)
-        else:
-            port = urlsplit(f"//{host}").port or 80
-            self._passthrough_proxy.try_forward(
-                exchange,
-                cluster_host,
-                port,
-                target,
-                lambda: self._call_scaled_to_zero_service(exchange, destination, target),
-            )
+        self._call(exchange, parsed_headers, destination, target, BY_DNS_NAME)
 
     def should_stream(self, port: int, request: HttpRequest) -> bool:
         """The `StreamFilter` of `port`. It finds the destination as the handlers do, and leaves all checks to them."""
@@ -189,13 +169,6 @@ class OutboundProxy:
         return self._caller.should_stream(
             parse_call(request, _qualify(destination, self._namespace), target, b"", parsed_headers)
         )
-
-    def _call_scaled_to_zero_service(self, exchange: HttpExchange, address: Address, target: bytes) -> None:
-        """Call a service that is scaled to zero. The call waits in its queue and activates the service."""
-        try:
-            self._call(exchange, split_headers(exchange.request.headers), address, target, BY_DNS_NAME)
-        except ProblemError as error:
-            exchange.respond(error.problem.as_response())
 
     def _route_by_host(self, exchange: HttpExchange, parsed_headers: SplitHeaders, target: bytes) -> None:
         ignores_host = target.startswith(_HOST_INDEPENDENT_PREFIXES)
@@ -305,9 +278,9 @@ class OutboundProxy:
         origin, host = (
             parsed_headers.inspected_headers.get(name, b"").decode("latin-1") for name in (b"origin", b"host")
         )
-        cross_origin = self._is_cross_origin(origin) if origin else is_cross_site(headers)
+        cross_origin = self._is_foreign_origin(origin, self._domain) if origin else is_cross_site(headers)
         if check_host and host and not cross_origin:
-            cross_origin = self._is_cross_origin(f"http://{host}")
+            cross_origin = self._is_foreign_origin(f"http://{host}", self._domain)
         if cross_origin and (is_preflight(method, headers) or not has_preflighted_header(headers)):
             raise problem_error(
                 Code.DENIED,
@@ -316,21 +289,9 @@ class OutboundProxy:
                 "or set MESHQ_ORIGINS=any if no browser runs here",
             )
 
-    def _is_cross_origin(self, origin: str) -> bool:
-        scheme, _, host = origin.partition("://")
-        return self._is_foreign_origin(origin, self._domain) and not (
-            scheme == "http" and self._get_captured_service(host)
-        )
-
     def _resolve_host(self, host: str) -> Address | HostKind:
         """Return the service address or the kind of host that a `Host` header names, or raise `ProblemError`."""
-        destination = self._parse_host(host, self._domain)
-        service = self._get_captured_service(host) if destination is HostKind.EXTERNAL else None
-        return destination if service is None else Address(service, None)
-
-    def _get_captured_service(self, host: str) -> str | None:
-        name = bare_host(host)
-        return None if name is None else self._resolver.get_captured_service(name)
+        return self._parse_host(host, self._domain)
 
 
 @lru_cache(maxsize=4096)  # an app calls the same few addresses repeatedly

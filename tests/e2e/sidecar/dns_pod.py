@@ -2,14 +2,13 @@
 
 Usage: `unshare --net --mount python -m tests.e2e.sidecar.dns_pod FOLDER`. The namespaces give the pod its own loopback
 ports 53 and 80 and its own /etc/resolv.conf. They contain the sidecars of the app and of `orders`, on the embedded
-broker, and a fake cluster resolver at 127.0.0.2. A former mesh service now runs without a sidecar, in another network.
+broker, and a fake cluster resolver at 127.0.0.2.
 
 Prints one JSON object that maps each probe to its result.
 """
 
 import json
 import socket
-import subprocess
 import sys
 import threading
 import urllib.error
@@ -33,9 +32,7 @@ nameserver {LOOPBACK}
 nameserver {CLUSTER_DNS}
 options ndots:5
 """
-POD_IP, FORMER_SERVICE_IP = "10.9.9.1", "10.9.9.2"
 CLUSTER_RECORDS = {
-    "left.shop.svc.cluster.local.": FORMER_SERVICE_IP,
     "orders.shop.svc.cluster.local.": "192.0.2.1",
     "legacy.shop.svc.cluster.local.": "192.0.2.2",
     "orders.other.svc.cluster.local.": "192.0.2.3",
@@ -49,7 +46,6 @@ def main(folder: Path) -> int:
     with ExitStack() as stack:
         app = AppProcess(folder / "orders.journal", folder / "app.log").start().wait_ready()
         stack.callback(app.kill)
-        stack.callback(_start_former_service().kill)
         pair = _create_sidecar_pair(folder, app.port)
         pair.start()
         stack.callback(pair.stop)
@@ -69,20 +65,12 @@ def _run_probes() -> dict[str, str]:
     results["a stranger's host"] = _status("http://127.0.0.1/", Host="evil.example")
     results["the sidecar's own API"] = _status("http://127.0.0.1/v1/self", Host="localhost")
     proxy = {"http": "http://localhost:3600"}
-    results["by proxy"] = _status("http://orders.shop.svc.cluster.local/", proxy)
+    results["by proxy"] = _status("http://orders.mesh/", proxy)
     results["by proxy, a stranger"] = _status("http://legacy.shop.svc.cluster.local/", proxy)
     return results
 
 
-URLS = (
-    "http://left/",
-    "http://orders/",
-    "http://orders.shop/",
-    "http://orders.shop.svc/",
-    "http://orders.shop.svc.cluster.local:8080/",
-    "http://v1.orders.mesh/",
-    "http://v7.orders.mesh/",
-)
+URLS = ("http://orders.mesh:8080/", "http://v1.orders.mesh/", "http://v7.orders.mesh/")
 NAMES = ("orders", "legacy", "orders.other", "outside.example", "v1.orders.mesh", "nobody.mesh", "nobody.example")
 
 
@@ -112,7 +100,6 @@ def _create_sidecar_pair(folder: Path, app_port: int) -> ServerProcess:
     pod = {
         "MESHQ_SERVICE": "app",
         "MESHQ_DNS_PORT": "53",
-        "MESHQ_DNS_CAPTURE": "1",
         "MESHQ_HOST_PORTS": "80,8080",
     }
     orders = {
@@ -122,35 +109,7 @@ def _create_sidecar_pair(folder: Path, app_port: int) -> ServerProcess:
         "MESHQ_ADMIN_PORT": "3701",
         "MESHQ_DNS_PORT": "3702",
     }
-    return ServerProcess(
-        embedded_mesh.command(orders, pod, former_service="left"), folder / "pair.log", environment({})
-    )
-
-
-def _start_former_service() -> "subprocess.Popen[bytes]":
-    """Start an HTTP server outside the mesh, and set up the network route to it."""
-    up = f"until ip addr add {FORMER_SERVICE_IP}/24 dev pod; do sleep 0.05; done; ip link set pod up"
-    serve = f"exec {sys.executable} -m http.server 80 --bind {FORMER_SERVICE_IP}"
-    server = subprocess.Popen(
-        ["unshare", "--net", "sh", "-c", f"{up}; {serve}"], stdout=subprocess.DEVNULL, stderr=subprocess.DEVNULL
-    )
-    own = Path("/proc/self/ns/net").readlink()
-    wait_for(
-        lambda: Path(f"/proc/{server.pid}/ns/net").readlink() != own, WAIT_TIMEOUT_SECONDS, "another network", poll=0.02
-    )
-    for command in (
-        f"link add left type veth peer name pod netns {server.pid}",
-        f"addr add {POD_IP}/24 dev left",
-        "link set left up",
-    ):
-        subprocess.run(["ip", *command.split()], check=True)
-    wait_for(
-        lambda: _status(f"http://{FORMER_SERVICE_IP}/") == "200",
-        WAIT_TIMEOUT_SECONDS,
-        "the server without a mesh",
-        poll=0.05,
-    )
-    return server
+    return ServerProcess(embedded_mesh.command(orders, pod), folder / "pair.log", environment({}))
 
 
 def serve_cluster_dns() -> None:

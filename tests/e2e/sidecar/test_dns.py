@@ -39,7 +39,7 @@ class Services:
         self.old = found.pod("orders", service_version="1.4.0")
         self.new = found.pod("orders", service_version="2.3.1")
         self.host_port = free_port()
-        self.shop = found.sidecar("shop", host_ports=str(self.host_port), dns_capture="1")
+        self.shop = found.sidecar("shop", host_ports=str(self.host_port))
         for sidecar in (self.old.sidecar, self.new.sidecar, self.shop):
             sidecar.wait_ready()
         self.shop.wait(lambda: len(self.ready()) == 2, "both in the picture")
@@ -159,14 +159,14 @@ def test_dns_queries_are_counted_in_metrics(services: Services) -> None:
     dig_short(services.port, "nobody.mesh")
     assert services.shop.metric("dns_queries_total", result="nxdomain") == before + 1
     about = json.loads(http_request(services.shop.port, "/v1/self").body)["dns"]
-    assert (about["port"], about["capture"] is not None) == (services.port, True)
+    assert about["port"] == services.port
 
 
 # --- by Host ----------------------------------------------------------------------------------------------------------------------
 
 
 def test_host_port_routes_a_request_to_the_service_named_in_its_host_header(services: Services) -> None:
-    for host, version in (("orders.mesh", "2.3.1"), ("v1.orders.mesh:80", "1.4.0"), ("orders", "2.3.1")):
+    for host, version in (("orders.mesh", "2.3.1"), ("v1.orders.mesh:80", "1.4.0")):
         response = http_request(services.host_port, "/", headers={"Host": host})
         assert response.status == 200
         assert response.headers["Meshq-Served-By"].split("/")[1] == version
@@ -186,14 +186,10 @@ def test_unmodified_app_in_pod_reaches_services_by_dns_name(tmp_path: Path) -> N
     assert process.returncode == 0, process.stderr + (tmp_path / "pair.log").read_text()
     found = json.loads(process.stdout)
     assert found == {
-        "get http://left/": "200",
-        "get http://orders/": "200",
-        "get http://orders.shop/": "200",
-        "get http://orders.shop.svc/": "200",
-        "get http://orders.shop.svc.cluster.local:8080/": "200",
+        "get http://orders.mesh:8080/": "200",
         "get http://v1.orders.mesh/": "200",
         "get http://v7.orders.mesh/": "gaierror",
-        "look up orders": "127.0.0.1",
+        "look up orders": "192.0.2.1",
         "look up legacy": "192.0.2.2",
         "look up orders.other": "192.0.2.3",
         "look up outside.example": "192.0.2.4",

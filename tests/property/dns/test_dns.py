@@ -13,7 +13,7 @@ from hypothesis import strategies as st
 
 from meshq.adapters.clock import ManualClock
 from meshq.dns.forwarder import Forwarder, Question, ResponseCallback
-from meshq.dns.resolv import ClusterZone, Zone, detect_cluster_zone, parse_cluster_name, parse_resolv_conf
+from meshq.dns.resolv import Zone, parse_nameservers
 from meshq.dns.responder import HEADER_BYTES, MAX_UDP_BYTES, Responder
 from meshq.dns.server import RESULT_LABELS
 from tests.support.dns_servers import make_instance, make_snapshot
@@ -23,7 +23,7 @@ SNAPSHOT = make_snapshot(
     make_instance("orders", "orders-b", "1.4.0", http="[fd00::7]:8080"),
     *(make_instance("crowd", f"crowd-{n}", http="10.0.0.8:80") for n in range(100)),
 )
-ZONE = Zone("mesh", 3600, has_ipv6=True, cluster=ClusterZone("shop"))
+ZONE = Zone("mesh", 3600, has_ipv6=True)
 
 LABELS = st.one_of(
     st.sampled_from(
@@ -169,17 +169,7 @@ def check_responder(packet: bytes, stream: bool, upstream_response: Message | No
 @given(text=st.text(alphabet=st.sampled_from("nameservrchdoi 0123456789.:%#;\n\tfe"), max_size=200))
 @example(text="nameserver 10.0.0.1\nsearch .. a..b .\n")
 def test_resolv_conf_parser_does_not_raise_on_arbitrary_text(text: str) -> None:
-    conf = parse_resolv_conf(text)
-    cluster = detect_cluster_zone(conf.search_domains)
-    for name in (*conf.search_domains, "orders", ""):
-        parse_cluster_name(name, cluster)
-
-
-@given(name=st.text(alphabet="orders.shopvclutea-", max_size=60))
-def test_only_kubernetes_service_names_in_pod_namespace_map_to_mesh_services(name: str) -> None:
-    service = parse_cluster_name(name, ClusterZone("shop"))
-    if service is not None:
-        assert name in {service, f"{service}.shop", f"{service}.shop.svc", f"{service}.shop.svc.cluster.local"}
+    assert len(parse_nameservers(text)) <= 3
 
 
 def test_server_survives_flood_of_malformed_packets() -> None:

@@ -28,7 +28,6 @@ from meshq.adapters.tls import SYSTEM_TLS_FILES
 from meshq.control import SERVICE as CONTROL_USER
 from meshq.control.app import ControlServer, build_mesh, build_queue_lister
 from meshq.core.names import qualify
-from meshq.dns.resolv import parse_resolv_conf
 from meshq.interfaces import Broker, Publication, PublishOutcome, QueueStats
 from meshq.scaling.sampler import Sampler
 from tests.support.harness import cli
@@ -42,8 +41,6 @@ from tests.support.virtual_time import VirtualLoop
 
 T = TypeVar("T")
 
-RESOLV_CONF = "search shop.svc.cluster.local svc.cluster.local cluster.local\n"
-"""The resolver configuration of a pod in the namespace `shop`, without upstream resolvers."""
 VIRTUAL_WAIT_TIMEOUT_SECONDS, REAL_WAIT_TIMEOUT_SECONDS = 600.0, 60.0
 """Seconds after which waiting for one event fails the test."""
 VIRTUAL_TEST_TIMEOUT_SECONDS, REAL_TEST_TIMEOUT_SECONDS = 2 * 24 * 3600.0, 240.0
@@ -341,7 +338,7 @@ class Harness:
                 patch.setattr("meshq.adapters.embedded.delivery.EmbeddedDelivery", NativeDelivery)
                 random.seed(0)
                 patch.setattr(os, "urandom", random.Random(0).randbytes)
-            patch.setattr(meshq_sidecar.app, "read_system_resolv_conf", lambda: parse_resolv_conf(RESOLV_CONF))
+            patch.setattr(meshq_sidecar.app, "read_nameservers", tuple)
             recorder = logging.Handler()
             recorder.emit = self._record  # type: ignore[method-assign]
             for name in ("meshq", "meshq_sidecar"):

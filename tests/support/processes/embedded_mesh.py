@@ -11,8 +11,8 @@ import uvloop
 from meshq.adapters.clock import SystemClock
 from meshq.adapters.embedded.broker import EmbeddedHub
 from meshq.adapters.embedded.store import EmbeddedStore
-from meshq.core.names import parse_version
-from meshq.core.registry.instances import Instance, InstanceState
+from meshq.core.registry.capture import TABLE_PREFIX, CaptureTable, decode_table
+from meshq.core.registry.route_policy import Policy
 from meshq.settings import load_settings, with_instance_defaults
 from meshq.startup import logs
 from meshq_sidecar.app import Sidecar
@@ -23,30 +23,27 @@ EMBEDDED_SETTINGS = {
     "MESHQ_BROKER_URL": "embedded:",
     "MESHQ_REGISTRY_URL": "embedded:",
 }
+NO_CAPTURE = CaptureTable((), ())
 
 
-def command(*sidecars: Mapping[str, str], former_service: str = "") -> list[str]:
-    """Return the command that starts sidecars with these settings, in order.
-
-    `former_service` names a service that was in the mesh earlier.
-    """
+def command(*sidecars: Mapping[str, str], capture: CaptureTable = NO_CAPTURE) -> list[str]:
+    """Return the command that starts sidecars with these settings, in order, and stores a capture table."""
     return [
         sys.executable,
         "-m",
         __name__,
-        former_service,
+        json.dumps(capture),
         *(json.dumps(EMBEDDED_SETTINGS | dict(settings)) for settings in sidecars),
     ]
 
 
-async def run(former_service: str, environments: list[Mapping[str, str]]) -> None:
+async def run(table: CaptureTable, environments: list[Mapping[str, str]]) -> None:
     stop = asyncio.Event()
     asyncio.get_running_loop().add_signal_handler(signal.SIGTERM, stop.set)
     clock = SystemClock()
     broker, registry, store = EmbeddedHub(None, clock), EmbeddedRegistryHub(clock), EmbeddedStore(clock)
-    if former_service:
-        generation = registry.register(Instance(former_service, "a", parse_version("1.0.0"), (1,), InstanceState.READY))
-        registry.deregister(former_service, "a", generation)
+    name = f"{TABLE_PREFIX}a_shop"
+    await registry.connect().put_policy(name, Policy(name, capture=table))
     sidecars = []
     for environment in environments:
         settings = with_instance_defaults(load_settings(environment))
@@ -61,4 +58,4 @@ async def run(former_service: str, environments: list[Mapping[str, str]]) -> Non
 
 
 if __name__ == "__main__":
-    uvloop.run(run(sys.argv[1], [json.loads(settings) for settings in sys.argv[2:]]))
+    uvloop.run(run(decode_table(json.loads(sys.argv[1])), [json.loads(settings) for settings in sys.argv[2:]]))

@@ -11,10 +11,13 @@ import sys
 from tests.support.servers.processes import ServerUnavailableError
 
 DEBIAN_PACKAGES = {
+    "busybox": "busybox-static",
     "curl": "curl",
     "dig": "bind9-dnsutils",
     "ip": "iproute2",
     "iptables": "iptables",
+    "jq": "jq",
+    "nft": "nftables",
     "nginx": "nginx-light",
     "node": "nodejs",
     "prometheus": "prometheus",

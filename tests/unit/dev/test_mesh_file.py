@@ -287,11 +287,11 @@ def test_sidecar_ports_are_assigned_in_file_and_replica_order() -> None:
     assert specs[2].directory == Path("/shop/sub")
 
 
-@pytest.mark.parametrize("variable", ["MESHQ_HOST_PORTS", "MESHQ_DNS_CAPTURE"])
-def test_environment_variables_that_work_only_in_pods_are_rejected(variable: str) -> None:
-    with pytest.raises(InvalidSettingsError, match=f"{variable}: works only in pods.*list a port under.*unset it"):
-        build_plan(TWO_AND_A_CALLER, {variable: "80"})
-    assert build_plan(TWO_AND_A_CALLER, {"MESHQ_DNS_CAPTURE": "0"})
+def test_environment_variable_that_works_only_in_pods_is_rejected() -> None:
+    with pytest.raises(
+        InvalidSettingsError, match=r"MESHQ_HOST_PORTS: works only in pods.*list a port under.*unset it"
+    ):
+        build_plan(TWO_AND_A_CALLER, {"MESHQ_HOST_PORTS": "80"})
 
 
 def test_explicit_sidecar_port_does_not_shift_the_default_ports_of_later_apps() -> None:

@@ -30,27 +30,6 @@ from tests.support.dns_servers import (
 SNAPSHOT = make_snapshot(orders=(1,))
 
 
-def test_lookup_returns_ipv4_or_ipv6_address_from_upstream() -> None:
-    def v6_only(query: dns.message.Message, tcp: bool) -> list[bytes]:
-        response = dns.message.make_response(query)
-        name = query.question[0].name
-        response.answer.append(dns.rrset.from_text(name, 60, "IN", "CNAME", "other.example."))
-        if query.question[0].rdtype == dns.rdatatype.AAAA:
-            response.answer.append(dns.rrset.from_text("other.example.", 60, "IN", "AAAA", "2001:db8::7"))
-        return [response.to_wire()]
-
-    async def scenario() -> None:
-        for respond, address in (
-            (respond_with_a_records, "192.0.2.7"),
-            (v6_only, "2001:db8::7"),
-            (respond_nxdomain, None),
-        ):
-            async with fake_resolver(respond) as (_, server), running_dns_server(SNAPSHOT, server) as harness:
-                assert await harness.forwarder.lookup("orders.shop.svc.cluster.local") == address
-
-    asyncio.run(scenario())
-
-
 def respond_with_rcode(
     code: dns.rcode.Rcode, *, edns: bool = True
 ) -> Callable[[dns.message.Message, bool], list[bytes]]:

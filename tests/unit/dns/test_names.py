@@ -9,7 +9,7 @@ from dns.rdatatype import RdataType as Kind
 
 from meshq.core.registry.instances import EMPTY_SNAPSHOT, InstanceState
 from meshq.dns.names import MAX_RECORDS_PER_ANSWER, NEGATIVE_TTL_SECONDS, MeshResolver
-from meshq.dns.resolv import ClusterZone, Zone
+from meshq.dns.resolv import Zone
 from tests.support.dns_servers import make_instance, make_snapshot, rcode, record_texts
 
 ZONE = Zone("mesh", 3600, has_ipv6=True)
@@ -160,7 +160,7 @@ def test_localhost_is_resolved_locally() -> None:
 
 
 def test_mesh_names_return_servfail_before_first_snapshot() -> None:
-    names = MeshResolver(ZONE._replace(cluster=ClusterZone("shop")), EMPTY_SNAPSHOT)
+    names = MeshResolver(ZONE, EMPTY_SNAPSHOT)
     early = names.resolve(dns.name.from_text("orders.mesh"), Kind.A)
     assert early is not None
     assert (rcode(early), early.authority) == ("SERVFAIL", [])
@@ -168,31 +168,6 @@ def test_mesh_names_return_servfail_before_first_snapshot() -> None:
     assert names.resolve(dns.name.from_text("orders.shop.svc.cluster.local"), Kind.A) is None
     stale = MeshResolver(ZONE, replace(SNAPSHOT, stale=True))
     assert stale.resolve(dns.name.from_text("orders.mesh"), Kind.A) is not None
-
-
-class TestCapture:
-    ZONE = ZONE._replace(cluster=ClusterZone("shop"), excluded_services=frozenset({"host"}))
-    FORMS = ("{}", "{}.shop", "{}.shop.svc", "{}.shop.svc.cluster.local")
-
-    @pytest.mark.parametrize("form", FORMS)
-    def test_kubernetes_names_of_mesh_services_resolve_to_loopback(self, form: str) -> None:
-        name = form.format("orders")
-        assert record_texts(resolve(name, Kind.A, self.ZONE)) == ["127.0.0.1"]
-        assert record_texts(resolve(name, Kind.AAAA, self.ZONE)) == ["::1"]
-        assert_negative_response(resolve(name, Kind.TXT, self.ZONE), "NOERROR", name)
-        assert self.ZONE.match_captured_service(name, SNAPSHOT) == "orders"
-
-    @pytest.mark.parametrize("service", ["unknown", "host", "kubernetes"])
-    @pytest.mark.parametrize("form", FORMS)
-    def test_kubernetes_names_of_unknown_and_excluded_services_are_not_resolved_locally(
-        self, service: str, form: str
-    ) -> None:
-        name = form.format(service)
-        assert MeshResolver(self.ZONE, SNAPSHOT).resolve(dns.name.from_text(name), Kind.A) is None
-        assert self.ZONE.match_captured_service(name, SNAPSHOT) is None
-
-    def test_escaped_dot_in_label_is_not_a_separator(self) -> None:
-        assert MeshResolver(self.ZONE, SNAPSHOT).resolve(dns.name.from_text("orders\\046shop"), Kind.A) is None
 
 
 def test_records_per_response_are_limited() -> None:

@@ -18,7 +18,7 @@ from meshq.core.registry.instances import EMPTY_SNAPSHOT, InstanceState
 from meshq.dns import responder
 from meshq.dns import server as dns_server
 from meshq.dns.resolv import Zone
-from meshq.dns.server import DnsServer, read_system_resolv_conf
+from meshq.dns.server import DnsServer, read_nameservers
 from tests.support.dns_servers import (
     LOOPBACK,
     ZONE,
@@ -401,7 +401,7 @@ def test_listen_fails_if_tcp_or_udp_port_is_in_use(kind: socket.SocketKind) -> N
 
 
 def test_missing_resolv_conf_yields_no_servers(tmp_path: Any) -> None:
-    assert read_system_resolv_conf(tmp_path / "none").servers == ()
+    assert read_nameservers(tmp_path / "none") == ()
 
 
 # --- forwarding -------------------------------------------------------------------------------------------------------

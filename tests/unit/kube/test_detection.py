@@ -190,6 +190,11 @@ def test_image_without_semver_tag_gets_build_metadata_unless_a_label_has_the_ver
     assert get_settings(run_inject(labelled)[0], "SERVICE_VERSION") == ("3.0.0",)
 
 
+@pytest.mark.parametrize("label", ["4817302", "9fc2e1b", "137"])
+def test_build_number_or_commit_in_a_label_is_not_a_major_version(label: str) -> None:
+    assert get_settings(run_inject(deployment(labels={"version": label}))[0], "SERVICE_VERSION") == (f"1.0.0+{label}",)
+
+
 def test_hostile_pod_does_not_stall_detection() -> None:
     """Without its bound, each of these inputs takes minutes or longer."""
     ports = {f"p{number}": number for number in range(10_000, 50_000)}

@@ -85,7 +85,7 @@ SERVICE = {"metadata": {"name": "prod-orders"}, "spec": {"selector": {"app": "or
 
 
 class ScriptedApi:
-    """Responds to each lookup of Services with the next list, and fails when there is none left."""
+    """Responds to each lookup of Services or namespaces with the next list, and fails when there is none left."""
 
     def __init__(self, *service_lists: list[Any]) -> None:
         self._service_lists = list(service_lists)
@@ -98,13 +98,15 @@ class ScriptedApi:
         return list(map(select, self._service_lists.pop(0))), ""
 
 
-def admit_with(api: ScriptedApi, port: int) -> dict[str, Any]:
+def admit_with(api: ScriptedApi, port: int, *, capture: bool = False) -> dict[str, Any]:
     """Admit a pod that listens on the port, and return the patch."""
     spec = {"containers": [{"name": "app", "ports": [{"containerPort": port}]}]}
     pod = {"kind": "Pod", "metadata": {"labels": {"app": "orders"}}, "spec": spec}
 
     async def scenario() -> dict[str, Any]:
-        admission = asyncio.ensure_future(admit(AdmissionRequest(uid="7", object=pod), SidecarDefaults(), api))
+        admission = asyncio.ensure_future(
+            admit(AdmissionRequest(uid="7", object=pod), SidecarDefaults(installs_capture_rules=capture), api)
+        )
         await pass_time(2)
         return read_patch(admission.result().model_dump())
 
@@ -116,6 +118,22 @@ def admit_with(api: ScriptedApi, port: int) -> dict[str, Any]:
 )
 def test_webhook_waits_briefly_for_the_service(api: ScriptedApi, name: str) -> None:
     assert admit_with(api, 8080)["/metadata/labels/meshq.io~1service"] == name
+
+
+@pytest.mark.parametrize(
+    ("labels", "containers", "has_warning"),
+    [
+        ({}, ["meshq-init", "meshq"], False),
+        ({"pod-security.kubernetes.io/enforce": "baseline"}, ["meshq"], True),
+        ({"pod-security.kubernetes.io/enforce": "baseline", "meshq.io/capture": "disabled"}, ["meshq"], False),
+    ],
+)
+def test_capture_container_is_added_only_where_the_namespace_admits_it(
+    labels: dict[str, str], containers: list[str], has_warning: bool
+) -> None:
+    patch = admit_with(ScriptedApi([{"metadata": {"labels": labels}}], [SERVICE]), 8080, capture=True)
+    assert [container["name"] for container in patch["/spec/initContainers"]] == containers
+    assert ("capture.mode=cni" in str(patch)) == has_warning
 
 
 def test_failed_lookup_does_not_guess_a_name_and_does_not_block_a_database() -> None:

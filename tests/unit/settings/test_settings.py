@@ -36,8 +36,13 @@ def test_defaults_match_documented_values() -> None:
     )
     found = load_settings(REQUIRED)
     assert (found.port, found.admin_port, found.dns_port) == (3600, 3601, 3602)
-    assert (found.app_port, found.app_health, found.app_concurrency, found.app_timeout) == (None, "", None, 60.0)
-    assert (found.mesh, found.domain, found.dns_capture, found.ordered) == ("default", "mesh", False, False)
+    assert (found.app_port, found.app_health, found.app_concurrency, found.app_timeout_seconds) == (
+        None,
+        "",
+        None,
+        60.0,
+    )
+    assert (found.mesh, found.domain, found.ordered) == ("default", "mesh", False)
     assert (found.max_body, found.spool_limit, found.drain_timeout) == (4 * 2**20, 256 * 2**20, 25.0)
     assert found.retry == RetryPolicy(5, (1.0, 5.0, 30.0, 120.0))
     assert (found.ack, found.log_level, found.log_format, found.api_token) == ("confirm", "info", "", "")
@@ -79,7 +84,7 @@ VALID_SETTINGS: list[tuple[str, str, Any]] = [
     ("PASSTHROUGH", "FD01::5,[fd01::5]:8080,10.0.0.7", ("fd01::5", "fd01::5:8080", "10.0.0.7")),
     ("ORIGINS", "local", "local"),
     ("DOMAIN", "shop", "shop"),
-    ("DNS_CAPTURE", "on", True),
+    ("ACCESS_LOG", "on", True),
     ("ORDERED", "1", True),
     ("DURABLE", "0", False),
     ("MAX_BODY", "15MiB", 15 * 2**20),
@@ -182,7 +187,7 @@ INVALID_SETTINGS: list[tuple[str, str, str]] = [
     ("HOST_PORTS", "80,x", "'x' is not a whole number"),
     ("PASSTHROUGH", "a.example,https://b.example", "'https://b.example' is not a host such as example.com"),
     ("DOMAIN", "my.mesh", "one label"),
-    ("DNS_CAPTURE", "perhaps", "expected 0 or 1"),
+    ("ACCESS_LOG", "perhaps", "expected 0 or 1"),
     ("ORDERED", "2", "expected 0 or 1"),
     ("DURABLE", "no way", "expected 0 or 1"),
     ("MAX_BODY", "16MiB", "up to 15 MiB"),
@@ -305,7 +310,7 @@ appPort: 8001
 appTimeout: 90
 intercept: {8081: billing@1}
 retry: {attempts: 3, delays: [1s, 2s]}
-dnsCapture: true
+accessLog: true
 maxBody: 1MiB
 subscribe:
 - {event: payments.settled@1, path: /on/settled}
@@ -322,7 +327,7 @@ def test_settings_are_loaded_from_yaml_file(tmp_path: Path) -> None:
     assert (found.service, found.serves, found.app_port, found.app_timeout) == ("orders", (1, 2), 8001, 90.0)
     assert found.intercept == {8081: parse_address("billing@1")}
     assert found.retry == RetryPolicy(3, (1.0, 2.0))
-    assert (found.dns_capture, found.max_body, found.instance) == (True, 2**20, "")
+    assert (found.access_log, found.max_body, found.instance) == (True, 2**20, "")
     assert found.subscribe == (
         Subscription("payments-settled-v1", EventPattern("payments.settled"), "/on/settled"),
         Subscription(

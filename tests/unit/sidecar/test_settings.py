@@ -281,16 +281,6 @@ async def test_domain_replaces_the_suffix_of_mesh_host_names(harness: Harness) -
     assert await checkout.resolve("orders.shop") == ("NOERROR", ["127.0.0.1"])
 
 
-@pytest.mark.parametrize(("capture", "addresses", "status"), [("1", ["127.0.0.1"], 200), ("0", [], 421)])
-async def test_dns_capture_takes_over_cluster_names(
-    harness: Harness, capture: str, addresses: list[str], status: int
-) -> None:
-    name = "orders.shop.svc.cluster.local"
-    _, checkout = await start_pair(harness, MESHQ_DNS_CAPTURE=capture, MESHQ_HOST_PORTS="80")
-    assert (await checkout.resolve(name))[1] == addresses
-    assert (await checkout.request("GET /", port=80, headers={"Host": name})).status == status
-
-
 async def test_passthrough_forwards_only_the_listed_hosts(harness: Harness) -> None:
     checkout = await harness.start_client("checkout", MESHQ_PASSTHROUGH="203.0.113.7")
     # Nothing listens there, so a forwarded request is a bad gateway.

@@ -316,7 +316,7 @@ spec:
                     maximum: 10000
                     nullable: true
                     description: 'The minimum number of replicas, at most `max`. Default:
-                      0.'
+                      0, or 1 while it has clients outside the mesh.'
                   lead:
                     type: string
                     nullable: true
@@ -364,7 +364,7 @@ spec:
                           maximum: 10000
                           nullable: true
                           description: 'The minimum number of replicas, at most `max`.
-                            Default: 0.'
+                            Default: 0, or 1 while it has clients outside the mesh.'
                         lead:
                           type: string
                           nullable: true

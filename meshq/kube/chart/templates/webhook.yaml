@@ -11,6 +11,9 @@ kind: ServiceAccount
           command: [meshq, webhook]
           args:
             - --sidecar-image={{ include "meshq.image" (dict "root" . "name" "meshq-sidecar" "override" .Values.sidecarImage) }}
+            {{- if eq .Values.capture.mode "init" }}
+            - --capture
+            {{- end }}
             {{- if .Values.webhook.classic }}
             - --classic
             {{- end }}
@@ -147,6 +150,8 @@ rules:
 rules:
   # A new pod takes its service name from the Service that selects it, or from the other pods of its workload.
   - {apiGroups: [""], resources: [services, pods], verbs: [list]}
+  # The namespace's Pod Security level decides whether the pod can have the init container for capture.
+  - {apiGroups: [""], resources: [namespaces], verbs: [list]}
   {{- if not .Values.webhook.certManager }}
   - apiGroups: [admissionregistration.k8s.io]
     resources: [mutatingwebhookconfigurations]

@@ -100,7 +100,7 @@ class Admission:
             self.timeouts.longest > DEFAULT_APP_TIMEOUT_SECONDS and self._is_limit_set
         )
         self.adaptive_limit = AdaptiveConcurrencyLimit(
-            concurrency, settings.app_timeout, concurrency if is_known else INITIAL_LIMIT
+            concurrency, settings.app_timeout_seconds, concurrency if is_known else INITIAL_LIMIT
         )
         self._service_time = ServiceTime(counters, self.slots, clock, concurrency)
         self.stop_reason = AdmissionReason.NOT_READY

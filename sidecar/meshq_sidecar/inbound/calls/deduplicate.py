@@ -30,7 +30,7 @@ class DeduplicateCalls:
         self._recording_budget = MemoryBudget(context.admission.memory.max_bytes // 2)
 
     def __call__(self, inner: Serve, message: Message) -> Awaitable[Attempt]:
-        if message.call is None or get_header(message.request.headers, b"idempotency-key") is None:
+        if message.call is None or not message.request.has_idempotency_key:
             return inner(message)
         message.call.may_finish = True
         return self._run_once(inner, message) if should_deduplicate(message.request) else self._run(inner, message)

@@ -169,6 +169,7 @@ class CallReceiver:
 
     async def _serve_held(self, call: InboundCall, hold: Hold, ordered: Delivery | None = None) -> CallDecision:
         """Pass the call to the app, and reply to its caller. `ordered` is then settled, if there is such a delivery."""
+        hold.is_captured = self._calls[call].request.captured
         upload = self._open_upload(self._calls[call].request, hold)
         try:
             if upload is not None:

@@ -86,9 +86,7 @@ async def test_sidecar_runs_without_dns_if_the_default_dns_port_is_in_use(harnes
     assert "MESHQ_DNS_PORT" in (await checkout.status())["dns"]["error"]
 
 
-@pytest.mark.parametrize(
-    "settings", [{"MESHQ_HOST_PORTS": "80"}, {"MESHQ_DNS_CAPTURE": "1"}, {"MESHQ_DNS_PORT": "5353"}]
-)
+@pytest.mark.parametrize("settings", [{"MESHQ_HOST_PORTS": "80"}, {"MESHQ_DNS_PORT": "5353"}])
 async def test_startup_fails_if_the_dns_port_is_in_use_and_a_setting_requires_dns(
     harness: Harness, settings: dict[str, str]
 ) -> None:

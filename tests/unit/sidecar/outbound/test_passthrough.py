@@ -1,4 +1,4 @@
-"""Requests that leave the mesh: MESHQ_PASSTHROUGH, and captured names of services that have no instance."""
+"""Requests that leave the mesh (MESHQ_PASSTHROUGH)."""
 
 import asyncio
 import errno
@@ -9,30 +9,24 @@ from typing import Any
 
 import pytest
 
-from meshq.dns.server import DnsServer
 from meshq_sidecar.outbound import passthrough
 from tests.support.harness import App, Harness, Pod
 
 PARTNER = "192.0.2.1"
-CLUSTER_NAME = "orders.shop.svc.cluster.local"
 FORBIDDEN = ["127.0.0.1", "::1", "169.254.169.254", "100.100.100.200", "::ffff:169.254.169.254"]
 
 
 @pytest.fixture(autouse=True)
 def dns(monkeypatch: pytest.MonkeyPatch) -> dict[str, str]:
-    """Host name -> address, for the system's resolver and for the cluster's."""
-    records = {"partner.example": PARTNER, CLUSTER_NAME: PARTNER}
+    """Host name -> address."""
+    records = {"partner.example": PARTNER}
 
     def getaddrinfo(host: str, port: int, *_: object) -> list[Any]:
         if host not in records:
             raise socket.gaierror(socket.EAI_NONAME, "Name or service not known")
         return [(socket.AF_INET, socket.SOCK_STREAM, 0, "", (records[host], port))]
 
-    async def lookup(_: DnsServer, host: str) -> str | None:
-        return records.get(host)
-
     monkeypatch.setattr(socket, "getaddrinfo", getaddrinfo)
-    monkeypatch.setattr(DnsServer, "lookup", lookup)
     return records
 
 
@@ -89,7 +83,7 @@ async def test_only_hosts_and_ports_in_the_passthrough_list_are_proxied(harness:
     dns |= {"sub.partner.example": PARTNER, "evil.example": PARTNER}
     checkout = await harness.start_client("checkout", MESHQ_PASSTHROUGH=f"partner.example:{listed.port}")
 
-    for host in (f"partner.example:{other.port}", *(f"{name}:{listed.port}" for name in (PARTNER, *list(dns)[2:]))):
+    for host in (f"partner.example:{other.port}", *(f"{name}:{listed.port}" for name in (PARTNER, *list(dns)[1:]))):
         assert (await proxy(checkout, host)).error == "misdirected", host
     not_a_proxy_request = checkout.request("GET /", headers={"Host": f"partner.example:{listed.port}"})
     assert (await not_a_proxy_request).error == "misdirected"
@@ -179,76 +173,3 @@ async def test_proxied_request_ends_when_the_client_disconnects_or_after_60_s(ha
     response = await proxy(checkout, f"partner.example:{server.port}")
 
     assert (response.error, harness.now - started_at) == ("deadline", pytest.approx(60, abs=1))
-
-
-# --- a captured service without instances -----------------------------------------------------------------------------
-
-
-async def start_caller_of_stopped_service(harness: Harness, port: int) -> Pod:
-    await (await harness.start("orders")).terminate()
-    return await harness.start_client("checkout", MESHQ_DNS_CAPTURE="1", MESHQ_HOST_PORTS=str(port))
-
-
-def call_by_name(pod: Pod, port: int, name: str = "orders.shop", timeout: str = "1s") -> Any:
-    return pod.request("GET /a?b", port=port, headers={"Host": f"{name}:{port}", "Meshq-Timeout": timeout})
-
-
-async def test_service_without_mesh_instances_is_reached_through_its_kubernetes_service(harness: Harness) -> None:
-    server = await start_server(harness)
-    checkout = await start_caller_of_stopped_service(harness, server.port)
-
-    assert (await call_by_name(checkout, server.port)).body == b"outside"
-    assert (await call_by_name(checkout, server.port, "orders.mesh")).error == "deadline"
-
-    assert [request.target for request in server.requests] == ["/a?b"]
-
-
-async def test_service_with_an_instance_is_reached_through_the_mesh(harness: Harness) -> None:
-    server = await start_server(harness)
-    checkout = await start_caller_of_stopped_service(harness, server.port)
-    (await harness.start("orders")).app.respond_with(200, b"mesh")
-
-    assert (await call_by_name(checkout, server.port)).body == b"mesh"
-
-
-@pytest.mark.parametrize(("allowed", "status"), [("checkout", 200), ("billing", 403)])
-async def test_allow_list_cannot_be_bypassed_by_falling_back_to_the_kubernetes_service(
-    harness: Harness, allowed: str, status: int
-) -> None:
-    server = await start_server(harness)
-    checkout = await start_caller_of_stopped_service(harness, server.port)
-    await harness.set_route("orders", allow=[allowed])
-
-    assert (await call_by_name(checkout, server.port)).status == status
-
-
-@pytest.mark.parametrize("address", [None, "192.0.2.99", "169.254.169.254", "10.0.0.7"])
-async def test_call_is_queued_if_the_kubernetes_service_has_no_reachable_address(
-    harness: Harness, dns: dict[str, str], own_addresses: set[str], address: str | None
-) -> None:
-    own_addresses.add("10.0.0.7")
-    dns.clear()
-    dns.update({CLUSTER_NAME: address} if address else {})
-    server = await start_server(harness, address if address in ("169.254.169.254", "10.0.0.7") else PARTNER)
-    checkout = await start_caller_of_stopped_service(harness, server.port)
-
-    call = call_by_name(checkout, server.port, timeout="10s")
-    assert await harness.depth("meshq.orders.v1.call") == (1, 0)
-    orders = await harness.start("orders")
-    (await orders.app.next_request()).respond(200, b"mesh")
-
-    assert (await call).body == b"mesh"
-
-
-async def test_reachability_of_a_kubernetes_service_is_cached_for_5_s(harness: Harness) -> None:
-    server = App(harness.network, 600)
-    server.respond_with(200, headers={"Connection": "close"})
-    checkout = await start_caller_of_stopped_service(harness, server.port)
-    assert (await call_by_name(checkout, server.port, timeout="4s")).error == "deadline"
-    await server.start(PARTNER)
-
-    assert (await call_by_name(checkout, server.port, timeout="1100ms")).error == "deadline"
-    assert (await call_by_name(checkout, server.port)).status == 200
-    server.stop()
-    assert (await call_by_name(checkout, server.port)).error == "deadline"  # queued, although the cached probe was good
-    assert (await call_by_name(checkout, server.port, timeout="soon")).error == "bad-header"

@@ -26,7 +26,7 @@ async def start_pods(harness: Harness, **settings: str) -> tuple[Pod, Pod]:
     orders = await harness.start("orders", "2.0.0")
     orders.app.respond_with(200)
     ports = {"MESHQ_INTERCEPT": f"{INTERCEPT_PORT}=orders@2", "MESHQ_HOST_PORTS": str(HOST_PORT)}
-    return orders, await harness.start_client("checkout", MESHQ_DNS_CAPTURE="1", **ports, **settings)
+    return orders, await harness.start_client("checkout", **ports, **settings)
 
 
 def call(pod: Pod, mode: str, headers: Mapping[str, str] = {}, method: str = "POST") -> Any:
@@ -110,8 +110,8 @@ async def test_invalid_meshq_request_header_is_rejected(harness: Harness) -> Non
 @pytest.mark.parametrize("port", [None, HOST_PORT])
 async def test_host_header_selects_the_service(harness: Harness, port: int | None) -> None:
     orders, checkout = await start_pods(harness)
-    hosts = ["orders.mesh", "V2.Orders.Mesh:8080", "orders.localhost:80", "orders", "ORDERS.shop.:80"]
-    requests = [*(("/a?b", host) for host in hosts), ("http://orders.shop/a?b", "orders.shop")]
+    hosts = ["orders.mesh", "V2.Orders.Mesh:8080", "orders.localhost:80"]
+    requests = [*(("/a?b", host) for host in hosts), ("http://orders.mesh/a?b", "orders.mesh")]
 
     for target, host in requests:
         assert (await checkout.request(f"GET {target}", port=port, headers={"Host": host})).status == 200, host
@@ -268,7 +268,7 @@ async def test_request_from_a_local_web_page_is_allowed_if_the_origins_setting_i
     for headers in [
         {"Origin": "http://localhost:5173"},
         {"Origin": "http://orders.mesh"},
-        {"Origin": "http://orders.shop:80"},
+        {"Origin": "http://orders.mesh:80"},
         {"Sec-Fetch-Site": "none"},
         {"Sec-Fetch-Site": "same-site"},
     ]:

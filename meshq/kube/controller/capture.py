@@ -1,0 +1,96 @@
+"""Writes the capture table of each labelled namespace to the registry."""
+
+import asyncio
+from collections import defaultdict
+from collections.abc import Callable
+from urllib.parse import quote
+
+from meshq.core.registry.capture import TABLE_PREFIX, CaptureTable
+from meshq.core.registry.route_policy import Policy
+from meshq.interfaces import Registry, RegistryUnavailableError
+from meshq.kube.capture import Namespace, Pod, build_table, select_service, to_pod
+from meshq.kube.controller.cluster import Cluster, ErrorLog, join_service
+from meshq.kube.controller.network_policies import NetworkPolicyReconciler
+from meshq.kube.sidecar_config import SERVICE_METADATA_KEY
+from meshq.kube.watch import KubeObject, ObjectCache, ObjectSource
+
+RESYNC_INTERVAL_SECONDS = 2.0
+"""Interval between checks for route policies that have changed, and for tables that the registry has lost."""
+OTHER_PODS_PATH = (
+    f"/api/v1/pods?labelSelector={quote('!' + SERVICE_METADATA_KEY)}"
+    f"&fieldSelector={quote('status.phase!=Succeeded,status.phase!=Failed')}"
+)
+
+
+class CaptureReconciler:
+    """Applies meshq/kube/capture.py to the cluster.
+
+    Args:
+        cluster: The watched objects.
+        metadata_source: A client that returns only the metadata of objects.
+        network_policies: Provides the NetworkPolicies, and the pods that have a sidecar.
+        registry: The mesh's registry.
+        on_change: Called when an object in `caches` has changed.
+    """
+
+    def __init__(
+        self,
+        cluster: Cluster,
+        metadata_source: ObjectSource,
+        network_policies: NetworkPolicyReconciler,
+        registry: Registry,
+        on_change: Callable[[object], None],
+    ) -> None:
+        self._cluster, self._registry, self._errors = cluster, registry, ErrorLog()
+        self._services = ObjectCache(cluster.api, "/api/v1/services", on_change, select_service)
+        other_pods = ObjectCache(metadata_source, OTHER_PODS_PATH, on_change, lambda pod: {"capture": to_pod(pod)})
+        self._pod_caches, self._policies = (network_policies.pods, other_pods), network_policies.policies
+        self.caches = (self._services, other_pods)
+        self._tables: dict[str, CaptureTable] = {}
+        """The latest tables by name, which outlast a data loss of the registry."""
+
+    async def reconcile(self) -> float:
+        """Run once, and return the time in seconds after which to run again even if no object has changed."""
+        if all(cache.is_listed for cache in (self._services, self._policies, *self._pod_caches)):
+            try:
+                await self._write_tables()
+            except RegistryUnavailableError as error:
+                self._errors.add(f"waiting for the registry to write the capture tables: {error}")
+            self._errors.flush()
+        return RESYNC_INTERVAL_SECONDS
+
+    async def _write_tables(self) -> None:
+        snapshot, prefix = await self._registry.snapshot(), TABLE_PREFIX + self._cluster.id
+        stored = {name: table for name, table in snapshot.capture_tables.items() if name.startswith(prefix)}
+        previous, self._tables = stored | self._tables, {}
+        for name, namespace in self._list_namespaces().items():
+            with self._errors.isolate(f"the capture table of {name}"):
+                key = join_service(prefix, name)
+                self._tables[key] = build_table(namespace, snapshot, previous.get(key))
+            await asyncio.sleep(0)  # the leader must renew its lease meanwhile
+        for key in stored.keys() | self._tables.keys():
+            if (table := self._tables.get(key)) != stored.get(key):
+                await self._registry.put_policy(
+                    key, table and Policy(key, managed_by="meshq controller", capture=table)
+                )
+
+    def _list_namespaces(self) -> dict[str, Namespace]:
+        services, policies = defaultdict[str, list[KubeObject]](list), defaultdict[str, list[KubeObject]](list)
+        pods = defaultdict[str, list[Pod]](list)
+        for cache, by_namespace in ((self._services, services), (self._policies, policies)):
+            for (name, _), obj in cache.objects.items():
+                by_namespace[name].append(obj)
+        for cache in self._pod_caches:
+            for (name, _), obj in cache.objects.items():
+                pods[name] += filter(None, [obj["capture"]])
+        # A pod or a policy that exceeds the namespace's quota is unknown, and might forbid capture.
+        reasons = {name: "too-large" for cache in (self._policies, *self._pod_caches) for name, _ in cache.rejected}
+        return {
+            name: Namespace(
+                services[name],
+                pods[name],
+                policies[name],
+                "opted-out" if self._cluster.disables_capture(name) else reasons.get(name, ""),
+            )
+            for name in filter(self._cluster.is_enabled, services.keys() | pods.keys())
+        }

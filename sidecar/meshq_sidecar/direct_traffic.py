@@ -1,0 +1,45 @@
+"""Detects clients that reach the app without the mesh. Their requests cannot wake it from zero replicas."""
+
+from contextlib import suppress
+from ipaddress import ip_address
+from pathlib import Path
+from struct import pack
+
+from meshq_sidecar.capture import edit_rules
+
+ADD_MONITOR, IS_VISITED = b"meshq:m\n", b"meshq:?\n"
+SOCKET_TABLES = (Path("/proc/net/tcp"), Path("/proc/net/tcp6"))
+MAX_MONITORS = 64
+
+
+class DirectTraffic:
+    """Asks the capture rules for new connections, and reads the pod's TCP sockets for open ones.
+
+    In a pod without rules, it sees a closed connection only if the app has closed it first (TIME_WAIT).
+    A host that connects to the sidecar's admin port, as the kubelet and Prometheus do, does not count as a client.
+    """
+
+    def __init__(self, app_port: int, admin_port: int) -> None:
+        self._app_port, self._admin_port = f"{app_port:04X}", f"{admin_port:04X}"
+        self._app_endpoint = "127.0.0.1", app_port
+        self._monitors: set[str] = set()
+
+    def is_present(self) -> bool:
+        peers: dict[str, set[str]] = {self._app_port: set(), self._admin_port: set()}
+        for table in SOCKET_TABLES:
+            with suppress(OSError), table.open() as lines:
+                for _, local, remote, _ in (line.split(None, 3) for line in lines):
+                    if (port := local[-4:]) in peers and not remote.endswith(":0000") and remote[:-5] != local[:-5]:
+                        peers[port].add(remote[:-5])
+        for address in set(map(_parse_address, peers[self._admin_port])) - self._monitors:
+            if len(self._monitors) < MAX_MONITORS:
+                self._monitors.add(address)
+                edit_rules(ADD_MONITOR, (address, 1))
+        has_clients = not self._monitors.issuperset(map(_parse_address, peers[self._app_port]))
+        return has_clients or edit_rules(IS_VISITED, self._app_endpoint)
+
+
+def _parse_address(text: str) -> str:
+    """Parse an address that is written as hexadecimal 32-bit words in the host's byte order (proc_net(5))."""
+    address = ip_address(b"".join([pack("=I", int(text[start : start + 8], 16)) for start in range(0, len(text), 8)]))
+    return str(getattr(address, "ipv4_mapped", None) or address)

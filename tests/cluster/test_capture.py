@@ -1,0 +1,259 @@
+"""Transparent capture: applications that know nothing about meshq, and call each other by their Services' names."""
+
+import os
+import shutil
+import time
+from collections.abc import Iterator
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import ExitStack
+from pathlib import Path
+from threading import Event
+
+import pytest
+import yaml
+
+from tests.cluster import images, installations
+from tests.cluster.commands import (
+    Object,
+    apply,
+    delete,
+    find,
+    get_name,
+    kubectl,
+    list_pods,
+    make_object,
+    meshq,
+    run,
+    run_hook,
+    wait_for,
+    wait_for_rollouts,
+    wait_until_empty,
+)
+from tests.cluster.installations import MESHQ, STAGING
+from tests.cluster.workloads import SHOP, Client, Load, Report, Response, make_app, make_job, outside, run_job, shop
+from tests.support import ROOT
+
+URL = "http://orders/work"
+QUICK_SCALING = {"idle": "10s", "stabilization": "10s"}
+CNI_VALUES = {
+    "capture.mode": "cni",
+    "capture.cniBinDir": os.environ.get("CNI_BIN_DIR", "/opt/cni/bin"),
+    "capture.cniConfDir": os.environ.get("CNI_CONF_DIR", "/etc/cni/net.d"),
+}
+
+
+def install_with_init_containers() -> None:
+    lift_pod_security(SHOP)
+    installations.install_dev_profile()
+
+
+def lift_pod_security(namespace: str) -> None:
+    kubectl("label", "namespace", namespace, "pod-security.kubernetes.io/enforce-")
+
+
+@pytest.fixture(autouse=True)
+def _mesh() -> None:
+    installations.require(install_with_init_containers)
+
+
+@pytest.fixture
+def staging() -> Iterator[None]:
+    """A further namespace, which is `restricted` and has no sidecars yet."""
+    installations.create_namespaces(STAGING)
+    yield
+    kubectl("delete", "pods", "-n", STAGING, "--all", "--now", "--wait=false")
+    kubectl("delete", "namespace", STAGING)
+
+
+def is_meshed(response: Response) -> bool:
+    return response.status == 200 and "meshq-served-by" in response.headers
+
+
+def is_direct(response: Response) -> bool:
+    return response.status == 200 and not is_meshed(response)
+
+
+def wait_for_capture(url: str = URL, client: Client = shop) -> None:
+    wait_for(lambda: client.send(url), f"{url} to be captured", is_meshed)
+
+
+def add(undo: ExitStack, *objects: Object) -> None:
+    undo.callback(delete, *objects)
+    apply(*objects)
+
+
+def build_image(name: str, folder: Path, instructions: str) -> None:
+    """Make a third party's program available under its usual image name."""
+    dockerfile = f"FROM {images.get_reference('meshq')}\n{instructions}\n"
+    run("docker", "build", "--quiet", f"--tag={name}", "--file=-", str(folder), stdin=dockerfile)
+    run_hook("LOAD_IMAGES", name)
+
+
+def test_first_call_of_a_job_is_captured(undo: ExitStack) -> None:
+    wait_for_capture()
+    assert all(map(is_meshed, run_job(undo, make_job("captured", URL))))
+    assert f"orders.{SHOP}:80 is captured" in meshq("check")
+
+
+def test_rollout_and_deletion_of_all_pods_fail_no_call(report: Report) -> None:
+    wait_for_capture()
+    load = Load(url="http://orders", kinds=("GET", "POST"))
+    kubectl("rollout", "restart", "-n", SHOP, "deployment/orders")
+    wait_for_rollouts(SHOP)
+    kubectl("delete", "pods", "-n", SHOP, "--selector=app=orders", "--wait=false")
+    wait_for_rollouts(SHOP)
+    load.assert_no_failures(report)
+
+
+def test_capture_resumes_after_the_sidecar_restarts() -> None:
+    kubectl("exec", "-n", SHOP, "deployment/shop", "--container=meshq", "--", "sh", "-c", "kill 1")
+    wait_for(lambda: installations.count_restarts(SHOP, "app=shop"), "the sidecar to restart")
+    wait_for_capture()
+    wait_for_rollouts(SHOP)
+
+
+def test_network_policy_stops_capture_until_the_service_sets_allow(undo: ExitStack) -> None:
+    spec = {"podSelector": {"matchLabels": {"app": "orders"}}, "ingress": [{}]}
+    add(undo, make_object("networking.k8s.io/v1", "NetworkPolicy", "open", SHOP, spec=spec))
+    wait_for(lambda: shop.send(URL), "a direct call", is_direct)
+    assert "a NetworkPolicy selects its pods" in " ".join(meshq("check").split())
+
+    add(undo, make_object("meshq.io/v1alpha1", "MeshService", "orders", SHOP, spec={"route": {"allow": ["shop"]}}))
+
+    wait_for_capture()
+
+
+def test_capture_ends_without_a_failed_call_when_the_target_leaves_the_mesh(undo: ExitStack, report: Report) -> None:
+    service, deployment = make_app("leaver")
+    add(undo, service, deployment)
+    wait_for_capture("http://leaver/work")
+    load = Load(url="http://leaver", kinds=("GET", "POST"))
+    deployment["spec"]["template"]["metadata"]["labels"]["meshq.io/inject"] = "disabled"
+    apply(deployment)
+    wait_for_rollouts(SHOP)
+    assert is_direct(shop.send("http://leaver/work"))
+    load.assert_no_failures(report)
+
+
+def test_service_scales_to_zero_only_without_clients_outside_the_mesh(undo: ExitStack) -> None:
+    for name in ("busy", "idle"):  # the kubelet probes the app ports of both
+        add(undo, *make_app(name))
+    wait_for_rollouts(SHOP)
+    load = Load(outside, f"http://busy.{SHOP}", kinds=("GET",))
+    for name in ("busy", "idle"):
+        add(undo, make_object("meshq.io/v1alpha1", "MeshService", name, SHOP, spec={"scale": QUICK_SCALING}))
+
+    wait_until_empty(lambda: list_pods(SHOP, "app=idle"), "the idle service to scale to zero")
+
+    assert not load.finish().failures
+    assert find("-n", SHOP, "deployment/busy")["spec"]["replicas"] == 1
+    assert is_meshed(shop.send("http://idle/work"))
+
+
+@pytest.mark.skipif(not shutil.which("traefik"), reason="needs the program traefik")
+def test_client_behind_traefik_reaches_the_mesh_but_cannot_control_it(undo: ExitStack, tmp_path: Path) -> None:
+    shutil.copy(str(shutil.which("traefik")), tmp_path)
+    build_image("traefik:v3", tmp_path, "COPY traefik /usr/local/bin/")
+    objects = list(yaml.safe_load_all((ROOT / "examples/kubernetes/traefik.yaml").read_text()))
+    backend = {"service": {"name": "orders", "port": {"number": 80}}}
+    objects.append(make_object("networking.k8s.io/v1", "Ingress", "orders", spec={"defaultBackend": backend}))
+    for item in objects:
+        item["metadata"]["namespace"] = SHOP
+    add(undo, *objects)
+    wait_for_capture(f"http://traefik.{SHOP}/work", outside)
+    headers = {"Prefer": "respond-async", "Meshq-Async": "1", "Meshq-Delay": "1h", "Meshq-Callback": "/fail-probes"}
+
+    for path in ("/work", "/v1/self/drain", "/v1/call/shop/work"):
+        response = outside.send(f"http://traefik.{SHOP}{path}", method="POST", headers=headers | {"Host": "shop.mesh"})
+        assert is_meshed(response), response
+        assert (response.json()["pod"].partition("-")[0], response.json()["caller"]) == ("orders", "traefik")
+
+
+def count_podinfo_failures() -> tuple[int, int]:
+    """Delete every back-end pod under load. Return the number of failed calls, and of all calls."""
+    is_done = Event()
+
+    def send() -> list[Response]:
+        responses = []
+        while not is_done.is_set():
+            responses += outside.send_many(20, f"http://frontend.{STAGING}/echo", method="POST", body="hello")
+        return responses
+
+    with ThreadPoolExecutor(2) as pool:
+        batches = [pool.submit(send) for _ in range(2)]
+        try:
+            time.sleep(3)
+            kubectl("delete", "pods", "-n", STAGING, "--selector=app=backend", "--wait=false")
+            wait_for_rollouts(STAGING)
+        finally:
+            is_done.set()
+    responses = [response for batch in batches for response in batch.result()]
+    return sum(not is_echo(response) for response in responses), len(responses)
+
+
+def is_echo(response: Response) -> bool:
+    """The front end reports its back end's errors in a successful response."""
+    return response.status == 200 and response.json() == ["hello"]
+
+
+@pytest.mark.skipif(not os.environ.get("PODINFO_DIR"), reason="PODINFO_DIR is not set")
+def test_podinfo_survives_the_loss_of_its_back_end_only_with_the_label(staging: None, report: Report) -> None:
+    folder = Path(os.environ["PODINFO_DIR"])
+    paths = [f"{name}/{kind}" for name in ("backend", "frontend") for kind in ("service", "deployment")]
+    objects = [yaml.safe_load((folder / f"deploy/webapp/{path}.yaml").read_text()) for path in paths]
+    image = objects[1]["spec"]["template"]["spec"]["containers"][0]["image"]
+    build_image(image, folder / "bin", "COPY podinfo podcli /usr/local/bin/\nWORKDIR /usr/local/bin")
+    for item in objects:
+        item["metadata"]["namespace"] = STAGING
+    lift_pod_security(STAGING)
+    apply(make_object("v1", "ServiceAccount", "webapp", STAGING), *objects)
+    wait_for_rollouts(STAGING)
+    control = count_podinfo_failures()
+
+    installations.enable_injection(STAGING)
+    kubectl("rollout", "restart", "-n", STAGING, "deployment")
+    wait_for_rollouts(STAGING)
+    meshed = count_podinfo_failures()
+
+    report(f"failed calls: {control[0]} of {control[1]} without the label, {meshed[0]} of {meshed[1]} with it")
+    assert (control[0] > 0, meshed[0]) == (True, 0)
+    assert "frontend" in meshq("stat", f"backend.{STAGING}")
+    apply(make_object("meshq.io/v1alpha1", "MeshService", "backend", STAGING, spec={"scale": QUICK_SCALING}))
+    wait_until_empty(lambda: list_pods(STAGING, "app=backend"), "the back end to scale to zero")
+    response = outside.send(f"http://frontend.{STAGING}/echo", method="POST", body="hello")
+    report(f"the call that woke the back end took {response.seconds:.1f} s")
+    assert is_echo(response), response
+
+
+def test_restricted_namespace_is_captured_only_with_the_cni_plugin(staging: None) -> None:
+    def set_chart(values: dict[str, str]) -> None:
+        manifests = meshq("install", "--profile=dev", *installations.get_chart_options(values))
+        kubectl("apply", "-f", "-", stdin=manifests)
+        wait_for_rollouts(MESHQ)
+
+    def restart_caller() -> Object:
+        kubectl("rollout", "restart", "-n", STAGING, "deployment/web")
+        wait_for_rollouts(STAGING)
+        return list_pods(STAGING)[0]
+
+    web, url = Client(STAGING, "web"), f"http://orders.{SHOP}/work"
+    installations.enable_injection(STAGING)
+    apply(*make_app("web", STAGING))
+    wait_for_rollouts(STAGING)
+    assert "capture.mode=cni" in list_pods(STAGING)[0]["metadata"]["annotations"]["meshq.io/warnings"]
+    assert is_direct(web.send(url))
+
+    installations.invalidate()
+    lift_pod_security(MESHQ)
+    set_chart(CNI_VALUES)
+    kubectl("rollout", "status", "-n", MESHQ, "daemonset/meshq-cni", "--timeout=180s")
+    assert [container["name"] for container in restart_caller()["spec"]["initContainers"]] == ["meshq"]
+    wait_for_capture(url, web)
+
+    kubectl("delete", "-n", MESHQ, "daemonset/meshq-cni", "--cascade=foreground")
+    assert get_name(restart_caller())
+    assert is_direct(web.send(url))
+
+    # Without meshq, running pods fall back to their Services.
+    kubectl("delete", "--ignore-not-found", "--wait=false", "-f", "-", stdin=meshq("uninstall", "--profile=dev"))
+    wait_for(lambda: shop.send(URL), "a direct call", is_direct)

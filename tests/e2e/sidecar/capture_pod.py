@@ -1,0 +1,129 @@
+"""Acts as an unmodified app in a pod with the real capture rules. Usage: `in_namespaces(python -m ... FOLDER)`.
+
+Another network namespace has the cluster IPs, and responds there as a Service without the mesh would. The sidecars of
+the app and of `orders` run without capabilities, on the embedded broker. Prints who responded to each probe, as JSON.
+"""
+
+import json
+import socket
+import subprocess
+import sys
+import threading
+import urllib.error
+import urllib.request
+from contextlib import ExitStack
+from http.server import BaseHTTPRequestHandler, HTTPServer
+from pathlib import Path
+
+from meshq.core.registry.capture import CaptureTable, ServicePort
+from meshq_sidecar.direct_traffic import DirectTraffic
+from tests.support import ROOT
+from tests.support.processes import embedded_mesh
+from tests.support.processes.pods import WAIT_TIMEOUT_SECONDS, environment
+from tests.support.servers.processes import ServerProcess, wait_for
+
+V4, V6, OTHER = "10.96.0.7", "fd00:96::7", "10.96.0.8"
+POD_IP = "10.96.0.1"
+URLS = {
+    "IPv4": f"http://{V4}:8080/",
+    "IPv6": f"http://[{V6}]:8080/",
+    "IPv4-mapped": f"http://[::ffff:{V4}]:8080/",
+    "other port": f"http://{V4}:9090/",
+    "other address": f"http://{OTHER}:8080/",
+}
+SERVICE = """
+import socket, threading
+def serve(port):
+    with socket.create_server(("::", port), family=socket.AF_INET6, dualstack_ipv6=True) as server:
+        while True:
+            with server.accept()[0] as client:
+                client.recv(4096)
+                client.sendall(b"HTTP/1.0 200 OK\\r\\n\\r\\n")
+for port in (8080, 9090):
+    threading.Thread(target=serve, args=(port,)).start()
+"""
+
+
+class App(BaseHTTPRequestHandler):
+    def do_GET(self) -> None:
+        self.send_response(200)
+        self.end_headers()
+
+
+def get(url: str) -> str:
+    try:
+        with urllib.request.build_opener(urllib.request.ProxyHandler({})).open(url, timeout=10) as response:
+            return "mesh" if "Meshq-Served-By" in response.headers else "direct"
+    except urllib.error.HTTPError as error:
+        return str(error.headers["Meshq-Error"])
+    except OSError as error:
+        return type(getattr(error, "reason", error)).__name__
+
+
+def wait_for_route(route: str) -> dict[str, str]:
+    wait_for(
+        lambda: get(URLS["IPv4"]) == get(URLS["IPv6"]) == route, WAIT_TIMEOUT_SECONDS, f"a {route} call", poll=0.02
+    )
+    return {name: get(url) for name, url in URLS.items()}
+
+
+def start_cluster_network(stack: ExitStack) -> list[str]:
+    """Return the prefix of a command that runs in that network."""
+    server = subprocess.Popen(["unshare", "--net", sys.executable, "-c", SERVICE])
+    stack.callback(server.kill)
+    network, own = Path(f"/proc/{server.pid}/ns/net"), Path("/proc/self/ns/net").readlink()
+    wait_for(lambda: network.readlink() != own, WAIT_TIMEOUT_SECONDS, "another network", poll=0.02)
+    pod = f"link set lo up\nlink add eth0 type veth peer name pod netns {server.pid}\nlink set eth0 up\n"
+    pod += f"addr add {POD_IP}/24 dev eth0\naddr add fd00:96::1/64 dev eth0 nodad\n"
+    cluster = (
+        f"link set pod up\naddr add {V4}/24 dev pod\naddr add {OTHER}/24 dev pod\naddr add {V6}/64 dev pod nodad\n"
+    )
+    enter = ["nsenter", f"--net={network}"]
+    subprocess.run(["ip", "-batch", "-"], input=pod, text=True, check=True)
+    subprocess.run([*enter, "ip", "-batch", "-"], input=cluster, text=True, check=True)
+    return enter
+
+
+def detect_direct_traffic(enter: list[str]) -> list[bool]:
+    """Return what is detected after the sidecar's calls, a host's probes of both containers, and another's connection."""
+    traffic = DirectTraffic(8080, 3701)
+
+    def connect(source: str, port: int, then: str) -> bool:
+        code = f"import socket; s = socket.create_connection(('{POD_IP}', {port}), None, ('{source}', 0)); {then}"
+        subprocess.run([*enter, sys.executable, "-S", "-c", code], check=True)
+        return traffic.is_present()
+
+    probe = r"s.send(b'GET /livez HTTP/1.0\r\n\r\n'); s.makefile().read()"
+    return [traffic.is_present(), connect(V4, 3701, probe), connect(V4, 8080, probe), connect(OTHER, 8080, "s.close()")]
+
+
+def main(folder: Path) -> None:
+    with ExitStack() as stack:
+        enter = start_cluster_network(stack)
+        subprocess.run(["nft", "-f", ROOT / "sidecar/capture.nft"], check=True)
+        threading.Thread(target=HTTPServer(("0.0.0.0", 8080), App).serve_forever, daemon=True).start()
+        ports = {"MESHQ_APP_PORT": "8080", "MESHQ_PORT": "3700", "MESHQ_ADMIN_PORT": "3701", "MESHQ_DNS_PORT": "3702"}
+        command = embedded_mesh.command(
+            {"MESHQ_SERVICE": "app", "MESHQ_NAMESPACE": "shop"},
+            {"MESHQ_SERVICE": "orders", "MESHQ_NAMESPACE": "shop", **ports},
+            capture=CaptureTable((ServicePort("orders", 8080, "", "orders_shop", (V4, V6)),), (("app_shop", ""),)),
+        )
+        sidecars = ServerProcess(["setpriv", "--bounding-set=-all", *command], folder / "log", environment({}))
+        results: dict[str, object] = {"before": wait_for_route("direct")}
+        sidecars.start()
+        stack.callback(sidecars.stop)
+        results["running"] = wait_for_route("mesh")
+        results["own port"] = get("http://127.0.0.1:3603/")
+        results["direct traffic"] = detect_direct_traffic(enter)
+        sidecars.kill()
+        results["killed"] = wait_for_route("ConnectionRefusedError")
+        sidecars.start()
+        results["restarted"] = wait_for_route("mesh")
+        sidecars.stop()
+        results["stopped"] = wait_for_route("direct")
+        print(json.dumps(results))
+
+
+if __name__ == "__main__":
+    socket.setdefaulttimeout(WAIT_TIMEOUT_SECONDS)
+    main(Path(sys.argv[1]))
