@@ -212,11 +212,7 @@ def _parse_labels_or_file(value: Any) -> Mapping[str, str] | Path:
     text = ",".join(f"{name}={item}" for name, item in value.items()) if isinstance(value, Mapping) else str(value)
     if not text.startswith("/"):
         return merge_metadata({}, parse_labels(text))
-    try:
-        parse_labels(Path(text).read_text())
-    except OSError as error:
-        raise ValueError(f"the file cannot be read: {error.strerror}") from error
-    return Path(text)
+    return Path(text)  # the sidecar logs a warning for as long as it cannot read the file
 
 
 def _parse_consumer_timeout(value: Any) -> float:

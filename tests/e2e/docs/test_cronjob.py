@@ -39,7 +39,7 @@ def run_pod(mesh: ProcessMesh, job_name: str, **settings: str) -> "subprocess.Co
     pod = inject_example()[1]["spec"]["jobTemplate"]["spec"]["template"]["spec"]
     (sidecar_container,), (container,) = pod["initContainers"], pod["containers"]
     variables = {entry["name"]: entry["value"] for entry in sidecar_container["env"] if "value" in entry}
-    del variables["MESHQ_CONFIG"], variables["MESHQ_LABELS"], variables["XDG_CACHE_HOME"]  # the paths of volumes
+    del variables["MESHQ_CONFIG"], variables["XDG_CACHE_HOME"]  # the paths of volumes
     sidecar = mesh.sidecar(variables["MESHQ_SERVICE"], variables, **settings)
     probe = sidecar_container["startupProbe"]["httpGet"]["path"]
     sidecar.wait(

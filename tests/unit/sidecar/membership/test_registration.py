@@ -59,7 +59,7 @@ async def test_metadata_follows_the_label_file_and_keeps_the_apps_entries(harnes
     assert await read_metadata() == {"app": "orders", "role": "stable", "zone": "a"}
 
 
-@pytest.mark.parametrize("labels", ["track", "/missing/labels", ",".join(f"a{index}=b" for index in range(65))])
+@pytest.mark.parametrize("labels", ["track", ",".join(f"a{index}=b" for index in range(65))])
 async def test_invalid_labels_stop_the_sidecar_from_starting(harness: Harness, labels: str) -> None:
     with pytest.raises(InvalidSettingsError, match="MESHQ_LABELS"):
         await harness.start("orders", MESHQ_LABELS=labels)
