@@ -125,6 +125,10 @@ def test_network_policy_stops_capture_until_the_service_sets_allow(undo: ExitSta
 
 def test_capture_ends_without_a_failed_call_when_the_target_leaves_the_mesh(undo: ExitStack, report: Report) -> None:
     service, deployment = make_app("leaver")
+    # Without the mesh, any app needs this for a rollout, because nodes learn of its end with a delay.
+    deployment["spec"]["template"]["spec"]["containers"][0]["lifecycle"] = {
+        "preStop": {"exec": {"command": ["sleep", "5"]}}
+    }
     add(undo, service, deployment)
     wait_for_capture("http://leaver/work")
     load = Load(url="http://leaver", kinds=("GET", "POST"))
