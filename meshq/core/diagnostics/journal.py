@@ -108,7 +108,7 @@ def get_sent_ms(request: Request) -> int | None:
     if request.accepted_ms is not None:
         return request.accepted_ms
     if request.deadline_ms is None or request.remaining_ms is None:
-        return None
+        return request.sent_ms
     return request.deadline_ms - request.remaining_ms
 
 

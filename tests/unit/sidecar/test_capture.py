@@ -1,6 +1,7 @@
 """Captured calls, from the capture table to the app. tests/e2e/sidecar/test_capture.py covers the kernel's part."""
 
 import asyncio
+import json
 from collections import Counter
 from collections.abc import Iterable
 from typing import Any
@@ -185,6 +186,14 @@ async def test_call_waits_for_the_next_pod_that_the_service_selects(
     (await selected.app.next_request()).respond(200)
 
     assert ((await call).status, unselected.app.requests) == (200, [])
+
+
+async def test_stat_shows_the_latency_of_captured_calls(harness: Harness, monkeypatch: pytest.MonkeyPatch) -> None:
+    shop, _ = await start_shop(harness, monkeypatch)
+    await shop.call()
+    await asyncio.sleep(10)
+    rows = json.loads((await harness.cli("stat", "--output=json")).out)
+    assert rows[0]["latencySeconds"]["p50"] is not None
 
 
 async def test_call_is_queued_for_the_stopped_version_if_the_running_one_is_not_selected(
