@@ -138,9 +138,7 @@ def test_tls_key_that_does_not_match_the_certificate_is_a_configuration_error(
 
 
 def test_log_level_hides_less_severe_lines(start: Start) -> None:
-    sidecar = start(
-        MESHQ_LOG_LEVEL="warning", MESHQ_APP_HEALTH="/ready"
-    ).wait_ready()  # warns that there is no app port
+    sidecar = start(MESHQ_LOG_LEVEL="warning", MESHQ_SPOOL_LIMIT="2GiB").wait_ready()  # warns that there is no spool
     sidecar.stop()
     assert {json.loads(line)["level"] for line in sidecar.output.splitlines()} == {"warning"}
 

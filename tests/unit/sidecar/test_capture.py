@@ -263,6 +263,8 @@ async def test_nothing_is_captured_without_permission_or_while_clusters_overlap(
     await shop.set_table(ORDERS)
     await shop.set_table(ORDERS, cluster="b")
     assert not shop.captured
+    await harness.cli("route", "clear", f"{TABLE_PREFIX}b.shop", "--force")
+    await harness.until(lambda: shop.captured)
 
 
 async def test_stopping_sidecar_releases_its_destinations(harness: Harness, monkeypatch: pytest.MonkeyPatch) -> None:

@@ -63,6 +63,7 @@ durable_requests = st.builds(
     *common_fields,
     *durable_fields,
     *trailing_fields,
+    captured=st.just(False),
     retry_state=tokens,
     native=natives,
     delay_seconds=numbers,
