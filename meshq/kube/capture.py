@@ -102,7 +102,7 @@ def build_table(namespace: Namespace, snapshot: Snapshot, previous: CaptureTable
     def list_ports(service: KubeObject) -> Iterator[ServicePort]:
         selector = service.get("selector") or {}
         selected = [pod for pod in pods if selector and selector.items() <= pod.labels.items()]
-        absent: dict[Labels, frozenset[str]] = {}
+        restrictions_by_labels: dict[Labels, frozenset[str]] = {}
         for entry in service.get("ports") or ():
             target_port, last = (
                 str(entry.get("targetPort") or entry["port"]),
@@ -113,17 +113,19 @@ def build_table(namespace: Namespace, snapshot: Snapshot, previous: CaptureTable
                 not selected
                 and last
                 and last.target_port == target_port
-                and {*_get_lasting(selector)} <= {*last.pod_labels}
+                and {*_get_stable_labels(selector)} <= {*last.pod_labels}
             ):
                 labels = dict(last.pod_labels)
-                if last.pod_labels not in absent:
-                    absent[last.pod_labels] = _find_restrictions(labels, policies)
-                targets = [Pod(labels, last.service, "", (target_port,), HTTP, "", absent[last.pod_labels])]
+                if last.pod_labels not in restrictions_by_labels:
+                    restrictions_by_labels[last.pod_labels] = _find_restrictions(labels, policies)
+                targets = [
+                    Pod(labels, last.service, "", (target_port,), HTTP, "", restrictions_by_labels[last.pod_labels])
+                ]
             if reason := _check_service(service, entry) or _check_pods(targets, target_port, entry):
                 yield ServicePort(service["name"], entry["port"], reason)
             else:
-                port = _build_port(service, targets, pods, snapshot.get_policy(targets[0].service))
-                yield port._replace(port=entry["port"], target_port=target_port, reason=namespace.reason or port.reason)
+                port = _build_port(service, entry["port"], targets, pods, snapshot.get_policy(targets[0].service))
+                yield port._replace(target_port=target_port, reason=namespace.reason or port.reason)
 
     ports: list[ServicePort] = []
     size = 0
@@ -145,7 +147,9 @@ def _check_caller(pod: Pod) -> str:
     return "egress-policy" if "Egress" in pod.restrictions else ""
 
 
-def _build_port(service: KubeObject, targets: Sequence[Pod], all_pods: Sequence[Pod], policy: Policy) -> ServicePort:
+def _build_port(
+    service: KubeObject, number: int, targets: Sequence[Pod], all_pods: Sequence[Pod], policy: Policy
+) -> ServicePort:
     # The backends of an HTTPRoute replace the selector of its parent, which Flagger points at the primary alone.
     is_parent = "HTTPRoute " in policy.managed_by and split_namespace(policy.service)[0] == service["name"]
     reachable = [*targets, *(pod for pod in all_pods if is_parent and pod.service == policy.service)]
@@ -156,7 +160,7 @@ def _build_port(service: KubeObject, targets: Sequence[Pod], all_pods: Sequence[
         reason = "ingress-policy"
     return ServicePort(
         service["name"],
-        0,
+        number,
         reason,
         policy.service,
         addresses=tuple(service.get("clusterIPs") or [service["clusterIP"]]),
@@ -164,7 +168,7 @@ def _build_port(service: KubeObject, targets: Sequence[Pod], all_pods: Sequence[
         has_affinity=service.get("sessionAffinity") == "ClientIP",
         unready=tuple(sorted({pod.unready_name for pod in reachable} - {""})),
         is_public=service.get("type") in ("NodePort", "LoadBalancer") or bool(service.get("externalIPs")),
-        pod_labels=_get_lasting(min(targets, key=lambda pod: tuple(pod.labels.values())).labels),
+        pod_labels=_get_stable_labels(min(targets, key=lambda pod: tuple(pod.labels.values())).labels),
     )
 
 
@@ -202,6 +206,6 @@ def _find_restrictions(labels: Mapping[str, str], policies: Sequence[KubeObject]
     return frozenset(direction for policy in selecting for direction in policy["policyTypes"])
 
 
-def _get_lasting(labels: Mapping[str, str]) -> Labels:
+def _get_stable_labels(labels: Mapping[str, str]) -> Labels:
     """Omit the labels that change with each pod or rollout, because every change is sent to all sidecars."""
     return tuple(sorted(item for item in labels.items() if item[0] not in (*REVISION_LABELS, *PER_POD_LABELS)))

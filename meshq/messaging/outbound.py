@@ -9,7 +9,7 @@ from meshq.aio.tasks import BackgroundTasks
 from meshq.core.delivery.idempotency import derive_job_proof, should_deduplicate
 from meshq.core.delivery.results import make_call_id
 from meshq.core.errors import Code, Problem, ProblemError
-from meshq.core.http import HttpResponse, get_error_code, get_header
+from meshq.core.http import HttpResponse, get_error_code
 from meshq.core.protocol.call import Call, without_headers_and_body
 from meshq.core.protocol.job_ids import make_nonce
 from meshq.core.registry.instances import EMPTY_SNAPSHOT
@@ -82,7 +82,7 @@ class Caller:
         Jobs, external workers and mirrored copies need the whole body in a message. An idempotency key is claimed with
         the body's hash, which must not depend on how fast a duplicate arrives.
         """
-        if call.durable is not None or get_header(call.headers, b"idempotency-key") is not None:
+        if call.durable is not None or call.idempotency_key is not None:
             return False
         route = self._routes.find(call, self.sender.snapshots.snapshot, self.sender.random_bytes(16))
         return isinstance(route, Problem) or (route.worker is None and route.mirror is None)
@@ -127,7 +127,7 @@ class Caller:
         caller, callee, secret = self.sender.service, call.address.service, self.sender.broker.secret
         proof, submission = self.sender.random_bytes(16).hex(), ""
         # The content of a stream is still unknown, so it cannot be told from a reuse of its key.
-        if call.stream is None and get_header(call.headers, b"idempotency-key") is not None:
+        if call.stream is None and call.idempotency_key is not None:
             request = build_request(OutboundCall("", call, route, 0.0), caller, 0)
             if should_deduplicate(request):
                 proof, submission = derive_job_proof(secret, request, route.topic), proof

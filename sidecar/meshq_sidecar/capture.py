@@ -54,7 +54,7 @@ class Capture:
     async def open(self, watcher: RegistryWatcher) -> None:
         """Start to capture, if the pod has the rules."""
         self.problem = "no-rules"
-        if not edit_rules(REMOVE, ("127.0.0.1", CAPTURE_PORT)):
+        if not send_to_rules(REMOVE, ("127.0.0.1", CAPTURE_PORT)):
             return
         try:
             for host in ("127.0.0.1", "::1") if has_ipv6_loopback() else ("127.0.0.1",):
@@ -97,9 +97,9 @@ class Capture:
 
     def _set_ports(self, ports: dict[Endpoint, ServicePort]) -> None:
         for endpoint in self._ports.keys() - ports.keys():
-            edit_rules(REMOVE, endpoint)
+            send_to_rules(REMOVE, endpoint)
         # A destination cannot be added if the pod has no route to it. The next change tries again.
-        ports = {key: port for key, port in ports.items() if key in self._ports or edit_rules(ADD, key)}
+        ports = {key: port for key, port in ports.items() if key in self._ports or send_to_rules(ADD, key)}
         if ports.keys() != self._ports.keys():
             logger.info("capturing the calls to %d Service ports", len(ports))
         self._ports = ports
@@ -134,7 +134,7 @@ class Capture:
         if exchange.request.method == b"CONNECT":
             raise problem_error(Code.MISDIRECTED, CONNECT_UNSUPPORTED_DETAIL)
         if (port := self._ports.get(endpoint)) is None:  # released since the client connected, or left by a crash
-            edit_rules(REMOVE, endpoint)
+            send_to_rules(REMOVE, endpoint)
             self._passthrough.forward_to(exchange, endpoint)
             return
         call = _parse_call(exchange.request, port)
@@ -154,7 +154,7 @@ def _parse_call(request: HttpRequest, port: ServicePort) -> Call:
     return parse_call(request, address, target, b"", headers, "capture", transparent=True, accepts_stream=True)
 
 
-def edit_rules(command: bytes, endpoint: Endpoint) -> bool:
+def send_to_rules(command: bytes, endpoint: Endpoint) -> bool:
     """Send a command to the rules, and return whether they consumed it, which the kernel reports as EPERM."""
     with suppress(OSError), socket.socket(_get_family(endpoint), socket.SOCK_DGRAM) as sock:
         sock.bind(("", CAPTURE_PORT))

@@ -5,7 +5,7 @@ from ipaddress import ip_address
 from pathlib import Path
 from struct import pack
 
-from meshq_sidecar.capture import edit_rules
+from meshq_sidecar.capture import send_to_rules
 
 ADD_MONITOR, IS_VISITED = b"meshq:m\n", b"meshq:?\n"
 SOCKET_TABLES = (Path("/proc/net/tcp"), Path("/proc/net/tcp6"))
@@ -34,9 +34,9 @@ class DirectTraffic:
         for address in set(map(_parse_address, peers[self._admin_port])) - self._monitors:
             if len(self._monitors) < MAX_MONITORS:
                 self._monitors.add(address)
-                edit_rules(ADD_MONITOR, (address, 1))
+                send_to_rules(ADD_MONITOR, (address, 1))
         has_clients = not self._monitors.issuperset(map(_parse_address, peers[self._app_port]))
-        return has_clients or edit_rules(IS_VISITED, self._app_endpoint)
+        return has_clients or send_to_rules(IS_VISITED, self._app_endpoint)
 
 
 def _parse_address(text: str) -> str:

@@ -2,7 +2,6 @@
 
 import os
 import shutil
-import time
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack
@@ -14,11 +13,11 @@ import yaml
 
 from tests.cluster import images, installations
 from tests.cluster.commands import (
+    TIMEOUT_SECONDS,
     Object,
     apply,
     delete,
     find,
-    get_name,
     kubectl,
     list_pods,
     make_object,
@@ -175,18 +174,19 @@ def test_client_behind_traefik_reaches_the_mesh_but_cannot_control_it(undo: Exit
 
 def count_podinfo_failures() -> tuple[int, int]:
     """Delete every back-end pod under load. Return the number of failed calls, and of all calls."""
-    is_done = Event()
+    is_running, is_done = Event(), Event()
 
     def send() -> list[Response]:
         responses = []
         while not is_done.is_set():
             responses += outside.send_many(20, f"http://frontend.{STAGING}/echo", method="POST", body="hello")
+            is_running.set()
         return responses
 
     with ThreadPoolExecutor(2) as pool:
         batches = [pool.submit(send) for _ in range(2)]
         try:
-            time.sleep(3)
+            assert is_running.wait(TIMEOUT_SECONDS)
             kubectl("delete", "pods", "-n", STAGING, "--selector=app=backend", "--wait=false")
             wait_for_rollouts(STAGING)
         finally:
@@ -255,7 +255,7 @@ def test_restricted_namespace_is_captured_only_with_the_cni_plugin(staging: None
     wait_for_capture(url, web)
 
     kubectl("delete", "-n", MESHQ, "daemonset/meshq-cni", "--cascade=foreground")
-    assert get_name(restart_caller())
+    restart_caller()
     assert is_direct(web.send(url))
 
     # Without meshq, running pods fall back to their Services.

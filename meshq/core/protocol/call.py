@@ -23,6 +23,7 @@ from meshq.core.http import (
     HttpResponse,
     SplitHeaders,
     filter_response_headers,
+    get_header,
     is_valid_host,
     is_valid_path,
     split_headers,
@@ -83,6 +84,11 @@ class Call(NamedTuple):
     """Whether the response may have a `stream`. Only such a call is cancelled when its client disconnects."""
     client: str = ""
     """At the gateway, the client's address, for session affinity."""
+
+    @property
+    def idempotency_key(self) -> bytes | None:
+        """The `Idempotency-Key` header, unless the call is captured, in which case only the app interprets it."""
+        return get_header(self.headers, b"idempotency-key") if self.address.port is None else None
 
 
 def without_headers_and_body(call: Call) -> Call:

@@ -150,7 +150,7 @@ class WeightedRoutes:
         if not value and call.durable is None:
             value = get_session(self._policy.affinity, call, calling_instance)
         if not value:  # a retry must reach the version that handled the original request
-            value = get_header(call.headers, b"idempotency-key")
+            value = call.idempotency_key
         if value:
             return self._routes_by_major[self._picker.pick_by_hash(value)]
         return self._routes_by_major[self._picker.pick_by_draw(int.from_bytes(random_bytes[:4], "big"))]

@@ -149,7 +149,7 @@ class OutboundProxy:
         target, host = request.target, parsed_headers.inspected_headers.get(b"host", b"").decode("latin-1")
         if not target.startswith(b"/") and target != b"*":
             host, target = _parse_absolute_url(target).netloc, to_origin_form(target)
-        destination = self._resolve_host(host)
+        destination = self._parse_host(host, self._domain)
         if not isinstance(destination, Address):
             detail = f"{_quote_truncated(host)} is not a host of the mesh: use a name under .{self._domain}"
             raise problem_error(Code.MISDIRECTED, detail)
@@ -161,7 +161,7 @@ class OutboundProxy:
         host = (parsed_headers.inspected_headers.get(b"host") or b"localhost").decode("latin-1")
         if port == self._port and request.target.startswith(_HOST_INDEPENDENT_PREFIXES):
             host = "localhost"
-        destination = self._addresses_by_intercept_port.get(port) or self._resolve_host(host)
+        destination = self._addresses_by_intercept_port.get(port) or self._parse_host(host, self._domain)
         if destination is HostKind.LOCAL and target.startswith(PATH_PREFIX):
             destination = split_path(target).address
         if not isinstance(destination, Address):
@@ -176,7 +176,7 @@ class OutboundProxy:
             self._handle_localhost_request(exchange, parsed_headers, target)
             return
         host = parsed_headers.inspected_headers.get(b"host") or b"localhost"
-        destination = self._resolve_host(host.decode("latin-1"))
+        destination = self._parse_host(host.decode("latin-1"), self._domain)
         if destination is HostKind.LOCAL or (ignores_host and destination is not HostKind.EXTERNAL):
             self._handle_localhost_request(exchange, parsed_headers, target)
         elif isinstance(destination, Address):
@@ -195,7 +195,7 @@ class OutboundProxy:
         if {name, f"{name}:{port}"} & self._passthrough_hosts:
             self._passthrough_proxy.forward(exchange, name, port, to_origin_form(target))
             return
-        destination = self._resolve_host(url.netloc)
+        destination = self._parse_host(url.netloc, self._domain)
         if isinstance(destination, Address):
             self._call(exchange, parsed_headers, destination, to_origin_form(target), BY_PROXY)
         elif destination is HostKind.LOCAL:
@@ -288,10 +288,6 @@ class OutboundProxy:
                 "an app that forwards its callers' headers should add X-Forwarded-For or traceparent, "
                 "or set MESHQ_ORIGINS=any if no browser runs here",
             )
-
-    def _resolve_host(self, host: str) -> Address | HostKind:
-        """Return the service address or the kind of host that a `Host` header names, or raise `ProblemError`."""
-        return self._parse_host(host, self._domain)
 
 
 @lru_cache(maxsize=4096)  # an app calls the same few addresses repeatedly

@@ -36,10 +36,10 @@ class Shop:
             return await connect(make_protocol, host, port, **options)
 
         monkeypatch.setattr(loop, "create_connection", redirect)
-        monkeypatch.setattr(capture, "edit_rules", self._edit_rules)
+        monkeypatch.setattr(capture, "send_to_rules", self._send_to_rules)
         monkeypatch.setattr(capture, "get_original_destination", lambda _: self._destination)
 
-    def _edit_rules(self, command: bytes, endpoint: Endpoint) -> bool:
+    def _send_to_rules(self, command: bytes, endpoint: Endpoint) -> bool:
         (self.captured.add if command == capture.ADD else self.captured.discard)(endpoint)
         return self.has_rules
 
@@ -64,8 +64,8 @@ class Shop:
     def call(self, operation: str = "GET /", port: int = 8080, **options: Any) -> "asyncio.Task[Response]":
         return self.harness.spawn(fetch(port, operation, host=CLUSTER_IP, **options))
 
-    async def count_receivers(self, pods: Iterable[Pod], count: int = 60) -> list[int]:
-        responses = await asyncio.gather(*[self.call() for _ in range(count)])
+    async def count_receivers(self, pods: Iterable[Pod], count: int = 60, **options: Any) -> list[int]:
+        responses = await asyncio.gather(*[self.call(**options) for _ in range(count)])
         counts = Counter(response.headers["Meshq-Served-By"].rpartition("/")[2] for response in responses)
         return [counts[pod.instance] for pod in pods]
 
@@ -147,7 +147,7 @@ async def test_calls_are_spread_over_all_major_versions_until_a_policy_chooses(
     shop = Shop(harness, monkeypatch)
     pods = [await shop.start(version) for version in ("1.0.0", "2.0.0", "3.0.0")]
     await shop.start_web(ORDERS)
-    assert min(await shop.count_receivers(pods, 120)) > 10
+    assert min(await shop.count_receivers(pods, 120, headers={"Idempotency-Key": "k"})) > 10
 
     await harness.set_route("orders.shop", weights={"2": 1})
 
