@@ -94,7 +94,7 @@ $(addprefix test-all-,$(filter-out compiled,$(test-suites))) soak: $(ready) need
 test-all-contract: try-seaweedfs
 	@$(call run-suite,$(call workers,4) --one-rabbitmq tests/contract)
 
-test-all-e2e: try-seaweedfs try-postgresql need-h2spec .venv/mcp build/tools/oasdiff
+test-all-e2e: try-seaweedfs try-postgresql need-h2spec need-grpc-suites .venv/mcp build/tools/oasdiff
 	@$(call run-suite,$(call workers,3) --one-rabbitmq)
 
 test-all-faults:
@@ -274,6 +274,13 @@ need-h2spec:
 
 build/h2spec: tests/h2spec/go.mod tests/h2spec/go.sum
 	@go build -C tests/h2spec -o $(CURDIR)/$@ github.com/summerwind/h2spec/cmd/h2spec && touch $@
+
+need-grpc-suites:
+	@if command -v go >/dev/null; then $(MAKE) --silent build/grpc-suites; \
+	else echo "make: Go not found; the gRPC interoperability and conformance tests will be skipped"; fi
+
+build/grpc-suites: tests/grpc_suites/go.mod tests/grpc_suites/go.sum
+	@go build -C tests/grpc_suites -o $(CURDIR)/$@/ tool && touch $@
 
 # Build the KEDA operator for its optional test (needs Go; slow).
 need-keda: build/keda/operator

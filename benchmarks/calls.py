@@ -182,6 +182,16 @@ def _prepare_gateway(options: Sequence[str], load: Load, bench: BenchEnvironment
     return partial(_measure_http, bench, load, [gateway.port], "/echo", pids, *options)
 
 
+def _prepare_grpc(load: Load, bench: BenchEnvironment) -> Measurement:
+    """Use sidecars of its own, so that the others never import the HTTP/2 library."""
+    app = _run_app(bench, ("tests.support.processes.grpc_app", "serve"))
+    callee, caller = _start_callee(bench, "grpc", app, 0, False), _add_sidecar(bench, {"MESHQ_SERVICE": mesh.CALLER})
+    command = python_command(
+        "benchmarks.grpc_load", str(caller.port), "grpc", str(load.concurrency), str(bench.seconds)
+    )
+    return partial(run_client, command, {"sidecars": [caller.pid, callee.pid], "apps": [app.pid]})
+
+
 def _prepare_tracing(percent: int, load: Load, bench: BenchEnvironment) -> Measurement:
     app, service, port = _start_app(bench, ECHO), f"traced-{percent}", free_port()
     collector = bench.stack.enter_context(
@@ -275,6 +285,7 @@ _CASES: dict[str, tuple[str, Callable[[Load, BenchEnvironment], Measurement]]] =
     "direct": ("Direct HTTP", _prepare_direct),
     "http1": ("Gateway, HTTP/1.1", partial(_prepare_gateway, [])),
     "http2": ("Gateway, HTTP/2", partial(_prepare_gateway, ["--http2"])),
+    "grpc": ("meshq, unary gRPC with grpcio", _prepare_grpc),
     "sampled": ("meshq, 1% of calls traced", partial(_prepare_tracing, 1)),
     "all": ("meshq, all calls traced", partial(_prepare_tracing, 100)),
 }
@@ -288,13 +299,13 @@ WORKLOADS = (
     Workload(
         "sequential",
         "Request-reply, sequential",
-        _build_cases(Load(1), PIKA, MESH, QUEUED, SDK, SHIPPED, MOLECULER, NGINX),
+        _build_cases(Load(1), PIKA, MESH, QUEUED, SDK, "grpc", SHIPPED, MOLECULER, NGINX),
         {MESH: 2.4, QUEUED: 1.0},
     ),
     Workload(
         "concurrent",
         "Request-reply, 32 concurrent, one caller",
-        _build_cases(Load(32), PIKA, MESH, QUEUED, SDK, SHIPPED, MOLECULER, NGINX),
+        _build_cases(Load(32), PIKA, MESH, QUEUED, SDK, "grpc", SHIPPED, MOLECULER, NGINX),
         {MESH: 2.0, QUEUED: 1.1},
     ),
     Workload(

@@ -34,6 +34,7 @@ from opentelemetry.trace.propagation import set_span_in_context
 from meshq import __version__
 from meshq.core.delivery.decisions import CancelRequest, RetryAfterDelay, SendToDeadLetters
 from meshq.core.diagnostics.journal import get_sent_ms
+from meshq.core.grpc import Status as GrpcStatus
 from meshq.core.http import (
     TRACE_CONTEXT_HEADERS,
     Headers,
@@ -162,7 +163,7 @@ class OtelTracer:
             return headers
         return _replace_parent(headers, parent, _format_traceparent(parent, self._id_generator.generate_span_id(), 0))
 
-    def end_send(self, message_id: str, topic: str, code: str, *, has_stream: bool = False) -> None:
+    def end_send(self, message_id: str, topic: str, code: str, response: HttpResponse | None = None) -> None:
         if message_id not in self._send_spans:
             return
         span, *others = self._send_spans.pop(message_id)
@@ -171,11 +172,14 @@ class OtelTracer:
         if topic:
             span.set_attribute("messaging.destination.name", topic)
         if code.isdigit():
-            span.set_attribute("http.response.status_code", int(code))
+            span.set_attribute("http.response.status_code", int(code) if response is None else response.status)
         if code == "client-closed":
             span.set_attribute("meshq.cancelled", True)
+        elif response is not None and response.grpc_status is not None:
+            _set_grpc_status(span, response.grpc_status)
         elif code >= "4" and code != "no-subscriber":
             _set_error(span, code)
+        has_stream = response is not None and response.stream is not None
         self._end_span(message_id, span, self._to_mesh_ns(self._clock.monotonic()), has_stream)
 
     # --- receiving ----------------------------------------------------------------------------------------------------
@@ -211,6 +215,8 @@ class OtelTracer:
             span.set_attribute("http.response.status_code", outcome.status)
             if isinstance(decision, RetryAfterDelay) and decision.is_deferral:
                 span.set_attribute("meshq.deferred", True)
+            elif outcome.grpc_status is not None:
+                _set_grpc_status(span, outcome.grpc_status)
             elif outcome.status >= 500 or isinstance(decision, RetryAfterDelay | SendToDeadLetters):
                 _set_error(span, str(outcome.status))
         elif isinstance(decision, CancelRequest):
@@ -265,6 +271,8 @@ class OtelTracer:
             span.set_attribute("http.request.body.size", summary.request_bytes)
         if summary.error:
             _set_error(span, "stream-aborted", summary.error)
+        elif summary.grpc_status is not None:
+            _set_grpc_status(span, summary.grpc_status)
         span.end(self._to_mesh_ns(self._clock.monotonic()))
 
     def _start_span(
@@ -311,6 +319,13 @@ def _build_attributes(request: Request, topic: str) -> SpanAttributes:
 def _set_error(span: Span, kind: str, detail: str = "") -> None:
     span.set_attribute("error.type", kind)
     span.set_status(Status(StatusCode.ERROR, detail or None))
+
+
+def _set_grpc_status(span: Span, status: GrpcStatus) -> None:
+    """As for HTTP, any error fails the caller's span, but only a server error fails the server's."""
+    span.set_attributes({"rpc.system": "grpc", "rpc.grpc.status_code": int(status)})
+    if status.http_status >= (400 if span.kind is SpanKind.CLIENT else 500):
+        _set_error(span, status.name)
 
 
 def _get_parent(headers: Headers, message_id: str) -> SpanParent:

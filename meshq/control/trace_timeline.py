@@ -237,8 +237,10 @@ def _describe_step(step: Step, message_id: str) -> str:
 
 def _describe_stream(step: Step) -> str:
     sizes = f"{step['requestBytes']:,} request bytes and " if step["requestBytes"] else ""
-    ending = {"cancelled": "cancelled by the caller", "aborted": f"aborted: {step['detail']}"}.get(step["outcome"])
-    return f"streamed {sizes}{step['responseBytes']:,} response bytes; {ending or step['outcome']}"
+    outcome = "cancelled by the caller" if step["outcome"] == "cancelled" else step["outcome"]
+    return (
+        f"streamed {sizes}{step['responseBytes']:,} response bytes; {outcome}{step['detail'] and ': '}{step['detail']}"
+    )
 
 
 def _describe_send(step: Step) -> str:

@@ -14,11 +14,12 @@ other app should trust them.
 import ipaddress
 import json
 import re
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from enum import Enum
 from functools import lru_cache
 from typing import Any, Generic, NamedTuple, TypeVar
 
+from meshq.core.grpc import Status, find_status
 from meshq.core.streams import BodyStream
 
 Headers = list[tuple[bytes, bytes]]
@@ -44,6 +45,8 @@ class HttpRequest(NamedTuple):
     """For a request to an `HttpClient`: whether the response may have a `stream`. Otherwise it is buffered."""
     idle_timeout: float | None = None
     """For a request to an `HttpClient`: seconds that replace the client's limit on a silent response stream."""
+    protocol: str = ""
+    """`GRPC` or `HTTP2` (core/grpc.py) if an app has sent the request to its sidecar over HTTP/2, otherwise ""."""
 
 
 RAW_REQUEST_KEY = "meshq.request"
@@ -70,6 +73,23 @@ class HttpResponse(NamedTuple):
 
     `body` is then empty. Only a request that accepts a stream gets such a response.
     """
+    trailers: Sequence[tuple[bytes, bytes]] = ()
+    """The trailers that follow `body`. Only HTTP/2 sends them; a `stream` has its own."""
+
+    @property
+    def grpc_status(self) -> Status | None:
+        """The status of a complete gRPC response, or None for any other."""
+        return None if self.body and not self.trailers else find_status(self.trailers or self.headers)
+
+    @property
+    def effective_status(self) -> int:
+        """The status that decides about success. gRPC returns 200 even for an error, so its own status is converted."""
+        grpc_status = self.grpc_status
+        return self.status if grpc_status is None else grpc_status.http_status
+
+    def to_stream(self) -> BodyStream:
+        """Return `stream`, or else a complete stream of the body and its trailers."""
+        return self.stream or BodyStream.from_bytes(self.body, self.trailers)
 
 
 ConnectionT = TypeVar("ConnectionT")
@@ -271,6 +291,11 @@ def are_valid_header_names(names: list[bytes]) -> bool:
     if len(joined_names) > MAX_HEADER_NAME_BYTES and max(map(len, names)) > MAX_HEADER_NAME_BYTES:
         return False
     return 0 not in joined_names.translate(_TOKEN_CHAR_TABLE) and all(names)
+
+
+def are_valid_headers(headers: Sequence[tuple[bytes, bytes]]) -> bool:
+    names, values = [name for name, _ in headers], b"".join([value for _, value in headers])
+    return are_valid_header_names(names) and not has_control_chars(values)
 
 
 def has_control_chars(data: bytes) -> bool:

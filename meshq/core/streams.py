@@ -9,6 +9,8 @@ from collections.abc import Callable, Sequence
 from enum import StrEnum
 from typing import NamedTuple
 
+from meshq.core.grpc import Status, find_status
+
 HIGH_WATER_BYTES = 64 * 1024
 """A writer pauses while this much is unread. It is the default of asyncio's transports."""
 SMALL_CHUNK_BYTES = 256
@@ -40,6 +42,8 @@ class StreamSummary(NamedTuple):
     ended_at: float
     request_bytes: int
     response_bytes: int
+    grpc_status: Status | None = None
+    """The status in the response's trailers."""
 
 
 def _ignore(*_: object) -> None:
@@ -113,11 +117,11 @@ class BodyStream:
         self._done_callbacks: list[Callable[[BodyStream], object]] = []
 
     @classmethod
-    def from_bytes(cls, body: bytes) -> "BodyStream":
+    def from_bytes(cls, body: bytes, trailers: Sequence[tuple[bytes, bytes]] = ()) -> "BodyStream":
         """Return a stream that already holds the complete `body`."""
-        stream = cls(len(body))
+        stream = cls(None if trailers else len(body))  # in HTTP/1.1, trailers cannot follow a Content-Length
         stream.write(body)
-        stream.end()
+        stream.end(trailers)
         return stream
 
     @property
@@ -144,6 +148,18 @@ class BodyStream:
     def has_outcome(self) -> bool:
         """Whether `outcome` is set. Unlike a comparison, it does not make mypyc assume that `outcome` stays None."""
         return self.outcome is not None
+
+    @property
+    def grpc_status(self) -> Status:
+        """The status of the gRPC call whose response this was, once `outcome` is set."""
+        if self.outcome is StreamOutcome.ABORTED:
+            return Status.UNAVAILABLE
+        status = find_status(self.trailers)
+        return (
+            (Status.UNKNOWN if self.outcome is StreamOutcome.COMPLETED else Status.CANCELLED)
+            if status is None
+            else status
+        )
 
     def add_done_callback(self, callback: "Callable[[BodyStream], object]") -> None:
         """Call `callback` with the stream once `outcome` is set, immediately if it already is."""

@@ -61,7 +61,7 @@ MAX_BUFFERED_RESPONSE_BYTES = 128 * 1024
 
 
 SIDECAR_ONLY_SETTINGS = (
-    "api_token", "app_concurrency", "app_health", "app_health_headers",
+    "api_token", "app_concurrency", "app_grpc_port", "app_health", "app_health_headers",
     "app_host", "app_max_open", "app_port", "app_timeout", "app_token", "broker_consumer_timeout",
     "dns_port", "domain", "host_ports", "intercept", "origins", "passthrough", "path_timeouts", "port", "publish",
     "serves", "subscribe",

@@ -472,7 +472,7 @@ class _PendingRequest:
                 self.headers,
                 restricts_addresses=rule.access_guard is not None and rule.access_guard.restricts_addresses,
             )
-        status, headers, body, stream = response
+        status, headers, body, stream, _ = response
         if stream is not None:
             self.reservation.hold_for(stream)
         headers = self.backend.response_header_change.apply(strip_internal_headers(headers))

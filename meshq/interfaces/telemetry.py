@@ -28,14 +28,14 @@ class Tracer(Protocol):
         `end_send` ends the span.
         """
 
-    def end_send(self, message_id: str, topic: str, code: str, *, has_stream: bool = False) -> None:
+    def end_send(self, message_id: str, topic: str, code: str, response: HttpResponse | None = None) -> None:
         """End the sender's span, after the response has arrived or the message has been accepted.
 
         Args:
             message_id: The ID that was passed to `start_call` or `start_publish`.
             topic: The destination topic; "" if it is unknown.
             code: An HTTP status, a mesh error code or `client-closed`.
-            has_stream: Whether the response is streamed. The span then lasts until `end_stream`.
+            response: The response to a request-reply call. If it is streamed, the span lasts until `end_stream`.
         """
 
     def start_attempt(self, attempt_key: Hashable, request: Request, topic: str, fetched_at: float) -> Request:

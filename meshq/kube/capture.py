@@ -2,6 +2,7 @@
 
 import re
 from collections.abc import Iterator, Mapping, Sequence
+from functools import cache
 from itertools import chain
 from operator import itemgetter
 from typing import NamedTuple
@@ -16,7 +17,15 @@ from meshq.kube.detect import PER_POD_LABELS
 from meshq.kube.label_selector import matches_selector
 from meshq.kube.network_policy import is_managed
 from meshq.kube.pod import SIDECAR_CONTAINER, get_previous_injection
-from meshq.kube.ports import HTTP, describe_port, is_probed_by_sidecar
+from meshq.kube.ports import (
+    GRPC,
+    HTTP,
+    HTTP2,
+    describe_port,
+    find_grpc_probe,
+    find_readiness_probe,
+    is_probed_by_sidecar,
+)
 from meshq.kube.quota import MIB, measure
 from meshq.kube.sidecar_config import ANNOTATION_PREFIX, get_capture_choice
 from meshq.kube.watch import KubeObject
@@ -44,6 +53,8 @@ class Pod(NamedTuple):
     """The `policyTypes` of the users' NetworkPolicies that select it."""
     has_many_labels: bool = False
     """Whether its sidecar cannot register all its labels, so that a selector might not match it."""
+    grpc_port: tuple[str, ...] = ()
+    """Like `app_port`, for a separate gRPC port."""
 
 
 class Namespace(NamedTuple):
@@ -71,14 +82,20 @@ def to_pod(pod: KubeObject) -> Pod | None:
         return result
     containers = [each for each in pod["spec"]["containers"] if each["name"] != SIDECAR_CONTAINER]
     port = describe_port(containers, injection.port, {})
-    is_declared = f"{ANNOTATION_PREFIX}app-port" in (metadata.get("annotations") or {})
+    is_declared = any(
+        f"{ANNOTATION_PREFIX}app-{name}" in (metadata.get("annotations") or {}) for name in ("port", "grpc-port")
+    )
     ready = {each["name"] for each in status.get("containerStatuses") or () if each.get("ready")}
-    is_unready = any(each["name"] not in ready and not is_probed_by_sidecar(each, port.number) for each in containers)
+    grpc_port = describe_port(containers, injection.grpc_port or port.number, {})
+    has_grpc_probe = not find_readiness_probe(containers, port.number) and find_grpc_probe(containers, grpc_port.number)
+    probed_ports = port.number, grpc_port.number if has_grpc_probe else None
+    is_unready = any(each["name"] not in ready and not is_probed_by_sidecar(each, *probed_ports) for each in containers)
     return result._replace(
         app_port=(str(port.number), port.name),
         protocol=port.protocol or (HTTP if is_declared else ""),
         has_many_labels=len(labels) > MAX_METADATA_ENTRIES or len("".join(chain(*labels.items()))) > MAX_METADATA_BYTES,
         unready_name=metadata["name"] if is_unready else "",
+        grpc_port=(str(grpc_port.number), grpc_port.name) if grpc_port.number != port.number else (),
     )
 
 
@@ -99,33 +116,25 @@ def build_table(namespace: Namespace, snapshot: Snapshot, previous: CaptureTable
     pods = [pod._replace(restrictions=_find_restrictions(pod.labels, policies)) for pod in pods]
     last_ports = {(port.name, port.port): port for port in (() if previous is None else previous.ports) if port.service}
 
+    find_restrictions = cache(lambda labels: _find_restrictions(dict(labels), policies))
+
     def list_ports(service: KubeObject) -> Iterator[ServicePort]:
         selector = service.get("selector") or {}
         selected = [pod for pod in pods if selector and selector.items() <= pod.labels.items()]
-        restrictions_by_labels: dict[Labels, frozenset[str]] = {}
         for entry in service.get("ports") or ():
-            target_port, last = (
-                str(entry.get("targetPort") or entry["port"]),
-                last_ports.get((service["name"], entry["port"])),
+            target_port, targets = str(entry.get("targetPort") or entry["port"]), selected
+            is_grpc = (
+                any(target_port in pod.grpc_port for pod in targets) if any(pod.grpc_port for pod in targets) else None
             )
-            targets = selected
-            if (
-                not selected
-                and last
-                and last.target_port == target_port
-                and {*_get_stable_labels(selector)} <= {*last.pod_labels}
-            ):
-                labels = dict(last.pod_labels)
-                if last.pod_labels not in restrictions_by_labels:
-                    restrictions_by_labels[last.pod_labels] = _find_restrictions(labels, policies)
-                targets = [
-                    Pod(labels, last.service, "", (target_port,), HTTP, "", restrictions_by_labels[last.pod_labels])
-                ]
+            last = None if selected else last_ports.get((service["name"], entry["port"]))
+            if last and last.target_port == target_port and {*_get_stable_labels(selector)} <= {*last.pod_labels}:
+                restrictions, is_grpc = find_restrictions(last.pod_labels), last.is_grpc
+                targets = [Pod(dict(last.pod_labels), last.service, "", (target_port,), GRPC, "", restrictions)]
             if reason := _check_service(service, entry) or _check_pods(targets, target_port, entry):
                 yield ServicePort(service["name"], entry["port"], reason)
             else:
                 port = _build_port(service, entry["port"], targets, pods, snapshot.get_policy(targets[0].service))
-                yield port._replace(target_port=target_port, reason=namespace.reason or port.reason)
+                yield port._replace(target_port=target_port, is_grpc=is_grpc, reason=namespace.reason or port.reason)
 
     ports: list[ServicePort] = []
     size = 0
@@ -184,7 +193,7 @@ def _check_service(service: KubeObject, entry: KubeObject) -> str:
 
 
 def _check_pods(pods: Sequence[Pod], target_port: str, entry: KubeObject) -> str:
-    """Return the reason if the Service's port does not lead to the HTTP port of exactly one mesh service."""
+    """Return the reason if the Service's port does not lead to an app port of exactly one mesh service."""
     services = {pod.service for pod in pods}
     # By a convention of Istio, a port named `tcp` or `tcp-*` is opaque.
     is_opaque = str(entry.get("name")).partition("-")[0] == "tcp" and not entry.get("appProtocol")
@@ -194,11 +203,18 @@ def _check_pods(pods: Sequence[Pod], target_port: str, entry: KubeObject) -> str
         "unmeshed-pods": "" in services,
         "several-services": len(services) > 1,
         "opted-out": any(pod.choice == "disabled" for pod in pods),
-        "other-port": any(target_port not in pod.app_port for pod in pods),
-        "not-http": any({protocol, pod.protocol} - {""} != {HTTP} for pod in pods),
+        "other-port": any(target_port not in (*pod.app_port, *pod.grpc_port) for pod in pods),
+        "not-http": not all(
+            _is_carried({protocol, GRPC if target_port in pod.grpc_port else pod.protocol}) for pod in pods
+        ),
         "too-large": any(pod.has_many_labels for pod in pods),
     }
     return next((reason for reason, applies in checks.items() if applies), "")
+
+
+def _is_carried(protocols: set[str]) -> bool:
+    """Return whether the mesh can carry a port, given the protocols that its Service and its pod suggest."""
+    return any(protocols) and protocols <= {"", HTTP, *((GRPC, HTTP2) if GRPC in protocols else ())}
 
 
 def _find_restrictions(labels: Mapping[str, str], policies: Sequence[KubeObject]) -> frozenset[str]:

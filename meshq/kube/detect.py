@@ -5,7 +5,15 @@ from collections.abc import Mapping, Sequence
 from typing import Any, NamedTuple
 
 from meshq.core.names import InvalidNameError, parse_version, validate_service_name
-from meshq.kube.ports import MAX_EXAMINED_ITEMS, Port, list_container_ports, list_target_ports, select_app_ports
+from meshq.kube.ports import (
+    GRPC,
+    MAX_EXAMINED_ITEMS,
+    Port,
+    list_container_ports,
+    list_target_ports,
+    select_app_ports,
+    select_grpc_ports,
+)
 
 SERVICE_LABELS = ("app.kubernetes.io/name", "app", "k8s-app")
 COMPONENT_LABELS = ("app.kubernetes.io/component", "component")
@@ -43,10 +51,11 @@ class Workload(NamedTuple):
 
 
 class PreviousInjection(NamedTuple):
-    """The service name and app port that an earlier injection gave the same pod template."""
+    """The service name and app ports that an earlier injection gave the same pod template."""
 
     service: str
     port: int | None
+    grpc_port: int | None = None
 
 
 class DetectionContext(NamedTuple):
@@ -90,11 +99,13 @@ class DetectedApp(NamedTuple):
     service_warning: str
     """Why the service name may be wrong; empty if there is no doubt."""
     app_ports: list[Port]
-    """The ports that are equally likely to be the app's HTTP port. The sidecar uses the first."""
+    """The ports that are equally likely to be the app's port. The sidecar uses the first."""
+    grpc_ports: list[Port]
+    """The same for its gRPC port."""
     ports: list[Port]
     """All ports that the containers declare or that a Service forwards to."""
     has_service: bool
-    """Whether a Service forwards to one of the pod's HTTP ports."""
+    """Whether a Service forwards to one of the pod's HTTP or gRPC ports."""
 
 
 def detect_app(template: Mapping[str, Any], workload: Workload, context: DetectionContext) -> DetectedApp:
@@ -117,6 +128,8 @@ def detect_app(template: Mapping[str, Any], workload: Workload, context: Detecti
         name, warning = DetectedValue(flagger_name, "Flagger's Service"), ""
     named_ports = [port for service in candidates if service.name == name.value for port in service.ports]
     app_ports = select_app_ports(named_ports) or select_app_ports(target_ports) or select_app_ports(ports)
+    # A gRPC port that the pod's Services omit is private, like that of a telemetry agent.
+    grpc_ports = select_grpc_ports(named_ports) or select_grpc_ports(target_ports if candidates else ports)
     if previous := context.previous:
         if previous.service != name.value:
             if candidates and not warning:
@@ -128,7 +141,9 @@ def detect_app(template: Mapping[str, Any], workload: Workload, context: Detecti
         if previous.port and not ports:
             app_ports = [Port(previous.port, "", "", is_internal=False)]
         app_ports = [port for port in ports if port.number == previous.port and not candidates][:1] or app_ports
-    return DetectedApp(name, warning, app_ports, list(dict.fromkeys(ports)), bool(candidates))
+        if previous.grpc_port and not (candidates or grpc_ports):
+            grpc_ports = [Port(previous.grpc_port, "", GRPC, is_internal=False)]
+    return DetectedApp(name, warning, app_ports, grpc_ports, list(dict.fromkeys(ports)), bool(candidates))
 
 
 def _find_selecting_services(
@@ -173,16 +188,17 @@ def _select_main_services(services: Sequence[SelectingService]) -> list[Selectin
         return (
             service.name.endswith(("-canary", "-preview")),
             service.is_headless,
+            select_app_ports(service.ports)[0].protocol == GRPC,
             service.name.endswith(("-stable", "-active")),
         )
 
-    http_services = [
+    app_services = [
         service
         for service in services
         if select_app_ports(service.ports) and not service.name.endswith(("-metrics", "-monitoring"))
     ]
-    best_rank = min(map(rank, http_services), default=None)
-    return [service for service in http_services if rank(service) == best_rank]
+    best_rank = min(map(rank, app_services), default=None)
+    return [service for service in app_services if rank(service) == best_rank]
 
 
 def _choose_name(

@@ -17,11 +17,11 @@ MAX_PORT = 65535
 
 
 class AppPod(NamedTuple):
-    """A pod whose sidecar delivers requests to a port of its app."""
+    """A pod whose sidecar delivers requests to its app's ports."""
 
     namespace: str
     service: str
-    port: int
+    ports: tuple[int, ...]
     labels: KubeObject
 
 
@@ -29,9 +29,10 @@ def to_app_pod(pod: KubeObject) -> AppPod | None:
     """Return None for a pod that has no sidecar or no app port, or has finished."""
     injection, labels = get_previous_injection(dict(pod)), pod["metadata"].get("labels") or {}
     is_finished = (pod.get("status") or {}).get("phase") in ("Succeeded", "Failed")
-    if is_finished or injection is None or not injection.port or injection.port > MAX_PORT:
+    ports = () if injection is None else (injection.port, injection.grpc_port)
+    if is_finished or not (valid_ports := tuple(port for port in ports if port and port <= MAX_PORT)):
         return None
-    return AppPod(get_namespaced_name(pod)[0], labels.get(SERVICE_METADATA_KEY, ""), injection.port, labels)
+    return AppPod(get_namespaced_name(pod)[0], labels.get(SERVICE_METADATA_KEY, ""), valid_ports, labels)
 
 
 def restricts_callers(mesh_service: KubeObject) -> bool:
@@ -61,7 +62,11 @@ def find_other_policies(pods: Sequence[AppPod], policies: Iterable[KubeObject]) 
 
 def build_spec(pods: Sequence[AppPod]) -> dict[str, Any]:
     """Return the spec that admits everything to the pods of one service, except TCP connections to the app's ports."""
-    ports = [*_iter_open_ranges({pod.port for pod in pods}), {"protocol": "UDP"}, {"protocol": "SCTP"}]
+    ports = [
+        *_iter_open_ranges({port for pod in pods for port in pod.ports}),
+        {"protocol": "UDP"},
+        {"protocol": "SCTP"},
+    ]
     return {
         "podSelector": {"matchLabels": {SERVICE_METADATA_KEY: pods[0].service}},
         "policyTypes": ["Ingress"],
@@ -97,7 +102,7 @@ def check_app_ports(
         if others := find_other_policies(app_pods, local_policies):
             hint = (
                 f"meshq maintains no NetworkPolicy for pods that another one selects: make sure that "
-                f"{abbreviate_list(others)} does not admit port {app_pods[0].port}"
+                f"{abbreviate_list(others)} does not admit port {' or '.join(map(str, app_pods[0].ports))}"
             )
         elif build_spec(app_pods) not in (policy["spec"] for policy in local_policies):
             hint = f"NetworkPolicy {NAME_PREFIX}{service} is missing: see the logs of Deployment meshq-controller"

@@ -97,13 +97,14 @@ def is_disabled(template: dict[str, Any]) -> bool:
 
 
 def get_previous_injection(template: dict[str, Any]) -> PreviousInjection | None:
-    """Return the service name and app port of the pod's sidecar, or None if it has no sidecar."""
+    """Return the service name and app ports of the pod's sidecar, or None if it has no sidecar."""
     spec = get_mapping(template, "spec")
     for container in (*(spec.get("initContainers") or ()), *(spec.get("containers") or ())):
         env = {entry.get("name"): str(entry.get("value")) for entry in container.get("env") or ()}
         if container.get("name") == SIDECAR_CONTAINER and "MESHQ_SERVICE" in env:
-            port = env.get("MESHQ_APP_PORT", "")
-            return PreviousInjection(env["MESHQ_SERVICE"], int(port) if port.isdecimal() and len(port) <= 5 else None)
+            texts = (env.get(name, "") for name in ("MESHQ_APP_PORT", "MESHQ_APP_GRPC_PORT"))
+            port, grpc_port = (int(text) if text.isdecimal() and len(text) <= 5 else None for text in texts)
+            return PreviousInjection(env["MESHQ_SERVICE"], port, grpc_port)
     return None
 
 

@@ -1,10 +1,10 @@
-"""Lists a pod's ports, infers their protocols, and selects the port to which the sidecar delivers calls."""
+"""Lists a pod's ports, infers their protocols, and selects the ports to which the sidecar delivers calls."""
 
 import re
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from typing import Any, NamedTuple
 
-HTTP = "HTTP"
+HTTP, GRPC, HTTP2 = "HTTP", "gRPC", "HTTP/2"
 DATA_STORE_PORTS = {
     1433: "SQL Server",
     1521: "Oracle",
@@ -29,19 +29,19 @@ _PROTOCOL_BY_NUMBER = {
     22: "SSH",
     25: "SMTP",
     53: "DNS",
-    50051: "gRPC",
+    50051: GRPC,
 }
 _PROTOCOL_BY_NAME = {
     "grpc-?web": HTTP,
-    "grpcs?": "gRPC",
-    "https|tls|ssl|wss|websecure": "TLS",
-    "http2|h2c": "HTTP/2",
+    "https|grpcs|tls|ssl|wss|websecure": "TLS",
+    "grpc": GRPC,
+    "http2|h2c": HTTP2,
     r"http[\w.]*|ws|web\w*": HTTP,
     "postgres|mariadb|mongo|amqps": "a database or broker protocol",
     **{protocol.lower(): protocol for protocol in DATA_STORE_PORTS.values()},
 }
 """Maps a pattern for one word of a port name or an `appProtocol` to its protocol. The first match applies."""
-_DATA_STORE_PROTOCOLS = frozenset(_PROTOCOL_BY_NAME.values()) - {HTTP, "gRPC", "TLS", "HTTP/2"}
+_DATA_STORE_PROTOCOLS = frozenset(_PROTOCOL_BY_NAME.values()) - {HTTP, GRPC, "TLS", HTTP2}
 MAX_EXAMINED_ITEMS = 32
 """The number of containers, of selecting Services, and of the ports of each, that detection considers.
 
@@ -58,14 +58,14 @@ class Port(NamedTuple):
     number: int
     name: str
     protocol: str
-    """`HTTP` for HTTP/1.1 without TLS, another protocol's name for display, or an empty string if it is unknown."""
+    """`HTTP` (HTTP/1.1) or `GRPC`, both without TLS, another protocol's name for display, or "" if it is unknown."""
     is_internal: bool
     """Whether the port serves only metrics, debugging tools or the workload's other pods."""
 
     @property
     def is_unsupported(self) -> bool:
         """Whether the port is known to use a protocol that meshq cannot carry."""
-        return self.protocol not in (HTTP, "")
+        return self.protocol not in (HTTP, GRPC, "")
 
     def __str__(self) -> str:
         return f"port {self.number}" + (f" ({self.name})" if self.name else "")
@@ -106,20 +106,31 @@ def describe_port(containers: Sequence[Mapping[str, Any]], number: int, service_
         *map(_parse_protocol, names),
         _PROTOCOL_BY_NUMBER.get(number),
     )
+    protocol = str(next(filter(None, protocols), ""))
+    if protocol == HTTP2 and GRPC in protocols:  # `kubernetes.io/h2c` is the standard `appProtocol` for gRPC
+        protocol = GRPC
+    if protocol == GRPC:  # CockroachDB serves SQL on its port `grpc`
+        protocol = DATA_STORE_PORTS.get(number, GRPC)
     # Some charts call the main port `http-metrics`. An exporter with such a port is never the first container.
     is_main_port = "http-metrics" in names and find_readiness_probe(containers[:1], number) is not None
     is_internal = bool(names) and all(map(_INTERNAL_NAME.search, names)) and not is_main_port
-    return Port(number, next(iter(names), ""), str(next(filter(None, protocols), "")), is_internal)
+    return Port(number, next(iter(names), ""), protocol, is_internal)
 
 
 def select_app_ports(ports: Sequence[Port]) -> list[Port]:
-    """Return the ports that are equally likely to be the app's HTTP port, in their original order."""
+    """Return the ports that are equally likely to be the app's port, in their original order. gRPC is the last choice."""
     candidates = list({port.number: port for port in ports if not (port.is_unsupported or port.is_internal)}.values())
     http_ports = [port for port in candidates if port.protocol == HTTP]
     if http_ports or any(port.protocol in _DATA_STORE_PROTOCOLS for port in ports):
         # A data store's other ports are for replication and clustering.
         return [port for port in http_ports if port.name == "http"] or http_ports
-    return candidates
+    return [port for port in candidates if port.protocol != GRPC] or select_grpc_ports(candidates)
+
+
+def select_grpc_ports(ports: Sequence[Port]) -> list[Port]:
+    """Return the ports that are equally likely to be the app's gRPC port, in their original order."""
+    candidates = list({port.number: port for port in ports if port.protocol == GRPC and not port.is_internal}.values())
+    return [port for port in candidates if port.name == "grpc"] or candidates
 
 
 def find_readiness_probe(containers: Sequence[Mapping[str, Any]], number: int) -> Mapping[str, Any] | None:
@@ -131,9 +142,20 @@ def find_readiness_probe(containers: Sequence[Mapping[str, Any]], number: int) -
     return None
 
 
-def is_probed_by_sidecar(container: Mapping[str, Any], number: int) -> bool:
-    """Return whether the container has no readiness probe, or one that the sidecar repeats on its app port."""
+def find_grpc_probe(containers: Sequence[Mapping[str, Any]], number: int) -> Mapping[str, Any] | None:
+    """Return the `grpc` of the readiness probe that uses the port, if there is one."""
+    requests = ((container.get("readinessProbe") or {}).get("grpc") or {} for container in containers)
+    return next((request for request in requests if request.get("port") == number), None)
+
+
+def is_probed_by_sidecar(container: Mapping[str, Any], number: int, grpc_number: int | None) -> bool:
+    """Return whether the container has no readiness probe, or one that the sidecar repeats.
+
+    `grpc_number` is the port of the sidecar's gRPC health check, if it uses that instead of the app port `number`.
+    """
     probe = container.get("readinessProbe") or {}
+    if grpc_number is not None:
+        return not probe or find_grpc_probe([container], grpc_number) is not None
     is_tcp = _resolve_port((probe.get("tcpSocket") or {}).get("port"), [container]) == number
     return not probe or is_tcp or find_readiness_probe([container], number) is not None
 
@@ -148,7 +170,7 @@ def _iter_probe_protocols(containers: Sequence[Mapping[str, Any]], number: int) 
         for probe in _iter_mappings([container.get(f"{kind}Probe") for kind in ("readiness", "liveness", "startup")]):
             request = probe.get("httpGet") or probe.get("grpc") or {}
             if _resolve_port(request.get("port"), [container]) == number:
-                yield "gRPC" if probe.get("grpc") else "TLS" if request.get("scheme") == "HTTPS" else HTTP
+                yield GRPC if probe.get("grpc") else "TLS" if request.get("scheme") == "HTTPS" else HTTP
 
 
 def _resolve_port(reference: object, containers: Sequence[Mapping[str, Any]]) -> int | None:

@@ -5,7 +5,9 @@ import re
 from collections.abc import Iterator, Mapping
 from difflib import get_close_matches
 from typing import Any, NamedTuple
+from urllib.parse import quote
 
+from meshq.core.grpc import HEALTH_PATH
 from meshq.core.registry.capture import CAPTURE_PORT
 from meshq.core.units import parse_size
 from meshq.kube import detect, ports
@@ -32,7 +34,7 @@ SETTLEMENT_MARGIN_SECONDS = 5
 """Seconds by which a raised drain timeout exceeds the app's longest timeout, to publish the last result."""
 
 OPTION_ANNOTATIONS = {
-    "inject": "`disabled` skips injection for this pod. `enabled` injects a pod that would be skipped, such as a gRPC server.",
+    "inject": "`disabled` skips injection for this pod. `enabled` injects a pod that would be skipped, such as a TLS server.",
     "capture": "`disabled` turns off transparent capture, as on a namespace or a Service. `enabled` captures the pod's calls although an egress NetworkPolicy selects it.",
     "secret": "The Secret that holds the sidecar's settings. Default: `meshq-<service>`.",
     "blob-secret": "A Secret whose keys become environment variables of the sidecar: the `AWS_*` credentials for `MESHQ_BLOB_URL`.",
@@ -129,13 +131,17 @@ def resolve_sidecar_config(
     if "service_version" in annotated_settings:
         version = detect.DetectedValue(annotated_settings["service_version"], "")
     port, port_warnings = _resolve_app_port(app, spec["containers"], annotated_settings.get("app_port"))
+    grpc_port, grpc_warnings = _resolve_grpc_port(app, port, annotated_settings.get("app_grpc_port"))
+    port = port or grpc_port
 
     values = {"service": service.value, "service_version": version.value}
     if workload.kind != "Pod" and workload.name:
         values["workload"] = workload.name
     if port is not None:
         values["app_port"] = str(port.number)
-        values |= _copy_readiness_probe(spec["containers"], port)
+        if grpc_port is not None and grpc_port.number != port.number:
+            values["app_grpc_port"] = str(grpc_port.number)
+        values |= _copy_readiness_probe(spec["containers"], port, grpc_port or port)
     values["drain_timeout"] = f"{max(1, grace_seconds - EXIT_MARGIN_SECONDS)}s"
     if "sidecar-memory-limit" in options:
         values["max_memory"] = str(_parse_quantity(options["sidecar-memory-limit"]) // 2)
@@ -156,6 +162,8 @@ def resolve_sidecar_config(
         )
     _check_port_conflicts(app, settings)
     port_description = str(port or "no port (outbound calls only)")
+    if "app_grpc_port" in values and grpc_port != port:
+        port_description += f", gRPC {grpc_port}"
     lacks_service = bool(port and service.source) and not app.has_service and workload.kind not in detect.JOB_KINDS
     return SidecarConfig(
         service,
@@ -164,7 +172,7 @@ def resolve_sidecar_config(
         values,
         settings,
         options,
-        warnings + port_warnings,
+        warnings + port_warnings + grpc_warnings,
         lacks_service,
         grace_seconds,
     )
@@ -175,7 +183,9 @@ def _check_suitable(labels: dict[str, Any], app: detect.DetectedApp) -> None:
         raise UnsuitablePodError("the pod is a temporary ACME challenge solver")
     unsupported_port = next((port for port in app.ports if port.is_unsupported), None)
     if unsupported_port and not app.app_ports:
-        raise UnsuitablePodError(f"the pod has no HTTP port, and {_describe_unsupported_port(unsupported_port)}")
+        raise UnsuitablePodError(
+            f"the pod has no HTTP or gRPC port, and {_describe_unsupported_port(unsupported_port)}"
+        )
 
 
 def _resolve_app_port(
@@ -183,31 +193,54 @@ def _resolve_app_port(
 ) -> tuple[ports.Port | None, list[str]]:
     """Return the app's port and any warnings. An annotation settles all doubts about the pod's other ports."""
     if annotation is not None:
-        number = _validate_settings({"service": "app", "service_version": "1.0.0", "app_port": annotation}).app_port
-        assert number is not None
+        number = _parse_port_annotation("app_port", annotation)
         port = next((port for port in app.ports if port.number == number), ports.describe_port(containers, number, {}))
         return port, [f"{_describe_unsupported_port(port)}: calls to it will fail"] if port.is_unsupported else []
     unsupported_ports = {port.number: port for port in app.ports if port.is_unsupported and not port.is_internal}
     warnings = [
         f"{_describe_unsupported_port(port)}: its clients must connect directly" for port in unsupported_ports.values()
     ]
-    if len(app.app_ports) > 1:
-        warnings.append(
-            f"calls go to {app.app_ports[0]}, not to {' or '.join(map(str, app.app_ports[1:]))}: "
-            f"confirm the port with the annotation {_annotation_key('app_port')}"
-        )
-    return next(iter(app.app_ports), None), warnings
+    return next(iter(app.app_ports), None), warnings + _describe_choice("calls", app.app_ports, "app_port")
+
+
+def _resolve_grpc_port(
+    app: detect.DetectedApp, app_port: ports.Port | None, annotation: str | None
+) -> tuple[ports.Port | None, list[str]]:
+    if annotation is not None:
+        number = _parse_port_annotation("app_grpc_port", annotation)
+        return next(
+            (port for port in app.ports if port.number == number), ports.Port(number, "", ports.GRPC, False)
+        ), []
+    if app_port is None or app_port.protocol == ports.GRPC:
+        return app_port, []
+    return next(iter(app.grpc_ports), None), _describe_choice("gRPC calls", app.grpc_ports, "app_grpc_port")
+
+
+def _parse_port_annotation(name: str, annotation: str) -> int:
+    number = _validate_settings({"service": "app", "service_version": "1.0.0", name: annotation}).app_port
+    assert number is not None
+    return number
+
+
+def _describe_choice(subject: str, candidates: list[ports.Port], setting: str) -> list[str]:
+    if len(candidates) < 2:
+        return []
+    choice = f"{subject} go to {candidates[0]}, not to {' or '.join(map(str, candidates[1:]))}"
+    return [f"{choice}: confirm the port with the annotation {_annotation_key(setting)}"]
 
 
 def _describe_unsupported_port(port: ports.Port) -> str:
     return f"{port} uses {port.protocol}, which meshq cannot carry"
 
 
-def _copy_readiness_probe(containers: list[dict[str, Any]], port: ports.Port) -> dict[str, str]:
+def _copy_readiness_probe(containers: list[dict[str, Any]], port: ports.Port, grpc_port: ports.Port) -> dict[str, str]:
     """Return the settings that make the sidecar send the same request as the pod's readiness probe."""
     request = ports.find_readiness_probe(containers, port.number)
     if request is None:
-        return {}
+        if (request := ports.find_grpc_probe(containers, grpc_port.number)) is None:
+            return {}
+        service = quote(str(request.get("service") or ""), safe="")
+        return {"app_health": HEALTH_PATH + (service and f"?service={service}")}
     values = {"app_health": "/" + str(request.get("path") or "").removeprefix("/")}
     if headers := request.get("httpHeaders"):
         values["app_health_headers"] = "\n".join(f"{item.get('name')}: {item.get('value') or ''}" for item in headers)

@@ -68,6 +68,7 @@ def build_request(message: OutboundCall, caller: str, now_ms: int, timeout_ms: i
         submission=message.submission,
         proof=message.proof,
         captured=call.address.port is not None,
+        protocol=call.protocol if job is None else "",
     )
 
 

@@ -160,6 +160,6 @@ class Caller:
         if route is not None:
             add_deprecation_headers(response.headers, route.deprecation_headers)
         response.headers.append((b"Meshq-Message-Id", call_id.encode()))
-        code, has_stream = get_error_code(response) or str(response.status), response.stream is not None
-        self.sender.record_call_finished(call, call_id, topic, code, started_at, has_stream and call.durable is None)
+        code = get_error_code(response) or str(response.effective_status)
+        self.sender.record_call_finished(call, call_id, topic, code, started_at, None if call.durable else response)
         client.on_response(response)

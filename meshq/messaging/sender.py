@@ -6,17 +6,20 @@ A message is rejected early if the broker denies permission for its destination,
 import os
 from collections.abc import Awaitable, Callable
 from dataclasses import dataclass, field
+from functools import partial
 from io import BytesIO
 from typing import Protocol
 
 from meshq.aio.tasks import noop
 from meshq.core.diagnostics.journal import Journal
 from meshq.core.errors import Problem
+from meshq.core.grpc import GRPC
 from meshq.core.http import HttpResponse
 from meshq.core.protocol.call import Call
 from meshq.core.protocol.topology import Destination
 from meshq.core.registry.instances import Snapshot
 from meshq.core.registry.request_stats import StatsRecorder
+from meshq.core.streams import BodyStream
 from meshq.core.traffic.routing import is_starting
 from meshq.interfaces import Broker, Clock, Metrics, Tracer
 from meshq.messaging.denial_cache import DenialCache
@@ -116,20 +119,33 @@ class Sender:
         return max(MIN_RESEND_DELAY_SECONDS, min(elapsed_seconds / 3, RESEND_WINDOW_SECONDS - elapsed_seconds))
 
     def record_call_finished(
-        self, call: Call, message_id: str, topic: str, code: str, started_at: float, has_stream: bool = False
+        self,
+        call: Call,
+        message_id: str,
+        topic: str,
+        code: str,
+        started_at: float,
+        response: HttpResponse | None = None,
     ) -> None:
         """Record a completed or abandoned call in the metrics, the journal and the trace.
 
-        `topic` is empty if the call was not sent. With `has_stream`, only the response head has arrived.
+        `topic` is empty if the call was not sent. `response` is that of a request-reply call. The status of a gRPC
+        stream is counted at its end.
         """
         now = self.clock.monotonic()
         # Callers can use arbitrary names, so only registered services become metric labels.
         service = call.address.service if call.address.service in self.snapshots.snapshot.services else "unknown"
-        self.metrics.record_call(service, call.route, code, now - started_at)
+        if response is not None and response.stream is not None and call.protocol == GRPC:
+            response.stream.add_done_callback(partial(self._count_grpc_stream, service, call.route, now - started_at))
+        else:
+            self.metrics.record_call(service, call.route, code, now - started_at)
         delay = None if call.durable is None else call.durable.delay_seconds
         self.journal.record_send(message_id, started_at, now, topic, code, call.method, call.target, delay)
         if self.tracer is not None:
-            self.tracer.end_send(message_id, topic, code, has_stream=has_stream)
+            self.tracer.end_send(message_id, topic, code, response)
+
+    def _count_grpc_stream(self, service: str, route: str, seconds: float, body: BodyStream) -> None:
+        self.metrics.record_call(service, route, str(body.grpc_status.http_status), seconds)
 
     def record_spooled(self, message_id: str, topic: str) -> None:
         """Record in the journal that a message was spooled."""

@@ -7,6 +7,7 @@ import logging
 from collections.abc import Collection, Iterable, Iterator, Mapping
 from dataclasses import MISSING, fields
 
+from meshq.core.grpc import HEALTH_PATH
 from meshq.settings.loader import (
     FIELD_BY_VARIABLE,
     OTHER_COMPONENT_VARIABLES,
@@ -82,6 +83,7 @@ def find_ineffective_settings(settings: Settings) -> Iterator[SettingError]:
     for names, is_effective, reason in (
         (("ack", "spool_limit"), settings.spool_dir is not None, "without MESHQ_SPOOL_DIR"),
         (("app_health_headers",), bool(settings.app_health), "without MESHQ_APP_HEALTH"),
+        (("app_health_headers",), not settings.app_health.startswith(HEALTH_PATH), "on a gRPC health check"),
         (("blob_retention",), bool(settings.blob_url), "without MESHQ_BLOB_URL"),
         (("retry", "result_ttl"), settings.durable, "while MESHQ_DURABLE is off"),
         (TLS_FIELDS, has_tls, "without an amqps:// or rediss:// URL: the connections are not encrypted"),

@@ -277,6 +277,7 @@ SETTING_RULES = {
     "namespace": SettingRule("text", lambda value: names.validate_namespace(_parse_text(value))),
     "serves": SettingRule("list of numbers", _parse_majors),
     "app_port": SettingRule("port", _parse_port),
+    "app_grpc_port": SettingRule("port", _parse_port),
     "app_health": _pattern_rule(r'/[!"$-~]*', "a path such as /healthz"),
     "app_health_headers": SettingRule("list of headers", _parse_headers),
     "app_host": _pattern_rule(r"[A-Za-z0-9._\[\]:-]{0,255}", "a host such as shop.example or shop.example:8000"),
@@ -419,7 +420,7 @@ def load_settings(environment: Mapping[str, str], **defaults: str) -> Settings:
     errors += find_conflicts(settings)
     if errors:
         raise InvalidSettingsError(errors)
-    return settings
+    return replace(settings, app_port=settings.app_port or settings.app_grpc_port)
 
 
 def _qualify_names(settings: Settings) -> Settings:
@@ -531,16 +532,17 @@ def find_conflicts(settings: Settings) -> list[SettingError]:
         errors += [
             SettingError(name, "needs MESHQ_DURABLE=1") for name, is_set in settings_requiring_durable.items() if is_set
         ]
-    if settings.app_port in settings.host_ports:
-        errors.append(
-            SettingError(
-                "MESHQ_HOST_PORTS",
-                f"port {settings.app_port} is also the app's port, so the sidecar cannot listen on it: "
-                "remove it from the list, or move the app to another port",
+    for variable, app_port in (("MESHQ_APP_PORT", settings.app_port), ("MESHQ_APP_GRPC_PORT", settings.app_grpc_port)):
+        if app_port in settings.host_ports:
+            errors.append(
+                SettingError(
+                    "MESHQ_HOST_PORTS",
+                    f"port {app_port} is also the app's port, so the sidecar cannot listen on it: "
+                    "remove it from the list, or move the app to another port",
+                )
             )
-        )
-    elif settings.app_port is not None and settings.app_port in used_ports:
-        errors.append(SettingError("MESHQ_APP_PORT", f"port {settings.app_port} is also a port of the sidecar"))
+        elif app_port is not None and app_port in used_ports:
+            errors.append(SettingError(variable, f"port {app_port} is also a port of the sidecar"))
     return errors
 
 

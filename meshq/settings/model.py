@@ -87,9 +87,12 @@ class Settings:
     """The port on which the app listens. Omit it for a client-only app, or for an app that receives messages over the
     SDK's link.
     """
+    app_grpc_port: int | None = None
+    """The port on which the app serves gRPC, without TLS. By default, gRPC calls go to `MESHQ_APP_PORT`."""
     app_health: str = ""
     """The path of the app's health probe. Choose a cheap endpoint that reports the app's own health, not that of its
-    dependencies. Without a path, the probe is a TCP connect.
+    dependencies. Without a path, the probe is a TCP connect. `/grpc.health.v1.Health/Check` selects the gRPC health
+    protocol, optionally with `?service=<name>`.
     """
     app_health_headers: tuple[tuple[str, str], ...] = ()
     """Additional request headers of the health probe, one `Name: value` per line. A `Host` header here takes precedence
@@ -112,7 +115,7 @@ class Settings:
     app_timeout: float | None = None
     """The time that the app has to start its response. Set it slightly above that of the slowest successful request. A
     request-reply call also ends at its deadline, and after 20 minutes at most. If it is unset, the time is 60 s, and
-    unlimited for a captured call.
+    unlimited for a captured or gRPC call.
     """
     path_timeouts: Mapping[str, float] = field(default_factory=dict)
     """Timeouts that replace `MESHQ_APP_TIMEOUT` for path prefixes, such as `/convert=2h,/reports=10m`. The longest prefix
@@ -192,7 +195,7 @@ class Settings:
     """
     stream_idle_timeout: float | None = None
     """The time after which a stream or WebSocket is aborted if no data has moved. Both sidecars of a call apply their
-    own value. If it is unset, the time is 5 minutes, and unlimited for a captured call.
+    own value. If it is unset, the time is 5 minutes, and unlimited for a captured or gRPC call.
     """
     max_header: int = 64 * 2**10
     """The maximum total size of a message's headers, and the maximum length of the request line."""

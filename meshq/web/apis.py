@@ -83,7 +83,7 @@ def to_response(response: HttpResponse, *, is_head: bool = False) -> Response:
         response: The response.
         is_head: Whether this is a relayed response to HEAD, whose Content-Length must be preserved.
     """
-    status, headers, body, stream = response
+    status, headers, body, stream, _ = response
     keeps_length = status == 304 or (is_head and not body and status != 204)
     starlette_response = (
         Response(b"" if status in (204, 304) else body, status) if stream is None else _StreamResponse(status, stream)

@@ -10,7 +10,7 @@ from functools import partial
 from typing import Any, Protocol, TypeVar
 
 from meshq.adapters import factory
-from meshq.adapters.http.client import Client
+from meshq.adapters.http.lazy_http2 import accept_http2
 from meshq.adapters.http.server import Limits as HttpLimits
 from meshq.adapters.http.server import Server
 from meshq.adapters.metrics import CONTENT_TYPE, PrometheusMetrics
@@ -224,7 +224,7 @@ class Sidecar:
         name, verifies_callers = str(self._identity), broker.user == settings.service
         on_unversioned_call = self._membership.current_version_writer.on_unversioned_call
         self._app_client = AppClient(
-            app.links, clock, settings, self._admission, app.health.on_connection_refused, on_unversioned_call
+            app.select_client, clock, settings, self._admission, app.on_connection_refused, on_unversioned_call
         )
         context = InboundContext(
             broker=broker,
@@ -266,7 +266,7 @@ class Sidecar:
         self._receiver = receiver = self._own(
             Receiver(context, settings, holder, self._served_topics, sender.claim_check)
         )
-        self._own(app.links)
+        self._own(app)
         self._exit_stack.callback(holder.streams.reset_all, "the instance stopped before the call had finished")
         self.watcher.on_change(self._admission.on_snapshot)
         self.watcher.on_change(receiver.on_snapshot)
@@ -339,7 +339,7 @@ class Sidecar:
             stream_write_timeout=settings.stream_idle_seconds,
             max_header_bytes=settings.max_header,
         )
-        server = Server(limits, self._response_budget)
+        server = Server(limits, self._response_budget, http2_factory=accept_http2)
         self._listeners = listeners or SidecarListeners(server, Server(ADMIN_LIMITS), self._dns_server)
         self._subscriptions_api = SubscriptionsApi(
             self._subscription_manager,
@@ -369,16 +369,7 @@ class Sidecar:
                 exchange, self._outbound_proxy.handle
             ),
         )
-        passthrough = PassthroughProxy(
-            lambda ip, port: Client(
-                ip,
-                port,
-                max_response=settings.max_body,
-                max_header=settings.max_header,
-                stream_idle_timeout=settings.stream_idle_seconds,
-                is_local=False,
-            )
-        )
+        passthrough = PassthroughProxy(settings)
         self._capture = Capture(server, self.caller, passthrough)
         self._outbound_proxy = OutboundProxy(
             settings,

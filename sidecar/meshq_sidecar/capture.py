@@ -12,6 +12,7 @@ from typing import Any
 from meshq.adapters.http.server import ClientContext, Server
 from meshq.aio.tasks import BackgroundTasks, wait_for_event
 from meshq.core.errors import Code, problem_error
+from meshq.core.grpc import GRPC
 from meshq.core.http import HttpRequest, split_headers, to_origin_form
 from meshq.core.protocol.call import Call, parse_call
 from meshq.core.registry.capture import CAPTURE_PORT, REASONS, Endpoint, ServicePort
@@ -150,6 +151,8 @@ def _parse_call(request: HttpRequest, port: ServicePort) -> Call:
     headers = split_headers(request.headers)
     if given := headers.control_headers:
         headers = headers._replace(control_headers={name: given[name] for name in CONTROL_HEADERS if name in given})
+    if port.is_grpc is not None:  # whatever it contains, a request must reach the port that it was sent to
+        request = request._replace(protocol=GRPC if port.is_grpc else "")
     address, target = Address(port.service, None, port), to_origin_form(request.target)
     return parse_call(request, address, target, b"", headers, "capture", transparent=True, accepts_stream=True)
 

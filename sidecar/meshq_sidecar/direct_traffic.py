@@ -1,5 +1,6 @@
 """Detects clients that reach the app without the mesh. Their requests cannot wake it from zero replicas."""
 
+from collections.abc import Collection
 from contextlib import suppress
 from ipaddress import ip_address
 from pathlib import Path
@@ -19,13 +20,13 @@ class DirectTraffic:
     A host that connects to the sidecar's admin port, as the kubelet and Prometheus do, does not count as a client.
     """
 
-    def __init__(self, app_port: int, admin_port: int) -> None:
-        self._app_port, self._admin_port = f"{app_port:04X}", f"{admin_port:04X}"
-        self._app_endpoint = "127.0.0.1", app_port
+    def __init__(self, app_ports: Collection[int], admin_port: int) -> None:
+        self._app_ports, self._admin_port = app_ports, f"{admin_port:04X}"
         self._monitors: set[str] = set()
 
     def is_present(self) -> bool:
-        peers: dict[str, set[str]] = {self._app_port: set(), self._admin_port: set()}
+        clients = set[str]()
+        peers = {f"{port:04X}": clients for port in self._app_ports} | {self._admin_port: set()}
         for table in SOCKET_TABLES:
             with suppress(OSError), table.open() as lines:
                 for _, local, remote, _ in (line.split(None, 3) for line in lines):
@@ -35,8 +36,8 @@ class DirectTraffic:
             if len(self._monitors) < MAX_MONITORS:
                 self._monitors.add(address)
                 send_to_rules(ADD_MONITOR, (address, 1))
-        has_clients = not self._monitors.issuperset(map(_parse_address, peers[self._app_port]))
-        return has_clients or send_to_rules(IS_VISITED, self._app_endpoint)
+        has_clients = not self._monitors.issuperset(map(_parse_address, clients))
+        return has_clients or any(send_to_rules(IS_VISITED, ("127.0.0.1", port)) for port in self._app_ports)
 
 
 def _parse_address(text: str) -> str:

@@ -22,8 +22,9 @@ class LoadReporter:
     get_capture_problem: Callable[[], str]
 
     def __post_init__(self) -> None:
-        settings, port = self.status.settings, self.status.settings.app_port
-        self._direct_traffic = DirectTraffic(port, settings.admin_port) if port and settings.namespace else None
+        settings = self.status.settings
+        ports = {port for port in (settings.app_port, settings.app_grpc_port) if port}
+        self._direct_traffic = DirectTraffic(ports, settings.admin_port) if ports and settings.namespace else None
 
     def build_report(self) -> LoadReport:
         status, load = self.status, self.status.get_load()

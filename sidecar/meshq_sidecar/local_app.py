@@ -6,17 +6,25 @@ from collections.abc import Iterator
 from contextlib import contextmanager
 from functools import partial
 from http import HTTPStatus
+from typing import TYPE_CHECKING
+from urllib.parse import unquote
 
 from meshq.adapters.http.address import LOCALHOST
 from meshq.adapters.http.client import Client
-from meshq.adapters.http.probe import probe
+from meshq.adapters.http.lazy_http2 import create_http2_client
+from meshq.adapters.http.probe import probe, probe_grpc
+from meshq.core.grpc import GRPC, HEALTH_PATH
 from meshq.core.traffic.memory_budget import ResponseBufferBudget
+from meshq.interfaces import HttpClient
 from meshq.settings import Settings
 from meshq_sidecar.inbound.admission.controller import Admission
 from meshq_sidecar.inbound.links import LinkPool
 from meshq_sidecar.inbound.service_queues import ServiceQueues
-from meshq_sidecar.membership.health import AppHealthMonitor, HealthCheckResult
+from meshq_sidecar.membership.health import UNHEALTHY_PROBE_INTERVAL_SECONDS, AppHealthMonitor, HealthCheckResult
 from meshq_sidecar.membership.membership import Membership
+
+if TYPE_CHECKING:
+    from meshq.adapters.http.http2_client import Http2Client
 
 logger = logging.getLogger(__name__)
 
@@ -24,7 +32,7 @@ PROBE_TIMEOUT_SECONDS = 2.0
 
 
 class LocalApp:
-    """Reaches the app over HTTP or its links, and reports its health and capacity to membership and admission."""
+    """Reaches the app over HTTP, gRPC or its links, and reports its health and capacity to membership and admission."""
 
     def __init__(
         self, settings: Settings, membership: Membership, admission: Admission, response_budget: ResponseBufferBudget
@@ -48,10 +56,40 @@ class LocalApp:
                 budget=admission.memory.budget,
             )
             self._client.on_limit_change = self._report_connection_limit
+        self._grpc_port = settings.app_grpc_port or settings.app_port
+        self._grpc_client: Http2Client | None = None
+        self._probes_grpc = settings.app_health.partition("?")[0] == HEALTH_PATH
         self.links = LinkPool(
             self._client, settings.max_body, self._on_links_changed, response_budget, settings.max_stream_body
         )
         self.health = AppHealthMonitor(self._probe, self._on_health_change, admission.capacity.adjust)
+
+    def select_client(self, protocol: str) -> HttpClient:
+        """Return the transport for a `Request.protocol`. Other HTTP/2 requests follow gRPC if they are for its port."""
+        if not protocol or self._grpc_port is None:
+            return self.links
+        if self._grpc_client is None:
+            self._grpc_client = create_http2_client(
+                LOCALHOST, self._grpc_port, max_response=self._settings.max_body, max_header=self._settings.max_header
+            )
+        is_http2_port = self._grpc_port == self._settings.app_port and self._grpc_client.has_connected
+        return self._grpc_client if protocol == GRPC or is_http2_port else self.links
+
+    def on_connection_refused(self, protocol: str) -> float:
+        """Return the seconds to wait before the request is requeued.
+
+        Only the probed port decides about health. The other may never open, and its calls must not stop all others.
+        """
+        if self._grpc_port == self._settings.app_port or (protocol == GRPC) == self._probes_grpc:
+            self.health.on_connection_refused()
+            return 0.0
+        self.health.request_probe()
+        return UNHEALTHY_PROBE_INTERVAL_SECONDS
+
+    async def close(self) -> None:
+        await self.links.close()
+        if self._grpc_client is not None:
+            await self._grpc_client.close()
 
     @property
     def connection_limit(self) -> int | None:
@@ -113,7 +151,11 @@ class LocalApp:
             settings.app_token,
             settings.app_health_headers,
         )
-        result = await probe(port, path, PROBE_TIMEOUT_SECONDS, host, token, self._client, headers)
+        if self._probes_grpc:
+            service = unquote(path.partition("?service=")[2])
+            result = await probe_grpc(self.select_client(GRPC), service, PROBE_TIMEOUT_SECONDS, token)
+        else:
+            result = await probe(port, path, PROBE_TIMEOUT_SECONDS, host, token, self._client, headers)
         if result.status == HTTPStatus.TOO_MANY_REQUESTS:
             return HealthCheckResult(overloaded=True)
         return HealthCheckResult(result.detail)

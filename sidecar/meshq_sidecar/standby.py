@@ -9,6 +9,7 @@ import logging
 import os
 from collections.abc import Mapping
 
+from meshq.adapters.http.lazy_http2 import accept_http2
 from meshq.adapters.http.server import Limits, Server
 from meshq.adapters.metrics import CONTENT_TYPE, PrometheusMetrics
 from meshq.aio.tasks import wait_for_event
@@ -61,7 +62,7 @@ class Standby:
             max_header_bytes=settings.max_header,
         )
         self._listeners = SidecarListeners(
-            Server(limits),
+            Server(limits, http2_factory=accept_http2),
             Server(ADMIN_LIMITS),
             DnsServer(build_zone(settings), lambda: EMPTY_SNAPSHOT, resolvers, clock),
         )

@@ -53,7 +53,7 @@ LIBRARY_OWNERS = {
     "grpc": ("meshq.adapters.keda_grpc",),
     "google.protobuf": ("meshq.adapters.keda_proto",),
     "httpx2": ("meshq.adapters.kubernetes", "meshq.gateway.jwt_auth"),
-    "h2": ("meshq.adapters.http.http2", "meshq.adapters.http.http2_session"),
+    "h2": ("meshq.adapters.http.http2", "meshq.adapters.http.http2_client", "meshq.adapters.http.http2_session"),
     "hpack": ("meshq.adapters.http.http2_session",),
     "hyperframe": ("meshq.adapters.http.http2_session",),
     "h11": ("meshq.adapters.http.asgi",),

@@ -225,7 +225,7 @@ class _ClientConnection(asyncio.BufferedProtocol):
         self._pending_request = pending_request
         pending_request.connection = self
         pending_request.send_count += 1
-        method, _, _, body, stream, accepts_stream, _ = pending_request.request
+        method, _, _, body, stream, accepts_stream, _, _ = pending_request.request
         self.reader.start_response(method, accepts_stream, stream is not None and stream.is_tunnel and accepts_stream)
         if not body or stream is not None:  # the head declares only the stream
             self._transport.write(pending_request.encoded_head)
@@ -787,7 +787,7 @@ class Client:
 
 def _encode_head(request: HttpRequest) -> bytes | None:
     """Serialise the request line and headers. Return None if any part is not valid HTTP."""
-    method, target, headers, body, stream, _, _ = request
+    method, target, headers, body, stream, _, _, _ = request
     names, values = [name for name, _ in headers], [value for _, value in headers]
     if has_control_chars(b"".join(values)) or not (
         are_valid_header_names(names) and is_valid_method(method) and is_valid_target(target, method)

@@ -12,12 +12,15 @@ http2_session.py turns bytes into events with the h2 library. This module implem
 - A streamed response (a "download") that is aborted ends with RST_STREAM, so that it cannot look complete.
 - A client that reads slowly can still send requests. If it stops reading entirely, the server stops reading too.
 - A malformed request gets a 400 and a stream error. Other streams continue.
+- A gRPC call gets the mesh's errors as statuses. Its request is streamed unless it fits the initial window and ends at
+  once. It may then be open for days, so it has no timeouts here and reserves no memory.
 
 Extended CONNECT (RFC 8441) is not advertised, so browsers open their WebSockets over HTTP/1.1.
 """
 
 import asyncio
 import logging
+import math
 from collections.abc import Callable, Sequence
 from functools import partial
 from typing import cast
@@ -35,7 +38,14 @@ from meshq.adapters.http.connection import (
     HttpConnection,
     get_min_body_rate,
 )
-from meshq.adapters.http.http2_session import MAX_FRAMES_PER_ITERATION, MAX_STREAMS, Http2Session
+from meshq.adapters.http.grpc_response import to_grpc_response
+from meshq.adapters.http.http2_session import (
+    FLOOD_BUDGET,
+    MAX_FRAMES_PER_ITERATION,
+    MAX_STREAMS,
+    STREAM_WINDOW_BYTES,
+    ServerSession,
+)
 from meshq.adapters.http.request import (
     CHUNKED,
     MalformedRequestError,
@@ -53,14 +63,15 @@ from meshq.adapters.http.response import (
 )
 from meshq.adapters.http.sockets import half_close
 from meshq.aio.tasks import call_logging_errors, call_soon_if_open, noop
-from meshq.core.errors import ProblemError
+from meshq.core.errors import Code, Problem, ProblemError
+from meshq.core.grpc import GRPC, HTTP2, UNARY_SECONDS, has_grpc_content_type
 from meshq.core.http import (
     BaseHttpExchange,
     Headers,
     HttpRequest,
     HttpResponse,
-    are_valid_header_names,
-    has_control_chars,
+    are_valid_headers,
+    get_header,
     internal_error_response,
     method_only_request,
 )
@@ -70,8 +81,6 @@ from meshq.interfaces import UpgradedConnection
 
 log = logging.getLogger(__name__)
 
-STREAM_WINDOW_BYTES = 64 * 1024 - 1
-"""HTTP/2's initial window size, in bytes."""
 UPLOAD_WINDOW_BYTES = 1024 * 1024
 """The window of an upload if the memory budget allows it. It is the default of Go's server: 20 MiB/s at 50 ms RTT."""
 MIN_UPLOAD_CHUNK_BYTES = 4096
@@ -89,7 +98,12 @@ EARLY_RESPONSE_RESET_SECONDS = 0.25
 """The delay between an early response and its RST_STREAM. curl 7.88 discards the response if both arrive together."""
 FLOOD_CREDIT_PER_SWEEP, FLOOD_CREDIT_PER_RESPONSE = 33, 2
 """Credit added to the allowance for useless frames (`FLOOD_BUDGET`), per timeout check and per response."""
+KEYED_UNARY_SECONDS = 1.0
+"""Replaces `UNARY_SECONDS` for a call with an idempotency key, whose duplicates must be buffered or streamed alike."""
 
+_GRPC_UNSUPPORTED_PROBLEM = Problem(
+    Code.MISDIRECTED, "meshq's gateway does not carry gRPC: use an ingress proxy that does"
+)
 _PLACEHOLDER_REQUEST = method_only_request(b"")
 
 
@@ -107,6 +121,7 @@ class _Stream(BaseHttpExchange["Http2Connection"]):
         "has_response",
         "id",
         "incomplete_head",
+        "is_grpc",
         "is_receiving",
         "last_check_at",
         "last_progress",
@@ -116,6 +131,7 @@ class _Stream(BaseHttpExchange["Http2Connection"]):
         "response_reservation",
         "stalled_since",
         "stream_bytes_at_check",
+        "trailers",
         "unsent_body",
         "upload",
         "upload_window_bytes",
@@ -140,6 +156,7 @@ class _Stream(BaseHttpExchange["Http2Connection"]):
         self.request = _PLACEHOLDER_REQUEST
         self.incomplete_head: RequestHead | None = None  # kept while the body is being received
         self.rejection_response: HttpResponse | None = None
+        self.is_grpc = False
         self.is_receiving = True  # the request is incomplete and not rejected
         self.has_end_stream = False  # the client has sent END_STREAM
         self.declared_length: int | None = None  # Content-Length, CHUNKED if unknown, or None for no body
@@ -151,6 +168,7 @@ class _Stream(BaseHttpExchange["Http2Connection"]):
         self.upload_window_bytes = 0  # 0 until the handler starts to read the upload
         self.has_response = False  # the response headers have been sent
         self.unsent_body: memoryview | bytes = b""  # the rest of the response body
+        self.trailers: Sequence[tuple[bytes, bytes]] = ()  # they follow `unsent_body`
         self.download: BodyStream | None = None  # the streamed response body
         self.stalled_since: float | None = None  # the first timeout check since the last DATA frame was sent
         self.response_reservation: MemoryReservation | None = None
@@ -168,9 +186,12 @@ class Http2Connection(HttpConnection):
     """The server side of one HTTP/2 connection.
 
     It implements `interfaces.UpgradedConnection`, and takes over the transport from an `Http1Connection`.
+
+    `is_local` is for a sidecar's own app. It may call gRPC, and needs no flood protection. It gets as many streams as
+    it could open connections, because a gRPC channel has only one.
     """
 
-    def __init__(self, server: ConnectionOwner, context: ClientContext) -> None:
+    def __init__(self, server: ConnectionOwner, context: ClientContext, is_local: bool = False) -> None:
         self.client = context.client_id
         self._server = server
         self._limits = server.limits
@@ -178,7 +199,11 @@ class Http2Connection(HttpConnection):
         self._on_connection_lost: Callable[[UpgradedConnection], None] = noop
         self._transport: asyncio.Transport = cast(asyncio.Transport, None)
         self._port = 0
-        self._session = Http2Session(server.limits.max_header_bytes)
+        self._is_local = is_local
+        self._max_streams = server.limits.max_connections if is_local else MAX_STREAMS
+        self._session = ServerSession(
+            server.limits.max_header_bytes, self._max_streams, math.inf if is_local else FLOOD_BUDGET
+        )
         self._streams: dict[int, _Stream] = {}
         self._ready_streams: list[_Stream] = []  # to be dispatched or rejected
         self._ready_uploads: dict[_Stream, None] = {}  # with new data, or whose handler wants more
@@ -291,11 +316,12 @@ class Http2Connection(HttpConnection):
             self._reject(stream, rejection_response(error.status, error.detail))
 
     def _on_request(self, event: RequestReceived, now: float) -> None:
-        if self._is_draining or len(self._streams) >= MAX_STREAMS:
+        if self._is_draining or len(self._streams) >= self._max_streams:
             self._session.charge_flood_budget()
             self._session.reset_stream(event.stream_id, ErrorCodes.REFUSED_STREAM)  # the client may safely retry
             return
         stream = self._streams[event.stream_id] = _Stream(self, event.stream_id, now, now, self._received_bytes)
+        stream.is_grpc = has_grpc_content_type(event.headers)
         try:
             head = stream.incomplete_head = parse_http2_headers(event.headers, event.stream_ended is None, self._limits)
         except MalformedRequestError as error:
@@ -307,7 +333,12 @@ class Http2Connection(HttpConnection):
         stream.declared_length = head.body_length
         # For a body of unknown size, allow one byte over the limit, so that an oversized body gets a 413.
         stream.max_body_bytes = self._limits.max_body + 1 if head.body_length == CHUNKED else head.body_length or 0
-        if head.body_length is not None and head.body_length > self._limits.max_body:
+        if stream.is_grpc and not self._is_local:
+            self._reject(stream, _GRPC_UNSUPPORTED_PROBLEM.as_response())
+        elif stream.is_grpc:
+            delay = UNARY_SECONDS if get_header(head.headers, b"idempotency-key") is None else KEYED_UNARY_SECONDS
+            self._server.call_later(delay, partial(self._stream_slow_body, stream.id))
+        elif head.body_length is not None and head.body_length > self._limits.max_body:
             self._begin_upload(stream, BodyStream(head.body_length, expects_continue=head.expects_continue))
         elif head.body_length:
             if head.expects_continue:
@@ -327,12 +358,12 @@ class Http2Connection(HttpConnection):
             raise MalformedRequestError(400, "the request body is longer than its Content-Length")
         if upload is not None:
             self._ready_uploads[stream] = None
-        elif size > limits.max_body:
+        elif size > limits.max_body or (stream.is_grpc and size >= STREAM_WINDOW_BYTES):
             self._begin_upload(stream, BodyStream())
         elif event.stream_ended is None:
             if padding_bytes := event.flow_controlled_length - len(event.data):
                 self._session.increment_flow_control_window(padding_bytes, stream.id)
-            if stream.max_body_bytes > STREAM_WINDOW_BYTES and len(stream.body) > STREAM_WINDOW_BYTES // 2:
+            if not stream.is_grpc and stream.max_body_bytes > STREAM_WINDOW_BYTES and size > STREAM_WINDOW_BYTES // 2:
                 self._reserve_body_memory(stream)
 
     def _reserve_body_memory(self, stream: _Stream) -> None:
@@ -362,19 +393,25 @@ class Http2Connection(HttpConnection):
         stream = self._streams.get(stream_id)
         if stream is None or stream.incomplete_head is None or stream.upload is not None:
             return
-        if self._is_waiting_for_body(stream) and (upload := self._context.offer_stream(stream.incomplete_head)):
+        if self._is_waiting_for_body(stream) and (
+            upload := BodyStream() if stream.is_grpc else self._context.offer_stream(stream.incomplete_head)
+        ):
             self._begin_upload(stream, upload)
             self._dispatch_ready_streams()
 
     def _begin_upload(self, stream: _Stream, upload: BodyStream) -> None:
         """Dispatch a request whose body is streamed, beginning with the bytes that have already arrived."""
-        method, target, headers, *_ = stream.request
-        stream.request, stream.upload = HttpRequest(method, target, join_cookie_headers(headers), None, upload), upload
+        stream.request, stream.upload = self._build_request(stream, None, upload), upload
         upload.write(bytes(stream.body))
         stream.body.clear()
         upload.on_writable = partial(self._schedule_upload, stream)
         upload.add_done_callback(lambda _: self._stop_receiving(stream))
         self._ready_streams.append(stream)
+
+    def _build_request(self, stream: _Stream, body: bytes | None, upload: BodyStream | None) -> HttpRequest:
+        method, target, headers, *_ = stream.request
+        protocol = GRPC if stream.is_grpc else HTTP2 if self._is_local else ""
+        return HttpRequest(method, target, join_cookie_headers(headers), body, upload, protocol=protocol)
 
     def _schedule_upload(self, stream: _Stream) -> None:
         self._ready_uploads[stream] = None
@@ -403,7 +440,8 @@ class Http2Connection(HttpConnection):
                 stream.body_reservation = None
             else:
                 stream.upload_window_bytes = min(UPLOAD_WINDOW_BYTES, stream.max_body_bytes)
-        if stream.body_reservation is None and self._server.body_budget.has_capacity(UPLOAD_WINDOW_BYTES, self.client):
+        may_grow = stream.body_reservation is None and not stream.is_grpc
+        if may_grow and self._server.body_budget.has_capacity(UPLOAD_WINDOW_BYTES, self.client):
             stream.body_reservation = MemoryReservation(self._server.body_budget, UPLOAD_WINDOW_BYTES, self.client)
             stream.upload_window_bytes = UPLOAD_WINDOW_BYTES
         used_bytes = len(stream.body) + upload.buffered_bytes + self._session.get_receive_window(stream.id)
@@ -421,9 +459,9 @@ class Http2Connection(HttpConnection):
         if stream.upload is not None:
             stream.is_receiving, self._ready_uploads[stream] = False, None
             return
-        method, target, headers, *_ = stream.request
-        body = None if stream.declared_length is None else bytes(stream.body)
-        stream.request = HttpRequest(method, target, join_cookie_headers(headers), body)
+        stream.request = self._build_request(
+            stream, None if stream.declared_length is None else bytes(stream.body), None
+        )
         if stream.body_reservation is not None:  # a body of unknown size had reserved the maximum
             stream.body_reservation = MemoryReservation(self._server.body_budget, len(stream.body), self.client)
         stream.body, stream.is_receiving = bytearray(), False
@@ -461,19 +499,25 @@ class Http2Connection(HttpConnection):
         sendable_bytes = 0 if is_blocked else min(SMALL_BODY_BYTES, self._get_max_frame_payload(stream))
         if len(response.body) > sendable_bytes:
             response, stream.response_reservation = self._server.response_budget.admit(stream.request, response, self)
-        headers, body, download = _prepare_response(response, stream.request.method)
+        if not (200 <= response.status <= 999 and are_valid_headers([*response.headers, *response.trailers])):
+            if response.stream is not None:
+                response.stream.cancel()
+            response = bad_gateway_response()
+        if stream.is_grpc:
+            response = to_grpc_response(response, self._server.body_budget)
+        headers, body, download = _prepare_response(response, stream.request.method, stream.is_grpc)
         stream.request, stream.has_response = _PLACEHOLDER_REQUEST, True  # the response may wait for a long time
         if stream.upload is None:
             stream.body_reservation = None
-        self._session.send_headers(stream.id, headers, end_stream=not body and download is None)
+        self._session.send_headers(stream.id, headers, end_stream=not (body or response.trailers) and download is None)
         if not _is_malformed(stream):  # not at the end, which a client that cancels a download never reaches
             self._session.refill_flood_budget(FLOOD_CREDIT_PER_RESPONSE)
-        stream.unsent_body, stream.download = memoryview(body), download
+        stream.unsent_body, stream.trailers, stream.download = memoryview(body), response.trailers, download
         if download is not None:
             schedule = partial(self._schedule_download, stream)
             download.add_done_callback(lambda _: schedule())  # someone else may cancel it
             download.start(schedule)
-        elif not body:
+        elif not (body or response.trailers):
             self._finish_stream(stream)
         elif len(body) <= sendable_bytes:
             self._send_frame(stream, len(body))
@@ -519,9 +563,11 @@ class Http2Connection(HttpConnection):
 
     def _send_frame(self, stream: _Stream, size: int) -> None:
         data, stream.unsent_body = stream.unsent_body[:size], stream.unsent_body[size:]
-        self._session.send_body(stream.id, data, end_stream=not stream.unsent_body)
+        self._session.send_body(stream.id, data, end_stream=not (stream.unsent_body or stream.trailers))
         stream.stalled_since = None
         if not stream.unsent_body:
+            if stream.trailers:
+                self._session.send_headers(stream.id, stream.trailers, end_stream=True)
             self._finish_stream(stream)
 
     def _send_download_frame(self, stream: _Stream, download: BodyStream, max_size: int) -> None:
@@ -529,7 +575,7 @@ class Http2Connection(HttpConnection):
         data = download.read(min(max_size, _count_sendable_bytes(download)))
         if stream.download is None:  # removed by a callback of the download
             return
-        is_complete = download.outcome is StreamOutcome.COMPLETED and _are_valid_headers(download.trailers)
+        is_complete = download.outcome is StreamOutcome.COMPLETED and are_valid_headers(download.trailers)
         end_stream = is_complete and not download.trailers
         if data or end_stream:
             self._session.send_body(stream.id, data, end_stream=end_stream)
@@ -538,10 +584,10 @@ class Http2Connection(HttpConnection):
             if not end_stream:
                 self._session.send_headers(stream.id, download.trailers, end_stream=True)
             self._finish_stream(stream)
-        elif not _count_sendable_bytes(download):
+        elif download.has_outcome or (download.error and not _count_sendable_bytes(download)):
+            self._cancel_response(stream, ErrorCodes.INTERNAL_ERROR)
+        elif not (download.is_closed or _count_sendable_bytes(download)):
             del self._sending_streams[stream]
-            if download.is_closed:
-                self._cancel_response(stream, ErrorCodes.INTERNAL_ERROR)
 
     def _flush(self) -> None:
         output = self._session.take_output()
@@ -663,7 +709,7 @@ class Http2Connection(HttpConnection):
         elif not self._streams and now - self._idle_since >= (self._context.idle_timeout or limits.idle_timeout):
             self.drain()
         else:
-            for stream in list(self._streams.values()):
+            for stream in [stream for stream in self._streams.values() if not (stream.is_grpc and self._is_local)]:
                 if stream.is_receiving:
                     self._check_request_progress(stream, now)
                 if stream in self._sending_streams:
@@ -764,17 +810,10 @@ def _is_malformed(stream: _Stream) -> bool:
     return stream.rejection_response is not None and stream.rejection_response.status == 400
 
 
-def _are_valid_headers(headers: Sequence[tuple[bytes, bytes]]) -> bool:
-    names, values = [name for name, _ in headers], b"".join([value for _, value in headers])
-    return are_valid_header_names(names) and not has_control_chars(values)
-
-
-def _prepare_response(response: HttpResponse, method: bytes) -> tuple[Headers, bytes, BodyStream | None]:
+def _prepare_response(response: HttpResponse, method: bytes, is_grpc: bool) -> tuple[Headers, bytes, BodyStream | None]:
     """Return the headers, and the body or stream. h2 lowercases the names and removes connection-specific headers."""
-    status, headers, body, download = response
-    if not 200 <= status <= 999 or not _are_valid_headers(headers):
-        return _prepare_response(bad_gateway_response(), method)
+    status, headers, body, download, _ = response
     headers = [(b":status", b"%d" % status), *(header for header in headers if header[0].lower() != b"content-length")]
-    if (length := get_content_length(response, method)) is not None:
+    if not is_grpc and (length := get_content_length(response, method)) is not None:
         headers.append((b"content-length", length))
     return (headers, b"", None) if method == b"HEAD" or status in (204, 304) else (headers, body, download)

@@ -1,7 +1,7 @@
-"""Hardens the h2 library against untrusted clients.
+"""Adapts the h2 library: `ServerSession` hardens it against untrusted clients, and `ClientSession` calls an app.
 
 h2 parses frames and tracks stream states and flow-control windows. However, it has no flood protection, buffers a frame
-before checking its size, and closes the connection on some errors that affect only one stream. The session therefore
+before checking its size, and closes the connection on some errors that affect only one stream. The server therefore
 inspects each frame header and passes frames to h2 one at a time.
 
 Flood protection: some frames cost work without advancing any request. These are pings, settings, priorities, empty
@@ -19,7 +19,15 @@ from typing import Any
 from h2.config import H2Configuration
 from h2.connection import H2Connection
 from h2.errors import ErrorCodes
-from h2.events import DataReceived, Event, RemoteSettingsChanged, RequestReceived, StreamReset, TrailersReceived
+from h2.events import (
+    ConnectionTerminated,
+    DataReceived,
+    Event,
+    RemoteSettingsChanged,
+    RequestReceived,
+    StreamReset,
+    TrailersReceived,
+)
 from h2.exceptions import DenialOfServiceError, FrameTooLargeError, ProtocolError
 from h2.frame_buffer import FrameBuffer
 from h2.settings import SettingCodes, Settings
@@ -33,6 +41,8 @@ logging.getLogger("hpack").setLevel(logging.INFO)
 
 MAX_STREAMS = 100
 """Concurrent requests per connection. RFC 9113 section 6.5.2 recommends no fewer."""
+STREAM_WINDOW_BYTES = 64 * 1024 - 1
+"""HTTP/2's initial window size, in bytes."""
 CONNECTION_WINDOW_BYTES = 1024 * 1024
 """The connection-level receive window. It is replenished unconditionally, so no upload blocks another."""
 MAX_FRAMES_PER_ITERATION = 100
@@ -51,8 +61,8 @@ _KNOWN_SETTINGS = frozenset(SettingCodes)
 _TABLE_SIZE_UPDATE_FLOOD_PATTERN = re.compile(rb"(?:[\x20-\x3e]|\x3f[\x80-\xff]*[\x00-\x7f]){16}")
 # h2's validation is off: `parse_http2_headers` applies the HTTP/1.1 rules too, and an error there fails only one
 # stream.
-_H2_CONFIG = H2Configuration(
-    client_side=False, validate_inbound_headers=False, normalize_inbound_headers=False, validate_outbound_headers=False
+_H2_OPTIONS: dict[str, Any] = dict.fromkeys(
+    ("validate_inbound_headers", "normalize_inbound_headers", "validate_outbound_headers"), False
 )
 
 
@@ -80,13 +90,13 @@ class _RequestDecoder(Decoder):
         return []
 
 
-class _ResponseEncoder(Encoder):
+class _PlainEncoder(Encoder):
     """An HPACK encoder that uses neither the dynamic table nor Huffman coding.
 
-    The client controls the size of the dynamic table, and hpack's Huffman coding takes quadratic time.
+    The peer controls the size of the dynamic table, and hpack's Huffman coding takes quadratic time.
     """
 
-    header_table_size = 0  # replaces the property, through which h2 applies the client's setting
+    header_table_size = 0  # replaces the property, through which h2 applies the peer's setting
 
     def __init__(self) -> None:
         super().__init__()
@@ -97,29 +107,68 @@ class _ResponseEncoder(Encoder):
         return super().encode(headers, huffman=False)
 
 
-class Http2Session(H2Connection):
+class _Session(H2Connection):
+    """What the two ends of a connection have in common. The owner enforces the limit on concurrent streams."""
+
+    MAX_CLOSED_STREAMS = 256  # the default takes megabytes per connection
+
+    def __init__(self, *, client_side: bool) -> None:
+        super().__init__(H2Configuration(client_side=client_side, **_H2_OPTIONS))
+        self.encoder = _PlainEncoder()
+        self._prune_at_count = 0
+
+    def _open_streams(self, remainder: int) -> int:
+        """Drop the closed streams from time to time. h2 would visit all streams whenever one is opened."""
+        if len(self.streams) >= self._prune_at_count:
+            self._prune_at_count = 2 * super()._open_streams(remainder)
+        return 0
+
+    def replenish_connection_window(self) -> None:
+        consumed_window_bytes = CONNECTION_WINDOW_BYTES - self.inbound_flow_control_window
+        if consumed_window_bytes >= CONNECTION_WINDOW_BYTES // 4:
+            self.increment_flow_control_window(consumed_window_bytes)
+
+    def get_receive_window(self, stream_id: int) -> int:
+        """Return how many bytes the peer may still send on the stream, regardless of the connection's window."""
+        return self.streams[stream_id].inbound_flow_control_window
+
+
+class ClientSession(_Session):
+    """The protocol state of one connection to a trusted server, without I/O."""
+
+    def __init__(self) -> None:
+        super().__init__(client_side=True)
+        self.local_settings = Settings(client=True, initial_values={SettingCodes.ENABLE_PUSH: 0})
+        self.decoder.max_header_list_size = CONNECTION_WINDOW_BYTES  # the owner's lower limit fails only one stream
+        self.initiate_connection()
+
+    def _receive_goaway_frame(self, frame: GoAwayFrame) -> tuple[list[Any], list[Event]]:
+        """Let the open streams finish. h2 would reject every frame that follows."""
+        event = ConnectionTerminated()
+        event.last_stream_id = frame.last_stream_id
+        return [], [event]
+
+
+class ServerSession(_Session):
     """The protocol state of one server connection, without I/O.
 
     Use `feed`, `read_events` and `take_output` instead of `receive_data` and `data_to_send`.
 
     Args:
         max_header_bytes: The advertised size limit for a request's headers, in bytes. Twice that size closes the connection.
+        max_streams: The advertised limit on concurrent requests.
+        flood_budget: The maximum burst of useless frames.
     """
-
-    MAX_CLOSED_STREAMS = 256  # the default takes megabytes per connection
 
     decoder: _RequestDecoder
 
-    def __init__(self, max_header_bytes: int) -> None:
-        super().__init__(_H2_CONFIG)
-        self.encoder, self.decoder = _ResponseEncoder(), _RequestDecoder(2 * max_header_bytes)
-        limits = {SettingCodes.MAX_CONCURRENT_STREAMS: MAX_STREAMS, SettingCodes.MAX_HEADER_LIST_SIZE: max_header_bytes}
+    def __init__(self, max_header_bytes: int, max_streams: int, flood_budget: float) -> None:
+        super().__init__(client_side=False)
+        self.decoder = _RequestDecoder(2 * max_header_bytes)
+        limits = {SettingCodes.MAX_CONCURRENT_STREAMS: max_streams, SettingCodes.MAX_HEADER_LIST_SIZE: max_header_bytes}
         self.local_settings = Settings(client=False, initial_values=limits)
         self.initiate_connection()
-        # The caller rejects excess streams. h2 would close the connection, even if the client has not received the
-        # limit yet.
-        del self.local_settings[SettingCodes.MAX_CONCURRENT_STREAMS]
-        self._replenish_connection_window()
+        self.replenish_connection_window()
         self.has_unprocessed_input = False
         """Whether the input buffer may still contain complete frames that have not been processed."""
         self.partial_frame_started_at = 0.0
@@ -128,7 +177,7 @@ class Http2Session(H2Connection):
         self._output = b""
         self._awaits_preface = True
         self._partial_header_block_bytes = 0  # size of the incomplete header block, which h2 buffers
-        self._remaining_flood_budget = FLOOD_BUDGET
+        self._flood_budget = self._remaining_flood_budget = flood_budget
         self._flood_exempt_frame_count = (
             0  # WINDOW_UPDATE or PING frames exempt from the flood budget, earned by receiving data
         )
@@ -217,7 +266,7 @@ class Http2Session(H2Connection):
         elif not self._partial_header_block_bytes and not (events and _is_request_event(events[0])):
             self.charge_flood_budget(1 if frame_type == _DATA else 1 + size // 64)
         if frame_type == _DATA:
-            self._replenish_connection_window()
+            self.replenish_connection_window()
         yield from events
 
     def _pass_to_h2(self, frame: bytearray) -> list[Event]:
@@ -236,11 +285,6 @@ class Http2Session(H2Connection):
                     del self.remote_settings[code]
         self.decoder.headers = []
         return events
-
-    def _replenish_connection_window(self) -> None:
-        consumed_window_bytes = CONNECTION_WINDOW_BYTES - self.inbound_flow_control_window
-        if consumed_window_bytes >= CONNECTION_WINDOW_BYTES // 4:
-            self.increment_flow_control_window(consumed_window_bytes)
 
     @property
     def buffered_bytes(self) -> int:
@@ -272,7 +316,7 @@ class Http2Session(H2Connection):
         self._remaining_flood_budget -= frame_count
 
     def refill_flood_budget(self, frame_count: int) -> None:
-        self._remaining_flood_budget = min(FLOOD_BUDGET, self._remaining_flood_budget + frame_count)
+        self._remaining_flood_budget = min(self._flood_budget, self._remaining_flood_budget + frame_count)
 
     def send_body(self, stream_id: int, data: bytes | memoryview, *, end_stream: bool) -> None:
         """Send one DATA frame.
@@ -288,10 +332,6 @@ class Http2Session(H2Connection):
         if not (kibibytes or end_stream) and self.local_flow_control_window(stream_id):
             kibibytes = 1
         self._flood_exempt_frame_count += 2 * kibibytes
-
-    def get_receive_window(self, stream_id: int) -> int:
-        """Return how many bytes the client may still send on the stream, regardless of the connection's window."""
-        return self.streams[stream_id].inbound_flow_control_window
 
     def send_stream_error(self, stream_id: int) -> None:
         """Reset the stream with PROTOCOL_ERROR, even if a complete response has already closed it.

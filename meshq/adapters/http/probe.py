@@ -8,7 +8,9 @@ from typing import NamedTuple
 from meshq.adapters.http.address import LOCALHOST, HttpAddress
 from meshq.adapters.http.client import Client
 from meshq.aio.tasks import resolve_future
+from meshq.core.grpc import CONTENT_TYPE, HEALTH_PATH, MESSAGE_PREFIX_BYTES, Status
 from meshq.core.http import HttpRequest, HttpResponse, RequestFailure
+from meshq.interfaces import HttpClient
 
 MAX_RESPONSE_BYTES = 1024 * 1024
 
@@ -62,6 +64,28 @@ async def probe(
     if 200 <= outcome.status < 400:
         return ProbeResult(True, outcome.status, "")
     return ProbeResult(False, outcome.status, f"GET {path} returned {outcome.status}")
+
+
+async def probe_grpc(client: HttpClient, service: str, timeout: float, token: str = "") -> ProbeResult:
+    """Check that the app reports `service` as SERVING, as the kubelet does. "" means the whole server.
+
+    The two messages of grpc/health/v1/health.proto have one field each, so they need no protobuf library.
+    """
+    name, future = service.encode(), asyncio.get_running_loop().create_future()
+    length = bytes([len(name)] if len(name) < 128 else [len(name) % 128 + 128, len(name) // 128])  # a varint
+    message = b"\x0a" + length + name
+    headers = [CONTENT_TYPE, *([(b"meshq-app-token", token.encode())] if token else [])]
+    request = HttpRequest(b"POST", HEALTH_PATH.encode(), headers, len(message).to_bytes(MESSAGE_PREFIX_BYTES) + message)
+    client.request(request, timeout, partial(resolve_future, future))
+    outcome: HttpResponse | RequestFailure = await future
+    if isinstance(outcome, RequestFailure):
+        return ProbeResult(False, None, f"gRPC health check: {outcome.detail}")
+    if (status := outcome.grpc_status) is not Status.OK:
+        return ProbeResult(
+            False, None, f"the gRPC health check returned {outcome.status if status is None else status.name}"
+        )
+    is_serving = outcome.body[MESSAGE_PREFIX_BYTES:].startswith(b"\x08\x01")
+    return ProbeResult(is_serving, None, "" if is_serving else "the gRPC health check did not report SERVING")
 
 
 async def send_request(

@@ -57,7 +57,7 @@ def encode_head(
 
     The arguments are those of `encode_response`. `framing` is `CHUNKED_FRAMING`, `WEBSOCKET_FRAMING` or empty.
     """
-    status, headers, _, _ = response
+    status, headers = response.status, response.headers
     if not 200 <= status <= 999 and framing is not WEBSOCKET_FRAMING:
         return None
     lines = [_STATUS_LINES.get(status) or b"HTTP/1.1 %d " % status]

@@ -3,8 +3,8 @@
 The server is callback-based: ordinary requests have no tasks or timers. Instead, a sweep checks the timeouts of all connections
 once a second.
 
-Related modules: acceptor.py (TLS and PROXY handshakes), http1.py and http2.py (client connections; only the gateway
-enables HTTP/2), request_reader.py (incremental parsing), request.py (the strict grammar) and response.py (serialising).
+Related modules: acceptor.py (TLS and PROXY handshakes), http1.py and http2.py (client connections),
+request_reader.py (incremental parsing), request.py (the strict grammar) and response.py (serialising).
 """
 
 import asyncio

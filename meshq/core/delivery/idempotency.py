@@ -256,7 +256,9 @@ def encode_stored_response(
     credentials_digest: str, message_id: str, response: HttpResponse, served_by: str, attempt: int
 ) -> bytes:
     """Encode the response to message `message_id` for the store, tagged with the credentials that may read it."""
-    record = Response(message_id, response.status, response.headers, response.body, served_by, attempt)
+    record = Response(
+        message_id, response.status, response.headers, response.body, served_by, attempt, trailers=response.trailers
+    )
     return credentials_digest.encode() + encode_response(record)
 
 

@@ -188,9 +188,10 @@ class Journal:
     ) -> None:
         decision_type = type(decision)
         if isinstance(outcome, HttpResponse):
-            code: int | str | None = outcome.status
+            status = outcome.effective_status
+            code: int | str | None = status
             is_deferral = isinstance(decision, RetryAfterDelay) and decision.is_deferral
-            has_failed = (outcome.status >= 400 and not is_deferral) or decision_type is SendToDeadLetters
+            has_failed = (status >= 400 and not is_deferral) or decision_type is SendToDeadLetters
             entries = self._failed_attempts if has_failed else self._successful_attempts
         else:
             code = None if outcome is None else outcome.kind.label
@@ -304,7 +305,7 @@ def _stream_as_json(entry: tuple[str, str, StreamSummary], to_mesh_ms: MeshTimeC
         "seconds": round(summary.ended_at - summary.started_at, 6),
         "topic": topic,
         "outcome": summary.outcome.value,
-        "detail": summary.error,
+        "detail": summary.error or ("" if summary.grpc_status is None else summary.grpc_status.name),
         "requestBytes": summary.request_bytes,
         "responseBytes": summary.response_bytes,
     }

@@ -16,6 +16,7 @@ from typing import NamedTuple
 from urllib.parse import unquote_to_bytes
 
 from meshq.core.errors import Code, as_problem_error, problem_error
+from meshq.core.grpc import GRPC, parse_timeout_ms
 from meshq.core.http import (
     MAX_METHOD_LENGTH,
     Headers,
@@ -84,6 +85,8 @@ class Call(NamedTuple):
     """Whether the response may have a `stream`. Only such a call is cancelled when its client disconnects."""
     client: str = ""
     """At the gateway, the client's address, for session affinity."""
+    protocol: str = ""
+    """The request's `HttpRequest.protocol`."""
 
     @property
     def idempotency_key(self) -> bytes | None:
@@ -95,7 +98,7 @@ def without_headers_and_body(call: Call) -> Call:
     """Return a copy without headers and buffered body, to free their memory once the message has been encoded."""
     return Call(
         call.address, call.method, call.target, _NO_HEADERS, None, None, None, call.route, call.key, call.priority,
-        call.durable, b"", False, False, call.stream, call.accepts_stream,
+        call.durable, b"", False, False, call.stream, call.accepts_stream, "", call.protocol,
     )  # fmt: skip
 
 
@@ -111,7 +114,8 @@ def as_response(message: Response | ErrorReply, method: str) -> HttpResponse:
         headers = filter_response_headers(
             message.headers, keep_content_length=method == "HEAD" or message.status == 304
         )
-        response = HttpResponse(message.status, headers, message.body)
+        trailers = filter_response_headers(list(message.trailers), False) if message.trailers else ()
+        response = HttpResponse(message.status, headers, message.body, None, trailers)
         response.headers.append((b"Meshq-Attempt", b"%d" % message.attempt))
     if message.served_by:
         response.headers.append((b"Meshq-Served-By", split_namespace(message.served_by)[0].encode()))
@@ -199,7 +203,7 @@ def parse_call(
     selector, timeout_ms, deadline_ms, key, priority = (
         _parse_call_options(control_headers) if control_headers else (None, None, None, "", None)
     )
-    return Call(
+    call = Call(
         address if selector is None else Address(address.service, selector),
         request.method.decode("ascii"),
         target,
@@ -219,7 +223,18 @@ def parse_call(
         request.stream,
         accepts_stream,
         client,
+        request.protocol,
     )
+    return _apply_grpc_options(call) if request.protocol == GRPC else call
+
+
+def _apply_grpc_options(call: Call) -> Call:
+    if call.durable is not None:
+        raise problem_error(Code.BAD_HEADER, "a gRPC call cannot be a job: remove its meshq-async or prefer metadata")
+    timeout_ms = parse_timeout_ms(call.headers)
+    if timeout_ms is None or timeout_ms > MAX_TIMEOUT_MS:  # the client and the app enforce a longer one themselves
+        return call
+    return call._replace(timeout_ms=min(timeout_ms, call.timeout_ms or timeout_ms))
 
 
 def _parse_call_options(

@@ -61,12 +61,14 @@ def parse_cause(headers: Headers) -> Cause | None:
 
 
 def describe_failure(outcome: HttpResponse | RequestFailure) -> str:
-    """Describe a failed attempt for the load report: `timeout`, `503` or `500 (KeyError at ocr.py:6)`.
+    """Describe a failed attempt for the load report: `timeout`, `503`, `UNAVAILABLE` or `500 (KeyError at ocr.py:6)`.
 
     The exception's message is left out: it may hold user data, and reading load reports needs no operator token.
     """
     if not isinstance(outcome, HttpResponse):
         return outcome.kind.label
+    if outcome.grpc_status is not None:
+        return outcome.grpc_status.name
     cause = parse_cause(outcome.headers)
     return f"{outcome.status} ({truncate_middle(cause.summary, 100)})" if cause else str(outcome.status)
 

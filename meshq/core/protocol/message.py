@@ -10,6 +10,7 @@ from typing import NamedTuple
 
 from meshq.core.blobs import BlobRef
 from meshq.core.errors import Code, Problem
+from meshq.core.grpc import GRPC
 from meshq.core.http import (
     Headers,
     get_header,
@@ -129,7 +130,14 @@ class Request(NamedTuple):
     """How many earlier attempts the app has deferred."""
     first_deferred_ms: int = 0
     captured: bool = False
-    """Whether the caller is unaware of the mesh. Its `Idempotency-Key` is for the app, and default timeouts do not apply."""
+    """Whether the caller is unaware of the mesh, so that its `Idempotency-Key` is for the app."""
+    protocol: str = ""
+    """The `HttpRequest.protocol` of a request-reply call."""
+
+    @property
+    def is_open_ended(self) -> bool:
+        """Whether only configured timeouts apply once the call has started, because nobody has chosen the defaults."""
+        return (self.captured or self.protocol == GRPC) and not self.mirrored
 
     @property
     def has_idempotency_key(self) -> bool:
@@ -186,6 +194,7 @@ class Response(NamedTuple):
     baggage: str = ""
     blob: BlobRef | None = None
     """The body of a result, if it is in the object store. `body` is then empty."""
+    trailers: Sequence[tuple[bytes, bytes]] = ()
 
 
 class ErrorReply(NamedTuple):

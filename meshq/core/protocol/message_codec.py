@@ -60,6 +60,7 @@ have the same meaning in every version.
       cn  uint  request-reply call: the caller's number for this copy; absent if there is no caller to ask
       sm  uint  request-reply call: the caller accepts stream frames; when it sent the call, mesh time in milliseconds
       cp  bool  request-reply call: it was captured transparently; default false
+      pr  word  request-reply call: `grpc`, or `h2` for another HTTP/2 request; absent for HTTP/1.1
       sb  array the body follows in stream frames. Its length (uint or nil), whether it is a WebSocket
                 tunnel (bool), and whether the client expects 100 Continue (bool)
       bl  array durable message: the body is in the object store. Its key (str), its size (uint) and its
@@ -75,6 +76,7 @@ have the same meaning in every version.
       g   str   result with a callback: the request's `tracestate`, at most MAX_TRACE_LIST_LENGTH printable characters
       a   str   result with a callback: the request's `baggage`, with the same limit
       bl  array result: as in a request
+      tr  array the trailers, in the form of h; absent if there are none
     error reply
       c   word  code, as in meshq.core.errors; an unknown one counts as `bad-gateway`
       t   str   human-readable detail
@@ -181,7 +183,7 @@ def _optional_fields(record: type[Message], **keys: str) -> list[tuple[str, int,
 _REQUEST_FIELDS = _optional_fields(
     Request, s="selector", d="deadline_ms", w="remaining_ms", n="attempt", o="selector_misses", c="verified_caller",
     x="key", z="mirrored", l="replay_ms", g="key_forwarded", u="prefix", t="crash_count", q="unversioned",
-    gk="key_generated", sm="sent_ms", cn="number", cp="captured",
+    gk="key_generated", sm="sent_ms", cn="number", cp="captured", pr="protocol",
 )  # fmt: skip
 _DURABLE_FIELDS = _optional_fields(
     Request, a="accepted_ms", v="event", b="callback", r="reply_copy_to", j="replays", y="retry_state",
@@ -244,6 +246,8 @@ def encode_response(message: Response) -> bytes:
     headers = _flatten_headers(message.headers)
     header = {"k": "r", "i": message.id, "s": message.status, "h": headers, "y": message.served_by}
     _add_optional_fields(header, message, _RESPONSE_FIELDS)
+    if message.trailers:
+        header["tr"] = _flatten_headers(list(message.trailers))
     if message.blob is not None:
         return _encode_record(header | {"bl": list(message.blob)}, b"")
     return _encode_record(header, message.body)
@@ -417,6 +421,7 @@ def _decode_request(message_id: str, fields: dict[str, Any], payload: bytes) -> 
         _decode_uint(fields["df"], "df") or 0 if accepted_ms is not None and "df" in fields else 0,
         _decode_uint(fields["dt"], "dt") or 0 if accepted_ms is not None and "dt" in fields else 0,
         "cp" in fields and _decode_flag(fields["cp"], "cp") and accepted_ms is None,
+        _decode_token(fields["pr"], "pr", 16) if accepted_ms is None and "pr" in fields else "",
     )
 
 
@@ -483,7 +488,10 @@ def _decode_response(message_id: str, fields: dict[str, Any], payload: bytes) ->
     attempt = _decode_uint(fields["n"], "n") or 1 if "n" in fields else 1
     served_by = _decode_token(get_field("y", ""), "y", 300)
     headers, blob = decode_headers(get_field("h")), _decode_blob(fields["bl"], not payload) if "bl" in fields else None
-    return Response(message_id, status, headers, payload, served_by, attempt, *_decode_result_fields(fields), blob)
+    trailers = decode_headers(fields["tr"]) if "tr" in fields else ()
+    return Response(
+        message_id, status, headers, payload, served_by, attempt, *_decode_result_fields(fields), blob, trailers
+    )
 
 
 def _decode_result_fields(fields: dict[str, Any]) -> tuple[str, bytes, str, str, str]:

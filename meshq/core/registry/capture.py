@@ -24,8 +24,8 @@ REASONS = {
     "no-pods": "it selects no pod",
     "unmeshed-pods": "it selects pods without a sidecar: if they should have one, restart them",
     "several-services": "its pods belong to several mesh services: give them the same meshq.io/service annotation",
-    "other-port": "it does not target the port to which the sidecar delivers calls (meshq.io/app-port)",
-    "not-http": "it is not known to carry HTTP/1.1 without TLS: if it does, name the port http",
+    "other-port": "it does not target a port to which the sidecar delivers calls (meshq.io/app-port or app-grpc-port)",
+    "not-http": "it is not known to carry HTTP/1.1 or gRPC without TLS: if it does, name the port http or grpc",
     "ingress-policy": "a NetworkPolicy selects its pods: to capture it, list its callers in the MeshService's route.allow",
     "unregistered": "none of its pods has registered with the mesh yet",
     "too-large": "its namespace or its pods' labels exceed meshq's size limits",
@@ -56,6 +56,8 @@ class ServicePort(NamedTuple):
     target_port: str = ""
     pod_labels: Labels = ()
     """The labels of one of its pods. With `target_port`, they stand in for the pods while there are none."""
+    is_grpc: bool | None = None
+    """If the app has separate ports for HTTP and gRPC, which of them it targets."""
 
     def selects(self, labels: Mapping[str, str]) -> bool:
         return all(labels.get(name) == value for name, value in self.selector)

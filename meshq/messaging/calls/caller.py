@@ -5,6 +5,7 @@ import math
 from collections import Counter
 from collections.abc import Awaitable
 from contextlib import suppress
+from functools import partial
 from heapq import nlargest
 from itertools import count
 from typing import NamedTuple
@@ -14,6 +15,7 @@ from meshq.core.delivery.appointments import NUMBER_BITS, ClaimDecision, Grant, 
 from meshq.core.delivery.decisions import ReleaseReason, is_safe_to_retry
 from meshq.core.diagnostics.journal import matches_id
 from meshq.core.errors import Code, Problem, ProblemError
+from meshq.core.grpc import GRPC
 from meshq.core.http import HttpResponse, get_header
 from meshq.core.names import format_topic
 from meshq.core.protocol.call import PRIORITIES, without_headers_and_body
@@ -167,7 +169,7 @@ class RequestReplyClient:
         timeout_ms = get_timeout_ms(message, now_ms)
         request = build_request(message, sender.service, now_ms, timeout_ms, next(self._numbers))
         # Nobody has chosen the default timeout for an upload of any size, or for an app that is unaware of the mesh.
-        is_timeout_extensible = (request.captured or (stream is not None and not stream.is_tunnel)) and not (
+        is_timeout_extensible = (request.is_open_ended or (stream is not None and not stream.is_tunnel)) and not (
             call.timeout_ms or route.timeout_ms or call.deadline_ms
         )
         if is_timeout_extensible:
@@ -180,7 +182,7 @@ class RequestReplyClient:
         pending_call = PendingCall(
             message.id, without_headers_and_body(call), route, destination, encode_request(request),
             now_ms + timeout_ms, timeout_ms, message.started_at, None, is_safe_to_retry(request),
-            request.number, is_timeout_extensible, restriction,
+            request.number, is_timeout_extensible, request.is_open_ended, restriction,
         )  # fmt: skip
         return self.send(pending_call)
 
@@ -220,11 +222,11 @@ class RequestReplyClient:
                     break
                 ending = await self._follow_holder(call)
                 if not isinstance(ending, ReleaseReason):
-                    self._record_outcome(call, not isinstance(ending, HttpResponse) or ending.status >= 500)
+                    self._record_outcome(call, ending if isinstance(ending, HttpResponse) else None)
                     outcome = ending
                     break
                 if ending is ReleaseReason.RETRY:
-                    self._record_outcome(call, True)
+                    self._record_outcome(call, None)
                 self._dismiss_holder(call)
                 is_queued = ending is ReleaseReason.REQUEUED
             return self._conclude(call, outcome)
@@ -479,10 +481,19 @@ class RequestReplyClient:
         target.asked_at = now if target.waiting else -math.inf
         self.inbox.send_waiting(target)
 
-    def _record_outcome(self, call: PendingCall, has_failed: bool) -> None:
-        if call.holder is not None and not call.call.key:
-            now = self._clock.monotonic()
-            self._balancer.record_outcome(call.holder, call.route.topic, call.restriction, has_failed, now)
+    def _record_outcome(self, call: PendingCall, response: HttpResponse | None) -> None:
+        holder, topic, restriction = call.holder, call.route.topic, call.restriction
+        if holder is None or call.call.key:
+            return
+        if response is not None and response.stream is not None and call.call.protocol == GRPC:
+            response.stream.add_done_callback(partial(self._record_grpc_stream, holder, topic, restriction))
+        else:
+            has_failed = response is None or response.effective_status >= 500
+            self._balancer.record_outcome(holder, topic, restriction, has_failed, self._clock.monotonic())
+
+    def _record_grpc_stream(self, holder: Target, topic: str, restriction: Restriction, body: BodyStream) -> None:
+        has_failed = body.grpc_status.http_status >= 500
+        self._balancer.record_outcome(holder, topic, restriction, has_failed, self._clock.monotonic())
 
     def _on_claim(self, call: PendingCall, claim: StreamFrame, oldest_valid_copy: int) -> bool:
         """Grant or reset a claim, and return whether its sender has been appointed."""
@@ -681,7 +692,7 @@ class RequestReplyClient:
     def _on_deadline(self, call: PendingCall) -> None:
         stream = self.inbox.streams.get(call.id)
         now, since = self._clock.monotonic(), -math.inf
-        if call.restriction.port is not None and call.holder is not None:  # the timeout limits only the wait for one
+        if call.is_open_ended and call.holder is not None:  # the timeout limits only the wait for one
             since = now
         elif stream is not None:
             body = call.call.stream  # a pause of its client is limited by the stream's idle timeout
@@ -744,7 +755,7 @@ def _explain_unknown_outcome(call: PendingCall) -> Problem:
         "it is not retried again"
         if call.is_idempotent
         else "it is not retried, because the app might handle it twice"
-        + ("" if call.restriction.port else " (send an Idempotency-Key to allow retries)")
+        + ("" if call.is_open_ended else " (send an Idempotency-Key to allow retries)")
     )
     return Problem(
         Code.BAD_GATEWAY,

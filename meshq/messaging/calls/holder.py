@@ -61,7 +61,7 @@ class Hold:
     on_reset: Callable[[], None]
     """Called if the caller stops waiting before the response has begun."""
     stream: Stream | None = None
-    is_captured: bool = False
+    is_open_ended: bool = False
 
 
 class _Claim(NamedTuple):
@@ -229,7 +229,7 @@ class Holder:
         if hold.stream is None:
             _, call_id, number = hold.key
             hold.stream = self.streams.open(call_id, self._get_address(number), (REPLIES_EXCHANGE, hold.reply_to))
-            hold.stream.is_captured = hold.is_captured
+            hold.stream.is_open_ended = hold.is_open_ended
             hold.stream.on_close = lambda _: hold.on_reset()
         return hold.stream
 

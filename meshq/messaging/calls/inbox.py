@@ -203,7 +203,7 @@ class Inbox:
             return
         peer = CALLS_EXCHANGE, inbox_routing_key(service, inbox)
         stream = self.streams[call.id] = self.endpoint.open(call.id, frame.address, peer)
-        stream.is_captured = call.restriction.port is not None
+        stream.is_open_ended = call.is_open_ended
         stream.on_head = partial(self._on_head, stream, body)
         stream.on_close = partial(self._on_close, call.id, call.route.topic)
         if body is not None and not body.is_tunnel:

@@ -67,7 +67,9 @@ class PendingCall:
     number: int = 0
     """The `Request.number` in `encoded_message`."""
     is_timeout_extensible: bool = False
-    """Whether the timeout restarts whenever the request's upload makes progress, or while a captured call runs."""
+    """Whether the timeout restarts whenever the request's upload makes progress, or while an open-ended call runs."""
+    is_open_ended: bool = False
+    """The `Request.is_open_ended` in `encoded_message`."""
     restriction: Restriction = UNRESTRICTED
     holder: Target | None = None
     grant: Grant | None = None

@@ -15,6 +15,7 @@ from enum import Enum, auto
 from meshq.aio.tasks import call_logging_errors, noop
 from meshq.core.delivery.timeouts import DEFAULT_IDLE_TIMEOUT_SECONDS
 from meshq.core.errors import Problem
+from meshq.core.grpc import find_status
 from meshq.core.http import filter_response_headers
 from meshq.core.protocol.message import FrameType, StreamAddress, StreamFrame
 from meshq.core.protocol.message_codec import MAX_FRAME_ERROR_LENGTH, encode_frame
@@ -83,7 +84,7 @@ class Stream:
         self.id, self.address, self.peer = call_id, address, peer
         self.on_head: Callable[[StreamFrame], None] = noop
         self.on_close: Callable[[str], None] = noop
-        self.is_closed = self.has_head = self.is_captured = False
+        self.is_closed = self.has_head = self.is_open_ended = False
         self.last_progress_at = self._opened_at = endpoint.clock.monotonic()
         self._endpoint = endpoint
         self._ticks_since_received = self._ticks_since_sent = self._ticks_since_acked = 0
@@ -344,7 +345,7 @@ class Stream:
         self._ticks_since_received += 1
         self._ticks_since_sent += 1
         self._ticks_since_acked = self._ticks_since_acked + 1 if self._unacked_frames else 0
-        idle_timeout = self._endpoint.idle_timeout or (math.inf if self.is_captured else DEFAULT_IDLE_TIMEOUT_SECONDS)
+        idle_timeout = self._endpoint.idle_timeout or (math.inf if self.is_open_ended else DEFAULT_IDLE_TIMEOUT_SECONDS)
         awaits_data = self.has_head or (self._incoming_body is not None and self._incoming_body.is_starved)
         if self._ticks_since_received > PEER_TIMEOUT_TICKS:
             self.time_out(f"the other sidecar has been silent for {PEER_TIMEOUT_TICKS * TICK_SECONDS:g} s")
@@ -366,7 +367,8 @@ class Stream:
         response, sizes = (incoming, (sent, received)) if self._endpoint.is_caller else (outgoing, (received, sent))
         error = (response.error if response else "") or ("" if reason == CALLER_GONE else reason)
         outcome = StreamOutcome.ABORTED if error else StreamOutcome.CANCELLED if reason else StreamOutcome.COMPLETED
-        return StreamSummary(outcome, error, self._opened_at, self._endpoint.clock.monotonic(), *sizes)
+        grpc_status = find_status(response.trailers) if response else None
+        return StreamSummary(outcome, error, self._opened_at, self._endpoint.clock.monotonic(), *sizes, grpc_status)
 
     def _close(self, reason: str) -> None:
         if self.is_closed:

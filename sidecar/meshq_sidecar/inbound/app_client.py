@@ -61,24 +61,24 @@ class AppClient:
     """Sends messages to the local app as HTTP requests.
 
     Args:
-        client: Transport to the app.
+        select_client: Returns the transport to the app for a `Request.protocol`.
         clock: Clock used to time requests.
         settings: Provides MESHQ_APP_TOKEN and MESHQ_APP_HOST.
         admission: Provides the timeouts, the memory budget and the number of requests in flight.
-        on_connection_refused: Triggers a health check.
+        on_connection_refused: Receives the request's protocol, and returns the seconds to wait before it is requeued.
         on_unversioned_call: Receives the topic of each request whose caller did not specify a version.
     """
 
     def __init__(
         self,
-        client: HttpClient,
+        select_client: Callable[[str], HttpClient],
         clock: Clock,
         settings: Settings,
         admission: Admission,
-        on_connection_refused: Callable[[], None],
+        on_connection_refused: Callable[[str], float],
         on_unversioned_call: Callable[[str], None],
     ) -> None:
-        self._client = client
+        self._select_client = select_client
         self._clock = clock
         self._slots = admission.slots
         self._budget = admission.memory.budget
@@ -148,12 +148,18 @@ class AppClient:
         target = request.target if source.path is None else source.path
         if source.path is not None and source.path.startswith(_EVENTS_PATH):
             headers.append((b"Meshq-Event", b"1"))  # lets the SDK distinguish events from calls to the same path
-        idle_timeout = MAX_APP_TIMEOUT_SECONDS if request.captured else None  # the call's stream has any configured one
+        idle_timeout = (
+            MAX_APP_TIMEOUT_SECONDS if request.is_open_ended else None
+        )  # the call's stream has any configured one
         method = request.method.encode()
-        http_request = HttpRequest(method, target, headers, request.body, stream, accepts_stream, idle_timeout)
+        http_request = HttpRequest(
+            method, target, headers, request.body, stream, accepts_stream, idle_timeout, request.protocol
+        )
         timeout = source.get_timeout(request, self.timeouts)
         app_request = _AppRequest(request, on_done)
-        cancel = self._client.request(http_request, timeout, partial(self._on_outcome, app_request))
+        cancel = self._select_client(request.protocol).request(
+            http_request, timeout, partial(self._on_outcome, app_request)
+        )
         return partial(self._cancel, app_request, cancel)
 
     def _cancel(self, app_request: _AppRequest, cancel: Callable[[], None]) -> None:
@@ -175,8 +181,11 @@ class AppClient:
             if (now := self._clock.monotonic()) - self.last_crash.started_at >= CRASH_WINDOW_SECONDS:
                 self.last_crash = AppCrash(now, self._slots.in_flight)
             self.last_crash.reset_count += 1
-        elif outcome.kind is FailureKind.CONNECTION_REFUSED:
-            self._on_connection_refused()
+        elif outcome.kind is FailureKind.CONNECTION_REFUSED and (
+            delay := self._on_connection_refused(request.protocol)
+        ):
+            asyncio.get_running_loop().call_later(delay, app_request.on_done, outcome)
+            return
         app_request.on_done(outcome)
 
     def _build_headers(self, request: Request, source: QueueSource, sender: SenderIdentity) -> Headers:

@@ -62,6 +62,10 @@ class InboundContext:
             return sender._replace(accepts_replies=False)
         return sender
 
+    def add_open_streams(self, topic: str, count: int) -> None:
+        self.counters.add_open_streams(topic, count, self.clock.monotonic())
+        self.admission.add_open_streams(count)
+
     def get_remaining_ms(self, request: Request, received_at: float) -> int | None:
         """Return the time until the deadline of a request that arrived at `received_at` (monotonic seconds)."""
         waited_ms = int((self.clock.monotonic() - received_at) * 1000)

@@ -205,7 +205,7 @@ class IdempotencyGuard:
         Returns:
             A future for the first write attempt. If the store is unavailable, the write is retried in the background.
         """
-        status = outcome.status
+        status = outcome.effective_status if isinstance(outcome, HttpResponse) else outcome.status
         if status is None or not completes_key(status, durable=token.is_durable):
             return self.release(token, get_retry_state(outcome) if isinstance(outcome, HttpResponse) else "")
         encoded_response = b""
@@ -288,10 +288,8 @@ class IdempotencyGuard:
                 "this idempotency key was processed, "
                 "but the stored response belongs to other credentials (Authorization, Cookie)"
             )
-        return StoredResponse(
-            HttpResponse(original_response.status, original_response.headers, original_response.body),
-            original_response.served_by,
-        )
+        _, status, headers, body, served_by, *_ = original_response
+        return StoredResponse(HttpResponse(status, headers, body, None, original_response.trailers), served_by)
 
     async def _renew_loop(self) -> None:
         try:

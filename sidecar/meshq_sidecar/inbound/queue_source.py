@@ -52,7 +52,7 @@ class QueueSource(NamedTuple):
 
     def get_timeout(self, request: Request, timeouts: AppTimeouts) -> float:
         """Return the time that the app has for a message, in seconds."""
-        if request.captured:
+        if request.is_open_ended:
             return timeouts.find(request.target, MAX_APP_TIMEOUT_SECONDS)
         timeout = self.timeout or timeouts.find(self.path or request.target)
         return timeout if request.accepted_ms is not None else min(timeout, MAX_CALL_TIMEOUT_SECONDS)

@@ -16,6 +16,7 @@ from meshq.core.delivery.decisions import (
 )
 from meshq.core.diagnostics.journal import get_sent_ms
 from meshq.core.errors import Problem
+from meshq.core.grpc import GRPC, find_status
 from meshq.core.http import FailureKind, HttpResponse, RequestFailure
 from meshq.core.protocol.cause import describe_failure
 from meshq.core.protocol.message import Request
@@ -69,8 +70,12 @@ class Telemetry:
             self._journal.record_attempt(request, topic, received_at, started_at, now, outcome, decision)
             self._record_golden_metrics(record, now)
         if outcome is not None:
-            code = str(outcome.status) if isinstance(outcome, HttpResponse) else outcome.kind.label
-            self._metrics.record_handled(request.event or topic, code, seconds)
+            if isinstance(outcome, RequestFailure):
+                self._metrics.record_handled(request.event or topic, outcome.kind.label, seconds)
+            elif outcome.stream is not None and request.protocol == GRPC:
+                outcome.stream.add_done_callback(partial(self._count_grpc_stream, topic, seconds))
+            else:
+                self._metrics.record_handled(request.event or topic, str(outcome.effective_status), seconds)
             if isinstance(outcome, HttpResponse) or outcome.kind is not FailureKind.CONNECTION_REFUSED:
                 self._counters.record_duration(topic, seconds)
             if self._tracer is not None:
@@ -79,6 +84,9 @@ class Telemetry:
             self._journal.record_event(request.id, now, "repeated", topic, f"{served_by} had already responded")
         if decision is not outcome and not isinstance(decision, Completion):
             self._record_failure(record, now)
+
+    def _count_grpc_stream(self, topic: str, seconds: float, body: BodyStream) -> None:
+        self._metrics.record_handled(topic, str(body.grpc_status.http_status), seconds)
 
     def _record_failure(self, record: AttemptRecord, now: float) -> None:
         request, topic, outcome, decision = record.request, record.source.topic, record.outcome, record.decision
@@ -118,8 +126,8 @@ class Telemetry:
     def _record_golden_metrics(self, record: AttemptRecord, now: float) -> None:
         """Count the attempt for `meshq stat`.
 
-        A request-reply call fails if it gets no response, a 5xx status or a truncated stream. A durable message fails
-        if it is retried or dead-lettered. A deferral is not counted.
+        A request-reply call fails if it gets no response, a 5xx status or its gRPC equivalent, or a truncated stream.
+        A durable message fails if it is retried or dead-lettered. A deferral is not counted.
         """
         _, request, source, sender, received_at, _, seconds, outcome, decision, _, _ = record
         result = decision.response if isinstance(decision, Completion) else decision
@@ -128,7 +136,7 @@ class Telemetry:
         if has_timed_out and outcome is not None:
             failure = ""  # only the processing time is recorded
         elif isinstance(result, HttpResponse):
-            failure = describe_failure(result) if result.status >= _SERVER_ERROR else ""
+            failure = describe_failure(result) if result.effective_status >= _SERVER_ERROR else ""
             if not (failure or is_durable):
                 stream = result.stream  # whether the call succeeds is known only when its stream ends
         elif _is_excused(record) or (isinstance(decision, RetryAfterDelay) and decision.is_deferral):
@@ -167,6 +175,9 @@ class Telemetry:
         if body.outcome is StreamOutcome.ABORTED and not (upload is not None and upload.error):
             stats.failures += 1
             stats.last_failure = "stream-aborted"
+        elif (status := find_status(body.trailers)) is not None and status.http_status >= _SERVER_ERROR:
+            stats.failures += 1
+            stats.last_failure = status.name
 
 
 def _is_excused(record: AttemptRecord) -> bool:

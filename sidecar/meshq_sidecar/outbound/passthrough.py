@@ -9,8 +9,10 @@ sidecar never connects to this machine or to a cloud metadata service.
 
 import asyncio
 import socket
-from collections.abc import Callable
+from functools import partial
 
+from meshq.adapters.http.client import Client
+from meshq.adapters.http.lazy_http2 import create_http2_client
 from meshq.aio.tasks import BackgroundTasks
 from meshq.core.delivery.timeouts import MAX_APP_TIMEOUT_SECONDS
 from meshq.core.errors import Code, Problem
@@ -22,7 +24,8 @@ from meshq.core.http import (
     split_headers,
 )
 from meshq.core.ip import is_forbidden_address
-from meshq.interfaces import HttpClient, HttpExchange
+from meshq.interfaces import HttpExchange
+from meshq.settings import Settings
 from meshq.web.client_pool import ClientPool
 
 REQUEST_TIMEOUT_SECONDS = 60.0
@@ -31,10 +34,21 @@ MAX_CLIENTS = 64
 
 
 class PassthroughProxy:
-    """A forward proxy for hosts outside the mesh. `create_client` creates an HTTP client for an IP address and port."""
+    """A forward proxy for hosts outside the mesh. A request keeps its HTTP version."""
 
-    def __init__(self, create_client: Callable[[str, int], HttpClient]) -> None:
+    def __init__(self, settings: Settings) -> None:
+        max_body, max_header = settings.max_body, settings.max_header
+        create_client = partial(
+            Client,
+            max_response=max_body,
+            max_header=max_header,
+            stream_idle_timeout=settings.stream_idle_seconds,
+            is_local=False,
+        )
         self._pool = ClientPool(create_client, MAX_CLIENTS)
+        self._http2_pool = ClientPool(
+            partial(create_http2_client, max_response=max_body, max_header=max_header), MAX_CLIENTS
+        )
         self._tasks = BackgroundTasks()
 
     def forward(self, exchange: HttpExchange, host: str, port: int, target: bytes) -> None:
@@ -47,6 +61,7 @@ class PassthroughProxy:
     async def close(self) -> None:
         await self._tasks.close()
         await self._pool.close()
+        await self._http2_pool.close()
 
     async def _forward(self, exchange: HttpExchange, host: str, port: int, target: bytes) -> None:
         ip = await _resolve(host, port)
@@ -63,7 +78,8 @@ class PassthroughProxy:
         def on_outcome(outcome: HttpResponse | RequestFailure) -> None:
             _respond(exchange, _to_response(outcome, host))
 
-        exchange.on_disconnect(self._pool.request(address, upstream_request, timeout, on_outcome))
+        pool = self._http2_pool if request.protocol else self._pool
+        exchange.on_disconnect(pool.request(address, upstream_request, timeout, on_outcome))
 
 
 def _respond(exchange: HttpExchange, response: HttpResponse) -> None:

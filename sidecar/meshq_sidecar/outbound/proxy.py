@@ -11,6 +11,7 @@ from typing import NamedTuple
 from urllib.parse import SplitResult, urlsplit
 
 from meshq.core.errors import Code, as_problem_error, problem_error
+from meshq.core.grpc import GRPC
 from meshq.core.hosts import (
     HostKind,
     classify_host,
@@ -211,6 +212,9 @@ class OutboundProxy:
         if target.startswith(PATH_PREFIX):
             address, path, prefix = split_path(target)
             self._call(exchange, parsed_headers, address, path, BY_PATH, prefix)
+        elif exchange.request.protocol == GRPC:
+            detail = f"set the channel's authority to <service>.{self._domain}, or connect to a port of MESHQ_INTERCEPT"
+            raise problem_error(Code.BAD_ADDRESS, f"the gRPC call names no service: {detail}")
         else:
             deadline_ms = parse_deadline_header(parsed_headers.control_headers)
             if deadline_ms is not None and self._is_propagated_deadline(deadline_ms):

@@ -81,7 +81,7 @@ def from_json(data: dict[str, Any]) -> bytes:
 
 
 def _without_defaults(fields: dict[str, Any], **defaults: object) -> dict[str, Any]:
-    return {name: value for name, value in fields.items() if name not in defaults or value is not defaults[name]}
+    return {name: value for name, value in fields.items() if name not in defaults or value != defaults[name]}
 
 
 def _message_as_json(message: HttpRequest | HttpResponse, frame: list[Any]) -> dict[str, Any]:
@@ -89,7 +89,7 @@ def _message_as_json(message: HttpRequest | HttpResponse, frame: list[Any]) -> d
     if (stream := message.stream) is not None:
         options = {"length": stream.length, "tunnel": stream.is_tunnel, "continue": stream.expects_continue}
         data["stream"] = {"id": frames.get_stream_id(frame), **options}
-    return _without_defaults(data, stream=None, accepts_stream=False, idle_timeout=None)
+    return _without_defaults(data, stream=None, accepts_stream=False, idle_timeout=None, protocol="", trailers=[])
 
 
 def _get_stream_id(data: dict[str, Any]) -> int:

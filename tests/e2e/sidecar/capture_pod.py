@@ -86,7 +86,7 @@ def start_cluster_network(stack: ExitStack) -> list[str]:
 
 def detect_direct_traffic(enter: list[str]) -> list[bool]:
     """Return what is detected after the sidecar's calls, a host's probes of both containers, and another's connection."""
-    traffic = DirectTraffic(8080, 3701)
+    traffic = DirectTraffic([8080], 3701)
 
     def connect(source: str, port: int, then: str) -> bool:
         code = f"import socket; s = socket.create_connection(('{POD_IP}', {port}), None, ('{source}', 0)); {then}"

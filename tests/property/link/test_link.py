@@ -32,9 +32,17 @@ TARGET = st.text(st.characters(min_codepoint=0x21, max_codepoint=0x7E, exclude_c
 )
 METHOD = st.sampled_from([b"GET", b"POST", b"PURGE", b"m-search"])
 REQUEST = st.builds(
-    HttpRequest, METHOD, TARGET, HEADERS, st.none() | st.binary(max_size=50), st.none(), st.booleans(), st.none()
+    HttpRequest,
+    METHOD,
+    TARGET,
+    HEADERS,
+    st.none() | st.binary(max_size=50),
+    st.none(),
+    st.booleans(),
+    st.none(),
+    st.just(""),
 )
-RESPONSE = st.builds(HttpResponse, st.integers(200, 999), HEADERS, st.binary(max_size=50), st.none())
+RESPONSE = st.builds(HttpResponse, st.integers(200, 999), HEADERS, st.binary(max_size=50), st.none(), st.just(()))
 FAILED = st.builds(
     RequestFailure, st.sampled_from(FailureKind), st.text(max_size=20), st.none() | st.integers(200, 999), st.just(1)
 )

@@ -60,6 +60,10 @@ def build(
         (service({"name": ""}), [pod(readinessProbe={"httpGet": {"port": 9898}})], ""),
         (service({"name": ""}), [pod(metadata={"annotations": {"meshq.io/app-port": "9898"}})], ""),
         (service(), [pod(), pod("", metadata={"deletionTimestamp": "2026-01-01T00:00:00Z"})], ""),
+        (service({"name": "grpc"}), [pod()], ""),
+        (service({"name": "", "port": 80}), [pod(readinessProbe={"grpc": {"port": 9898}})], ""),
+        (service({"name": "grpc", "appProtocol": "kubernetes.io/h2c"}), [pod()], ""),
+        (service({"name": "grpc-tls"}), [pod()], "not-http"),
         (service({"name": ""}), [pod()], "not-http"),
         (service({"name": "tcp-admin", "targetPort": 8080}), [pod(port=8080)], "not-http"),
         (service({"appProtocol": "kubernetes.io/h2c"}), [pod()], "not-http"),
@@ -86,6 +90,18 @@ def build(
 )
 def test_port_is_captured_only_if_the_mesh_can_carry_it(kube_service: Object, pods: list[Object], reason: str) -> None:
     assert [port.reason for port in build(kube_service, pods).ports] == [reason]
+
+
+@pytest.mark.parametrize(("target_port", "is_grpc"), [(9898, False), (9999, True)])
+def test_table_tells_the_http_port_from_a_separate_grpc_port_even_without_pods(target_port: int, is_grpc: bool) -> None:
+    target, both = (
+        service({"name": "", "port": 80, "targetPort": target_port}),
+        pod(readinessProbe={"grpc": {"port": 9999}}),
+    )
+    both["spec"]["initContainers"][0]["env"].append({"name": "MESHQ_APP_GRPC_PORT", "value": "9999"})
+    table = build(target, [both])
+    assert [(port.reason, port.is_grpc, port.unready) for port in table.ports] == [("", is_grpc, ())]
+    assert build(target, [], previous=table).ports == table.ports
 
 
 @pytest.mark.parametrize("has_pods", [True, False])

@@ -104,13 +104,15 @@ DETECTION_CASES: dict[str, tuple[list[dict[str, Any]], str, str | None, str]] = 
         "b", "81", "",
     ),
     "two unknown ports": ([deployment({"a": 81, "b": 82})], "orders", "81", "not to port 82 (b)"),
-    "gRPC beside HTTP": ([deployment({"grpc": 81, "api": 82})], "orders", "82", "port 81 (grpc) uses gRPC"),
-    "gRPC, confirmed": (
-        [deployment({"grpc": 81, "api": 82}, annotations={"meshq.io/app-port": "82"})], "orders", "82", "",
+    "TLS beside HTTP": ([deployment({"grpcs": 81, "api": 82})], "orders", "82", "port 81 (grpcs) uses TLS"),
+    "TLS, confirmed": (
+        [deployment({"tls": 81, "api": 82}, annotations={"meshq.io/app-port": "82"})], "orders", "82", "",
     ),
-    "gRPC server that opts in": (
-        [deployment({"grpc": 81}, LABELS | {"meshq.io/inject": "enabled"})], "orders", None, "uses gRPC",
+    "TLS server that opts in": (
+        [deployment({"tls": 81}, LABELS | {"meshq.io/inject": "enabled"})], "orders", None, "uses TLS",
     ),
+    "a second Service for gRPC": ([deployment({"http": 81, "grpc": 82}), service("a", 82), service("b", 81)], "b", "81", ""),
+    "two gRPC ports": ([deployment({"http": 81, "grpc-a": 82, "grpc-b": 83})], "orders", "81", "app-grpc-port"),
 }  # fmt: skip
 
 
@@ -121,6 +123,31 @@ def test_service_name_and_port_are_detected(
     injected, (_, *warnings) = run_inject(*objects)
     assert get_settings(injected, "SERVICE", "APP_PORT") == (name, port)
     assert [warning in message for message in warnings] == [True] * bool(warning)
+
+
+BOTH_PORTS = {"grpc": 81, "http": 82}
+HEALTH = "/grpc.health.v1.Health/Check"
+
+
+@pytest.mark.parametrize(
+    ("objects", "expected"),
+    [
+        ([deployment({"grpc": 81})], ("81", None, None)),
+        ([deployment(readinessProbe={"grpc": {"port": 8080}})], ("8080", None, HEALTH)),
+        ([deployment({"grpc": 81}), service("a", 81, app_protocol="kubernetes.io/h2c")], ("81", None, None)),
+        (
+            [deployment(BOTH_PORTS, readinessProbe={"grpc": {"port": 81, "service": "a b"}})],
+            ("82", "81", f"{HEALTH}?service=a%20b"),
+        ),
+        ([deployment(BOTH_PORTS, readinessProbe={"httpGet": {"port": 82, "path": "/up"}})], ("82", "81", "/up")),
+        ([deployment(BOTH_PORTS), service("a", 82), service("b", 81)], ("82", "81", None)),
+        ([deployment(BOTH_PORTS), service("a", 82)], ("82", None, None)),
+        ([deployment(annotations={"meshq.io/app-grpc-port": "83"})], ("8080", "83", None)),
+    ],
+)
+def test_grpc_port_and_probe_are_detected(objects: list[dict[str, Any]], expected: tuple[str | None, ...]) -> None:
+    injected, (_, *warnings) = run_inject(*objects)
+    assert (get_settings(injected, "APP_PORT", "APP_GRPC_PORT", "APP_HEALTH"), warnings) == (expected, [])
 
 
 def test_updating_a_sidecar_without_the_service_keeps_name_and_port() -> None:
@@ -141,7 +168,7 @@ def test_workload_without_pods_is_identified_with_or_without_sidecar() -> None:
         ([deployment({"tcp-postgresql": 6000, "http-metrics": 9187})], "uses PostgreSQL"),
         ([deployment({"amqp": 5672, "epmd": 4369, "http-stats": 15672})], "uses AMQP"),
         ([deployment({"client": 27017})], "uses MongoDB"),
-        ([deployment(readinessProbe={"grpc": {"port": 8080}})], "uses gRPC"),
+        ([deployment({"grpc": 26257})], "uses CockroachDB"),
         ([deployment(readinessProbe={"httpGet": {"port": "http", "scheme": "HTTPS"}})], "uses TLS"),
         ([deployment(), service("a", app_protocol="kubernetes.io/h2c")], "uses HTTP/2"),
         ([deployment(labels={"acme.cert-manager.io/http01-solver": "true"})], "ACME"),

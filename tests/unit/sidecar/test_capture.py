@@ -8,10 +8,11 @@ from typing import Any
 
 import pytest
 
+from meshq.core.grpc import Status
 from meshq.core.registry.capture import CAPTURE_PORT, TABLE_PREFIX, CaptureTable, Endpoint, ServicePort
 from meshq.core.registry.route_policy import Policy
 from meshq_sidecar import capture
-from tests.support.harness import App, Harness, Pod
+from tests.support.harness import App, Harness, Pod, grpc
 from tests.support.harness.http import Response, fetch
 
 CLUSTER_IP = "10.96.0.7"
@@ -339,3 +340,30 @@ async def test_public_service_keeps_a_replica_unless_its_minimum_is_explicit(
     await asyncio.sleep(60)
 
     assert [signal.decision.desired for signal in sampler.list_service_signals("orders_shop")] == [replicas]
+
+
+async def test_request_reaches_the_port_that_it_was_sent_to_whatever_it_contains(
+    harness: Harness, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    shop, app = Shop(harness, monkeypatch), await grpc.GrpcApp.start(harness)
+    app.handler, orders = grpc.respond, await shop.start(MESHQ_APP_GRPC_PORT=str(app.port))
+    web = await shop.start_web(ORDERS._replace(is_grpc=False), ORDERS._replace(port=9090, is_grpc=True))
+
+    assert (await grpc.call(web, address=(CLUSTER_IP, 9090))).grpc_status is Status.OK
+    await shop.call(port=9090)
+    assert (len(orders.app.requests), len(app.requests)) == (0, 2)
+    await grpc.call(web, address=(CLUSTER_IP, 8080))
+    assert (len(orders.app.requests), len(app.requests)) == (1, 2)
+
+
+async def test_grpc_channel_keeps_working_when_its_service_is_released(
+    harness: Harness, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    shop, direct = Shop(harness, monkeypatch), await grpc.GrpcApp.start(harness, 8080, CLUSTER_IP)
+    direct.handler, _ = grpc.respond, await shop.start()
+    web = await shop.start_web(ORDERS._replace(is_grpc=False))
+    await grpc.call(web, address=(CLUSTER_IP, 8080))
+    await shop.set_table()
+
+    assert (await grpc.call(web, address=(CLUSTER_IP, 8080))).grpc_status is Status.OK
+    assert len(direct.requests) == 1

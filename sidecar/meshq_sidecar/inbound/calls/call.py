@@ -22,6 +22,8 @@ class InboundCall:
     interruption: CancelRequest | Release | None = None
     task: "asyncio.Task[object] | None" = None
     """The call's task, while the layer `interrupt` can handle its cancellation."""
+    idle_since: float | None = None
+    """When a gRPC stream gave up its slot before its response had begun, in monotonic seconds."""
     is_streaming: bool = False
     app_body: BodyStream | None = None
     """The app's streamed response, which may outlast the call's stream while it is recorded."""

@@ -11,7 +11,7 @@ from meshq.core.traffic.memory_budget import MemoryBudget
 from meshq_sidecar.inbound.calls.call import wait_until_done
 from meshq_sidecar.inbound.calls.hashed_body import HashedBody
 from meshq_sidecar.inbound.calls.layers import explain_broken_upload
-from meshq_sidecar.inbound.calls.response_recorder import ResponseRecorder, restore_trailers
+from meshq_sidecar.inbound.calls.response_recorder import ResponseRecorder
 from meshq_sidecar.inbound.context import InboundContext
 from meshq_sidecar.inbound.idempotency import KEY_REUSED_PROBLEM, StoredResponse
 from meshq_sidecar.inbound.message import Attempt, Message, Serve
@@ -92,8 +92,7 @@ class DeduplicateCalls:
             await wait_until_done(upload)
             if upload.digest != digest:
                 raise ProblemError(explain_broken_upload(self._context, upload) if upload.error else KEY_REUSED_PROBLEM)
-        response = restore_trailers(stored.response) if message.accepts_stream else stored.response
-        return Attempt(message.request, response, served_by=stored.served_by)
+        return Attempt(message.request, stored.response, served_by=stored.served_by)
 
 
 def _add_digest(outcome: Outcome, upload: BodyStream | None) -> Outcome:

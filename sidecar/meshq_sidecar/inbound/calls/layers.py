@@ -3,7 +3,6 @@
 import asyncio
 import logging
 from collections.abc import Awaitable, Callable
-from functools import partial
 
 from meshq.core.delivery.decisions import (
     NOT_READY,
@@ -14,11 +13,13 @@ from meshq.core.delivery.decisions import (
 )
 from meshq.core.delivery.poison_requests import PoisonRequestDetector
 from meshq.core.errors import Code, Problem, ProblemError
+from meshq.core.grpc import GRPC
 from meshq.core.http import FailureKind, HttpResponse, RequestFailure
 from meshq.core.protocol.message import Request
 from meshq.core.streams import BodyStream
 from meshq.messaging.calls.streams import BODY_TOO_LARGE_ERROR
 from meshq_sidecar.inbound.admission.call_line import MAX_WAIT_SECONDS
+from meshq_sidecar.inbound.calls.grpc import run_grpc_call
 from meshq_sidecar.inbound.context import InboundContext
 from meshq_sidecar.inbound.message import Attempt, Message, Serve
 
@@ -82,19 +83,15 @@ async def admit(context: InboundContext, inner: Serve, message: Message) -> Atte
         if not isinstance(decision, StartAttempt):
             return Attempt(request, decision, None, clock.monotonic())
         call.started_at = clock.monotonic()
-        attempt = await inner(message)
+        is_grpc = request.protocol == GRPC
+        attempt = await (run_grpc_call(context, inner, message, remaining_ms) if is_grpc else inner(message))
         if isinstance(outcome := attempt.outcome, HttpResponse):
             context.admission.memory.reserve_response(message.lease.delivery, outcome)
             if (body := outcome.stream) is not None:
-                call.app_body = body
-                _add_open_streams(context, message.source.topic, 1, body)
-                body.add_done_callback(partial(_add_open_streams, context, message.source.topic, -1))
+                call.app_body, topic = body, message.source.topic
+                context.add_open_streams(topic, 1)
+                body.add_done_callback(lambda _: context.add_open_streams(topic, -1))
         return attempt
-
-
-def _add_open_streams(context: InboundContext, topic: str, count: int, _: BodyStream) -> None:
-    context.counters.add_open_streams(topic, count, context.clock.monotonic())
-    context.admission.add_open_streams(count)
 
 
 class IsolatePoisonRequests:

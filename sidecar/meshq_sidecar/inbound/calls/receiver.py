@@ -169,7 +169,7 @@ class CallReceiver:
 
     async def _serve_held(self, call: InboundCall, hold: Hold, ordered: Delivery | None = None) -> CallDecision:
         """Pass the call to the app, and reply to its caller. `ordered` is then settled, if there is such a delivery."""
-        hold.is_captured = self._calls[call].request.captured
+        hold.is_open_ended = self._calls[call].request.is_open_ended
         upload = self._open_upload(self._calls[call].request, hold)
         try:
             if upload is not None:
@@ -205,8 +205,10 @@ class CallReceiver:
             call.lease = Lease(cast(Delivery, _NO_DELIVERY))
             self._calls[call] = self._calls[call]._replace(request=request, lease=call.lease)
         if isinstance(decision, HttpResponse):
-            head: Response | ErrorReply = self._build_response(request, decision._replace(body=b""), served_by)
-            body = decision.stream or BodyStream.from_bytes(decision.body)
+            head: Response | ErrorReply = self._build_response(
+                request, decision._replace(body=b"", trailers=()), served_by
+            )
+            body = decision.to_stream()
         else:
             problem = decision if isinstance(decision, Problem) else Problem(Code.UNAVAILABLE, "the call was cancelled")
             head, body = self._build_error_reply(request.id, problem), BodyStream.from_bytes(b"")
@@ -394,9 +396,10 @@ class CallReceiver:
     # --- replies ------------------------------------------------------------------------------------------------------
 
     def _needs_stream(self, call: InboundCall, response: HttpResponse) -> bool:
-        size = len(response.body) + MESSAGE_GROWTH_MARGIN_BYTES
+        message, size = self._calls[call], len(response.body) + MESSAGE_GROWTH_MARGIN_BYTES
+        has_http1_trailers = bool(response.trailers) and not message.request.protocol
         return response.stream is not None or (
-            self._calls[call].accepts_stream and not self._context.broker.accepts_size(size)
+            message.accepts_stream and (has_http1_trailers or not self._context.broker.accepts_size(size))
         )
 
     def _encode_reply(self, request: Request, decision: HttpResponse | Problem, served_by: str) -> bytes:
@@ -406,9 +409,10 @@ class CallReceiver:
 
     def _build_response(self, request: Request, response: HttpResponse, served_by: str) -> Response:
         headers = filter_response_headers(response.headers, request.method == "HEAD" or response.status == 304)
-        return Response(
+        reply = Response(
             request.id, response.status, headers, response.body, served_by or self._served_by, request.attempt
         )
+        return reply._replace(trailers=response.trailers) if response.trailers else reply
 
     def _build_error_reply(self, call_id: str, problem: Problem) -> ErrorReply:
         retryable = CODE_INFO[problem.code].retryable if problem.retryable is None else problem.retryable
@@ -438,7 +442,9 @@ class CallReceiver:
             if message.source.topic == topic and not (message.request.key or _is_external(message.request))
         ]
         queue = self._queues.get(topic)
-        return sum([call.app_body is None for call in held]) - (0 if queue is None else queue.unacked_count)
+        return sum([call.app_body is None and call.idle_since is None for call in held]) - (
+            0 if queue is None else queue.unacked_count
+        )
 
     @property
     def is_idle(self) -> bool:

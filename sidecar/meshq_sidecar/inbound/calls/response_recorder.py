@@ -7,20 +7,6 @@ from meshq.core.http import FailureKind, HttpResponse, RequestFailure
 from meshq.core.streams import BodyStream, StreamOutcome
 from meshq.core.traffic.memory_budget import MemoryBudget
 
-TRAILER_HEADER = b"meshq-trailer"
-"""In a stored response, one trailer as `name:value`. Like any `Meshq-*` header, it is never forwarded."""
-
-
-def restore_trailers(response: HttpResponse) -> HttpResponse:
-    """Return a stored response that has trailers as a complete stream, and any other unchanged."""
-    fields = [value.partition(b":") for name, value in response.headers if name == TRAILER_HEADER]
-    if not fields:
-        return response
-    stream = BodyStream()
-    stream.write(response.body)
-    stream.end([(name, value) for name, _, value in fields])
-    return response._replace(body=b"", stream=stream)
-
 
 class ResponseRecorder:
     """Forwards the app's response body to `forwarded_body`, and keeps reading it if the caller disconnects.
@@ -93,10 +79,10 @@ class ResponseRecorder:
             self._on_done(RequestFailure(FailureKind.CONNECTION_BROKEN, "the response is incomplete"))
             self.forwarded_body.abort(self._source.error)
             return
-        trailers = [(TRAILER_HEADER, b":".join(trailer)) for trailer in self._source.trailers]
+        whole = HttpResponse(response.status, response.headers, bytes(recording or b""), None, self._source.trailers)
         self._on_done(
-            RequestFailure(FailureKind.TOO_LARGE, "the response is too large to store", response.status)
+            RequestFailure(FailureKind.TOO_LARGE, "the response is too large to store", whole.effective_status)
             if recording is None
-            else HttpResponse(response.status, response.headers + trailers, bytes(recording))
+            else whole
         )
         self.forwarded_body.end(self._source.trailers)

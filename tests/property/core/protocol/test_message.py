@@ -56,6 +56,7 @@ request_reply_requests = st.builds(
     first_deferred_ms=st.just(0),
     number=st.integers(0, 2**62),
     sent_ms=st.none() | numbers,
+    protocol=st.sampled_from(["", "grpc", "h2"]),
     **no_detached_body,
 )
 durable_requests = st.builds(
@@ -64,6 +65,7 @@ durable_requests = st.builds(
     *durable_fields,
     *trailing_fields,
     captured=st.just(False),
+    protocol=empty_string,
     retry_state=tokens,
     native=natives,
     delay_seconds=numbers,
@@ -92,6 +94,7 @@ responses = st.builds(
     st.integers(1, 2**53 - 1),
     *result_fields,
     st.none(),
+    st.just(()) | header_lists.filter(bool),
 )
 error_replies = st.builds(ErrorReply, ids, st.sampled_from(Code), texts, st.booleans(), tokens, *result_fields)
 dead_letters = st.builds(

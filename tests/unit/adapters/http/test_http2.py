@@ -11,7 +11,7 @@ from typing import Any
 import httpx
 import pytest
 from h2.errors import ErrorCodes
-from h2.events import InformationalResponseReceived
+from h2.events import InformationalResponseReceived, ResponseReceived
 from h2.settings import SettingCodes
 
 from meshq.adapters.http.connection import HTTP2_PREFACE, LARGE_BODY_BYTES, SHUTDOWN_LINGER_SECONDS
@@ -526,6 +526,17 @@ def test_requests_are_not_dispatched_while_client_has_stopped_reading() -> None:
     client.owner.run_until_idle()
     assert len(received) == len(streams)
     assert client.transport.reading
+
+
+def test_gateway_rejects_grpc_with_a_status() -> None:
+    received: list[HttpExchange] = []
+    client = Http2Client(received.append)
+    stream = client.request([*request_headers(method=b"POST"), (b"content-type", b"application/grpc")], bytes(5))
+    (response,) = [
+        event for event in client.events if isinstance(event, ResponseReceived) and event.stream_id == stream
+    ]
+    assert (dict(response.headers)[b"grpc-status"], received) == (b"12", [])
+    assert b"gateway does not carry gRPC" in dict(response.headers)[b"grpc-message"]
 
 
 def test_streams_over_advertised_concurrency_limit_are_rejected() -> None:

@@ -1,0 +1,82 @@
+"""Converts the mesh's errors, and streams that break, into gRPC statuses for the client of an HTTP/2 connection."""
+
+import json
+
+from meshq.core.errors import Code
+from meshq.core.grpc import CONTENT_TYPE, MESSAGE_PREFIX_BYTES, Status, has_grpc_content_type
+from meshq.core.http import HttpResponse, get_error_code
+from meshq.core.streams import BodyStream, StreamOutcome
+from meshq.core.traffic.memory_budget import MemoryBudget, MemoryReservation
+
+STATUS_BY_CODE: dict[str, Status] = {
+    Code.BAD_ADDRESS: Status.INVALID_ARGUMENT,
+    Code.BAD_HEADER: Status.INVALID_ARGUMENT,
+    Code.BAD_REQUEST: Status.INVALID_ARGUMENT,
+    Code.DENIED: Status.PERMISSION_DENIED,
+    Code.UNKNOWN_SERVICE: Status.UNAVAILABLE,
+    Code.NO_SUCH_VERSION: Status.UNAVAILABLE,
+    Code.RESPONSE_NOT_STORED: Status.ALREADY_EXISTS,
+    Code.KEY_REUSED: Status.FAILED_PRECONDITION,
+    Code.TOO_LARGE: Status.RESOURCE_EXHAUSTED,
+    Code.MISDIRECTED: Status.UNIMPLEMENTED,
+    Code.OVERLOADED: Status.RESOURCE_EXHAUSTED,
+    Code.BAD_GATEWAY: Status.UNAVAILABLE,
+    Code.NO_INSTANCE: Status.UNAVAILABLE,
+    Code.UNAVAILABLE: Status.UNAVAILABLE,
+    Code.DEADLINE: Status.DEADLINE_EXCEEDED,
+}
+
+
+def to_grpc_response(response: HttpResponse, budget: MemoryBudget) -> HttpResponse:
+    """Return the response to a gRPC call. `budget` limits the memory for the incomplete messages of streams."""
+    if code := get_error_code(response):
+        # It is Trailers-Only, because a client's retry policy no longer applies once it has received headers.
+        status = STATUS_BY_CODE.get(code, Status.INTERNAL).as_trailers(json.loads(response.body)["detail"])
+        mesh_headers = [header for header in response.headers if header[0].startswith(b"Meshq-")]
+        return HttpResponse(200, [CONTENT_TYPE, *status, *mesh_headers])
+    if response.stream is not None and has_grpc_content_type(response.headers):
+        return response._replace(stream=_WholeMessages(response.stream, budget).body)
+    return response
+
+
+class _WholeMessages:
+    """Forwards `source` to `body` message by message, and ends it with UNAVAILABLE if it breaks.
+
+    A client that receives half a message reports INTERNAL, whatever the trailers say, and does not retry.
+    """
+
+    def __init__(self, source: BodyStream, budget: MemoryBudget) -> None:
+        self._source, self._budget, self._reservation = source, budget, MemoryReservation(budget, 0)
+        self._held = bytearray()
+        self._message_start = self._message_end = 0
+        """The offsets of the latest message in `_held`. The start is negative if a part has been forwarded."""
+        self.body = BodyStream()
+        self.body.on_writable, self.body.on_cancel = self._forward, source.cancel
+        budget.charge(self.body)
+        source.start(self._forward)
+
+    def _forward(self) -> None:
+        source, body = self._source, self.body
+        if not body.is_writable:
+            return
+        self._held += source.read()
+        body.write(self._take_messages())
+        if source.outcome is StreamOutcome.COMPLETED:
+            body.write(bytes(self._held))
+            body.end(source.trailers)
+        elif source.outcome is not None:
+            status = Status.UNAVAILABLE.as_trailers(f"the stream broke: {source.error}")
+            body.end([*status, (b"meshq-error", Code.BAD_GATEWAY.encode())])
+
+    def _take_messages(self) -> bytes:
+        held, start, end = self._held, self._message_start, self._message_end
+        while end + MESSAGE_PREFIX_BYTES <= len(held):
+            start, end = end, end + MESSAGE_PREFIX_BYTES + int.from_bytes(held[end + 1 : end + MESSAGE_PREFIX_BYTES])
+        # Half of the budget stays free for the bodies of requests.
+        may_hold = start >= 0 and self._budget.has_capacity(self._budget.max_bytes // 2)
+        size = end if end <= len(held) else start if may_hold else len(held)
+        data = bytes(held[:size])
+        del held[:size]
+        self._message_start, self._message_end = start - size, end - size
+        self._reservation.resize(len(held))
+        return data
