@@ -89,6 +89,7 @@ nav:
           - Write a service with the SDK: how-to/write-a-service.md
           - Use FastAPI, Flask or Django: how-to/web-frameworks.md
           - Stream responses, uploads and WebSockets: how-to/stream-responses.md
+          - Call gRPC services: how-to/call-grpc-services.md
           - Send jobs from a database transaction: how-to/transactional-outbox.md
           - Run jobs on a schedule: how-to/schedule-jobs.md
           - Run long jobs: how-to/run-long-jobs.md

@@ -132,7 +132,7 @@ def test_client_gets_an_error_of_the_mesh_as_a_status(ports: Ports) -> None:
 
 def test_app_that_is_not_serving_is_not_ready(ports: Ports) -> None:
     def is_reported() -> bool:
-        return b"did not report SERVING" in http_request(ports.unhealthy_admin, "GET", "/readyz").body
+        return b"did not report SERVING" in http_request(ports.unhealthy_admin, "/readyz").body
 
     async def run() -> None:
         async with serving(ports):

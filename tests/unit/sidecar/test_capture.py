@@ -320,7 +320,7 @@ async def test_check_lists_each_port_and_each_pod_that_cannot_capture(
     report = " ".join((await harness.cli("check")).out.partition("Capture\n")[2].split())
 
     assert "√ orders.shop:8080 is captured" in report
-    assert "√ orders.shop:9090 is not captured: it does not target the port" in report
+    assert "√ orders.shop:9090 is not captured: it does not target a port" in report
     assert "‼ cart.shop:80 is not captured it is not known to carry HTTP" in report
     assert "‼ the calls from orders.shop are not captured a pod has no capture rules" in report
     assert "‼ the calls from web.shop are not captured a socket-level load balancer" in report

@@ -531,7 +531,7 @@ def test_requests_are_not_dispatched_while_client_has_stopped_reading() -> None:
 def test_gateway_rejects_grpc_with_a_status() -> None:
     received: list[HttpExchange] = []
     client = Http2Client(received.append)
-    stream = client.request([*request_headers(method=b"POST"), (b"content-type", b"application/grpc")], bytes(5))
+    stream = client.request([*request_headers(method=b"POST"), (b"content-type", b"application/grpc")])
     (response,) = [
         event for event in client.events if isinstance(event, ResponseReceived) and event.stream_id == stream
     ]
