@@ -127,9 +127,11 @@ def detect_app(template: Mapping[str, Any], workload: Workload, context: Detecti
     if flagger_name := _find_flagger_name(services):
         name, warning = DetectedValue(flagger_name, "Flagger's Service"), ""
     named_ports = [port for service in candidates if service.name == name.value for port in service.ports]
-    app_ports = select_app_ports(named_ports) or select_app_ports(target_ports) or select_app_ports(ports)
-    # A gRPC port that the pod's Services omit is private, like that of a telemetry agent.
-    grpc_ports = select_grpc_ports(named_ports) or select_grpc_ports(target_ports if candidates else ports)
+    # Health servers and telemetry agents use gRPC too, so such a port needs a Service or, without any, the first container.
+    public_numbers = targeted_numbers if services else {port.number for port in list_container_ports(containers[:1])}
+    public_ports = [port for port in ports if port.protocol != GRPC or port.number in public_numbers]
+    app_ports = select_app_ports(named_ports) or select_app_ports(target_ports) or select_app_ports(public_ports)
+    grpc_ports = select_grpc_ports(named_ports) or select_grpc_ports(public_ports)
     if previous := context.previous:
         if previous.service != name.value:
             if candidates and not warning:

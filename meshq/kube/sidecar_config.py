@@ -213,7 +213,10 @@ def _resolve_grpc_port(
         ), []
     if app_port is None or app_port.protocol == ports.GRPC:
         return app_port, []
-    return next(iter(app.grpc_ports), None), _describe_choice("gRPC calls", app.grpc_ports, "app_grpc_port")
+    grpc_port = next(iter(app.grpc_ports), None)
+    may_be_health_port = grpc_port is not None and grpc_port.name != "grpc" and not app_port.protocol
+    candidates = [*app.grpc_ports, app_port] if may_be_health_port else app.grpc_ports
+    return grpc_port, _describe_choice("gRPC calls", candidates, "app_grpc_port")
 
 
 def _parse_port_annotation(name: str, annotation: str) -> int:

@@ -57,6 +57,10 @@ class HttpConnection(asyncio.Protocol, ABC):
         """Return the bytes buffered for streamed responses (see `Limits.max_unread_stream_bytes`)."""
         return 0
 
+    def abort_unread_streams(self, excess_bytes: int) -> None:
+        """Free `excess_bytes` of `count_unread_stream_bytes`, or all of them."""
+        self.abort()
+
     @abstractmethod
     def abort(self) -> None: ...
 

@@ -29,7 +29,8 @@ STATUS_BY_CODE: dict[str, Status] = {
 
 def to_grpc_response(response: HttpResponse, budget: MemoryBudget) -> HttpResponse:
     """Return the response to a gRPC call. `budget` limits the memory for the incomplete messages of streams."""
-    if code := get_error_code(response):
+    # Only this sidecar writes the header's name in title case: HTTP/2 servers outside the mesh cannot.
+    if (code := get_error_code(response)) and (b"Meshq-Error", code.encode("latin-1")) in response.headers:
         # It is Trailers-Only, because a client's retry policy no longer applies once it has received headers.
         status = STATUS_BY_CODE.get(code, Status.INTERNAL).as_trailers(json.loads(response.body)["detail"])
         mesh_headers = [header for header in response.headers if header[0].startswith(b"Meshq-")]

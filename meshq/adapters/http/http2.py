@@ -774,6 +774,15 @@ class Http2Connection(HttpConnection):
         size = sum(stream.download.buffered_bytes for stream in self._sending_streams if stream.download is not None)
         return size and size + self._transport.get_write_buffer_size()
 
+    def abort_unread_streams(self, excess_bytes: int) -> None:
+        """Reset the streams that buffer the most. A gRPC channel's other calls continue."""
+        sizes = {stream: stream.download.buffered_bytes for stream in self._sending_streams if stream.download}
+        for stream in sorted(sizes, key=sizes.__getitem__, reverse=True):
+            if excess_bytes > 0 and sizes[stream]:
+                excess_bytes -= sizes[stream]
+                self._cancel_response(stream, ErrorCodes.ENHANCE_YOUR_CALM)
+        self._send_pending_data()
+
     def count_slow_request_bytes(self, now: float) -> int:
         slow_if_started_before = now - 2 * self._limits.sweep_interval
         slow_streams = (stream for stream in self._streams.values() if stream.opened_at <= slow_if_started_before)

@@ -76,7 +76,7 @@ class Http2Client:
         outcome: Outcome = _UNPROCESSED
         for _ in range(MAX_SENDS):
             try:
-                connection = self._find_connection() or await self._connect()
+                connection = self._find_connection() or await self._connect(timeout)
             except OSError as error:
                 detail = f"cannot connect to port {self._address.port}: {error.strerror or error}"
                 return RequestFailure(FailureKind.CONNECTION_REFUSED, detail)
@@ -102,14 +102,16 @@ class Http2Client:
     def _find_connection(self) -> "_Connection | None":
         return next((connection for connection in self._connections if connection.has_room), None)
 
-    async def _connect(self) -> "_Connection | None":
-        """Return a connection with room, or None if the server does not complete the handshake."""
+    async def _connect(self, timeout: float) -> "_Connection | None":
+        """Return a connection with room, or None if the server rejects the handshake. Raises `OSError`."""
         async with self._connecting:
             if (connection := self._find_connection()) is not None:
                 return connection
             _, connection = await self._address.connect(lambda: _Connection(self._max_header))
             try:
-                await wait_for_event(connection.has_handshake_ended, HANDSHAKE_TIMEOUT_SECONDS)
+                # A gRPC server can listen long before it starts to serve.
+                if not await wait_for_event(connection.has_handshake_ended, min(timeout, HANDSHAKE_TIMEOUT_SECONDS)):
+                    raise TimeoutError("the server has not answered the HTTP/2 handshake")
             finally:
                 if not (is_usable := connection.has_room):
                     connection.abort()

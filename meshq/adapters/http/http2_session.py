@@ -142,6 +142,10 @@ class ClientSession(_Session):
         self.decoder.max_header_list_size = CONNECTION_WINDOW_BYTES  # the owner's lower limit fails only one stream
         self.initiate_connection()
 
+    def _stream_is_closed_by_reset(self, stream_id: int) -> bool:
+        """Ignore a late response to any cancelled request. h2 would close the connection if it has forgotten it."""
+        return stream_id <= self.highest_outbound_stream_id
+
     def _receive_goaway_frame(self, frame: GoAwayFrame) -> tuple[list[Any], list[Event]]:
         """Let the open streams finish. h2 would reject every frame that follows."""
         event = ConnectionTerminated()

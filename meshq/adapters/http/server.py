@@ -278,8 +278,8 @@ class Server:
             connection.reject_slow_requests()
 
     def _abort_slow_stream_readers(self, max_bytes: int) -> None:
-        """Abort connections until streamed responses buffer at most `max_bytes`, the largest client's first."""
-        sizes: dict[ManagedConnection | UpgradedConnection, int] = {}
+        """Abort streams until streamed responses buffer at most `max_bytes`, the largest client's first."""
+        sizes: dict[HttpConnection, int] = {}
         bytes_by_client, get_client = Counter[str](), self._shared_connections.get_client
         for candidate in self._shared_connections:
             if isinstance(candidate, HttpConnection) and (size := candidate.count_unread_stream_bytes()):
@@ -288,12 +288,12 @@ class Server:
         excess_bytes = bytes_by_client.total() - max_bytes
         if excess_bytes <= 0:
             return
-        log.warning("unread streams exceed %d bytes (MESHQ_MAX_MEMORY); disconnecting slow clients", max_bytes)
+        log.warning("unread streams exceed %d bytes (MESHQ_MAX_MEMORY); aborting those of slow clients", max_bytes)
         ranks = {connection: (bytes_by_client[get_client(connection)], size) for connection, size in sizes.items()}
         for connection in sorted(ranks, key=ranks.__getitem__, reverse=True):
             if excess_bytes > 0:
+                connection.abort_unread_streams(excess_bytes)
                 excess_bytes -= sizes[connection]
-                connection.abort()
 
 
 def _filter_evictable(

@@ -112,6 +112,9 @@ DETECTION_CASES: dict[str, tuple[list[dict[str, Any]], str, str | None, str]] = 
         [deployment({"tls": 81}, LABELS | {"meshq.io/inject": "enabled"})], "orders", None, "uses TLS",
     ),
     "a second Service for gRPC": ([deployment({"http": 81, "grpc": 82}), service("a", 82), service("b", 81)], "b", "81", ""),
+    "a port that may be only for health checks": (
+        [deployment({"api": 81, "checks": 82}, readinessProbe={"grpc": {"port": 82}})], "orders", "81", "app-grpc-port",
+    ),
     "two gRPC ports": ([deployment({"http": 81, "grpc-a": 82, "grpc-b": 83})], "orders", "81", "app-grpc-port"),
 }  # fmt: skip
 
@@ -123,6 +126,12 @@ def test_service_name_and_port_are_detected(
     injected, (_, *warnings) = run_inject(*objects)
     assert get_settings(injected, "SERVICE", "APP_PORT") == (name, port)
     assert [warning in message for message in warnings] == [True] * bool(warning)
+
+
+def with_agent(workload: dict[str, Any]) -> dict[str, Any]:
+    agent = {"name": "agent", "ports": [{"name": "otlp-grpc", "containerPort": 4317}]}
+    workload["spec"]["template"]["spec"]["containers"].append(agent)
+    return workload
 
 
 BOTH_PORTS = {"grpc": 81, "http": 82}
@@ -142,6 +151,8 @@ HEALTH = "/grpc.health.v1.Health/Check"
         ([deployment(BOTH_PORTS, readinessProbe={"httpGet": {"port": 82, "path": "/up"}})], ("82", "81", "/up")),
         ([deployment(BOTH_PORTS), service("a", 82), service("b", 81)], ("82", "81", None)),
         ([deployment(BOTH_PORTS), service("a", 82)], ("82", None, None)),
+        ([with_agent(deployment())], ("8080", None, None)),
+        ([with_agent(deployment({}))], (None, None, None)),
         ([deployment(annotations={"meshq.io/app-grpc-port": "83"})], ("8080", "83", None)),
     ],
 )

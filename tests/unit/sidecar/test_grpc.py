@@ -101,6 +101,30 @@ async def test_idle_stream_frees_its_slot_but_a_large_unary_call_does_not(harnes
     await app.next_exchange()
 
 
+async def test_watches_without_a_deadline_do_not_exhaust_the_limit_of_a_scaling_policy(harness: Harness) -> None:
+    app, _, web = await start(harness)
+    await harness.set_route("orders", scale={"max": 3})
+    for _ in range(40):
+        call(web)
+    await harness.until(lambda: len(app.requests) == 40)
+
+
+async def test_unread_streams_beyond_the_memory_budget_do_not_break_their_channel(harness: Harness) -> None:
+    app, web = await GrpcApp.start(harness), await harness.start_client("web", MESHQ_MAX_MEMORY="16MiB")
+    await harness.start("orders", MESHQ_APP_GRPC_PORT=str(app.port))
+    unary, unary_exchange = call(web), await app.next_exchange()
+    messages = frame(bytes(10_000)) * 40
+    app.handler = lambda exchange: exchange.respond(
+        HttpResponse(200, [CONTENT_TYPE], b"", BodyStream.from_bytes(messages, Status.OK.as_trailers("")))
+    )
+
+    streams = [(await call(web)).stream for _ in range(200)]
+    await harness.until(lambda: any(stream is not None and stream.is_closed for stream in streams))
+
+    respond(unary_exchange)
+    assert (await unary).grpc_status is Status.OK
+
+
 async def test_cancelling_a_call_cancels_it_at_the_app(harness: Harness) -> None:
     app, _, web = await start(harness)
     cancelled = asyncio.Event()

@@ -170,6 +170,11 @@ class Admission:
         self._listeners.append(listener)
 
     @property
+    def is_default_call_limit(self) -> bool:
+        """Whether calls are limited only because of a scaling policy, and not because the app needs it."""
+        return self._has_scaling_policy and not (self._is_limit_set or self.capacity.is_limited_by_app)
+
+    @property
     def status(self) -> AdmissionStatus:
         """The number of jobs and events that may run concurrently, and what determines it."""
         circuit, adaptive = self.circuit_breaker.state, self.adaptive_limit

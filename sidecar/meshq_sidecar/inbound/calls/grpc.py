@@ -9,6 +9,9 @@ from meshq_sidecar.inbound.calls.call import InboundCall
 from meshq_sidecar.inbound.context import InboundContext
 from meshq_sidecar.inbound.message import Attempt, Message, Serve
 
+WATCH_AFTER_SECONDS = 5.0
+"""After this time, a call without a deadline or a response counts as a server stream that waits for its first message."""
+
 
 async def run_grpc_call(context: InboundContext, inner: Serve, message: Message, remaining_ms: int | None) -> Attempt:
     """Deduct the wait from `grpc-timeout`, and free the slot of a stream that is idle before its response has begun."""
@@ -18,7 +21,8 @@ async def run_grpc_call(context: InboundContext, inner: Serve, message: Message,
         message = message._replace(
             request=request._replace(headers=[*headers, (b"grpc-timeout", b"%dm" % remaining_ms)])
         )
-    if call is None or upload is None:
+    may_be_watch = context.admission.is_default_call_limit and parse_timeout_ms(request.headers) is None
+    if call is None or (upload is None and not may_be_watch):
         return await inner(message)
     watcher = context.tasks.start(_free_slot_when_idle(context, call, upload, message.source.topic), "watch a stream")
     try:
@@ -30,10 +34,14 @@ async def run_grpc_call(context: InboundContext, inner: Serve, message: Message,
     return attempt
 
 
-async def _free_slot_when_idle(context: InboundContext, call: InboundCall, upload: BodyStream, topic: str) -> None:
+async def _free_slot_when_idle(
+    context: InboundContext, call: InboundCall, upload: BodyStream | None, topic: str
+) -> None:
     """A gRPC server sends its headers only with its first message, for which a stream may wait for hours."""
     received_bytes = -1
-    while not (upload.is_starved and upload.written_bytes == received_bytes):
+    if upload is None:
+        await asyncio.sleep(WATCH_AFTER_SECONDS)
+    while upload is not None and not (upload.is_starved and upload.written_bytes == received_bytes):
         if upload.is_closed:
             return
         received_bytes = upload.written_bytes
