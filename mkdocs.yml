@@ -92,6 +92,8 @@ nav:
           - Call gRPC services: how-to/call-grpc-services.md
           - Send jobs from a database transaction: how-to/transactional-outbox.md
           - Run jobs on a schedule: how-to/schedule-jobs.md
+          - Limit the rate of jobs: how-to/limit-jobs.md
+          - Fan out with child jobs: how-to/fan-out-jobs.md
           - Run long jobs: how-to/run-long-jobs.md
           - Run a mesh locally: how-to/run-locally.md
           - Test your services: how-to/test-services.md

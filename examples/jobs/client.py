@@ -18,7 +18,7 @@ while True:
         print(f"report.pdf   {status.state} {status.message}".strip(), flush=True)
     print(f"report.pdf   {report.result()}", flush=True)
 
-    archive = convert("archive.pdf", pages=1000)
+    archive = convert("archive.pdf", pages=100)
     for status in archive.watch():
         print(f"archive.pdf  {status.state} {status.message}".strip(), flush=True)
         if status.percent:

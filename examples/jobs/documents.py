@@ -1,8 +1,8 @@
-"""documents: converts a document page by page, and reports its progress."""
+"""documents: converts a document by sending one child job for each page, and reports its progress."""
 
-import time
+import asyncio
 
-from meshq import Service, SyncContext
+from meshq import Context, Service
 
 SECONDS_PER_PAGE = 0.5
 
@@ -11,15 +11,27 @@ documents = Service("documents", version="1.0.0")
 
 @documents.get("/convert/{name}")  # so that you can start a job from the browser's address bar
 @documents.post("/convert/{name}")
-def convert(name: str, pages: int, ctx: SyncContext) -> dict[str, object]:
+async def convert(name: str, pages: int, ctx: Context) -> dict[str, object]:
     try:
-        for page in range(1, pages + 1):
-            # Raises an exception once the job is cancelled, which stops this thread.
-            ctx.progress(100 * (page - 1) / pages, f"page {page} of {pages}")
-            time.sleep(SECONDS_PER_PAGE)  # stands for the conversion
-        return {"name": name, "pages": pages}
+        # The children inherit this job's labels, and are cancelled with it. If this attempt fails, the next one gets
+        # the results of the pages that are done.
+        jobs = [
+            await ctx.mesh.send("documents", "POST /page/{number}", params={"number": number}, returns=int)
+            for number in range(1, pages + 1)
+        ]
+        words = 0
+        for done, job in enumerate(jobs):
+            ctx.progress(100 * done / pages, f"page {done + 1} of {pages}")
+            words += await job.result()
+        return {"name": name, "pages": pages, "words": words}
     finally:
         print(f"closed {name}", flush=True)
+
+
+@documents.post("/page/{number}")
+async def read_page(number: int) -> int:
+    await asyncio.sleep(SECONDS_PER_PAGE)  # stands for a third party's OCR API, which has a rate limit
+    return 100 * number
 
 
 if __name__ == "__main__":

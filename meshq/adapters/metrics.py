@@ -71,6 +71,7 @@ EVENT_COUNTERS = {
     "dead_lettered": ("dead_lettered", "Messages moved to the dead-letter queue"),
     "retried": ("retries", "Retries scheduled for jobs and events"),
     "deferred": ("deferrals", "Attempts at jobs and events that the app deferred"),
+    "throttled": ("throttled", "Times that a job was deferred because of a limit in the route policy"),
     "cancelled": ("cancelled", "Jobs dropped or aborted because they were cancelled"),
     "circuit_opened": (
         "circuit_openings",

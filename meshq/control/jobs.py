@@ -1,6 +1,7 @@
 """Lists, finds and cancels jobs for operators. Only the job history is read, never a queue."""
 
 import asyncio
+from collections import Counter, defaultdict
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from typing import Any
@@ -19,10 +20,12 @@ from meshq.core.protocol.message_codec import DecodeError, decode
 from meshq.core.registry.views import format_unix_ms
 from meshq.core.units import pluralize
 from meshq.interfaces import Clock, Store
-from meshq.messaging.jobs import CancelOutcome, cancel_job
+from meshq.messaging.jobs import CancelOutcome, cancel_job, cancel_jobs
 
 MAX_RESULT_LOOKUPS = 50
 """The number of stale jobs per page whose result is looked up. Each lookup transfers the whole result."""
+MAX_DESCRIBED_DESCENDANTS = 100
+CHILD_CURSOR_PREFIX = "c"
 
 
 @dataclass(frozen=True, slots=True)
@@ -37,18 +40,62 @@ class JobAdmin:
     clock: Clock
 
     async def list_page(self, query: JobQuery) -> dict[str, Any]:
-        """Return the JSON of one page of jobs, newest first."""
-        now_ms = self.clock.mesh_ms()
-        listing = await self.get_store().list_jobs(query._replace(limit=query.limit + 1), now_ms)
-        page = listing.jobs[: query.limit]
+        """Return the JSON of one page of jobs: the top-level jobs and then the children, each newest first.
+
+        `query.parent` may be an ID prefix, in which case this raises like `find`.
+        """
+        now_ms, jobs, notices = self.clock.mesh_ms(), list[Job](), list[str]()
+        if query.parent:
+            parent = await self.find(query.parent)
+            query = query._replace(parent=parent.id, caller=parent.service)
+        before = query.before.removeprefix(CHILD_CURSOR_PREFIX)
+        for is_child in (True,) if query.parent or before != query.before else (False, True):
+            if len(jobs) <= query.limit:
+                part = query._replace(is_child=is_child, before=before, limit=query.limit + 1 - len(jobs))
+                listing = await self.get_store().list_jobs(part, now_ms)
+                jobs, notices, before = jobs + listing.jobs, notices + _describe_gaps(listing.gaps), ""
+        page, query, notices = jobs[: query.limit], query._replace(before=""), list(dict.fromkeys(notices))
         rows = [describe_job(job, now_ms) for job in await self._resolve_stale(page) if query.matches(job, now_ms)]
-        notices = _describe_gaps(listing.gaps)
         if stale_count := sum("stale" in row for row in rows):
             notices.append(
                 f"The state of {pluralize(stale_count, 'stale job')} is unconfirmed: the instance that held such a job "
                 "has stopped reporting. The job is probably back in its queue, but it may still be running or have finished."
             )
-        return {"jobs": rows, "next": page[-1].cursor if len(listing.jobs) > len(page) else None, "incomplete": notices}
+        cursor = CHILD_CURSOR_PREFIX * bool(page[-1].record.parent) + page[-1].cursor if len(jobs) > len(page) else None
+        return {"jobs": rows, "next": cursor, "incomplete": notices}
+
+    async def describe_tree(self, job: Job) -> dict[str, Any]:
+        """Return the JSON of a job, with its descendants if it has any."""
+        descendants, now_ms = await self._list_descendants(job), self.clock.mesh_ms()
+        if not descendants:
+            return describe_job(job, now_ms)
+        counts = Counter(child.record.get_state(now_ms) for _, child in descendants)
+        return describe_job(job, now_ms) | {
+            "descendantCounts": {state.value: counts[state] for state in JobState if counts[state]},
+            "descendants": [
+                describe_job(child, now_ms) | {"depth": depth}
+                for depth, child in descendants[:MAX_DESCRIBED_DESCENDANTS]
+            ],
+        }
+
+    async def _list_descendants(self, job: Job) -> list[tuple[int, Job]]:
+        """Return each descendant with its depth below `job`, depth first. Children that have succeeded come last."""
+        if not job.record.has_children:
+            return []
+        query = JobQuery(root=job.record.root or job.id, limit=RetentionLimits().max_jobs)
+        tree = (await self.get_store().list_jobs(query, self.clock.mesh_ms())).jobs
+        # The caller writes `parent`, so it counts only if the caller is the service that has run the parent.
+        children: defaultdict[tuple[str, str], list[Job]] = defaultdict(list)
+        for child in sorted(
+            tree, key=lambda child: (child.record.state == JobState.SUCCEEDED, child.cursor), reverse=True
+        ):
+            children[child.caller, child.record.parent].append(child)
+        descendants, pending = [], [(0, job)]
+        while pending:
+            depth, parent = pending.pop()
+            descendants.append((depth, parent))
+            pending += [(depth + 1, child) for child in children.pop((parent.service, parent.id), ())]
+        return descendants[1:]
 
     async def find(self, id_or_prefix: str) -> Job:
         """Return the job with this ID or unique ID prefix.
@@ -73,13 +120,13 @@ class JobAdmin:
         return jobs[0] if jobs[0].record.is_finished else await self._apply_result(jobs[0])
 
     async def cancel(self, id_or_prefix: str) -> Job | None:
-        """Cancel a job.
+        """Cancel a job and its unfinished descendants.
 
         Returns:
-            None if the job is cancelled, or the job if its instance has yet to abort it.
+            The job if its instance has yet to abort it, and otherwise None.
 
         Raises:
-            ConflictError: The job has already succeeded or failed.
+            ConflictError: The job has already succeeded or failed, and so have its descendants.
             NotFoundError: See `find`.
             ProblemError: See `find`.
         """
@@ -87,10 +134,14 @@ class JobAdmin:
         outcome = CancelOutcome.CANCELLED if job.record.state == JobState.CANCELLED else CancelOutcome.FINISHED
         if not job.record.is_finished:
             outcome = await cancel_job(store, job.service, job.caller, job.id, CANCELLED_BY_OPERATOR)
-        if outcome is CancelOutcome.FINISHED:
+        unfinished = [child for _, child in await self._list_descendants(job) if not child.record.is_finished]
+        await cancel_jobs(
+            store, [(child.service, child.caller, child.id) for child in unfinished], CANCELLED_BY_OPERATOR
+        )
+        if outcome is CancelOutcome.FINISHED and not unfinished:
             short_id = shorten_id(job.id)
             raise ConflictError(f"job {short_id} has already finished: `meshq jobs show {short_id}` shows its outcome")
-        if outcome is CancelOutcome.CANCELLED:
+        if outcome is not CancelOutcome.REQUESTED:
             return None
         return job._replace(record=await store.get_job(job.service, job.caller, job.id) or job.record)
 
@@ -139,6 +190,7 @@ def describe_job(job: Job, now_ms: int) -> dict[str, Any]:
         "caller": format_service(job.caller),
         "path": record.path or None,
         **record.describe(now_ms),
+        "parent": record.parent or None,
         "labels": split_labels(record.labels),
         "createdAt": format_unix_ms(record.created_ms),
         "startedAt": format_unix_ms(record.started_ms),

@@ -12,6 +12,7 @@ from typing import Any, NamedTuple
 
 from meshq.core.delivery.idempotency import KEY_TTL_SECONDS
 from meshq.core.names import get_namespace
+from meshq.core.protocol.message import Request
 from meshq.core.registry.views import format_unix_ms
 
 MAX_PATH_LENGTH = 200
@@ -37,6 +38,7 @@ class JobState(StrEnum):
 
 
 FINISHED_STATES = frozenset((JobState.SUCCEEDED, JobState.FAILED, JobState.CANCELLED))
+UNFINISHED_STATES = frozenset(JobState) - FINISHED_STATES
 
 
 class JobRecord(NamedTuple):
@@ -95,6 +97,14 @@ class JobRecord(NamedTuple):
     """When another submission was made during the latest lease. A caller can see a failure before the record does."""
     deferrals: int = 0
     """How many of the attempts before `next_attempt` were deferred."""
+    has_children: bool = False
+    """Whether any attempt has sent a child job."""
+    limit: str = ""
+    """The limit that has deferred the job since its latest attempt."""
+    root: str = ""
+    """The ID of a child's top-level ancestor."""
+    parent: str = ""
+    """The ID of a child's parent. It is the last field, where a scan can test it without decoding the record."""
 
     @property
     def is_reopened(self) -> bool:
@@ -141,7 +151,9 @@ class JobRecord(NamedTuple):
             fields["lastStatus"] = self.status or None
         if self.cause:
             fields["lastError"] = self.cause
-        if self.due_ms and state in (JobState.SCHEDULED, JobState.RETRYING):
+        if self.limit and state is JobState.QUEUED:
+            fields["limit"] = self.limit
+        if self.due_ms and (state in (JobState.SCHEDULED, JobState.RETRYING) or "limit" in fields):
             fields["nextAt"] = format_unix_ms(self.due_ms)
         if self.cancelled_by and not self.is_finished:
             fields["cancelRequested"] = True
@@ -153,7 +165,8 @@ class JobUpdate(NamedTuple):
 
     An update with a `state` is an instance's report if it has an `instance`, and otherwise the caller's acceptance.
     The state `CLAIM` asks to start an attempt. A dead-letter replay is reported like an acceptance.
-    An update without a `state` requests a cancellation if it has `cancelled_by`, and otherwise changes nothing.
+    An update without a `state` requests a cancellation if it has `cancelled_by`, reports a deferral if it has `limit`,
+    and otherwise changes nothing.
     """
 
     state: str | None = None
@@ -182,6 +195,10 @@ class JobUpdate(NamedTuple):
     restarts: int | None = None
     resubmitted_ms: int | None = None
     deferrals: int | None = None
+    has_children: bool | None = None
+    limit: str | None = None
+    root: str | None = None
+    parent: str | None = None
 
 
 CLAIM = "claim"
@@ -238,14 +255,17 @@ def _is_new_submission(stored: JobRecord, update: JobUpdate) -> bool:
 
 
 def _reopen(record: JobRecord) -> JobRecord:
-    return JobRecord(created_ms=record.created_ms, labels=record.labels, path=record.path, restarts=record.restarts + 1)
+    return JobRecord(
+        created_ms=record.created_ms, labels=record.labels, path=record.path, restarts=record.restarts + 1,
+        has_children=record.has_children, root=record.root, parent=record.parent,
+    )  # fmt: skip
 
 
 def _apply_claim(stored: JobRecord, claim: JobUpdate) -> JobUpdate:
     has_crashed = stored.lease_until_ms > 0 and stored.holder != claim.holder
     attempt = max(claim.attempt or 0, stored.next_attempt, stored.attempt + stored.is_alone if has_crashed else 0)
     return claim._replace(
-        state=JobState.RUNNING, attempt=attempt, crashes=stored.crashes + has_crashed, resubmitted_ms=0
+        state=JobState.RUNNING, attempt=attempt, crashes=stored.crashes + has_crashed, resubmitted_ms=0, limit=""
     )
 
 
@@ -263,8 +283,10 @@ def merge_update(stored: JobRecord | None, update: JobUpdate, now_ms: int) -> Jo
     lua/store/update_jobs.lua implements the same rules.
     """
     if update.state is None:
-        if update.cancelled_by is None or (stored is not None and stored.is_finished):
+        if not (update.cancelled_by or update.limit) or (stored is not None and stored.is_finished):
             return None
+        if update.limit and not (stored is not None and stored.lease_until_ms):
+            update = update._replace(state=JobState.QUEUED)
     elif (
         stored is not None
         and (update.state == CLAIM or update.instance is None)
@@ -280,7 +302,12 @@ def merge_update(stored: JobRecord | None, update: JobUpdate, now_ms: int) -> Jo
         if update.instance is None:  # an instance was faster than the caller, or the job was submitted again
             if stored.lease_until_ms and _is_new_submission(stored, update):
                 stored = stored._replace(resubmitted_ms=max(stored.resubmitted_ms, update.created_ms or 0))
-            return stored._replace(labels=update.labels or stored.labels, path=update.path or stored.path)
+            return stored._replace(
+                labels=update.labels or stored.labels,
+                path=update.path or stored.path,
+                root=update.root or stored.root,
+                parent=update.parent or stored.parent,
+            )
         if _is_superseded(stored, update, now_ms):
             return None
     record = JobRecord(*(old if new is None else new for old, new in zip(stored or JobRecord(), update, strict=True)))  # type: ignore[arg-type]
@@ -311,6 +338,17 @@ def _is_superseded(stored: JobRecord, report: JobUpdate, now_ms: int) -> bool:
     received_ms = report.received_ms or 0
     is_earlier = received_ms < stored.received_ms or (received_ms == stored.received_ms and not report.lease_until_ms)
     return is_earlier and (stored.lease_until_ms > now_ms or stored.state == JobState.FAILED)
+
+
+def derive_child_submission(parent: Request) -> str:
+    """Return the `Request.submission` of a child job with an idempotency key.
+
+    It is the same in all of the parent's attempts, so a retry gets the child's outcome, even a failure. A replay of the
+    parent changes it, and so restarts a failed child.
+    """
+    from hashlib import blake2s  # imported late: it loads OpenSSL
+
+    return blake2s(f"{parent.id} {parent.submission} {parent.replays}".encode(), digest_size=16).hexdigest()
 
 
 def get_job_path(target: bytes) -> str:
@@ -366,9 +404,16 @@ class JobQuery(NamedTuple):
     limit: int = 50
     namespace: str = ""
     """The namespace of the service that the jobs were sent to."""
+    caller: str = ""
+    parent: str = ""
+    root: str = ""
+    is_child: bool | None = None
 
     def matches_service(self, service: str) -> bool:
         return self.service in ("", service) and self.namespace in ("", get_namespace(service))
+
+    def matches_history(self, service: str, caller: str) -> bool:
+        return self.matches_service(service) and self.caller in ("", caller)
 
     @property
     def label_patterns(self) -> list[str]:
@@ -380,7 +425,10 @@ class JobQuery(NamedTuple):
         record = job.record
         return (
             (not self.states or record.get_state(now_ms) in self.states)
-            and self.matches_service(job.service)
+            and self.matches_history(job.service, job.caller)
+            and self.parent in ("", record.parent)
+            and self.root in ("", record.root)
+            and self.is_child in (None, bool(record.parent))
             and record.created_ms >= self.since_ms
             and job.id.startswith(self.id_prefix)
             and (not self.before or job.cursor < self.before)

@@ -7,7 +7,9 @@ MAX_LABELS = 8
 MAX_LABELS_LENGTH = 256
 """The maximum total length of a job's labels, in characters."""
 
-_LABEL = re.compile(r"([A-Za-z0-9][A-Za-z0-9_./-]*) *= *([!-+\--~](?:[ -+\--~]*[!-+\--~])?)")
+LABEL_NAME_PATTERN = "[A-Za-z0-9][A-Za-z0-9_./-]*"
+
+_LABEL = re.compile(rf"({LABEL_NAME_PATTERN}) *= *([!-+\--~](?:[ -+\--~]*[!-+\--~])?)")
 
 
 def parse_labels(text: str) -> str:
@@ -34,6 +36,12 @@ def parse_labels(text: str) -> str:
 def split_labels(stored: str) -> dict[str, str]:
     """Convert the result of `parse_labels` to a dictionary."""
     return {name: value for name, _, value in (item.partition("=") for item in stored.split(",") if item)}
+
+
+def inherit_labels(parent: str, own: str) -> str:
+    """Combine the stored labels of a job's parent with its own, which take precedence. Raise like `parse_labels`."""
+    labels = split_labels(parent) | split_labels(own)
+    return parse_labels(",".join(f"{name}={value}" for name, value in labels.items()))
 
 
 def parse_label_filter(items: Sequence[str]) -> dict[str, str]:

@@ -30,6 +30,7 @@ from meshq.core.validation import MappingValidationError
 from meshq.dev.process import RestartPolicy
 from meshq.formats import yaml_file
 from meshq.formats.model import StrictModel, did_you_mean
+from meshq.formats.route_policy import RoutePolicy
 from meshq.formats.scaling_policy import ScalingTargets
 from meshq.formats.types import MeshName, Port, ServiceAddress, ServiceName, Text, as_text, integer, matching_pattern
 from meshq.formats.yaml_file import YamlDocument
@@ -193,6 +194,8 @@ class App(StrictModel):
     """
     scale: Annotated[ScalingPolicy | None, ValidateAs(AppScaling, AppScaling.to_policy)] = None
     """The autoscaling policy, used instead of `replicas`: `{min: 0, max: 5, wait: 10s}`."""
+    route: RoutePolicy | None = None
+    """The service's route policy, which is set at startup: `{limits: [{label: tenant, rate: 2/s}]}`."""
     host_ports: PodOnlySetting = None
     proxy: bool = False
     """Whether to set `HTTP_PROXY` for the app, so that it can reach `http://orders.mesh/` through its sidecar."""

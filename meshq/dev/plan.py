@@ -13,9 +13,11 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any, NamedTuple
 
 from meshq import __version__
+from meshq.adapters.clock import SystemClock
 from meshq.core import names
 from meshq.core.names import GATEWAY_NAME, EventAddress, format_topic
 from meshq.core.registry.instances import CurrentVersionRecord
+from meshq.core.registry.route_policy import Policy
 from meshq.core.scaling.model import ScalingPolicy
 from meshq.core.selectors import Address
 from meshq.core.subscriptions.model import EventPattern, ExternalSource, SubscriptionMode
@@ -135,6 +137,7 @@ class Plan:
     """The longest sidecar drain timeout that the user configured, in seconds; 0 if none is configured."""
     gateway: PlannedGateway | None = None
     blob_url: str = ""
+    policies: tuple[Policy, ...] = ()
 
     def find_app_indexes(self, name: str) -> set[int]:
         """Return the positions in mesh.yaml of the apps that match `orders`, `orders@2`, `orders.v2` or `orders@2.1.0`.
@@ -219,6 +222,7 @@ def make_plan(
     errors += _check_instance_ids(mesh_file.apps)
     errors += _check_subscriptions(mesh_file)
     errors += _check_scaling(mesh_file.apps)
+    policies = _build_policies(mesh_file.apps, errors)
     if errors:
         raise InvalidSettingsError(errors)
     taken_ports = {port for _, port in port_claims}
@@ -280,7 +284,23 @@ def make_plan(
         max_drain_seconds,
         gateway,
         blob_url,
+        policies,
     )
+
+
+def _build_policies(apps: tuple[App, ...], errors: list[SettingError]) -> tuple[Policy, ...]:
+    policies: dict[str, Policy] = {}
+    for index, app in enumerate(apps):
+        if app.route is not None:
+            try:
+                policy = app.route.to_policy(app.service, now_ms=SystemClock().mesh_ms())
+            except ValueError as error:
+                errors.append(SettingError(format_location(app, index, "route"), str(error)))
+                continue
+            if policies.setdefault(app.service, policy) is not policy:
+                message = f"a route policy covers all versions of {app.service}: set it for only one of its apps"
+                errors.append(SettingError(format_location(app, index, "route"), message))
+    return tuple(policies.values())
 
 
 def add_python_to_path(environment: Mapping[str, str], python: Path) -> dict[str, str]:

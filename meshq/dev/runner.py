@@ -151,6 +151,8 @@ class Runner:
         with suppress(RegistryUnavailableError):
             for service, current_version in self._plan.current_versions.items():
                 await backends.mesh.registry_cache.registry.put_current_version(service, current_version)
+        for policy in self._plan.policies:
+            await backends.mesh.registry_cache.registry.put_policy(policy.service, policy)
         for replica in initial_replicas:
             await replica.start_sidecar()
         await asyncio.gather(self._start_gateway(backends, stack))  # as a task, so that it gets its own context

@@ -8,11 +8,22 @@ import re
 from collections.abc import Collection
 from datetime import UTC, date, datetime
 from types import MappingProxyType
-from typing import Annotated, Any
+from typing import Annotated, Any, Self
 
-from pydantic import AfterValidator, BeforeValidator, ConfigDict, Field, ValidationInfo, WithJsonSchema, field_validator
+from pydantic import (
+    AfterValidator,
+    BeforeValidator,
+    ConfigDict,
+    Field,
+    ValidationInfo,
+    WithJsonSchema,
+    field_validator,
+    model_validator,
+)
 
 from meshq.core.http import HOP_BY_HOP_HEADERS
+from meshq.core.job_limits import MAX_CONCURRENCY, MAX_LIMITS, RATE_PATTERN, JobLimit
+from meshq.core.labels import LABEL_NAME_PATTERN
 from meshq.core.names import SEMVER_PATTERN, format_service, get_namespace, parse_version, qualify_name
 from meshq.core.registry import route_policy as core
 from meshq.core.registry.instances import Instance, InstanceState
@@ -234,6 +245,41 @@ class Retry(StrictModel):
         return core.RetryPolicy(self.attempts, tuple(ms / 1000 for ms in self.delays) or core.RetryPolicy().delays)
 
 
+class Limit(StrictModel):
+    """A limit on how jobs start, across all instances. It needs a `rate`, a `concurrency` or both."""
+
+    model_config = ConfigDict(
+        json_schema_extra={
+            "anyOf": [
+                {"properties": {"rate": {"type": "string"}}, "required": ["rate"]},
+                {"properties": {"concurrency": {"type": "integer"}}, "required": ["concurrency"]},
+            ]
+        }
+    )
+
+    path: (
+        Annotated[str, Field(max_length=200), matching_pattern('/[!"$->@-~]*', "a path such as /translate")] | None
+    ) = None
+    """Only jobs whose path starts with these segments. Default: all jobs."""
+    label: (
+        Annotated[str, Field(max_length=63), matching_pattern(LABEL_NAME_PATTERN, "a label name such as tenant")] | None
+    ) = None
+    """Gives each value of this label its own allowance. Jobs without the label share one."""
+    rate: Annotated[str, matching_pattern(RATE_PATTERN, "a rate such as 10/s, 100/m or 500/h")] | None = None
+    """How many jobs may start per second, minute or hour: `100/m`. The starts are spread evenly."""
+    concurrency: Annotated[int, integer(1, MAX_CONCURRENCY)] | None = None
+    """How many jobs may run at the same time. A job with unfinished children does not count."""
+
+    @model_validator(mode="after")
+    def _check_not_empty(self) -> Self:
+        if self.rate is None and self.concurrency is None:
+            raise ValueError("a limit needs a rate or a concurrency, as in {label: tenant, rate: 2/s}")
+        return self
+
+    def to_limit(self) -> JobLimit:
+        return JobLimit(self.path or "", self.label or "", self.rate or "", self.concurrency or 0)
+
+
 class RoutePolicy(StrictModel):
     """The route policy of a service: which version gets which calls, and who may call. A null value counts as unset."""
 
@@ -291,6 +337,8 @@ class RoutePolicy(StrictModel):
     """Retries of jobs: `{attempts: 5, delays: [1s, 5s]}`, or the short form `5:1s,5s`."""
     backlog_limit: Annotated[int, integer(0, MAX_BACKLOG_LIMIT)] | None = None
     """The maximum number of queued messages. Further calls are rejected with `overloaded`."""
+    limits: Annotated[list[Limit], Field(max_length=MAX_LIMITS)] | None = None
+    """Rate and concurrency limits for jobs: `[{label: tenant, rate: 2/s}]`. Every entry that matches a job applies."""
     fast_path: Annotated[bool, Field(strict=True)] | None = None
     """Send request-reply calls to a ready instance's own queue, and to the shared queue only if they must wait."""
     allow: Annotated[list[ServiceReference], Field(max_length=MAX_ALLOWED_CALLERS)] | None = None
@@ -366,6 +414,7 @@ class RoutePolicy(StrictModel):
             timeout_ms=self.timeout,
             retry=None if self.retry is None else self.retry.to_retry_policy(),
             backlog_limit=self.backlog_limit,
+            limits=tuple(limit.to_limit() for limit in self.limits or ()),
             fast_path=self.fast_path is not False,
             allow=None if self.allow is None else frozenset(qualify_name(name, namespace) for name in self.allow),
             scale=None if self.scale is None else self.scale.to_scaling_policies(),

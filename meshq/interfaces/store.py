@@ -5,7 +5,9 @@ from enum import Enum
 from typing import NamedTuple, Protocol
 
 from meshq.core.delivery.idempotency import IdempotencyKey
+from meshq.core.job_limits import Allowance, AllowanceAction
 from meshq.core.jobs import JobListing, JobQuery, JobRecord, JobState, JobUpdate
+from meshq.core.protocol.message import Turn
 
 
 class StoreUnavailableError(Exception):
@@ -154,7 +156,7 @@ class Store(Protocol):
         """Return the record of a job, or None if there is none."""
 
     async def list_jobs(self, query: JobQuery, now_ms: int) -> JobListing:
-        """Search the job history at the mesh time `now_ms`. Only components that manage the whole mesh may do this."""
+        """Search the job history at the mesh time `now_ms`. A service must set `query.caller` to its own name."""
 
     async def count_jobs(self, query: JobQuery, now_ms: int) -> dict[JobState, int]:
         """Count the jobs in every state, like `list_jobs`. `query.states` must be empty, and there is no limit."""
@@ -186,4 +188,25 @@ class Store(Protocol):
 
         Returns:
             The new level of each of these buckets, in seconds.
+        """
+
+    async def use_allowances(
+        self,
+        service: str,
+        action: AllowanceAction,
+        allowances: Sequence[Allowance],
+        permit: str,
+        turn: Turn | None = None,
+    ) -> Turn | None:
+        """Take all of a job's allowances or none, or renew or release its permits (see `meshq.core.job_limits`).
+
+        Args:
+            service: The service that has the limits.
+            action: What to do.
+            allowances: The allowances that the job needs.
+            permit: A token that identifies this attempt at the job.
+            turn: The turn for which the job has waited, if any.
+
+        Returns:
+            The job's turn if it may not start now.
         """

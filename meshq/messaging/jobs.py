@@ -9,8 +9,17 @@ from contextlib import suppress
 from enum import Enum
 from itertools import islice
 
+from meshq.core.delivery.idempotency import RetentionLimits
 from meshq.core.delivery.results import make_cancelled_result
-from meshq.core.jobs import JobRecord, JobState, JobUpdate, get_job_path
+from meshq.core.jobs import (
+    CANCELLED_BY_CALLER,
+    UNFINISHED_STATES,
+    JobQuery,
+    JobRecord,
+    JobState,
+    JobUpdate,
+    get_job_path,
+)
 from meshq.core.names import SERVICE_ID_PATTERN
 from meshq.core.protocol.message import Request
 from meshq.core.protocol.message_codec import encode_error_reply
@@ -57,16 +66,18 @@ class JobWriter:
             self._lost_until_ms[history] = max(self._lost_until_ms.get(history, 0), update.created_ms or 0)
         self._flush_loop.wake()
 
-    def put_accepted(self, request: Request, callee: str, labels: str) -> None:
+    def put_accepted(self, request: Request, callee: str) -> None:
         """Queue the caller's record of a durable call that the broker or the spool has accepted."""
         created_ms, delay_ms = request.accepted_ms or 0, request.delay_seconds * 1000
         acceptance = JobUpdate(
             JobState.SCHEDULED if delay_ms else JobState.QUEUED,
             created_ms=created_ms,
-            labels=labels,
+            labels=request.labels,
             submission=request.submission,
             path=get_job_path(request.target),
             due_ms=created_ms + delay_ms if delay_ms else None,
+            root=request.lineage and request.lineage.root,
+            parent=request.lineage and request.lineage.parent,
         )
         self.put(callee, request.caller, request.id, acceptance)
 
@@ -149,6 +160,37 @@ async def cancel_job(store: Store, service: str, caller: str, job_id: str, cance
     if record is None or not record.is_finished:
         return CancelOutcome.REQUESTED
     return CancelOutcome.CANCELLED if record.state == JobState.CANCELLED else CancelOutcome.FINISHED
+
+
+async def cancel_children(
+    store: Store, service: str, parent_id: str, known: Iterable[tuple[str, str]], now_ms: int
+) -> None:
+    """Cancel the unfinished jobs that `service` has sent as children of one job.
+
+    Args:
+        store: The store.
+        service: The service that has run the parent.
+        parent_id: The parent's ID.
+        known: The called service and the ID of children that the history may not have yet.
+        now_ms: The mesh time.
+
+    Raises:
+        StoreUnavailableError: The store is unavailable.
+    """
+    query = JobQuery(states=UNFINISHED_STATES, caller=service, parent=parent_id, limit=RetentionLimits().max_jobs)
+    await cancel_jobs(store, [(callee, service, job_id) for callee, job_id in known], CANCELLED_BY_CALLER)
+    children = (await store.list_jobs(query, now_ms)).jobs  # including those of earlier attempts
+    await cancel_jobs(store, [(job.service, service, job.id) for job in children], CANCELLED_BY_CALLER)
+
+
+async def cancel_jobs(store: Store, jobs: Iterable[tuple[str, str, str]], cancelled_by: str) -> None:
+    """Cancel jobs, each given as its service, its caller and its ID, like `cancel_job`."""
+    updates: defaultdict[tuple[str, str], dict[str, JobUpdate]] = defaultdict(dict)
+    for service, caller, job_id in jobs:
+        updates[service, caller][job_id] = JobUpdate(cancelled_by=cancelled_by)
+    for history, history_updates in updates.items():
+        for batch in _split(history_updates):
+            await store.update_jobs(*history, batch)
 
 
 async def record_purged(store: Store, callee: str, calls: Iterable[Request]) -> None:

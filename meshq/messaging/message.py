@@ -6,7 +6,7 @@ from typing import NamedTuple
 from meshq.core.errors import Code, Problem, ProblemError
 from meshq.core.http import HttpResponse
 from meshq.core.protocol.call import DEFAULT_TIMEOUT_MS, Call
-from meshq.core.protocol.message import Request
+from meshq.core.protocol.message import Lineage, Request
 from meshq.core.protocol.topology import Destination
 from meshq.core.streams import BodyStream
 from meshq.core.traffic.routing import Route
@@ -27,6 +27,7 @@ class OutboundCall(NamedTuple):
     """The topic that receives a copy, if any."""
     proof: str = ""
     submission: str = ""
+    lineage: Lineage | None = None
 
 
 def get_timeout_ms(message: OutboundCall, now_ms: int) -> int:
@@ -69,6 +70,8 @@ def build_request(message: OutboundCall, caller: str, now_ms: int, timeout_ms: i
         proof=message.proof,
         captured=call.address.port is not None,
         protocol=call.protocol if job is None else "",
+        labels="" if job is None else job.labels,
+        lineage=message.lineage,
     )
 
 
@@ -84,7 +87,6 @@ class DurableMessage(NamedTuple):
     service: str = ""
     """The called service; "" for an event."""
     mirror_topic: str = ""
-    labels: str = ""
 
 
 class Acceptance(Enum):

@@ -26,6 +26,7 @@ def build_call_stack(
     get_queue_stats: GetQueueStats,
     record: RecordJob | None,
     divert_to_workers: Layer[OutboundCall, HttpResponse] | None = None,
+    adopt_children: Layer[OutboundCall, HttpResponse] | None = None,
 ) -> SendCall:
     """Return the handler for request-reply calls and jobs."""
     require_queue = RequireQueue(get_queue_stats, sender.clock)
@@ -38,6 +39,7 @@ def build_call_stack(
         to=partial(publish, durable_sender),
     )
     send_job = stack(
+        adopt_children,
         partial(check_job, sender),
         divert_to_workers,
         sender.record_demand,

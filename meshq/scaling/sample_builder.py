@@ -1,8 +1,9 @@
 """Builds one sample per topic from queue statistics, the registry snapshot and load reports, without I/O."""
 
-from collections import defaultdict
+from collections import defaultdict, deque
 from collections.abc import Mapping, Sequence
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
+from math import ceil
 from typing import NamedTuple
 
 from meshq.core.registry.instances import EMPTY_SNAPSHOT, LIVE_STATES, InstanceState, Snapshot
@@ -14,6 +15,9 @@ from meshq.interfaces import QueueStats
 from meshq.scaling.backlog import MeshStats, SharedQueueCounts, count_shared_messages, describe_other_work
 from meshq.scaling.subscriptions import SubscriptionBacklogs
 from meshq.scaling.workloads import Workload
+
+REPORT_LAG_SAMPLES = 3
+"""The number of samples within which load reports show what has become of a burst of messages."""
 
 
 class Observation(NamedTuple):
@@ -47,6 +51,9 @@ class _WorkloadTotals:
     """The subset of `external_queues` that have broker statistics and are therefore included in the counts."""
     queues_changed: bool = False
     """Whether `counted_queues` has changed since the last sample in which all message counts were known."""
+    throttled_counter: CounterSum = field(default_factory=CounterSum)
+    limited_readings: deque[tuple[int, float, float]] = field(default_factory=lambda: deque(maxlen=REPORT_LAG_SAMPLES))
+    """While the service has job limits, the queue depth and the throttled and handled totals of the latest samples."""
 
 
 class SampleBuilder:
@@ -164,7 +171,7 @@ class SampleBuilder:
         queues_changed = totals.queues_changed
         if dequeued_count is not None and None not in (counts.waiting, counts.in_flight):
             totals.queues_changed = False
-        return Sample(
+        sample = Sample(
             at=observation.at,
             counted_at=observation.at if mesh_stats.has_queue_stats else None,
             waiting=counts.waiting,
@@ -198,6 +205,11 @@ class SampleBuilder:
                 status.reason for report in reports if (status := get_admission_limit(InstanceState.READY, report))
             ),
         )
+        if self._snapshot.get_policy(workload.service).limits:
+            return _exclude_throttled_jobs(sample, totals)
+        had_limits = bool(totals.limited_readings)
+        totals.limited_readings.clear()
+        return replace(sample, queues_changed=True) if had_limits else sample
 
     def _update_counted_queues(
         self, totals: _WorkloadTotals, external_queues: Sequence[str], mesh_stats: MeshStats
@@ -236,6 +248,7 @@ class SampleBuilder:
         totals.stream_seconds.add({key: stats.stream_seconds for key, stats in inbound_stats.items()})
         totals.handled_counter.add({key: float(stats.handled) for key, stats in inbound_stats.items()})
         totals.failed_counter.add({key: float(stats.failed) for key, stats in inbound_stats.items()})
+        totals.throttled_counter.add({key: float(stats.throttled) for key, stats in inbound_stats.items()})
         totals.expired_counter.add({key: float(stats.expired) for key, stats in callers.items()})
         all_stats = {
             key: stats
@@ -273,6 +286,30 @@ class SampleBuilder:
         if any(instance_id not in instance_reports for instance_id in ready_instance_ids):
             return None
         return min(self._report_times[workload.service, instance_id][1] for instance_id in ready_instance_ids)
+
+
+def _exclude_throttled_jobs(sample: Sample, totals: _WorkloadTotals) -> Sample:
+    """Count only the work that the service's limits would let more replicas do.
+
+    Throttled jobs wait in the delay queues, but each passes through the service's queue first. Only the instances know
+    how many of the queued jobs they defer, so a backlog counts once their reports have had time to show that.
+    """
+    if sample.waiting is None or sample.in_flight is None:
+        return sample
+    readings, is_first = totals.limited_readings, not totals.limited_readings
+    depth = sample.waiting + sample.in_flight_without_streams
+    readings.append((depth, totals.throttled_counter.total, totals.handled_counter.total))
+    throttled, handled = readings[-1][1] - readings[0][1], readings[-1][2] - readings[0][2]
+    lasting_depth = min(reading[0] for reading in readings) if len(readings) == REPORT_LAG_SAMPLES else 0
+    count = max(min(depth, 1), ceil(lasting_depth * (handled / (handled + throttled) if throttled else 1)))
+    in_flight = min(count, sample.in_flight_without_streams)
+    return replace(
+        sample,
+        waiting=count - in_flight,
+        in_flight=in_flight + sample.in_flight - sample.in_flight_without_streams,
+        dequeued=None if sample.handled is None else sample.handled + totals.expired_counter.total,
+        queues_changed=sample.queues_changed or is_first,
+    )
 
 
 def _get_instance_reports(workload: Workload, reports: Mapping[tuple[str, str], LoadReport]) -> dict[str, LoadReport]:

@@ -398,6 +398,9 @@ class Mesh:
         succeeds or is dead-lettered. If the target is a native AMQP worker (the sidecar's MESHQ_CALL), the mesh only
         delivers the message, and stores no result.
 
+        A job that is sent from the handler of another job is its child: it inherits that job's labels, and is cancelled
+        with it. `headers={"Meshq-Parent": ""}` prevents this.
+
         Args:
             address: The service name with an optional version selector, as for `call`.
             operation: The method and path, as for `call`.
@@ -406,7 +409,7 @@ class Mesh:
             params: Path and query parameters, as for `call`.
             delay: How long to delay delivery, up to 12 days.
             callback: A path of this app. The result is posted to it, with retries.
-            labels: Names and values by which operators search for the job, such as `{"order": 7}`. Values are
+            labels: Names and values for searches and for the target's limits, such as `{"order": 7}`. Values are
                 converted with `str`, and must be printable ASCII without commas. At most 8 labels and 256 characters.
             idempotency_key: Deduplicates the job, as for `call`.
             retry: The client-side retry policy for submitting the job to the sidecar.
@@ -434,6 +437,8 @@ class Mesh:
             option_headers.append(encode_header("Meshq-Callback", callback))
         if labels:
             option_headers.append(build_label_header(labels))
+        if (context := get_current_context()) is not None:
+            headers = merge_headers(context.nested.get_parent_headers(), headers)
         request, _ = self._request_builder.build_call(
             address,
             operation,

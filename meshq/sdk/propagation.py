@@ -60,6 +60,11 @@ class NestedCalls:
             headers.append((b"Meshq-Deadline", self._headers["meshq-deadline"].encode()))
         return headers
 
+    def get_parent_headers(self) -> Headers:
+        """Return the header that makes a job the child of the handler's message, if that is a job."""
+        is_job = "meshq-durable" in self._headers and "meshq-event" not in self._headers
+        return [(b"Meshq-Parent", self._headers.get("meshq-message-id", "").encode())] if is_job else []
+
     @property
     def may_be_redelivered(self) -> bool:
         """Whether the message may be redelivered: it is durable, or has an idempotency key or an idempotent method."""

@@ -366,6 +366,23 @@ class TestMesh:
         self._get_instances(service)
         return self._infrastructure.injected_failures[service]
 
+    async def set_route(self, service: str, /, **policy: Any) -> None:
+        """Replace the route policy of a service, and wait until the change has reached every sidecar.
+
+        Args:
+            service: The service name.
+            **policy: The keys of a route policy, such as `limits=[{"label": "tenant", "rate": "2/s"}]`.
+
+        Raises:
+            ValueError: The policy is invalid, or the service is not in this mesh.
+        """
+        from meshq.formats.route_policy import RoutePolicy  # imported late: building the model is slow
+
+        self._get_instances(service)
+        route = RoutePolicy.model_validate(policy).to_policy(service, now_ms=self._time.clock.mesh_ms())
+        await self._infrastructure.registry.put_policy(service, route)
+        await self._time.run_with_auto_advance(self._wait_until_sidecars_synced())
+
     async def stop_service(self, service: str) -> None:
         """Disconnect the apps of all instances of a service, until `start_service`.
 

@@ -142,6 +142,7 @@ class SyncTestMesh:
     serve = make_blocking(TestMesh.serve)
     settle = make_blocking(TestMesh.settle)
     advance = make_blocking(TestMesh.advance)
+    set_route = make_blocking(TestMesh.set_route)
     stop_service = make_blocking(TestMesh.stop_service)
     start_service = make_blocking(TestMesh.start_service)
     disconnect_broker = make_blocking(TestMesh.disconnect_broker)

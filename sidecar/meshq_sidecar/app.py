@@ -49,6 +49,7 @@ from meshq_sidecar.api.services import ServicesApi
 from meshq_sidecar.api.status import SelfApi, SidecarStatus
 from meshq_sidecar.api.subscriptions import SubscriptionsApi
 from meshq_sidecar.capture import Capture
+from meshq_sidecar.child_jobs import AdoptChildren
 from meshq_sidecar.drain import DrainController
 from meshq_sidecar.inbound.admission.controller import Admission
 from meshq_sidecar.inbound.app_client import AppClient
@@ -211,7 +212,10 @@ class Sidecar:
         workers = DivertToWorkers(sender, client, durable, settings.max_body) if settings.call else None
         sinks = DivertToSinks(durable, settings.publish) if settings.publish else None
         record_job = self.requests_api.on_accepted
-        send_call = build_call_stack(sender, client, durable, tasks, self._queue_depths.get, record_job, workers)
+        adopt = AdoptChildren(
+            settings.service, self._store, tasks, lambda: self._receiver, self.requests_api.get_outcome
+        )
+        send_call = build_call_stack(sender, client, durable, tasks, self._queue_depths.get, record_job, workers, adopt)
         self.caller = Caller(sender, client, send_call, tasks, settings.call)
         self._send_event = build_event_stack(sender, durable, sinks)
 

@@ -1,5 +1,6 @@
 """Builds the load report that is sent with each heartbeat, for the autoscaler and the golden metrics."""
 
+from collections import Counter
 from collections.abc import Callable
 from dataclasses import dataclass
 
@@ -32,10 +33,11 @@ class LoadReporter:
         slots = min(slots, status.receiver.admission.long_job_limit or slots)
         inbound_stats = dict.fromkeys(status.topics, InboundStats())
         inbound_stats |= self.inbound_counters.get_stats_by_topic(self.clock.monotonic())
+        parked_counts = Counter(slot.message.source.topic for slot in status.receiver.admission.parked)
         for topic, stats in inbound_stats.items():
             count = status.receiver.calls.count_uncounted(topic)
             inbound_stats[topic] = stats._replace(
-                unacked_streams=min(stats.open_streams, max(0, -count)),
+                unacked_streams=min(stats.open_streams, max(0, -count) + parked_counts[topic]),
                 uncounted_in_flight=max(0, count),
                 fast_path_rate=self.inbound_counters.measure_fast_path_rate(topic, self.clock.monotonic()),
             )

@@ -39,6 +39,7 @@ from meshq.core.delivery.idempotency import (
     job_history_share,
     response_quota,
 )
+from meshq.core.job_limits import Allowance, AllowanceAction, Bucket, use_allowances
 from meshq.core.jobs import (
     FINISHED_STATES,
     HistoryGaps,
@@ -52,6 +53,7 @@ from meshq.core.jobs import (
     is_noteworthy,
     merge_update,
 )
+from meshq.core.protocol.message import Turn
 from meshq.interfaces import ClaimState, Clock, IdempotencyClaim, RequestRecord, StoreFullError, StoreUnavailableError
 
 log = logging.getLogger(__name__)
@@ -384,6 +386,21 @@ class EmbeddedStore:
             self._put(f"rate:{service}:{name}", drained_at, drained_at - now)
             bucket_levels[name] = drained_at - now
         return bucket_levels
+
+    async def use_allowances(
+        self,
+        service: str,
+        action: AllowanceAction,
+        allowances: Sequence[Allowance],
+        permit: str,
+        turn: Turn | None = None,
+    ) -> Turn | None:
+        now_ms = self._clock.mesh_ms()
+        buckets = [(item, self._get(f"bucket:{service}:{item.name}", Bucket) or Bucket()) for item in allowances]
+        next_turn = use_allowances(action, buckets, permit, turn, now_ms)
+        for allowance, bucket in buckets:
+            self._put(f"bucket:{service}:{allowance.name}", bucket, (bucket.idle_at_ms - now_ms + 1) / 1000)
+        return next_turn
 
     def _to_expiry_ms(self, ttl_seconds: float) -> int:
         return self._clock.mesh_ms() + max(1, round(ttl_seconds * 1000))

@@ -279,17 +279,18 @@ class Server:
 
     def _abort_slow_stream_readers(self, max_bytes: int) -> None:
         """Abort streams until streamed responses buffer at most `max_bytes`, the largest client's first."""
-        sizes: dict[HttpConnection, int] = {}
+        sizes, clients = dict[HttpConnection, int](), dict[HttpConnection, str]()
         bytes_by_client, get_client = Counter[str](), self._shared_connections.get_client
         for candidate in self._shared_connections:
+            client = get_client(candidate)
             if isinstance(candidate, HttpConnection) and (size := candidate.count_unread_stream_bytes()):
-                sizes[candidate] = size
-                bytes_by_client[get_client(candidate)] += size
+                sizes[candidate], clients[candidate] = size, client
+                bytes_by_client[client] += size
         excess_bytes = bytes_by_client.total() - max_bytes
         if excess_bytes <= 0:
             return
         log.warning("unread streams exceed %d bytes (MESHQ_MAX_MEMORY); aborting those of slow clients", max_bytes)
-        ranks = {connection: (bytes_by_client[get_client(connection)], size) for connection, size in sizes.items()}
+        ranks = {connection: (bytes_by_client[clients[connection]], size) for connection, size in sizes.items()}
         for connection in sorted(ranks, key=ranks.__getitem__, reverse=True):
             if excess_bytes > 0:
                 connection.abort_unread_streams(excess_bytes)

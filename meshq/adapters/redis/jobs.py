@@ -106,7 +106,7 @@ class RedisJobHistory:
         jobs: dict[str, Job] = {}  # by ID: a job that finishes during the search is found in both indexes
         gaps, remaining_query = [], query
         for name in names:
-            if query.matches_service(name.partition("/")[0]):
+            if query.matches_history(*name.partition("/")[::2]):
                 for kind in filter(index_states.__getitem__, index_states):
                     try:
                         found, history_gaps = await self._scan(name, kind, remaining_query, now_ms)
@@ -124,7 +124,7 @@ class RedisJobHistory:
     async def count(self, query: JobQuery, now_ms: int) -> dict[JobState, int]:
         counts = dict.fromkeys(JobState, 0)
         for name in await self._list_histories():
-            if query.matches_service(name.partition("/")[0]):
+            if query.matches_history(*name.partition("/")[::2]):
                 for kind in ("unfinished", "finished"):
                     async for pairs, _ in self._scan_pages(name, kind, query._replace(limit=0), now_ms):
                         page_counts = dict(zip(pairs[::2], pairs[1::2], strict=True))
@@ -151,7 +151,9 @@ class RedisJobHistory:
     async def _scan_pages(self, name: str, kind: str, query: JobQuery, now_ms: int) -> AsyncIterator[tuple[Any, Any]]:
         """Yield the matches and the gap times that scan_jobs.lua returns for each page of one index."""
         keys = [self._index_key(name, kind), self._index_key(name, "gaps")]
-        filters = (query.id_prefix, dict.fromkeys(query.states, True), now_ms, query.label_patterns)
+        substrings = [*query.label_patterns, *filter(None, (query.parent, query.root))]
+        generation = "" if query.is_child is None else "child" if query.is_child else "top"
+        filters = (query.id_prefix, dict.fromkeys(query.states, True), now_ms, substrings, generation)
         before = query.before
         while True:
             bounds = (f"({before}" if before else "+", f"[{query.since_ms:013d}")

@@ -10,6 +10,7 @@ Keys, all prefixed with `meshq:<mesh>:`, and the scripts in lua/store/ that desc
     leader:{<name>}                          a leader lease (acquire_lease.lua)
     offset:{<name>}                          a stream offset
     rate:{<service>}:<name>                  a rate-limit bucket: the time at which it is empty (add_usage.lua)
+    rate:{<service>}:jobs:buckets, :idle     the buckets of the service's job limits (use_allowances.lua)
     {quota}:bytes, {quota}:bytes:<service>   quota counters for stored bytes (reserve_quota.lua)
     {quota}:tombstones                       quota counter for tombstones
     {quota}:pending                          quota counter for the records of calls without a result
@@ -45,7 +46,9 @@ from meshq.core.delivery.idempotency import (
     is_storable,
     response_quota,
 )
+from meshq.core.job_limits import Allowance, AllowanceAction
 from meshq.core.jobs import JobListing, JobQuery, JobRecord, JobState, JobUpdate
+from meshq.core.protocol.message import Turn
 from meshq.interfaces import ClaimState, IdempotencyClaim, RequestRecord, StoreFullError, StoreUnavailableError
 
 logger = logging.getLogger(__name__)
@@ -289,6 +292,20 @@ class RedisStore:
             "add_usage", service, keys, [usage * 1000 for usage in usage_seconds.values()], len(keys)
         )
         return {name: ms / 1000 for name, ms in zip(usage_seconds, bucket_levels_ms, strict=True)}
+
+    async def use_allowances(
+        self,
+        service: str,
+        action: AllowanceAction,
+        allowances: Sequence[Allowance],
+        permit: str,
+        turn: Turn | None = None,
+    ) -> Turn | None:
+        keys = [f"{self._key_prefix}:rate:{{{service}}}:jobs:{name}" for name in ("buckets", "idle")]
+        limit = self._retention_limits.max_limit_buckets
+        args = (action.value, [allowance[:3] for allowance in allowances], permit, *(turn or ("", 0)), limit)
+        (next_turn,) = await self._batcher.call("use_allowances", service, keys, args)
+        return Turn(next_turn[0].decode(), next_turn[1]) if next_turn else None
 
     async def _reserve_quota(self, quota_requests: list[tuple[str, int, float, int]], service: str) -> list[Any]:
         """Reserve storage quota, and return whether each request was granted.

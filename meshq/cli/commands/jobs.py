@@ -39,6 +39,8 @@ from meshq.core.names import format_topic
 
 _STATE_STYLES = {"running": "cyan", "retrying": "yellow", "succeeded": "green", "failed": "red", "cancelled": "dim"}
 
+MAX_INDENT = 8
+
 app = typer.Typer(help="List, inspect and cancel jobs.", no_args_is_help=True)
 
 JobIdArgument = Annotated[str, typer.Argument(metavar="ID", help="Job ID, or a unique prefix as shown by `list`.")]
@@ -79,6 +81,7 @@ def list_jobs(
             callback=_validate_labels,
         ),
     ] = None,
+    parent: Annotated[str | None, typer.Option(metavar="ID", help="Only the children of this job.")] = None,
     since: Annotated[str | None, since_option("jobs created")] = None,
     limit: Annotated[int, typer.Option(metavar="N", min=1, help="Maximum number of jobs, newest first.")] = 50,
     output: FormatOption = OutputFormat.TABLE,
@@ -86,14 +89,14 @@ def list_jobs(
     all_namespaces: AllNamespacesOption = False,
     control: ControlOption = None,
 ) -> None:
-    """List jobs, newest first.
+    """List jobs: the top-level jobs and then the children, each newest first.
 
     The states are scheduled, queued, running, retrying, succeeded, failed and cancelled. The list comes from the job
     history, so it includes the jobs of services that have scaled to zero. If it may be incomplete, the reason is
     printed to stderr.
     """
     target = select_target(service, namespace, all_namespaces)
-    filters = {"state": state or None, "label": label or None, "since": since}
+    filters = {"state": state or None, "label": label or None, "parent": parent, "since": since}
     jobs: list[dict[str, Any]] = []
     notices: list[str] = []
     cursor: str | None = ""
@@ -124,13 +127,18 @@ def show(
     namespace: NamespaceOption = None,
     control: ControlOption = None,
 ) -> None:
-    """Show the state, progress and labels of one job.
+    """Show the state, progress and labels of one job, and the tree of its descendants.
 
     For a failed job, it also prints the command that shows the cause.
     """
     with open_client(control) as client:
         job = _fetch_job(client, job_id, namespace)
     write_summary(job, format_job(job), output)
+    if output.is_table and "descendants" in job:
+        typer.echo()
+        write_output(job["descendants"], lambda rows: jobs_table(rows, ""), output)
+        if (hidden_count := sum(job["descendantCounts"].values()) - len(job["descendants"])) > 0:
+            typer.echo(f"and {hidden_count} more: `meshq jobs list --parent ID` lists the children of a job")
 
 
 @app.command()
@@ -140,12 +148,12 @@ def cancel(
     namespace: NamespaceOption = None,
     control: ControlOption = None,
 ) -> None:
-    """Cancel a job.
+    """Cancel a job and its unfinished descendants.
 
     A waiting job never starts. For a running job, the sidecar half-closes the connection to the application. A
     cancelled job is neither retried nor dead-lettered.
 
-    Exits with 1 if the job has already succeeded or failed.
+    Exits with 1 if the job and all of its descendants have already succeeded or failed.
     """
     path = f"/v1/jobs/{quote_segment(job_id)}"
     with open_client(control) as client:
@@ -154,7 +162,9 @@ def cancel(
         job = request_json(client, build_request("DELETE", path)) or _fetch_job(client, job_id, namespace)
     short_id = _format_id(job)
     summary = f"job {short_id} is cancelled"
-    if job["state"] != JobState.CANCELLED:
+    if job["state"] in (JobState.SUCCEEDED, JobState.FAILED):
+        summary = f"job {short_id} has finished; its unfinished descendants are cancelled"
+    elif job["state"] != JobState.CANCELLED:
         summary = (
             f"cancellation of job {short_id} requested; it takes effect unless the job finishes first. "
             f"`meshq jobs show {short_id}` shows the outcome"
@@ -174,7 +184,7 @@ def jobs_table(jobs: list[dict[str, Any]], empty_message: str) -> Table:
     now = datetime.now(UTC)
     columns: Columns = {
         **NAMESPACE_COLUMN,
-        "ID": _format_id,
+        "ID": lambda job: _format_branch(job.get("depth", 0)) + _format_id(job),
         "SERVICE": lambda job: sanitize_line(job["service"]),
         "STATE": lambda job: Cell(job["state"] + "?" * ("stale" in job), _STATE_STYLES.get(job["state"], "")),
         ">ATTEMPT": lambda job: job["attempt"] or None,
@@ -203,10 +213,12 @@ def format_job(job: dict[str, Any]) -> str:
             ("id", job["id"]),
             ("service", " ".join(filter(None, (format_service_field(job), job["version"])))),
             ("caller", job["caller"]),
+            ("parent", job["parent"]),
             ("path", job["path"]),
             ("labels", _format_labels(job)),
             ("state", "; ".join(filter(None, (state, _format_state_detail(job, now))))),
             ("progress", _format_progress(job)),
+            ("descendants", ", ".join(f"{count} {name}" for name, count in job.get("descendantCounts", {}).items())),
             ("attempt", str(job["attempt"] or "")),
             ("instance", job["instance"]),
             ("created", format_time(job["createdAt"])),
@@ -223,9 +235,14 @@ def format_job(job: dict[str, Any]) -> str:
     )
 
 
+def _format_branch(depth: int) -> str:
+    return "  " * (min(depth, MAX_INDENT) - 2) + "└ " if depth > 1 else ""
+
+
 def _format_note(job: dict[str, Any], now: datetime) -> str:
     notes = (
         "stale" if "stale" in job else "",
+        f"child of {_format_id({'id': job['parent']})}" if job["parent"] and "depth" not in job else "",
         _format_progress(job) if job["state"] == JobState.RUNNING else "",
         "" if job["state"] == JobState.SUCCEEDED else _format_state_detail(job, now),
     )
@@ -233,7 +250,7 @@ def _format_note(job: dict[str, Any], now: datetime) -> str:
 
 
 def _format_state_detail(job: dict[str, Any], now: datetime) -> str:
-    details = [job.get("reason")]
+    details = [job.get("reason"), f"waiting for {job['limit']}" if "limit" in job else None]
     if status := job.get("status") or job.get("lastStatus"):
         details.append(f"status {status}")
     details.append(job.get("lastError"))

@@ -42,18 +42,22 @@ class JobPageFilters(JobFilters):
 
     state: list[JobState] = Field(default_factory=list)
     """Only jobs in this state. If the parameter is repeated, any of the states matches."""
+    parent: MessageId | None = None
+    """Only the children of the job with this ID or unique ID prefix."""
     before: Annotated[str, Field(max_length=100)] = ""
     """The `next` field of the previous page."""
     limit: Annotated[int, integer_param(1, MAX_JOBS_PER_PAGE)] = 50
     """The page size."""
 
 
-@operator_router.get("/v1/jobs", response_model=models.JobPage)
+@operator_router.get("/v1/jobs", response_model=models.JobPage, responses=error_responses(404))
 async def list_jobs(filters: Annotated[JobPageFilters, Query()], mesh: Mesh) -> Any:
-    """List the jobs in the history, newest first."""
+    """List the jobs in the history: the top-level jobs and then the children, each newest first."""
     query = _build_query(filters, mesh)
     return await mesh.job_admin.list_page(
-        query._replace(states=frozenset(filters.state), before=filters.before, limit=filters.limit)
+        query._replace(
+            states=frozenset(filters.state), before=filters.before, limit=filters.limit, parent=filters.parent or ""
+        )
     )
 
 
@@ -71,10 +75,10 @@ def _build_query(filters: JobFilters, mesh: Mesh) -> JobQuery:
     return JobQuery(filters.service or "", labels=labels, since_ms=since_ms, namespace=filters.namespace or "")
 
 
-@operator_router.get("/v1/jobs/{job}", response_model=models.Job, responses=error_responses(404))
+@operator_router.get("/v1/jobs/{job}", response_model=models.JobTree, responses=error_responses(404))
 async def get_job(job: MessageId, mesh: Mesh) -> Any:
-    """Return the job with this ID or unique ID prefix."""
-    return describe_job(await mesh.job_admin.find(job), mesh.clock.mesh_ms())
+    """Return the job with this ID or unique ID prefix, and its descendants."""
+    return await mesh.job_admin.describe_tree(await mesh.job_admin.find(job))
 
 
 @change_router.delete(
@@ -85,6 +89,6 @@ async def get_job(job: MessageId, mesh: Mesh) -> Any:
     responses={204: {"description": "The job is cancelled."}, **error_responses(404, 409)},
 )
 async def cancel_job(job: MessageId, mesh: Mesh) -> Any:
-    """Cancel the job with this ID or unique ID prefix. A cancelled job is neither retried nor dead-lettered."""
+    """Cancel the job with this ID or unique ID prefix, and its descendants. They are not retried or dead-lettered."""
     held_job = await mesh.job_admin.cancel(job)
     return Response(status_code=204) if held_job is None else describe_job(held_job, mesh.clock.mesh_ms())

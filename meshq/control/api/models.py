@@ -406,6 +406,8 @@ class Job(_Model):
     attempt: int
     """The number of the latest attempt that has started; 0 before the first."""
     progress: JobProgress | None
+    parent: str | None
+    """The ID of the job whose handler sent this one."""
     labels: dict[str, str]
     created_at: Timestamp | None
     started_at: Timestamp | None
@@ -421,11 +423,29 @@ class Job(_Model):
     last_error: str | None = optional_field()
     """The type and location of the latest attempt's exception."""
     next_at: Timestamp | None = optional_field()
-    """When a scheduled or retrying job is due."""
+    """When a scheduled or retrying job is due, or when a job that waits for a limit has its turn."""
+    limit: str | None = optional_field()
+    """The limit that a queued job is waiting for, such as `rate 2/s for tenant=acme`."""
     cancel_requested: bool | None = optional_field()
     """True if the job's instance has yet to carry out a cancellation."""
     stale: bool | None = optional_field()
     """True if the instance that held the job has stopped reporting, so that `state` is only the likely state."""
+
+
+class Descendant(Job):
+    """A job in a tree."""
+
+    depth: int
+    """1 for a child, 2 for a grandchild, and so on."""
+
+
+class JobTree(Job):
+    """A job with its descendants, if it has any."""
+
+    descendant_counts: dict[str, int] | None = optional_field()
+    """The number of descendants in each state."""
+    descendants: list[Descendant] | None = optional_field()
+    """The first 100 descendants, depth first. Among the children of a job, those that have succeeded come last."""
 
 
 class JobPage(_Model):

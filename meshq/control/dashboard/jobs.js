@@ -20,7 +20,7 @@ const PAGE_SIZE = 50;
 const MIN_POLL_INTERVAL_MS = 1000;
 const MAX_POLL_INTERVAL_MS = 20000;
 const POLL_PAUSE_FACTOR = 10; // a request may scan the whole history in Redis, so a slow one is repeated less often
-const FILTER_NAMES = ["service", "state", "since", "label"];
+const FILTER_NAMES = ["service", "state", "since", "label", "parent"];
 const PENDING_STATES = ["scheduled", "queued", "running", "retrying"];
 const STATES = [...PENDING_STATES, "succeeded", "failed", "cancelled"];
 const PERIODS = { "15m": "Last 15 minutes", "1h": "Last hour", "6h": "Last 6 hours", "24h": "Last 24 hours" };
@@ -28,6 +28,7 @@ const PERIODS = { "15m": "Last 15 minutes", "1h": "Last hour", "6h": "Last 6 hou
 let listCount = 0;
 
 export const jobsUrl = (filters) => `#/jobs?${new URLSearchParams(filters)}`.replace(/\?$/, "");
+const jobUrl = (id) => `#/job/${encodeURIComponent(id)}`;
 
 // Keeps the response for a path current. Pages are drawn after each update of the mesh, and call `poll` when they are.
 function createPoller(render) {
@@ -60,6 +61,29 @@ function createPoller(render) {
   }
 
   return { poll, reload };
+}
+
+function createJobTable(render, title) {
+  const drawTable = createTable(render, title, [
+    {
+      name: "Job",
+      cell: ({ jobId, path, service, namespace, parent, depth }) =>
+        h(
+          "div.job-name",
+          { "data-depth": depth > 1 ? Math.min(depth, 4) : null },
+          h("a.clipped", { href: jobUrl(jobId), title: path }, path || jobId),
+          h("span.muted.clipped", null, formatService(service, namespace), parent && !depth && " (child)"),
+        ),
+    },
+    { name: "State", cell: drawState },
+    { name: "Progress", cell: (job) => drawProgress(job) || drawLimit(job) || notApplicable() },
+    { name: "Labels", wideOnly: true, cell: (job) => drawLabels(job) || notApplicable() },
+    { name: "Caller", wideOnly: true, cell: ({ caller }) => h("span.clipped", null, caller) },
+    { name: "Attempt", numeric: true, wideOnly: true, cell: ({ attempt }) => attempt || notApplicable() },
+    { name: "Created", numeric: true, wideOnly: true, cell: ({ createdAt }) => formatTimestamp(createdAt) },
+    { name: "Run time", numeric: true, wideOnly: true, cell: (job) => formatRunTime(job) ?? notApplicable() },
+  ]);
+  return (jobs) => drawTable(jobs.map((job) => ({ ...job, jobId: job.id, id: `job-${job.id}` })));
 }
 
 export function jobsPage(render) {
@@ -118,22 +142,7 @@ export function jobsPage(render) {
       ),
     );
 
-  const drawTable = createTable(render, "Jobs", [
-    {
-      name: "Job",
-      cell: ({ jobId, path, service, namespace }) => [
-        h("a.clipped", { href: `#/job/${encodeURIComponent(jobId)}`, title: path }, path || jobId),
-        h("span.muted.clipped", null, formatService(service, namespace)),
-      ],
-    },
-    { name: "State", cell: drawState },
-    { name: "Progress", cell: (job) => drawProgress(job) || notApplicable() },
-    { name: "Labels", wideOnly: true, cell: (job) => drawLabels(job) || notApplicable() },
-    { name: "Caller", wideOnly: true, cell: ({ caller }) => h("span.clipped", null, caller) },
-    { name: "Attempt", numeric: true, wideOnly: true, cell: ({ attempt }) => attempt || notApplicable() },
-    { name: "Created", numeric: true, wideOnly: true, cell: ({ createdAt }) => formatTimestamp(createdAt) },
-    { name: "Run time", numeric: true, wideOnly: true, cell: (job) => formatRunTime(job) ?? notApplicable() },
-  ]);
+  const drawTable = createJobTable(render, "Jobs");
 
   const getParameters = () =>
     [...getFilters(), ["namespace", query.get("service") ? "" : live.namespace]].flatMap(([name, value]) =>
@@ -186,9 +195,15 @@ export function jobsPage(render) {
       const { body, error } = poller.poll(buildPath());
       return [
         h("h1", null, "Jobs"),
-        h("p.subtitle", null, "Newest first."),
+        h(
+          "p.subtitle",
+          null,
+          query.get("parent")
+            ? ["The children of ", h("a", { href: jobUrl(query.get("parent")) }, "one job"), ", newest first."]
+            : "Top-level jobs and then their children, newest first.",
+        ),
         drawFilters(),
-        drawCounts(),
+        query.get("parent") ? h("div") : drawCounts(),
         drawNotices([
           error && ["bad", body ? "This list is out of date" : "Cannot list the jobs", error.message],
           body?.incomplete.length > 0 && ["warning", "This list is incomplete", ...body.incomplete],
@@ -198,7 +213,7 @@ export function jobsPage(render) {
           { id: "job-list" },
           !body && !error && h("p.empty", null, "Loading…"),
           body?.jobs.length === 0 && h("p.empty", null, drawEmptyList(body)),
-          body?.jobs.length > 0 && drawTable(body.jobs.map((job) => ({ ...job, jobId: job.id, id: `job-${job.id}` }))),
+          body?.jobs.length > 0 && drawTable(body.jobs),
           body && drawPaging(body),
         ),
       ];
@@ -208,13 +223,14 @@ export function jobsPage(render) {
 
 export function jobPage(render, id) {
   const poller = createPoller(render);
+  const drawTable = createJobTable(render, "Descendants");
   let cancelError = null;
 
   async function cancel(job) {
     const formData = await openDialog({
       title: `Cancel this job of ${formatService(job.service, job.namespace)}?`,
       text:
-        "The job is neither retried nor dead-lettered. " +
+        "The job and its unfinished descendants are neither retried nor dead-lettered. " +
         "If it is running, its handler is asked to stop, and the work that it has already done is not undone.",
       confirmLabel: "Cancel job",
       dismissLabel: "Keep job",
@@ -246,25 +262,46 @@ export function jobPage(render, id) {
           "p.buttons.links",
           { id: "job-actions" },
           h("a", { href: messageUrl }, job?.state === "failed" ? "Dead letter and trace" : "Trace"),
-          PENDING_STATES.includes(job?.state) &&
+          PENDING_STATES.some((state) => state === job?.state || job?.descendantCounts?.[state]) &&
             !job.cancelRequested &&
             h("button", { type: "button", onclick: () => cancel(job) }, "Cancel job"),
         ),
+        job?.descendants && drawTree(job, drawTable),
       ];
     },
   };
 }
+
+function drawTree({ id, descendants, descendantCounts }, drawTable) {
+  const counts = Object.entries(descendantCounts);
+  const hiddenCount = counts.reduce((sum, [, count]) => sum + count, -descendants.length);
+  const drawCount = ([state, count]) =>
+    h("span", null, h("b.job-state", { "data-state": state }, formatCount(count)), ` ${state}`);
+  return h(
+    "section",
+    { id: "job-tree" },
+    h("h2", null, "Descendants"),
+    h("p.job-counts", null, counts.map(drawCount)),
+    drawTable(descendants),
+    hiddenCount > 0 &&
+      h("p", null, `${formatCount(hiddenCount)} more. `, h("a", { href: jobsUrl({ parent: id }) }, "List the children")),
+  );
+}
+
+const drawLimit = ({ limit }) => limit && h("span.muted.clipped", { title: limit }, `waiting for ${limit}`);
 
 function drawDetails(job) {
   const serviceLink = (name) => h("a", { href: `#/service/${encodeURIComponent(name)}` }, name);
   const details = [
     ["State", h("span", { role: "status" }, drawState(job))],
     ["Progress", drawProgress(job)],
+    ["Waiting for", job.limit],
     ["Reason", job.reason && (REASON_LABELS[job.reason] ?? job.reason)],
     ["App response", job.status ?? job.lastStatus],
     ["Exception", job.lastError],
     ["Service", [serviceLink(formatService(job.service, job.namespace)), job.version && ` ${job.version}`]],
     ["Caller", job.caller && serviceLink(job.caller)],
+    ["Parent", job.parent && h("a.id", { href: jobUrl(job.parent) }, job.parent)],
     ["Labels", drawLabels(job)],
     ["Attempt", job.attempt],
     ["Instance", job.instance],

@@ -79,6 +79,8 @@ class RetryAfterDelay(NamedTuple):
     request: Request
     delay_seconds: int
     is_deferral: bool = False
+    is_throttled: bool = False
+    """Whether a limit has kept the job from starting."""
 
 
 class Requeue(NamedTuple):

@@ -56,6 +56,8 @@ class RetentionLimits(NamedTuple):
     """How long a finished job stays in the history, unless it is evicted earlier."""
     evicted_job_ttl: float = 10.0
     """How long the record of an evicted job remains, so that a cancellation fails until the caller has the result."""
+    max_limit_buckets: int = 50_000
+    """The number of allowances that one service's job limits can have in use in Redis. They take about 10 MB."""
 
 
 SERVICE_QUOTA_FACTOR = 3

@@ -50,6 +50,8 @@ class DurableOptions(NamedTuple):
     """How long the caller waits for the response before it receives 202 Accepted, in seconds."""
     labels: str = ""
     """The job's labels, as returned by `parse_labels`."""
+    parent: str = ""
+    """The value of `Meshq-Parent`, which has not been verified."""
 
 
 class Call(NamedTuple):
@@ -262,8 +264,9 @@ def _parse_durable_options(
             parse_callback_header(control_headers),
             preferences.wait_seconds or 0,
             _parse_label_headers(raw_headers) if b"meshq-label" in control_headers else "",
+            _decode_truncated(control_headers.get(b"meshq-parent", b"")),
         )
-    for name in (b"meshq-delay", b"meshq-callback", b"meshq-label"):
+    for name in (b"meshq-delay", b"meshq-callback", b"meshq-label", b"meshq-parent"):
         if name in control_headers:
             header_name = name.decode().title()
             raise problem_error(Code.BAD_HEADER, f"{header_name} needs Meshq-Async: 1, because it applies only to jobs")

@@ -59,6 +59,23 @@ class StreamedBody(NamedTuple):
     expects_continue: bool = False
 
 
+class Lineage(NamedTuple):
+    """The place of a child job in its tree."""
+
+    parent: str
+    root: str
+    """The ID of the top-level job."""
+    depth: int
+    """The number of the job's ancestors."""
+
+
+class Turn(NamedTuple):
+    """When a deferred job may start, in mesh time (see `meshq.core.job_limits`)."""
+
+    allowance: str
+    at_ms: int
+
+
 class Request(NamedTuple):
     """A call or an event as it crosses the mesh. `message_codec` documents the fields."""
 
@@ -133,6 +150,10 @@ class Request(NamedTuple):
     """Whether the caller is unaware of the mesh, so that its `Idempotency-Key` is for the app."""
     protocol: str = ""
     """The `HttpRequest.protocol` of a request-reply call."""
+    labels: str = ""
+    """A job's labels, as returned by `meshq.core.labels.parse_labels`."""
+    lineage: Lineage | None = None
+    turn: Turn | None = None
 
     @property
     def is_open_ended(self) -> bool:

@@ -54,6 +54,9 @@ have the same meaning in every version.
       pf  word  job: the proof of its ID, at most 32 characters; required if `i` is 48 hex digits (see `job_ids`)
       df  uint  durable message: how many of its attempts the app has deferred, default 0
       dt  uint  durable message: when it was first deferred, mesh time in Unix milliseconds; default 0
+      lb  str   job: its labels, in the form `,order=7,tenant=acme,`
+      ln  array child job: the IDs of its parent and of the top-level job (str), and its number of ancestors (uint)
+      tn  array job that a limit has deferred: the allowance (word), and its turn in mesh time (uint)
       am  array the original native AMQP message: its external queue (str), its encoded properties (bin), their
                 decoding error (str), and the size of its body (uint) if that differs from the HTTP body, else nil.
                 That body is then the end of the payload
@@ -128,6 +131,7 @@ from meshq.core.http import (
     is_valid_path,
     is_valid_target,
 )
+from meshq.core.labels import MAX_LABELS_LENGTH
 from meshq.core.names import MAX_SERVICE_ID_LENGTH, MAX_TOPIC_LENGTH
 from meshq.core.protocol.cause import Cause
 from meshq.core.protocol.job_ids import may_use_id
@@ -140,6 +144,7 @@ from meshq.core.protocol.message import (
     DeadLetter,
     ErrorReply,
     FrameType,
+    Lineage,
     Message,
     NativeMessage,
     Request,
@@ -147,6 +152,8 @@ from meshq.core.protocol.message import (
     StreamAddress,
     StreamedBody,
     StreamFrame,
+    Turn,
+    is_valid_message_id,
     is_valid_trace_list,
 )
 
@@ -188,6 +195,7 @@ _REQUEST_FIELDS = _optional_fields(
 _DURABLE_FIELDS = _optional_fields(
     Request, a="accepted_ms", v="event", b="callback", r="reply_copy_to", j="replays", y="retry_state",
     dl="delay_seconds", su="submission", hp="hops", pf="proof", df="deferrals", dt="first_deferred_ms",
+    lb="labels", ln="lineage", tn="turn",
 )  # fmt: skip
 _RESPONSE_FIELDS = _optional_fields(
     Response, n="attempt", f="failure_reason", b="callback", p="traceparent", g="tracestate", a="baggage"
@@ -422,7 +430,24 @@ def _decode_request(message_id: str, fields: dict[str, Any], payload: bytes) -> 
         _decode_uint(fields["dt"], "dt") or 0 if accepted_ms is not None and "dt" in fields else 0,
         "cp" in fields and _decode_flag(fields["cp"], "cp") and accepted_ms is None,
         _decode_token(fields["pr"], "pr", 16) if accepted_ms is None and "pr" in fields else "",
+        _decode_text(fields["lb"], "lb", MAX_LABELS_LENGTH + 2) if accepted_ms is not None and "lb" in fields else "",
+        _decode_lineage(fields["ln"]) if accepted_ms is not None and "ln" in fields else None,
+        _decode_turn(fields["tn"]) if accepted_ms is not None and "tn" in fields else None,
     )
+
+
+def _decode_lineage(value: Any) -> Lineage:
+    match value:
+        case [str(parent), str(root), int(depth), *_] if is_valid_message_id(parent) and is_valid_message_id(root):
+            return Lineage(parent, root, _decode_uint(depth, "ln") or 0)
+    raise DecodeError("record field ln is not the lineage of a child job")
+
+
+def _decode_turn(value: Any) -> Turn:
+    match value:
+        case [allowance, int(at_ms), *_]:
+            return Turn(_decode_token(allowance, "tn", 32), _decode_uint(at_ms, "tn") or 0)
+    raise DecodeError("record field tn is not a turn")
 
 
 def _decode_blob(value: Any, is_allowed: bool) -> BlobRef:

@@ -65,11 +65,13 @@ class InboundStats(NamedTuple):
     stream_seconds: float = 0.0
     """The total time for which streamed responses have been open, in seconds. It is not part of `busy_seconds`."""
     open_streams: int = 0
-    """The number of streamed responses that are open now."""
+    """The number of streamed responses that are open now, and of jobs that wait for their children."""
     unacked_streams: int = 0
     """The number of those whose call is not acknowledged yet, so that the broker still counts it as in flight."""
     fast_path_calls: int = 0
     """The number of calls that arrived on the fast path, and that no queue's counters include."""
+    throttled: int = 0
+    """How often a limit has deferred a job."""
     uncounted_in_flight: int = 0
     """The number of calls that await the app's response now, and that the broker does not count as in flight."""
     fast_path_rate: float = 0.0
@@ -236,7 +238,7 @@ def decode_report(packed_report: bytes) -> LoadReport:
                     _decode_text,
                     _decode_count,
                     _decode_seconds,
-                    *[_decode_count] * 4,
+                    *[_decode_count] * 5,
                     _decode_seconds,
                 )
             ),

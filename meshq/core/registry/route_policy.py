@@ -9,6 +9,7 @@ from enum import Enum
 from types import MappingProxyType
 from typing import NamedTuple
 
+from meshq.core.job_limits import JobLimit
 from meshq.core.names import Version
 from meshq.core.registry.capture import CaptureTable
 from meshq.core.scaling.model import ScalingPolicies
@@ -109,6 +110,7 @@ class Policy:
     outlier_detection: bool = True
     affinity: str = ""
     """What identifies a session: `CLIENT_AFFINITY`, or `header:` and a lower-case name. "" if there are no sessions."""
+    limits: tuple[JobLimit, ...] = ()
     capture: CaptureTable | None = None
     """Set only under a name that starts with `capture.TABLE_PREFIX`, which is not a service."""
 

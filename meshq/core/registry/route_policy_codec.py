@@ -12,6 +12,7 @@ from datetime import UTC, datetime, timedelta
 from types import MappingProxyType
 from typing import Any, TypeVar
 
+from meshq.core.job_limits import MAX_CONCURRENCY, RATE_PATTERN, JobLimit
 from meshq.core.names import (
     OPERATOR_NAME,
     format_service,
@@ -84,6 +85,8 @@ def policy_as_json(policy: Policy) -> dict[str, Any]:
         result["retry"] = {"attempts": policy.retry.attempts, "delays": delays}
     if policy.backlog_limit is not None:
         result["backlogLimit"] = policy.backlog_limit
+    if policy.limits:
+        result["limits"] = [{key: value for key, value in limit._asdict().items() if value} for limit in policy.limits]
     if not policy.fast_path:
         result["fastPath"] = False
     if policy.allow is not None:
@@ -199,6 +202,11 @@ def _decode_deprecation(since: str, sunset: str | None = None, link: str = "") -
     return Deprecation(parse_date_or_time_ms(since), None if sunset is None else parse_date_or_time_ms(sunset), link)
 
 
+def _decode_limit(path: str = "", label: str = "", rate: str = "", concurrency: int = 0) -> JobLimit:
+    _require(rate, path.isascii() and label.isascii() and (rate == "" or re.fullmatch(RATE_PATTERN, rate)))
+    return JobLimit(path, label, rate, _decode_integer(concurrency, 0, MAX_CONCURRENCY))
+
+
 def _decode_scaling_policy(defaults: ScalingPolicy, /, **values: Any) -> ScalingPolicy:
     values |= {
         key: _decode_integer(parse_duration_ms(values[key]), 0, _DAY_MS) / 1000
@@ -231,6 +239,7 @@ _DECODERS: dict[str, tuple[str, Callable[[Any], Any]]] = {
     "timeout": ("timeout_ms", lambda value: _decode_integer(parse_duration_ms(value), 1, MAX_TIMEOUT_MS)),
     "retry": ("retry", parse_retry_policy),
     "backlogLimit": ("backlog_limit", lambda value: _decode_integer(value, 0, MAX_BACKLOG_LIMIT)),
+    "limits": ("limits", lambda value: _decode_list(value, lambda limit: _decode_limit(**limit))),
     "fastPath": ("fast_path", lambda value: value is not False),
     "allow": ("allow", lambda value: frozenset(_decode_list(value, parse_service))),
     "scale": ("scale", lambda value: _decode_scaling(**value)),

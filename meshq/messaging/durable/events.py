@@ -189,8 +189,9 @@ class EventPublisher:
                 Code.BAD_HEADER,
                 "Meshq-Callback: an event has no result, because subscribers' responses are discarded: omit the header",
             )
-        if b"meshq-label" in control_headers:
-            raise problem_error(Code.BAD_HEADER, "Meshq-Label: only jobs have labels: omit the header")
+        for name in ("Meshq-Label", "Meshq-Parent"):
+            if name.lower().encode() in control_headers:
+                raise problem_error(Code.BAD_HEADER, f"{name} applies only to jobs: omit the header")
         deadline_ms = parse_deadline_header(control_headers)
         if deadline_ms is not None and deadline_ms <= now_ms:
             detail = "the deadline had passed before the event was published"

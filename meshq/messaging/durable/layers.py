@@ -14,14 +14,14 @@ from meshq.messaging.durable.send import DurableSender
 from meshq.messaging.message import Acceptance, DurableMessage, SendDurable
 from meshq.messaging.sender import Sender
 
-RecordJob = Callable[[Request, str, str], None]
-"""Records an accepted job, given its request, the called service and its labels."""
+RecordJob = Callable[[Request, str], None]
+"""Records an accepted job, given its request and the called service."""
 
 
 async def record_job(record: RecordJob, inner: SendDurable, message: DurableMessage) -> Acceptance:
     acceptance = await inner(message)
     if acceptance is not Acceptance.UNROUTABLE:
-        record(message.request, message.service, message.labels)
+        record(message.request, message.service)
     return acceptance
 
 

@@ -40,6 +40,8 @@ def check_job(sender: Sender, inner: SendCall, message: OutboundCall) -> Awaitab
     call = message.call
     if call.stream is not None and call.stream.is_tunnel:
         raise ProblemError(WEBSOCKET_PROBLEM)
+    if call.durable is not None and call.durable.parent and message.lineage is None:
+        raise problem_error(Code.DENIED, "Meshq-Parent: only the instance that is running a job can send its children")
     if not sender.has_durable_queues():
         detail = "jobs are disabled for this service: set MESHQ_DURABLE=1, or omit Prefer and Meshq-Async"
         raise problem_error(Code.BAD_HEADER, detail)
@@ -73,9 +75,7 @@ class JobSubmitter:
         if problem := sender.check_backlog(service, destination.queue):
             raise ProblemError(problem)
         request = build_request(message, sender.service, sender.clock.mesh_ms())
-        job = DurableMessage(
-            request, topic, destination, call.priority, call.stream, service, message.mirror_topic, options.labels
-        )
+        job = DurableMessage(request, topic, destination, call.priority, call.stream, service, message.mirror_topic)
         if not options.wait_seconds:
             return self._respond_when_accepted(message, job)
         replies = self._client.inbox.expect_replies(message.id, service)

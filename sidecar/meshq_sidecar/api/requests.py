@@ -127,9 +127,9 @@ class RequestsApi:
         for stream in list(self._event_streams):
             stream.abort("the sidecar is stopping")
 
-    def on_accepted(self, request: Request, callee: str, labels: str) -> None:
+    def on_accepted(self, request: Request, callee: str) -> None:
         """Record a durable call that the broker or the spool has accepted."""
-        self._job_writer.put_accepted(request, callee, labels)
+        self._job_writer.put_accepted(request, callee)
         self._unrecorded_calls[request.id] = callee, request.accepted_ms or 0
         if len(self._unrecorded_calls) > MAX_UNRECORDED_CALLS:
             self._unrecorded_calls.popitem(last=False)

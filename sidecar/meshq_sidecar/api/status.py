@@ -73,7 +73,9 @@ class SidecarStatus:
 
     def get_load(self) -> InstanceLoad:
         capacity = min(self.receiver.admission.capacity.current_capacity, self.settings.app_max_open)
-        return InstanceLoad(self.receiver.in_flight, capacity if self.is_serving() else 0)
+        return InstanceLoad(
+            self.receiver.in_flight - len(self.receiver.admission.parked), capacity if self.is_serving() else 0
+        )
 
     def get_learned_capacity(self) -> int | None:
         """Return the concurrency limit measured from the app's behaviour, or None if it is not below the setting."""

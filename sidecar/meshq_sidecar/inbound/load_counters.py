@@ -26,6 +26,7 @@ class _TopicCounters:
     open_streams: int = 0
     unacked_streams: int = 0
     fast_path_count: int = 0
+    throttled_count: int = 0
 
 
 class InboundCounters:
@@ -63,6 +64,9 @@ class InboundCounters:
     def record_requeue(self, topic: str) -> None:
         """Count a request-reply call that was returned to its queue."""
         self._counters_by_topic[topic].requeued_count += 1
+
+    def record_throttled(self, topic: str) -> None:
+        self._counters_by_topic[topic].throttled_count += 1
 
     def record_fast_path_call(self, topic: str) -> None:
         self._counters_by_topic[topic].fast_path_count += 1

@@ -1,6 +1,7 @@
 """The inbound side as the rest of the sidecar sees it."""
 
 from collections.abc import Iterator
+from contextlib import contextmanager
 from functools import partial
 from typing import NamedTuple
 
@@ -14,6 +15,8 @@ from meshq_sidecar.inbound.consumers import DurableConsumers
 from meshq_sidecar.inbound.context import InboundContext
 from meshq_sidecar.inbound.layers.bodies import StoredBodies
 from meshq_sidecar.inbound.layers.jobs import JobTracker
+from meshq_sidecar.inbound.layers.limits import JobLimiter
+from meshq_sidecar.inbound.message import Message
 from meshq_sidecar.inbound.results import ResultWriter
 from meshq_sidecar.inbound.stacks import build_call_stack, build_stack
 
@@ -43,11 +46,12 @@ class Receiver:
         self._policy_updated_ms: int | None = None
         self.admission = context.admission
         self.jobs = JobTracker(context)
+        self._limiter = JobLimiter(context, self.jobs)
         self.calls = CallReceiver(context, holder, topics, build_call_stack(context, self._list_running_calls))
         bodies = StoredBodies(context, claim_check, settings.max_stream_body)
         results = ResultWriter(context, claim_check, settings.result_ttl)
         self.consumers = DurableConsumers(
-            context, self.calls, results, partial(build_stack, context, self.jobs, bodies)
+            context, self.calls, results, partial(build_stack, context, self.jobs, self._limiter, bodies)
         )
 
     def on_snapshot(self, snapshot: Snapshot) -> None:
@@ -78,6 +82,19 @@ class Receiver:
         """Return whether the app is processing a message with this ID that has not been cancelled."""
         is_running = any(request.id == message_id for request in self.list_running_requests())
         return is_running and not self._context.app_client.is_cancelled(message_id)
+
+    @contextmanager
+    def park(self, job: Message) -> Iterator[None]:
+        """For the duration of the block, count a running job toward neither the app's concurrency nor its limits.
+
+        It only keeps a request open, so admission and the autoscaler treat it like a streamed response.
+        """
+        self._context.add_open_streams(job.source.topic, 1)
+        try:
+            with self.admission.park(job.lease), self._limiter.suspend(job.lease):
+                yield
+        finally:
+            self._context.add_open_streams(job.source.topic, -1)
 
     def list_messages(self) -> Iterator[HeldMessage]:
         for call, message in self.calls.list_calls():

@@ -1,6 +1,7 @@
 """Enforces this service's route policy on inbound messages."""
 
 from meshq.core.errors import Code, Problem
+from meshq.core.job_limits import JobLimit
 from meshq.core.names import OPERATOR_NAME, format_service, get_namespace
 from meshq.core.protocol.message import Request
 from meshq.core.registry.route_policy import RetryPolicy
@@ -10,7 +11,7 @@ from meshq_sidecar.inbound.queue_source import QueueSource
 
 
 class InboundPolicy:
-    """Applies this service's route policy to inbound messages: the allowed callers and the retry policy.
+    """Applies this service's route policy to inbound messages: allowed callers, retries and limits.
 
     The policy is read for every message, so a change takes effect immediately. If each service has its own broker user,
     the broker authenticates callers, and an `allow` list also rejects unauthenticated callers, who could claim any
@@ -53,6 +54,11 @@ class InboundPolicy:
     def retry_policy(self) -> RetryPolicy:
         policy = self._snapshot_source.snapshot.policies.get(self._service)
         return self._default_retry_policy if policy is None or policy.retry is None else policy.retry
+
+    @property
+    def limits(self) -> tuple[JobLimit, ...]:
+        policy = self._snapshot_source.snapshot.policies.get(self._service)
+        return () if policy is None else policy.limits
 
     def check(self, request: Request, sender: SenderIdentity, source: QueueSource) -> Problem | None:
         """Return the error for a message whose sender is not allowed, or whose body is too large."""

@@ -16,6 +16,7 @@ from meshq_sidecar.inbound.layers.bodies import StoredBodies
 from meshq_sidecar.inbound.layers.decide import decide
 from meshq_sidecar.inbound.layers.deduplicate import deduplicate
 from meshq_sidecar.inbound.layers.jobs import JobTracker
+from meshq_sidecar.inbound.layers.limits import JobLimiter
 from meshq_sidecar.inbound.layers.observe import observe, trace
 from meshq_sidecar.inbound.message import Serve
 from meshq_sidecar.inbound.queue_source import QueueSource
@@ -35,7 +36,9 @@ def build_call_stack(context: InboundContext, list_running: Callable[[], list[Re
     )
 
 
-def build_stack(context: InboundContext, jobs: JobTracker, bodies: StoredBodies, source: QueueSource) -> Serve:
+def build_stack(
+    context: InboundContext, jobs: JobTracker, limiter: JobLimiter, bodies: StoredBodies, source: QueueSource
+) -> Serve:
     return stack(
         bodies.delete_when_finished if bodies.is_enabled else None,
         jobs.hold if source.holds_calls else None,
@@ -54,9 +57,11 @@ def build_stack(context: InboundContext, jobs: JobTracker, bodies: StoredBodies,
         partial(decide, context),
         # The remaining layers can reject a message by raising `ProblemError`.
         None if source.holds_results else partial(authorize, context),
+        limiter.wait_for_turn if source.holds_calls else None,
         partial(deduplicate, context),
         partial(admit, context),
         partial(check_deadline, context),
+        limiter.enforce if source.holds_calls else None,
         jobs.claim if source.holds_calls else None,
         commit,
         partial(ordering.count_attempt, context) if source.ordered else None,

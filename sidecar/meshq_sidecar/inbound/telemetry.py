@@ -90,7 +90,10 @@ class Telemetry:
 
     def _record_failure(self, record: AttemptRecord, now: float) -> None:
         request, topic, outcome, decision = record.request, record.source.topic, record.outcome, record.decision
-        if isinstance(decision, RetryAfterDelay):
+        if isinstance(decision, RetryAfterDelay) and decision.is_throttled:
+            self._metrics.count("throttled")
+            self._counters.record_throttled(topic)
+        elif isinstance(decision, RetryAfterDelay):
             self._metrics.count("deferred" if decision.is_deferral else "retried")
         elif isinstance(decision, SendToDeadLetters):
             description = f"{decision.reason}: {decision.detail}"

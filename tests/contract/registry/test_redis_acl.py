@@ -20,7 +20,8 @@ from meshq.adapters.redis.scripts import function_name
 from meshq.adapters.redis.store import RedisStore
 from meshq.core.acl import permissions
 from meshq.core.delivery.idempotency import IdempotencyKey
-from meshq.core.jobs import JobState, JobUpdate
+from meshq.core.job_limits import AllowanceAction, JobLimit, find_allowances
+from meshq.core.jobs import JobQuery, JobState, JobUpdate
 from meshq.core.names import OPERATOR_NAME, InvalidNameError
 from meshq.core.registry.instances import CurrentVersionRecord, InstanceLoad, InstanceState
 from meshq.core.registry.load_reports import LoadReport
@@ -159,6 +160,9 @@ async def test_service_acl_allows_all_sidecar_operations(users: ServiceUsers) ->
                 await store.put_offset(name, 7)
                 assert await store.get_offset(name) == 7
             assert await store.add_usage("orders", {"ann": LONG_TTL_SECONDS}) == {"ann": LONG_TTL_SECONDS}
+            allowances = find_allowances([JobLimit(rate="1/h", concurrency=1)], b"/", "")
+            assert await store.use_allowances("orders", AllowanceAction.TAKE, allowances, "a") is None
+            assert [job.id for job in (await callers_store.list_jobs(JobQuery(caller="shop"), 0)).jobs] == ["r2", "r"]
             await registry.deregister("orders", "a", generation)
 
 

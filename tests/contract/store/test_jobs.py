@@ -99,7 +99,9 @@ async def test_random_updates_follow_the_merge_rules(stores: StoreBackend) -> No
         update = rng.choice(
             [
                 accepted(labels=",a=b,", path="/x"),
+                accepted(root="r", parent="p"),
                 CANCEL,
+                JobUpdate(limit="rate 1/s", due_ms=lease_ms),
                 JobUpdate(),
                 accepted(created_ms, **run),
                 claim,
@@ -119,6 +121,17 @@ async def test_random_updates_follow_the_merge_rules(stores: StoreBackend) -> No
 
 def without_times(record: JobRecord | None) -> JobRecord | None:
     return record and record._replace(created_ms=0, finished_ms=bool(record.finished_ms))
+
+
+async def test_listing_filters_by_caller_parent_root_and_generation(stores: StoreBackend) -> None:
+    store = await stores.connect()
+    await apply(store, "top", accepted(1))
+    await apply(store, "child", accepted(2, root="top", parent="top"))
+    await store.update_jobs("mail", "ocr", {"leaf": accepted(3, root="top", parent="child")})
+    assert await find(store, is_child=False) == ["top"]
+    assert await find(store, is_child=True) == await find(store, root="top") == ["leaf", "child"]
+    assert await find(store, parent="top") == ["child"]
+    assert await find(store, caller="ocr") == ["leaf"]
 
 
 async def test_listing_filters_by_service_state_label_time_and_id(stores: StoreBackend) -> None:

@@ -342,20 +342,23 @@ def test_jobs_are_filtered_and_paged_through_the_url(page: "Page", tmp_path: Pat
 
 def test_running_job_shows_its_progress_and_is_cancelled_after_confirmation(page: "Page", tmp_path: Path) -> None:
     with running_example("jobs", tmp_path / "examples") as example:
-        http_request(example.app_urls["gateway"], "POST", "/convert/book.pdf?pages=1000", "")
+        http_request(example.app_urls["gateway"], "POST", "/convert/book.pdf?pages=100", "")
         page.goto(f"{example.dev.control_url}/#/jobs")
         row = page.locator("tbody tr", has_text="book.pdf")
-        message = row.get_by_text("of 1000").inner_text()
+        message = row.get_by_text("of 100").inner_text()
         row.filter(has_not_text=message).get_by_role("progressbar").wait_for()
         assert find_accessibility_violations(page) == []
 
         row.get_by_role("link", name="book.pdf").click()
+        page.wait_for_selector("#job-tree :text('waiting for rate 2/s for jobs without tenant on /page')")
+        assert find_accessibility_violations(page) == []
         page.click("main button:text-is('Cancel job')")
         page.click("text=Keep job")
         page.click("main button:text-is('Cancel job')")
         page.click("dialog button.danger")
 
         page.wait_for_selector("dd :text-is('cancelled')")
+        page.wait_for_selector("#job-tree .job-counts :text('cancelled')")
         example.dev.wait_for("closed book.pdf")
 
 

@@ -118,13 +118,13 @@ def test_status_page_shows_finished_when_the_response_is_a_file_download(tmp_pat
 
 def test_status_page_updates_its_progress_bar_without_reloading(tmp_path: Path) -> None:
     with running_example("jobs", tmp_path / "examples") as example, browser_page() as page:
-        page.goto(f"{example.app_urls['gateway']}/convert/book.pdf?pages=1000")
+        page.goto(f"{example.app_urls['gateway']}/convert/book.pdf?pages=100")
         page.wait_for_url("**/.meshq/requests/*")
         bar = page.wait_for_selector("progress[value]")
         assert bar is not None
         message, value = page.inner_text("#message"), bar.get_attribute("value")
 
-        page.wait_for_selector(f"#message:not(:text-is('{message}')) >> text=of 1000")
+        page.wait_for_selector(f"#message:not(:text-is('{message}')) >> text=of 100")
         page.wait_for_selector(f"progress[value]:not([value='{value}'])")
 
         assert bar.is_visible()

@@ -52,10 +52,11 @@ def reassign_ports(file: Path, first_port: int) -> tuple[dict[str, str], dict[st
     mesh = YAML(typ="safe").load(file)
     sidecar_urls: dict[str, str] = {}
     app_urls: dict[str, str] = {}
-    replicas = 0
+    replicas = max_replicas = 0
     for app in mesh["apps"]:
-        app["sidecarPort"] = first_port + 10 * replicas
-        replicas += app.get("replicas", 1)
+        app["sidecarPort"] = first_port + 10 * max_replicas
+        replicas += app.get("scale", {}).get("min", app.get("replicas", 1))
+        max_replicas += app.get("scale", {}).get("max", app.get("replicas", 1))
         sidecar_urls.setdefault(app["service"], f"http://127.0.0.1:{app['sidecarPort']}")
         if app.get("port"):
             app["port"] = first_port + APP_PORT_OFFSET + len(app_urls)

@@ -273,6 +273,16 @@ spec:
                     nullable: true
                     description: The maximum number of queued messages. Further
                       calls are rejected with `overloaded`.
+                  limits:
+                    type: array
+                    maxItems: 16
+                    items:
+                      x-kubernetes-preserve-unknown-fields: true
+                      description: A limit on how jobs start, across all
+                        instances. It needs a `rate`, a `concurrency` or both.
+                    nullable: true
+                    description: 'Rate and concurrency limits for jobs: `[{label:
+                      tenant, rate: 2/s}]`. Every entry that matches a job applies.'
                   fastPath:
                     type: boolean
                     nullable: true

@@ -2,8 +2,9 @@
 
 import asyncio
 import logging
-from collections import OrderedDict
-from collections.abc import Callable
+from collections import Counter, OrderedDict
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
 from typing import NamedTuple, Self
 
 from meshq.aio.tasks import TimerGroup, resolve_future
@@ -11,6 +12,7 @@ from meshq.core.delivery.circuit_breaker import CircuitBreaker, CircuitState, is
 from meshq.core.delivery.decisions import is_deferral
 from meshq.core.delivery.timeouts import DEFAULT_APP_TIMEOUT_SECONDS, AppTimeouts
 from meshq.core.http import FailureKind, HttpResponse, RequestFailure
+from meshq.core.protocol.message import Request
 from meshq.core.registry.instances import Snapshot
 from meshq.core.traffic.adaptive_concurrency import INITIAL_LIMIT, AdaptiveConcurrencyLimit
 from meshq.core.traffic.admission import AdmissionReason, AdmissionStatus
@@ -25,13 +27,17 @@ from meshq_sidecar.inbound.admission.limits import (
     compute_prefetch,
     should_resubscribe,
 )
-from meshq_sidecar.inbound.admission.memory import IntakeBudget
+from meshq_sidecar.inbound.admission.memory import BODY_COPIES_IN_MEMORY, IntakeBudget
 from meshq_sidecar.inbound.admission.slots import ConcurrencyLimiter
+from meshq_sidecar.inbound.lease import Lease
 from meshq_sidecar.inbound.load_counters import InboundCounters
 from meshq_sidecar.inbound.message import Message
 from meshq_sidecar.inbound.queue_source import QueueSource
 
 logger = logging.getLogger(__name__)
+
+_WHOLE_SHARE = 2**32
+"""Shares are integers, so that their sum returns to exactly 0."""
 
 
 class Prefetch(NamedTuple):
@@ -40,13 +46,23 @@ class Prefetch(NamedTuple):
     limit: int
     """0 if the queue must not be consumed."""
     generation: int = 0
-    """Changes with the set of slow jobs, which count toward the prefetch of the consumer that fetched them."""
+    """Changes with the slow and the parked jobs, which count toward the prefetch of the consumer that fetched them."""
 
 
 class Slot:
     """A message's place in the waiting line and then at the app, for one `with` block."""
 
-    __slots__ = ("_admission", "concurrency", "decided", "is_granted", "message", "outcome", "started_at", "timeout")
+    __slots__ = (
+        "_admission",
+        "concurrency",
+        "decided",
+        "is_granted",
+        "message",
+        "outcome",
+        "parked_seconds",
+        "started_at",
+        "timeout",
+    )
 
     def __init__(self, admission: "Admission", message: Message, timeout: float) -> None:
         self._admission = admission
@@ -60,6 +76,8 @@ class Slot:
         """The number of requests in flight when the slot was granted, including this one."""
         self.outcome: HttpResponse | RequestFailure | None = None
         """Set by the holder, so that the limits can learn from it."""
+        self.parked_seconds = 0.0
+        """How long the job has waited for its children."""
 
     def __enter__(self) -> Self:
         return self
@@ -114,7 +132,11 @@ class Admission:
         self._trial: Slot | None = None
         """The one message that the half-open circuit has admitted."""
         self._slow_jobs: set[Slot] = set()
-        self._slow_job_generation = 0
+        self._generation = 0
+        self.parked: dict[Slot, float] = {}
+        """The running jobs that wait for their children, and since when (monotonic seconds). They occupy no slot."""
+        self._parked_shares = Counter[int]()
+        self._parked_in_prefetch: set[Slot] = set()
         self.long_job_limit: int | None = None
         """The number of durable messages that may run concurrently; None unless slow jobs limit the prefetch."""
         self._listeners: list[Callable[[], None]] = []
@@ -207,14 +229,17 @@ class Admission:
             return Prefetch(0 if self.stop_reason is AdmissionReason.DRAINING else fixed_limit)
         if self.consumer_timeouts.is_too_short(source) or not self._is_taking_messages():
             return Prefetch(0)
-        limit = self._durable_prefetch if source.is_shared else fixed_limit
-        if self.circuit_breaker.state is CircuitState.HALF_OPEN and not source.ordered:
-            limit = 1
-        if not source.is_shared:
-            return Prefetch(limit)
+        if source.is_shared:
+            return Prefetch(self._get_shared_prefetch(), self._generation)
+        return Prefetch(
+            1 if self.circuit_breaker.state is CircuitState.HALF_OPEN and not source.ordered else fixed_limit
+        )
+
+    def _get_shared_prefetch(self) -> int:
+        limit = 1 if self.circuit_breaker.state is CircuitState.HALF_OPEN else self._durable_prefetch
         if self.long_job_limit is not None:  # no message should wait behind a slow job while another instance is idle
             limit = min(limit, max(0, self.long_job_limit - len(self._slow_jobs)))
-        return Prefetch(limit, self._slow_job_generation)
+        return limit
 
     def request_slot(self, message: Message) -> Slot:
         """Grant a slot to a durable message, put it in the waiting line, or refuse it if the app takes no messages."""
@@ -266,6 +291,49 @@ class Admission:
         if self.circuit_breaker.state is CircuitState.HALF_OPEN:
             self._trial = slot
 
+    # --- jobs that wait for their children ------------------------------------------------------------------------------
+
+    @contextmanager
+    def park(self, lease: Lease) -> Iterator[None]:
+        """Free a running job's slot for the duration of the block, and then take it back, even beyond the limit."""
+        if (slot := next((slot for slot in self._running if slot.message.lease is lease), None)) is None:
+            yield
+            return
+        self.parked[slot] = self._clock.monotonic()
+        self._parked_shares[_get_depth(slot.message.request)] += self._get_share(slot)
+        self._parked_in_prefetch.add(slot)
+        self._end_isolation(slot)
+        self.adaptive_limit.on_cancel()
+        self.slots.release()
+        if slot in self._slow_jobs:
+            self._find_slow_jobs(SLOW_JOB_SECONDS)
+        self._update()
+        try:
+            yield
+        finally:
+            self._unpark(slot)
+
+    def _unpark(self, slot: Slot) -> None:
+        if (since := self.parked.pop(slot, None)) is not None:
+            slot.parked_seconds += self._clock.monotonic() - since
+            self._parked_shares -= Counter({_get_depth(slot.message.request): self._get_share(slot)})
+            self._parked_in_prefetch.discard(slot)
+            self.adaptive_limit.on_start()
+            self.slots.acquire()
+
+    def has_too_many_parents(self, request: Request) -> bool:
+        """Return whether a job must wait, because it might be parked too, and leave no room for any children.
+
+        Parked top-level jobs may use half of the open requests and the memory, their children a quarter, and so on.
+        """
+        depth = _get_depth(request)
+        return bool(self.parked) and self._parked_shares[depth] > _WHOLE_SHARE >> min(depth + 1, 32)
+
+    def _get_share(self, slot: Slot) -> int:
+        # A full memory budget stops the consumers until half of it is free.
+        size = 2 * BODY_COPIES_IN_MEMORY * len(slot.message.request.body or b"")
+        return _WHOLE_SHARE * size // self.memory.max_bytes + _WHOLE_SHARE // self.slots.max_open + 1
+
     # --- feedback -----------------------------------------------------------------------------------------------------
 
     def release(self, slot: Slot) -> None:
@@ -273,17 +341,17 @@ class Admission:
             (self._quarantined if slot.message.request.crash_count else self._waiting).pop(slot, None)
             return
         self._running.remove(slot)
-        if self._running_suspect is slot:
-            self._running_suspect = None
-        if self._trial is slot:
-            self._trial = None
+        if self.parked:
+            self._unpark(slot)
+        self._end_isolation(slot)
         outcome = slot.outcome
         if isinstance(outcome, HttpResponse):
             # The limit is based on one timeout, so scale the duration of a job that has another.
-            seconds = (self._clock.monotonic() - slot.started_at) * self.timeouts.default / slot.timeout
+            seconds = self._clock.monotonic() - slot.started_at - slot.parked_seconds
+            seconds *= self.timeouts.default / slot.timeout
             self.adaptive_limit.on_finish(slot.concurrency, seconds)
             self.memory.reserve_response(slot.message.lease.delivery, outcome)
-        elif outcome is not None and outcome.kind is FailureKind.TIMEOUT:
+        elif outcome is not None and outcome.kind is FailureKind.TIMEOUT and not slot.parked_seconds:
             self.adaptive_limit.on_finish(slot.concurrency, None)
         else:
             self.adaptive_limit.on_cancel()
@@ -297,6 +365,12 @@ class Admission:
             self._update()
         self.slots.release()
         self.slots.dispatch()
+
+    def _end_isolation(self, slot: Slot) -> None:
+        if self._running_suspect is slot:
+            self._running_suspect = None
+        if self._trial is slot:
+            self._trial = None
 
     def _update_circuit(self, outcome: HttpResponse | RequestFailure) -> None:
         if not is_breaker_failure(outcome):
@@ -319,7 +393,9 @@ class Admission:
         self._update()
 
     def _get_long_jobs(self) -> list[Slot]:
-        return [slot for slot in self._running if slot.timeout > DEFAULT_APP_TIMEOUT_SECONDS]
+        return [
+            slot for slot in self._running if slot.timeout > DEFAULT_APP_TIMEOUT_SECONDS and slot not in self.parked
+        ]
 
     def _find_slow_jobs(self, service_time_seconds: float) -> None:
         cutoff = self._clock.monotonic() - SLOW_JOB_SECONDS
@@ -330,7 +406,7 @@ class Admission:
             limit = 1 if is_trial else max(1, min(self.adaptive_limit.limit, self.slots.limit))
         if (slow_jobs, limit) != (self._slow_jobs, self.long_job_limit):
             self._slow_jobs, self.long_job_limit = slow_jobs, limit
-            self._slow_job_generation += 1
+            self._generation += 1
 
     def _update(self) -> None:
         if not self._is_taking_messages():
@@ -356,3 +432,12 @@ class Admission:
         maximum = compute_prefetch(self._max_concurrency, 0.0)
         if not self.memory.is_full and should_resubscribe(self._durable_prefetch, desired, maximum, seconds):
             self._durable_prefetch = desired
+        if self._parked_in_prefetch and 2 * len(self._parked_in_prefetch) >= min(
+            self._get_shared_prefetch(), self.memory.max_prefetch
+        ):
+            self._parked_in_prefetch.clear()
+            self._generation += 1
+
+
+def _get_depth(request: Request) -> int:
+    return 0 if request.lineage is None else request.lineage.depth

@@ -20,7 +20,8 @@ async def admit(context: InboundContext, inner: Serve, message: Message) -> Atte
             raise problem_error(Code.UNAVAILABLE, "the app is not taking messages")
         attempt = await inner(message)
         slot.outcome = attempt.outcome
-        return attempt
+    attempt.duration_seconds -= min(slot.parked_seconds, attempt.duration_seconds)
+    return attempt
 
 
 def commit(inner: Serve, message: Message) -> Awaitable[Attempt]:

@@ -38,7 +38,7 @@ from meshq.core.protocol.cause import parse_cause, truncate_middle
 from meshq.core.protocol.message import Request
 from meshq.interfaces import StoreUnavailableError
 from meshq.messaging.batcher import BatchedOperation
-from meshq.messaging.jobs import CANCELLATION_CHECK_SECONDS, MAX_UPDATES_PER_WRITE, JobWriter
+from meshq.messaging.jobs import CANCELLATION_CHECK_SECONDS, MAX_UPDATES_PER_WRITE, JobWriter, cancel_children
 from meshq_sidecar.inbound.context import InboundContext
 from meshq_sidecar.inbound.lease import Lease
 from meshq_sidecar.inbound.message import Attempt, Message, Serve
@@ -52,7 +52,9 @@ _NO_CHANGE = JobUpdate()
 
 
 @dataclass(slots=True, eq=False)
-class _Job:
+class HeldJob:
+    """A job whose message is in this instance."""
+
     message: Message
     task: Any = None
     """The message's task, while `watch` can handle its interruption."""
@@ -61,6 +63,12 @@ class _Job:
     final_report: JobUpdate | None = None
     cancelled_by: str = ""
     is_interrupted: bool = False
+    children: dict[tuple[str, str], str] | None = None
+    """The `Request.submission` of each child that is not known to have finished, by service and ID."""
+    children_task: asyncio.Task[None] | None = None
+    """Waits for the children, until the attempt ends."""
+    cancellation_task: asyncio.Task[None] | None = None
+    """Cancels the children."""
 
 
 class JobTracker:
@@ -73,8 +81,8 @@ class JobTracker:
         identity = context.identity
         self._service, self._version, self._instance = identity.service, str(identity.version), identity.instance
         self._holder = token_hex(4)
-        self._jobs: dict[Lease, _Job] = {}
-        self._claimed: dict[tuple[str, str], _Job] = {}
+        self._jobs: dict[Lease, HeldJob] = {}
+        self._claimed: dict[tuple[str, str], HeldJob] = {}
         """By caller and job ID. The record cannot tell two messages in one process apart."""
         self._tasks = BackgroundTasks()
         self._poller: asyncio.Task[None] | None = None
@@ -89,7 +97,7 @@ class JobTracker:
         """Renew a job's lease while its message is in this instance, and give the lease up if the message leaves."""
         if not message.reply_to:  # a mirrored copy, or a message from an external client
             return await inner(message)
-        job = self._jobs[message.lease] = _Job(message)
+        job = self._jobs[message.lease] = HeldJob(message)
         if self._poller is None or self._poller.done():
             self._poller = self._tasks.start(self._poll(), "watch jobs for cancellation")
         try:
@@ -131,7 +139,12 @@ class JobTracker:
             if not job.is_interrupted or job.task.uncancel():
                 raise
             attempt = Attempt(message.request)
-        job.task = None
+        finally:
+            if job.children_task is not None:
+                job.children_task.cancel()
+        job.task = job.children_task = None
+        if job.cancellation_task is not None:  # after a crash, the redelivered message starts it again
+            await job.cancellation_task
         if job.cancelled_by and not isinstance(attempt.decision, Completion):
             self._context.metrics.count("cancelled")
             attempt.decision, attempt.started_at = CancelRequest(), attempt.started_at or self._clock.monotonic()
@@ -169,11 +182,42 @@ class JobTracker:
             message, job.report = message._replace(request=request), job.report._replace(attempt=record.attempt)
         return await inner(message)
 
+    async def check(self, message: Message) -> Attempt | None:
+        """Turn a message away as `claim` would, without claiming it. Raises `StoreUnavailableError`."""
+        if (job := self._jobs.get(message.lease)) is None:
+            return None
+        request, caller = message.request, message.sender.name
+        await self._writer.write_earlier(self._service, caller, [request.id])
+        refusal = self._refuse(job, request, await self._context.store.get_job(self._service, caller, request.id))
+        return None if refusal is None else self._turn_away(message, request, refusal)
+
+    async def record_limit(self, message: Message, limit: str, due_ms: int) -> None:
+        """Record which limit a job is waiting for, unless the store is unavailable."""
+        if message.lease in self._jobs:
+            update = JobUpdate(created_ms=message.request.accepted_ms, due_ms=due_ms, limit=limit)
+            await self._updates.submit(message.sender.name, (message.request.id, update))
+
+    def find_running(self, job_id: str) -> HeldJob | None:
+        return next((job for job in self._claimed.values() if job.message.request.id == job_id and job.report), None)
+
     def on_progress(self, message_id: str, progress: list[Any]) -> None:
         """Record the progress of the running job with this ID, if there is one."""
-        for job in self._claimed.values():
-            if job.message.request.id == message_id and job.report is not None:
-                self._report(job, job.report._replace(progress=progress))
+        if (job := self.find_running(message_id)) and job.report:
+            self._report(job, job.report._replace(progress=progress))
+
+    def add_child(self, job: HeldJob, service: str, child_id: str, submission: str) -> None:
+        if job.children is None:
+            job.children = {}
+        job.children[service, child_id] = submission
+        if job.report and not job.report.has_children:
+            self._report(job, job.report._replace(has_children=True))
+
+    async def _cancel_children(self, job: HeldJob) -> None:
+        job_id, children = job.message.request.id, list(job.children or ())
+        try:
+            await cancel_children(self._context.store, self._service, job_id, children, self._clock.mesh_ms())
+        except StoreUnavailableError as error:
+            logger.error("failed to cancel the children of job %s: %s; use `meshq jobs cancel`", job_id, error)
 
     def _turn_away(self, message: Message, request: Request, decision: DurableDecision) -> Attempt:
         """A redelivered job waits here for one lease period, and so keeps its turn and its delivery count."""
@@ -183,7 +227,7 @@ class JobTracker:
         stays = message.lease.delivery.redelivered and (is_immediate or (has_time and is_brief))
         return Attempt(request, decision, retries_in_place=stays)
 
-    def _refuse(self, job: _Job, request: Request, record: JobRecord | None) -> DurableDecision | None:
+    def _refuse(self, job: HeldJob, request: Request, record: JobRecord | None) -> DurableDecision | None:
         """Return what to do with a message that the record does not allow to run, or None if it does."""
         now_ms = self._clock.mesh_ms()
         if self._claimed.get((job.message.sender.name, request.id), job) is not job:
@@ -193,6 +237,8 @@ class JobTracker:
             return None
         if claim_decision is ClaimDecision.CANCELLED:
             job.cancelled_by = record.cancelled_by or CANCELLED_BY_CALLER
+            if (record.has_children or job.children) and job.cancellation_task is None:
+                job.cancellation_task = self._tasks.start(self._cancel_children(job), "cancel child jobs")
             return CancelRequest()
         if claim_decision is ClaimDecision.FINISHED:
             self._context.metrics.count("copy_dropped")
@@ -214,7 +260,9 @@ class JobTracker:
     # --- reports ------------------------------------------------------------------------------------------------------
 
     def _is_alone(self, request: Request) -> bool:
-        return request.crash_count > 0 or self._context.admission.slots.in_flight <= 1  # suspects run one at a time
+        admission = self._context.admission
+        # Suspects run one at a time.
+        return request.crash_count > 0 or admission.slots.in_flight + len(admission.parked) <= 1
 
     def _build_claim(self, request: Request) -> JobUpdate:
         now_ms = self._clock.mesh_ms()
@@ -225,7 +273,7 @@ class JobTracker:
             self._holder, request.submission, self._is_alone(request),
         )  # fmt: skip
 
-    def _report_attempt(self, job: _Job, attempt: Attempt) -> None:
+    def _report_attempt(self, job: HeldJob, attempt: Attempt) -> None:
         decision, outcome, now_ms = attempt.decision, attempt.outcome, self._clock.mesh_ms()
         status, reason, cause = None if outcome is None else outcome.status or 0, "", None
         if isinstance(decision, Completion):
@@ -255,14 +303,14 @@ class JobTracker:
         job.final_report = JobUpdate(
             state, last.instance, 0, "", last.attempt, last.created_ms, finished_ms, None, last.path, last.version,
             last.started_ms, 0, status, reason, last.progress, last.replays, last.received_ms,
-            "", last.submission, False, None, None, cause,
+            "", last.submission, False, None, None, cause, None, None, None, last.has_children,
         )  # fmt: skip
 
-    def _report(self, job: _Job, report: JobUpdate) -> None:
+    def _report(self, job: HeldJob, report: JobUpdate) -> None:
         job.report = report
         self._writer.put(self._service, job.message.sender.name, job.message.request.id, report)
 
-    def _release(self, job: _Job, report: JobUpdate | None) -> None:
+    def _release(self, job: HeldJob, report: JobUpdate | None) -> None:
         if report is not None:
             self._report(job, report)
         job.report, key = None, (job.message.sender.name, job.message.request.id)

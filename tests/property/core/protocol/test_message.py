@@ -5,7 +5,17 @@ from hypothesis import strategies as st
 
 from meshq.core.errors import Code
 from meshq.core.protocol.cause import Cause
-from meshq.core.protocol.message import DeadLetter, ErrorReply, Message, NativeMessage, Request, Response, StreamedBody
+from meshq.core.protocol.message import (
+    DeadLetter,
+    ErrorReply,
+    Lineage,
+    Message,
+    NativeMessage,
+    Request,
+    Response,
+    StreamedBody,
+    Turn,
+)
 from meshq.core.protocol.message_codec import DecodeError, decode, encode
 from tests.data.vectors.write_message_v1 import INVALID, VALID, record
 
@@ -57,6 +67,9 @@ request_reply_requests = st.builds(
     number=st.integers(0, 2**62),
     sent_ms=st.none() | numbers,
     protocol=st.sampled_from(["", "grpc", "h2"]),
+    labels=empty_string,
+    lineage=st.none(),
+    turn=st.none(),
     **no_detached_body,
 )
 durable_requests = st.builds(
@@ -66,6 +79,9 @@ durable_requests = st.builds(
     *trailing_fields,
     captured=st.just(False),
     protocol=empty_string,
+    labels=st.sampled_from(["", ",order=7,tenant=a b,"]),
+    lineage=st.none() | st.builds(Lineage, st.just("parent"), st.just("root"), numbers),
+    turn=st.none() | st.builds(Turn, st.text("abc", max_size=32), numbers),
     retry_state=tokens,
     native=natives,
     delay_seconds=numbers,

@@ -2,12 +2,14 @@
 -- tests on its encoded form. The caller checks the labels again, because their test can match too much.
 -- KEYS: the index, the hash of gaps (see update_jobs.lua).
 -- ARGS: key prefix of the records, the newest and the oldest cursor (ZRANGE BYLEX bounds), page size, maximum number of
---   matches, ID prefix, set of states (empty for all), the mesh time, substrings of which a record needs all.
+--   matches, ID prefix, set of states (empty for all), the mesh time, substrings of which a record needs all,
+--   'top' for only top-level jobs, 'child' for only children, or ''.
 -- Returns: {the last cursor examined or false at the end, a flat list of ID and record, the two times of the gaps}.
 --   If the maximum is 0, the matches are only counted, and the flat list has each state and its count.
 local ARRAY_HEADER_BYTES = 3 -- for 16 or more fields
 local ID_START = 14 -- the position of the ID in a cursor
 local MAX_RECORD_BYTES = 4096 -- meshq writes none that is larger
+local EMPTY_STRING = 0xa0 -- in msgpack; the last byte of a record without a parent
 local find, sub = string.find, string.sub
 
 -- Follows `JobRecord.get_state` in core/jobs.py.
@@ -56,8 +58,9 @@ local function count_states(values, now, labels)
   return result
 end
 
-return for_each_item(2, 9, function(key_offset, arg_offset)
-  local prefix, newest, oldest, page_size, limit, id_prefix, states, now, labels = unpack(ARGS, arg_offset + 1, arg_offset + 9)
+return for_each_item(2, 10, function(key_offset, arg_offset)
+  local prefix, newest, oldest, page_size, limit, id_prefix, states, now, labels, generation =
+    unpack(ARGS, arg_offset + 1, arg_offset + 10)
   local stored_states = states.queued and {'scheduled', 'running'} or {}
   for state in pairs(states) do
     table.insert(stored_states, 1, state)
@@ -80,7 +83,8 @@ return for_each_item(2, 9, function(key_offset, arg_offset)
   end
   for i = 1, #values do
     local value = values[i]
-    if value and #value <= MAX_RECORD_BYTES and (any_labels or has_all(value, labels)) and (any_state or has_state(value, stored_states, states, now)) then
+    if value and #value <= MAX_RECORD_BYTES and (generation == '' or (generation == 'top') == (value:byte(-1) == EMPTY_STRING))
+      and (any_labels or has_all(value, labels)) and (any_state or has_state(value, stored_states, states, now)) then
       matches[#matches + 1] = sub(cursors[i], ID_START)
       matches[#matches + 1] = value
       if #matches == 2 * limit then

@@ -7,6 +7,7 @@
 local STATE, INSTANCE, LEASE, CANCELLED_BY, CREATED, FINISHED, LABELS, PATH = 1, 2, 3, 4, 6, 7, 8, 9
 local ATTEMPT, DUE, REPLAYS, RECEIVED, HOLDER, SUBMISSION = 5, 12, 16, 17, 18, 19
 local IS_ALONE, NEXT_ATTEMPT, CRASHES, RESTARTS, RESUBMITTED = 20, 21, 22, 24, 25
+local HAS_CHILDREN, LIMIT, ROOT, PARENT = 27, 28, 29, 30
 local SUCCESSOR_GRACE_MS, CLOCK_TOLERANCE_MS, KEY_TTL_MS = 5000, 1000, 86400000
 local IS_FINISHED = {succeeded = true, failed = true, cancelled = true}
 local CURSOR_TIME_DIGITS = 13
@@ -65,6 +66,7 @@ end
 local function reopen(old, empty_record)
   local record = {unpack(empty_record)}
   record[CREATED], record[LABELS], record[PATH], record[RESTARTS] = old[CREATED], old[LABELS], old[PATH], old[RESTARTS] + 1
+  record[HAS_CHILDREN], record[ROOT], record[PARENT] = old[HAS_CHILDREN], old[ROOT], old[PARENT]
   return record
 end
 
@@ -85,8 +87,10 @@ end
 local function merge_update(stored, update, empty_record)
   local is_claim = update[STATE] == 'claim'
   if not update[STATE] then
-    if not update[CANCELLED_BY] or (stored and IS_FINISHED[stored[STATE]]) then
+    if (update[CANCELLED_BY] or '') .. (update[LIMIT] or '') == '' or (stored and IS_FINISHED[stored[STATE]]) then
       return nil
+    elseif (update[LIMIT] or '') ~= '' and stored and stored[LEASE] == 0 then
+      stored[STATE] = 'queued'
     end
   elseif stored and (is_claim or not update[INSTANCE]) and is_restart(stored, update) then
     stored = reopen(stored, empty_record)
@@ -98,8 +102,9 @@ local function merge_update(stored, update, empty_record)
     if stored[LEASE] > 0 and is_new_submission(stored, update) then
       stored[RESUBMITTED] = math.max(stored[RESUBMITTED], update[CREATED] or 0)
     end
-    stored[LABELS], stored[PATH] = (update[LABELS] or '') ~= '' and update[LABELS] or stored[LABELS],
-      update[PATH] or stored[PATH]
+    for _, field in ipairs({LABELS, PATH, ROOT, PARENT}) do
+      stored[field] = (update[field] or '') ~= '' and update[field] or stored[field]
+    end
     return stored
   elseif stored and is_superseded(stored, update) then
     return nil
@@ -117,6 +122,7 @@ local function merge_update(stored, update, empty_record)
   record[CREATED] = created
   if is_claim then
     record[STATE], record[ATTEMPT], record[RESUBMITTED] = 'running', math.max(update[ATTEMPT], min_attempt), 0
+    record[LIMIT] = ''
   elseif record[STATE] == 'failed' and 0 < record[FINISHED] and record[FINISHED] <= record[RESUBMITTED] then
     record = reopen(record, empty_record)
     record[CANCELLED_BY] = cancelled_by

@@ -1,0 +1,125 @@
+-- Follows `use_allowances` in core/job_limits.py, and bounds the number of buckets.
+-- KEYS: a hash of the service's buckets, and a sorted set of their names by `Bucket.idle_at_ms`.
+-- ARGS: the `AllowanceAction`, a list of {name, interval, concurrency}, the permit, the allowance and the time of the
+--   job's turn ('' and 0 for none), the maximum number of buckets.
+-- Returns: {} if the job may start, and otherwise its `Turn`.
+local NEXT_START, FREE_TURN, RETURNED, SPACING, DURATION, PERMITS = 1, 2, 3, 4, 5, 6
+local PERMIT_LEASE_MS, EARLY_MS, TOLERANCE_MS = 10000, 1000, 500
+local ASSUMED_DURATION_MS, MAX_SPACING_MS, UNUSED_TURNS_MS, UNUSED_IDLE_TURNS_MS = 200, 5000, 30000, 2000
+local WAIT_WHEN_FULL_MS, MAX_REMOVALS = 60000, 100
+local now = now_ms()
+
+local function remove_idle(hash, index)
+  local names = redis.call('ZRANGEBYSCORE', index, 0, format_int(now), 'LIMIT', 0, MAX_REMOVALS)
+  if #names > 0 then
+    redis.call('HDEL', hash, unpack(names))
+    redis.call('ZREM', index, unpack(names))
+  end
+end
+
+local function load(hash, allowance)
+  local value = redis.call('HGET', hash, allowance[1])
+  local entry = {name = allowance[1], interval = allowance[2], concurrency = allowance[3], is_new = not value}
+  entry.bucket, entry.count, entry.youngest = value and cmsgpack.unpack(value) or {0, 0, 0, 0, 0, {}}, 0, 0
+  for permit, times in pairs(entry.bucket[PERMITS]) do
+    if times[2] <= now then
+      entry.bucket[PERMITS][permit] = nil
+    else
+      entry.count, entry.youngest = entry.count + 1, math.max(entry.youngest, times[1])
+    end
+  end
+  return entry
+end
+
+local function save(hash, index, entry)
+  local idle_at = math.max(entry.bucket[NEXT_START], entry.bucket[FREE_TURN])
+  for _, times in pairs(entry.bucket[PERMITS]) do
+    idle_at = math.max(idle_at, times[2])
+  end
+  if idle_at > now or not entry.is_new then
+    redis.call('HSET', hash, entry.name, cmsgpack.pack(entry.bucket))
+    redis.call('ZADD', index, format_int(math.ceil(idle_at)), entry.name)
+  end
+end
+
+local function schedule(entries, turn_name, turn_at)
+  local latest, latest_at, latest_spacing
+  for _, entry in ipairs(entries) do
+    local bucket, spacing = entry.bucket, entry.interval
+    if entry.concurrency > 0 then
+      local duration = bucket[DURATION] > 0 and bucket[DURATION] or ASSUMED_DURATION_MS
+      duration = math.max(duration, entry.count > 0 and now - entry.youngest or 0)
+      spacing = math.min(duration / entry.concurrency / 2, MAX_SPACING_MS)
+    end
+    local own_turn = turn_name == entry.name and turn_at or 0
+    if 0 < own_turn and own_turn <= now + EARLY_MS then
+      bucket[RETURNED] = now
+    end
+    local is_idle = entry.count == 0 and bucket[NEXT_START] + EARLY_MS < now
+    local is_unused = now - bucket[RETURNED] > (is_idle and UNUSED_IDLE_TURNS_MS or UNUSED_TURNS_MS) + 2 * bucket[SPACING]
+    if bucket[FREE_TURN] <= now or is_unused or 4 * spacing < bucket[SPACING] then
+      bucket[FREE_TURN], bucket[RETURNED], bucket[SPACING] = now, now, 0
+    end
+    if now + EARLY_MS < own_turn and own_turn <= bucket[FREE_TURN] then
+      return {turn_name, turn_at}
+    end
+    local is_free, earliest = entry.count < entry.concurrency, now + spacing
+    if entry.concurrency == 0 then
+      local tolerance = turn_name == '' and 0 or math.max(TOLERANCE_MS, own_turn > 0 and spacing / 2 or 0)
+      is_free, earliest = bucket[NEXT_START] - tolerance <= now, bucket[NEXT_START]
+    end
+    local at = math.max(bucket[FREE_TURN], earliest)
+    if not is_free and (not latest or at > latest_at) then
+      latest, latest_at, latest_spacing = entry, at, spacing
+    end
+  end
+  if latest then
+    latest.bucket[FREE_TURN] = latest_at + latest_spacing
+    latest.bucket[SPACING] = math.max(latest.bucket[SPACING], latest_spacing)
+    return {latest.name, math.ceil(latest_at)}
+  end
+end
+
+local function apply(action, entry, permit)
+  local bucket = entry.bucket
+  local times = bucket[PERMITS][permit]
+  if entry.concurrency == 0 then
+    if action == 'take' then
+      bucket[NEXT_START] = math.max(bucket[NEXT_START], now) + entry.interval
+    end
+  elseif action ~= 'release' then
+    bucket[PERMITS][permit] = {times and times[1] or now, now + PERMIT_LEASE_MS}
+  elseif times then
+    local duration = math.max(1, now - times[1])
+    bucket[DURATION] = (3 * (bucket[DURATION] > 0 and bucket[DURATION] or duration) + duration) / 4
+    bucket[PERMITS][permit] = nil
+  end
+end
+
+return for_each_item(2, 6, function(key_offset, arg_offset)
+  local hash, index = unpack(KEYS, key_offset + 1, key_offset + 2)
+  local action, allowances, permit, turn_name, turn_at, max_buckets = unpack(ARGS, arg_offset + 1, arg_offset + 6)
+  remove_idle(hash, index)
+  local entries, room = {}, max_buckets - redis.call('ZCARD', index)
+  for i, allowance in ipairs(allowances) do
+    entries[i] = load(hash, allowance)
+    room = room - (entries[i].is_new and 1 or 0)
+    if action == 'take' and entries[i].is_new and room < 0 then
+      return {allowance[1], now + WAIT_WHEN_FULL_MS}
+    end
+  end
+  local turn = action == 'take' and schedule(entries, turn_name, turn_at)
+  for _, entry in ipairs(entries) do
+    if not turn then
+      apply(action, entry, permit)
+    end
+    save(hash, index, entry)
+  end
+  local last_idle_at = redis.call('ZRANGE', index, -1, -1, 'WITHSCORES')[2]
+  if last_idle_at then
+    local ttl = format_int(math.max(1, last_idle_at - now))
+    redis.call('PEXPIRE', hash, ttl)
+    redis.call('PEXPIRE', index, ttl)
+  end
+  return turn or {}
+end)

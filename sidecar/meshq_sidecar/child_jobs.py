@@ -1,0 +1,91 @@
+"""Makes a job that has `Meshq-Parent` the child of the job that this instance is running."""
+
+import asyncio
+from collections.abc import Awaitable, Callable
+from contextlib import suppress
+from dataclasses import dataclass
+from http import HTTPStatus
+
+from meshq.aio.tasks import BackgroundTasks
+from meshq.core.errors import Code, as_problem_error, problem_error
+from meshq.core.http import HttpResponse
+from meshq.core.jobs import JobState, derive_child_submission
+from meshq.core.labels import inherit_labels
+from meshq.core.protocol.message import Lineage
+from meshq.interfaces import Store, StoreUnavailableError
+from meshq.messaging.jobs import CANCELLATION_CHECK_SECONDS
+from meshq.messaging.message import OutboundCall, SendCall
+from meshq_sidecar.inbound.layers.jobs import HeldJob
+from meshq_sidecar.inbound.receiver import Receiver
+
+
+@dataclass(frozen=True, slots=True)
+class AdoptChildren:
+    """A layer of the stack that sends jobs. `get_outcome` returns the response of a job's status URL."""
+
+    service: str
+    store: Store
+    tasks: BackgroundTasks
+    get_receiver: Callable[[], Receiver]
+    get_outcome: Callable[[str], Awaitable[HttpResponse]]
+
+    def __call__(self, inner: SendCall, message: OutboundCall) -> Awaitable[HttpResponse]:
+        if (options := message.call.durable) is None or not options.parent:
+            return inner(message)
+        receiver = self.get_receiver()
+        if not receiver.awaits_response(options.parent):
+            raise problem_error(
+                Code.DENIED,
+                f"Meshq-Parent: this instance is not handling a job with the ID {options.parent}. "
+                "It may have finished, timed out or been cancelled",
+            )
+        if (parent := receiver.jobs.find_running(options.parent)) is None:  # a call or an event has no children
+            return inner(message._replace(call=message.call._replace(durable=options._replace(parent=""))))
+        request = parent.message.request
+        with as_problem_error(Code.BAD_HEADER, "Meshq-Label, with the parent's labels"):
+            labels = inherit_labels(request.labels, options.labels)
+        _, root, depth = request.lineage or Lineage("", request.id, 0)
+        child = message._replace(
+            call=message.call._replace(durable=options._replace(labels=labels)),
+            submission=message.submission and derive_child_submission(request),
+            lineage=Lineage(request.id, root, depth + 1),
+        )
+        if options.wait_seconds and child.submission:
+            return self._send_unless_failed(inner, child, parent)
+        return self._send(inner, child, parent)
+
+    async def _send_unless_failed(self, inner: SendCall, child: OutboundCall, parent: HeldJob) -> HttpResponse:
+        """The receiver drops the copy of a failed job, so a client that waits would not get its outcome."""
+        with suppress(StoreUnavailableError):
+            record = await self.store.get_job(child.call.address.service, self.service, child.id)
+            if record is not None and (record.state, record.submission) == (JobState.FAILED, child.submission):
+                return await self.get_outcome(child.id)
+        return await self._send(inner, child, parent)
+
+    def _send(self, inner: SendCall, child: OutboundCall, parent: HeldJob) -> Awaitable[HttpResponse]:
+        pending, service = inner(child), child.call.address.service
+        self.get_receiver().jobs.add_child(parent, service, child.id, child.submission)
+        if parent.children_task is None or parent.children_task.done():
+            parent.children_task = self.tasks.start(self._wait_for_children(parent), "wait for child jobs")
+
+        async def forget_unless_pending() -> HttpResponse:
+            response = await pending
+            if response.status != HTTPStatus.ACCEPTED and parent.children:  # it was rejected, or has finished
+                parent.children.pop((service, child.id), None)
+            return response
+
+        return forget_unless_pending()
+
+    async def _wait_for_children(self, parent: HeldJob) -> None:
+        with self.get_receiver().park(parent.message):
+            while children := parent.children:
+                await asyncio.sleep(CANCELLATION_CHECK_SECONDS)
+                with suppress(StoreUnavailableError):
+                    while children and await self._has_finished(key := next(iter(children)), children[key]):
+                        children.pop(key, None)
+
+    async def _has_finished(self, key: tuple[str, str], submission: str) -> bool:
+        record = await self.store.get_job(key[0], self.service, key[1])
+        if record is not None and record.state == JobState.FAILED:
+            return record.submission == submission  # otherwise it is about to restart
+        return record is not None and record.is_finished

@@ -1,0 +1,123 @@
+"""Defers the jobs that exceed the route policy's `limits` (see `meshq.core.job_limits`)."""
+
+import asyncio
+from collections.abc import Awaitable, Iterator
+from contextlib import contextmanager, suppress
+from secrets import token_hex
+from typing import NamedTuple
+
+from meshq.core.delivery.decisions import RetryAfterDelay
+from meshq.core.job_limits import EARLY_MS, PERMIT_LEASE_MS, Allowance, AllowanceAction, find_allowances
+from meshq.core.protocol.message import Turn
+from meshq.interfaces import StoreUnavailableError
+from meshq_sidecar.inbound.context import InboundContext
+from meshq_sidecar.inbound.layers.jobs import JobTracker
+from meshq_sidecar.inbound.lease import Lease
+from meshq_sidecar.inbound.message import Attempt, Message, Serve
+
+MAX_DELAY_SECONDS = 600
+"""A job returns at least this often, to notice a cancellation or a changed limit."""
+MAX_BACKOFF_SECONDS = 30
+"""The longest delay of a job that gets no turn, for example because the store is unavailable."""
+
+
+class _Permit(NamedTuple):
+    id: str
+    allowances: list[Allowance]
+
+
+class JobLimiter:
+    """The layers `wait_for_turn` and `enforce`."""
+
+    def __init__(self, context: InboundContext, jobs: JobTracker) -> None:
+        self._context = context
+        self._jobs = jobs
+        self._permits: dict[Lease, _Permit] = {}
+        self._suspended: set[str] = set()
+        self._renewer: asyncio.Task[None] | None = None
+
+    def wait_for_turn(self, inner: Serve, message: Message) -> Awaitable[Attempt]:
+        """Wait for the fraction of a second that the delay queues could not provide. The job has no slot yet."""
+        if (turn := message.request.turn) is None:
+            return inner(message)
+        return self._start_after(turn.at_ms - self._context.clock.mesh_ms(), inner, message)
+
+    async def _start_after(self, wait_ms: int, inner: Serve, message: Message) -> Attempt:
+        if 0 < wait_ms <= EARLY_MS:
+            await asyncio.sleep(wait_ms / 1000)
+        return await inner(message)
+
+    def enforce(self, inner: Serve, message: Message) -> Awaitable[Attempt]:
+        """Start a job if its limits allow it, and otherwise defer it until its turn."""
+        request, limits = message.request, self._context.policy.limits
+        if self._context.admission.has_too_many_parents(request):
+            return self._defer(message, None, "the number of jobs that wait for children (MESHQ_APP_MAX_OPEN)")
+        if limits and request.is_job and (allowances := find_allowances(limits, request.target, request.labels)):
+            return self._take(inner, message, _Permit(token_hex(6), allowances))
+        return inner(message)
+
+    async def _take(self, inner: Serve, message: Message, permit: _Permit) -> Attempt:
+        store, request, lease = self._context.store, message.request, message.lease
+        try:
+            if (refusal := await self._jobs.check(message)) is not None:  # it must not use up an allowance
+                return refusal
+            turn = await store.use_allowances(
+                self._context.identity.service, AllowanceAction.TAKE, permit.allowances, permit.id, request.turn
+            )
+        except StoreUnavailableError:
+            return await self._defer(message, None, "")
+        if turn is not None:
+            description = next(item.description for item in permit.allowances if item.name == turn.allowance)
+            return await self._defer(message, turn, description)
+        message = message._replace(request=request._replace(turn=None))  # a retry needs a new turn
+        if not (allowances := [item for item in permit.allowances if item.concurrency]):
+            return await inner(message)
+        self._permits[lease] = permit._replace(allowances=allowances)
+        if self._renewer is None or self._renewer.done():
+            self._renewer = self._context.tasks.start(self._renew_permits(), "renew permits")
+        try:
+            return await inner(message)
+        finally:
+            self._update(AllowanceAction.RELEASE, self._permits.pop(lease))
+
+    async def _defer(self, message: Message, turn: Turn | None, limit: str) -> Attempt:
+        request, now_ms = message.request, self._context.clock.mesh_ms()
+        if turn is None:
+            delay_seconds = 1 + int(min(2 ** min(request.hops, 10), MAX_BACKOFF_SECONDS) * self._context.rng())
+        else:
+            # The remainder comes first, so that the jobs of a long backlog do not all return at the same time.
+            request, delay_seconds = request._replace(turn=turn), max(0, turn.at_ms - now_ms) // 1000
+            delay_seconds = delay_seconds and (delay_seconds - 1) % MAX_DELAY_SECONDS + 1
+        if limit:
+            await self._jobs.record_limit(message, limit, now_ms + delay_seconds * 1000 if turn is None else turn.at_ms)
+        return Attempt(request, RetryAfterDelay(request, delay_seconds, is_throttled=True))
+
+    @contextmanager
+    def suspend(self, lease: Lease) -> Iterator[None]:
+        """Give up a running job's permits, if it has any, for the duration of the block."""
+        if (permit := self._permits.get(lease)) is None:
+            yield
+            return
+        self._update(AllowanceAction.RELEASE, permit)
+        self._suspended.add(permit.id)
+        try:
+            yield
+        finally:
+            self._suspended.remove(permit.id)
+            if self._permits.get(lease) is permit:
+                self._update(AllowanceAction.HOLD, permit)
+
+    async def _renew_permits(self) -> None:
+        while self._permits:
+            await asyncio.sleep(PERMIT_LEASE_MS / 4000)
+            for permit in self._permits.values():
+                if permit.id not in self._suspended:
+                    self._update(AllowanceAction.HOLD, permit)
+
+    def _update(self, action: AllowanceAction, permit: _Permit) -> None:
+        async def write() -> None:
+            with suppress(StoreUnavailableError):  # the permit is renewed again, or expires
+                await self._context.store.use_allowances(service, action, permit.allowances, permit.id)
+
+        service = self._context.identity.service
+        self._context.tasks.start(write(), "update a permit")

@@ -1,0 +1,131 @@
+"""The route policy's `limits`, in virtual time. tests/fault/test_job_limits.py has the large runs on RabbitMQ."""
+
+import asyncio
+from itertools import pairwise
+from typing import Any
+
+import pytest
+
+from tests.support.harness import Harness, Pod
+from tests.support.harness.http import AppRequest
+
+
+async def start(harness: Harness, *limits: Any, count: int = 1, after: float = 0.0, **settings: str) -> list[Pod]:
+    """Return the pod of `shop`, and those of `ocr`."""
+    workers = [await harness.start("ocr", **settings) for _ in range(count)]
+    for worker in workers:
+        worker.app.respond_with(200, after=after)
+    shop = await harness.start_client("shop")
+    await harness.set_route("ocr", limits=list(limits))
+    return [shop, *workers]
+
+
+async def send(shop: Pod, count: int, tenant: str = "", path: str = "/") -> list[str]:
+    headers = {"Meshq-Label": f"tenant={tenant}"} if tenant else {}
+    return [await shop.send("ocr", f"POST {path}", headers=headers, body=tenant.encode()) for _ in range(count)]
+
+
+def list_requests(*workers: Pod) -> list[AppRequest]:
+    return sorted((request for pod in workers for request in pod.app.requests), key=lambda request: request.received_at)
+
+
+async def test_rate_spreads_starts_across_instances_without_delaying_other_tenants(harness: Harness) -> None:
+    shop, *workers = await start(harness, {"label": "tenant", "rate": "2/s"}, count=2, MESHQ_APP_CONCURRENCY="1")
+    await send(shop, 30, "acme")
+    sent_at = harness.now
+    await send(shop, 1, "globex")
+    await send(shop, 1)
+    await harness.until(lambda: len(list_requests(*workers)) == 32)
+
+    starts = [request.received_at for request in list_requests(*workers) if request.body == b"acme"]
+    assert [later - earlier for earlier, later in pairwise(starts)] == pytest.approx([0.5] * 29, abs=0.1)
+    assert all(request.received_at < sent_at + 1 for request in list_requests(*workers) if request.body != b"acme")
+    assert {request.attempt for request in list_requests(*workers)} == {1}
+    assert sum([await worker.metric("meshq_throttled_total") for worker in workers]) == 29
+
+
+async def test_path_limit_matches_whole_segments_and_applies_to_retries(harness: Harness) -> None:
+    shop, ocr = await start(harness, {"path": "/translate", "rate": "1/m"})
+    ocr.app.handler = lambda request: request.respond(503 if len(ocr.app.requests) == 1 else 200)
+    await send(shop, 1, path="/translate/de?x=1")
+    await send(shop, 2, path="/translated")
+    await harness.until(lambda: len(ocr.app.requests) == 4)
+
+    first, *others, retry = ocr.app.requests
+    assert [request.received_at - first.received_at for request in (*others, retry)] == pytest.approx([0, 0, 60], abs=1)
+    assert retry.attempt == 2
+
+
+async def test_concurrency_is_shared_stays_busy_and_recovers_from_a_killed_worker(harness: Harness) -> None:
+    shop, first, second = await start(harness, {"concurrency": 3}, count=2, after=12)
+    ids, peak, started_at = await send(shop, 18), 0, harness.now
+    while sum(request.responded for request in list_requests(first, second)) < 18:
+        peak = max(peak, len(first.app.in_flight) + len(second.app.in_flight))
+        if first.app.in_flight and harness.now > started_at + 15:
+            await first.kill()
+            first.app.stop()
+        await asyncio.sleep(0.5)
+        assert harness.now < started_at + 150, "permits are idle"
+
+    assert peak == 3
+    assert {(await shop.result(job_id)).status for job_id in ids} == {200}
+    assert await second.metric("meshq_throttled_total") < 18 * 5
+
+
+async def test_waiting_job_shows_its_limit_and_a_cancelled_backlog_delays_nobody(harness: Harness) -> None:
+    shop, ocr = await start(harness, {"label": "tenant", "rate": "1/s"})
+    *_, last = ids = await send(shop, 30, "acme")
+    status = (await shop.result(last)).json()
+    assert (status["state"], status["limit"]) == ("queued", "rate 1/s for tenant=acme")
+    assert "waiting for rate 1/s for tenant=acme" in (await harness.cli("jobs", "show", last)).out
+
+    for job_id in ids[1:]:
+        await shop.api(f"DELETE /v1/requests/{job_id}")
+    await asyncio.sleep(5)
+    count = len(ocr.app.requests)
+    await send(shop, 3, "acme")
+    await asyncio.sleep(2.5)
+    assert len(ocr.app.requests) == count + 3
+
+
+async def test_removed_limit_frees_waiting_jobs_within_ten_minutes(harness: Harness) -> None:
+    shop, ocr = await start(harness, {"rate": "1/h"})
+    await send(shop, 3)
+    await harness.settle()
+    await harness.set_route("ocr")
+    await asyncio.sleep(601)
+    assert len(ocr.app.requests) == 3
+
+
+async def test_only_limited_jobs_wait_while_the_store_is_unavailable(harness: Harness) -> None:
+    shop, ocr = await start(harness, {"path": "/limited", "concurrency": 5})
+    outage = harness.faults.outage("store")
+    await send(shop, 1, path="/limited")
+    await send(shop, 1, path="/free")
+    await asyncio.sleep(120)
+    assert [request.target for request in ocr.app.requests] == ["/free"]
+
+    outage.end()
+    await harness.until(lambda: len(ocr.app.requests) == 2)
+    assert ocr.app.requests[1].attempt == 1
+
+
+@pytest.mark.parametrize(("rate", "should_scale"), [("1/s", False), ("1000/s", True)])
+async def test_backlog_adds_replicas_only_if_the_limit_allows_more_work(
+    harness: Harness, rate: str, should_scale: bool
+) -> None:
+    shop, _ = await start(harness, {"rate": rate}, after=0.5, MESHQ_APP_CONCURRENCY="1")
+    await harness.control("GET /v1/scale")
+    for _ in range(10):
+        await send(shop, 12)
+        await asyncio.sleep(2)
+
+    (row,) = (await harness.control("GET /v1/scale/ocr")).json()
+    assert (max(decision["desired"] for decision in row["past"]) > 1) is should_scale
+
+
+@pytest.mark.parametrize("limit", [{"label": "tenant"}, {"rate": "2/d"}, {"rate": "0/s"}, {"path": "a", "rate": "1/s"}])
+async def test_invalid_limit_is_rejected(harness: Harness, limit: Any) -> None:
+    response = await harness.control("PUT /v1/routes/ocr", json={"limits": [limit]})
+    assert response.status == 400
+    assert "limits" in response.json()["detail"]
