@@ -202,6 +202,7 @@ class JobUpdate(NamedTuple):
 
 
 CLAIM = "claim"
+RUN_DIGITS = 16
 
 SUCCESSOR_GRACE_MS = 5000
 """How long after a retry is due an outdated copy still yields to the retry's own message, which has the retry state."""
@@ -251,7 +252,14 @@ def _is_restart(stored: JobRecord, update: JobUpdate, now_ms: int) -> bool:
 
 
 def _is_new_submission(stored: JobRecord, update: JobUpdate) -> bool:
-    return bool(update.submission) and update.submission != stored.submission
+    if stored.state == JobState.SUCCEEDED or not update.submission:
+        return update.submission not in (None, "", stored.submission)
+    return not is_same_run(update.submission, stored.submission)
+
+
+def is_same_run(submission: str, other: str) -> bool:
+    """Return whether two submissions of a job share a failure: they are equal, or come from one run of its parent."""
+    return submission[:RUN_DIGITS] == other[:RUN_DIGITS]
 
 
 def _reopen(record: JobRecord) -> JobRecord:
@@ -305,8 +313,8 @@ def merge_update(stored: JobRecord | None, update: JobUpdate, now_ms: int) -> Jo
             return stored._replace(
                 labels=update.labels or stored.labels,
                 path=update.path or stored.path,
-                root=update.root or stored.root,
-                parent=update.parent or stored.parent,
+                root=stored.root or update.root or "",
+                parent=stored.parent or update.parent or "",
             )
         if _is_superseded(stored, update, now_ms):
             return None
@@ -340,15 +348,16 @@ def _is_superseded(stored: JobRecord, report: JobUpdate, now_ms: int) -> bool:
     return is_earlier and (stored.lease_until_ms > now_ms or stored.state == JobState.FAILED)
 
 
-def derive_child_submission(parent: Request) -> str:
-    """Return the `Request.submission` of a child job with an idempotency key.
+def derive_child_submission(parent: Request, submission: str) -> str:
+    """Return the `Request.submission` of a child job with an idempotency key, given its random one.
 
-    It is the same in all of the parent's attempts, so a retry gets the child's outcome, even a failure. A replay of the
-    parent changes it, and so restarts a failed child.
+    Its first digits are the same in all of the parent's attempts, so a retry gets the child's outcome, even a failure.
+    A replay of the parent changes them, and so restarts a failed child.
     """
     from hashlib import blake2s  # imported late: it loads OpenSSL
 
-    return blake2s(f"{parent.id} {parent.submission} {parent.replays}".encode(), digest_size=16).hexdigest()
+    run = blake2s(f"{parent.id} {parent.submission} {parent.replays}".encode()).hexdigest()
+    return run[:RUN_DIGITS] + submission[RUN_DIGITS:]
 
 
 def get_job_path(target: bytes) -> str:

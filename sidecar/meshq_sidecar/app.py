@@ -10,7 +10,8 @@ from functools import partial
 from typing import Any, Protocol, TypeVar
 
 from meshq.adapters import factory
-from meshq.adapters.http.lazy_http2 import accept_http2
+from meshq.adapters.http.client import Client
+from meshq.adapters.http.lazy_http2 import accept_http2, create_http2_client
 from meshq.adapters.http.server import Limits as HttpLimits
 from meshq.adapters.http.server import Server
 from meshq.adapters.metrics import CONTENT_TYPE, PrometheusMetrics
@@ -49,10 +50,10 @@ from meshq_sidecar.api.services import ServicesApi
 from meshq_sidecar.api.status import SelfApi, SidecarStatus
 from meshq_sidecar.api.subscriptions import SubscriptionsApi
 from meshq_sidecar.capture import Capture
-from meshq_sidecar.child_jobs import AdoptChildren
 from meshq_sidecar.drain import DrainController
 from meshq_sidecar.inbound.admission.controller import Admission
 from meshq_sidecar.inbound.app_client import AppClient
+from meshq_sidecar.inbound.child_jobs import AdoptChildren
 from meshq_sidecar.inbound.context import InboundContext
 from meshq_sidecar.inbound.idempotency import LEASE_MARGIN_SECONDS, IdempotencyGuard
 from meshq_sidecar.inbound.identity import InstanceIdentity
@@ -373,7 +374,16 @@ class Sidecar:
                 exchange, self._outbound_proxy.handle
             ),
         )
-        passthrough = PassthroughProxy(settings)
+        passthrough = PassthroughProxy(
+            partial(
+                Client,
+                max_response=settings.max_body,
+                max_header=settings.max_header,
+                stream_idle_timeout=settings.stream_idle_seconds,
+                is_local=False,
+            ),
+            partial(create_http2_client, max_response=settings.max_body, max_header=settings.max_header),
+        )
         self._capture = Capture(server, self.caller, passthrough)
         self._outbound_proxy = OutboundProxy(
             settings,

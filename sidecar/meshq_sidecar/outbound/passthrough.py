@@ -9,10 +9,8 @@ sidecar never connects to this machine or to a cloud metadata service.
 
 import asyncio
 import socket
-from functools import partial
+from collections.abc import Callable
 
-from meshq.adapters.http.client import Client
-from meshq.adapters.http.lazy_http2 import create_http2_client
 from meshq.aio.tasks import BackgroundTasks
 from meshq.core.delivery.timeouts import MAX_APP_TIMEOUT_SECONDS
 from meshq.core.errors import Code, Problem
@@ -24,8 +22,7 @@ from meshq.core.http import (
     split_headers,
 )
 from meshq.core.ip import is_forbidden_address
-from meshq.interfaces import HttpExchange
-from meshq.settings import Settings
+from meshq.interfaces import HttpClient, HttpExchange
 from meshq.web.client_pool import ClientPool
 
 REQUEST_TIMEOUT_SECONDS = 60.0
@@ -34,21 +31,16 @@ MAX_CLIENTS = 64
 
 
 class PassthroughProxy:
-    """A forward proxy for hosts outside the mesh. A request keeps its HTTP version."""
+    """A forward proxy for hosts outside the mesh. A request keeps its HTTP version.
 
-    def __init__(self, settings: Settings) -> None:
-        max_body, max_header = settings.max_body, settings.max_header
-        create_client = partial(
-            Client,
-            max_response=max_body,
-            max_header=max_header,
-            stream_idle_timeout=settings.stream_idle_seconds,
-            is_local=False,
-        )
+    The arguments create an HTTP/1.1 and an HTTP/2 client for an IP address and a port.
+    """
+
+    def __init__(
+        self, create_client: Callable[[str, int], HttpClient], create_http2_client: Callable[[str, int], HttpClient]
+    ) -> None:
         self._pool = ClientPool(create_client, MAX_CLIENTS)
-        self._http2_pool = ClientPool(
-            partial(create_http2_client, max_response=max_body, max_header=max_header), MAX_CLIENTS
-        )
+        self._http2_pool = ClientPool(create_http2_client, MAX_CLIENTS)
         self._tasks = BackgroundTasks()
 
     def forward(self, exchange: HttpExchange, host: str, port: int, target: bytes) -> None:

@@ -76,7 +76,7 @@ async def test_calls_and_events_start_and_end_their_tracing_spans(
     responses = [await checkout.call("orders"), await checkout.publish("paid")]
 
     call_id, event_id = (response.headers["Meshq-Message-Id"] for response in responses)
-    ended = [each.args for each in tracer.end_send.call_args_list]
+    ended = [each.args[:3] for each in tracer.end_send.call_args_list]
     assert ended == [(call_id, "orders.v1", "201"), (event_id, "paid.v1", "no-subscriber")]
     traces = [[field for field in sent.headers if field[0] == parent[0]] for sent in sent_requests(checkout)]
     assert traces == [[parent], [parent]]

@@ -54,6 +54,7 @@ VALID_SETTINGS: list[tuple[str, str, Any]] = [
     ("NAMESPACE", "shop", "shop"),
     ("SERVES", "1, 2,1", (1, 2)),
     ("APP_PORT", "8001", 8001),
+    ("APP_GRPC_PORT", "50051", 50051),
     ("APP_HEALTH", "/healthz?deep=0", "/healthz?deep=0"),
     ("APP_HEALTH_HEADERS", "Host: shop.example\nAccept:a/b, c/d", (("Host", "shop.example"), ("Accept", "a/b, c/d"))),
     ("APP_HOST", "shop.example:8000", "shop.example:8000"),

@@ -108,6 +108,19 @@ async def test_parent_counts_toward_concurrency_only_without_unfinished_children
     await documents.app.next_request()
 
 
+async def test_large_parents_that_time_out_do_not_hold_up_other_jobs(harness: Harness) -> None:
+    documents, shop = await harness.start("documents", MESHQ_RETRY="1"), await harness.start_client("shop")
+    for size in [0] * 12 + [4_000_000] * 2:
+        await shop.send("documents", "POST /convert", body=bytes(size))
+        await send_child(documents, await documents.app.next_request(), **{"Meshq-Delay": "1h"})
+    documents.app.respond_with(200)
+
+    job_id = await shop.send("documents")
+    assert (await shop.result(job_id)).status == 200
+    await harness.until(lambda: not documents.app.in_flight)
+    assert await documents.metric("meshq_circuit_openings_total") == 0
+
+
 async def test_retry_gets_the_outcome_of_a_failed_child_and_a_replay_restarts_it(harness: Harness) -> None:
     _, documents, parent = await start_parent(harness, MESHQ_RETRY="2:1s")
     ocr = await harness.start("ocr")

@@ -33,7 +33,7 @@ def get_error(response: HttpResponse) -> tuple[Status | None, bytes | None]:
     return response.grpc_status, get_header([*response.headers, *response.trailers], b"meshq-error")
 
 
-async def test_only_a_grpc_call_over_http2_reaches_the_grpc_port(harness: Harness) -> None:
+async def test_app_grpc_port_gets_only_grpc_calls_over_http2(harness: Harness) -> None:
     app, orders, web = await start(harness)
     app.handler, _ = respond, orders.app.respond_with(204)
 

@@ -16,6 +16,7 @@ from meshq.core.protocol.message import Request
 from meshq.core.registry.instances import Snapshot
 from meshq.core.traffic.adaptive_concurrency import INITIAL_LIMIT, AdaptiveConcurrencyLimit
 from meshq.core.traffic.admission import AdmissionReason, AdmissionStatus
+from meshq.core.traffic.memory_budget import SMALL_BODY_BYTES
 from meshq.interfaces import Broker, BrokerState, Clock, Metrics
 from meshq.settings import Settings
 from meshq_sidecar.inbound.admission.call_line import CallLine
@@ -135,7 +136,7 @@ class Admission:
         self._generation = 0
         self.parked: dict[Slot, float] = {}
         """The running jobs that wait for their children, and since when (monotonic seconds). They occupy no slot."""
-        self._parked_shares = Counter[int]()
+        self._parked_shares = Counter[tuple[int, bool]]()
         self._parked_in_prefetch: set[Slot] = set()
         self.long_job_limit: int | None = None
         """The number of durable messages that may run concurrently; None unless slow jobs limit the prefetch."""
@@ -300,7 +301,7 @@ class Admission:
             yield
             return
         self.parked[slot] = self._clock.monotonic()
-        self._parked_shares[_get_depth(slot.message.request)] += self._get_share(slot)
+        self._parked_shares[_get_level(slot.message.request)] += self._get_share(slot)
         self._parked_in_prefetch.add(slot)
         self._end_isolation(slot)
         self.adaptive_limit.on_cancel()
@@ -316,7 +317,7 @@ class Admission:
     def _unpark(self, slot: Slot) -> None:
         if (since := self.parked.pop(slot, None)) is not None:
             slot.parked_seconds += self._clock.monotonic() - since
-            self._parked_shares -= Counter({_get_depth(slot.message.request): self._get_share(slot)})
+            self._parked_shares -= Counter({_get_level(slot.message.request): self._get_share(slot)})
             self._parked_in_prefetch.discard(slot)
             self.adaptive_limit.on_start()
             self.slots.acquire()
@@ -326,12 +327,15 @@ class Admission:
 
         Parked top-level jobs may use half of the open requests and the memory, their children a quarter, and so on.
         """
-        depth = _get_depth(request)
-        return bool(self.parked) and self._parked_shares[depth] > _WHOLE_SHARE >> min(depth + 1, 32)
+        if not self.parked:
+            return False
+        level = depth, _ = _get_level(request)
+        return self._parked_shares[level] > _WHOLE_SHARE >> min(depth + 1, 32)
 
     def _get_share(self, slot: Slot) -> int:
         # A full memory budget stops the consumers until half of it is free.
-        size = 2 * BODY_COPIES_IN_MEMORY * len(slot.message.request.body or b"")
+        size = len(slot.message.request.body or b"")
+        size = 0 if size < SMALL_BODY_BYTES else 2 * BODY_COPIES_IN_MEMORY * size
         return _WHOLE_SHARE * size // self.memory.max_bytes + _WHOLE_SHARE // self.slots.max_open + 1
 
     # --- feedback -----------------------------------------------------------------------------------------------------
@@ -345,13 +349,15 @@ class Admission:
             self._unpark(slot)
         self._end_isolation(slot)
         outcome = slot.outcome
+        if slot.parked_seconds and isinstance(outcome, RequestFailure) and outcome.kind is FailureKind.TIMEOUT:
+            outcome = None  # the children were slow, which says nothing about this app
         if isinstance(outcome, HttpResponse):
             # The limit is based on one timeout, so scale the duration of a job that has another.
             seconds = self._clock.monotonic() - slot.started_at - slot.parked_seconds
             seconds *= self.timeouts.default / slot.timeout
             self.adaptive_limit.on_finish(slot.concurrency, seconds)
             self.memory.reserve_response(slot.message.lease.delivery, outcome)
-        elif outcome is not None and outcome.kind is FailureKind.TIMEOUT and not slot.parked_seconds:
+        elif outcome is not None and outcome.kind is FailureKind.TIMEOUT:
             self.adaptive_limit.on_finish(slot.concurrency, None)
         else:
             self.adaptive_limit.on_cancel()
@@ -439,5 +445,6 @@ class Admission:
             self._generation += 1
 
 
-def _get_depth(request: Request) -> int:
-    return 0 if request.lineage is None else request.lineage.depth
+def _get_level(request: Request) -> tuple[int, bool]:
+    """Return a job's depth in its tree, and whether it is large. Large parents must not hold up small jobs."""
+    return 0 if request.lineage is None else request.lineage.depth, len(request.body or b"") >= SMALL_BODY_BYTES

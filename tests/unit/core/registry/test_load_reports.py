@@ -48,7 +48,7 @@ reports = st.builds(
             st.text(max_size=5),
             counts,
             seconds,
-            *[counts] * 4,
+            *[counts] * 5,
             seconds,
         ),
         max_size=20,
@@ -95,7 +95,12 @@ def test_bytes_that_are_not_msgpack_map_are_rejected(packed: bytes) -> None:
 
 def test_unknown_report_fields_are_ignored() -> None:
     packed = msgpack.packb(
-        {"w": {"orders.v1": [1.5, 2, 3, 1, 5, "503", 6, 0, 0, 0, 0, 0, 0, "more"]}, "z": [1], "n": 4, "u": ["a", 2, 3]}
+        {
+            "w": {"orders.v1": [1.5, 2, 3, 1, 5, "503", 6, 0, 0, 0, 0, 0, 0, 0, "more"]},
+            "z": [1],
+            "n": 4,
+            "u": ["a", 2, 3],
+        }
     )
     assert decode_report(packed) == LoadReport(
         {"orders.v1": InboundStats(1.5, 2.0, 3, 1, 5, "503", 6)}, slots=4, not_ready_status=NotReadyStatus("a", 2.0)

@@ -10,7 +10,7 @@ local IS_ALONE, NEXT_ATTEMPT, CRASHES, RESTARTS, RESUBMITTED = 20, 21, 22, 24, 2
 local HAS_CHILDREN, LIMIT, ROOT, PARENT = 27, 28, 29, 30
 local SUCCESSOR_GRACE_MS, CLOCK_TOLERANCE_MS, KEY_TTL_MS = 5000, 1000, 86400000
 local IS_FINISHED = {succeeded = true, failed = true, cancelled = true}
-local CURSOR_TIME_DIGITS = 13
+local CURSOR_TIME_DIGITS, RUN_DIGITS = 13, 16
 local EXTRA_CLEANUP = 100 -- index entries removed per call beyond the number added, so that a lower limit takes effect
 local MIN_SCALED_LIMIT = 100
 local now = now_ms()
@@ -23,7 +23,8 @@ local function scale_limit(limit)
 end
 
 local function is_new_submission(stored, update)
-  return (update[SUBMISSION] or '') ~= '' and update[SUBMISSION] ~= stored[SUBMISSION]
+  local digits = stored[STATE] == 'succeeded' and -1 or RUN_DIGITS
+  return (update[SUBMISSION] or '') ~= '' and update[SUBMISSION]:sub(1, digits) ~= stored[SUBMISSION]:sub(1, digits)
 end
 
 local function is_restart(stored, update)
@@ -102,8 +103,10 @@ local function merge_update(stored, update, empty_record)
     if stored[LEASE] > 0 and is_new_submission(stored, update) then
       stored[RESUBMITTED] = math.max(stored[RESUBMITTED], update[CREATED] or 0)
     end
-    for _, field in ipairs({LABELS, PATH, ROOT, PARENT}) do
-      stored[field] = (update[field] or '') ~= '' and update[field] or stored[field]
+    stored[LABELS], stored[PATH] = (update[LABELS] or '') ~= '' and update[LABELS] or stored[LABELS],
+      update[PATH] or stored[PATH]
+    if stored[PARENT] == '' and update[PARENT] then
+      stored[ROOT], stored[PARENT] = update[ROOT], update[PARENT]
     end
     return stored
   elseif stored and is_superseded(stored, update) then

@@ -9,7 +9,7 @@ from http import HTTPStatus
 from meshq.aio.tasks import BackgroundTasks
 from meshq.core.errors import Code, as_problem_error, problem_error
 from meshq.core.http import HttpResponse
-from meshq.core.jobs import JobState, derive_child_submission
+from meshq.core.jobs import JobState, derive_child_submission, is_same_run
 from meshq.core.labels import inherit_labels
 from meshq.core.protocol.message import Lineage
 from meshq.interfaces import Store, StoreUnavailableError
@@ -47,7 +47,7 @@ class AdoptChildren:
         _, root, depth = request.lineage or Lineage("", request.id, 0)
         child = message._replace(
             call=message.call._replace(durable=options._replace(labels=labels)),
-            submission=message.submission and derive_child_submission(request),
+            submission=message.submission and derive_child_submission(request, message.submission),
             lineage=Lineage(request.id, root, depth + 1),
         )
         if options.wait_seconds and child.submission:
@@ -58,7 +58,11 @@ class AdoptChildren:
         """The receiver drops the copy of a failed job, so a client that waits would not get its outcome."""
         with suppress(StoreUnavailableError):
             record = await self.store.get_job(child.call.address.service, self.service, child.id)
-            if record is not None and (record.state, record.submission) == (JobState.FAILED, child.submission):
+            if (
+                record is not None
+                and record.state == JobState.FAILED
+                and is_same_run(record.submission, child.submission)
+            ):
                 return await self.get_outcome(child.id)
         return await self._send(inner, child, parent)
 
@@ -87,5 +91,5 @@ class AdoptChildren:
     async def _has_finished(self, key: tuple[str, str], submission: str) -> bool:
         record = await self.store.get_job(key[0], self.service, key[1])
         if record is not None and record.state == JobState.FAILED:
-            return record.submission == submission  # otherwise it is about to restart
+            return is_same_run(record.submission, submission)  # otherwise it is about to restart
         return record is not None and record.is_finished
