@@ -72,7 +72,7 @@ test: $(ready) need-test-tools  ## Run the main test suite (starts RabbitMQ and 
 check-suite = $(if $(filter-out $(1),$(SUITE)),$(error unknown SUITE "$(SUITE)"; choose from: $(1)))
 
 # tests/conftest.py assigns each extended test to one part. A part that fails does not stop the others.
-test-suites := contract e2e faults broker-faults browser docker kubernetes compiled
+test-suites := contract e2e faults broker-faults browser docker kubernetes
 test-all:  ## Run the extended suite, or a part: SUITE=faults
 	@$(call check-suite,$(test-suites)) status=0; summary=; \
 	for suite in $(or $(SUITE),$(test-suites)); do \
@@ -89,7 +89,7 @@ long-pytest = $(long-environment) $(pytest)
 # $(call run-suite,OPTIONS). pytest exits with 5 if ARGS or a missing server leaves no test.
 run-suite = $(long-pytest) --suite $(@:test-all-%=%) $(durations) $(1) $(ARGS) || test $$? = 5
 
-$(addprefix test-all-,$(filter-out compiled,$(test-suites))) soak: $(ready) need-all-test-tools
+$(addprefix test-all-,$(test-suites)) soak: $(ready) need-all-test-tools
 
 test-all-contract: try-seaweedfs
 	@$(call run-suite,$(call workers,4) --one-rabbitmq tests/contract)
@@ -113,11 +113,6 @@ test-all-docker: try-compose
 
 test-all-kubernetes: try-kubernetes
 	@$(call run-suite,$(call workers,2))
-
-# The main suite on the image's Python and compiled modules, without the packages that are far from the per-message path.
-test-all-compiled: build/compiled/.installed need-test-tools
-	@build/compiled/bin/python -m pytest $(main-suite) tests/unit \
-		$(foreach package,cli control dev formats kube scaling,--ignore-glob='tests/*/$(package)') $(ARGS)
 
 soak-tests.chaos := test_chaos.py
 soak-tests.crash := test_crashing_url.py
@@ -159,19 +154,16 @@ conformance: $(ready) need-kubernetes  ## Run the Gateway API conformance suite 
 migration: $(ready) need-servers $(addprefix build/migration/,celery node_modules shop java/shop-1.jar)
 	@$(bin)/python -m tests.migration $(ARGS)
 
-# Each suite and its prerequisites. docs/reference/benchmarks.md describes them. Those that need build/compiled measure
-# the build that the image contains: its Python version, with the compiled modules.
-bench.messaging := build/compiled/.installed build/moleculer/node_modules need-servers need-nginx
-bench.streams := build/compiled/.installed need-servers
-bench.dashboard := $(ready) need-node need-browser
-bench.kubernetes := need-servers need-kubernetes need-helm
-$(foreach suite,control idle jobs registry signals,$(eval bench.$(suite) := need-servers))
-$(foreach suite,dns scaling webhook,$(eval bench.$(suite) := $(ready)))
+# Each suite and its prerequisites. docs/reference/benchmarks.md describes them.
+bench.messaging := build/bench/.installed build/moleculer/node_modules build/job-peers need-servers need-nginx
+bench.streams := build/bench/.installed need-servers
+bench.scaling := $(ready)
+$(foreach suite,idle jobs registry,$(eval bench.$(suite) := need-servers))
 bench-suites := $(sort $(patsubst bench.%,%,$(filter bench.%,$(.VARIABLES))))
 
 bench: $(bench.$(or $(SUITE),messaging))  ## Run a benchmark: SUITE=name ARGS=--help
-	@$(call check-suite,$(bench-suites)) $(if $(filter build/compiled/%,$^),build/compiled/bin,$(bin))/python \
-		-m benchmarks$(addprefix .,$(filter-out messaging,$(SUITE))) $(if $(PEERS),--peers $(PEERS)) $(ARGS)
+	@$(call check-suite,$(bench-suites)) $(if $(filter build/bench/%,$^),build/bench/bin,$(bin))/python \
+		-m benchmarks$(addprefix .,$(filter-out messaging,$(SUITE))) $(ARGS)
 
 ##@ Generate and release
 
@@ -214,7 +206,8 @@ lock: $(ready)  ## Update the dependency lock files
 	@$(compile) --upgrade --group browser -o tests/support/browser.lock
 	@$(compile) --upgrade --group mcp -o tests/support/mcp.lock
 	@$(compile) --upgrade --group celery -o $(shop)/celery.lock
-	@printf 'hatchling\nmypy\nsetuptools\n' | $(compile) --constraint requirements.lock - -o sidecar/build.lock
+	@$(compile) --upgrade --group job-peers -o benchmarks/job-peers.lock
+	@printf 'hatchling\n' | $(compile) --constraint requirements.lock - -o sidecar/build.lock
 	@printf 'cyclonedx-bom\n' | $(compile) --constraint requirements.lock - -o sidecar/sbom.lock
 
 pinned := sidecar/base.lock examples/kubernetes/greeter.yaml
@@ -356,30 +349,17 @@ $(ready): .venv/.locked pyproject.toml
 	@$(bin)/python -m pip install --quiet --disable-pip-version-check --no-deps --no-build-isolation --editable .
 	@touch $@
 
-# The sidecar image's software without a container: its Python version, and the compiled wheel. The Python must be an
-# optimized build, like the image's, so it comes from uv or conda-forge and never from the PATH.
+# The benchmarks run on the image's Python version. It must be an optimized build, like the image's, so it comes from uv
+# or conda-forge and never from the PATH.
 image-python := $(shell sed 's/^python:\([0-9.]*\).*/\1/' sidecar/base.lock)
-build/compiled/.locked: requirements.lock sidecar/base.lock | $(ready)
+build/bench/.installed: requirements.lock sidecar/base.lock | $(ready)
 	@echo "make: installing Python $(image-python) into $(@D)"
 	@$(bin)/uv venv --quiet --clear --managed-python --python $(image-python) $(@D) || { \
 		echo "make: trying conda-forge instead (needs micromamba)"; rm -rf build/python; \
 		micromamba create --quiet --yes --prefix $(CURDIR)/build/python --override-channels --channel conda-forge python=$(image-python) && \
 		$(bin)/uv venv --quiet --clear --python build/python/bin/python $(@D); }
 	@$(bin)/uv pip install --quiet --python $(@D) --require-hashes -r requirements.lock
-	@touch $@
-
-# prefer_installed.py makes every process of this environment import the wheel, even with the repository on its path.
-compiled-packages := build/compiled/lib/python$(image-python)/site-packages
-build/compiled/.installed: build/compiled/.locked pyproject.toml sidecar/hatch_build.py scripts/prefer_installed.py \
-		$(shell find meshq sidecar/meshq_sidecar -type f ! -name '*.pyc')
-	@command -v cc >/dev/null || { $(call debian-package,gcc libc6-dev,mypyc needs a C compiler); }
-	@echo "make: compiling the per-message modules with mypyc (a few minutes)"
-	@rm -rf $(@D)/wheel
-	@HATCH_BUILD_HOOKS_ENABLE=1 $(@D)/bin/hatchling build --target wheel --directory $(@D)/wheel
-	@$(bin)/uv pip install --quiet --python $(@D) --no-deps --reinstall $(@D)/wheel/*.whl
-	@cp scripts/prefer_installed.py $(compiled-packages) && echo 'import prefer_installed' > $(compiled-packages)/prefer_installed.pth
-	@PYTHONPATH=.:sidecar $(@D)/bin/python -c 'import meshq_sidecar.inbound.context as m, meshq.core.http as n; \
-		assert m.__file__.endswith(".so") and n.__file__.endswith(".so"), "Python imports the source, not the compiled modules"'
+	@$(bin)/uv pip install --quiet --python $(@D) --no-deps --no-build-isolation --editable .
 	@touch $@
 
 need-node:
@@ -405,6 +385,10 @@ build/moleculer/node_modules: benchmarks/moleculer/package-lock.json
 	@command -v npm >/dev/null || { $(call debian-package,npm,the comparison with Moleculer needs Node.js and npm); }
 	@mkdir -p $(@D) && cp $(<D)/package*.json $(@D)
 	@npm ci --silent --ignore-scripts --prefix $(@D) && touch $@
+
+build/job-peers: benchmarks/job-peers.lock $(ready)
+	@$(bin)/python -m pip install --quiet --disable-pip-version-check --require-hashes --no-deps --upgrade --target $@ -r $<
+	@touch $@
 
 # The apps that `make migration` runs, and their dependencies.
 shop := tests/migration/shop

@@ -161,7 +161,6 @@ nav:
       - Contributing: internals/contributing.md
       - Code tour: internals/code-tour.md
       - Design notes: internals/design-notes.md
-      - Compiled build: internals/compiled-build.md
       - Broker topology: internals/broker-topology.md
       - The call protocol: internals/calls.md
       - Routing between releases: internals/releases.md

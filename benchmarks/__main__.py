@@ -1,4 +1,4 @@
-"""`make bench`: compare meshq, with default settings, with a plain pika client and other systems in one run.
+"""`make bench`: compare meshq, with default settings, with plain pika, nginx, Moleculer, Celery and Dramatiq in one run.
 
 The benchmark starts its own three-node RabbitMQ cluster and Redis server, prints tables, and writes every sample to
 benchmarks/results/. docs/reference/benchmarks.md describes the workloads and the method.
@@ -9,21 +9,19 @@ import json
 import resource
 import signal
 import sys
-import threading
 import time
 from collections.abc import Sequence
 from dataclasses import asdict
 from pathlib import Path
 from statistics import median
 
-from benchmarks import calls, durable, page, peers, report, routes
+from benchmarks import calls, durable, page, report
 from benchmarks.measure import Host
 from benchmarks.rounds import Workload, run_rounds, select_cases, start_environment
-from meshq.adapters.amqp.publisher import FORCED_CONFIRM_PERIOD_SECONDS
 
 RESULTS_DIR = Path(__file__).parent / "results"
 WORKLOADS = (*calls.WORKLOADS, *durable.WORKLOADS)
-OPTIONAL_WORKLOADS = ("tracing", "batch", "results", "external")
+OPTIONAL_WORKLOADS = ("fastapi", "saturated", "gateway", "tracing")
 """The workloads that run only if `--only` names them."""
 DEFAULT_WORKLOADS = [workload for workload in WORKLOADS if workload.name not in OPTIONAL_WORKLOADS]
 IDLE = "idle"
@@ -38,18 +36,12 @@ def main() -> None:
     resource.setrlimit(resource.RLIMIT_NOFILE, (max_files, max_files))  # for the connections of the stall workload
     with start_environment(arguments.seconds, arguments.count) as bench:
         idle_sidecar, startup_seconds = calls.start_idle_sidecar(bench)
-        measurements = {
-            workload.name: {name: case.prepare(bench) for name, case in workload.cases.items()}
-            for workload in workloads
-        }
-        # A new connection uses publisher confirms for calls during its first seconds. Measure the steady state.
-        threading.Event().wait(FORCED_CONFIRM_PERIOD_SECONDS)
-        samples = run_rounds(measurements, arguments.rounds, arguments.seed)
+        samples = run_rounds(bench, workloads, arguments.rounds, arguments.seed)
         private_mb, resident_mb = (Host.rss_mb(idle_sidecar.pid, key) for key in ("RssAnon", "VmRSS"))
         idle_sidecar.scrape_metrics()
         scraped_mb = Host.rss_mb(idle_sidecar.pid, "RssAnon")
-        idle = report.IdleSidecar(private_mb, resident_mb, scraped_mb, startup_seconds, idle_sidecar.is_compiled())
-        setup = page.describe_setup(bench, arguments.rounds, idle.is_compiled)
+        idle = report.IdleSidecar(private_mb, resident_mb, scraped_mb, startup_seconds)
+        setup = page.describe_setup(bench, arguments.rounds)
 
         RESULTS_DIR.mkdir(exist_ok=True)
         file = RESULTS_DIR / f"bench-{time.strftime('%Y%m%d-%H%M%S')}.json"
@@ -57,13 +49,11 @@ def main() -> None:
         file.write_text(json.dumps({"setup": setup, "idle": idle._asdict(), "samples": rounds}, indent=1))
 
         for workload in workloads:
-            print(f"\n## {workload.title}\n\n{report.format_workload(workload, samples, show_targets=True)}")
-            if workload.name == "gateway":
-                print(f"\n{routes.format_result()}")
+            print(f"\n## {workload.title}\n\n{report.format_workload(workload, samples)}")
         print(f"\n## Idle sidecar\n\n{idle}\n\n## Setup\n\n{setup}")
         if steal := [sample.steal_percent for each in samples.values() for sample in each]:
             print(f"- **CPU steal time:** median {median(steal):.1f}%, maximum {max(steal):.1f}%.")
-        print(f"\n## Targets\n\n{report.format_targets(workloads, samples, idle)}\n\nSamples: {file}", flush=True)
+        print(f"\nSamples: {file}", flush=True)
         if arguments.publish:
             page.publish(DEFAULT_WORKLOADS, samples, idle, setup)
 
@@ -80,8 +70,7 @@ def _parse_arguments() -> tuple[argparse.Namespace, Sequence[Workload]]:
     )
     parser.add_argument("--rounds", type=int, default=5)
     parser.add_argument("--seconds", type=float, default=1.5, help="duration of a measurement, after its warm-up")
-    parser.add_argument("--count", type=int, default=20_000, help="number of messages in a backlog; a multiple of 100")
-    parser.add_argument("--peers", type=Path, help="directory of a harness that measures more frameworks")
+    parser.add_argument("--count", type=int, default=12_000, help="number of messages in a backlog; a multiple of 100")
     parser.add_argument("--seed", type=int, default=7, help="seed of the shuffled order")
     scope = parser.add_mutually_exclusive_group()
     scope.add_argument("--only", help="comma-separated list of WORKLOAD or WORKLOAD/CASE; the baseline always runs")
@@ -90,9 +79,8 @@ def _parse_arguments() -> tuple[argparse.Namespace, Sequence[Workload]]:
     if arguments.count < 1 or arguments.count % durable.BATCH_SIZE:
         parser.error(f"--count {arguments.count} is not a multiple of {durable.BATCH_SIZE}")
     names = arguments.only.split(",") if arguments.only else [workload.name for workload in DEFAULT_WORKLOADS]
-    workloads = [peers.add_cases(workload, arguments.peers) for workload in WORKLOADS] if arguments.peers else WORKLOADS
     try:
-        return arguments, select_cases(workloads, [name for name in names if name != IDLE])
+        return arguments, select_cases(WORKLOADS, [name for name in names if name != IDLE])
     except ValueError as error:
         parser.error(str(error))
 

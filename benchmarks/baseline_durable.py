@@ -1,8 +1,7 @@
 """The baselines for durable messages: careful implementations on plain pika's asyncio connection and uvloop.
 
 - `publish`: publishes persistent, mandatory messages with confirms to the default exchange. `--concurrency` is the
-  confirm window, which is kept full: each confirm releases the next message. With `--batch`, it is the number of
-  publishers, each of which publishes a batch and waits for all its confirms before the next.
+  confirm window, which is kept full: each confirm releases the next message.
 - `fill`: publishes `--count` messages to a queue as fast as possible.
 - `drain`: consumes with prefetch 500 and acknowledges each message. With `--results`, it publishes one message to that
   queue per delivery and acknowledges after the confirm.
@@ -66,7 +65,7 @@ def _abort(event: str, *reason: Any) -> None:
     raise SystemExit(f"a message {event}: {reason}")
 
 
-async def publish(url: str, queue: str, concurrency: int, seconds: float, batch: int) -> None:
+async def publish(url: str, queue: str, concurrency: int, seconds: float) -> None:
     publisher = await ConfirmingPublisher(await open_channel(url), queue).open()
     loop = asyncio.get_running_loop()
 
@@ -75,21 +74,7 @@ async def publish(url: str, queue: str, concurrency: int, seconds: float, batch:
         publisher.publish(partial(confirmed.set_result, None))
         await confirmed
 
-    async def publish_batch() -> None:
-        confirmed: asyncio.Future[None] = loop.create_future()
-        remaining = batch
-
-        def on_confirmed() -> None:
-            nonlocal remaining
-            remaining -= 1
-            if not remaining:
-                confirmed.set_result(None)
-
-        for _ in range(batch):
-            publisher.publish(on_confirmed)
-        await confirmed
-
-    await run_closed_loop([publish_batch if batch else publish_one] * concurrency, seconds, batch or 1)
+    await run_closed_loop([publish_one] * concurrency, seconds)
 
 
 async def fill(url: str, queue: str, count: int) -> None:
@@ -154,12 +139,11 @@ def main() -> None:
     parser.add_argument("queue")
     parser.add_argument("--concurrency", type=int, default=32)
     parser.add_argument("--seconds", type=float, default=5.0)
-    parser.add_argument("--batch", type=int, default=0)
     parser.add_argument("--count", type=int, default=20_000)
     parser.add_argument("--results", default="")
     arguments = parser.parse_args()
     if arguments.role == "publish":
-        uvloop.run(publish(arguments.url, arguments.queue, arguments.concurrency, arguments.seconds, arguments.batch))
+        uvloop.run(publish(arguments.url, arguments.queue, arguments.concurrency, arguments.seconds))
     elif arguments.role == "fill":
         uvloop.run(fill(arguments.url, arguments.queue, arguments.count))
     else:

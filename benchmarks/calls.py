@@ -4,14 +4,15 @@ All sidecars belong to one mesh and run for the whole benchmark, so the rounds m
 function is cached: the cases that need the same process share it.
 """
 
-from collections.abc import Callable, Mapping, Sequence
-from contextlib import ExitStack
+import threading
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from contextlib import ExitStack, contextmanager
 from functools import cache, partial
 from pathlib import Path
 from tempfile import TemporaryDirectory
 from typing import NamedTuple
 
-from benchmarks import baseline, mesh, stall, unequal
+from benchmarks import baseline, mesh, stall
 from benchmarks.measure import BODY, Host, Sample, expect_line, python_command, run_client, wait_until
 from benchmarks.mesh import SidecarProcess
 from benchmarks.rounds import (
@@ -36,9 +37,14 @@ from tests.support.servers.processes import LOOPBACK, free_port, is_listening
 
 MOLECULER_PACKAGES = ROOT / "build" / "moleculer" / "node_modules"
 MOLECULER_COMMAND = ("env", f"NODE_PATH={MOLECULER_PACKAGES}", "node", str(ROOT / "benchmarks/moleculer/peer.js"))
-ECHO, FASTAPI, UNEQUAL = "echo", "fastapi", "unequal"
+ECHO, FASTAPI, UNEQUAL, RESTART, BURST = "echo", "fastapi", "unequal", "restart", "burst"
 ECHO_APP = ("benchmarks.echo",)
-SHIPPED = "moleculer-shipped"
+UNEQUAL_SECONDS = (0.1, 0.1, 0.1, 0.5)
+"""The service times of four workers that serve one call at a time, like GPUs."""
+UNEQUAL_RATE = 0.7 * sum(1 / seconds for seconds in UNEQUAL_SECONDS)
+BURST_SLOTS, BURST_SERVICE_SECONDS, BURST_MAX_REQUESTS = 16, 0.05, 64
+RESTART_AT_SECONDS, RESTART_SECONDS = 2.0, 2.0
+NO_SERVERS: dict[str, Sequence[int]] = {"broker": [], "redis": []}
 
 
 class Load(NamedTuple):
@@ -50,10 +56,14 @@ class Load(NamedTuple):
     app: str = ECHO
     slots: int = 0
     """The receiving sidecar's MESHQ_APP_CONCURRENCY; 0 for the default, which does not limit calls."""
+    rate: float = 0
+    """The calls per second of an open loop, which ignores `concurrency`."""
+    seconds: float = 0
+    """The duration of an open loop."""
 
     def to_arguments(self, bench: BenchEnvironment, app_pid: int) -> list[str]:
-        if self.app == UNEQUAL:
-            return ["--poisson"]
+        if self.rate:
+            return [f"--rate={self.rate}", f"--seconds={self.seconds}"]
         options = [f"--concurrency={self.concurrency}", f"--body-bytes={self.body_bytes}", f"--seconds={bench.seconds}"]
         return [*options, f"--stall={app_pid}"] if self.app == STALL else options
 
@@ -74,7 +84,36 @@ def _measure_http(
     command = python_command(
         "benchmarks.http_load", path, *map(str, ports), *options, *load.to_arguments(bench, pids["apps"][0])
     )
+    if load.app == RESTART:  # only the app, so that its proxy or sidecar keeps running
+        with _start_app_to_restart(bench).restarting():
+            return run_client(command, {**pids, "apps": []})
     return run_client(command, pids)
+
+
+class RestartableApp:
+    def __init__(self, bench: BenchEnvironment) -> None:
+        self._stack, self.port = bench.stack.enter_context(ExitStack()), free_port()
+        self._start()
+
+    def _start(self) -> None:
+        self._stack.enter_context(Host.start_process(python_command(*ECHO_APP, str(self.port))))
+        wait_until(partial(is_listening, self.port), "the app")
+
+    @contextmanager
+    def restarting(self) -> Iterator[None]:
+        """Stop the app shortly after the start of the block, and start it again after `RESTART_SECONDS`."""
+
+        def restart() -> None:
+            self._stack.close()
+            threading.Event().wait(RESTART_SECONDS)
+            self._start()
+
+        (timer := threading.Timer(RESTART_AT_SECONDS, restart)).start()
+        yield
+        timer.join()
+
+
+_start_app_to_restart = cache(RestartableApp)
 
 
 @cache
@@ -83,12 +122,16 @@ def _start_app(bench: BenchEnvironment, name: str) -> App:
     uvicorn = ("uvicorn", "benchmarks.fastapi_app:app", "--log-level=warning", "--timeout-keep-alive=3600", "--port")
     if name == STALL:
         return _run_app(bench, ECHO_APP, str(stall.SERVICE_SECONDS), str(stall.SLOTS))
+    if name == BURST:
+        return _run_app(bench, ECHO_APP, *map(str, (BURST_SERVICE_SECONDS, BURST_SLOTS, BURST_MAX_REQUESTS)))
+    if name == RESTART:
+        return App(_start_app_to_restart(bench).port, 0)
     return _run_app(bench, uvicorn if name == FASTAPI else ECHO_APP)
 
 
 @cache
 def _start_workers(bench: BenchEnvironment) -> list[App]:
-    return [_run_app(bench, ECHO_APP, str(seconds)) for seconds in unequal.SERVICE_SECONDS]
+    return [_run_app(bench, ECHO_APP, str(seconds)) for seconds in UNEQUAL_SECONDS]
 
 
 def _run_app(bench: BenchEnvironment, module: Sequence[str], *arguments: str) -> App:
@@ -103,7 +146,7 @@ def _run_app(bench: BenchEnvironment, module: Sequence[str], *arguments: str) ->
 
 @cache
 def _create_mesh(bench: BenchEnvironment) -> dict[str, str]:
-    return bench.stack.enter_context(mesh.new_mesh(bench.cluster, bench.registry))
+    return bench.stack.enter_context(mesh.new_mesh(bench))
 
 
 def _add_sidecar(bench: BenchEnvironment, settings: Mapping[str, str], *module: str) -> SidecarProcess:
@@ -145,7 +188,7 @@ def _prepare_mesh(load: Load, bench: BenchEnvironment, is_queued: bool = False) 
         sample.fast_path_share = (sum(caller.count_fast_path_calls() for caller in callers) - before) / sample.messages
         return sample
 
-    return measure if is_queued or load.app == STALL else measure_fast_path
+    return measure if is_queued or load.app == STALL or load.rate else measure_fast_path
 
 
 @cache
@@ -242,33 +285,35 @@ def _prepare_amqp_client(
     url, pid = _start_amqp_server(bench, program)
     wait_for_replicas(bench.cluster, url, queues)
     command = [*program, "call", url, f"--callers={load.callers}", *load.to_arguments(bench, pid)]
-    return partial(run_client, command, {"apps": [pid]})
+    return partial(run_client, command, {"apps": [pid], "redis": []})
 
 
 @cache
-def _start_nginx(bench: BenchEnvironment, upstream_ports: tuple[int, ...], number: int) -> Nginx:
+def _start_nginx(bench: BenchEnvironment, upstream_ports: tuple[int, ...], number: int, role: str = "") -> Nginx:
+    """`role` is the end of a mutual TLS connection, `client` or `server`, or "" for a proxy without TLS."""
     folder = Path(bench.stack.enter_context(TemporaryDirectory()))
-    return bench.stack.enter_context(running_nginx(upstream_ports, folder))
+    tls = {f"{role}_tls": bench.certificates} if role else {}
+    return bench.stack.enter_context(running_nginx(upstream_ports, folder, **tls))
 
 
 def _prepare_nginx(load: Load, bench: BenchEnvironment) -> Measurement:
     app = _start_app(bench, load.app)
-    callee = _start_nginx(bench, (app.port,), 0)
-    callers = [_start_nginx(bench, (callee.port,), number) for number in range(load.callers)]
-    pids = {"sidecars": [proxy.pid for proxy in (*callers, callee)], "apps": [app.pid], "broker": []}
+    callee = _start_nginx(bench, (app.port,), 0, "server")
+    callers = [_start_nginx(bench, (callee.port,), number, "client") for number in range(load.callers)]
+    pids = {"sidecars": [proxy.pid for proxy in (*callers, callee)], "apps": [app.pid], **NO_SERVERS}
     return partial(_measure_http, bench, load, [caller.port for caller in callers], "/echo", pids)
 
 
 def _prepare_least_conn(load: Load, bench: BenchEnvironment) -> Measurement:
     workers = _start_workers(bench)
     callers = [_start_nginx(bench, tuple(each.port for each in workers), number) for number in range(load.callers)]
-    pids = {"sidecars": [proxy.pid for proxy in callers], "apps": [each.pid for each in workers], "broker": []}
+    pids = {"sidecars": [proxy.pid for proxy in callers], "apps": [each.pid for each in workers], **NO_SERVERS}
     return partial(_measure_http, bench, load, [caller.port for caller in callers], "/echo", pids)
 
 
 def _prepare_direct(load: Load, bench: BenchEnvironment) -> Measurement:
     app = _start_app(bench, load.app)
-    return partial(_measure_http, bench, load, [app.port], "/echo", {"apps": [app.pid], "broker": []})
+    return partial(_measure_http, bench, load, [app.port], "/echo", {"apps": [app.pid], **NO_SERVERS})
 
 
 # --- the workloads ----------------------------------------------------------------------------------------------------
@@ -278,9 +323,8 @@ _CASES: dict[str, tuple[str, Callable[[Load, BenchEnvironment], Measurement]]] =
     MESH: ("meshq", _prepare_mesh),
     QUEUED: ("meshq with `fastPath: false`", partial(_prepare_mesh, is_queued=True)),
     SDK: ("meshq, SDK at both ends", _prepare_sdk),
-    SHIPPED: ("Moleculer as shipped", partial(_prepare_amqp_client, MOLECULER_COMMAND, [])),
-    MOLECULER: ("Moleculer, tuned", partial(_prepare_amqp_client, (*MOLECULER_COMMAND, "--tuned"), [])),
-    NGINX: ("nginx sidecars", _prepare_nginx),
+    MOLECULER: ("Moleculer, tuned", partial(_prepare_amqp_client, MOLECULER_COMMAND, [])),
+    NGINX: ("nginx sidecars, mutual TLS", _prepare_nginx),
     "least-conn": ("nginx with `least_conn`", _prepare_least_conn),
     "direct": ("Direct HTTP", _prepare_direct),
     "http1": ("Gateway, HTTP/1.1", partial(_prepare_gateway, [])),
@@ -295,49 +339,57 @@ def _build_cases(load: Load, *names: str) -> dict[str, Case]:
     return {name: Case(_CASES[name][0], partial(_CASES[name][1], load)) for name in names}
 
 
+def _build_rate_workload(rate: int, seconds: float, *names: str) -> Workload:
+    cases = _build_cases(Load(0, rate=rate, seconds=seconds), *names)
+    return Workload(f"rate-{rate}", f"{rate:,} calls a second", cases, is_open_loop=True)
+
+
 WORKLOADS = (
+    _build_rate_workload(20, 4, NGINX, MESH),
+    _build_rate_workload(200, 2, NGINX, MESH, QUEUED),
+    _build_rate_workload(1000, 1.5, NGINX, MESH),
     Workload(
-        "sequential",
-        "Request-reply, sequential",
-        _build_cases(Load(1), PIKA, MESH, QUEUED, SDK, "grpc", SHIPPED, MOLECULER, NGINX),
-        {MESH: 2.4, QUEUED: 1.0},
+        RESTART,
+        f"An app that restarts for {RESTART_SECONDS:g} s, at 50 calls a second",
+        _build_cases(Load(0, app=RESTART, rate=50, seconds=6), NGINX, MESH),
+        is_open_loop=True,
+        max_rounds=1,
+    ),
+    Workload(
+        BURST,
+        f"A burst of 500 calls to an app that holds {BURST_MAX_REQUESTS}",
+        _build_cases(Load(0, app=BURST, slots=BURST_SLOTS, rate=2000, seconds=0.25), NGINX, MESH),
+        is_open_loop=True,
+        max_rounds=1,
+    ),
+    Workload(
+        UNEQUAL,
+        "Four single-slot workers of unequal speed",
+        _build_cases(Load(0, callers=8, app=UNEQUAL, slots=1, rate=UNEQUAL_RATE, seconds=15), "least-conn", MESH),
+        is_open_loop=True,
+    ),
+    Workload(
+        "sequential", "Request-reply, sequential", _build_cases(Load(1), PIKA, MESH, QUEUED, SDK, MOLECULER, NGINX)
     ),
     Workload(
         "concurrent",
         "Request-reply, 32 concurrent, one caller",
-        _build_cases(Load(32), PIKA, MESH, QUEUED, SDK, "grpc", SHIPPED, MOLECULER, NGINX),
-        {MESH: 2.0, QUEUED: 1.1},
+        _build_cases(Load(32), PIKA, MESH, QUEUED, SDK, "grpc", MOLECULER, NGINX),
     ),
     Workload(
         "callers",
         "Request-reply, 32 concurrent, eight callers",
-        _build_cases(Load(32, callers=8), PIKA, MESH, QUEUED, MOLECULER, NGINX),
-        {MESH: 1.1, QUEUED: 0.6},
-    ),
-    Workload(
-        "saturated", "Request-reply, 256 concurrent, 16 slots", _build_cases(Load(256, slots=16), PIKA, MESH, QUEUED)
+        _build_cases(Load(32, callers=8), PIKA, MESH, MOLECULER, NGINX),
     ),
     Workload(
         STALL,
         f"Recovery after a {stall.STALL_SECONDS} s stall at {stall.UTILIZATION:.0%} load",
-        _build_cases(Load(stall.MAX_IN_FLIGHT, app=STALL, slots=stall.SLOTS), "direct", MESH, QUEUED),
+        _build_cases(Load(stall.MAX_IN_FLIGHT, app=STALL, slots=stall.SLOTS), "direct", MESH),
+        max_rounds=1,
     ),
-    Workload(
-        UNEQUAL,
-        "Request-reply, four single-slot workers of unequal speed",
-        _build_cases(Load(0, callers=8, app=UNEQUAL, slots=1), "least-conn", MESH, QUEUED),
-    ),
-    Workload(
-        "large",
-        "Request-reply, 1 MB bodies",
-        _build_cases(Load(8, body_bytes=1_000_000), PIKA, MESH, QUEUED, MOLECULER, NGINX),
-        {QUEUED: 0.85},
-    ),
-    Workload(
-        "fastapi",
-        "Request-reply, FastAPI app",
-        _build_cases(Load(32, app=FASTAPI), PIKA, MESH, QUEUED, NGINX, "direct"),
-    ),
-    Workload("gateway", "Gateway", _build_cases(Load(32), MESH, "http1", "http2"), {"http1": 0.9}),
-    Workload("tracing", "Tracing", _build_cases(Load(32), MESH, "sampled", "all"), {"sampled": 0.95}),
+    Workload("large", "Request-reply, 1 MB bodies", _build_cases(Load(8, body_bytes=1_000_000), PIKA, MESH, NGINX)),
+    Workload("fastapi", "Request-reply, FastAPI app", _build_cases(Load(32, app=FASTAPI), "direct", MESH, NGINX)),
+    Workload("saturated", "256 concurrent calls, 16 slots", _build_cases(Load(256, slots=16), PIKA, MESH, QUEUED)),
+    Workload("gateway", "Gateway", _build_cases(Load(32), MESH, "http1", "http2")),
+    Workload("tracing", "Tracing", _build_cases(Load(32), MESH, "sampled", "all")),
 )

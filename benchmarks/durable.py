@@ -1,11 +1,10 @@
-"""Benchmarks of durable messages: accepting them singly and in batches, and draining a backlog into an app.
+"""Benchmarks of durable messages: accepting jobs, and draining a backlog into an app.
 
 All cases use one virtual host whose queues are purged after each measurement, so the baseline (plain pika) and the mesh use
 the same three-member quorum queues with the same arguments. The baseline publishes only `BODY`: the envelope counts as
 overhead of the mesh.
 """
 
-import json
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import AbstractContextManager, ExitStack, contextmanager
 from dataclasses import replace
@@ -22,14 +21,13 @@ from meshq.core.acl.definitions import topology_definitions
 from meshq.core.names import topic_name
 from meshq.core.protocol import topology
 from meshq.core.protocol.declarations import (
-    QueueSpec,
-    Topology,
     event_bindings,
     results_topology,
     service_topology,
     shared_topology,
     subscription_topology,
 )
+from tests.support import ROOT
 from tests.support.servers.processes import free_port
 
 EVENT = "bench.happened"
@@ -37,9 +35,8 @@ TOPIC = topic_name(mesh.SERVICE, 1)
 WORK_QUEUE = topology.work_queue(TOPIC)
 SUBSCRIPTION_QUEUE = topology.subscription_queue(mesh.SERVICE, "bench", topic_name(EVENT, 1))
 RESULTS_QUEUE = topology.results_queue(mesh.CALLER)
-EXTERNAL_QUEUE = "bench"
-"""A queue that is not managed by the mesh."""
-QUEUES = (WORK_QUEUE, SUBSCRIPTION_QUEUE, RESULTS_QUEUE, EXTERNAL_QUEUE)
+QUEUES = (WORK_QUEUE, SUBSCRIPTION_QUEUE, RESULTS_QUEUE)
+PEER_PACKAGES = ROOT / "build" / "job-peers"
 
 CALL_PATH = f"/v1/call/{mesh.SERVICE}@1/work"
 EVENT_PATH = f"/v1/publish/{EVENT}"
@@ -58,7 +55,6 @@ def _create_vhost(bench: BenchEnvironment) -> str:
     vhost, url = bench.stack.enter_context(new_vhost(bench.cluster))
     declared = shared_topology() + service_topology(TOPIC) + results_topology(mesh.CALLER)
     declared += subscription_topology(SUBSCRIPTION_QUEUE, event_bindings(SUBSCRIPTION_QUEUE, topic_name(EVENT, 1)))
-    declared += Topology(queues=(QueueSpec(EXTERNAL_QUEUE, (("x-queue-type", "quorum"),)),))
     bench.cluster.management.import_definitions(vhost, topology_definitions(declared, vhost))
     wait_for_replicas(bench.cluster, url, QUEUES)
     return url
@@ -69,7 +65,7 @@ def _build_case(label: str, measure: Callable[[BenchEnvironment, Mapping[str, st
 
     def measure_and_purge(bench: BenchEnvironment, url: str) -> Sample:
         registry_url = bench.registry.new_database()
-        sample = measure(bench, mesh.mesh_settings(url, registry_url))
+        sample = measure(bench, bench.get_mesh_settings(url, registry_url))
         bench.registry.release_database(registry_url)
         with _open_channel(url) as channel:
             for queue in QUEUES:
@@ -101,9 +97,11 @@ def _http_load_command(sidecar: mesh.SidecarProcess, load: Sequence[str], limit:
     return python_command("benchmarks.http_load", path, str(sidecar.port), *options, limit)
 
 
-def _publish_with_pika(arguments: Sequence[str], bench: BenchEnvironment, settings: Mapping[str, str]) -> Sample:
-    url = settings["MESHQ_BROKER_URL"]
-    return run_client(python_command(BASELINE_MODULE, "publish", url, *arguments, f"--seconds={bench.seconds}"), {})
+def _publish_with_pika(arguments: Sequence[str], bench: BenchEnvironment, _: Mapping[str, str]) -> Sample:
+    url = _create_vhost(bench)
+    return run_client(
+        python_command(BASELINE_MODULE, "publish", url, *arguments, f"--seconds={bench.seconds}"), {"redis": []}
+    )
 
 
 def _publish_over_http(load: Sequence[str], bench: BenchEnvironment, settings: Mapping[str, str]) -> Sample:
@@ -111,74 +109,74 @@ def _publish_over_http(load: Sequence[str], bench: BenchEnvironment, settings: M
         return run_client(_http_load_command(sidecar, load, f"--seconds={bench.seconds}"), {"sidecars": [sidecar.pid]})
 
 
-def _publish_with_sdk(bench: BenchEnvironment, settings: Mapping[str, str]) -> Sample:
-    with _start_sender(settings) as sidecar:
-        options = (f"--batch={BATCH_SIZE}", f"--seconds={bench.seconds}")
-        return run_client(
-            python_command("benchmarks.sdk", "publish", sidecar.url, *options), {"sidecars": [sidecar.pid]}
-        )
+# --- Celery and Dramatiq ----------------------------------------------------------------------------------------------
+
+
+def _run_peer(peer: str, action: str, bench: BenchEnvironment, settings: Mapping[str, str]) -> Sample:
+    redis_url = f"{bench.registry.url}/{settings['MESHQ_REGISTRY_URL'].rpartition('/')[2]}"
+    env = (
+        f"PEER={peer}",
+        f"BROKER_URL={_create_vhost(bench)}",
+        f"REDIS_URL={redis_url}",
+        f"PYTHONPATH={PEER_PACKAGES}",
+    )
+    amount = bench.seconds if action == "send" else bench.count // 16
+    sample = run_client(("env", *env, *python_command("benchmarks.job_peers", action, str(amount))), {})
+    with _open_channel(_create_vhost(bench)) as channel:
+        channel.queue_delete(peer)
+    return sample
+
+
+def _build_peer_cases(action: str) -> dict[str, Case]:
+    return {peer: _build_case(peer.title(), partial(_run_peer, peer, action)) for peer in ("celery", "dramatiq")}
 
 
 # --- draining ---------------------------------------------------------------------------------------------------------
 
 
-def _fill_with_pika(queue: str, bench: BenchEnvironment, settings: Mapping[str, str]) -> None:
-    command = python_command(BASELINE_MODULE, "fill", settings["MESHQ_BROKER_URL"], queue, f"--count={bench.count}")
-    run(command, check=True, timeout=300)
+def _is_empty(channel: "pika.adapters.blocking_connection.BlockingChannel", queue: str) -> bool:
+    return bool(channel.queue_declare(queue, passive=True).method.message_count == 0)
 
 
-def _fill_over_http(load: Sequence[str], bench: BenchEnvironment, settings: Mapping[str, str]) -> None:
-    """Fill a queue through a sidecar. The sidecar then stops, so results stay in its queue."""
-    with _start_sender(settings) as sender:
-        run(_http_load_command(sender, load, f"--count={bench.count}"), check=True, timeout=300)
+def _wait_until_empty(queue: str, bench: BenchEnvironment) -> None:
+    """Messages that a stopped consumer had not acknowledged would be requeued."""
+    with _open_channel(_create_vhost(bench)) as channel:
+        wait_until(partial(_is_empty, channel, queue), f"{queue} empty after the drain")
 
 
-def _check_empty(queue: str, settings: Mapping[str, str]) -> None:
-    """Wait until the queue is empty. Messages that a stopped consumer had not acknowledged would be requeued."""
-    with _open_channel(settings["MESHQ_BROKER_URL"]) as channel:
-        wait_until(
-            lambda: channel.queue_declare(queue, passive=True).method.message_count == 0,
-            f"{queue} empty after the drain",
-        )
-
-
-def _drain_with_pika(
-    queue: str, options: Sequence[str], bench: BenchEnvironment, settings: Mapping[str, str]
-) -> Sample:
-    _fill_with_pika(queue, bench, settings)
-    url = settings["MESHQ_BROKER_URL"]
-    sample = run_client(python_command(BASELINE_MODULE, "drain", url, queue, f"--count={bench.count}", *options), {})
-    _check_empty(queue, settings)
+def _drain_with_pika(queue: str, options: Sequence[str], bench: BenchEnvironment, _: Mapping[str, str]) -> Sample:
+    url, count = _create_vhost(bench), f"--count={bench.count}"
+    run(python_command(BASELINE_MODULE, "fill", url, queue, count), check=True, timeout=300)
+    sample = run_client(python_command(BASELINE_MODULE, "drain", url, queue, count, *options), {"redis": []})
+    _wait_until_empty(queue, bench)
     return sample
 
 
 def _drain_into_http_app(
-    queue: str, subscriptions: str, bench: BenchEnvironment, settings: Mapping[str, str]
+    queue: str, load: Sequence[str], bench: BenchEnvironment, settings: Mapping[str, str]
 ) -> Sample:
-    port = free_port()
-    with (
-        Host.start_process(python_command("benchmarks.sink", str(port), str(bench.count)), "ready") as app,
-        mesh.start_sidecar({**settings, **mesh.app_settings(port), "MESHQ_SUBSCRIBE": subscriptions}) as sidecar,
-    ):
-        sample = collect_sample(app, {"sidecars": [sidecar.pid]})
-    _check_empty(queue, settings)
+    """The sender keeps running, and the measurement lasts until it has taken the last result."""
+    port, count = free_port(), bench.count // (4 if queue == WORK_QUEUE else 1)
+    worker_settings = {**settings, **mesh.app_settings(port), "MESHQ_SUBSCRIBE": f"bench:{EVENT}@1=/on/event"}
+    with _start_sender(settings) as sender:
+        run(_http_load_command(sender, load, f"--count={count}"), check=True, timeout=300)
+        with (
+            Host.start_process(python_command("benchmarks.sink", str(port), str(count)), "ready") as app,
+            mesh.start_sidecar(worker_settings) as worker,
+            _open_channel(_create_vhost(bench)) as channel,
+        ):
+            pids = {"sidecars": [sender.pid, worker.pid]}
+            sample = collect_sample(
+                app, pids, partial(wait_until, partial(_is_empty, channel, RESULTS_QUEUE), "results")
+            )
+    _wait_until_empty(queue, bench)
     return sample
-
-
-def _drain_mesh_queue(queue: str, load: Sequence[str], bench: BenchEnvironment, settings: Mapping[str, str]) -> Sample:
-    _fill_over_http(load, bench, settings)
-    return _drain_into_http_app(queue, f"bench:{EVENT}@1=/on/event", bench, settings)
-
-
-def _drain_external_queue(bench: BenchEnvironment, settings: Mapping[str, str]) -> Sample:
-    _fill_with_pika(EXTERNAL_QUEUE, bench, settings)
-    subscriptions = json.dumps([{"from": {"queue": EXTERNAL_QUEUE}, "path": "/on/event"}])
-    return _drain_into_http_app(EXTERNAL_QUEUE, subscriptions, bench, settings)
 
 
 def _drain_into_sdk_app(bench: BenchEnvironment, settings: Mapping[str, str]) -> Sample:
     bench = replace(bench, count=bench.count // 4)  # the full backlog would add a minute to every run
-    _fill_over_http(EVENT_LOAD, bench, settings)
+    with _start_sender(settings) as sender:
+        run(_http_load_command(sender, EVENT_LOAD, f"--count={bench.count}"), check=True, timeout=300)
     with (
         ExitStack() as outlives_sidecar,
         mesh.start_ready_sidecar({**settings, "MESHQ_SERVICE": mesh.SERVICE}) as sidecar,
@@ -186,55 +184,36 @@ def _drain_into_sdk_app(bench: BenchEnvironment, settings: Mapping[str, str]) ->
         command = python_command("benchmarks.sdk", "serve", sidecar.url, mesh.SERVICE, f"--count={bench.count}")
         app = outlives_sidecar.enter_context(Host.start_process(command, "ready"))
         sample = collect_sample(app, {"sidecars": [sidecar.pid]})
-    _check_empty(SUBSCRIPTION_QUEUE, settings)
+    _wait_until_empty(SUBSCRIPTION_QUEUE, bench)
     return sample
 
 
-_DRAIN_EVENTS = _build_case("meshq", partial(_drain_mesh_queue, SUBSCRIPTION_QUEUE, EVENT_LOAD))
 WORKLOADS = (
     Workload(
-        "drain",
-        "Draining a backlog",
-        {
-            PIKA: _build_case("Plain pika", partial(_drain_with_pika, SUBSCRIPTION_QUEUE, ())),
-            MESH: _DRAIN_EVENTS,
-            SDK: _build_case("meshq, SDK handler", _drain_into_sdk_app),
-        },
-        {MESH: 0.58, SDK: 0.8},
-    ),
-    Workload(
-        "durable",
+        "accept",
         "Accepting jobs",
         {
             PIKA: _build_case("Plain pika", partial(_publish_with_pika, (WORK_QUEUE, f"--concurrency={CONCURRENCY}"))),
             MESH: _build_case("meshq", partial(_publish_over_http, CALL_LOAD)),
-        },
-        {MESH: 0.6},
-    ),
-    Workload(
-        "batch",
-        f"Publishing events in batches of {BATCH_SIZE}",
-        {
-            PIKA: _build_case(
-                "Plain pika",
-                partial(_publish_with_pika, (SUBSCRIPTION_QUEUE, "--concurrency=1", f"--batch={BATCH_SIZE}")),
-            ),
-            MESH: _build_case("meshq", partial(_publish_over_http, EVENT_LOAD)),
-            SDK: _build_case("meshq, SDK", _publish_with_sdk),
+            **_build_peer_cases("send"),
         },
     ),
     Workload(
-        "results",
-        "Draining jobs, with a result for each",
+        "jobs",
+        "Draining jobs, with results",
         {
             PIKA: _build_case("Plain pika", partial(_drain_with_pika, WORK_QUEUE, ("--results", RESULTS_QUEUE))),
-            MESH: _build_case("meshq", partial(_drain_mesh_queue, WORK_QUEUE, CALL_LOAD)),
+            MESH: _build_case("meshq", partial(_drain_into_http_app, WORK_QUEUE, CALL_LOAD)),
+            **_build_peer_cases("drain"),
         },
     ),
     Workload(
-        "external",
-        "Draining native AMQP messages from an external queue",
-        {MESH: _DRAIN_EVENTS, "queue": _build_case("meshq, external queue", _drain_external_queue)},
-        {"queue": 1.0},
+        "events",
+        "Draining events",
+        {
+            PIKA: _build_case("Plain pika", partial(_drain_with_pika, SUBSCRIPTION_QUEUE, ())),
+            MESH: _build_case("meshq", partial(_drain_into_http_app, SUBSCRIPTION_QUEUE, EVENT_LOAD)),
+            SDK: _build_case("meshq, SDK handler", _drain_into_sdk_app),
+        },
     ),
 )

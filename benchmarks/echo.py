@@ -1,6 +1,6 @@
 """The echo app behind the second sidecar. It does as little as possible, so that the benchmark measures the mesh.
 
-Usage: `python -m benchmarks.echo PORT [SECONDS_PER_CALL [SLOTS]]`
+Usage: `python -m benchmarks.echo PORT [SECONDS_PER_CALL [SLOTS [MAX_REQUESTS]]]`
 """
 
 import asyncio
@@ -32,25 +32,31 @@ class Echo(asyncio.Protocol):
 
 
 class Worker(Echo):
-    """An echo app that takes `seconds` for each call, and serves all connections in order of arrival."""
+    """An echo app that takes `seconds` for each call, in order of arrival. Without room in `requests`, it returns 503."""
 
-    def __init__(self, seconds: float, slots: asyncio.Semaphore, tasks: asyncio.TaskGroup) -> None:
-        self._seconds, self._slots, self._tasks = seconds, slots, tasks
+    def __init__(
+        self, seconds: float, slots: asyncio.Semaphore, requests: asyncio.Semaphore, tasks: asyncio.TaskGroup
+    ) -> None:
+        self._seconds, self._slots, self._requests, self._tasks = seconds, slots, requests, tasks
 
     def on_message_complete(self) -> None:
         self._tasks.create_task(self._work())
 
     async def _work(self) -> None:
-        async with self._slots:
+        if self._requests.locked():
+            self._chunks.clear()
+            self._transport.write(b"HTTP/1.1 503 Service Unavailable\r\nContent-Length: 0\r\n\r\n")
+            return
+        async with self._requests, self._slots:
             await asyncio.sleep(self._seconds)
         if not self._transport.is_closing():
             super().on_message_complete()
 
 
-async def serve(port: int, seconds: float = 0, slot_count: float = 1) -> None:
-    slots = asyncio.Semaphore(int(slot_count))
+async def serve(port: int, seconds: float = 0, slot_count: float = 1, max_requests: float = 10**9) -> None:
+    slots, requests = asyncio.Semaphore(int(slot_count)), asyncio.Semaphore(int(max_requests))
     async with asyncio.TaskGroup() as tasks:
-        create_app = partial(Worker, seconds, slots, tasks) if seconds else Echo
+        create_app = partial(Worker, seconds, slots, requests, tasks) if seconds else Echo
         await asyncio.get_running_loop().create_server(create_app, "127.0.0.1", port, backlog=4096)
         await asyncio.Event().wait()
 

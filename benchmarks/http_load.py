@@ -14,9 +14,9 @@ import httptools
 import uvloop
 from hpack import Encoder
 
+from benchmarks.arrivals import run_arrivals
 from benchmarks.measure import BODY, build_body, run_closed_loop
 from benchmarks.stall import run_open_loop
-from benchmarks.unequal import run_poisson_arrivals
 from meshq.adapters.http.connection import HTTP2_PREFACE
 
 DATA, HEADERS, SETTINGS, WINDOW_UPDATE = 0, 1, 4, 8
@@ -155,8 +155,10 @@ async def _connect(port: int, body: bytes, arguments: argparse.Namespace) -> Cal
 async def generate_load(arguments: argparse.Namespace) -> None:
     body = build_batch(arguments.batch) if arguments.batch else build_body(arguments.body_bytes)
     ports = arguments.ports
-    if arguments.poisson:
-        await run_poisson_arrivals([partial(_connect, port, body, arguments) for port in ports])
+    if arguments.rate:
+        await run_arrivals(
+            [partial(_connect, port, body, arguments) for port in ports], arguments.rate, arguments.seconds
+        )
         return
     calls = [await _connect(ports[number % len(ports)], body, arguments) for number in range(arguments.concurrency)]
     messages = arguments.batch or 1
@@ -176,7 +178,7 @@ def main() -> None:
     parser.add_argument("--concurrency", type=int, default=1)
     parser.add_argument("--seconds", type=float, default=5.0)
     parser.add_argument("--stall", type=int, metavar="PID", help="run an open loop, and stall this process")
-    parser.add_argument("--poisson", action="store_true", help="send the calls of benchmarks.unequal")
+    parser.add_argument("--rate", type=float, help="run an open loop with this many calls per second")
     parser.add_argument(
         "--durable", action="store_true", help="expect 202; single messages are sent with Prefer: respond-async"
     )

@@ -94,7 +94,7 @@ def start_servers() -> Iterator[tuple[rabbitmq.Cluster, str, str]]:
 
 def measure(cluster: rabbitmq.Cluster, seconds: float) -> Usage:
     threading.Event().wait(SETTLE_SECONDS)
-    pids = Host.broker_pids()
+    pids = Host.server_pids()
     cpu_before = sum(map(Host.cpu_seconds, pids))
     threading.Event().wait(seconds)
     millicores = (sum(map(Host.cpu_seconds, pids)) - cpu_before) / seconds * 1000

@@ -2,7 +2,8 @@
 
 A client is a process that prints `measuring` when the measurement starts, and then its result as one line of JSON with
 the keys `calls` (number of measured messages), `warm_up_calls`, `seconds`, `cpu` (its own CPU seconds), `p50_ms` and
-`p99_ms`. The percentiles are null for a client that measures no latency. The key `recovery` is optional.
+`p99_ms`. The percentiles are null for a client that measures no latency. The keys `recovery` and
+`failures` are optional.
 """
 
 import asyncio
@@ -56,12 +57,13 @@ class Sample:
     p99_ms: float | None
     """Latency of one message or one batch. None if the case measures no latency."""
     cpu_us: dict[str, float]
-    """CPU microseconds per message, by role: `broker`, `sidecars` or `apps`. The client counts as an app."""
+    """CPU microseconds per message, by role: `broker`, `redis`, `sidecars` or `apps`. The client counts as an app."""
     steal_percent: float
     """CPU steal time: the share taken by other guests of the host. A round with a high value is unreliable."""
     fast_path_share: float | None = None
     """The share of the messages that took the fast path, from 0 to 1. None if the fast path is disabled."""
     recovery: Recovery | None = None
+    failures: int = 0
 
 
 def python_command(module: str, *arguments: str) -> tuple[str, ...]:
@@ -108,8 +110,8 @@ class Host:
         return sum(fields), fields[7]
 
     @staticmethod
-    def broker_pids() -> list[int]:
-        """Return the PIDs of the broker nodes: the Erlang VMs that this process has started.
+    def server_pids(program: str = "beam.smp") -> list[int]:
+        """Return the PIDs of the servers that this process has started, by default those of the broker nodes.
 
         Their own children are short-lived helpers, whose CPU time is negligible.
         """
@@ -117,7 +119,7 @@ class Host:
         for entry in filter(str.isdigit, os.listdir("/proc")):
             with suppress(OSError), open(f"/proc/{entry}/stat") as stat:
                 name, _, fields = stat.read().rpartition(")")
-                if name.endswith("(beam.smp") and int(fields.split()[1]) == os.getpid():
+                if name.endswith(program) and int(fields.split()[1]) == os.getpid():
                     pids.append(int(entry))
         return pids
 
@@ -130,13 +132,16 @@ def run_client(command: Sequence[str], pids: Mapping[str, Sequence[int]]) -> Sam
     return sample
 
 
-def collect_sample(process: "subprocess.Popen[str]", pids: Mapping[str, Sequence[int]]) -> Sample:
+def collect_sample(
+    process: "subprocess.Popen[str]", pids: Mapping[str, Sequence[int]], finish: Callable[[], float] = float
+) -> Sample:
     """Read a client's result, and measure the CPU time of `pids`, given by role, during its run.
 
-    The role `broker` defaults to the broker nodes.
+    The roles `broker` and `redis` default to the servers. `finish` waits for any work that continues after the client's
+    result, and returns the seconds that it took.
     """
     assert process.stdout is not None
-    roles = {"apps": (), "broker": Host.broker_pids(), **pids}
+    roles = {"apps": (), "broker": Host.server_pids(), "redis": Host.server_pids("-server"), **pids}
 
     def read_cpu_seconds() -> dict[str, float]:
         return {role: sum(map(Host.cpu_seconds, each)) for role, each in roles.items()}
@@ -145,18 +150,20 @@ def collect_sample(process: "subprocess.Popen[str]", pids: Mapping[str, Sequence
     before, host_before = read_cpu_seconds(), Host.cpu_ticks()
     if not (line := process.stdout.readline()):
         raise RuntimeError(f"{process.args!r} exited without printing a result")
+    extra_seconds = finish()
     cpu = {role: seconds - before[role] for role, seconds in read_cpu_seconds().items()}
     total, stolen = (b - a for a, b in zip(host_before, Host.cpu_ticks(), strict=True))
     result = json.loads(line)
     cpu["apps"] += result["cpu"]
     return Sample(
         result["calls"] + result["warm_up_calls"],
-        result["calls"] / result["seconds"],
+        result["calls"] / (result["seconds"] + extra_seconds),
         result["p50_ms"],
         result["p99_ms"],
         {role: seconds * 1e6 / result["calls"] for role, seconds in cpu.items() if roles[role] or role == "apps"},
         100 * stolen / (total or 1),
         recovery=result.get("recovery") and Recovery(**result["recovery"]),
+        failures=result.get("failures", 0),
     )
 
 
@@ -195,8 +202,14 @@ def print_result(
     p50_ms: float | None,
     p99_ms: float | None,
     recovery: Recovery | None = None,
+    failures: int = 0,
 ) -> None:
-    result = {"calls": calls, "warm_up_calls": warm_up_calls, "recovery": recovery and asdict(recovery)}
+    result = {
+        "calls": calls,
+        "warm_up_calls": warm_up_calls,
+        "recovery": recovery and asdict(recovery),
+        "failures": failures,
+    }
     print(json.dumps({**result, "seconds": seconds, "cpu": cpu, "p50_ms": p50_ms, "p99_ms": p99_ms}), flush=True)
 
 
@@ -223,10 +236,12 @@ async def run_closed_loop(calls: Sequence[Callable[[], Awaitable[None]]], second
     print_latencies(latencies, len(warm_up), time.perf_counter() - started_at, time.process_time() - cpu, messages)
 
 
-def print_latencies(latencies: list[float], warm_up_calls: int, seconds: float, cpu: float, messages: int = 1) -> None:
+def print_latencies(
+    latencies: list[float], warm_up_calls: int, seconds: float, cpu: float, messages: int = 1, failures: int = 0
+) -> None:
     latencies.sort()
     p50_ms, p99_ms = (latencies[int(len(latencies) * quantile)] * 1000 for quantile in (0.5, 0.99))
-    print_result(len(latencies) * messages, warm_up_calls * messages, seconds, cpu, p50_ms, p99_ms)
+    print_result(len(latencies) * messages, warm_up_calls * messages, seconds, cpu, p50_ms, p99_ms, None, failures)
 
 
 def wait_until(predicate: Callable[[], bool], description: str) -> float:

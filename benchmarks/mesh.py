@@ -8,32 +8,26 @@ import urllib.request
 from collections.abc import Iterator, Mapping
 from contextlib import contextmanager
 from dataclasses import dataclass
-from pathlib import Path
 from urllib.error import URLError
 
 from benchmarks.measure import python_command, wait_until
+from benchmarks.rounds import BenchEnvironment
 from benchmarks.vhosts import new_vhost
 from meshq.core.acl.definitions import topology_definitions
 from meshq.core.protocol.declarations import shared_topology
 from tests.support.servers.processes import free_port
-from tests.support.servers.rabbitmq import Cluster
-from tests.support.servers.redis import RedisServer
 
 SERVICE = "echo"
 CALLER = "caller"
 
 
 @contextmanager
-def new_mesh(cluster: Cluster, registry: RedisServer) -> Iterator[dict[str, str]]:
+def new_mesh(bench: BenchEnvironment) -> Iterator[dict[str, str]]:
     """Create a virtual host and a registry, and yield the settings that point to them."""
-    with new_vhost(cluster) as (vhost, url):
+    with new_vhost(cluster := bench.cluster) as (vhost, url):
         # Otherwise the first sidecar has to declare all delay levels before it becomes ready.
         cluster.management.import_definitions(vhost, topology_definitions(shared_topology(), vhost))
-        yield mesh_settings(url, registry.new_database())
-
-
-def mesh_settings(broker_url: str, registry_url: str) -> dict[str, str]:
-    return {"MESHQ_BROKER_URL": broker_url, "MESHQ_REGISTRY_URL": registry_url, "MESHQ_LOG_LEVEL": "warning"}
+        yield bench.get_mesh_settings(url, bench.registry.new_database())
 
 
 def app_settings(app_port: int, service: str = SERVICE) -> dict[str, str]:
@@ -73,10 +67,6 @@ class SidecarProcess:
     @property
     def url(self) -> str:
         return f"http://127.0.0.1:{self.port}"
-
-    def is_compiled(self) -> bool:
-        """Return whether the process has loaded modules that mypyc compiled."""
-        return "/meshq__mypyc." in Path(f"/proc/{self.pid}/maps").read_text()
 
     def is_consuming(self) -> bool:
         return bool(json.loads(_get(self.port, "/v1/self"))["consuming"])

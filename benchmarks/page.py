@@ -45,21 +45,20 @@ def describe_hardware() -> str:
     return f"{os.cpu_count()} cores ({model[1] if model else platform.machine()}) and {memory_gib:.0f} GiB of memory"
 
 
-def describe_build(is_compiled: bool) -> str:
-    return f"Python {platform.python_version()}, {'compiled with mypyc' if is_compiled else 'not compiled'}"
-
-
-def describe_setup(bench: BenchEnvironment, rounds: int, is_compiled: bool) -> str:
+def describe_setup(bench: BenchEnvironment, rounds: int) -> str:
     rabbitmq = bench.cluster.management.request("GET", "overview")["rabbitmq_version"]
     with redis.Redis.from_url(bench.registry.url) as client:
         redis_version = client.info("server")["redis_version"]
     moleculer = json.loads((ROOT / "benchmarks/moleculer/package.json").read_text())["dependencies"]["moleculer"]
+    lock = (ROOT / "benchmarks/job-peers.lock").read_text()
+    versions = re.findall(r"^(celery|dramatiq)\b.*?==(\S+)", lock, re.MULTILINE)
+    peers = " and ".join(f"{name.title()} {version}" for name, version in versions)
     return (
         f"- **Hardware:** one machine with {describe_hardware()}, which runs all processes.\n"
-        f"- **meshq:** {describe_build(is_compiled)}. The baseline and the apps use the same Python.\n"
+        f"- **meshq:** Python {platform.python_version()}. The baseline and the apps use the same Python.\n"
         f"- **Servers:** three RabbitMQ {rabbitmq} nodes, and Redis {redis_version}.\n"
-        f"- **Peers:** Moleculer {moleculer} on Node.js {_get_version('node')}, and nginx {_get_version('nginx')}.\n"
-        f"- **Rounds:** {rounds}. Each measurement lasts {bench.seconds:g} s, and a backlog has {bench.count:,} messages.\n"
+        f"- **Peers:** Moleculer {moleculer} on Node.js {_get_version('node')}, nginx {_get_version('nginx')}, {peers}.\n"
+        f"- **Rounds:** {rounds}. Each measurement lasts {bench.seconds:g} s, and a backlog has up to {bench.count:,} messages.\n"
         f"- **Date:** {time.strftime('%Y-%m-%d')}."
     )
 
@@ -93,16 +92,16 @@ def _write_plot(workload: Workload, samples: Samples) -> None:
 
 def publish(workloads: Sequence[Workload], samples: Samples, idle: report.IdleSidecar, setup: str) -> None:
     """Write the page's tables, its plot and the README's table from a run of all default workloads."""
-    summary = report.format_summary(workloads, samples)
+    summary = report.format_overview(samples)
     blocks = {"summary": summary, "setup": setup, "idle": str(idle)}
     blocks |= {workload.name: report.format_workload(workload, samples) for workload in workloads}
     # The site's Markdown parser needs a blank line between a comment and a table or list.
     replace_blocks(PAGE, {name: f"\n{content}\n" for name, content in blocks.items()})
     _write_plot(next(workload for workload in workloads if workload.name == PLOTTED_WORKLOAD), samples)
     caption = (
-        f"Default settings, {describe_build(idle.is_compiled)}, on {describe_hardware()} shared with three RabbitMQ nodes. "
+        f"Default settings with TLS, Python {platform.python_version()}, on {describe_hardware()} shared with three RabbitMQ nodes. "
         f"An idle sidecar has {idle.private_mb:.0f} MB of private memory, or {idle.scraped_private_mb:.0f} MB with metrics "
         "scraping. "
         "See [Benchmarks](docs/reference/benchmarks.md) for the method and the full results."
     )
-    replace_blocks(ROOT / "README.md", {"benchmarks": f"{report.format_overview(samples)}\n\n{caption}"})
+    replace_blocks(ROOT / "README.md", {"benchmarks": f"{summary}\n\n{caption}"})

@@ -4,10 +4,10 @@ from collections.abc import Iterable, Sequence
 from statistics import median
 from typing import NamedTuple
 
-from benchmarks.rounds import MESH, MOLECULER, NGINX, PIKA, QUEUED, STALL, Samples, Workload
+from benchmarks.rounds import MESH, NGINX, STALL, Samples, Workload
 from benchmarks.stall import AFTER_SECONDS
 
-IDLE_TARGET_MB = 33
+_CPU_ROLES = {"sidecars": "Sidecars", "broker": "Broker", "redis": "Redis"}
 
 
 class IdleSidecar(NamedTuple):
@@ -17,7 +17,6 @@ class IdleSidecar(NamedTuple):
     scraped_private_mb: float
     """Private memory after the first request for /metrics, which loads the Prometheus client."""
     startup_seconds: float
-    is_compiled: bool
 
     def __str__(self) -> str:
         return (
@@ -68,84 +67,76 @@ def _format_recovery(workload: Workload, samples: Samples) -> str:
     return format_table(("Case", "Arrivals/s", "Recovery (s)", *latency, "Failed calls, all rounds"), rows)
 
 
-def format_workload(workload: Workload, samples: Samples, show_targets: bool = False) -> str:
+def _format_open_loop(workload: Workload, samples: Samples) -> str:
+    rows = []
+    for name, case in workload.cases.items():
+        rounds = samples[workload.name, name]
+        millicores = [
+            _format_median((each.cpu_us[role] * each.rate / 1000 for each in rounds if role in each.cpu_us), ",.0f")
+            for role in _CPU_ROLES
+        ]
+        latencies = [_format_median((getattr(each, key) for each in rounds), ",.1f") for key in ("p50_ms", "p99_ms")]
+        failures = sum(each.failures for each in rounds)
+        rows.append(
+            (case.label, *latencies, f"{failures} of {failures + sum(each.messages for each in rounds):,}", *millicores)
+        )
+    return format_table(
+        ("Case", "p50 (ms)", "p99 (ms)", "Failed calls", *(f"{name} (m)" for name in _CPU_ROLES.values())), rows
+    )
+
+
+def format_workload(workload: Workload, samples: Samples) -> str:
     """Format all cases of one workload."""
     if workload.name == STALL:
         return _format_recovery(workload, samples)
+    if workload.is_open_loop:
+        return _format_open_loop(workload, samples)
     rows = []
     for name, case in workload.cases.items():
         rounds = samples[workload.name, name]
         share = _format_median((sample.fast_path_share for sample in rounds), ".0%")
-        target = f", target {workload.targets[name]}" if show_targets and name in workload.targets else ""
         rows.append(
             (
                 case.label + (f" ({share} of calls sent directly)" if share else ""),
                 _format_median((sample.rate for sample in rounds), ",.0f"),
-                "1" if name == workload.baseline else format_spread(_compute_ratios(workload, name, samples)) + target,
+                "1" if name == workload.baseline else format_spread(_compute_ratios(workload, name, samples)),
                 _format_median((sample.p50_ms for sample in rounds), ".1f"),
                 _format_median((sample.p99_ms for sample in rounds), ".1f"),
                 *(
                     _format_median((sample.cpu_us.get(role) for sample in rounds), ",.0f")
-                    for role in ("broker", "sidecars", "apps")
+                    for role in (*_CPU_ROLES, "apps")
                 ),
             )
         )
-    cpu = ("Broker CPU (µs)", "Sidecar CPU (µs)", "App CPU (µs)")
+    cpu = [f"{name} (µs)" for name in (*_CPU_ROLES.values(), "Apps")]
     return format_table(("Case", "Messages/s", "Ratio to baseline", "p50 (ms)", "p99 (ms)", *cpu), rows)
 
 
-def format_targets(workloads: Sequence[Workload], samples: Samples, idle: IdleSidecar) -> str:
-    """Format meshq's ratios to plain pika, with and without the fast path, next to their targets."""
-    rows = []
-    for workload in workloads:
-        if workload.baseline == PIKA:
-            row = [workload.title]
-            for case in (MESH, QUEUED):
-                row += [format_spread(_compute_ratios(workload, case, samples)), str(workload.targets.get(case, ""))]
-            rows.append(row)
-    memory = f"{idle.private_mb:.1f} MB ({idle.scraped_private_mb:.1f} once scraped)"
-    rows.append(["Idle sidecar, private memory", memory, f"at most {IDLE_TARGET_MB} MB", "", ""])
-    return format_table(("Ratio to plain pika", "meshq", "Target", "`fastPath: false`", "Target"), rows)
-
-
-def format_summary(workloads: Sequence[Workload], samples: Samples) -> str:
-    """Format one row per workload, with the rate of each system and meshq's latency."""
-    rows = []
-    for workload in workloads:
-        if workload.baseline == PIKA:
-            row = [workload.title]
-            for case in (PIKA, MESH, QUEUED, MOLECULER, NGINX):
-                rate = _format_median((sample.rate for sample in samples.get((workload.name, case), ())), ",.0f")
-                ratio = _format_median(_compute_ratios(workload, case, samples), ".2f")
-                row.append(f"{rate} ({ratio}×)" if rate and case != PIKA else rate)
-            rounds = samples[workload.name, MESH]
-            p50, p99 = (
-                _format_median((getattr(sample, key) for sample in rounds), ".1f") for key in ("p50_ms", "p99_ms")
-            )
-            rows.append([*row, p50 and f"{p50}, {p99}"])
-    heading = (
-        "Messages/s",
-        "Plain pika",
-        "meshq",
-        "`fastPath: false`",
-        "Moleculer, tuned",
-        "nginx sidecars",
-        "meshq p50, p99 (ms)",
-    )
-    return format_table(heading, rows)
-
-
 def format_overview(samples: Samples) -> str:
-    """Format the README's table: what meshq costs, compared with a pair of conventional proxies."""
-    labels = {NGINX: "nginx sidecars, no queue", MESH: "meshq", QUEUED: "meshq with `fastPath: false`"}
-    latency = {case: median(sample.p50_ms for sample in samples["sequential", case]) for case in labels}
+    """Format the summary for the README and the benchmarks page: what meshq costs, and what it gives in return."""
+
+    def get(workload: str, case: str, key: str) -> float:
+        return float(median(getattr(sample, key) for sample in samples[workload, case]))
+
+    def format_failures(workload: str, case: str) -> str:
+        failures = get(workload, case, "failures")
+        return f"{failures:.0f} of {failures + get(workload, case, 'messages'):.0f}"
+
     rows = [
         (
-            label,
-            f"{latency[case]:.1f} ms",
-            "" if case == NGINX else f"{latency[case] - latency[NGINX]:.1f} ms",
-            _format_median((sample.rate for sample in samples["concurrent", case]), ",.0f"),
-        )
-        for case, label in labels.items()
+            "Median latency at 200 calls a second",
+            *(f"{get('rate-200', case, 'p50_ms'):.1f} ms" for case in (MESH, NGINX)),
+        ),
+        ("Calls a second, 32 concurrent", *(f"{get('concurrent', case, 'rate'):,.0f}" for case in (MESH, NGINX))),
+        ("Failed calls while the app restarts", *(format_failures("restart", case) for case in (MESH, NGINX))),
+        ("Failed calls in a burst", *(format_failures("burst", case) for case in (MESH, NGINX))),
+        (
+            "p99 with one slow worker of four",
+            *(f"{get('unequal', case, 'p99_ms'):,.0f} ms" for case in (MESH, "least-conn")),
+        ),
     ]
-    return format_table(("Path", "Median latency", "Added latency", "Calls/s, 32 concurrent"), rows)
+    meshq, celery, dramatiq = (get("jobs", case, "rate") for case in (MESH, "celery", "dramatiq"))
+    return (
+        f"{format_table(('Request-reply', 'meshq', 'nginx'), rows)}\n\nWith equal guarantees and stored results, meshq "
+        f"completes {meshq:,.0f} jobs a second, Celery {celery:,.0f} and Dramatiq {dramatiq:,.0f}."
+    )

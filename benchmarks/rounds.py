@@ -1,16 +1,23 @@
 """Defines workloads and their cases, and measures them in shuffled rounds."""
 
 import random
+import subprocess
 import sys
+import threading
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import ExitStack, contextmanager
-from dataclasses import dataclass, field, replace
-from typing import NamedTuple
+from dataclasses import dataclass, replace
+from datetime import UTC, datetime
+from pathlib import Path
+from tempfile import TemporaryDirectory
+from typing import NamedTuple, cast
 
 from benchmarks.measure import Sample
+from meshq.adapters.amqp.publisher import FORCED_CONFIRM_PERIOD_SECONDS
+from meshq.kube.certificates import issue_bundled_servers_certificate
 from tests.support.servers import rabbitmq, redis
-from tests.support.servers.processes import ServerUnavailableError
-from tests.support.servers.rabbitmq import Cluster
+from tests.support.servers.processes import ServerUnavailableError, free_port
+from tests.support.servers.rabbitmq import Cluster, LocalNode
 from tests.support.servers.redis import RedisServer
 
 PIKA, MESH, QUEUED, SDK, MOLECULER, NGINX = "pika", "mesh", "queued", "sdk", "moleculer", "nginx"
@@ -31,16 +38,43 @@ class BenchEnvironment:
     """Measurement time of a closed-loop case."""
     count: int
     """Number of messages in a backlog."""
+    certificates: Path
+    redis_tls_port: int
+
+    def get_mesh_settings(self, broker_url: str, registry_url: str) -> dict[str, str]:
+        """Return the settings with which a sidecar reaches the same virtual host and database over TLS."""
+        node, login = cast(LocalNode, self.cluster.nodes[0]), broker_url.partition("://")[2].partition("@")[0]
+        return {
+            "MESHQ_BROKER_URL": f"amqps://{login}@localhost:{node.tls_port}/{broker_url.rpartition('/')[2]}",
+            "MESHQ_REGISTRY_URL": f"rediss://localhost:{self.redis_tls_port}/{registry_url.rpartition('/')[2]}",
+            "MESHQ_TLS_CA": str(self.certificates / "ca.crt"),
+            "MESHQ_LOG_LEVEL": "warning",
+        }
+
+
+def _write_certificates(folder: Path) -> None:
+    for name, text in issue_bundled_servers_certificate(["localhost"], datetime.now(UTC)).items():
+        (folder / name).write_text(text)
+    # For nginx's mutual TLS: the servers' certificate is not valid for clients.
+    options = "req -x509 -newkey ec -pkeyopt ec_paramgen_curve:P-256 -nodes -subj /CN=localhost"
+    files = ["-keyout", "mutual.key", "-out", "mutual.crt"]
+    subprocess.run(["openssl", *options.split(), *files], cwd=folder, capture_output=True, check=True)
 
 
 @contextmanager
 def start_environment(seconds: float, count: int = 0) -> Iterator[BenchEnvironment]:
-    """Start a three-node RabbitMQ cluster and a Redis server."""
+    """Start a three-node RabbitMQ cluster and a Redis server, each with a port for TLS and one without."""
     script, redis_binary = rabbitmq.find_installed(), redis.find_installed()
     if script is None or redis_binary is None:
         raise ServerUnavailableError("the benchmarks need an installed RabbitMQ and Redis: run `make need-servers`")
-    with rabbitmq.local_cluster(script) as cluster, redis.local_redis(redis_binary) as registry, ExitStack() as stack:
-        yield BenchEnvironment(cluster, registry, stack, seconds, count)
+    with ExitStack() as stack:
+        folder, tls_port = Path(stack.enter_context(TemporaryDirectory())), free_port()
+        _write_certificates(folder)
+        cluster = stack.enter_context(rabbitmq.local_cluster(script, tls=folder))
+        options = {"tls-port": str(tls_port), "tls-auth-clients": "no"}
+        options |= {"tls-cert-file": f"{folder}/tls.crt", "tls-key-file": f"{folder}/tls.key"}
+        registry = stack.enter_context(redis.local_redis(redis_binary, options))
+        yield BenchEnvironment(cluster, registry, stack, seconds, count, folder, tls_port)
 
 
 Measurement = Callable[[], Sample]
@@ -60,8 +94,9 @@ class Workload:
     title: str
     cases: Mapping[str, Case]
     """The cases by name. The first is the baseline."""
-    targets: Mapping[str, float] = field(default_factory=dict)
-    """The target ratio of a case's rate to the baseline's, by case name."""
+    is_open_loop: bool = False
+    """Whether the arrival rate is given, so that the results are latency, CPU use and failed calls."""
+    max_rounds: int = sys.maxsize
 
     @property
     def baseline(self) -> str:
@@ -96,17 +131,24 @@ def select_cases(workloads: Sequence[Workload], names: Sequence[str]) -> list[Wo
     ]
 
 
-def run_rounds(measurements: Mapping[str, Mapping[str, Measurement]], rounds: int, seed: int) -> Samples:
-    """Run each measurement, given by workload and case, once per round.
+def run_rounds(bench: BenchEnvironment, workloads: Sequence[Workload], rounds: int, seed: int) -> Samples:
+    """Prepare each case, and then measure it once per round.
 
     The cases of a workload run back to back, because the machine's speed drifts and they are compared with each other.
     """
+    measurements = [(each, {name: case.prepare(bench) for name, case in each.cases.items()}) for each in workloads]
+    # A new connection uses publisher confirms for calls during its first seconds. Measure the steady state.
+    threading.Event().wait(FORCED_CONFIRM_PERIOD_SECONDS)
     samples: Samples = {}
     rng = random.Random(seed)
     for number in range(1, rounds + 1):
-        for workload, cases in rng.sample(list(measurements.items()), len(measurements)):
-            for case, measure in rng.sample(list(cases.items()), len(cases)):
+        for workload, cases in rng.sample(measurements, len(measurements)):
+            for case, measure in rng.sample(list(cases.items()), len(cases) if number <= workload.max_rounds else 0):
                 sample = measure()
-                samples.setdefault((workload, case), []).append(sample)
-                print(f"round {number}/{rounds}  {workload}/{case}: {sample.rate:,.0f}/s", file=sys.stderr, flush=True)
+                samples.setdefault((workload.name, case), []).append(sample)
+                print(
+                    f"round {number}/{rounds}  {workload.name}/{case}: {sample.rate:,.0f}/s",
+                    file=sys.stderr,
+                    flush=True,
+                )
     return samples

@@ -1,9 +1,8 @@
-"""Benchmark apps that use the SDK over the link: one server and two clients.
+"""Benchmark apps that use the SDK over the link: a server and a client.
 
 - `serve`: echoes calls and discards events until it is terminated. With `--count`, it prints its result after that many
   events, measured from the first to the last.
 - `call`: a closed loop of request-reply calls.
-- `publish`: a closed loop of `publish_many` calls with `--batch` events each.
 
 Bodies are Python values rather than bytes, so they are encoded and decoded at both ends, as in a real app.
 """
@@ -62,34 +61,19 @@ async def call(url: str, name: str, concurrency: int, seconds: float) -> None:
         await run_closed_loop([call_once] * concurrency, seconds)
 
 
-async def publish(url: str, concurrency: int, seconds: float, batch: int) -> None:
-    events = [VALUE] * batch
-    async with Mesh(url) as mesh:
-
-        async def publish_batch() -> None:
-            receipts = await mesh.publish_many(EVENT, events)
-            if any(receipt.subscribers is False for receipt in receipts):
-                raise RuntimeError("the event has no subscribers")
-
-        await run_closed_loop([publish_batch] * concurrency, seconds, batch)
-
-
 def main() -> None:
     parser = argparse.ArgumentParser()
-    parser.add_argument("role", choices=["serve", "call", "publish"])
+    parser.add_argument("role", choices=["serve", "call"])
     parser.add_argument("url")
-    parser.add_argument("service", nargs="?", help="the service to run or to call")
+    parser.add_argument("service", help="the service to run or to call")
     parser.add_argument("--concurrency", type=int, default=1)
     parser.add_argument("--seconds", type=float, default=5.0)
-    parser.add_argument("--batch", type=int, default=100)
     parser.add_argument("--count", type=int, default=0)
     arguments = parser.parse_args()
     if arguments.role == "serve":
         uvloop.run(serve(arguments.url, arguments.service, arguments.count))
-    elif arguments.role == "call":
-        uvloop.run(call(arguments.url, arguments.service, arguments.concurrency, arguments.seconds))
     else:
-        uvloop.run(publish(arguments.url, arguments.concurrency, arguments.seconds, arguments.batch))
+        uvloop.run(call(arguments.url, arguments.service, arguments.concurrency, arguments.seconds))
 
 
 if __name__ == "__main__":

@@ -19,6 +19,7 @@ from benchmarks.baseline import await_callback, open_channel
 from benchmarks.measure import BODY, WARM_UP_SECONDS, Host, python_command
 from benchmarks.rounds import BenchEnvironment, start_environment
 from benchmarks.stream_peers import BASELINE_QUEUE, BASELINE_WINDOW, compute_checksum, generate_body
+from benchmarks.vhosts import get_first_node_url
 from meshq.adapters.amqp.publisher import FORCED_CONFIRM_PERIOD_SECONDS
 from tests.support.servers.processes import free_port
 
@@ -199,15 +200,15 @@ def main() -> None:
     with start_environment(arguments.seconds) as bench:
         for _ in range(arguments.rounds):
             with (
-                mesh.new_mesh(bench.cluster, bench.registry) as settings,
+                mesh.new_mesh(bench) as settings,
                 Host.start_process(python_command(stream_peers.__name__, str(port)), "ready"),
                 mesh.start_ready_sidecar(settings | mesh.app_settings(port)) as callee,
                 mesh.start_ready_sidecar(settings | {"MESHQ_SERVICE": mesh.CALLER}) as caller,
             ):
-                benchmark = StreamBenchmark(bench, settings["MESHQ_BROKER_URL"], caller, callee)
+                vhost = settings["MESHQ_BROKER_URL"].rpartition("/")[2]
+                benchmark = StreamBenchmark(bench, get_first_node_url(bench.cluster, vhost), caller, callee)
                 rows += uvloop.run(benchmark.run(arguments.streams, arguments.transfer_mib, arguments.slow_seconds))
-                build = page.describe_build(caller.is_compiled())
-    text = f"{format_table(rows)}\n\nMeasured on {time.strftime('%Y-%m-%d')}, on {page.describe_hardware()}. Sidecars: {build}."
+    text = f"{format_table(rows)}\n\nMeasured on {time.strftime('%Y-%m-%d')}, on {page.describe_hardware()}."
     print(text)
     if arguments.publish:
         page.replace_blocks(page.PAGE, {"streaming": f"\n{text}\n"})

@@ -17,11 +17,15 @@ def new_vhost(cluster: Cluster) -> Iterator[tuple[str, str]]:
     name = cluster.new_vhost()
     try:
         set_client_local_leaders(cluster, name)
-        login, _, rest = cluster.url(name).partition("@")
-        hosts, _, path = rest.partition("/")
-        yield name, f"{login}@{hosts.split(',')[0]}/{path}"
+        yield name, get_first_node_url(cluster, name)
     finally:
         cluster.delete_vhost(name)
+
+
+def get_first_node_url(cluster: Cluster, vhost: str) -> str:
+    login, _, rest = cluster.url(vhost).partition("@")
+    hosts, _, path = rest.partition("/")
+    return f"{login}@{hosts.split(',')[0]}/{path}"
 
 
 def wait_for_replicas(cluster: Cluster, url: str, names: Sequence[str]) -> None:

@@ -6,29 +6,22 @@
 # That target pins the base image by digest (sidecar/base.lock), because tags are mutable.
 ARG PYTHON=python:3.13-slim
 
-FROM ${PYTHON} AS tools
+FROM ${PYTHON} AS wheel
 WORKDIR /src
-
-# mypyc needs a C compiler, and Python's headers, which only a base image with Debian's own Python lacks.
-# binutils provides `strip`: debug symbols make some packages' shared libraries ten times larger.
-RUN apt-get update && apt-get install -y --no-install-recommends binutils gcc libc6-dev \
-    $(test -e /usr/local/include/python3*/Python.h || echo python3-dev) && rm -rf /var/lib/apt/lists/*
-
-
-# This stage does not depend on LOCK, so both images share one compilation.
-FROM tools AS wheel
 COPY sidecar/build.lock sidecar/
 RUN python3 -m venv --without-pip /opt/build \
  && pip --python /opt/build install --no-cache-dir --require-hashes -r sidecar/build.lock
 COPY pyproject.toml README.md LICENSE ./
 COPY meshq meshq
-COPY sidecar/hatch_build.py sidecar/
 COPY sidecar/meshq_sidecar sidecar/meshq_sidecar
-RUN HATCH_BUILD_HOOKS_ENABLE=1 /opt/build/bin/hatchling build --target wheel --directory /wheels
+RUN /opt/build/bin/hatchling build --target wheel --directory /wheels
 
 
 # /opt/meshq, a virtual environment without pip, is copied into the final image.
-FROM tools AS build
+FROM ${PYTHON} AS build
+WORKDIR /src
+# binutils provides `strip`: debug symbols make some packages' shared libraries ten times larger.
+RUN apt-get update && apt-get install -y --no-install-recommends binutils && rm -rf /var/lib/apt/lists/*
 ARG LOCK=requirements.lock
 COPY sidecar/${LOCK} sidecar/
 RUN python3 -m venv --without-pip /opt/meshq \

@@ -22,7 +22,6 @@ import uvloop
 from hypothesis import HealthCheck, settings
 from hypothesis.internal.conjecture import providers
 
-from meshq.core import http
 from tests.compat import programs
 from tests.support import EXTENDED_MARKS, ROOT
 from tests.support.harness import Harness
@@ -199,8 +198,6 @@ def pytest_runtest_setup(item: pytest.Item) -> None:
     random.seed(0)  # for meshq's jitter and weighted choices
     if item.get_closest_marker("docker") and not is_docker_available():
         raise ServerUnavailableError(f"{NO_DOCKER_MESSAGE}: start one, so that the tests marked `docker` can run")
-    if item.get_closest_marker("uncompiled") and not http.__file__.endswith(".py"):
-        pytest.skip("compiled code cannot be patched")
     if item.get_closest_marker("needs_linux"):
         requirements.require_linux()
     if item.get_closest_marker("needs_root"):

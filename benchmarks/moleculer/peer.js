@@ -1,7 +1,7 @@
 // Request-reply with Moleculer on its AMQP transporter.
 //
 // `serve URL` runs an echo service. `call URL` is a closed-loop client, as described in benchmarks/measure.py.
-// Without `--tuned`, the transporter has its default options: a prefetch of 1, and Nagle's algorithm enabled.
+// The transporter is tuned: by default, it has a prefetch of 1 and uses Nagle's algorithm.
 const { parseArgs } = require("node:util");
 const { ServiceBroker } = require("moleculer");
 
@@ -12,7 +12,6 @@ const option = (value) => ({ type: "string", default: value });
 const { values, positionals } = parseArgs({
   allowPositionals: true,
   options: {
-    tuned: { type: "boolean" },
     concurrency: option("1"),
     callers: option("1"),
     "body-bytes": option("256"),
@@ -20,7 +19,7 @@ const { values, positionals } = parseArgs({
   },
 });
 const [role, url] = positionals;
-const tuning = values.tuned ? { prefetch: 100, socketOptions: { noDelay: true } } : {};
+const tuning = { prefetch: 100, socketOptions: { noDelay: true } };
 const transporter = { type: "AMQP", options: { url, ...tuning } };
 const createBroker = (nodeID) => new ServiceBroker({ nodeID, transporter, logger: false });
 

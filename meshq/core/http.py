@@ -84,6 +84,8 @@ class HttpResponse(NamedTuple):
     @property
     def effective_status(self) -> int:
         """The status that decides about success. gRPC returns 200 even for an error, so its own status is converted."""
+        if self.body and not self.trailers:
+            return self.status
         grpc_status = self.grpc_status
         return self.status if grpc_status is None else grpc_status.http_status
 

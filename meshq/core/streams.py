@@ -146,7 +146,7 @@ class BodyStream:
 
     @property
     def has_outcome(self) -> bool:
-        """Whether `outcome` is set. Unlike a comparison, it does not make mypyc assume that `outcome` stays None."""
+        """Whether `outcome` is set. Unlike a comparison, it does not make mypy assume that `outcome` stays None."""
         return self.outcome is not None
 
     @property

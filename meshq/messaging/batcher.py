@@ -11,6 +11,8 @@ KeyT = TypeVar("KeyT")
 ItemT = TypeVar("ItemT")
 ResultT = TypeVar("ResultT")
 
+LINGER_SECONDS_PER_ITEM = 0.002
+
 
 class _Batch(Generic[KeyT, ItemT]):
     def __init__(self, destination: KeyT) -> None:
@@ -85,12 +87,20 @@ class BatchedOperation(Generic[KeyT, ItemT, ResultT]):
 
     While a destination's batches are in flight, its next items collect. Batches therefore grow with the load, without
     a timer that would delay a single item.
+
+    With `max_linger_seconds`, a batch of several items is followed by a pause that grows with its size, so that the next
+    batch is larger. Its callers do not wait for that pause.
     """
 
     def __init__(
-        self, run: Callable[[KeyT, list[ItemT]], Awaitable[ResultT]], max_items: int, tasks: BackgroundTasks
+        self,
+        run: Callable[[KeyT, list[ItemT]], Awaitable[ResultT]],
+        max_items: int,
+        tasks: BackgroundTasks,
+        max_linger_seconds: float = 0,
     ) -> None:
         self._run = run
+        self._max_linger_seconds = max_linger_seconds
         self._tasks = tasks
         self._max_items = max_items
         self._unsent: dict[KeyT, list[tuple[ItemT, int, asyncio.Future[ResultT]]]] = {}
@@ -110,6 +120,8 @@ class BatchedOperation(Generic[KeyT, ItemT, ResultT]):
             batches = split_into_batches(entries, lambda entry: entry[1], self._max_items)
             sends = [self._complete(destination, batch) for batch in batches]
             await (sends[0] if len(sends) == 1 else asyncio.gather(*sends))
+            if self._max_linger_seconds and 1 < len(entries) < self._max_items:
+                await asyncio.sleep(min(self._max_linger_seconds, LINGER_SECONDS_PER_ITEM * len(entries)))
         del self._unsent[destination]
 
     async def _complete(self, destination: KeyT, batch: list[tuple[ItemT, int, asyncio.Future[ResultT]]]) -> None:

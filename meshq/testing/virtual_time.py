@@ -278,7 +278,7 @@ class VirtualTime:
         self, when: float, callback: Callable[..., object], *args: Any, **kwargs: Any
     ) -> asyncio.TimerHandle:
         timer: asyncio.TimerHandle = self._original_call_at(when, callback, *args, **kwargs)
-        # A method compiled by mypyc has no module, but its class does.
+        # A method of a built-in class has no module, but its class does.
         module = getattr(callback, "__module__", None) or type(getattr(callback, "__self__", None)).__module__
         if module.partition(".")[0] in ("meshq", "meshq_sidecar"):
             self._mesh_timers.add(timer)

@@ -365,7 +365,7 @@ class Http1Connection(HttpConnection):
 
     def advance_state_machine(self) -> None:
         """Dispatch requests and collect responses until no more progress is possible, then write the output."""
-        if self._is_advancing or self._is_closed:
+        if self._is_advancing or self._state is _CLOSED:
             return
         self._is_advancing = True
         has_responded = must_yield = False
@@ -390,7 +390,7 @@ class Http1Connection(HttpConnection):
         self._close_or_keep_reading(has_responded, must_yield)
 
     def _close_or_keep_reading(self, has_responded: bool, must_yield: bool) -> None:
-        if self._is_closed:  # closing, or the connection belongs to another protocol now
+        if self._state is _CLOSED:  # closing, or the connection belongs to another protocol now
             return
         if self._state is _LAST_REQUEST and not self._exchanges and not self._unsent_tls_chunks:
             self._close_or_linger()
@@ -756,6 +756,8 @@ class Http1Connection(HttpConnection):
         Args:
             must_yield: Whether buffered requests are waiting for the next event-loop iteration.
         """
+        if not (must_yield or self._read_paused or self._write_paused or self._reader.has_pending_input):
+            return
         is_buffer_full = must_yield or (
             self._reader.buffered_bytes > READ_AHEAD_BYTES
             and not (self._can_parse_next_request() or self._wants_request_body)
@@ -833,7 +835,9 @@ class Http1Connection(HttpConnection):
         self._is_advancing = was_advancing
 
     def _update_timeout_phase(self, has_responded: bool) -> None:
-        if self._exchanges:
+        if not self._reader.has_pending_input:
+            phase = _RESPONSE if self._exchanges else _IDLE
+        elif self._exchanges:
             # The body's timeouts do not apply in full duplex, where the client may be waiting for the response.
             is_uploading = self._reader.stream is not None and self._response_stream is None
             # A trusted client may pause, for example to produce the next part. The call's timeouts limit that.

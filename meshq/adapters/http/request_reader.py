@@ -222,6 +222,11 @@ class RequestReader:
         return len(self._data) - self._position
 
     @property
+    def has_pending_input(self) -> bool:
+        """Whether any bytes are unparsed, or any body is incomplete."""
+        return self._position < len(self._data) or self._head is not None or self.stream is not None
+
+    @property
     def is_reading_body(self) -> bool:
         """Whether a head has been parsed and its body is still incomplete."""
         return self._head is not None
@@ -256,7 +261,7 @@ class RequestReader:
             MalformedRequestError: The request is invalid or exceeds a limit. Do not call this method again afterwards.
         """
         while self._head is None:
-            if not self.buffered_bytes:
+            if self._position == len(self._data):
                 return None
             if not self._has_skipped_blank_line and self._data.startswith(b"\r\n", self._position):
                 self._has_skipped_blank_line = True  # RFC 9112 section 2.2 allows one empty line before a request

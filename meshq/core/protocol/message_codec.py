@@ -514,9 +514,11 @@ def _decode_response(message_id: str, fields: dict[str, Any], payload: bytes) ->
     served_by = _decode_token(get_field("y", ""), "y", 300)
     headers, blob = decode_headers(get_field("h")), _decode_blob(fields["bl"], not payload) if "bl" in fields else None
     trailers = decode_headers(fields["tr"]) if "tr" in fields else ()
-    return Response(
-        message_id, status, headers, payload, served_by, attempt, *_decode_result_fields(fields), blob, trailers
-    )
+    result_fields = _NO_RESULT_FIELDS if _RESULT_KEYS.isdisjoint(fields) else _decode_result_fields(fields)
+    return Response(message_id, status, headers, payload, served_by, attempt, *result_fields, blob, trailers)
+
+
+_RESULT_KEYS, _NO_RESULT_FIELDS = frozenset("fbpga"), ("", b"", "", "", "")
 
 
 def _decode_result_fields(fields: dict[str, Any]) -> tuple[str, bytes, str, str, str]:
@@ -645,10 +647,10 @@ def _decode_text(value: Any, name: str, max_length: int) -> str:
 
 def _decode_token(value: Any, name: str, max_length: int) -> str:
     """Decode a string that becomes an HTTP header value, where a line break would allow header injection."""
-    text = _decode_text(value, name, max_length)
-    if not text.isascii() or not text.isprintable() or " " in text:
-        raise DecodeError(f"record field {name} contains a character that is not visible ASCII")
-    return text
+    if type(value) is str and len(value) <= max_length and value.isascii() and value.isprintable() and " " not in value:
+        return value
+    _decode_text(value, name, max_length)
+    raise DecodeError(f"record field {name} contains a character that is not visible ASCII")
 
 
 def _decode_number(value: Any, name: str) -> int:

@@ -95,6 +95,7 @@ def inbox_routing_key(service: str, inbox: int) -> str:
     return partition_routing_key(f"{service}.v0", max(inbox, PARTITION_COUNT))
 
 
+@lru_cache(maxsize=4096)
 def fast_path_routing_key(topic: str, inbox: int) -> str:
     """Return the routing key on the calls exchange for fast-path calls to one instance.
 
@@ -216,6 +217,7 @@ class Destination(NamedTuple):
     queue: str
 
 
+@lru_cache(maxsize=1024)
 def call_destination(topic: str, ordering_key: str) -> Destination:
     """Return the destination of a request-reply call. `ordering_key` may be ""."""
     return _calls_exchange_destination(

@@ -3,7 +3,7 @@
 import asyncio
 from collections.abc import Callable
 from dataclasses import dataclass
-from functools import partial
+from functools import lru_cache, partial
 
 from meshq.aio.tasks import noop, resolve_future
 from meshq.core.delivery.timeouts import MAX_APP_TIMEOUT_SECONDS
@@ -189,19 +189,14 @@ class AppClient:
         app_request.on_done(outcome)
 
     def _build_headers(self, request: Request, source: QueueSource, sender: SenderIdentity) -> Headers:
-        topic = request.event or source.topic
         mesh_headers = [
             (b"Meshq-Message-Id", request.id.encode()),
             (b"Meshq-Attempt", b"%d" % request.attempt),
-            (b"Meshq-Topic", split_namespace(topic)[0].encode()),
+            *_build_origin_headers(source.topic, request.event, sender),
         ]
-        if sender.name:
-            namespace = get_namespace(source.topic)  # without one, the sender may be any broker user, such as my_app
-            caller = (format_service(sender.name, namespace) if namespace else sender.name).encode()
-            mesh_headers.append((b"Meshq-Caller" if sender.verified else b"Meshq-Caller-Claimed", caller))
         if request.deadline_ms is not None:
             mesh_headers.append((b"Meshq-Deadline", b"%d" % request.deadline_ms))
-        if request.durable:
+        if request.accepted_ms is not None:
             mesh_headers.append((b"Meshq-Durable", b"1"))
         if request.retry_state:
             mesh_headers.append((b"Meshq-Retry-State", request.retry_state.encode()))
@@ -223,3 +218,13 @@ class AppClient:
         if self._app_token:
             mesh_headers.append((b"Meshq-App-Token", self._app_token))
         return headers + mesh_headers
+
+
+@lru_cache(maxsize=1024)
+def _build_origin_headers(topic: str, event: str, sender: SenderIdentity) -> Headers:
+    headers = [(b"Meshq-Topic", split_namespace(event or topic)[0].encode())]
+    if sender.name:
+        namespace = get_namespace(topic)  # without one, the sender may be any broker user, such as my_app
+        caller = (format_service(sender.name, namespace) if namespace else sender.name).encode()
+        headers.append((b"Meshq-Caller" if sender.verified else b"Meshq-Caller-Claimed", caller))
+    return headers

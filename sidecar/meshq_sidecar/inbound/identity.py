@@ -1,5 +1,6 @@
 """The identities of this instance and of a message's sender."""
 
+from functools import lru_cache
 from typing import NamedTuple
 
 from meshq.core.names import OPERATOR_NAME, Version
@@ -49,8 +50,15 @@ class SenderIdentity(NamedTuple):
 
         This prevents a sender from using this service's broker permissions to publish elsewhere.
         """
-        reaches_sender = reply_to and self.accepts_replies and self.name and parse_reply_service(reply_to) == self.name
-        return reply_to if reaches_sender and (self.verified or not requires_authentication(reply_to)) else ""
+        return _authorize_reply_to(self, reply_to)
+
+
+@lru_cache(maxsize=1024)  # each peer sends the same address with every message
+def _authorize_reply_to(sender: SenderIdentity, reply_to: str) -> str:
+    reaches_sender = (
+        reply_to and sender.accepts_replies and sender.name and parse_reply_service(reply_to) == sender.name
+    )
+    return reply_to if reaches_sender and (sender.verified or not requires_authentication(reply_to)) else ""
 
 
 def identify_sender(request: Request, broker_user: str, own_service: str, verifies_callers: bool) -> SenderIdentity:

@@ -105,7 +105,8 @@ class ResultWriter:
 
     async def _try_put(self, result: Response | ErrorReply, callee: str) -> bool:
         """Write a result to the store. Return False if its body must move to the object store first."""
-        has_object_store, status = self._claim_check.is_enabled, as_result_response(result, "GET").status
+        status = result.status if isinstance(result, Response) else as_result_response(result, "GET").status
+        has_object_store = self._claim_check.is_enabled
         can_move = has_object_store and isinstance(result, Response) and bool(result.body)
         quota_factor = 1.0 if can_move else REFERENCE_QUOTA_FACTOR if has_object_store else None
         try:

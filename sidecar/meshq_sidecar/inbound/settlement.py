@@ -43,6 +43,9 @@ _UNTIL_SENT = {PublishOutcome.UNAVAILABLE: inf, PublishOutcome.FULL: inf}
 UNTIL_ANSWERED = RetryWindow({**_UNTIL_SENT, PublishOutcome.UNKNOWN: inf}, MIN_BACKOFF_SECONDS, MAX_BACKOFF_SECONDS)
 UNTIL_SENT = RetryWindow(_UNTIL_SENT, MIN_BACKOFF_SECONDS, MIN_BACKOFF_SECONDS)
 
+RESULT_LINGER_SECONDS = 0.02
+"""Under load, results are collected for up to this long. A quorum queue's cost is per message, not per result."""
+
 MAX_EXTERNAL_DEAD_LETTER_ATTEMPTS = 5
 """Attempts to publish a dead letter to a destination outside the mesh, whose queue may be electing a leader."""
 
@@ -66,7 +69,7 @@ class Settlement:
         self._identity = identity
         self.tasks = BackgroundTasks()
         """Publishes the batches of results, and settles the deliveries that have no task of their own."""
-        self._results = BatchedOperation(self._publish_results, MAX_BATCH_REPLIES, self.tasks)
+        self._results = BatchedOperation(self._publish_results, MAX_BATCH_REPLIES, self.tasks, RESULT_LINGER_SECONDS)
 
     # --- results ------------------------------------------------------------------------------------------------------
 

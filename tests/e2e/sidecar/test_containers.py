@@ -117,7 +117,7 @@ def test_sidecar_image_runs_as_non_root_without_pip(pairs: ContainerPairs) -> No
 
 
 def test_sidecar_image_adds_less_than_80_mb_to_base(pairs: ContainerPairs) -> None:
-    """The layer is 72 MB (24 MB compressed), of which bytecode takes 21, the S3 client 13 and compiled modules 7.
+    """The layer is about 66 MB, of which bytecode takes 21 and the S3 client 13.
 
     Without the bytecode, every start would compile it. `make release` checks the whole compressed image, but here the
     base may be a larger substitute for the public one.

@@ -19,11 +19,16 @@ http {{
   client_body_buffer_size 1m; proxy_buffers 16 64k;
   upstream app {{ least_conn; {servers} keepalive 64; keepalive_requests 1000000000; }}
   server {{
-    listen 127.0.0.1:{port};
-    location / {{ proxy_pass http://app; proxy_http_version 1.1; proxy_set_header Connection ""; }}
+    listen 127.0.0.1:{port} {listen};
+    {tls}
+    location / {{ proxy_pass {scheme}://app; proxy_http_version 1.1; proxy_set_header Connection ""; }}
   }}
 }}
 """
+CLIENT_TLS = """proxy_ssl_certificate {0}/mutual.crt; proxy_ssl_certificate_key {0}/mutual.key; proxy_ssl_protocols TLSv1.3;
+    proxy_ssl_trusted_certificate {0}/mutual.crt; proxy_ssl_verify on; proxy_ssl_name localhost;"""
+SERVER_TLS = """ssl_certificate {0}/mutual.crt; ssl_certificate_key {0}/mutual.key; ssl_protocols TLSv1.3;
+    ssl_client_certificate {0}/mutual.crt; ssl_verify_client on;"""
 
 
 class Nginx(NamedTuple):
@@ -32,11 +37,20 @@ class Nginx(NamedTuple):
 
 
 @contextmanager
-def running_nginx(app_ports: Sequence[int], folder: Path) -> Iterator[Nginx]:
-    """Run a single nginx process with keep-alive connections to the app's instances. Its files are written to `folder`."""
+def running_nginx(
+    app_ports: Sequence[int], folder: Path, client_tls: Path | None = None, server_tls: Path | None = None
+) -> Iterator[Nginx]:
+    """Run a single nginx process with keep-alive connections to the app's instances. Its files are written to `folder`.
+
+    `client_tls` and `server_tls` enable mutual TLS toward the instances or on the listener. Each is a folder with a
+    self-signed mutual.crt for `localhost`, and mutual.key.
+    """
     port = free_port()
     servers = " ".join(f"server 127.0.0.1:{app_port};" for app_port in app_ports)
-    (folder / "nginx.conf").write_text(CONFIG_TEMPLATE.format(port=port, servers=servers))
+    tls = (CLIENT_TLS.format(client_tls) if client_tls else "") + (SERVER_TLS.format(server_tls) if server_tls else "")
+    listen, scheme = "ssl" if server_tls else "", "https" if client_tls else "http"
+    config = CONFIG_TEMPLATE.format(port=port, servers=servers, listen=listen, tls=tls, scheme=scheme)
+    (folder / "nginx.conf").write_text(config)
     server = ServerProcess(
         [require_program("nginx"), "-p", str(folder), "-c", "nginx.conf"], folder / "nginx.log", folder=folder
     )

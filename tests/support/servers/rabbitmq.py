@@ -266,8 +266,10 @@ def find_installed() -> Path | None:
 class LocalNode:
     """One node from an installed RabbitMQ."""
 
-    def __init__(self, name: str, script: Path, folder: Path, epmd_port: int, is_tuned: bool) -> None:
+    def __init__(self, name: str, script: Path, folder: Path, epmd_port: int, is_tuned: bool, tls: Path | None) -> None:
         self._is_tuned = is_tuned
+        self._tls = tls
+        self.tls_port = 0 if tls is None else free_port()
         self.name = name
         self._script = script
         self.amqp_port = free_port()
@@ -293,6 +295,15 @@ class LocalNode:
         )
         overrides = self.folder / "conf.d"
         overrides.mkdir()
+        if (tls := self._tls) is not None:
+            (overrides / "tls.conf").write_text(
+                f"listeners.ssl.1 = {LOOPBACK}:{self.tls_port}\n"
+                f"ssl_options.certfile = {tls}/tls.crt\nssl_options.keyfile = {tls}/tls.key\n"
+            )
+            (self.folder / "inter-node.config").write_text(
+                f'[{{server, [{{certfile, "{tls}/tls.crt"}}, {{keyfile, "{tls}/tls.key"}}]}},\n'
+                f' {{client, [{{cacertfile, "{tls}/ca.crt"}}, {{verify, verify_peer}}]}}].\n'
+            )
         (overrides / "tests.conf").write_text(f"""\
 cluster_formation.peer_discovery_backend = classic_config
 {peers}listeners.tcp.1 = {LOOPBACK}:{self.amqp_port}
@@ -327,7 +338,8 @@ vm_memory_high_watermark.relative = 0.1
             # Expire the statistics of a queue's previous leader after 5 s instead of 2 min, because tests wait for the
             # new leader's.
             "RABBITMQ_SERVER_ADDITIONAL_ERL_ARGS": "+S 2:2 +A 8 -kernel inet_dist_use_interface {127,0,0,1}"
-            + (" -rabbit core_metrics_gc_interval 5000" if self._is_tuned else ""),
+            + (" -rabbit core_metrics_gc_interval 5000" if self._is_tuned else "")
+            + (f" -proto_dist inet_tls -ssl_dist_optfile {self.folder}/inter-node.config" if self._tls else ""),
             # The script then execs the server, so that signals reach it directly.
             "RUNNING_UNDER_SYSTEMD": "true",
         }
@@ -390,17 +402,21 @@ vm_memory_high_watermark.relative = 0.1
 
 
 @contextmanager
-def local_cluster(script: Path, size: int = 3, settings: str = "", *, is_tuned: bool = True) -> Iterator[Cluster]:
+def local_cluster(
+    script: Path, size: int = 3, settings: str = "", *, is_tuned: bool = True, tls: Path | None = None
+) -> Iterator[Cluster]:
     """Run a cluster of `size` nodes, and wait until it is healthy. Its data is deleted on exit.
 
     `settings` are extra rabbitmq.conf lines. Without `is_tuned`, the nodes omit `TEST_SETTINGS`, and handle statistics
-    as in production.
+    as in production. `tls` is a folder with ca.crt, tls.crt and tls.key for `localhost`. With it, the nodes encrypt their
+    own traffic and have a `tls_port`, but `rabbitmqctl` does not work.
     """
     folder = Path(tempfile.mkdtemp(prefix="meshq-rabbitmq-"))
     epmd_port = free_port()
     epmd = ServerProcess(["epmd", "-address", LOOPBACK, "-port", str(epmd_port)], folder / "epmd.log")
     nodes = [
-        LocalNode(f"meshq{i}@localhost", script, folder / f"node{i}", epmd_port, is_tuned) for i in range(1, size + 1)
+        LocalNode(f"meshq{i}@localhost", script, folder / f"node{i}", epmd_port, is_tuned, tls)
+        for i in range(1, size + 1)
     ]
     try:
         epmd.start()

@@ -184,9 +184,9 @@ class InstalledRedis(ExitStack):
 
 
 @contextmanager
-def local_redis(executable: str) -> Iterator[RedisServer]:
+def local_redis(executable: str, options: Mapping[str, str] | None = None) -> Iterator[RedisServer]:
     """Run one server from an installed program."""
     with InstalledRedis(executable) as host:
-        server = RedisServer(host, free_port())
+        server = RedisServer(host, free_port(), options)
         server.start()
         yield server

@@ -34,7 +34,7 @@ class Place:
         return self
 
     def __exit__(self, *_: object) -> None:
-        self.leave()
+        self._line.remove(self)
 
     def leave(self) -> None:
         self._line.remove(self)
@@ -121,7 +121,7 @@ class CallLine:
             place.has_slot = False
             self._slots.release()
             self._slots.dispatch()
-        else:
+        elif self._waiting or self._upcoming:
             self._waiting.pop(place, None)
             self._upcoming.pop(place, None)
         if self._upcoming:

@@ -29,6 +29,7 @@ class ConcurrencyLimiter:
         self.became_busy_event = asyncio.Event()
         """Set when `in_flight` rises from zero. The task that waits for the event clears it."""
         self._request_sources: deque[tuple[StartNextRequestCallback, tuple[Sized, ...]]] = deque()
+        self._queues: list[Sized] = []
         self._dispatching = False
 
     def set_limit(self, limit: int) -> None:
@@ -47,6 +48,7 @@ class ConcurrencyLimiter:
     def add_source(self, start_next_request: StartNextRequestCallback, *queues: Sized) -> None:
         """Register a source of requests. `start_next_request` is called only while one of its `queues` is not empty."""
         self._request_sources.append((start_next_request, queues))
+        self._queues += queues
 
     def acquire(self) -> None:
         if not self.in_flight:
@@ -61,7 +63,7 @@ class ConcurrencyLimiter:
 
         A request can complete synchronously and call this method again. Such a nested call does nothing.
         """
-        if self._dispatching:
+        if self._dispatching or not any(self._queues):
             return
         self._dispatching = True
         try:

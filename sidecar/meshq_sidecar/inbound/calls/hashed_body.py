@@ -1,4 +1,4 @@
-"""Hashes a streamed request body. It is not compiled, because `BodyStream` is not."""
+"""Hashes a streamed request body."""
 
 from hashlib import sha256
 

@@ -778,7 +778,6 @@ def test_cancel_after_response_has_no_effect(run) -> None:
     run(scenario())
 
 
-@pytest.mark.uncompiled
 def test_cancelling_a_request_whose_response_has_already_arrived_keeps_the_connection_open(run) -> None:
     """The connection may already be carrying another request."""
 

@@ -553,7 +553,6 @@ async def test_invalid_messages_without_ids_each_get_a_dead_letter(harness: Harn
 
 
 @pytest.mark.parametrize("user", ["orders", "guest"])
-@pytest.mark.uncompiled
 async def test_message_in_a_newer_wire_version_waits_for_an_upgraded_sidecar(
     harness: Harness, monkeypatch: pytest.MonkeyPatch, user: str
 ) -> None:

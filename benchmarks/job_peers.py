@@ -1,0 +1,106 @@
+"""Celery and Dramatiq with meshq's guarantees: a quorum queue, confirms, late acknowledgements and results in Redis.
+
+Usage: `python -m benchmarks.job_peers send SECONDS` or `drain COUNT`, with the variables PEER, BROKER_URL and REDIS_URL.
+Each has one worker process per core, and prefetches about 500 messages, as a meshq sidecar does.
+"""
+
+import asyncio
+import json
+import os
+import signal
+import subprocess
+import sys
+import time
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import suppress
+from importlib import import_module
+from pathlib import Path
+from tempfile import NamedTemporaryFile
+from typing import Any
+
+from benchmarks.measure import BODY, Host, print_result, run_closed_loop
+
+PEER, BROKER_URL, REDIS_URL = (os.environ[name] for name in ("PEER", "BROKER_URL", "REDIS_URL"))
+MODULE = "benchmarks.job_peers"
+VALUE = json.loads(BODY)
+CONCURRENCY = 32
+PREFETCH_PER_WORKER = 500 // (os.cpu_count() or 1)
+DRAIN_TIMEOUT_SECONDS = 300.0
+
+_counter = os.open(os.environ.get("COUNTER_FILE", os.devnull), os.O_WRONLY | os.O_APPEND)
+
+
+def job(_: object) -> None:
+    os.write(_counter, b".")
+
+
+if PEER == "celery":
+    app = import_module("celery").Celery(broker=BROKER_URL, backend=REDIS_URL)
+    app.conf.update(
+        task_default_queue=PEER,
+        task_default_queue_type="quorum",
+        task_acks_late=True,
+        broker_transport_options={"confirm_publish": True},
+        broker_pool_limit=CONCURRENCY,
+        worker_prefetch_multiplier=PREFETCH_PER_WORKER,
+        worker_enable_remote_control=False,
+    )
+    send = app.task(name="job")(job).delay
+    worker = ["celery", "--quiet", "-A", MODULE, "worker", "--without-mingle", "--without-gossip"]
+else:
+    os.environ["dramatiq_queue_prefetch"] = str(PREFETCH_PER_WORKER)  # noqa: SIM112 - Dramatiq's spelling
+    dramatiq, results = import_module("dramatiq"), import_module("dramatiq.results")
+    broker = import_module("dramatiq.brokers.rabbitmq").RabbitmqBroker(url=BROKER_URL, confirm_delivery=True)
+    _get_arguments: Any = broker._build_queue_arguments
+    broker._build_queue_arguments = lambda name: _get_arguments(name) | {"x-queue-type": "quorum"}
+    backend = import_module("dramatiq.results.backends").RedisBackend(url=REDIS_URL)
+    broker.add_middleware(results.Results(backend=backend, store_results=True))
+    dramatiq.set_broker(broker)
+    send, worker = dramatiq.actor(job, queue_name=PEER).send, ["dramatiq", MODULE]
+
+
+async def send_for(seconds: float) -> None:
+    with ThreadPoolExecutor(CONCURRENCY) as threads:
+
+        async def send_one() -> None:
+            await asyncio.wrap_future(threads.submit(send, VALUE))
+
+        await run_closed_loop([send_one] * CONCURRENCY, seconds)
+
+
+def drain(count: int) -> None:
+    with ThreadPoolExecutor(CONCURRENCY) as threads:
+        list(threads.map(lambda _: send(VALUE) and None, range(count)))
+    with NamedTemporaryFile() as counter:
+        env, file = os.environ | {"COUNTER_FILE": counter.name}, Path(counter.name)
+        command = [sys.executable, "-m", *worker]
+        process = subprocess.Popen(command, env=env, stdout=sys.stderr, stderr=subprocess.DEVNULL, process_group=0)
+        try:
+            first_count, started_at, cpu = _wait_for_jobs(file, 1, process.pid)
+            print("measuring", flush=True)
+            _, ended_at, end_cpu = _wait_for_jobs(file, count, process.pid)
+            print_result(count - first_count, 0, ended_at - started_at, end_cpu - cpu, None, None)
+        finally:
+            os.killpg(process.pid, signal.SIGKILL)
+            process.wait()
+
+
+def _wait_for_jobs(counter: Path, count: int, group: int) -> tuple[int, float, float]:
+    """Return the number of finished jobs, the time, and the CPU seconds of the workers' process group."""
+    deadline = time.perf_counter() + DRAIN_TIMEOUT_SECONDS
+    while (finished := counter.stat().st_size) < count:
+        if time.perf_counter() > deadline:
+            raise TimeoutError(f"{PEER} has finished only {finished} of {count} jobs")
+        time.sleep(0.01)
+    now, cpu = time.perf_counter(), 0.0
+    for pid in map(int, filter(str.isdigit, os.listdir("/proc"))):
+        with suppress(OSError):
+            cpu += Host.cpu_seconds(pid) if os.getpgid(pid) == group else 0
+    return finished, now, cpu
+
+
+if __name__ == "__main__":
+    if sys.argv[1] == "send":
+        asyncio.run(send_for(float(sys.argv[2])))
+    else:
+        drain(int(sys.argv[2]))
