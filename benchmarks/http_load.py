@@ -103,7 +103,7 @@ def _encode_frame(kind: int, payload: bytes = b"", stream: int = 0, flags: int =
 
 def _is_accepted(status: int, body: bytes) -> bool:
     """Return whether every message was accepted and routed to a queue."""
-    return status == 202 and b'"refused"' not in body and b'"subscribers": 0' not in body
+    return status == 202 and b'"rejected"' not in body and b'"subscribers": 0' not in body
 
 
 def build_batch(size: int) -> bytes:

@@ -8,7 +8,7 @@ from typing import NamedTuple
 REDIS_CORES_BUDGET = 1.0
 HEARTBEAT_P99_BUDGET_MS = 20.0
 PROPAGATION_BUDGET_MS = 2000.0
-"""See docs/internals/design-notes.md, "Performance budgets". The propagation budget is 2 s for 5,000 watchers."""
+"""Every sidecar must apply a route policy within 2 s."""
 TITLE = (
     "### The registry with {instances:,} instances of {services} services, each watching "
     "(simulated by {processes} processes on the same machine)"

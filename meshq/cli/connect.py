@@ -16,10 +16,10 @@ only there.
 import json
 import os
 import re
-from collections.abc import Callable, Iterator, Mapping
-from contextlib import AbstractContextManager, closing, contextmanager, suppress
+from collections.abc import Iterator, Mapping
+from contextlib import closing, contextmanager, suppress
 from pathlib import Path
-from typing import Annotated, Any
+from typing import Any
 from urllib.parse import quote, urlencode, urlsplit
 
 import typer
@@ -32,7 +32,6 @@ from meshq.cli.exit_codes import (
     exit_on_invalid_settings,
     exit_with_error,
 )
-from meshq.cli.options import reject_ineffective_options
 from meshq.control import DEFAULT_URL
 from meshq.core.hosts import is_loopback, split_server_url
 from meshq.core.http import HttpRequest, HttpResponse
@@ -148,12 +147,10 @@ def _connect_directly(environment: Mapping[str, str]) -> client.MeshClient:
 
 
 @contextmanager
-def open_client(
-    control: str | None, client_factory: Callable[[str | None], client.MeshClient] = create_client
-) -> Iterator[client.MeshClient]:
+def open_client(control: str | None) -> Iterator[client.MeshClient]:
     """Yield a client and close it afterwards. Exit with code 69 if the mesh is unreachable, 1 on an API error."""
     try:
-        with closing(client_factory(control)) as mesh_client:
+        with closing(create_client(control)) as mesh_client:
             yield mesh_client
     except client.MeshUnreachableError as unreachable_error:
         exit_with_error(EXIT_UNREACHABLE, str(unreachable_error))
@@ -201,29 +198,3 @@ SCALE_TIMEOUT_SECONDS = 20.0
 
 On the first request, the control API must sample the queue statistics twice, five seconds apart.
 """
-
-SignalsUrlOption = Annotated[
-    str | None,
-    typer.Option(
-        "--signals",
-        metavar="URL",
-        help="URL of the autoscaling service (`meshq signals`) to query. Default: MESHQ_SIGNALS_URL.",
-    ),
-]
-
-
-def open_signals_client(signals: str | None, control: str | None) -> AbstractContextManager[client.MeshClient]:
-    """Open a client for the autoscaling service (`meshq signals`) if its URL is set, otherwise for the control API."""
-    if signals:
-        reject_ineffective_options("with --signals", {"--control": control})
-    url = signals or (None if control else os.environ.get("MESHQ_SIGNALS_URL"))
-    return open_client(url, _create_signals_client) if url else open_client(control)
-
-
-def _create_signals_client(url: str | None) -> client.MeshClient:
-    """Return a client for `meshq signals`. Exit with code 64 if `url` is not an HTTP or HTTPS URL."""
-    if url is None or urlsplit(url).scheme not in ("http", "https"):
-        exit_with_error(
-            EXIT_INVALID_SETTINGS, "--signals or MESHQ_SIGNALS_URL: expected a URL such as http://localhost:3592"
-        )
-    return client.ControlApiClient(url, f"meshq signals at {url}")

@@ -374,7 +374,7 @@ def accepted_call_table(body: dict[str, Any]) -> Table:
 def published_events_table(body: dict[str, Any] | list[dict[str, Any]]) -> Table:
     columns: Columns = {
         "ID": "id",
-        "STATUS": lambda row: Cell(row["status"], "red" if row["status"] == "refused" else ""),
+        "STATUS": lambda row: Cell(row["status"], "red" if row["status"] == "rejected" else ""),
         "TOPIC": topic_cell,
         "NOTE": lambda row: "no subscribers" if row.get("subscribers") == 0 else row.get("detail", ""),
     }

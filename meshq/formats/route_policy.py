@@ -231,7 +231,7 @@ class Deprecation(StrictModel):
 
 
 class Retry(StrictModel):
-    """The retry policy for jobs."""
+    """The retry policy for jobs and events."""
 
     attempts: AttemptCount = core.RetryPolicy().attempts
     """The total number of attempts."""

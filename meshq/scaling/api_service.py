@@ -21,11 +21,11 @@ from meshq.interfaces import Clock
 from meshq.kube.certificates import PemPair
 from meshq.kube.serving_certificate import SelfManagedCertificate, ServingCertificate
 from meshq.kube.watch import ObjectCache
-from meshq.scaling.manifests import API_SERVICE
 from meshq.web import apis
 
 logger = logging.getLogger(__name__)
 
+API_SERVICE = "v1beta1.external.metrics.k8s.io"
 _API_SERVICES_PATH = "/apis/apiregistration.k8s.io/v1/apiservices"
 _RBAC_API = "rbac.authorization.k8s.io/v1"
 _AUTHENTICATION_PATH = "/api/v1/namespaces/kube-system/configmaps/extension-apiserver-authentication"

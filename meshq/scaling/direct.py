@@ -38,7 +38,7 @@ from meshq.scaling.signals import SignalSource, resolve_topic
 
 logger = logging.getLogger(__name__)
 TARGET_FORMAT = "<namespace>/<deployment>=<service>@<major>"
-_TARGET_PATTERN = re.compile(r"([^/=\s]+)/([^/=\s]+)=([^/=:@\s]+)@([^/=:\s]+)(:.*)?", re.ASCII)
+_TARGET_PATTERN = re.compile(r"([^/=\s]+)/([^/=\s]+)=([^/=:@\s]+)@([^/=:\s]+)", re.ASCII)
 _NAME_PATTERN = re.compile(r"[a-z0-9]([a-z0-9.-]*[a-z0-9])?", re.ASCII)
 
 
@@ -67,7 +67,7 @@ def parse_target(text: str) -> ScaleTarget:
     match = _TARGET_PATTERN.fullmatch(text.strip())
     if match is None:
         raise ValueError(f"{text[:120]!r} is not a valid scaling target: expected {TARGET_FORMAT}")
-    namespace, deployment, service, major, bounds_suffix = match.groups()
+    namespace, deployment, service, major = match.groups()
     for name in (namespace, deployment):
         if len(name) > 253 or _NAME_PATTERN.fullmatch(name) is None:
             raise ValueError(f"{name[:80]!r} is not a valid namespace or Deployment name")
@@ -75,11 +75,6 @@ def parse_target(text: str) -> ScaleTarget:
         topic = topic_name(validate_service_name(service), parse_major(major))
     except InvalidNameError as error:
         raise ValueError(f"{text[:120]!r}: {error}") from error
-    if bounds_suffix:
-        raise ValueError(
-            f"{text[:120]!r}: remove {bounds_suffix[:20]!r}, and set scale.min and scale.max in the service's route policy "
-            "(`meshq route set SERVICE --file FILE`)"
-        )
     return ScaleTarget(namespace, deployment, topic)
 
 

@@ -12,7 +12,6 @@ from meshq.core.scaling.model import DEFAULT_MAX_REPLICAS
 from meshq.scaling import GRPC_PORT
 
 METRIC = "meshq-desired-replicas"
-API_SERVICE = "v1beta1.external.metrics.k8s.io"
 COMMENT_WIDTH = 110
 
 # The Kubernetes versions in which an HPA feature became available behind a feature gate, or enabled by default.
@@ -60,7 +59,6 @@ class ManifestOptions:
     address: str | None
     kubernetes: tuple[int, int]
     scale_to_zero: bool
-    with_apiservice: bool
 
     @property
     def name(self) -> str:
@@ -129,11 +127,7 @@ def render(options: ManifestOptions, kind: str) -> str:
         return _render_scaled_object(options)
     if kind == "direct":
         return _render_direct_scaling_rbac(options)
-    return (
-        f"{_render_hpa(options)}---\n{_render_api_service(options.server)}"
-        if options.with_apiservice
-        else _render_hpa(options)
-    )
+    return _render_hpa(options)
 
 
 def _validate(options: ManifestOptions, kind: str) -> None:
@@ -147,14 +141,10 @@ def _validate(options: ManifestOptions, kind: str) -> None:
         raise ManifestOptionError(
             "--address", f"{options.scaler_address[:80]!r} is not a host and port such as meshq-signals.meshq:3591"
         )
-    for option, is_set in (
-        ("--with-apiservice", options.with_apiservice),
-        ("--scale-to-zero", options.scale_to_zero),
-    ):
-        if is_set and kind != "hpa":
-            raise ManifestOptionError(option, f"has no effect with --for {kind}; it applies only to --for hpa")
-    if options.address and kind == "hpa" and not options.with_apiservice:
-        raise ManifestOptionError("--address", "has no effect on an HPA without --with-apiservice")
+    if options.scale_to_zero and kind != "hpa":
+        raise ManifestOptionError("--scale-to-zero", f"has no effect with --for {kind}; it applies only to --for hpa")
+    if options.address and kind == "hpa":
+        raise ManifestOptionError("--address", "has no effect with --for hpa")
     if kind == "direct" and (options.min, options.max) != (None, None):
         raise ManifestOptionError(
             "--max" if options.min is None else "--min", f"has no effect with --for direct. {_policy_hint(options)}"
@@ -173,7 +163,9 @@ def _policy_hint(options: ManifestOptions) -> str:
 
 def _render_direct_scaling_rbac(options: ManifestOptions) -> str:
     if options.major is None:
-        raise ManifestOptionError("--version", f"specify the major version that {options.deployment} runs: --version 2")
+        raise ManifestOptionError(
+            "SERVICE", f"specify the major version that {options.deployment} runs, as in {options.service}@2"
+        )
     header = _format_header(
         f"Permissions for `meshq signals` to scale {options.workload_description} directly.",
         "A service whose MeshService has a `scale` block is scaled directly without these manifests.",
@@ -218,8 +210,8 @@ def _render_scaled_object(options: ManifestOptions) -> str:
         "unreachable (keda#8056, keda#5525) and does not scale from zero (keda#7239).",
         'If MESHQ_SIGNALS_CERT is set, add `enableTLS: "true"` to the trigger\'s metadata, and the CA certificate as '
         "`caCert` to a TriggerAuthentication.",
-        "Without --version, the trigger follows the current major version, and both versions during a rollout. Specify "
-        "it if each version has its own Deployment."
+        "The trigger follows the current major version, and both versions during a rollout. If each version has its "
+        f"own Deployment, specify it, as in {options.service}@2."
         if options.major is None
         else "",
     )
@@ -259,11 +251,11 @@ def _render_hpa(options: ManifestOptions) -> str:
         f"An HPA scales {options.workload_description} to the replica count that meshq computes.",
         _policy_hint(options),
         "It queries the External Metrics API, which has one server per cluster. If KEDA is installed, KEDA is that "
-        "server: use --for keda. If there is none, --with-apiservice registers `meshq signals`.",
+        "server: use --for keda. If there is none, the chart value signals.apiService registers `meshq signals`.",
         "While its statistics are stale, meshq returns 503 and the HPA keeps the replica count.",
         f"To read the metric: kubectl get --raw '{path}'",
         _OMIT_REPLICAS_NOTE,
-        "Without --version, the HPA adds up all major versions. Specify it if each version has its own Deployment."
+        f"The HPA adds up all major versions. If each has its own Deployment, specify it, as in {options.service}@2."
         if options.major is None
         else "",
     )
@@ -344,30 +336,6 @@ scaleDown:
   - type: Percent
     value: 100
     periodSeconds: 15
-"""
-
-
-def _render_api_service(server: ObjectRef) -> str:
-    header = _format_header(
-        "Apply once per cluster: registers `meshq signals` as the server of the External Metrics API.",
-        "If the cluster runs KEDA or another metrics adapter, do not apply this: it would replace their APIService.",
-        "`meshq signals` adds its `caBundle`, and an owner reference so that uninstalling meshq deletes this object.",
-    )
-    return f"""\
-{header}\
-apiVersion: apiregistration.k8s.io/v1
-kind: APIService
-metadata:
-  name: {API_SERVICE}
-spec:
-  group: external.metrics.k8s.io
-  version: v1beta1
-  groupPriorityMinimum: 100
-  versionPriority: 100
-  service:
-    name: {_format_scalar(server.name)}
-    namespace: {_format_scalar(server.namespace)}
-    port: 443
 """
 
 

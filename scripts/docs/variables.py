@@ -24,9 +24,6 @@ NON_SIDECAR_VARIABLES = {
         "The control API that the CLI connects to, the directory of a mesh run by `meshq dev`, or "
         "`kubernetes:[NAMESPACE]`. If unset, the CLI [searches for a mesh](../how-to/connect-the-cli.md).",
     ),
-    "MESHQ_SIGNALS_URL": Variable(
-        "URL", "", "The `meshq signals` server that `meshq scale` queries. If unset, it queries the control API."
-    ),
     "MESHQ_CONTROL_SECRET": Variable(
         "list",
         "",

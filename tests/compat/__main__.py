@@ -6,7 +6,6 @@ docs/reference/compatibility.md.
 """
 
 import argparse
-import os
 import sys
 from collections.abc import Mapping, Sequence
 
@@ -21,7 +20,7 @@ REPORT_FILE = ROOT / "docs" / "reference" / "compatibility.md"
 INTRO_TEXT = f"""\
 # Compatibility
 
-This page lists the HTTP clients and servers that have been tested with meshq, and the latency that the mesh added.
+This page lists the HTTP clients and servers that have been tested with meshq.
 
 ## Method
 
@@ -36,25 +35,9 @@ Each client called an app on each server in three ways: directly, through an int
 
 The test compares the status, headers and body with those of the direct call. It ignores three expected differences:
 the mesh adds `Meshq-*` headers, sets its own connection and framing headers, and uses the standard reason phrases.
+It also checks that the mesh does not delay any pair's small calls, as a wait for a delayed TCP acknowledgement would.
 
 ## Results
-"""
-EMBEDDED_TEXT = """
-## Added latency
-
-The tables show the latency that the mesh added to a small call, in milliseconds (median of {rounds} calls, {cores} CPU cores).
-Rows are servers and columns are clients.
-
-A value near -40 means that the direct call was slower. Those servers write the headers and the body separately, so a
-direct client waits 40 ms for a delayed TCP acknowledgement.
-
-### On the embedded broker
-"""
-RABBITMQ_TEXT = """
-### On RabbitMQ
-
-A three-node cluster ran on the same machine. The values exclude the broker's own round trip, which took {baseline:.1f} ms with a
-plain pika client.
 """
 FOOTER_TEXT = """
 To regenerate this page, run `make compat ARGS="--write --rabbitmq"` on an idle machine.
@@ -72,7 +55,7 @@ def main() -> int:
     clients, servers = _select_programs(CLIENTS, arguments.clients), _select_programs(SERVERS, arguments.servers)
     brokers = list(BROKERS) if arguments.rabbitmq else ["embedded"]
     cells = {broker: measure(clients, servers, arguments.rounds, broker) for broker in brokers}
-    page = _render_page(cells, arguments.rounds)
+    page = _render_page(cells, clients, servers)
     print(page)
     if arguments.write:
         REPORT_FILE.write_text(page)
@@ -110,7 +93,7 @@ def _select_programs(programs: Mapping[str, Program], name_filter: str) -> list[
     return [name for name in list_available(programs) if any(part in name for part in name_filter.split(","))]
 
 
-def _render_page(cells: Mapping[str, Sequence[PairResult]], rounds: int) -> str:
+def _render_page(cells: Mapping[str, Sequence[PairResult]], clients: Sequence[str], servers: Sequence[str]) -> str:
     differences = [
         f"- {cell.client} with {cell.server}: {difference}"
         for broker_cells in cells.values()
@@ -122,32 +105,12 @@ def _render_page(cells: Mapping[str, Sequence[PairResult]], rounds: int) -> str:
         if differences
         else ["No pair showed a difference between direct calls and calls through the mesh."]
     )
-    page = [
-        INTRO_TEXT,
-        *verdict,
-        EMBEDDED_TEXT.format(rounds=rounds, cores=os.cpu_count()),
-        *_render_table(cells["embedded"]),
+    tested = [
+        f"- **Clients:** {', '.join(f'{name} {get_version(CLIENTS[name])}' for name in clients)}",
+        f"- **Servers:** {', '.join(f'{name} {get_version(SERVERS[name])}' for name in servers)}",
+        f"- **Brokers:** {', '.join(cells)}",
     ]
-    if rabbitmq_cells := cells.get("rabbitmq"):
-        page += [
-            RABBITMQ_TEXT.format(baseline=sum(cell.baseline_ms for cell in rabbitmq_cells) / len(rabbitmq_cells)),
-            *_render_table(rabbitmq_cells),
-        ]
-    return "\n".join([*page, FOOTER_TEXT])
-
-
-def _render_table(cells: Sequence[PairResult]) -> list[str]:
-    clients = list(dict.fromkeys(cell.client for cell in cells))
-    servers = {cell.server: [other for other in cells if other.server == cell.server] for cell in cells}
-    rows = [
-        ["Server", *(f"{name} {get_version(CLIENTS[name])}" for name in clients)],
-        ["---", *["---:"] * len(clients)],
-    ]
-    rows += [
-        [f"{name} {get_version(SERVERS[name])}", *(f"{cell.added_ms - cell.baseline_ms:+.1f}" for cell in server_cells)]
-        for name, server_cells in servers.items()
-    ]
-    return [f"| {' | '.join(row)} |" for row in rows]
+    return "\n".join([INTRO_TEXT, *tested, "", *verdict, FOOTER_TEXT])
 
 
 if __name__ == "__main__":

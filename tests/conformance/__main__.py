@@ -59,7 +59,7 @@ UNSUPPORTED = {
     "GatewayFrontendClientCertificateValidationInsecureFallback": FILE_ONLY_REASON,
     "GatewayInfrastructure": "A Gateway's Service is created in the namespace of the gateway's pods.",
     "GatewayStaticAddresses": "The load balancer chooses the address.",
-    "HTTPRouteBackendProtocolH2C": "The mesh reaches apps over HTTP/1.1.",
+    "HTTPRouteBackendProtocolH2C": "The gateway's requests reach apps over HTTP/1.1.",
     "HTTPRouteBackendProtocolWebSocket": "WebSockets are tunnelled, but this feature's test has not been run.",
     "HTTPRouteDestinationPortMatching": "This feature applies to service meshes that implement the API, not to gateways.",
     "HTTPRouteRetry": RETRIES_REASON,

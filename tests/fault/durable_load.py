@@ -98,7 +98,7 @@ class History:
                 continue
             self.longest_gaps[name] = max(self.longest_gaps[name], SuccessGap(time.monotonic() - last, last))
             self.responses[f"{response.status} {response.code}".strip()] += 1
-            if response.status in (200, 202) and b'"refused"' not in response.body:
+            if response.status in (200, 202) and b'"rejected"' not in response.body:
                 self.successes[name] += 1
                 last = time.monotonic()
             if response.status == 202:

@@ -223,7 +223,7 @@ def _print_publish_response(response: HttpResponse, output: OutputFormat | None)
         event_topic = body.get("topic")
         document = body if outcomes is None else [{"topic": event_topic, **outcome} for outcome in outcomes]
         write_output(document, tables.published_events_table, output)
-    rejected_count = sum(outcome["status"] == "refused" for outcome in outcomes or ())
+    rejected_count = sum(outcome["status"] == "rejected" for outcome in outcomes or ())
     if rejected_count:
         exit_with_error(EXIT_FAILURE, f"{rejected_count} of {len(outcomes or ())} events were rejected")
     if get_header(response.headers, b"meshq-subscribers") == b"0":

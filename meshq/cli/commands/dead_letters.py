@@ -180,7 +180,9 @@ def show(
     reason: ReasonOption = None,
     since: SinceOption = None,
     limit: LimitOption = 10,
-    full_body: Annotated[bool, typer.Option("--all", help="Show the whole body instead of truncating it.")] = False,
+    full_body: Annotated[
+        bool, typer.Option("--full-body", help="Show the whole body instead of truncating it.")
+    ] = False,
     output: FormatOption = OutputFormat.TABLE,
     namespace: NamespaceOption = None,
     all_namespaces: AllNamespacesOption = False,
@@ -515,7 +517,7 @@ def format_dead_letter(body: dict[str, Any], now: datetime | None = None) -> str
     if body["body"]:
         lines += ["", sanitize_text(body["body"]).rstrip("\n")]
     if body["bodyTruncated"]:
-        lines += ["", f"(truncated; use --all to show all {_format_size(body['size'])})"]
+        lines += ["", f"(truncated; use --full-body to show all {_format_size(body['size'])})"]
     return "\n".join(lines)
 
 

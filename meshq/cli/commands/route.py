@@ -112,9 +112,7 @@ FileOption = Annotated[
 ]
 StickyHeaderOption = Annotated[
     str | None,
-    typer.Option(
-        metavar="HEADER", help="Route calls with the same value of this header, such as X-User, to one version."
-    ),
+    typer.Option(metavar="header:NAME", help="Route calls with the same value of this header to one version."),
 ]
 AffinityOption = Annotated[
     str | None,
@@ -375,7 +373,6 @@ def _parse_deprecations(options: list[str], existing_deprecations: Any) -> dict[
 
 
 _OPTION_PARSERS: dict[str, Callable[[Any, Any], Any]] = {
-    "sticky": lambda text, _: text if ":" in text else f"header:{text}",
     "mirror": _parse_mirror,
     "deprecated": _parse_deprecations,
 }

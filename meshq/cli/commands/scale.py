@@ -13,9 +13,8 @@ import typer
 from meshq.cli.client import ApiError, MeshClient
 from meshq.cli.connect import (
     SCALE_TIMEOUT_SECONDS,
-    SignalsUrlOption,
     build_request,
-    open_signals_client,
+    open_client,
     request_json,
 )
 from meshq.cli.options import AllNamespacesOption, NamespaceOption
@@ -53,7 +52,7 @@ from meshq.cli.targets import (
     select_target,
     suggest_service,
 )
-from meshq.core.names import InvalidNameError, format_topic, parse_major
+from meshq.core.names import format_topic
 from meshq.core.scaling.model import DEFAULT_MAX_REPLICAS
 
 if TYPE_CHECKING:
@@ -73,7 +72,6 @@ def status(
     watch: WatchOption = False,
     namespace: NamespaceOption = None,
     all_namespaces: AllNamespacesOption = False,
-    signals: SignalsUrlOption = None,
     control: ControlOption = None,
 ) -> None:
     """Show the desired replica count of every version.
@@ -81,7 +79,7 @@ def status(
     The note gives the reason for each decision. Values that start with ~ are estimates.
     """
     target = select_target(service, namespace, all_namespaces)
-    with open_signals_client(signals, control) as client:
+    with open_client(control) as client:
         target = target and find_namespace(target, _fetch_majors(client))
         bodies = poll(client, lambda: _fetch_decisions(client), POLL_INTERVAL_SECONDS)
         show_matching(bodies, target, partial(_describe_unknown, client), status_table, output, watch)
@@ -92,7 +90,7 @@ def _fetch_decisions(client: MeshClient, path: str = "/v1/scale") -> Any:
 
 
 def _fetch_majors(client: MeshClient) -> dict[str, set[int]]:
-    """Like `fetch_majors`, but from the scaling decisions, because `meshq signals` does not list services."""
+    """Like `fetch_majors`, but from the scaling decisions, so that `--control` can also name `meshq signals`."""
     majors_by_service: dict[str, set[int]] = {}
     for row in _fetch_decisions(client):
         majors_by_service.setdefault(get_service_id(row), set()).update(get_majors(row))
@@ -123,14 +121,13 @@ def explain(
     output: FormatOption = OutputFormat.TABLE,
     watch: WatchOption = False,
     namespace: NamespaceOption = None,
-    signals: SignalsUrlOption = None,
     control: ControlOption = None,
 ) -> None:
     """Explain the desired replica count of a service.
 
     Shows each input and intermediate term of the decision, and the rule that limited the result, if any.
     """
-    with open_signals_client(signals, control) as client:
+    with open_client(control) as client:
         target = find_namespace(service.within(namespace), _fetch_majors(client))
         show(
             poll(client, lambda: _fetch_explanations(client, target), POLL_INTERVAL_SECONDS),
@@ -308,10 +305,6 @@ AutoscalerOption = Annotated[
         help="keda: a ScaledObject; hpa: a HorizontalPodAutoscaler; direct: RBAC for meshq to scale the Deployment.",
     ),
 ]
-VersionOption = Annotated[
-    str | None,
-    typer.Option(metavar="MAJOR", help="Major version that the Deployment runs, if the service has several."),
-]
 ManifestNamespaceOption = Annotated[
     str | None,
     typer.Option(
@@ -347,19 +340,11 @@ KubernetesVersionOption = Annotated[str, typer.Option(metavar="VERSION", help="K
 ScaleToZeroOption = Annotated[
     bool, typer.Option("--scale-to-zero", help="Let the HPA scale to zero. Requires the HPAScaleToZero feature gate.")
 ]
-WithApiserviceOption = Annotated[
-    bool,
-    typer.Option(
-        "--with-apiservice",
-        help="Also print the APIService that registers `meshq signals` for external metrics. Only for an HPA.",
-    ),
-]
 
 
 def manifest(
     service: TargetArgument,
     autoscaler: AutoscalerOption,
-    version: VersionOption = None,
     namespace: ManifestNamespaceOption = None,
     deployment: DeploymentOption = None,
     min_replicas: MinReplicasOption = None,
@@ -367,7 +352,6 @@ def manifest(
     address: SignalsAddressOption = None,
     kubernetes: KubernetesVersionOption = "1.35",
     scale_to_zero: ScaleToZeroOption = False,
-    with_apiservice: WithApiserviceOption = False,
 ) -> None:
     """Print the Kubernetes manifests that autoscale a service.
 
@@ -377,12 +361,10 @@ def manifest(
     """
     from meshq.scaling.manifests import ManifestOptionError, ManifestOptions, parse_kubernetes_version, render
 
-    if service.major is not None and version not in (None, str(service.major)):
-        raise typer.BadParameter(f"{service} already specifies a different major version", param_hint="--version")
     try:
         options = ManifestOptions(
             service=service.service,
-            major=service.major if version is None else parse_major(version),
+            major=service.major,
             namespace=service.within(namespace).namespace,
             deployment=deployment or service.service,
             min=min_replicas,
@@ -390,11 +372,8 @@ def manifest(
             address=address,
             kubernetes=parse_kubernetes_version(kubernetes),
             scale_to_zero=scale_to_zero,
-            with_apiservice=with_apiservice,
         )
         text = render(options, autoscaler.value)
-    except InvalidNameError as error:
-        raise typer.BadParameter(str(error)) from error
     except ManifestOptionError as error:
         raise typer.BadParameter(str(error), param_hint=error.option) from error
     typer.echo(text, nl=False)

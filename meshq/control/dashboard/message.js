@@ -167,7 +167,7 @@ function drawDeadLetter(deadLetter, runAction) {
         "p.muted",
         null,
         "The body is truncated. ",
-        h("code", null, `meshq dead show --all ${formatTopic(deadLetter.topic ?? "lost")} ${deadLetter.id}`),
+        h("code", null, `meshq dead show --full-body ${formatTopic(deadLetter.topic ?? "lost")} ${deadLetter.id}`),
         " shows all of it.",
       ),
     deadLetter.headers?.length > 0 &&

@@ -265,7 +265,7 @@ async def _build_batch_response(
         row: dict[str, object] = {"id": event_id, "status": "accepted"}
         if isinstance(outcome, Problem):
             problems.append(outcome)
-            row.update(status="refused", code=outcome.code.value, detail=outcome.detail)
+            row.update(status="rejected", code=outcome.code.value, detail=outcome.detail)
         elif outcome is Acceptance.UNROUTABLE:
             row["subscribers"] = 0
         rows.append(row)

@@ -200,7 +200,7 @@ async def test_stats_report_single_active_consumer(backend: QueueStatsBackend) -
 @pytest.mark.rabbitmq
 @pytest.mark.long
 async def test_queue_stats_list_all_queues_for_1000_topics(own_cluster: Cluster) -> None:
-    """Each topic has three queues, and both sources are queried. `make bench SUITE=signals` measures the duration."""
+    """Each topic has three queues, and both sources are queried."""
     vhost = own_cluster.new_vhost()
     url = own_cluster.url(vhost)
     names = {f"meshq.s{n}.v1.{kind}" for n in range(1000) for kind in ("call", "work", "dead")}

@@ -148,7 +148,7 @@ def test_service_credentials_grant_only_the_permissions_in_the_policy(policy_fil
 
 @pytest.mark.long  # tests/unit/test_composition.py covers rotation without load
 def test_password_rotation_under_load_loses_no_call(policy_file: PolicyFile, tmp_path: Path) -> None:
-    """Follows docs/how-to/restrict-access.md, "Rotate passwords": first update each Secret, then the servers."""
+    """Follows docs/how-to/manage-credentials.md, "Rotate passwords": first update each Secret, then the servers."""
     policy_file.write(shop={"calls": ["orders"]}, orders={})
     assert policy_file.run("apply").code == 0
     put_policies(

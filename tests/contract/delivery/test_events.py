@@ -274,8 +274,8 @@ async def test_batch_response_reports_the_outcome_of_each_event(harness: Harness
     assert response.status == 202
     assert [(event["status"], event.get("code"), event.get("subscribers")) for event in response.json()["events"]] == [
         ("accepted", None, 0),
-        ("refused", "bad-request", None),
-        ("refused", "bad-request", None),
+        ("rejected", "bad-request", None),
+        ("rejected", "bad-request", None),
         ("accepted", None, 0),
     ]
     assert "'now'" in response.json()["events"][1]["detail"]

@@ -20,8 +20,8 @@ from typer.testing import CliRunner
 
 from meshq.adapters.kubernetes import KubernetesClient, ServiceAccount
 from meshq.cli.main import app
+from meshq.scaling.api_service import API_SERVICE
 from meshq.scaling.app import SignalsPorts
-from meshq.scaling.manifests import API_SERVICE
 from tests.support import ROOT
 from tests.support.processes.cli import CliDriver
 from tests.support.processes.pods import ProcessMesh, SidecarProcess, running_process_mesh
@@ -105,6 +105,14 @@ def workload(name: str, replicas: int, kind: str = "Deployment", namespace: str 
     template = {"metadata": {"labels": labels}, "spec": {"containers": [{"name": "app", "image": "app"}]}}
     spec = {"replicas": replicas, "selector": {"matchLabels": labels}, "template": template}
     return {"apiVersion": KINDS[kind], "kind": kind, "metadata": {"name": name, "namespace": namespace}, "spec": spec}
+
+
+def api_service(**service: object) -> dict[str, Any]:
+    """Return the chart's APIService, with these changes to the Service that it points to."""
+    resources = yaml.safe_load_all(meshq("install --set imageRepository=example.com,signals.apiService=true"))
+    found: dict[str, Any] = next(resource for resource in resources if resource and resource["kind"] == "APIService")
+    found["spec"]["service"] |= service
+    return found
 
 
 def install_signals(kube: KubernetesCluster) -> dict[str, str]:
@@ -246,8 +254,7 @@ def test_keda_scales_with_the_printed_scaled_object(shop: Installation) -> None:
     shop.kube.apply(workload("ocr", 1))
     with ExitStack() as stack:
         stack.callback(start_keda_operator(shop).kill)
-        kedas = meshq("scale manifest ocr --for hpa --with-apiservice --address keda.keda:1").split("---")[-1]
-        shop.run("apply -f -", kedas)
+        shop.kube.apply(api_service(name="keda", namespace="keda"))
         stack.callback(shop.run, f"delete apiservice {API_SERVICE}")
         command = f"scale manifest ocr@1 --for keda --address {LOOPBACK}:{shop.ports.grpc}"
         shop.run("apply --validate=strict -f -", meshq(command))
@@ -290,8 +297,8 @@ def test_printed_hpa_scales_and_its_api_service_is_deleted_with_meshq(shop: Inst
     shop.register("stock", {"min": 5}, "other")
     shop.kube.apply(workload("stock", 1))
     try:
-        manifests = meshq("scale manifest stock@1 --for hpa --with-apiservice")
-        shop.run("apply --validate=strict -f -", manifests.replace("port: 443", f"port: {shop.ports.https}"))
+        shop.kube.apply(api_service(port=shop.ports.https))
+        shop.run("apply --validate=strict -f -", meshq("scale manifest stock@1 --for hpa"))
         shop.run(f"wait apiservice/{API_SERVICE} --for=condition=Available --timeout={TIMEOUT}s")
         shop.wait("deployment/stock", ".spec.replicas", 3)
         assert "ExternalMetricValueList" in shop.run("api-resources --api-group=external.metrics.k8s.io")

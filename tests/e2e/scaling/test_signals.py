@@ -245,7 +245,7 @@ def test_scale_status_is_identical_via_signals_server_control_api_and_direct_acc
     control.start()
     try:
         wait_for(lambda: is_listening(port), WAIT_TIMEOUT_SECONDS, "the control API")
-        option_sets = [["--signals", replicas.via_management_api.url], ["--control", f"http://{LOOPBACK}:{port}"], []]
+        option_sets = [["--control", replicas.via_management_api.url], ["--control", f"http://{LOOPBACK}:{port}"], []]
         statuses = [replicas.cli.json("scale", "status", *options) for options in option_sets]
         explained = [replicas.cli.json("scale", "explain", "parked@1", *options) for options in option_sets[:2]]
     finally:
@@ -270,9 +270,9 @@ def test_scale_command_fails_for_an_unknown_service_or_version_or_an_unreachable
 ) -> None:
     nowhere = f"http://{LOOPBACK}:{free_port()}"
     commands = [
-        ("explain", "nobody", "--signals", replicas.via_management_api.url),
-        ("explain", "parked@9", "--signals", replicas.via_management_api.url),
-        ("status", "--signals", nowhere),
+        ("explain", "nobody", "--control", replicas.via_management_api.url),
+        ("explain", "parked@9", "--control", replicas.via_management_api.url),
+        ("status", "--control", nowhere),
     ]
     results = [replicas.cli.run("scale", *arguments) for arguments in commands]
     assert [result.stdout for result in results] == [""] * 3
@@ -282,7 +282,7 @@ def test_scale_command_fails_for_an_unknown_service_or_version_or_an_unreachable
         1,
         "meshq: parked has no v9; it has v1\n",
     )
-    assert (unreachable.returncode, f"meshq signals at {nowhere} cannot be reached" in unreachable.stderr) == (69, True)
+    assert (unreachable.returncode, f"{nowhere} cannot be reached" in unreachable.stderr) == (69, True)
 
 
 # --- shutdown and startup errors ---

@@ -448,4 +448,4 @@ async def test_publish_exits_with_1_if_event_is_rejected(harness: Harness) -> No
         "publish", "x.y", "-d", "[{}, 5]", "-H", "Content-Type: application/cloudevents-batch+json"
     )
     assert (batch.code, batch.err.strip()) == (1, "meshq: 1 of 2 events were rejected")
-    assert [event["status"] for event in batch.json()["events"]] == ["accepted", "refused"]
+    assert [event["status"] for event in batch.json()["events"]] == ["accepted", "rejected"]

@@ -131,7 +131,7 @@ async def test_route_set_merges_options_and_prints_the_changes(harness: Harness)
         "timeout: not set -> 10s",
     ]
     result = await harness.cli(
-        "route", "set", "orders", "--weight", "2=100", "--sticky", "X-User", "--unset", "timeout"
+        "route", "set", "orders", "--weight", "2=100", "--sticky", "header:X-User", "--unset", "timeout"
     )
     assert result.out.splitlines() == [
         "weights: {1: 90, 2: 10} -> {2: 100}",

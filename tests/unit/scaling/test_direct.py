@@ -837,7 +837,6 @@ def test_comma_separated_targets_are_parsed() -> None:
         ("shop/orders=orders", "<service>@<major>"),
         ("shop/Orders=orders@2", "is not a valid namespace or Deployment name"),
         ("shop/orders=lost@2", "reserved word"),
-        ("shop/orders=orders@2:1-5", "set scale.min and scale.max in the service's route policy"),
     ],
 )
 def test_invalid_target_is_rejected(text: str, message: str) -> None:

@@ -23,7 +23,6 @@ from meshq.scaling.keda import Trigger, parse_trigger
 
 MODELS = {
     "HorizontalPodAutoscaler": client.V2HorizontalPodAutoscaler,
-    "APIService": client.V1APIService,
     "Role": client.V1Role,
     "RoleBinding": client.V1RoleBinding,
 }
@@ -90,9 +89,7 @@ def comments(text: str) -> str:
 
 
 def test_scaled_object_uses_only_documented_keda_fields() -> None:
-    found = find_document(
-        "ScaledObject", manifest_text("orders", "--for", "keda", "--version", "2", "--namespace", "shop")
-    )
+    found = find_document("ScaledObject", manifest_text("orders@2", "--for", "keda", "--namespace", "shop"))
     assert (found["apiVersion"], found["metadata"]) == (
         "keda.sh/v1alpha1",
         {"name": "meshq-orders-v2", "namespace": "shop"},
@@ -124,7 +121,7 @@ def test_keda_manifest_comments_list_known_pitfalls() -> None:
         "`fallback`",
         "Omit `replicas`",
         "enableTLS",
-        "Without --version",
+        "follows the current major version",
         "meshq route set orders",
     ):
         assert trap in comment_text
@@ -164,9 +161,7 @@ def test_hpa_stabilization_is_disabled(kind: str) -> None:
 
 
 def test_hpa_targets_desired_replicas_metric() -> None:
-    found = find_document(
-        "HorizontalPodAutoscaler", manifest_text("orders", "--for", "hpa", "--version", "2", "--deployment", "o2")
-    )
+    found = find_document("HorizontalPodAutoscaler", manifest_text("orders@2", "--for", "hpa", "--deployment", "o2"))
     assert found["spec"]["scaleTargetRef"] == {"apiVersion": "apps/v1", "kind": "Deployment", "name": "o2"}
     (metric,) = found["spec"]["metrics"]
     assert metric["external"]["metric"]["name"] == "meshq-desired-replicas"
@@ -196,14 +191,6 @@ def test_hpa_with_zero_min_replicas_is_rejected_without_the_feature_gate() -> No
     assert "needs the feature gate HPAScaleToZero" in usage_error("orders", "--for", "hpa", "--min", "0")
 
 
-def test_api_service_points_to_signals_service() -> None:
-    text = manifest_text("orders", "--for", "hpa", "--with-apiservice", "--address", "sig.mesh.svc:3591")
-    found = find_document("APIService", text)["spec"]
-    assert (found["group"], found["version"]) == ("external.metrics.k8s.io", "v1beta1")
-    assert found["service"] == {"name": "sig", "namespace": "mesh", "port": 443}
-    assert "insecureSkipTLSVerify" not in found
-
-
 # --- direct mode ---
 
 
@@ -231,10 +218,7 @@ def test_direct_scaling_manifest_grants_required_rbac_and_shows_the_setting_to_u
 # --- constants that are duplicated because the manifests must not import the servers ---
 
 
-def test_api_service_name_and_version_match_server_constants() -> None:
-    found = find_document("APIService", manifest_text("orders", "--for", "hpa", "--with-apiservice"))
-    assert found["metadata"]["name"] == ".".join(reversed(GROUP_VERSION.split("/")))
-    assert f"{found['spec']['group']}/{found['spec']['version']}" == GROUP_VERSION
+def test_hpa_comment_names_the_api_version_of_the_server() -> None:
     assert f"/apis/{GROUP_VERSION}/namespaces/" in comments(manifest_text("orders", "--for", "hpa"))
 
 
@@ -255,23 +239,16 @@ def test_names_resembling_yaml_numbers_or_booleans_are_quoted(kind: str) -> None
     assert '"on"' in json.dumps(found)
 
 
-@pytest.mark.parametrize("kind", ["keda", "hpa", "direct"])
-def test_service_at_version_syntax_and_version_option_give_the_same_manifest(kind: str) -> None:
-    assert manifest_text("orders@1", "--for", kind) == manifest_text("orders", "--version", "1", "--for", kind)
-
-
 @pytest.mark.parametrize(
     ("arguments", "message"),
     [
         (("Orders", "--for", "keda"), "is not a service name"),
-        (("orders@2", "--version", "3", "--for", "keda"), "already specifies a different major version"),
-        (("orders", "--version", "two", "--for", "keda"), "is not a major version"),
         (("orders", "--for", "keda", "--min", "9", "--max", "3"), "is above --max"),
         (("orders", "--for", "keda", "--namespace", "My_NS"), "is not a Kubernetes name"),
         (("orders", "--for", "keda", "--address", "there"), "is not a host and port"),
         (("orders@1", "--for", "direct", "--address", "signals:3591"), "add the namespace of signals"),
         (("orders", "--for", "keda", "--kubernetes", "new"), "is not a Kubernetes version"),
-        (("orders", "--for", "keda", "--with-apiservice"), "applies only to --for hpa"),
+        (("orders", "--for", "keda", "--scale-to-zero"), "applies only to --for hpa"),
         (("orders@2", "--for", "direct", "--max", "5"), "under `scale` in the service's MeshService"),
         (("orders", "--for", "direct"), "specify the major version that orders runs"),
     ],

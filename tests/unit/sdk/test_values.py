@@ -348,7 +348,7 @@ def test_event_batch_outcomes_are_parsed_from_response() -> None:
         "events": [
             {"id": "1", "status": "accepted"},
             {"id": "2", "status": "accepted", "subscribers": 0},
-            {"id": "3", "status": "refused", "code": "overloaded"},
+            {"id": "3", "status": "rejected", "code": "overloaded"},
         ]
     }
     result = parse_batch_outcomes(HttpResponse(202, [], json.dumps(body).encode()))

@@ -111,7 +111,6 @@ def test_in_memory_test_mesh_rejects_settings_that_would_have_no_effect() -> Non
         ("check --pods 5", "--pods"),
         ("subscriptions orders --dry-run", "--dry-run"),
         ("subscriptions remove orders paid --watch", "--watch"),
-        ("scale status --signals http://a --control http://b", "--control"),
         ("scale manifest orders --for keda --scale-to-zero", "--scale-to-zero"),
         ("scale manifest orders --for hpa --address signals:1", "--address"),
         ("control --port 1 token orders", "--port"),
