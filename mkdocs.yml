@@ -153,6 +153,7 @@ nav:
           - Metrics and alerts: reference/metrics.md
           - Limits and defaults: reference/limits.md
       - Project:
+          - Stable interfaces: reference/stability.md
           - Compatibility: reference/compatibility.md
           - Gateway API conformance: reference/conformance.md
           - Benchmarks: reference/benchmarks.md

@@ -8,22 +8,13 @@ import yaml
 
 from meshq.kube.install import CHART_DIR
 from meshq.kube.sidecar_config import ANNOTATION_PREFIX, OPTION_ANNOTATIONS
-from meshq.settings.loader import SETTING_RULES, variable_name
 from scripts.docs.markdown import format_table
 from scripts.docs.schema_reference import Schema
 
 
 def render_annotation_parts() -> dict[str, str]:
     options = [[f"`{ANNOTATION_PREFIX}{name}`", description] for name, description in OPTION_ANNOTATIONS.items()]
-    settings = [
-        [f"`{ANNOTATION_PREFIX}{name.replace('_', '-')}`", f"`{variable_name(name)}`", rule.type_description]
-        for name, rule in sorted(SETTING_RULES.items())
-        if name not in ("namespace", "labels")  # always the pod's
-    ]
-    return {
-        "options": format_table(["Annotation", "Description"], options),
-        "settings": format_table(["Annotation", "Variable", "Type"], settings),
-    }
+    return {"options": format_table(["Annotation", "Description"], options)}
 
 
 def build_values_schema() -> Schema:

@@ -84,6 +84,7 @@ def _render_alerts() -> Iterator[str]:
 
 def _show_placeholders(template: str) -> str:
     """Replace `{{ $labels.topic }}` with `TOPIC`, and `{{ $value }}` with `VALUE`."""
+    template = re.sub(r"\{\{ with .*?\{\{ end \}\}", "", template)  # optional parts
     return re.sub(r"\{\{ \$(?:labels\.)?(\w+).*?\}\}", lambda match: match[1].upper(), template)
 
 

@@ -69,7 +69,8 @@ controller:
   resources: {requests: {cpu: 20m, memory: 96Mi}, limits: {memory: 512Mi}}
 
 # The permissions of a service whose MeshService has no `access` block. With `allow`, it may call any service that does
-# not restrict its callers, and publish and subscribe to any event. With `deny`, it may only receive calls.
+# not restrict its callers, and publish and subscribe to any event of its namespace. With `deny`, it may only receive
+# calls.
 defaultAccess: allow
 
 # `meshq signals`: the autoscaling service. It computes replica counts for KEDA, an HPA or direct scaling.
