@@ -92,6 +92,8 @@ def test_jobs_example_follows_one_labelled_job_and_cancels_another(tmp_path: Pat
         example.dev.wait_for(r"^client +│ archive.pdf +running page \d+ of 100$")
         example.dev.wait_for(r"^client +│ archive.pdf +cancelled$")
         example.dev.wait_for(r"^documents +│ closed archive.pdf$")
+        (limit,) = http_request(example.dev.control_url, "GET", "/v1/routes/documents").body["limits"]
+        assert (limit["label"], limit["rate"]) == ("tenant", "2/s")  # from mesh.yaml
         jobs = http_request(example.dev.control_url, "GET", "/v1/jobs?label=document=archive.pdf").body["jobs"]
         assert (jobs[0]["path"], jobs[0]["state"]) == ("/convert/archive.pdf", "cancelled")
         url = http_request(example.app_urls["web"], "POST", "/documents/memo.pdf?pages=1&tenant=a", "").body["url"]
