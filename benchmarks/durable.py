@@ -12,6 +12,7 @@ from functools import cache, partial
 from subprocess import run
 
 import pika
+import redis
 
 from benchmarks import mesh
 from benchmarks.measure import Host, Sample, collect_sample, python_command, run_client, wait_until
@@ -42,6 +43,8 @@ CALL_PATH = f"/v1/call/{mesh.SERVICE}@1/work"
 EVENT_PATH = f"/v1/publish/{EVENT}"
 CONCURRENCY = 32
 BATCH_SIZE = 100
+JOB_BACKLOG_DIVISOR = 4
+"""Jobs are slower than events, so their backlog is shorter."""
 BASELINE_MODULE = "benchmarks.baseline_durable"
 
 CALL_LOAD = (CALL_PATH, "--durable", f"--concurrency={CONCURRENCY}")
@@ -92,6 +95,11 @@ def _start_sender(settings: Mapping[str, str]) -> AbstractContextManager[mesh.Si
     return mesh.start_ready_sidecar({**settings, "MESHQ_SERVICE": mesh.CALLER})
 
 
+def _get_redis_url(bench: BenchEnvironment, settings: Mapping[str, str]) -> str:
+    """Return the URL of the mesh's database, without TLS."""
+    return f"{bench.registry.url}/{settings['MESHQ_REGISTRY_URL'].rpartition('/')[2]}"
+
+
 def _http_load_command(sidecar: mesh.SidecarProcess, load: Sequence[str], limit: str) -> Sequence[str]:
     path, *options = load
     return python_command("benchmarks.http_load", path, str(sidecar.port), *options, limit)
@@ -113,14 +121,13 @@ def _publish_over_http(load: Sequence[str], bench: BenchEnvironment, settings: M
 
 
 def _run_peer(peer: str, action: str, bench: BenchEnvironment, settings: Mapping[str, str]) -> Sample:
-    redis_url = f"{bench.registry.url}/{settings['MESHQ_REGISTRY_URL'].rpartition('/')[2]}"
     env = (
         f"PEER={peer}",
         f"BROKER_URL={_create_vhost(bench)}",
-        f"REDIS_URL={redis_url}",
+        f"REDIS_URL={_get_redis_url(bench, settings)}",
         f"PYTHONPATH={PEER_PACKAGES}",
     )
-    amount = bench.seconds if action == "send" else bench.count // 16
+    amount = bench.seconds if action == "send" else bench.count // JOB_BACKLOG_DIVISOR
     sample = run_client(("env", *env, *python_command("benchmarks.job_peers", action, str(amount))), {})
     with _open_channel(_create_vhost(bench)) as channel:
         channel.queue_delete(peer)
@@ -155,20 +162,21 @@ def _drain_with_pika(queue: str, options: Sequence[str], bench: BenchEnvironment
 def _drain_into_http_app(
     queue: str, load: Sequence[str], bench: BenchEnvironment, settings: Mapping[str, str]
 ) -> Sample:
-    """The sender keeps running, and the measurement lasts until it has taken the last result."""
-    port, count = free_port(), bench.count // (4 if queue == WORK_QUEUE else 1)
+    """The sender keeps running, and the measurement lasts until it has stored the last result."""
+    port, count = free_port(), bench.count // (JOB_BACKLOG_DIVISOR if queue == WORK_QUEUE else 1)
     worker_settings = {**settings, **mesh.app_settings(port), "MESHQ_SUBSCRIBE": f"bench:{EVENT}@1=/on/event"}
-    with _start_sender(settings) as sender:
+    with _start_sender(settings) as sender, redis.Redis.from_url(_get_redis_url(bench, settings)) as store:
+
+        def has_all_results() -> bool:
+            return queue != WORK_QUEUE or len(store.keys("*:result:*")) >= count
+
         run(_http_load_command(sender, load, f"--count={count}"), check=True, timeout=300)
         with (
             Host.start_process(python_command("benchmarks.sink", str(port), str(count)), "ready") as app,
             mesh.start_sidecar(worker_settings) as worker,
-            _open_channel(_create_vhost(bench)) as channel,
         ):
             pids = {"sidecars": [sender.pid, worker.pid]}
-            sample = collect_sample(
-                app, pids, partial(wait_until, partial(_is_empty, channel, RESULTS_QUEUE), "results")
-            )
+            sample = collect_sample(app, pids, partial(wait_until, has_all_results, "all results stored"))
     _wait_until_empty(queue, bench)
     return sample
 

@@ -99,7 +99,7 @@ def publish(workloads: Sequence[Workload], samples: Samples, idle: report.IdleSi
     replace_blocks(PAGE, {name: f"\n{content}\n" for name, content in blocks.items()})
     _write_plot(next(workload for workload in workloads if workload.name == PLOTTED_WORKLOAD), samples)
     caption = (
-        f"Default settings with TLS, Python {platform.python_version()}, on {describe_hardware()} shared with three RabbitMQ nodes. "
+        f"Default settings unless stated, with TLS, Python {platform.python_version()}, on {describe_hardware()} shared with three RabbitMQ nodes. "
         f"An idle sidecar has {idle.private_mb:.0f} MB of private memory, or {idle.scraped_private_mb:.0f} MB with metrics "
         "scraping. "
         "See [Benchmarks](docs/reference/benchmarks.md) for the method and the full results."

@@ -129,9 +129,8 @@ def format_overview(samples: Samples) -> str:
         ),
         ("Calls a second, 32 concurrent", *(f"{get('concurrent', case, 'rate'):,.0f}" for case in (MESH, NGINX))),
         ("Failed calls while the app restarts", *(format_failures("restart", case) for case in (MESH, NGINX))),
-        ("Failed calls in a burst", *(format_failures("burst", case) for case in (MESH, NGINX))),
         (
-            "p99 with one slow worker of four",
+            "p99 with one slow worker of four, each with `MESHQ_APP_CONCURRENCY=1`",
             *(f"{get('unequal', case, 'p99_ms'):,.0f} ms" for case in (MESH, "least-conn")),
         ),
     ]
