@@ -27,6 +27,7 @@ jobs:
           ls "dist/meshq-$version-py3-none-any.whl" "dist/meshq-chart-$version.tgz" dist/meshq{,-sidecar}-"$version".image.tar.gz
           awk -v version="$version" '/^## /{ found = ($2 == version && $3 != "(unreleased)"); next } found' CHANGELOG.md > notes.md
           test -s notes.md || { echo "::error::CHANGELOG.md has no dated section for $version"; exit 1; }
+          if grep --quiet "not yet released" README.md; then echo "::error::README.md, which PyPI shows, is not ready"; exit 1; fi
       - uses: actions/upload-artifact@v4
         with:
           name: release
@@ -63,7 +64,12 @@ jobs:
             docker push "$repository/$name:$version"
           done
           helm push "meshq-chart-$version.tgz" "oci://$repository/charts" # uses Docker's credentials
-          printf "\nInstall it in Kubernetes with \`meshq install --set imageRepository=%s\`.\n" "$repository" >> ../notes.md
+          cat >> ../notes.md << END
+
+          The images, for linux/amd64, are \`$repository/meshq:$version\` and \`$repository/meshq-sidecar:$version\`.
+          Install meshq with \`meshq install --set imageRepository=$repository\`, or with the same value and the chart
+          \`oci://$repository/charts/meshq\`.
+          END
           mkdir ../pypi
           cp "meshq-$version-py3-none-any.whl" "meshq-$version.tar.gz" ../pypi
       # PyPI accepts each version only once, so this comes after the steps that can be repeated.
