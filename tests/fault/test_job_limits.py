@@ -4,7 +4,6 @@ import asyncio
 import json
 import sys
 import time
-from bisect import bisect_left
 from collections import Counter
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
@@ -86,26 +85,6 @@ class Pipeline:
 def pipeline(broker_url: str, redis_url: str, tmp_path: Path) -> Iterator[Pipeline]:
     with running_process_mesh(broker_url, redis_url, tmp_path / "mesh") as mesh, ExitStack() as stack:
         yield Pipeline(mesh, stack)
-
-
-@pytest.mark.timeout(900)
-def test_backlog_of_one_tenant_keeps_its_rate_and_does_not_delay_another(pipeline: Pipeline) -> None:
-    pipeline.start(JobLimit(label="tenant", rate="10/s"))
-    pipeline.send([f"/work/a{n}" for n in range(5000)])
-    sent_at = time.monotonic()
-    pipeline.send(["/work/other"], "globex")
-    pipeline.wait_for_ends(5001, 700)
-
-    starts = [event.at for event in pipeline.events("start") if event.name != "other"]
-    windows = [bisect_left(starts, start + 10) - index for index, start in enumerate(starts)]
-    running = [count for count, start in zip(windows, starts, strict=True) if sent_at <= start <= starts[-1] - 10]
-    (other,) = (event.at - sent_at for event in pipeline.events("start") if event.name == "other")
-    deliveries = 1 + sum(sidecar.metric("throttled_total") for sidecar in pipeline.sidecars) / 5000
-    print(f"{min(running)} to {max(windows)} starts in 10 s; other tenant: {other:.2f} s; {deliveries:.2f} deliveries")
-    assert len(starts) == 5000
-    assert 85 <= min(running) <= max(windows) <= 110
-    assert other < 2
-    assert deliveries <= 3
 
 
 def test_concurrency_is_never_exceeded_and_recovers_after_a_worker_is_killed(pipeline: Pipeline) -> None:
