@@ -11,8 +11,6 @@ KeyT = TypeVar("KeyT")
 ItemT = TypeVar("ItemT")
 ResultT = TypeVar("ResultT")
 
-LINGER_SECONDS_PER_ITEM = 0.002
-
 
 class _Batch(Generic[KeyT, ItemT]):
     def __init__(self, destination: KeyT) -> None:
@@ -88,8 +86,9 @@ class BatchedOperation(Generic[KeyT, ItemT, ResultT]):
     While a destination's batches are in flight, its next items collect. Batches therefore grow with the load, without
     a timer that would delay a single item.
 
-    With `max_linger_seconds`, a batch of several items is followed by a pause that grows with its size, so that the next
-    batch is larger. Its callers do not wait for that pause.
+    With `max_linger_seconds`, a batch of several items is followed by a pause, so that the next batch is larger. The pause
+    is the time that batching has saved, so there is none if the operation is instant, as in `TestMesh`. The batch's
+    callers do not wait for it.
     """
 
     def __init__(
@@ -115,13 +114,14 @@ class BatchedOperation(Generic[KeyT, ItemT, ResultT]):
         return result
 
     async def _send_all(self, destination: KeyT) -> None:
+        loop = asyncio.get_running_loop()
         while entries := self._unsent[destination]:
-            self._unsent[destination] = []
+            self._unsent[destination], started_at = [], loop.time()
             batches = split_into_batches(entries, lambda entry: entry[1], self._max_items)
             sends = [self._complete(destination, batch) for batch in batches]
             await (sends[0] if len(sends) == 1 else asyncio.gather(*sends))
             if self._max_linger_seconds and 1 < len(entries) < self._max_items:
-                await asyncio.sleep(min(self._max_linger_seconds, LINGER_SECONDS_PER_ITEM * len(entries)))
+                await asyncio.sleep(min(self._max_linger_seconds, (loop.time() - started_at) * (len(entries) - 1)))
         del self._unsent[destination]
 
     async def _complete(self, destination: KeyT, batch: list[tuple[ItemT, int, asyncio.Future[ResultT]]]) -> None:

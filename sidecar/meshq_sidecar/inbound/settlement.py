@@ -70,6 +70,8 @@ class Settlement:
         self.tasks = BackgroundTasks()
         """Publishes the batches of results, and settles the deliveries that have no task of their own."""
         self._results = BatchedOperation(self._publish_results, MAX_BATCH_REPLIES, self.tasks, RESULT_LINGER_SECONDS)
+        self._ordered_results = BatchedOperation(self._publish_results, MAX_BATCH_REPLIES, self.tasks)
+        """These do not linger, because the next job with the same key waits for the result's confirm."""
 
     # --- results ------------------------------------------------------------------------------------------------------
 
@@ -111,7 +113,8 @@ class Settlement:
         waiting_caller = request.reply_copy_to and message.sender.authorize_reply_to(request.reply_copy_to)
         if waiting_caller and self._publisher.denials.find(exchange, waiting_caller) is None:
             self._broker.send(self._shrink(Publication(exchange, waiting_caller, result, request.id, "reply")))
-        return self._results.submit(message.reply_to, (request.id, result), len(result))
+        batches = self._ordered_results if message.source.ordered else self._results
+        return batches.submit(message.reply_to, (request.id, result), len(result))
 
     async def _publish_results(self, reply_to: str, batch: list[tuple[str, bytes]]) -> PublishOutcome:
         body = b"".join([result for _, result in batch])

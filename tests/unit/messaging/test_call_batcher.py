@@ -7,9 +7,11 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
+from meshq.aio.tasks import BackgroundTasks
 from meshq.core.protocol.message import DeadLetter, ErrorReply, Request, Response
 from meshq.core.protocol.message_codec import decode, encode
 from meshq.core.traffic.limits import MAX_BATCH_BYTES, shrink_to_fit, split_into_batches
+from meshq.messaging.batcher import BatchedOperation
 from tests.support.harness import Harness, Pod
 
 
@@ -101,3 +103,22 @@ def test_truncating_the_dead_letter_of_an_undecodable_message_keeps_the_start_of
     assert isinstance(truncated, DeadLetter)
     assert (truncated.original_size, len(encode(truncated)) <= 25_000) == (35_000, True)
     assert truncated.body.startswith(b"garbage" * 1000)
+
+
+@pytest.mark.usefixtures("harness")  # for its virtual time
+@pytest.mark.parametrize(("max_linger_seconds", "largest_batch"), [(0, range(4, 7)), (0.02, range(24, 27))])
+async def test_lingering_enlarges_the_batches_of_a_steady_load(max_linger_seconds: float, largest_batch: range) -> None:
+    sizes, tasks = list[int](), BackgroundTasks()
+
+    async def publish(_: str, items: list[int]) -> None:
+        sizes.append(len(items))
+        await asyncio.sleep(0.005)
+
+    operation = BatchedOperation(publish, 50, tasks, max_linger_seconds)
+    for number in range(100):
+        operation.submit("results", number)
+        await asyncio.sleep(0.001)
+    await tasks.join()
+
+    assert (sizes[0], sum(sizes)) == (1, 100)
+    assert max(sizes) in largest_batch

@@ -208,3 +208,18 @@ def test_flask_app_reports_progress_until_its_job_is_cancelled() -> None:
 async def test_invalid_labels_are_rejected_before_the_call_is_sent(labels: dict[str, str]) -> None:
     with pytest.raises(ValueError, match="label"):
         await Mesh().send("documents", "POST /", labels=labels)
+
+
+@run
+async def test_settle_finishes_a_burst_of_jobs() -> None:
+    documents = Service("documents")
+
+    @documents.post("/")
+    async def convert() -> None:
+        pass
+
+    async with TestMesh() as mesh:
+        await mesh.serve(documents)
+        jobs = await asyncio.gather(*[mesh.client("shop").send("documents", "POST /") for _ in range(40)])
+        await mesh.settle()
+        assert [await job.done() for job in jobs] == [True] * 40

@@ -16,7 +16,6 @@ from meshq.core.protocol.message import DeadLetter, Request, Response
 from meshq.core.protocol.message_codec import decode, encode
 from meshq.interfaces import Publication
 from meshq_sidecar.inbound import version_skew
-from meshq_sidecar.inbound.settlement import RESULT_LINGER_SECONDS
 from tests.support.harness import AppRequest, Harness, Pod
 
 WORK, DEAD = "meshq.orders.v1.work", "meshq.orders.v1.dead"
@@ -730,7 +729,6 @@ async def test_redelivered_calls_run_once_and_in_order_after_reconnect(harness: 
     orders.app.respond_with(201)
     for request in running:
         request.respond(201)
-    await asyncio.sleep(RESULT_LINGER_SECONDS)
 
     assert [(await checkout.result(call_id)).status for call_id in sent] == [201] * 6
     assert (await harness.depth(WORK), ids(orders.app.requests)) == ((0, 0), sent)
