@@ -18,11 +18,16 @@ RULES_BEYOND_JSON_SCHEMA = [
     "there is nothing to copy",
     "is listed twice",
     "two endpoints are named",
+    "each match needs a version or labels",
+    "split: the weights add up to 0",
+    "both releases must have the same major version",
+    "a limit needs a rate or a concurrency",
     "only a service that has a namespace",
     "/.*' is not an? (event|service) name",  # a tap with a namespace in both `of` and `namespace`
     # Limits on the value of a text, or on its size in bytes.
     r"[smhd]\s* is not between",
     "has a major, minor or patch number that is too large",
+    "[0-9]{10}.*' is not a major version such as 1, or a release",
     "^'[ -~]{100}' is not a version selector",
     "at most 64 names and 4096 bytes",
     "since: '[0-9]{4}-[0-9]{2}-[0-9]{2}",

@@ -8,6 +8,7 @@ from pydantic import Field
 from meshq.control.api import models
 from meshq.control.api.context import Mesh
 from meshq.control.api.parameters import (
+    ID_PATTERN,
     NAMESPACE_PARAM,
     SERVICE_PARAM,
     MessageId,
@@ -42,7 +43,7 @@ class JobPageFilters(JobFilters):
 
     state: list[JobState] = Field(default_factory=list)
     """Only jobs in this state. If the parameter is repeated, any of the states matches."""
-    parent: MessageId | None = None
+    parent: Annotated[str, Field(pattern=f"^{ID_PATTERN}$")] | None = None
     """Only the children of the job with this ID or unique ID prefix."""
     before: Annotated[str, Field(max_length=100)] = ""
     """The `next` field of the previous page."""
