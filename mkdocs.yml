@@ -105,7 +105,6 @@ nav:
           - Capture an application's calls: how-to/capture-calls.md
           - Run without Kubernetes: how-to/run-without-kubernetes.md
           - Configure RabbitMQ and Redis: how-to/configure-rabbitmq-and-redis.md
-          - Manage services with MeshService: how-to/manage-services.md
           - Manage credentials: how-to/manage-credentials.md
           - Restrict access: how-to/restrict-access.md
           - Send large jobs and events: how-to/send-large-messages.md
@@ -116,11 +115,8 @@ nav:
           - Use the Gateway API and Ingress: how-to/gateway-api-and-ingress.md
           - Protect Kubernetes routes: how-to/gateway-policies.md
       - Operate:
-          - Connect the CLI: how-to/connect-the-cli.md
           - Release a canary: how-to/release-a-canary.md
-          - Automate canaries: how-to/automate-canaries.md
-          - Find, inspect and cancel jobs: how-to/operate-jobs.md
-          - Find and replay dead letters: how-to/replay-dead-letters.md
+          - Manage jobs and dead letters: how-to/operate-jobs.md
           - Autoscale a service: how-to/autoscale.md
           - Monitor: how-to/monitor.md
           - Trace messages: how-to/trace-messages.md
@@ -161,7 +157,6 @@ nav:
   - Internals:
       - Contributing: internals/contributing.md
       - Code tour: internals/code-tour.md
-      - Design notes: internals/design-notes.md
       - Broker topology: internals/broker-topology.md
       - The call protocol: internals/calls.md
       - Routing between releases: internals/releases.md

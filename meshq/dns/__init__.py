@@ -1,1 +1,1 @@
-"""Mesh DNS: resolves service names for apps. See docs/internals/design-notes.md, "Mesh DNS"."""
+"""Mesh DNS: resolves service names for apps. See docs/internals/code-tour.md, "Mesh DNS"."""

@@ -1,6 +1,6 @@
 """The autoscaling service (`meshq signals`), which computes a replica count for each service version.
 
-See docs/internals/design-notes.md, "Autoscaling".
+See docs/internals/code-tour.md, "Autoscaling".
 """
 
 GRPC_PORT = 3591

@@ -8,8 +8,8 @@ import yaml
 
 from meshq.kube.install import CHART_DIR
 from meshq.kube.sidecar_config import ANNOTATION_PREFIX, OPTION_ANNOTATIONS
-from scripts.docs.markdown import format_table
-from scripts.docs.schema_reference import Schema
+from scripts.docs.markdown import format_table, join_blocks
+from scripts.docs.schema_reference import Schema, SchemaReference
 
 
 def render_annotation_parts() -> dict[str, str]:
@@ -17,7 +17,16 @@ def render_annotation_parts() -> dict[str, str]:
     return {"options": format_table(["Annotation", "Description"], options)}
 
 
-def build_values_schema() -> Schema:
+def render_values() -> str:
+    """Render the chart's top-level values, followed by a section for each component."""
+    schema = _build_values_schema()
+    reference, values = SchemaReference(schema), schema["properties"]
+    rows = {key: reference.format_row(key, value, required=False, path=key) for key, value in values.items()}
+    plain_rows = [row for key, row in rows.items() if "properties" not in values[key]]
+    return join_blocks([reference.format_rows(plain_rows), reference.render_types()])
+
+
+def _build_values_schema() -> Schema:
     """Return the chart's schema, with the defaults of values.yaml, and its comments as descriptions."""
     text = (CHART_DIR / "values.yaml").read_text()
     schema = json.loads((CHART_DIR / "values.schema.json").read_text())

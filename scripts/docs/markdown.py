@@ -1,7 +1,9 @@
 """Markdown helpers for the generators."""
 
 import re
-from collections.abc import Iterable, Sequence
+from collections.abc import Iterable, Mapping, Sequence
+
+Row = list[str]
 
 
 def format_table(head: Sequence[str], rows: Iterable[Sequence[str]]) -> str:
@@ -10,6 +12,18 @@ def format_table(head: Sequence[str], rows: Iterable[Sequence[str]]) -> str:
     columns = [index for index in range(len(head)) if any(row[index] for row in cells)]
     lines = [head, ["---"] * len(head), *cells]
     return "\n".join(f"| {' | '.join(line[index] for index in columns)} |" for line in lines)
+
+
+def find_base(rows: Sequence[Row], tables: Mapping[str, Sequence[Row]], min_rows: int) -> str | None:
+    """Return the name of the longest table that `rows` extends, so that a page can refer to it instead of repeating it.
+
+    Returns:
+        None if `rows` extends no table of at least `min_rows` rows.
+    """
+    names = [
+        name for name, table in tables.items() if min_rows <= len(table) < len(rows) and all(r in rows for r in table)
+    ]
+    return max(names, key=lambda name: len(tables[name]), default=None)
 
 
 def _format_cell(text: str) -> str:

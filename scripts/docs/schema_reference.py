@@ -1,11 +1,12 @@
 """Renders a JSON Schema as Markdown: one table of keys for each object type."""
 
 import json
+import re
 from collections.abc import Iterator, Mapping
 from functools import reduce
 from typing import Any
 
-from scripts.docs.markdown import escape, format_table, join_blocks, link_to_heading
+from scripts.docs.markdown import Row, escape, find_base, format_table, join_blocks, link_to_heading
 
 Schema = dict[str, Any]
 
@@ -13,6 +14,8 @@ TYPES_BY_EXAMPLE = {"10s": "duration", "4MiB": "size"}
 """JSON Schema has no such types, so they are recognised by an example value."""
 MAX_SHOWN_BOUND = 1_000_000
 """A higher maximum only prevents an overflow, and is of no interest to the reader."""
+MIN_BASE_KEYS = 3
+"""A type is described as an extension of another only if that has this many keys."""
 
 
 class SchemaReference:
@@ -21,49 +24,86 @@ class SchemaReference:
     Args:
         document: The document against which `$ref` is resolved.
         links: URLs of the types that another page documents, by title.
-        show_null: Whether to mention that a value can be null. In a configuration file, null only means "not set".
+        bases: For a type that is a variant of one on another page: a Markdown link to that type, and its rows.
     """
 
-    def __init__(self, document: Schema, links: Mapping[str, str] | None = None, *, show_null: bool = False) -> None:
+    def __init__(
+        self,
+        document: Schema,
+        links: Mapping[str, str] | None = None,
+        bases: Mapping[str, tuple[str, list[Row]]] | None = None,
+    ) -> None:
         self._document = document
         self._links = links or {}
-        self._show_null = show_null
+        self._bases = bases or {}
         self._mentioned_types: dict[str, Schema] = {}
 
     def render(self) -> str:
         """Render the document's top-level keys, followed by the types that they use."""
-        return join_blocks([self._format_keys(self._document, ""), self.render_types()])
+        return join_blocks([self.format_rows(self.build_rows(self._document)), self.render_types()])
 
     def render_types(self) -> str:
         """Render a section for each object type that `describe` has mentioned, and for the types that those use."""
-        sections: dict[str, str] = {}
-        while pending := [name for name in self._mentioned_types if name not in sections]:
+        tables: dict[str, list[Row]] = {}
+        while pending := [name for name in self._mentioned_types if name not in tables]:
             for name in pending:
-                schema = self._mentioned_types[name]
-                description = escape(schema.get("description", ""))
-                sections[name] = join_blocks([f"### {name}", description, self._format_keys(schema, f"{name}.")])
-        return join_blocks(sections[name] for name in sorted(sections, key=str.lower))
+                tables[name] = self.build_rows(self._omit_base_keys(name), f"{name}.")
+        return join_blocks(self._render_type(name, tables) for name in sorted(tables, key=str.lower))
 
     def describe(self, schema: Schema, path: str = "") -> str:
         """Describe a type in a few words, such as `list of string`. An object without a title is named `path`."""
-        *others, last = dict.fromkeys(self._list_alternatives(schema, path)) or ["any"]
+        alternatives = dict.fromkeys(self._list_alternatives(schema, path))
+        if "number" in alternatives:
+            alternatives.pop("integer", None)
+        *others, last = alternatives or ["any"]
         return f"{', '.join(others)} or {last}" if others else last
 
-    def format_row(self, name: str, schema: Schema, *, required: bool, path: str = "") -> list[str]:
+    def format_row(self, name: str, schema: Schema, *, required: bool, path: str = "") -> Row:
         """Return the name, type, default and description of a key or parameter."""
         return [
             f"`{name}`",
             self.describe(schema, path) + (" (required)" if required else ""),
             "" if schema.get("default") is None else _format_value(schema["default"]),
-            escape(schema.get("description", "")),
+            _format_description(schema),
         ]
 
-    def _format_keys(self, schema: Schema, prefix: str) -> str:
-        rows = [
+    def format_rows(self, rows: list[Row], first_column: str = "Key") -> str:
+        """Format the rows of `format_row` as a table. Defaults get a column only if most rows have one."""
+        if 2 * sum(bool(default) for _, _, default, _ in rows) <= len(rows):
+            rows = [
+                [name, kind, "", f"{text} Default: {default}." if default else text]
+                for name, kind, default, text in rows
+            ]
+        return format_table([first_column, "Type", "Default", "Description"], rows)
+
+    def build_rows(self, schema: Schema, prefix: str = "") -> list[Row]:
+        """Return a row for each key of an object type."""
+        return [
             self.format_row(key, value, required=key in schema.get("required", ()), path=prefix + key)
             for key, value in schema["properties"].items()
         ]
-        return format_table(["Key", "Type", "Default", "Description"], rows)
+
+    def _omit_base_keys(self, name: str) -> Schema:
+        """Return a type's schema, without the keys that are the same in its entry of `bases`."""
+        schema = self._mentioned_types[name]
+        if name not in self._bases:
+            return schema
+        rows = SchemaReference(self._document).build_rows(schema)  # another instance, so that no type is mentioned
+        keys = zip(schema["properties"].items(), rows, strict=True)
+        return schema | {"properties": dict(key for key, row in keys if row not in self._bases[name][1])}
+
+    def _render_type(self, name: str, tables: Mapping[str, list[Row]]) -> str:
+        rows, description = tables[name], _format_description(self._mentioned_types[name])
+        if name in self._bases:
+            description += f" It has the keys of {self._bases[name][0]}, with this difference:"
+        elif base := find_base(rows, tables, MIN_BASE_KEYS):
+            description += f" It has the keys of {link_to_heading(base)}, and also:"
+            rows = [row for row in rows if row not in tables[base]]
+        return join_blocks([f"### {name}", description.strip(), self.format_rows(rows)])
+
+    def _is_shown(self, kind: str) -> bool:
+        """Whether to name a JSON type among a value's alternatives. In a configuration file, null means "not set"."""
+        return kind != "null"
 
     def _list_alternatives(self, schema: Schema, path: str) -> Iterator[str]:
         if reference := schema.get("$ref"):
@@ -81,7 +121,7 @@ class SchemaReference:
             types = [schema["type"]] if isinstance(schema.get("type"), str) else schema.get("type", [])
             if types[:1] == ["string"]:  # the other scalars are accepted only because YAML needs no quotes
                 types = ["string"]
-            yield from (self._describe_type(kind, schema, path) for kind in types if kind != "null" or self._show_null)
+            yield from (self._describe_type(kind, schema, path) for kind in types if self._is_shown(kind))
 
     def _describe_type(self, kind: str, schema: Schema, path: str) -> str:
         if kind == "array":
@@ -101,6 +141,11 @@ class SchemaReference:
         if not isinstance(items, dict) or (description := self.describe(items, path)) == "any":
             return name
         return f"{name} of ({description})" if " or " in description else f"{name} of {description}"
+
+
+def _format_description(schema: Schema) -> str:
+    """Return the description as Markdown for a page in docs/reference, with links to the pages that it names."""
+    return re.sub(r"\bdocs/([\w/-]+\.md)", r"[\g<0>](../\1)", escape(schema.get("description", "")))
 
 
 def _format_value(value: object) -> str:

@@ -39,6 +39,12 @@ COMPONENTS_BY_PATH = {
 }
 """The components that each source path belongs to. The first matching prefix applies."""
 COMPONENT_ORDER = ("sidecar", "control", "controller", "signals", "CLI", "SDK")
+LIST_ENTRY_LINKS = {
+    "Subscription": "sidecar-api.md#subscriptions",
+    "ExternalEvent": "amqp-mapping.md#events-for-amqp-consumers",
+    "ExternalWorker": "amqp-mapping.md#calls-to-amqp-workers",
+}
+"""The types of sidecar.yaml that other pages describe."""
 
 
 # --- types, defaults and descriptions ---
@@ -142,7 +148,7 @@ def render_parts(sidecar_schema: Schema) -> dict[str, str]:
         [f"`{name}`", variable.kind, variable.default, f"{variable.description} Read by: {', '.join(readers[name])}."]
         for name, variable in NON_SIDECAR_VARIABLES.items()
     ]
-    types = SchemaReference(sidecar_schema)
+    types = SchemaReference(sidecar_schema, LIST_ENTRY_LINKS)
     list_rows = [
         [f"`{key}`", types.describe(schema["items"])]
         for key, schema in sidecar_schema["properties"].items()
@@ -153,7 +159,6 @@ def render_parts(sidecar_schema: Schema) -> dict[str, str]:
         "sidecar": format_table(head, sidecar_rows),
         "others": format_table(head, other_rows),
         "lists": format_table(["Key", "Type of each entry"], list_rows),
-        "types": types.render_types(),
     }
 
 

@@ -22,7 +22,7 @@ NON_SIDECAR_VARIABLES = {
         "URL or path",
         "",
         "The control API that the CLI connects to, the directory of a mesh run by `meshq dev`, or "
-        "`kubernetes:[NAMESPACE]`. If unset, the CLI [searches for a mesh](../how-to/connect-the-cli.md).",
+        "`kubernetes:[NAMESPACE]`. If unset, the CLI [searches for a mesh](cli.md#connecting-to-a-mesh).",
     ),
     "MESHQ_CONTROL_SECRET": Variable(
         "list",

@@ -4,7 +4,7 @@ A sidecar captures nothing until a tap is open, and then at most `MAX_MESSAGES_P
 instance that handled a message reports it. The sender reports messages that the mesh rejected or that timed out.
 
 Every pod can reach the admin port, so a poll needs a token
-(docs/internals/design-notes.md, "Message tracing and taps").
+(docs/internals/code-tour.md, "Message tracing and taps").
 """
 
 import hashlib

@@ -54,7 +54,7 @@ control:
   resources: {requests: {cpu: 50m, memory: 96Mi}, limits: {memory: 512Mi}}
 
 # `meshq controller`: provisions each service's users and Secret, and applies MeshServices
-# (docs/how-to/manage-services.md).
+# (docs/reference/meshservice.md).
 controller:
   # Whether to deploy this component. Without it, manage credentials with `meshq policy`.
   enabled: true
