@@ -133,7 +133,10 @@ def test_dev_profile_has_one_replica_of_each_component_and_requests_under_1536_m
 
 def test_values_and_policy_files_in_deployment_docs_are_consistent() -> None:
     """The control API gets its settings from the Secret that `meshq policy render` makes."""
-    blocks = [block.text for block in code_blocks(BROKER_CONFIG.parent / "docs" / "how-to" / "install-with-helm.md")]
+    guides = BROKER_CONFIG.parent / "docs" / "how-to"
+    blocks = [
+        block.text for page in ("install-with-helm.md", "restrict-access.md") for block in code_blocks(guides / page)
+    ]
     own_servers, with_servers = (text for text in blocks if text.startswith("# values.yaml"))
     (policy,) = (text for text in blocks if text.startswith("# policy.yaml"))
     runner = CliRunner(env={"MESHQ_CONTROL_SECRET": "0123456789abcdef"})
