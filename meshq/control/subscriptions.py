@@ -26,12 +26,12 @@ from meshq.core.subscriptions.records import SubscriptionRecord
 from meshq.core.subscriptions.routing import get_queue_consumers
 from meshq.interfaces import Broker, QueueStats
 
-ACTIVE, WAITING, ABANDONED = "active", "waiting", "abandoned"
+ACTIVE, WAITING, ORPHANED = "active", "waiting", "orphaned"
 """The states of a subscription.
 
 - Active: it has a consumer.
 - Waiting: the instances that declare it are not consuming at the moment.
-- Abandoned: the service is running, but no instance declares the subscription.
+- Orphaned: the service is running, but no instance declares the subscription.
 """
 
 
@@ -41,7 +41,7 @@ class SubscriptionState(NamedTuple):
     Attributes:
         records: One entry for each major version that declares it. Empty if the registry has lost them.
         shares: The fraction of the events that each major version receives.
-        state: `ACTIVE`, `WAITING` or `ABANDONED`.
+        state: `ACTIVE`, `WAITING` or `ORPHANED`.
     """
 
     service: str
@@ -251,7 +251,7 @@ def _classify_state(
     states = {item.state for item in service.instances if item.version.major in majors} - {InstanceState.DOWN}
     # An instance that is not ready, or whose slots are full, consumes nothing but may still declare the subscription.
     if InstanceState.READY in states and all(item.is_orphaned for item in records):
-        return ABANDONED
+        return ORPHANED
     return WAITING
 
 

@@ -61,7 +61,7 @@ def _iter_subcommands(context: Any) -> Iterator[Any]:
 def _render_command(context: Any) -> Iterator[str]:
     command, path = context.command, context.command_path
     yield f"{'#' * len(path.split())} {path}"
-    usage = " ".join([path, *command.collect_usage_pieces(context)]).replace("......", "...")
+    usage = " ".join([path, *command.collect_usage_pieces(context)])
     yield f"```text\n{re.sub('[{}]', '', usage)}\n```"  # typer puts required arguments in braces
     for paragraph in inspect.cleandoc(command.help).split("\n\n"):
         if paragraph.startswith(NO_WRAP_MARKER):

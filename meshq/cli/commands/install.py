@@ -123,7 +123,7 @@ UNINSTALL_NOTES = (
 )
 
 
-def generate_secrets(names: Annotated[list[str], typer.Argument(metavar="SECRET...")]) -> None:
+def generate_secrets(names: Annotated[list[str], typer.Argument(metavar="SECRET")]) -> None:
     """Create the installation's Secrets if they do not exist. The chart runs this in an init container."""
     import asyncio
 

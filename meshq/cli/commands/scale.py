@@ -230,7 +230,7 @@ def _format_service_time(seconds: float | None) -> str:
 
 
 def simulate(
-    files: Annotated[list[Path], typer.Argument(metavar="TRACE...", help="Traffic traces, as CSV files.")],
+    files: Annotated[list[Path], typer.Argument(metavar="TRACE", help="Traffic traces, as CSV files.")],
     policy: Annotated[
         str | None,
         typer.Option(metavar="SETTINGS", help="Scaling policy, such as wait=10s,max=60. Default: each trace's own."),

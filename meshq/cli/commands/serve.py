@@ -201,9 +201,8 @@ def controller(
 ) -> None:
     """Run the Kubernetes controller.
 
-    It assigns each service name to one namespace, provisions the service's RabbitMQ user, Redis user and Secret, and
-    applies MeshService resources. It must run in a pod; `meshq install` deploys it. Any number of replicas may run; one
-    of them is the leader. It stops on SIGTERM.
+    It provisions each service's RabbitMQ user, Redis user and Secret, and applies MeshService resources. It must run in
+    a pod; `meshq install` deploys it. Any number of replicas may run; one of them is the leader. It stops on SIGTERM.
 
     MESHQ_BROKER_URL, MESHQ_MANAGEMENT_URL, MESHQ_REGISTRY_URL and MESHQ_MESH select the mesh. Provisioning requires
     administrator credentials in these URLs, and MESHQ_CONTROL_SECRET, from which passwords are derived.

@@ -298,7 +298,7 @@ class Subscription(_Model):
     path: str | None
     ready: int | None
     consumers: int | None
-    state: Literal["active", "waiting", "abandoned"]
+    state: Literal["active", "waiting", "orphaned"]
 
 
 class SubscriptionRemoval(_Model):

@@ -40,7 +40,7 @@ async def set_up_renamed_subscription(harness: Harness) -> None:
 
 
 @pytest.mark.parametrize("listing", [True, False])
-async def test_subscription_without_consumers_is_marked_abandoned_and_can_be_removed(
+async def test_subscription_without_consumers_is_marked_orphaned_and_can_be_removed(
     harness: Harness, listing: bool
 ) -> None:
     if not listing:
@@ -51,7 +51,7 @@ async def test_subscription_without_consumers_is_marked_abandoned_and_can_be_rem
         "service": "orders", "topic": "orders.v1", "name": "paid", "event": "payments.settled@1", "mode": "shared",
         "path": "/on/paid", "ready": 0, "consumers": 1, "state": "active", "versions": [{"major": 1, "share": 1}],
     }  # fmt: skip
-    settled_row = {"name": "settled", "path": "/on/settled", "ready": 2, "consumers": 0, "state": "abandoned"}
+    settled_row = {"name": "settled", "path": "/on/settled", "ready": 2, "consumers": 0, "state": "orphaned"}
     assert rows == [paid_row, paid_row | settled_row]
     shown = await harness.cli("subscriptions", "orders")
     assert "no consumers; remove it with: meshq subscriptions remove orders settled" in shown.out
