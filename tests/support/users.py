@@ -31,6 +31,9 @@ def create_broker_users(
     definitions = build_broker_definitions(
         parse_access({"broker": f"amqp://here/{vhost}", "services": services}), PASSWORDS
     )
+    for kind, key in (("users", "name"), ("permissions", "user"), ("topic_permissions", "user")):
+        # All meshes on a broker would share this user, and no test logs in as it.
+        definitions[kind] = [entry for entry in definitions[kind] if entry[key] != OPERATOR_NAME]
     suffix = "" if alone else f"-{vhost}"
     for entry in definitions["users"]:
         entry["name"] += suffix

@@ -1,12 +1,9 @@
 """Contract tests for `Store.use_allowances`. Redis uses real time, so the rates are far slower than a test."""
 
-import pytest
-
-from meshq.core.delivery.idempotency import RetentionLimits
 from meshq.core.job_limits import Allowance, AllowanceAction, JobLimit, find_allowances
 from meshq.core.protocol.message import Turn
 from meshq.interfaces import Store
-from tests.contract.store.backends import SHORT_TTL_SECONDS, RedisStoreBackend, StoreBackend
+from tests.contract.store.backends import StoreBackend
 
 HOUR_MS = 3_600_000
 
@@ -53,18 +50,3 @@ async def test_job_that_one_limit_defers_uses_no_other_allowance(stores: StoreBa
     assert turn is not None
     assert turn.allowance == concurrency[0].name
     assert await take(store, rate) is None
-
-
-async def test_redis_keeps_a_bounded_number_of_buckets_and_frees_idle_ones(stores: StoreBackend) -> None:
-    if not isinstance(stores, RedisStoreBackend):
-        pytest.skip("only Redis has a quota")
-    stores.retention = RetentionLimits(max_limit_buckets=3)
-    store = await stores.connect()
-    assert await take(store, allowances_of("first", "1/h")) is None
-    await take(store, allowances_of("brief", "10/s"))
-    await stores.advance(SHORT_TTL_SECONDS)
-
-    assert [await take(store, allowances_of(name, "1/h")) is None for name in "abcd"] == [True, True, False, False]
-    async with stores.redis() as client:
-        assert await client.hlen("meshq:test:rate:{ocr}:jobs:buckets") == 3
-        assert 0 < await client.pttl("meshq:test:rate:{ocr}:jobs:buckets") <= HOUR_MS

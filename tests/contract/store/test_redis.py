@@ -16,6 +16,7 @@ from meshq.core.jobs import JobQuery, JobState, JobUpdate
 from meshq.interfaces import ClaimState, IdempotencyClaim, RequestRecord, Store, StoreFullError, StoreUnavailableError
 from tests.contract.broker.backends import eventually
 from tests.contract.store.backends import LONG_TTL_SECONDS, TIMEOUT_SECONDS, RedisStoreBackend
+from tests.contract.store.test_job_limits import HOUR_MS, allowances_of, take
 from tests.support.fakes.doubles import run_loop_once
 from tests.support.servers.redis import RedisServer
 
@@ -428,3 +429,16 @@ async def test_corrupt_job_history_is_reported_as_a_gap_and_does_not_hide_the_ot
         await client.set("meshq:test:jobs:{orders/evil}:unfinished", "not an index")
     jobs, gaps = await store.list_jobs(JobQuery(), 7)
     assert ([job.id for job in jobs], gaps.missed_ms) == (["shop-1"], 7)
+
+
+async def test_number_of_limit_buckets_is_bounded_and_idle_ones_are_freed(stores: RedisStoreBackend) -> None:
+    stores.retention = RetentionLimits(max_limit_buckets=3)
+    store = await stores.connect()
+    assert await take(store, allowances_of("first", "1/h")) is None
+    await take(store, allowances_of("brief", "10/s"))
+    await stores.advance(SHORT_TTL_SECONDS)
+
+    assert [await take(store, allowances_of(name, "1/h")) is None for name in "abcd"] == [True, True, False, False]
+    async with stores.redis() as client:
+        assert await client.hlen("meshq:test:rate:{ocr}:jobs:buckets") == 3
+        assert 0 < await client.pttl("meshq:test:rate:{ocr}:jobs:buckets") <= HOUR_MS
