@@ -43,7 +43,7 @@ REGISTRY_BACKENDS = ("embedded", *REDIS_BACKENDS)
 
 def pytest_generate_tests(metafunc: pytest.Metafunc) -> None:
     embedded = ["embedded", "embedded on disk"] if metafunc.definition.get_closest_marker("on_disk") else ["embedded"]
-    if "stores" in metafunc.fixturenames:
+    if "stores" in metafunc.fixturenames and "stores" not in metafunc.module.__dict__:
         metafunc.parametrize("stores", [*embedded, *REDIS_BACKENDS], indirect=True)
     if "backend" in metafunc.fixturenames and "backend" not in metafunc.module.__dict__:
         runs_by_default = metafunc.module.__name__.rpartition(".")[2] in DEFAULT_RABBITMQ_SUITES

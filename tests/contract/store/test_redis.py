@@ -15,7 +15,7 @@ from meshq.core.delivery.idempotency import LARGE_RESPONSE_BYTES, IdempotencyKey
 from meshq.core.jobs import JobQuery, JobState, JobUpdate
 from meshq.interfaces import ClaimState, IdempotencyClaim, RequestRecord, Store, StoreFullError, StoreUnavailableError
 from tests.contract.broker.backends import eventually
-from tests.contract.store.backends import LONG_TTL_SECONDS, TIMEOUT_SECONDS, RedisStoreBackend
+from tests.contract.store.backends import LONG_TTL_SECONDS, SHORT_TTL_SECONDS, TIMEOUT_SECONDS, RedisStoreBackend
 from tests.contract.store.test_job_limits import HOUR_MS, allowances_of, take
 from tests.support.fakes.doubles import run_loop_once
 from tests.support.servers.redis import RedisServer
