@@ -87,8 +87,8 @@ class BatchedOperation(Generic[KeyT, ItemT, ResultT]):
     a timer that would delay a single item.
 
     With `max_linger_seconds`, a batch of several items is followed by a pause, so that the next batch is larger. The pause
-    is the time that batching has saved, so there is none if the operation is instant, as in `TestMesh`. The batch's
-    callers do not wait for it.
+    is the batch's duration for each additional item, up to that limit, so there is none if the operation is instant, as
+    in `TestMesh`. The batch's callers do not wait for it.
     """
 
     def __init__(
