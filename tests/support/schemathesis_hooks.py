@@ -19,9 +19,6 @@ RULES_BEYOND_JSON_SCHEMA = [
     "is listed twice",
     "two endpoints are named",
     "each match needs a version or labels",
-    "split: the weights add up to 0",
-    "both releases must have the same major version",
-    "a limit needs a rate or a concurrency",
     "only a service that has a namespace",
     "/.*' is not an? (event|service) name",  # a tap with a namespace in both `of` and `namespace`
     # Limits on the value of a text, or on its size in bytes.

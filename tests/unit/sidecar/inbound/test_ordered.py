@@ -102,6 +102,20 @@ async def test_call_waits_until_the_previous_call_with_its_ordering_key_is_settl
     await expect(orders, "a2")
 
 
+async def test_ordered_call_starts_without_a_pause_after_a_batch_of_results(harness: Harness) -> None:
+    orders, checkout = await start(harness)
+    await send(checkout, "a1", "a2", "a3", "b1")
+    with harness.faults.hold_confirms(orders, exchange=topology.REPLIES_EXCHANGE):
+        for request in await expect(orders, "a1"), await expect(orders, "b1"):
+            request.respond()
+        await asyncio.sleep(1)
+
+    (await expect(orders, "a2")).respond()
+    await harness.settle()
+
+    assert received_names(orders)[-1] == "a3"
+
+
 async def test_poison_message_blocks_only_its_ordering_key_until_it_is_dead_lettered(harness: Harness) -> None:
     orders, checkout = await start(harness, MESHQ_APP_TIMEOUT="7s")
     poison, _ = await send(checkout, "a1", "a2")
