@@ -33,7 +33,9 @@ def format_table(heading: Sequence[str], rows: Iterable[Sequence[str]]) -> str:
 
 
 def format_spread(ratios: Sequence[float]) -> str:
-    return f"{median(ratios):.2f} ({min(ratios):.2f}-{max(ratios):.2f})" if ratios else ""
+    """Format the median of the rounds, and their range if they differ."""
+    spread = f" ({min(ratios):.2f}-{max(ratios):.2f})" if len(set(ratios)) > 1 else ""
+    return _format_median(ratios, ".2f") + spread
 
 
 def _format_median(values: Iterable[float | None], spec: str) -> str:
@@ -55,9 +57,7 @@ def _format_recovery(workload: Workload, samples: Samples) -> str:
             (
                 case.label,
                 _format_median((each.arrival_rate for each in rounds), ",.0f"),
-                format_spread([each.seconds for each in rounds])
-                .replace(" (inf-inf)", "")
-                .replace("inf", f"over {AFTER_SECONDS:g}"),
+                format_spread([each.seconds for each in rounds]).replace("inf", f"over {AFTER_SECONDS:g}"),
                 _format_median((each.before_ms for each in rounds), ",.1f"),
                 _format_median((each.after_ms for each in rounds), ",.1f"),
                 f"{sum(each.failures for each in rounds):,}",
