@@ -32,10 +32,10 @@ def format_table(heading: Sequence[str], rows: Iterable[Sequence[str]]) -> str:
     return "\n".join([lines[0], "|---|" + "--:|" * (len(heading) - 1), *lines[1:]])
 
 
-def format_spread(ratios: Sequence[float]) -> str:
+def format_spread(values: Sequence[float]) -> str:
     """Format the median of the rounds, and their range if they differ."""
-    spread = f" ({min(ratios):.2f}-{max(ratios):.2f})" if len(set(ratios)) > 1 else ""
-    return _format_median(ratios, ".2f") + spread
+    spread = f" ({min(values):.2f}-{max(values):.2f})" if len(set(values)) > 1 else ""
+    return _format_median(values, ".2f") + spread
 
 
 def _format_median(values: Iterable[float | None], spec: str) -> str:

@@ -86,9 +86,9 @@ class BatchedOperation(Generic[KeyT, ItemT, ResultT]):
     While a destination's batches are in flight, its next items collect. Batches therefore grow with the load, without
     a timer that would delay a single item.
 
-    With `max_linger_seconds`, a batch of several items is followed by a pause, so that the next batch is larger. The pause
-    is the batch's duration for each additional item, up to that limit, so there is none if the operation is instant, as
-    in `TestMesh`. The batch's callers do not wait for it.
+    With `max_linger_seconds`, a batch of several items is followed by a pause, so that the next batch is larger. After
+    `n` items that took `t` seconds, the pause is `min(max_linger_seconds, (n - 1) * t)`. There is none after a full batch,
+    or if the operation is instant, as in `TestMesh`. The batch's callers do not wait for it.
     """
 
     def __init__(
