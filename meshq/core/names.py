@@ -92,11 +92,8 @@ def parse_major(text: str) -> int:
 
 def parse_major_or_release(text: str) -> tuple[int, Version | None]:
     """Parse `1` or `1.4.3` into the major version and, if the text is a full version, that version."""
-    try:
-        release = parse_version(text) if "." in text else None
-        return parse_major(text) if release is None else release.major, release
-    except InvalidNameError:
-        raise InvalidNameError(f"{text[:128]!r} is not a major version such as 1, or a release such as 1.4.3") from None
+    release = parse_version(text) if "." in text else None
+    return parse_major(text) if release is None else release.major, release
 
 
 def validate_service_name(text: str) -> str:

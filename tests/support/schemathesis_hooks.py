@@ -24,7 +24,6 @@ RULES_BEYOND_JSON_SCHEMA = [
     # Limits on the value of a text, or on its size in bytes.
     r"[smhd]\s* is not between",
     "has a major, minor or patch number that is too large",
-    "[0-9]{10}.*' is not a major version such as 1, or a release",
     "^'[ -~]{100}' is not a version selector",
     "at most 64 names and 4096 bytes",
     "since: '[0-9]{4}-[0-9]{2}-[0-9]{2}",
