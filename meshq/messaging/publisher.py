@@ -10,6 +10,12 @@ from meshq.core.backoff import backoff_seconds
 from meshq.interfaces import Broker, BrokerState, Clock, Publication, PublishOutcome
 from meshq.messaging.denial_cache import DenialCache
 
+MAX_OUTAGE_WAIT_SECONDS = 12.0
+"""How long new messages wait after the broker stopped accepting any. From then on, they fail immediately.
+
+Recovery from the loss of a broker node may take 15 s, of which detecting it takes 3 s. Connecting to another node is
+quick, but that node may stall declarations for 7 s while it tries to reach the lost one (Erlang's `net_setuptime`).
+"""
 MIN_FULL_BACKOFF_SECONDS, MAX_FULL_BACKOFF_SECONDS = 0.05, 1.0
 """Bounds of the backoff of the messages that wait because too many are in flight. Each confirm also ends one wait."""
 

@@ -46,6 +46,7 @@ from meshq.messaging.calls.pending import PendingCall, Signal
 from meshq.messaging.calls.streams import CALLER_GONE
 from meshq.messaging.calls.table import CallTableFullError, DeadlineTimer, PendingCalls
 from meshq.messaging.message import OutboundCall, build_request, get_timeout_ms
+from meshq.messaging.publisher import MAX_OUTAGE_WAIT_SECONDS
 from meshq.messaging.sender import Sender
 
 MAX_PENDING_CALLS = 10_000
@@ -53,11 +54,6 @@ MAX_PENDING_BYTES = 128 * 2**20
 """Maximum total size of the calls that await a reply. Further calls are rejected as `overloaded`."""
 MAX_SHARE_PER_SERVICE = 0.5
 """The fraction of the pending calls that can be for one service, so that a slow one cannot block calls to all others."""
-MAX_BUFFER_SECONDS = 5.0
-"""How long new calls wait after the broker became unavailable, or its write buffer filled up.
-
-Reconnecting takes about a second, and longer if several attempts reach a dead node or a leader election is under way.
-"""
 MIN_RESEND_DELAY_SECONDS, MAX_RESEND_DELAY_SECONDS = 0.1, 2.0
 """Bounds of the backoff between the copies of a call that the broker keeps nacking."""
 
@@ -616,7 +612,7 @@ class RequestReplyClient:
                 call.is_sent = True
                 return True
         if (
-            self._clock.monotonic() >= self._block() + MAX_BUFFER_SECONDS - TIMER_RESOLUTION_SECONDS
+            self._clock.monotonic() >= self._block() + MAX_OUTAGE_WAIT_SECONDS - TIMER_RESOLUTION_SECONDS
             and not call.is_sent
         ):
             return self._explain_blocked_broker()
@@ -660,7 +656,7 @@ class RequestReplyClient:
         """Record that the broker accepts no messages, and return since when."""
         if self._blocked_since is None:
             self._blocked_since = self._clock.monotonic()
-            asyncio.get_running_loop().call_later(MAX_BUFFER_SECONDS, self._wake_blocked_calls)
+            asyncio.get_running_loop().call_later(MAX_OUTAGE_WAIT_SECONDS, self._wake_blocked_calls)
         return self._blocked_since
 
     def _wake_blocked_calls(self) -> None:

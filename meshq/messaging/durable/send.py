@@ -12,17 +12,17 @@ from meshq.core.traffic.limits import fits_broker_limit, request_too_large
 from meshq.interfaces import Publication, PublishOutcome, SpoolOutcome
 from meshq.messaging.message import Acceptance
 from meshq.messaging.ordering import KeyLocks
-from meshq.messaging.publisher import Publisher, RetryWindow
+from meshq.messaging.publisher import MAX_OUTAGE_WAIT_SECONDS, Publisher, RetryWindow
 
 MAX_PENDING_MESSAGES = 10_000
 MAX_PENDING_BYTES = 128 * 2**20
 
 SPOOL_AFTER_SECONDS = 10.0
 RETRY_BEFORE_SPOOLING = RetryWindow({PublishOutcome.REJECTED: 5.0, PublishOutcome.UNKNOWN: SPOOL_AFTER_SECONDS})
+"""A queue leader election takes under 5 s, and under 10 s together with detecting a dead node."""
 RETRY_WITHOUT_SPOOL = RetryWindow(
-    {**RETRY_BEFORE_SPOOLING.seconds, PublishOutcome.UNAVAILABLE: 5.0, PublishOutcome.FULL: 2.0}
+    {**RETRY_BEFORE_SPOOLING.seconds, PublishOutcome.UNAVAILABLE: MAX_OUTAGE_WAIT_SECONDS, PublishOutcome.FULL: 2.0}
 )
-"""Reconnecting and a queue leader election each take under 5 s, and detecting a dead node plus both under 10 s."""
 
 MAX_PENDING_SECONDS = 30.0
 """Maximum time that a message can wait for a publisher confirm or for the spool, before it fails.

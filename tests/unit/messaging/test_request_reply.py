@@ -492,13 +492,14 @@ async def test_post_starts_once_if_the_broker_has_delivered_what_it_may_have_los
 
 @pytest.mark.parametrize("method", ["GET", "POST"])
 async def test_calls_are_buffered_during_a_short_broker_outage(harness: Harness, method: str) -> None:
+    """Reconnecting after the loss of a node has taken 6 s in a real cluster."""
     orders, checkout = await start_pods(harness)
     orders.app.respond_with(201)
     await asyncio.sleep(10)
 
     with harness.faults.outage("broker", checkout):
         calls = [checkout.call("orders", f"{method} /{number}") for number in (1, 2)]
-        await asyncio.sleep(1.9)
+        await asyncio.sleep(11)
         harness.faults.report_lost_sends(checkout)  # does not concern calls that were never sent
 
     assert [(await call).status for call in calls] == [201, 201]
@@ -520,7 +521,7 @@ async def test_buffered_post_call_survives_a_second_broker_disconnect(harness: H
 
 
 @pytest.mark.parametrize("mode", [{}, ASYNC], ids=["call", "durable"])
-async def test_calls_get_503_once_a_broker_outage_has_lasted_5_s(harness: Harness, mode: dict[str, str]) -> None:
+async def test_calls_get_503_once_a_broker_outage_has_lasted_12_s(harness: Harness, mode: dict[str, str]) -> None:
     _, checkout = await start_pods(harness)
     with harness.faults.outage("broker", checkout):
         checkout.call("orders", headers=mode)
@@ -534,7 +535,7 @@ async def test_calls_get_503_once_a_broker_outage_has_lasted_5_s(harness: Harnes
             response = await checkout.call("orders", "POST /rejected", headers=mode)
             assert (response.status, response.error, response.json()["retryable"]) == (503, "unavailable", True)
             assert "injected broker outage" in response.json()["detail"]
-            assert harness.now - started_at == pytest.approx(5.05, abs=0.06)
+            assert harness.now - started_at == pytest.approx(12.05, abs=0.06)
     await asyncio.sleep(1)
 
     assert b"/rejected" not in [request.target for request in sent_requests(checkout)]
@@ -565,7 +566,7 @@ async def test_buffered_call_is_not_sent_if_the_clock_jumps_forward_to_its_deadl
     assert ((await call).error, checkout.broker.published) == ("deadline", [])
 
 
-async def test_calls_wait_up_to_5_s_under_backpressure_and_keep_their_order(harness: Harness) -> None:
+async def test_calls_wait_up_to_12_s_under_backpressure_and_keep_their_order(harness: Harness) -> None:
     orders, checkout = await start_pods(harness)
     orders.app.respond_with(200)
     await asyncio.sleep(10)
@@ -573,7 +574,7 @@ async def test_calls_wait_up_to_5_s_under_backpressure_and_keep_their_order(harn
     with harness.faults.block_sends(checkout):
         started_at = harness.now
         response = await checkout.call("orders", "GET /rejected")
-        assert (response.status, response.error, harness.now - started_at) == (429, "overloaded", pytest.approx(5))
+        assert (response.status, response.error, harness.now - started_at) == (429, "overloaded", pytest.approx(12))
         calls = [checkout.call("orders", f"GET /{number}") for number in range(3)]
         await asyncio.sleep(1.9)
 
