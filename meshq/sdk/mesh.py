@@ -50,8 +50,8 @@ MAX_CALL_SECONDS = 900.0
 """Time limit for a call that was made without `timeout`. It is high because a route policy may set a long timeout."""
 ENDLESS_BODY_TIMEOUT_SECONDS = 60.0
 """How long a call without `timeout` reads a streamed response of unknown length, which may never end."""
-SIDECAR_API_TIMEOUT_SECONDS = 15.0
-"""Timeout for a request to the sidecar's own API."""
+SIDECAR_API_TIMEOUT_SECONDS = 45.0
+"""Timeout for a request to the sidecar's own API. A job may wait there for 40 s, for the broker and then the spool."""
 MAX_PROGRESS_MESSAGE_LENGTH = 1000
 """Longer progress messages are cut, because the sidecar rejects a large report."""
 WATCH_TIMEOUT_SECONDS = 30.0

@@ -167,3 +167,13 @@ async def test_call_with_a_wrong_api_token_fails_immediately_and_names_the_token
     with pytest.raises(MeshError, match=r"denied \(403\).*set MESHQ_TOKEN"):
         await pod.sdk(token="guess").services()
     assert harness.now - started_at < 1
+
+
+async def test_send_waits_for_as_long_as_the_sidecar_may_still_accept_the_job(harness: Harness) -> None:
+    orders = await harness.start("orders")
+
+    with harness.faults.hold_confirms(orders):
+        send = harness.spawn(orders.sdk().send("orders", "POST /"))
+        await asyncio.sleep(25)
+
+    assert (await send).id
