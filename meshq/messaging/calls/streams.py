@@ -50,7 +50,7 @@ Timeouts are counted in ticks, so that they do not expire because this process w
 """
 KEEPALIVE_TICKS = RETRANSMIT_TICKS = 4
 PEER_TIMEOUT_TICKS = 20
-"""10 s, like `RECOVERY_TIMEOUT_SECONDS`: longer than a peer needs to leave a failed broker node and reach another."""
+"""10 s: longer than a peer usually needs to leave a failed broker node and reach another."""
 BROKER_TIMEOUT_TICKS = 40
 BODY_TOO_LARGE_ERROR = "the body exceeds MESHQ_MAX_STREAM_BODY"
 CALLER_GONE = "the caller is no longer waiting for the response"
