@@ -221,7 +221,7 @@ def test_podinfo_survives_the_loss_of_its_back_end_only_with_the_label(staging: 
 
     report(f"failed calls: {control[0]} of {control[1]} without the label, {meshed[0]} of {meshed[1]} with it")
     assert (control[0] > 0, meshed[0]) == (True, 0)
-    assert "frontend" in meshq("stat", f"backend.{STAGING}")
+    wait_for(lambda: "frontend" in meshq("stat", f"backend.{STAGING}"), "the new pod's heartbeat to report the calls")
     apply(make_object("meshq.io/v1alpha1", "MeshService", "backend", STAGING, spec={"scale": QUICK_SCALING}))
     wait_until_empty(lambda: list_pods(STAGING, "app=backend"), "the back end to scale to zero")
     response = outside.send(f"http://frontend.{STAGING}/echo", method="POST", body="hello")
