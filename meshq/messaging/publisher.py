@@ -14,7 +14,7 @@ MAX_OUTAGE_WAIT_SECONDS = 12.0
 """How long new messages wait after the broker stopped accepting any. From then on, they fail immediately.
 
 Recovery from the loss of a broker node may take 15 s, of which detecting it takes 3 s. Connecting to another node is
-quick, but that node may stall declarations for 7 s while it tries to reach the lost one (Erlang's `net_setuptime`).
+quick, but that node stalls declarations during its leader elections, and new channels during its DNS lookups.
 """
 MIN_FULL_BACKOFF_SECONDS, MAX_FULL_BACKOFF_SECONDS = 0.05, 1.0
 """Bounds of the backoff of the messages that wait because too many are in flight. Each confirm also ends one wait."""
