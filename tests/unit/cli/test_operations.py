@@ -191,7 +191,7 @@ async def test_paused_release_and_its_later_instances_receive_nothing(
 async def test_pause_rejects_a_range(harness: Harness) -> None:
     await start_orders(harness)
     result = await harness.cli("pause", "orders@^2.1")
-    assert (result.code, "'^2.1' is not a major version" in result.err) == (2, True)
+    assert (result.code, "'^2.1' is not a SemVer version" in result.err) == (2, True)
 
 
 async def test_retiring_a_service_ends_its_pauses(harness: Harness) -> None:
