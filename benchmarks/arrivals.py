@@ -2,7 +2,9 @@
 
 import asyncio
 import random
+import sys
 import time
+from collections import Counter
 from collections.abc import Awaitable, Callable, Sequence
 
 from benchmarks.measure import print_latencies
@@ -17,13 +19,15 @@ async def run_arrivals(connect: Sequence[Callable[[], Awaitable[Call]]], rate: f
     rng, count, latencies = random.Random(0), round(rate * seconds), list[float]()
     arrivals = sorted((rng.uniform(0, seconds), rng.randrange(len(connect))) for _ in range(count))
     idle_connections: list[list[Call]] = [[] for _ in connect]
+    errors = Counter[str]()
 
     async def send(caller: int) -> None:
         call = idle_connections[caller].pop() if idle_connections[caller] else await connect[caller]()
         sent_at = time.perf_counter()
         try:
             await call()
-        except (ConnectionError, RuntimeError):  # the connection broke, or the response is an error
+        except (ConnectionError, RuntimeError) as error:  # the connection broke, or the response is an error
+            errors[str(error)] += 1
             return
         latencies.append(time.perf_counter() - sent_at)
         idle_connections[caller].append(call)
@@ -39,3 +43,5 @@ async def run_arrivals(connect: Sequence[Callable[[], Awaitable[Call]]], rate: f
             tasks.create_task(send(caller))
     elapsed = time.perf_counter() - started_at
     print_latencies(latencies, 0, elapsed, time.process_time() - cpu, failures=count - len(latencies))
+    for message, times in errors.most_common(3):
+        print(f"{times} failed: {message}", file=sys.stderr)
