@@ -27,13 +27,14 @@ async def run_arrivals(connect: Sequence[Callable[[], Awaitable[Call]]], rate: f
         try:
             await call()
         except (ConnectionError, RuntimeError) as error:  # the connection broke, or the response is an error
-            errors[str(error)] += 1
+            errors[repr(error)] += 1
             return
         latencies.append(time.perf_counter() - sent_at)
         idle_connections[caller].append(call)
 
     await asyncio.gather(*(send(number % len(connect)) for number in range(min(WARM_UP_CALLS, count // 20))))
     latencies.clear()
+    errors.clear()
     print("measuring", flush=True)
     cpu, started_at = time.process_time(), time.perf_counter()
     async with asyncio.TaskGroup() as tasks:
@@ -43,5 +44,5 @@ async def run_arrivals(connect: Sequence[Callable[[], Awaitable[Call]]], rate: f
             tasks.create_task(send(caller))
     elapsed = time.perf_counter() - started_at
     print_latencies(latencies, 0, elapsed, time.process_time() - cpu, failures=count - len(latencies))
-    for message, times in errors.most_common(3):
+    for message, times in errors.most_common():
         print(f"{times} failed: {message}", file=sys.stderr)
