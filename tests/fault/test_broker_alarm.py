@@ -141,16 +141,18 @@ def test_message_over_broker_size_limit_does_not_fail_other_calls(node: Cluster,
         orders = await harness.start("orders")
         orders.app.handler = lambda request: request.respond(200, bytes(10**6 if request.target == "/download" else 1))
         shop = await harness.start_client("shop")
-        await harness.select_call_path(shop, "orders", fast_path)
 
         for path, size in [("/upload", 10**6), ("/download", 1)] * 2:
+            # After an oversized request, calls briefly take the queue.
+            await harness.select_call_path(shop, "orders", fast_path)
+            sent = await shop.metric("meshq_fast_path_sent_total")
             requests = [("/small", 1)] * 10 + [(path, size)] + [("/small", 1)] * 9
             calls = [shop.call("orders", f"POST {target}", body=bytes(length)) for target, length in requests]
             responses = await asyncio.gather(*calls)
             assert [response.status for response in responses] == [200] * 20
             assert len(responses[10].body) == (10**6 if path == "/download" else 1)
+            assert (await shop.metric("meshq_fast_path_sent_total") > sent) == fast_path
         assert [(await pod.status())["largestMessage"] for pod in (shop, orders)] == [524_288] * 2
-        assert (await shop.metric("meshq_fast_path_sent_total") > 20) == fast_path
 
     limit = "application:set_env(rabbit, max_message_size, {0}), persistent_term:put(max_message_size, {0})."
     node.nodes[0].rabbitmqctl("eval", limit.format(524_288))

@@ -245,15 +245,18 @@ class Harness:
         await self.sync()
 
     async def select_call_path(self, caller: Pod, service: str, fast_path: bool) -> None:
-        """Set `fastPath`, and call the service until a call needs no fallback. Its app must respond."""
+        """Set `fastPath`, and call the service until a call takes that path. Its app must respond."""
 
-        async def needs_no_fallback() -> bool:
-            fallbacks = await caller.metric("meshq_fast_path_fallbacks_total")
+        async def count_calls() -> list[float]:
+            return [await caller.metric(f"meshq_fast_path_{name}_total") for name in ("sent", "fallbacks")]
+
+        async def takes_path() -> bool:
+            sent, fallbacks = await count_calls()
             assert (await caller.call(service)).status == 200
-            return await caller.metric("meshq_fast_path_fallbacks_total") == fallbacks
+            return await count_calls() == [sent + fast_path, fallbacks]
 
         await self.set_route(service, fastPath=fast_path)
-        await self.until(needs_no_fallback)
+        await self.until(takes_path)
 
     async def dead_letters(self, topic: str) -> list[dict[str, Any]]:
         """Return the dead letters of a topic such as `orders.v1`, as the control API shows them, oldest first."""
