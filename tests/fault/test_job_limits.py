@@ -54,12 +54,13 @@ class Pipeline:
         for app in self.apps:
             app.start()
             self._stack.callback(app.kill)
-        self.shop.wait_ready().wait_for_instances("worker", 3)
+        # Until its app has connected, a worker's sidecar is ready as a client-only instance, and serves no version.
+        self.shop.wait_ready().wait(lambda: all(each.is_consuming for each in self.sidecars), "three consuming workers")
 
     def send(self, paths: list[str], tenant: str = "acme") -> None:
         headers = {"Meshq-Async": "1", "Meshq-Label": f"tenant={tenant}"}
         with ThreadPoolExecutor(16) as pool:
-            statuses = set(pool.map(lambda path: self.shop.call("worker", path, "POST", headers).status, paths))
+            statuses = set(pool.map(lambda path: self.shop.call("worker@1", path, "POST", headers).status, paths))
         assert statuses == {202}
 
     def events(self, kind: str = "") -> list[Event]:

@@ -162,6 +162,10 @@ class SidecarProcess:
         checks = self.checks()
         return bool(checks) and all(text == "ok" for text in checks.values())
 
+    @property
+    def is_consuming(self) -> bool:
+        return self.ready and bool(json.loads(http_request(self.port, "/v1/self").body)["consuming"])
+
     def wait_ready(self, timeout: float = WAIT_TIMEOUT_SECONDS) -> "SidecarProcess":
         self.wait(lambda: self.ready, "ready", timeout)
         return self
