@@ -143,7 +143,7 @@ def test_message_over_broker_size_limit_does_not_fail_other_calls(node: Cluster,
         shop = await harness.start_client("shop")
 
         for path, size in [("/upload", 10**6), ("/download", 1)] * 2:
-            # After an oversized request, calls briefly take the queue.
+            # After an oversized request, the caller briefly sends no direct calls, so wait before each burst.
             await harness.select_call_path(shop, "orders", fast_path)
             sent = await shop.metric("meshq_fast_path_sent_total")
             requests = [("/small", 1)] * 10 + [(path, size)] + [("/small", 1)] * 9
@@ -151,7 +151,8 @@ def test_message_over_broker_size_limit_does_not_fail_other_calls(node: Cluster,
             responses = await asyncio.gather(*calls)
             assert [response.status for response in responses] == [200] * 20
             assert len(responses[10].body) == (10**6 if path == "/download" else 1)
-            assert (await shop.metric("meshq_fast_path_sent_total") > sent) == fast_path
+            direct_calls = await shop.metric("meshq_fast_path_sent_total") - sent
+            assert direct_calls > 5 if fast_path else direct_calls == 0
         assert [(await pod.status())["largestMessage"] for pod in (shop, orders)] == [524_288] * 2
 
     limit = "application:set_env(rabbit, max_message_size, {0}), persistent_term:put(max_message_size, {0})."

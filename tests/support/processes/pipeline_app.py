@@ -27,7 +27,7 @@ async def work(name: str, seconds: float = 0) -> None:
 @worker.post("/parent/{name}")
 async def parent(name: str, ctx: Context) -> None:
     record("start", name)
-    for job in [await ctx.mesh.send("worker", f"POST /work/{name}.{n}?seconds=0.2") for n in range(20)]:
+    for job in [await ctx.mesh.send("worker@1", f"POST /work/{name}.{n}?seconds=0.2") for n in range(20)]:
         await job.result()
     record("end", name)
 
