@@ -140,6 +140,8 @@ def get_header(headers: Headers, name: bytes) -> bytes | None:
 
 IDEMPOTENT_METHODS = frozenset({"GET", "HEAD", "PUT", "DELETE", "OPTIONS"})
 """The HTTP methods that are idempotent by definition (RFC 9110 section 9.2.2)."""
+SAFE_METHODS = frozenset({"GET", "HEAD", "OPTIONS"})
+"""Those that change nothing, so that even a late repetition is harmless (RFC 9110 section 9.2.1)."""
 
 
 class FailureKind(Enum):

@@ -450,7 +450,7 @@ def find_policy_warnings(policy: Policy, majors: Collection[int], instances: Col
         for subset in policy.split
         if subset.weight and not any(subset.matches(instance.version, instance.metadata) for instance in running)
     ]
-    if policy.fallback and policy.when_absent is not WhenAbsent.FALLBACK:
+    if policy.fallback and policy.when_absent and policy.when_absent is not WhenAbsent.FALLBACK:
         warnings.append(f"whenAbsent: {policy.when_absent.value} turns fallback off")
     if policy.sticky and not (policy.weights or policy.split):
         warnings.append("sticky has no effect without weights or a split")

@@ -62,6 +62,8 @@ MAX_BUFFERED_RESPONSE_BYTES = 128 * 1024
 
 SIDECAR_ONLY_SETTINGS = (
     "api_token", "app_concurrency", "app_grpc_port", "app_health", "app_health_headers",
+    "app_health_failures", "app_health_interval", "app_health_successes", "app_health_timeout", "app_loopback",
+    "capture", "pod_ips", "pod_ports",
     "app_host", "app_max_open", "app_port", "app_timeout", "app_token", "broker_consumer_timeout",
     "dns_port", "domain", "host_ports", "intercept", "origins", "passthrough", "path_timeouts", "port", "publish",
     "serves", "subscribe",

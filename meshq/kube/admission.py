@@ -138,29 +138,29 @@ async def admit(request: AdmissionRequest, defaults: SidecarDefaults, api: Objec
 async def _choose_capture(
     request: AdmissionRequest, defaults: SidecarDefaults, api: ObjectLister | None
 ) -> tuple[SidecarDefaults, list[str]]:
-    """Omit the init container where the namespace might reject it, and return the warning about that."""
+    """Apply the namespace's `meshq.io/capture`, and omit the init container, with a warning, if it might be rejected."""
     without_rules = defaults._replace(installs_capture_rules=False)
-    if api is None or defaults == without_rules or get_capture_choice(request.pod["metadata"]) == "disabled":
+    if api is None or get_capture_choice(request.pod["metadata"]) == "disabled":
         return without_rules, []
     path = f"/api/v1/namespaces?fieldSelector=metadata.name%3D{quote(request.namespace, safe='')}"
     try:
         async with asyncio.timeout(NAMESPACE_TIMEOUT_SECONDS):
             namespaces, _ = await api.list_objects(path, lambda namespace: namespace["metadata"])
     except (KubernetesApiError, TimeoutError) as error:
-        return without_rules, [
-            f"its calls are not captured, because the lookup of its namespace failed: {error!r:.200}"
-        ]
+        warning = f"its calls are not captured, because the lookup of its namespace failed: {error!r:.200}"
+        return without_rules, [warning] if defaults.installs_capture_rules else []
     metadata: dict[str, Any] = next(iter(namespaces), {})
     level = get_mapping(metadata, "labels").get(POD_SECURITY_LABEL, "privileged")
     if get_capture_choice(metadata) == "disabled":
         return without_rules, []
-    if level == "privileged":
+    defaults = defaults._replace(is_strict=get_capture_choice(metadata) == "strict")
+    if level == "privileged" or not defaults.installs_capture_rules:
         return defaults, []
     warning = (
         f"its calls are not captured, because the {level} Pod Security Standard forbids NET_ADMIN: install meshq with "
         f"capture.mode=cni, or label the namespace {CAPTURE_METADATA_KEY}=disabled"
     )
-    return without_rules, [warning]
+    return defaults._replace(installs_capture_rules=False), [warning]
 
 
 async def _inject(request: AdmissionRequest, defaults: SidecarDefaults, api: ObjectLister | None) -> InjectedPod:

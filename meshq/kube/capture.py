@@ -1,60 +1,79 @@
 """Decides which of a namespace's Service ports are captured (docs/internals/capture.md). It performs no I/O."""
 
 import re
-from collections.abc import Iterator, Mapping, Sequence
-from functools import cache
+import time
+from collections.abc import Collection, Iterable, Mapping, Sequence
+from dataclasses import dataclass, field
+from datetime import datetime
+from functools import cache, partial
 from itertools import chain
 from operator import itemgetter
+from types import MappingProxyType
 from typing import NamedTuple
 
-from meshq.core.names import SERVICE_PATTERN, split_namespace
-from meshq.core.registry.capture import CaptureTable, Labels, ServicePort
+from meshq.core.names import SERVICE_PATTERN, sanitize_instance_id, split_namespace
+from meshq.core.registry.capture import CaptureCaller, CaptureTable, Labels, ServicePort
 from meshq.core.registry.instance_updates import MAX_METADATA_BYTES, MAX_METADATA_ENTRIES
 from meshq.core.registry.instances import Snapshot
-from meshq.core.registry.route_policy import Policy
 from meshq.kube.admission import REVISION_LABELS
 from meshq.kube.detect import PER_POD_LABELS
 from meshq.kube.label_selector import matches_selector
 from meshq.kube.network_policy import is_managed
-from meshq.kube.pod import SIDECAR_CONTAINER, get_previous_injection
-from meshq.kube.ports import (
-    GRPC,
-    HTTP,
-    HTTP2,
-    describe_port,
-    find_grpc_probe,
-    find_readiness_probe,
-    is_probed_by_sidecar,
-)
+from meshq.kube.pod import SIDECAR_CONTAINER, get_previous_injection, get_sidecar_environment, is_disabled
+from meshq.kube.ports import GRPC, HTTP, HTTP2, MAX_EXAMINED_ITEMS, Port, describe_port, list_known_ports
 from meshq.kube.quota import MIB, measure
-from meshq.kube.sidecar_config import ANNOTATION_PREFIX, get_capture_choice
+from meshq.kube.sidecar_config import ANNOTATION_PREFIX, SKIPPED_ANNOTATION, get_capture_choice
 from meshq.kube.watch import KubeObject
+from meshq.settings.model import DEFAULT_ADMIN_PORT
 
 MAX_ROWS, MAX_TABLE_BYTES = 1000, MIB
 """The limits for one namespace's table, which every sidecar holds."""
 MAX_COMPARISONS = 500_000
 """Limits the time that one namespace takes, to about a second. Pods with the same labels count once."""
+MAX_STARTUP_MS = 600_000
+"""How long a pod counts as starting. It is the default `progressDeadlineSeconds` of a Deployment."""
+_STARTING_REASONS = (None, "ContainerCreating", "PodInitializing")
+"""Any other reason for which a container waits is an error, such as `CrashLoopBackOff` or `ImagePullBackOff`."""
 
 
-class Pod(NamedTuple):
-    """The parts of a running or pending pod that decide about capture."""
+class Template(NamedTuple):
+    """The parts of a pod that decide about capture, and that its replicas share."""
 
-    labels: Mapping[str, str]
+    labels: Labels
     service: str = ""
     """The identifier of its mesh service; "" if it has no sidecar."""
     choice: str = ""
-    """The value of `meshq.io/capture`."""
-    app_port: tuple[str, ...] = ()
-    """The number and the name by which a `targetPort` can refer to its app port."""
-    protocol: str = ""
-    unready_name: str = ""
-    """Its name, if it fails a readiness probe that the sidecar does not repeat."""
-    restrictions: frozenset[str] = frozenset()
-    """The `policyTypes` of the users' NetworkPolicies that select it."""
-    has_many_labels: bool = False
-    """Whether its sidecar cannot register all its labels, so that a selector might not match it."""
-    grpc_port: tuple[str, ...] = ()
-    """Like `app_port`, for a separate gRPC port."""
+    """The value of `meshq.io/capture`. A pod that will never get a sidecar counts as `disabled`."""
+    workload: str = ""
+    ports: tuple[Port, ...] = ()
+    """The ports that the pod declares or probes, and its app ports."""
+    app_ports: tuple[int, ...] = ()
+    """The ports that receive explicit mesh calls. Without one, the sidecar consumes no calls."""
+    admin_port: str = ""
+    requires_mesh: bool = False
+    """Whether its annotations set what `Instance.requires_mesh` reports."""
+
+
+class Pod(NamedTuple):
+    """A pod that has not finished."""
+
+    template: Template
+    instance: str = ""
+    is_ready: bool = False
+    is_terminating: bool = False
+    starting_since_ms: int | None = None
+    """Unix time at which it began to start; None if it is Ready, is in backoff, or has become unready while running."""
+
+
+class Access(NamedTuple):
+    """The access rules of a namespace's services."""
+
+    callees: Mapping[str, tuple[str, ...] | None] = MappingProxyType({})
+    """The `CaptureCaller.callees` of each service with an `access` block, and under "" the default."""
+    restricted: Collection[str] = ()
+    """The services whose MeshService has `allow`, even if the registry lacks it."""
+    policy_services: tuple[str, ...] | None = ()
+    """The value of `CaptureTable.policy_services`; None while the broker's users have not been read."""
 
 
 class Namespace(NamedTuple):
@@ -66,118 +85,115 @@ class Namespace(NamedTuple):
     policies: Sequence[KubeObject]
     reason: str = ""
     """Why nothing in the namespace may be captured, if that is so."""
+    is_strict: bool = False
+    access: Access = Access()
+    autoscaled: Collection[str] = ()
+    """The results of `get_woken_workload`."""
+
+
+# --- Kubernetes objects -----------------------------------------------------------------------------------------------
 
 
 def to_pod(pod: KubeObject) -> Pod | None:
-    """Return None for a pod that has finished or is terminating. Without `spec`, the pod counts as having no sidecar."""
-    metadata, status = pod["metadata"], pod.get("status") or {}
-    labels = metadata.get("labels") or {}
-    if "deletionTimestamp" in metadata or status.get("phase") in ("Succeeded", "Failed"):
+    """Return None for a pod that has finished. Without `spec`, the pod counts as having no sidecar."""
+    metadata = pod["metadata"]
+    status = pod.get("status") or {}
+    if status.get("phase") in ("Succeeded", "Failed"):
         return None
+    template = _to_template(pod)
+    is_terminating = "deletionTimestamp" in metadata
+    if not template.service:
+        return Pod(template, is_terminating=is_terminating)
+    instance = sanitize_instance_id(get_sidecar_environment(pod).get("MESHQ_INSTANCE") or metadata["name"])
+    if is_terminating:
+        return Pod(template, instance, is_terminating=True)
+    condition: KubeObject = next((each for each in status.get("conditions") or () if each["type"] == "Ready"), {})
+    if condition.get("status") == "True":
+        return Pod(template, instance, is_ready=True)
+    return Pod(template, instance, starting_since_ms=_find_start_ms(pod, condition))
+
+
+def _to_template(pod: KubeObject) -> Template:
+    metadata = pod["metadata"]
+    labels = tuple(sorted((metadata.get("labels") or {}).items()))
+    annotations = metadata.get("annotations") or {}
     injection = get_previous_injection(dict(pod))
     if injection is None or not re.fullmatch(SERVICE_PATTERN, injection.service):
-        return Pod(labels)
-    result = Pod(labels, f"{injection.service}_{metadata['namespace']}", get_capture_choice(metadata))
-    if injection.port is None:
-        return result
-    containers = [each for each in pod["spec"]["containers"] if each["name"] != SIDECAR_CONTAINER]
-    port = describe_port(containers, injection.port, {})
-    is_declared = any(
-        f"{ANNOTATION_PREFIX}app-{name}" in (metadata.get("annotations") or {}) for name in ("port", "grpc-port")
+        is_excluded = is_disabled(dict(pod)) or SKIPPED_ANNOTATION in annotations
+        return Template(labels, choice="disabled" if is_excluded else get_capture_choice(metadata))
+    containers = [each for each in pod["spec"]["containers"] if each["name"] != SIDECAR_CONTAINER][:MAX_EXAMINED_ITEMS]
+    ports = {port.number: port for port in list_known_ports(containers)}
+    if injection.port:
+        port = describe_port(containers, injection.port, {})
+        is_declared = any(f"{ANNOTATION_PREFIX}app-{name}" in annotations for name in ("port", "grpc-port"))
+        ports[port.number] = port._replace(protocol=port.protocol or (HTTP if is_declared else ""))
+    if injection.grpc_port:
+        ports[injection.grpc_port] = describe_port(containers, injection.grpc_port, {})._replace(protocol=GRPC)
+    environment = get_sidecar_environment(pod)
+    return Template(
+        labels,
+        service=f"{injection.service}_{metadata['namespace']}",
+        choice=get_capture_choice(metadata),
+        workload=environment.get("MESHQ_WORKLOAD", ""),
+        ports=tuple(ports.values()),
+        app_ports=tuple(filter(None, (injection.port, injection.grpc_port))),
+        admin_port=environment.get("MESHQ_ADMIN_PORT", str(DEFAULT_ADMIN_PORT)),
+        requires_mesh="MESHQ_APP_CONCURRENCY" in environment or "MESHQ_APP_TOKEN" in environment,
     )
-    ready = {each["name"] for each in status.get("containerStatuses") or () if each.get("ready")}
-    grpc_port = describe_port(containers, injection.grpc_port or port.number, {})
-    has_grpc_probe = not find_readiness_probe(containers, port.number) and find_grpc_probe(containers, grpc_port.number)
-    probed_ports = port.number, grpc_port.number if has_grpc_probe else None
-    is_unready = any(each["name"] not in ready and not is_probed_by_sidecar(each, *probed_ports) for each in containers)
-    return result._replace(
-        app_port=(str(port.number), port.name),
-        protocol=port.protocol or (HTTP if is_declared else ""),
-        has_many_labels=len(labels) > MAX_METADATA_ENTRIES or len("".join(chain(*labels.items()))) > MAX_METADATA_BYTES,
-        unready_name=metadata["name"] if is_unready else "",
-        grpc_port=(str(grpc_port.number), grpc_port.name) if grpc_port.number != port.number else (),
-    )
+
+
+def _find_start_ms(pod: KubeObject, ready_condition: KubeObject) -> int | None:
+    status = pod.get("status") or {}
+    containers = (*(status.get("initContainerStatuses") or ()), *(status.get("containerStatuses") or ()))
+    states = [container.get("state") or {} for container in containers]
+    for state in states:
+        has_failed = (state.get("terminated") or {}).get("exitCode")
+        if has_failed or (state.get("waiting") or {}).get("reason") not in _STARTING_REASONS:
+            return None
+    # Timestamps in RFC 3339 sort chronologically.
+    started = max([(state.get("running") or {}).get("startedAt") or "" for state in states], default="")
+    if started and (ready_condition.get("lastTransitionTime") or "") > started:
+        return None
+    started = started or pod["metadata"].get("creationTimestamp")
+    return round(1000 * datetime.fromisoformat(started).timestamp()) if started else None
 
 
 def select_service(service: KubeObject) -> KubeObject:
     return {"name": service["metadata"]["name"], "choice": get_capture_choice(service["metadata"]), **service["spec"]}
 
 
-def build_table(namespace: Namespace, snapshot: Snapshot, previous: CaptureTable | None) -> CaptureTable:
-    """Return a namespace's table. `previous` provides the target of a Service that has no pods now."""
-    policies = [policy["spec"] for policy in namespace.policies if not is_managed(policy)]
-    pods = list({(tuple(pod.labels.items()), *pod[1:]): pod for pod in namespace.pods}.values())
-    port_count = sum(len(service.get("ports") or [None]) for service in namespace.services)
-    term_count = sum(1 + sum(map(len, (policy.get("podSelector") or {}).values())) for policy in policies)
-    if (len(pods) + len(namespace.services)) * (port_count + term_count) > MAX_COMPARISONS:
-        return CaptureTable(
-            (), tuple(sorted({pod.service: "too-large" for pod in pods if pod.service}.items()))[:MAX_ROWS]
-        )
-    pods = [pod._replace(restrictions=_find_restrictions(pod.labels, policies)) for pod in pods]
-    last_ports = {(port.name, port.port): port for port in (() if previous is None else previous.ports) if port.service}
-
-    find_restrictions = cache(lambda labels: _find_restrictions(dict(labels), policies))
-
-    def list_ports(service: KubeObject) -> Iterator[ServicePort]:
-        selector = service.get("selector") or {}
-        selected = [pod for pod in pods if selector and selector.items() <= pod.labels.items()]
-        for entry in service.get("ports") or ():
-            target_port, targets = str(entry.get("targetPort") or entry["port"]), selected
-            is_grpc = (
-                any(target_port in pod.grpc_port for pod in targets) if any(pod.grpc_port for pod in targets) else None
-            )
-            last = None if selected else last_ports.get((service["name"], entry["port"]))
-            if last and last.target_port == target_port and {*_get_stable_labels(selector)} <= {*last.pod_labels}:
-                restrictions, is_grpc = find_restrictions(last.pod_labels), last.is_grpc
-                targets = [Pod(dict(last.pod_labels), last.service, "", (target_port,), GRPC, "", restrictions)]
-            if reason := _check_service(service, entry) or _check_pods(targets, target_port, entry):
-                yield ServicePort(service["name"], entry["port"], reason)
-            else:
-                port = _build_port(service, entry["port"], targets, pods, snapshot.get_policy(targets[0].service))
-                yield port._replace(target_port=target_port, is_grpc=is_grpc, reason=namespace.reason or port.reason)
-
-    ports: list[ServicePort] = []
-    size = 0
-    for port in chain.from_iterable(map(list_ports, sorted(namespace.services, key=itemgetter("name")))):
-        if (size := size + measure(tuple(port))) > MAX_TABLE_BYTES or len(ports) == MAX_ROWS:
-            ports.append(ServicePort(port.name, port.port, "too-large"))
-            break
-        ports.append(port)
-    callers: dict[str, str] = {}
-    for pod in pods:
-        if pod.service and not callers.get(pod.service):
-            callers[pod.service] = namespace.reason or _check_caller(pod)
-    return CaptureTable(tuple(ports), tuple(sorted(callers.items()))[:MAX_ROWS])
+def get_woken_workload(autoscaler: KubeObject) -> str:
+    """Return the workload that a HorizontalPodAutoscaler, or the KEDA that owns it, scales from zero; "" if none."""
+    is_kedas = any(owner["kind"] == "ScaledObject" for owner in autoscaler["metadata"].get("ownerReferences") or ())
+    spec = autoscaler["spec"]
+    return str(spec["scaleTargetRef"]["name"]) if is_kedas or spec.get("minReplicas") == 0 else ""
 
 
-def _check_caller(pod: Pod) -> str:
-    if pod.choice:
-        return "opted-out" if pod.choice == "disabled" else ""
-    return "egress-policy" if "Egress" in pod.restrictions else ""
+# --- ports ------------------------------------------------------------------------------------------------------------
 
 
-def _build_port(
-    service: KubeObject, number: int, targets: Sequence[Pod], all_pods: Sequence[Pod], policy: Policy
-) -> ServicePort:
-    # The backends of an HTTPRoute replace the selector of its parent, which Flagger points at the primary alone.
-    is_parent = "HTTPRoute " in policy.managed_by and split_namespace(policy.service)[0] == service["name"]
-    reachable = [*targets, *(pod for pod in all_pods if is_parent and pod.service == policy.service)]
-    reason = ""
-    if "disabled" in (service["choice"], *(pod.choice for pod in reachable)):
-        reason = "opted-out"
-    elif policy.allow is None and any("Ingress" in pod.restrictions for pod in reachable):
-        reason = "ingress-policy"
-    return ServicePort(
-        service["name"],
-        number,
-        reason,
-        policy.service,
-        addresses=tuple(service.get("clusterIPs") or [service["clusterIP"]]),
-        selector=() if is_parent else tuple(sorted(service["selector"].items())),
-        has_affinity=service.get("sessionAffinity") == "ClientIP",
-        unready=tuple(sorted({pod.unready_name for pod in reachable} - {""})),
-        is_public=service.get("type") in ("NodePort", "LoadBalancer") or bool(service.get("externalIPs")),
-        pod_labels=_get_stable_labels(min(targets, key=lambda pod: tuple(pod.labels.values())).labels),
+def find_exposed_ports(template: Template, services: Iterable[KubeObject]) -> set[int]:
+    """Return the pod's ports to which the mesh can carry the calls of these Services."""
+    labels = dict(template.labels)
+    return {
+        _find_target(template, entry).number
+        for service in services
+        if service["choice"] != "disabled" and (service.get("selector") or {}).items() <= labels.items()
+        for entry in service.get("ports") or ()
+        if not (_check_service(service, entry) or _has_special_routing(service) or _check_target(template, entry))
+    }
+
+
+def _get_target_port(entry: KubeObject) -> str:
+    return str(entry.get("targetPort") or entry["port"])
+
+
+def _find_target(template: Template, entry: KubeObject) -> Port:
+    """Return the pod's port for one of a Service's `ports`. Its number is 0 if the pod has no port of that name."""
+    target = _get_target_port(entry)
+    known = next((port for port in template.ports if target in (str(port.number), port.name)), None)
+    return known or (
+        describe_port([], int(target), {}) if target.isdecimal() else describe_port([], 0, {"name": target})
     )
 
 
@@ -188,40 +204,219 @@ def _check_service(service: KubeObject, entry: KubeObject) -> str:
         return "no-selector"
     if entry.get("protocol", "TCP") != "TCP":
         return "not-tcp"
-    is_special = service.get("internalTrafficPolicy") == "Local" or service.get("publishNotReadyAddresses")
-    return "special-routing" if is_special else ""
-
-
-def _check_pods(pods: Sequence[Pod], target_port: str, entry: KubeObject) -> str:
-    """Return the reason if the Service's port does not lead to an app port of exactly one mesh service."""
-    services = {pod.service for pod in pods}
     # By a convention of Istio, a port named `tcp` or `tcp-*` is opaque.
-    is_opaque = str(entry.get("name")).partition("-")[0] == "tcp" and not entry.get("appProtocol")
-    protocol = "TCP" if is_opaque else describe_port([], entry["port"], entry).protocol
-    checks = {
-        "no-pods": not pods,
-        "unmeshed-pods": "" in services,
-        "several-services": len(services) > 1,
-        "opted-out": any(pod.choice == "disabled" for pod in pods),
-        "other-port": any(target_port not in (*pod.app_port, *pod.grpc_port) for pod in pods),
-        "not-http": not all(
-            _is_carried({protocol, GRPC if target_port in pod.grpc_port else pod.protocol}) for pod in pods
-        ),
-        "too-large": any(pod.has_many_labels for pod in pods),
-    }
-    return next((reason for reason, applies in checks.items() if applies), "")
+    return "opaque" if str(entry.get("name")).partition("-")[0] == "tcp" and not entry.get("appProtocol") else ""
 
 
-def _is_carried(protocols: set[str]) -> bool:
-    """Return whether the mesh can carry a port, given the protocols that its Service and its pod suggest."""
-    return any(protocols) and protocols <= {"", HTTP, *((GRPC, HTTP2) if GRPC in protocols else ())}
+def _has_special_routing(service: KubeObject) -> bool:
+    return service.get("internalTrafficPolicy") == "Local" or bool(service.get("publishNotReadyAddresses"))
 
 
-def _find_restrictions(labels: Mapping[str, str], policies: Sequence[KubeObject]) -> frozenset[str]:
-    selecting = (policy for policy in policies if matches_selector(policy.get("podSelector") or {}, labels))
+def _check_target(template: Template, entry: KubeObject) -> str:
+    """Return the reason if one of a Service's `ports` does not lead to an HTTP or gRPC port of the pod's app."""
+    port = _find_target(template, entry)
+    service_port = describe_port([], entry["port"], entry)
+    if port.number not in template.app_ports and (port.is_internal or service_port.is_internal):
+        return "other-port"
+    if template.service and (not port.number or str(port.number) == template.admin_port):
+        return "other-port"
+    protocols = {port.protocol, service_port.protocol} - {""}
+    if not protocols or not protocols <= {HTTP, GRPC, HTTP2}:
+        return "not-http"
+    return "no-app-port" if template.service and not template.app_ports else ""
+
+
+# --- the table --------------------------------------------------------------------------------------------------------
+
+
+def build_table(
+    namespace: Namespace, snapshot: Snapshot, previous: CaptureTable | None, now_ms: int | None = None
+) -> CaptureTable:
+    """Return a namespace's table.
+
+    Args:
+        namespace: The namespace's objects.
+        snapshot: Provides the route policies and the instances.
+        previous: The last table. It provides the target of a Service that has no pods now.
+        now_ms: The mesh time. The default is the system's time.
+    """
+    now_ms = round(1000 * time.time()) if now_ms is None else now_ms  # noqa: TID251 - only the default
+    return _TableBuilder(namespace, snapshot, previous or CaptureTable((), ()), now_ms).build()
+
+
+@dataclass
+class _Replicas:
+    """The pods with one template."""
+
+    template: Template
+    labels: Mapping[str, str]
+    pods: list[Pod] = field(default_factory=list)
+    has_endpoints: bool = False
+    """Whether one of the pods is not terminating, and so is or may become a Service's endpoint."""
+
+
+class _TableBuilder:
+    def __init__(self, namespace: Namespace, snapshot: Snapshot, previous: CaptureTable, now_ms: int) -> None:
+        self._namespace = namespace
+        self._snapshot = snapshot
+        self._now_ms = now_ms
+        self._last_ports = {(port.name, port.port): port for port in previous.ports if port.service}
+        policy_services = namespace.access.policy_services
+        self._policy_services = previous.policy_services if policy_services is None else policy_services
+        self._policies = [policy["spec"] for policy in namespace.policies if not is_managed(policy)]
+        self._find_restrictions = cache(partial(_find_restrictions, self._policies))
+        groups: dict[Template, _Replicas] = {}
+        for pod in namespace.pods:
+            group = groups.setdefault(pod.template, _Replicas(pod.template, dict(pod.template.labels)))
+            group.pods.append(pod)
+            group.has_endpoints |= not pod.is_terminating
+        self._groups = list(groups.values())
+
+    def build(self) -> CaptureTable:
+        services = self._namespace.services
+        port_count = sum(len(service.get("ports") or [None]) for service in services)
+        term_count = sum(1 + sum(map(len, (policy.get("podSelector") or {}).values())) for policy in self._policies)
+        if (len(self._groups) + len(services)) * (port_count + term_count) > MAX_COMPARISONS:
+            return CaptureTable((), self._list_callers("too-large"), self._policy_services)
+        return CaptureTable(self._list_ports(), self._list_callers(self._namespace.reason), self._policy_services)
+
+    def _list_callers(self, reason: str) -> tuple[CaptureCaller, ...]:
+        callees = {**self._namespace.access.callees, **dict.fromkeys(self._policy_services, ())}
+        templates: dict[str, list[Template]] = {service: [] for service in ("", *callees)}
+        for group in self._groups:
+            if group.template.service:
+                templates.setdefault(group.template.service, []).append(group.template)
+        return tuple(
+            CaptureCaller(
+                service,
+                reason=reason or self._check_caller(templates[service]),
+                is_strict=self._namespace.is_strict or any(each.choice == "strict" for each in templates[service]),
+                callees=callees.get(service, callees.get("")),
+            )
+            for service in sorted(templates)[:MAX_ROWS]
+        )
+
+    def _check_caller(self, templates: Sequence[Template]) -> str:
+        if not templates:  # its next pod may have any labels
+            return "egress-policy" if any("Egress" in policy["policyTypes"] for policy in self._policies) else ""
+        if all(template.choice == "disabled" for template in templates):
+            return "opted-out"
+        undecided = [template for template in templates if template.choice not in ("enabled", "disabled")]
+        return "egress-policy" if any("Egress" in self._find_restrictions(each.labels) for each in undecided) else ""
+
+    def _list_ports(self) -> tuple[ServicePort, ...]:
+        ports: list[ServicePort] = []
+        size = 0
+        for service in sorted(self._namespace.services, key=itemgetter("name")):
+            selector = service.get("selector") or {}
+            selected = [group for group in self._groups if selector and selector.items() <= group.labels.items()]
+            for entry in service.get("ports") or ():
+                port = self._build_port(service, entry, selected)
+                size += measure(tuple(port))
+                if size > MAX_TABLE_BYTES or len(ports) == MAX_ROWS:
+                    return (*ports, ServicePort(port.name, port.port, reason="too-large"))
+                ports.append(port)
+        return tuple(ports)
+
+    def _build_port(self, service: KubeObject, entry: KubeObject, selected: list[_Replicas]) -> ServicePort:
+        port = ServicePort(service["name"], entry["port"], _check_service(service, entry))
+        if port.reason:
+            return port
+        last = self._last_ports.get((port.name, port.port), port)
+        templates = [group.template for group in selected if group.has_endpoints] or _recall(last, service, entry)
+        meshed = sorted(template for template in templates if template.service)
+        if not templates:
+            return port._replace(reason="no-pods")
+        if not meshed and all(template.choice == "disabled" for template in templates):
+            return port._replace(reason="opted-out")
+        # Only the labels of a pod without a sidecar are known, so the others decide about the protocol.
+        if reason := next(filter(None, (_check_target(template, entry) for template in meshed or templates)), ""):
+            return port._replace(reason=reason)
+
+        target = meshed[0] if meshed else Template(labels=())
+        policy = self._snapshot.get_policy(target.service)
+        # The backends of an HTTPRoute replace the selector of its parent, which Flagger points at the primary alone.
+        is_parent = "HTTPRoute " in policy.managed_by and split_namespace(policy.service)[0] == port.name
+        if is_parent:
+            selected = [group for group in self._groups if group.template.service == target.service]
+            templates += [group.template for group in selected if group.has_endpoints]
+        pods = [pod for group in selected if group.template.service for pod in group.pods]
+        ready = frozenset(pod.instance for pod in pods if pod.is_ready)
+        return port._replace(
+            reason=self._namespace.reason or self._check_pods(service, templates, has_allow=policy.allow is not None),
+            service=target.service,
+            addresses=tuple(service.get("clusterIPs") or [service["clusterIP"]]),
+            selector=() if is_parent else tuple(sorted(service["selector"].items())),
+            target_port=_get_target_port(entry),
+            has_affinity=service.get("sessionAffinity") == "ClientIP",
+            is_public=service.get("type") in ("NodePort", "LoadBalancer") or bool(service.get("externalIPs")),
+            is_strict=self._namespace.is_strict or service["choice"] == "strict",
+            mesh_only=self._find_mesh_only_reason(target.service, meshed),
+            ready=ready,
+            unready=frozenset(pod.instance for pod in pods) - ready,
+            is_pod_coming=not ready and self._is_pod_coming(target, pods),
+            last_ready_ms=0 if ready else self._now_ms if last.ready else last.last_ready_ms,
+            pod_labels=_get_stable_labels(target.labels),
+            workload=target.workload,
+        )
+
+    def _check_pods(self, service: KubeObject, templates: Sequence[Template], *, has_allow: bool) -> str:
+        meshed = [template for template in templates if template.service]
+        is_restricted = any("Ingress" in self._find_restrictions(template.labels) for template in templates)
+        checks = {
+            "opted-out": "disabled" in (service["choice"], *(template.choice for template in meshed)),
+            "special-routing": _has_special_routing(service),
+            "several-services": len({template.service for template in meshed}) > 1,
+            "too-large": any(_has_many_labels(template.labels) for template in meshed),
+            "ingress-policy": is_restricted and not has_allow,
+            "unmeshed-pods": len(meshed) < len(templates),  # last, because calls that fail closed still use the mesh
+        }
+        return next((reason for reason, applies in checks.items() if applies), "")
+
+    def _find_mesh_only_reason(self, service: str, templates: Sequence[Template]) -> str:
+        if any(template.requires_mesh for template in templates) or self._snapshot.requires_mesh(service):
+            return "app-settings"
+        if service in self._namespace.access.restricted:
+            return "allow"
+        return "access" if service in self._policy_services else ""
+
+    def _is_pod_coming(self, target: Template, pods: Sequence[Pod]) -> bool:
+        if all(pod.is_terminating for pod in pods):
+            has_scaling_policy = self._snapshot.get_policy(target.service).scale is not None
+            return has_scaling_policy or target.workload in self._namespace.autoscaled
+        starts_ms = [pod.starting_since_ms for pod in pods if pod.starting_since_ms is not None]
+        return any(self._now_ms < start_ms + MAX_STARTUP_MS for start_ms in starts_ms)
+
+
+def _recall(last: ServicePort, service: KubeObject, entry: KubeObject) -> list[Template]:
+    """Return a stand-in for the pods that a Service had, unless its selector or its target port has changed since."""
+    is_selected = {*_get_stable_labels(service["selector"].items())} <= {*last.pod_labels}
+    if not (last.service and is_selected and last.target_port == _get_target_port(entry)):
+        return []
+    port = Port(last.port, last.target_port, HTTP, is_internal=False)
+    template = Template(
+        last.pod_labels,
+        service=last.service,
+        workload=last.workload,
+        ports=(port,),
+        app_ports=(port.number,),
+        requires_mesh=last.mesh_only == "app-settings",
+    )
+    return [template]
+
+
+def _find_restrictions(policies: Sequence[KubeObject], labels: Labels) -> frozenset[str]:
+    """Return the `policyTypes` of the NetworkPolicies that select a pod."""
+    by_name = dict(labels)
+    selecting = (policy for policy in policies if matches_selector(policy.get("podSelector") or {}, by_name))
     return frozenset(direction for policy in selecting for direction in policy["policyTypes"])
 
 
-def _get_stable_labels(labels: Mapping[str, str]) -> Labels:
+def _has_many_labels(labels: Labels) -> bool:
+    """Return whether a sidecar cannot register all these labels, so that a selector might not match it."""
+    return len(labels) > MAX_METADATA_ENTRIES or len("".join(chain(*labels))) > MAX_METADATA_BYTES
+
+
+def _get_stable_labels(labels: Iterable[tuple[str, str]]) -> Labels:
     """Omit the labels that change with each pod or rollout, because every change is sent to all sidecars."""
-    return tuple(sorted(item for item in labels.items() if item[0] not in (*REVISION_LABELS, *PER_POD_LABELS)))
+    return tuple(sorted(item for item in labels if item[0] not in (*REVISION_LABELS, *PER_POD_LABELS)))

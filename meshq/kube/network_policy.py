@@ -82,6 +82,16 @@ def _iter_open_ranges(closed_ports: set[int]) -> Iterator[dict[str, Any]]:
         first = closed + 1
 
 
+def _protects(spec: KubeObject, pods: Sequence[AppPod]) -> bool:
+    """Return whether this is the result of `build_spec`, which may also close the ports that Services expose."""
+    closed_ports = set(range(1, MAX_PORT + 1))
+    for rule in spec.get("ingress") or ():
+        for entry in rule.get("ports") or ():
+            if "endPort" in entry:
+                closed_ports.difference_update(range(entry["port"], entry["endPort"] + 1))
+    return spec == build_spec([*pods, pods[0]._replace(ports=tuple(closed_ports))])
+
+
 def check_app_ports(
     mesh_services: Iterable[KubeObject], pods: Iterable[KubeObject], policies: Sequence[KubeObject] | None
 ) -> Iterator[Finding]:
@@ -104,7 +114,7 @@ def check_app_ports(
                 f"meshq maintains no NetworkPolicy for pods that another one selects: make sure that "
                 f"{abbreviate_list(others)} does not admit port {' or '.join(map(str, app_pods[0].ports))}"
             )
-        elif build_spec(app_pods) not in (policy["spec"] for policy in local_policies):
+        elif not any(_protects(policy["spec"], app_pods) for policy in local_policies):
             hint = f"NetworkPolicy {NAME_PREFIX}{service} is missing: see the logs of Deployment meshq-controller"
         else:
             continue

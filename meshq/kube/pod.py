@@ -15,7 +15,6 @@ from meshq.core.blobs import parse_blob_url
 from meshq.core.names import Version
 from meshq.kube.detect import JOB_KINDS, NO_CONTEXT, DetectionContext, PreviousInjection, Workload
 from meshq.kube.sidecar_config import (
-    EXIT_MARGIN_SECONDS,
     INJECT_METADATA_KEY,
     INJECTED_ANNOTATION,
     PRESERVED_ANNOTATION,
@@ -54,6 +53,8 @@ DRAINED_PATH_PREFIX = "/drained?timeout="
 GRACE_PERIOD_FIELD = "terminationGracePeriodSeconds"
 DEFAULT_GRACE_PERIOD_SECONDS = 30
 """The default `terminationGracePeriodSeconds`."""
+PROBE_TIMEOUT_SECONDS = 5
+"""The timeout of the sidecar's own probes. With the default of 1 s, a busy sidecar would make its pod unready."""
 SIDECAR_UID = 65532
 """The user and group of the sidecar's image."""
 DEFAULT_RESOURCES = {"sidecar-cpu-request": "50m", "sidecar-memory-request": "64Mi", "sidecar-memory-limit": "256Mi"}
@@ -70,6 +71,8 @@ class SidecarDefaults(NamedTuple):
     """Whether the pod waits for the sidecar's Secret. If not, the app starts and only the sidecar waits."""
     installs_capture_rules: bool = False
     """Whether an init container installs the rules of transparent capture, for which it needs NET_ADMIN."""
+    is_strict: bool = False
+    """Whether the namespace has `meshq.io/capture: strict`."""
 
 
 class InjectedPod(NamedTuple):
@@ -97,16 +100,23 @@ def is_disabled(template: dict[str, Any]) -> bool:
     )
 
 
+def get_sidecar_environment(template: Mapping[str, Any]) -> dict[str, str]:
+    """Return the variables of the pod's sidecar, if it has one. A variable with `valueFrom` has the value ""."""
+    spec = template.get("spec") or {}
+    for container in (*(spec.get("initContainers") or ()), *(spec.get("containers") or ())):
+        if container.get("name") == SIDECAR_CONTAINER:
+            return {entry.get("name"): str(entry.get("value") or "") for entry in container.get("env") or ()}
+    return {}
+
+
 def get_previous_injection(template: dict[str, Any]) -> PreviousInjection | None:
     """Return the service name and app ports of the pod's sidecar, or None if it has no sidecar."""
-    spec = get_mapping(template, "spec")
-    for container in (*(spec.get("initContainers") or ()), *(spec.get("containers") or ())):
-        env = {entry.get("name"): str(entry.get("value")) for entry in container.get("env") or ()}
-        if container.get("name") == SIDECAR_CONTAINER and "MESHQ_SERVICE" in env:
-            texts = (env.get(name, "") for name in ("MESHQ_APP_PORT", "MESHQ_APP_GRPC_PORT"))
-            port, grpc_port = (int(text) if text.isdecimal() and len(text) <= 5 else None for text in texts)
-            return PreviousInjection(env["MESHQ_SERVICE"], port, grpc_port)
-    return None
+    environment = get_sidecar_environment(template)
+    if "MESHQ_SERVICE" not in environment:
+        return None
+    texts = (environment.get(name, "") for name in ("MESHQ_APP_PORT", "MESHQ_APP_GRPC_PORT"))
+    port, grpc_port = (int(text) if text.isdecimal() and len(text) <= 5 else None for text in texts)
+    return PreviousInjection(environment["MESHQ_SERVICE"], port, grpc_port)
 
 
 def identify_service(
@@ -155,7 +165,7 @@ def inject(
     grace_seconds = sidecar_config.grace_seconds
     new_template, warnings = _with_sidecar(template, sidecar_config, defaults)
     warnings += [*sidecar_config.warnings, *find_ignored_config(template, sidecar_config)]
-    if grace_seconds <= EXIT_MARGIN_SECONDS:
+    if grace_seconds <= sidecar_config.settings.drain_timeout:
         warnings.append(f"terminationGracePeriodSeconds of {grace_seconds} leaves in-flight requests no time to finish")
     summary = (
         f"service {sidecar_config.service}, version {sidecar_config.version}, {sidecar_config.port_description}, "
@@ -228,7 +238,12 @@ def _with_sidecar(
             preserved_fields.append(DEFAULT_CONTAINER_ANNOTATION)
         annotations.setdefault(DEFAULT_CONTAINER_ANNOTATION, str(spec["containers"][0].get("name")))
         spec["containers"].insert(0, container)
-    if defaults.installs_capture_rules and get_capture_choice(metadata) != "disabled":
+    capture = get_capture_choice(metadata)
+    if defaults.is_strict and capture != "disabled":
+        capture = "strict"
+    if capture in ("strict", "disabled"):
+        container["env"].append({"name": env_var_name("capture"), "value": capture})
+    if defaults.installs_capture_rules and capture != "disabled":
         init_containers = _ensure_field(spec, "initContainers", [], preserved_fields, before_field="containers")
         init_containers.insert(0, _build_capture_container(container))
     _ensure_field(spec, "volumes", [], preserved_fields).extend(volumes)
@@ -375,6 +390,8 @@ def _build_sidecar_container(
         lifecycle = {"postStart": {"exec": {"command": ["meshq-sidecar", "wait"]}}, **lifecycle}
     env: list[dict[str, Any]] = [{"name": env_var_name(name), "value": value} for name, value in values.items()]
     env.append({"name": "MESHQ_NAMESPACE", "valueFrom": {"fieldRef": {"fieldPath": "metadata.namespace"}}})
+    if "app_port" in values and "pod_ips" not in values:
+        env.append({"name": "MESHQ_POD_IPS", "valueFrom": {"fieldRef": {"fieldPath": "status.podIPs"}}})
     if "instance" not in values:
         env.append({"name": "MESHQ_INSTANCE", "valueFrom": {"fieldRef": {"fieldPath": "metadata.name"}}})
     return {
@@ -413,7 +430,11 @@ def _build_capture_container(sidecar: dict[str, Any]) -> dict[str, Any]:
 
 
 def _build_probe(path: str, period_seconds: int) -> dict[str, Any]:
-    return {"httpGet": {"path": path, "port": "meshq-admin"}, "periodSeconds": period_seconds}
+    return {
+        "httpGet": {"path": path, "port": "meshq-admin"},
+        "periodSeconds": period_seconds,
+        "timeoutSeconds": PROBE_TIMEOUT_SECONDS,
+    }
 
 
 # --- Removal ----------------------------------------------------------------------------------------------------------

@@ -79,6 +79,19 @@ def list_container_ports(containers: Sequence[Mapping[str, Any]]) -> list[Port]:
     ]
 
 
+def list_named_ports(containers: Sequence[Mapping[str, Any]]) -> dict[str, int]:
+    """Return the number of each port name by which a Service can refer to the containers."""
+    entries = reversed(list(_iter_port_entries(containers)))  # of two ports with one name, the first applies
+    return {str(entry["name"]): entry["containerPort"] for entry in entries if entry.get("name")}
+
+
+def list_known_ports(containers: Sequence[Mapping[str, Any]]) -> list[Port]:
+    """Return the ports that the containers declare or probe."""
+    numbers = {entry["containerPort"] for entry in _iter_port_entries(containers)}
+    numbers |= {number for number, _ in _iter_probed_ports(containers) if number}
+    return [describe_port(containers, number, {}) for number in sorted(numbers)[:MAX_EXAMINED_ITEMS]]
+
+
 def list_target_ports(service: Mapping[str, Any], containers: Sequence[Mapping[str, Any]]) -> list[Port]:
     """Return the pod's ports to which a Service forwards. As in Kubernetes, only named ports must be declared."""
     return [
@@ -102,7 +115,7 @@ def describe_port(containers: Sequence[Mapping[str, Any]], number: int, service_
     protocols = (
         service_port.get("protocol") if service_port.get("protocol") != "TCP" else "",
         _parse_protocol(app_protocol) or app_protocol,
-        *_iter_probe_protocols(containers, number),
+        *(protocol for probed, protocol in _iter_probed_ports(containers) if probed == number),
         *map(_parse_protocol, names),
         _PROTOCOL_BY_NUMBER.get(number),
     )
@@ -112,7 +125,7 @@ def describe_port(containers: Sequence[Mapping[str, Any]], number: int, service_
     if protocol == GRPC:  # CockroachDB serves SQL on its port `grpc`
         protocol = DATA_STORE_PORTS.get(number, GRPC)
     # Some charts call the main port `http-metrics`. An exporter with such a port is never the first container.
-    is_main_port = "http-metrics" in names and find_readiness_probe(containers[:1], number) is not None
+    is_main_port = "http-metrics" in names and find_readiness_probe(containers[:1], number, "httpGet") is not None
     is_internal = bool(names) and all(map(_INTERNAL_NAME.search, names)) and not is_main_port
     return Port(number, next(iter(names), ""), protocol, is_internal)
 
@@ -133,31 +146,14 @@ def select_grpc_ports(ports: Sequence[Port]) -> list[Port]:
     return [port for port in candidates if port.name == "grpc"] or candidates
 
 
-def find_readiness_probe(containers: Sequence[Mapping[str, Any]], number: int) -> Mapping[str, Any] | None:
-    """Return the `httpGet` of the readiness probe that uses the port over plain HTTP, if there is one."""
+def find_readiness_probe(containers: Sequence[Mapping[str, Any]], number: int, kind: str) -> Mapping[str, Any] | None:
+    """Return the readiness probe that uses the port without TLS. `kind` is `httpGet`, `grpc` or `tcpSocket`."""
     for container in containers:
-        request: Mapping[str, Any] = (container.get("readinessProbe") or {}).get("httpGet") or {}
+        probe: Mapping[str, Any] = container.get("readinessProbe") or {}
+        request = probe.get(kind) or {}
         if _resolve_port(request.get("port"), [container]) == number and request.get("scheme", HTTP) == HTTP:
-            return request
+            return probe
     return None
-
-
-def find_grpc_probe(containers: Sequence[Mapping[str, Any]], number: int) -> Mapping[str, Any] | None:
-    """Return the `grpc` of the readiness probe that uses the port, if there is one."""
-    requests = ((container.get("readinessProbe") or {}).get("grpc") or {} for container in containers)
-    return next((request for request in requests if request.get("port") == number), None)
-
-
-def is_probed_by_sidecar(container: Mapping[str, Any], number: int, grpc_number: int | None) -> bool:
-    """Return whether the container has no readiness probe, or one that the sidecar repeats.
-
-    `grpc_number` is the port of the sidecar's gRPC health check, if it uses that instead of the app port `number`.
-    """
-    probe = container.get("readinessProbe") or {}
-    if grpc_number is not None:
-        return not probe or find_grpc_probe([container], grpc_number) is not None
-    is_tcp = _resolve_port((probe.get("tcpSocket") or {}).get("port"), [container]) == number
-    return not probe or is_tcp or find_readiness_probe([container], number) is not None
 
 
 def _parse_protocol(name: str) -> str:
@@ -165,12 +161,13 @@ def _parse_protocol(name: str) -> str:
     return next((protocol for word, protocol in patterns if re.search(rf"\b({word})\b", name, re.IGNORECASE)), "")
 
 
-def _iter_probe_protocols(containers: Sequence[Mapping[str, Any]], number: int) -> Iterator[str]:
+def _iter_probed_ports(containers: Sequence[Mapping[str, Any]]) -> Iterator[tuple[int | None, str]]:
+    """Yield the port and the protocol of each HTTP or gRPC probe."""
     for container in containers:
         for probe in _iter_mappings([container.get(f"{kind}Probe") for kind in ("readiness", "liveness", "startup")]):
             request = probe.get("httpGet") or probe.get("grpc") or {}
-            if _resolve_port(request.get("port"), [container]) == number:
-                yield GRPC if probe.get("grpc") else "TLS" if request.get("scheme") == "HTTPS" else HTTP
+            protocol = GRPC if probe.get("grpc") else "TLS" if request.get("scheme") == "HTTPS" else HTTP
+            yield _resolve_port(request.get("port"), [container]), protocol
 
 
 def _resolve_port(reference: object, containers: Sequence[Mapping[str, Any]]) -> int | None:

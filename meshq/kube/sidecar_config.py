@@ -29,13 +29,13 @@ Kubernetes shows a webhook's warnings only to the client that creates the pod, w
 CAPTURE_METADATA_KEY = ANNOTATION_PREFIX + "capture"
 ACME_SOLVER_LABEL = "acme.cert-manager.io/http01-solver"
 EXIT_MARGIN_SECONDS = 5
-"""Seconds of the pod's termination grace period reserved for the app and the sidecar to exit after draining."""
+"""Seconds of the pod's termination grace period reserved for exiting after the drain, but at most half of it."""
 SETTLEMENT_MARGIN_SECONDS = 5
 """Seconds by which a raised drain timeout exceeds the app's longest timeout, to publish the last result."""
 
 OPTION_ANNOTATIONS = {
     "inject": "`disabled` skips injection for this pod. `enabled` injects a pod that would be skipped, such as a TLS server.",
-    "capture": "`disabled` turns off transparent capture, as on a namespace or a Service. `enabled` captures the pod's calls although an egress NetworkPolicy selects it.",
+    "capture": "`disabled` turns off transparent capture, as on a namespace or a Service. `enabled` captures the pod's calls although an egress NetworkPolicy selects it. `strict` makes them fail instead of passing through.",
     "secret": "The Secret that holds the sidecar's settings. Default: `meshq-<service>`.",
     "blob-secret": "A Secret whose keys become environment variables of the sidecar: the `AWS_*` credentials for `MESHQ_BLOB_URL`.",
     "sidecar-image": "The sidecar's image. Default: `--image` of `meshq inject`, or the Helm value `sidecarImage`.",
@@ -96,8 +96,10 @@ def asks_for_mesh(template: dict[str, Any]) -> bool:
 
 
 def get_capture_choice(metadata: Mapping[str, Any]) -> str:
-    """Return `enabled`, `disabled` or "" for an object's `meshq.io/capture`. An unknown value counts as `disabled`."""
+    """Return an object's `meshq.io/capture`, or "" if it has none. An unknown value counts as `disabled`."""
     values = {(metadata.get(field) or {}).get(CAPTURE_METADATA_KEY) for field in ("labels", "annotations")} - {None}
+    if "strict" in values:
+        return "strict"
     return "enabled" if values == {"enabled"} else "disabled" if values else ""
 
 
@@ -142,7 +144,12 @@ def resolve_sidecar_config(
         if grpc_port is not None and grpc_port.number != port.number:
             values["app_grpc_port"] = str(grpc_port.number)
         values |= _copy_readiness_probe(spec["containers"], port, grpc_port or port)
-    values["drain_timeout"] = f"{max(1, grace_seconds - EXIT_MARGIN_SECONDS)}s"
+        if named_ports := ports.list_named_ports(spec["containers"]):
+            values["pod_ports"] = ",".join(f"{name}={number}" for name, number in sorted(named_ports.items()))
+        if annotated_settings.keys() & {"app_port", "app_grpc_port"}:
+            values["app_loopback"] = "true"
+    drain_seconds = max(1, grace_seconds - min(EXIT_MARGIN_SECONDS, grace_seconds // 2))
+    values["drain_timeout"] = f"{drain_seconds}s"
     if "sidecar-memory-limit" in options:
         values["max_memory"] = str(_parse_quantity(options["sidecar-memory-limit"]) // 2)
     if "127.0.0.1" in (get_mapping(spec, "dnsConfig").get("nameservers") or ()):
@@ -150,7 +157,7 @@ def resolve_sidecar_config(
     values |= annotated_settings
     settings = _validate_settings(values)
     longest_timeout = find_longest_timeout(settings.app_timeout or 0.0, settings.path_timeouts, settings.subscribe)
-    if longest_timeout > max(1, grace_seconds - EXIT_MARGIN_SECONDS):
+    if longest_timeout > drain_seconds:
         if "drain_timeout" not in annotated_settings:
             values["drain_timeout"] = f"{math.ceil(longest_timeout) + SETTLEMENT_MARGIN_SECONDS}s"
             settings = _validate_settings(values)
@@ -237,17 +244,25 @@ def _describe_unsupported_port(port: ports.Port) -> str:
 
 
 def _copy_readiness_probe(containers: list[dict[str, Any]], port: ports.Port, grpc_port: ports.Port) -> dict[str, str]:
-    """Return the settings that make the sidecar send the same request as the pod's readiness probe."""
-    request = ports.find_readiness_probe(containers, port.number)
-    if request is None:
-        if (request := ports.find_grpc_probe(containers, grpc_port.number)) is None:
-            return {}
-        service = quote(str(request.get("service") or ""), safe="")
-        return {"app_health": HEALTH_PATH + (service and f"?service={service}")}
-    values = {"app_health": "/" + str(request.get("path") or "").removeprefix("/")}
-    if headers := request.get("httpHeaders"):
-        values["app_health_headers"] = "\n".join(f"{item.get('name')}: {item.get('value') or ''}" for item in headers)
-    return values
+    """Return the settings that make the sidecar repeat the pod's readiness probe."""
+    values = {}
+    if probe := ports.find_readiness_probe(containers, port.number, "httpGet"):
+        values["app_health"] = "/" + str(probe["httpGet"].get("path") or "").removeprefix("/")
+        if headers := probe["httpGet"].get("httpHeaders"):
+            lines = [f"{header.get('name')}: {header.get('value') or ''}" for header in headers]
+            values["app_health_headers"] = "\n".join(lines)
+    elif probe := ports.find_readiness_probe(containers, grpc_port.number, "grpc"):
+        service = quote(str(probe["grpc"].get("service") or ""), safe="")
+        values["app_health"] = HEALTH_PATH + (service and f"?service={service}")
+    elif not (probe := ports.find_readiness_probe(containers, port.number, "tcpSocket")):
+        return {}
+    # The defaults are those of Kubernetes.
+    return values | {
+        "app_health_timeout": f"{probe.get('timeoutSeconds') or 1}s",
+        "app_health_interval": f"{probe.get('periodSeconds') or 10}s",
+        "app_health_failures": str(probe.get("failureThreshold") or 3),
+        "app_health_successes": str(probe.get("successThreshold") or 1),
+    }
 
 
 def _check_port_conflicts(app: detect.DetectedApp, settings: Settings) -> None:
@@ -271,8 +286,8 @@ def find_ignored_config(template: dict[str, Any], sidecar_config: SidecarConfig)
             f"without {ANNOTATION_PREFIX}otel-exporter-otlp-endpoint"
         )
     metadata = get_mapping(template, "metadata")
-    if sidecar_config.injection_options.get("capture", "enabled") not in ("enabled", "disabled"):
-        yield f"annotation {CAPTURE_METADATA_KEY} is neither enabled nor disabled, so the pod captures no calls"
+    if sidecar_config.injection_options.get("capture", "enabled") not in ("enabled", "strict", "disabled"):
+        yield f"annotation {CAPTURE_METADATA_KEY} is not enabled, strict or disabled, so the pod captures no calls"
     for key in map(str, get_mapping(metadata, "labels")):
         if key.startswith(ANNOTATION_PREFIX) and key not in (
             INJECT_METADATA_KEY,

@@ -68,7 +68,7 @@ def build_request(message: OutboundCall, caller: str, now_ms: int, timeout_ms: i
         sent_ms=now_ms if job is None and call.accepts_stream else None,
         submission=message.submission,
         proof=message.proof,
-        captured=call.address.port is not None,
+        target_port="" if call.address.port is None else call.address.port.target_port,
         protocol=call.protocol if job is None else "",
         labels="" if job is None else job.labels,
         lineage=message.lineage,

@@ -15,7 +15,7 @@ from meshq.core.protocol.job_ids import make_nonce
 from meshq.core.registry.instances import EMPTY_SNAPSHOT
 from meshq.core.traffic.routing import NoInstanceProblem, Route, RouteTable, add_deprecation_headers
 from meshq.core.traffic.sinks import ExternalWorker
-from meshq.messaging.calls.caller import RequestReplyClient
+from meshq.messaging.calls.caller import CallWithdrawnError, RequestReplyClient
 from meshq.messaging.message import OutboundCall, SendCall, build_request
 from meshq.messaging.mirror import send_copy
 from meshq.messaging.route_lookup import RouteLookup
@@ -75,6 +75,18 @@ class Caller:
             task = self._tasks.start(self._start(call, client), "send a call")
         client.task = task if call.durable is None or call.durable.wait_seconds else None
         return client.disconnect
+
+    async def call_captured(self, call: Call) -> HttpResponse:
+        """Send a captured call in the current task, and return its response.
+
+        Raises:
+            CallWithdrawnError: The call has left the mesh.
+        """
+        responses: list[HttpResponse] = []
+        await self._start(call, _Client(responses.append))
+        if not responses:
+            raise asyncio.CancelledError
+        return responses[0]
 
     def should_stream(self, call: Call) -> bool:
         """Return whether to send a call before its small body is complete.
@@ -148,6 +160,9 @@ class Caller:
             response = error.problem.as_response()
         except asyncio.CancelledError:
             response = None
+        except CallWithdrawnError:
+            self.sender.record_call_finished(call, call_id, route.topic if route else "", "withdrawn", started_at)
+            raise
         except Exception:
             logger.exception("call %s failed unexpectedly", call_id)
             response = Problem(Code.BAD_GATEWAY, "internal error; see the sidecar's log", retryable=False).as_response()

@@ -253,8 +253,7 @@ class Service(FastAPI):
         elif scope["type"] == "lifespan":
             await super().__call__(scope, receive, send)
         elif LINK_SCOPE_KEY in scope or self._authenticate(scope):
-            # Without a token, only the local address distinguishes the sidecar from a client on the network.
-            is_from_sidecar = bool(self._app_token) or (scope.get("server") or [""])[0] in ("127.0.0.1", "::1")
+            is_from_sidecar = bool(self._app_token) or _is_from_own_host(scope)
             app = partial(call_in_context, self._dispatch, self.mesh, is_from_sidecar=is_from_sidecar)
             if LINK_SCOPE_KEY not in scope and get_header(scope["headers"], b"meshq-durable") is not None:
                 app = partial(cancel_on_disconnect, app)
@@ -409,3 +408,13 @@ async def _handle_problem(request: Request, error: Exception) -> Response:
 async def _handle_unexpected_exception(request: Request, error: Exception) -> Response:
     """Respond to an unhandled exception. It may be a Problem, because Starlette routes middleware errors here."""
     return problem_response(get_intended_problem(error) or build_handler_failure(error))
+
+
+def _is_from_own_host(scope: Scope) -> bool:
+    """Return whether a request has arrived over loopback, or from the pod's own IP, as those of its sidecar do."""
+    server_host = (scope.get("server") or [""])[0]
+    if server_host in ("127.0.0.1", "::1"):
+        return True
+    # A server that trusts these headers replaces the client's address with their value.
+    is_forwarded = any(name in (b"forwarded", b"x-forwarded-for") for name, _ in scope["headers"])
+    return not is_forwarded and server_host == (scope.get("client") or [None])[0]

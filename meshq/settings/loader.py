@@ -6,6 +6,7 @@ import re
 from collections.abc import Callable, Iterable, Mapping
 from contextlib import suppress
 from dataclasses import replace
+from ipaddress import ip_address
 from pathlib import Path
 from typing import Any, NamedTuple, TypeVar
 from urllib.parse import unquote
@@ -178,6 +179,11 @@ def _parse_intercepts(value: Any) -> dict[int, Address]:
     return intercepts
 
 
+def _parse_named_port(text: str) -> tuple[str, int]:
+    name, _, number = text.partition("=")
+    return name, _parse_port(number)
+
+
 def _parse_path_timeouts(value: Any) -> dict[str, float]:
     """Parse `/convert=2h,/reports=10m` or `{/convert: 2h}` into seconds by path prefix."""
     if isinstance(value, str):
@@ -280,6 +286,16 @@ SETTING_RULES = {
     "app_grpc_port": SettingRule("port", _parse_port),
     "app_health": _pattern_rule(r'/[!"$-~]*', "a path such as /healthz"),
     "app_health_headers": SettingRule("list of headers", _parse_headers),
+    "app_health_timeout": _duration_rule(),
+    "app_health_interval": _duration_rule(),
+    "app_health_failures": SettingRule("number", _integer_parser(1, 2**31 - 1)),
+    "app_health_successes": SettingRule("number", _integer_parser(1, 2**31 - 1)),
+    "app_loopback": _FLAG_RULE,
+    "pod_ips": SettingRule("list", _list_parser(lambda text: str(ip_address(text)), "addresses such as 10.0.0.7")),
+    "pod_ports": SettingRule(
+        "list", lambda value: dict(_list_parser(_parse_named_port, "ports such as http=80")(value))
+    ),
+    "capture": _choice_rule("enabled", "strict", "disabled"),
     "app_host": _pattern_rule(r"[A-Za-z0-9._\[\]:-]{0,255}", "a host such as shop.example or shop.example:8000"),
     "app_concurrency": SettingRule("number from 1 to 10000", _integer_parser(1, 10_000)),
     "app_max_open": SettingRule("number from 1 to 100000", _integer_parser(1, 100_000)),

@@ -18,6 +18,7 @@ from meshq.core.selectors import Address
 from meshq.core.subscriptions.model import Subscription
 from meshq.core.traffic.sinks import EventSink, ExternalWorker
 
+DEFAULT_ADMIN_PORT = 3601
 DEFAULT_APP_CONCURRENCY = 16
 DEFAULT_DNS_PORT = 3602
 """The default of MESHQ_DNS_PORT."""
@@ -98,9 +99,33 @@ class Settings:
     """Additional request headers of the health probe, one `Name: value` per line. A `Host` header here takes precedence
     over `MESHQ_APP_HOST`.
     """
+    app_health_timeout: float = 2.0
+    """The timeout of the health probe. Injection copies this and the next three settings from the pod's readiness probe."""
+    app_health_interval: float | None = None
+    """The time between two health probes. If it is unset, the time is 5 s, and 0.25 s after a failure. An unhealthy app
+    is always probed every 0.25 s.
+    """
+    app_health_failures: int = 3
+    """The number of consecutive failed probes that make the app unhealthy. A refused request does so immediately."""
+    app_health_successes: int = 1
+    """The number of consecutive successful probes that make the app healthy."""
+    app_loopback: bool = False
+    """Whether explicit calls, jobs and events go to loopback if the app does not listen on `MESHQ_POD_IPS`. Injection
+    sets it if an annotation names the app's port.
+    """
+    pod_ips: tuple[str, ...] = ()
+    """The addresses at which the sidecar connects to the app, instead of loopback. Injection sets it."""
+    pod_ports: Mapping[str, int] = field(default_factory=dict)
+    """The pod's named ports, such as `http=8080,admin=9000`, for a Service whose `targetPort` is a name. Injection sets
+    it.
+    """
+    capture: str = "enabled"
+    """Whether the sidecar captures calls to Kubernetes Services. With `strict`, they never pass through, and the app
+    starts only once they are captured. Injection sets it from `meshq.io/capture`.
+    """
     app_host: str = ""
     """The `Host` header of requests and probes to the app, for an app that accepts only one host name. By default,
-    requests carry the caller's `Host`, and probes `localhost:<port>`.
+    requests carry the caller's `Host`, and probes the pod's IP or `localhost`, with the port.
     """
     app_concurrency: int | None = None
     """The maximum number of concurrent calls, jobs and events at the app. Set it to the app's number of threads or
@@ -135,7 +160,7 @@ class Settings:
     """
     port: int = 3600
     """The loopback port that the app connects to, for calls, the sidecar API and the SDK's link."""
-    admin_port: int = 3601
+    admin_port: int = DEFAULT_ADMIN_PORT
     """The port for health checks and metrics, on all interfaces: `/livez`, `/readyz`, `/metrics`, `/trace/<id>`,
     `/tap`.
     """

@@ -58,6 +58,9 @@ class InMemoryTransport(asyncio.Transport):
     def set_protocol(self, protocol: asyncio.BaseProtocol) -> None:
         self._protocol = protocol
 
+    def get_protocol(self) -> Any:
+        return self._protocol
+
     def write(self, data: "bytes | bytearray | memoryview[Any]") -> None:
         if data and not self._closing:  # like a socket, drop empty writes: some protocols treat them as EOF
             for start in range(0, len(data), SOCKET_BUFFER_BYTES):

@@ -49,7 +49,7 @@ from meshq_sidecar.api.routes import AdminApi, ApiRouter
 from meshq_sidecar.api.services import ServicesApi
 from meshq_sidecar.api.status import SelfApi, SidecarStatus
 from meshq_sidecar.api.subscriptions import SubscriptionsApi
-from meshq_sidecar.capture import Capture
+from meshq_sidecar.capture.listener import Capture
 from meshq_sidecar.drain import DrainController
 from meshq_sidecar.inbound.admission.controller import Admission
 from meshq_sidecar.inbound.app_client import AppClient
@@ -253,6 +253,7 @@ class Sidecar:
             admission=self._admission,
             app_client=self._app_client,
             has_app_died=app.health.has_died,
+            is_port_exposed=app.is_port_exposed,
             idempotency_guard=IdempotencyGuard(
                 self._store, clock, self.metrics, name, settings.app_timeout_seconds + LEASE_MARGIN_SECONDS
             ),
@@ -384,7 +385,7 @@ class Sidecar:
             ),
             partial(create_http2_client, max_response=settings.max_body, max_header=settings.max_header),
         )
-        self._capture = Capture(server, self.caller, passthrough)
+        self._capture = Capture(settings, server, self.caller, self.watcher)
         self._outbound_proxy = OutboundProxy(
             settings,
             self.caller,
@@ -395,7 +396,15 @@ class Sidecar:
         )
 
     def _init_admin_api(self, was_pod_ready: bool) -> None:
-        probes = PodProbes(self._status.run_readiness_checks, self._broker, self._clock, was_ready=was_pod_ready)
+        probes = PodProbes(
+            self._status.run_readiness_checks,
+            self._capture.check_startup,
+            self.app,
+            self._broker,
+            self._clock,
+            is_mesh_optional=was_pod_ready or self.settings.wait_for_config,
+            has_started=was_pod_ready,
+        )
         client, limiter = self.caller.request_reply_client, DebugRequestLimiter(self._tasks, "trace a message")
         trace_api = TraceApi(self._clock, self._sender.journal, client, self._receiver, limiter)
         tap_api = TapApi(self._clock, self._sender.journal, self._registry, self._identity, self._tasks)
@@ -426,7 +435,7 @@ class Sidecar:
                 "the mesh: add the cluster's resolver as the second nameserver"
             )
         if settings.namespace and isinstance(self._listeners, SidecarListeners):
-            await self._capture.open(self.watcher)
+            await self._capture.open()
         self.caller.request_reply_client.open(self._receiver.calls.on_records)
         await self._service_queues.open()  # before opening the broker, so that its first connection declares everything
         if settings.app_port is not None:
@@ -528,15 +537,16 @@ class Sidecar:
         await self.drain_inbound()
         self._services_api.close()  # not earlier: a client that long-polls in a loop would start to spin
         self.requests_api.abort_event_streams()
-        await self._capture.close()
+        self._capture.release()
         await self._listeners.close_app_ports(max(MIN_SHUTDOWN_GRACE_SECONDS, deadline - loop.time()))
         if self._spool_forwarder is not None:
             await self._spool_forwarder.drain(max(0.0, deadline - loop.time()))
 
     async def stop(self) -> None:
         await run_with_timeout(self.registration.deregister(), DEREGISTER_TIMEOUT_SECONDS)
-        await self._capture.close()
+        self._capture.release()
         await self._listeners.close(MIN_SHUTDOWN_GRACE_SECONDS if len(self.caller.request_reply_client) else 0.1)
+        await self._capture.close()
         await self._tasks.close()  # first, so that no request changes a subscription during shutdown
         await self._exit_stack.aclose()
 

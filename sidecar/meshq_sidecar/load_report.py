@@ -8,7 +8,7 @@ from meshq.core.registry.load_reports import InboundStats, LoadReport, NotReadyS
 from meshq.core.registry.request_stats import StatsRecorder, encode_window
 from meshq.interfaces import Clock
 from meshq_sidecar.api.status import SidecarStatus
-from meshq_sidecar.direct_traffic import DirectTraffic
+from meshq_sidecar.capture.direct_traffic import DirectTraffic
 from meshq_sidecar.inbound.load_counters import InboundCounters
 
 
@@ -24,8 +24,7 @@ class LoadReporter:
 
     def __post_init__(self) -> None:
         settings = self.status.settings
-        ports = {port for port in (settings.app_port, settings.app_grpc_port) if port}
-        self._direct_traffic = DirectTraffic(ports, settings.admin_port) if ports and settings.namespace else None
+        self._direct_traffic = DirectTraffic(settings.admin_port) if settings.app_port and settings.namespace else None
 
     def build_report(self) -> LoadReport:
         status, load = self.status, self.status.get_load()
@@ -61,7 +60,7 @@ class LoadReporter:
             # Reading the socket tables takes milliseconds, and matters only while the mesh has no work for the app.
             has_direct_traffic=not load.in_flight
             and self._direct_traffic is not None
-            and self._direct_traffic.is_present(),
+            and self._direct_traffic.is_present(status.app.list_ports()),
         )
         return truncate_report(report)
 

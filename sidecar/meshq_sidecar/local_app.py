@@ -6,14 +6,18 @@ from collections.abc import Iterator
 from contextlib import contextmanager
 from functools import partial
 from http import HTTPStatus
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, NamedTuple
 from urllib.parse import unquote
 
-from meshq.adapters.http.address import LOCALHOST
+from meshq.adapters.http.address import LOCALHOST, Connect, HttpAddress, connect_to_first
 from meshq.adapters.http.client import Client
 from meshq.adapters.http.lazy_http2 import create_http2_client
 from meshq.adapters.http.probe import probe, probe_grpc
 from meshq.core.grpc import GRPC, HEALTH_PATH
+from meshq.core.names import format_host_port
+from meshq.core.protocol.message import Request
+from meshq.core.registry.capture import CAPTURE_PORT
+from meshq.core.registry.instances import Snapshot
 from meshq.core.traffic.memory_budget import ResponseBufferBudget
 from meshq.interfaces import HttpClient
 from meshq.settings import Settings
@@ -28,7 +32,15 @@ if TYPE_CHECKING:
 
 logger = logging.getLogger(__name__)
 
-PROBE_TIMEOUT_SECONDS = 2.0
+
+class _Listener(NamedTuple):
+    """Where the app is expected to listen: a port, on the first of the hosts that accepts a connection."""
+
+    hosts: tuple[str, ...]
+    port: int
+
+    def create_connector(self) -> Connect:
+        return partial(connect_to_first, [HttpAddress(host, self.port) for host in self.hosts])
 
 
 class LocalApp:
@@ -42,45 +54,61 @@ class LocalApp:
         self._admission = admission
         self.serving = asyncio.Event()
         """Set once the app can receive messages: it has an HTTP port, or has opened a link with handlers."""
+        self._pod_hosts = settings.pod_ips or (LOCALHOST,)
+        """Where captured calls go. Apps grant privileges to loopback, which another pod must not get."""
+        self._hosts = (*settings.pod_ips, LOCALHOST) if settings.app_loopback else self._pod_hosts
+        """Where explicit calls, jobs, events and probes go."""
+        self._may_be_loopback_only = self._hosts != self._pod_hosts
+        self._is_link_only = settings.app_port is None
+        self._exposed_ports: set[int] = set()
+        self._http1_clients: dict[_Listener, Client] = {}
+        self._http2_clients: dict[_Listener, Http2Client] = {}
         self._client: Client | None = None
         if settings.app_port is not None:
             self.serving.set()
-            self._client = Client(
-                LOCALHOST,
-                settings.app_port,
-                max_response=settings.max_body,
-                max_header=settings.max_header,
-                max_connections=settings.app_max_open,
-                max_concurrency=settings.app_concurrency,
-                awaits_cancelled=True,
-                budget=admission.memory.budget,
-            )
-            self._client.on_limit_change = self._report_connection_limit
+            self._client = self._get_http1_client(_Listener(self._hosts, settings.app_port))
         self._grpc_port = settings.app_grpc_port or settings.app_port
-        self._grpc_client: Http2Client | None = None
         self._probes_grpc = settings.app_health.partition("?")[0] == HEALTH_PATH
         self.links = LinkPool(
             self._client, settings.max_body, self._on_links_changed, response_budget, settings.max_stream_body
         )
-        self.health = AppHealthMonitor(self._probe, self._on_health_change, admission.capacity.adjust)
+        self.health = AppHealthMonitor(settings, self._probe, self._on_health_change, admission.capacity.adjust)
+        membership.watcher.on_change(self._find_exposed_ports)
 
-    def select_client(self, protocol: str) -> HttpClient:
-        """Return the transport for a `Request.protocol`. Other HTTP/2 requests follow gRPC if they are for its port."""
-        if not protocol or self._grpc_port is None:
+    @property
+    def is_reachable_only_through_mesh(self) -> bool:
+        """Whether the kubelet cannot probe the app, because that has only links or listens only on loopback."""
+        return self._is_link_only or self._may_be_loopback_only
+
+    def list_ports(self) -> set[int]:
+        """Return the ports to which the sidecar delivers calls."""
+        return {*filter(None, (self._settings.app_port, self._grpc_port)), *self._exposed_ports}
+
+    def is_port_exposed(self, target_port: str) -> bool:
+        """Return whether a captured call may go to a `Request.target_port`."""
+        return self._resolve_port(target_port) in self.list_ports()
+
+    def select_client(self, request: Request) -> HttpClient:
+        """Return the transport for a request. An explicit HTTP/2 request follows gRPC if both are for one port."""
+        if not (request.protocol or request.target_port) or self._grpc_port is None:
             return self.links
-        if self._grpc_client is None:
-            self._grpc_client = create_http2_client(
-                LOCALHOST, self._grpc_port, max_response=self._settings.max_body, max_header=self._settings.max_header
-            )
-        is_http2_port = self._grpc_port == self._settings.app_port and self._grpc_client.has_connected
-        return self._grpc_client if protocol == GRPC or is_http2_port else self.links
+        listener = self._find_listener(request)
+        if not request.target_port:
+            is_http2_port = listener.port == self._grpc_port and self._get_http2_client(listener).has_connected
+            return self._get_http2_client(listener) if request.protocol == GRPC or is_http2_port else self.links
+        if request.protocol:
+            return self._get_http2_client(listener)
+        is_for_link = self._is_link_only and self.links.is_serving and listener.port == self._settings.app_port
+        return self.links if is_for_link else self._get_http1_client(listener)
 
-    def on_connection_refused(self, protocol: str) -> float:
+    def on_connection_refused(self, request: Request) -> float:
         """Return the seconds to wait before the request is requeued.
 
-        Only the probed port decides about health. The other may never open, and its calls must not stop all others.
+        Only the probed port decides about health. Another may never open, and its calls must not stop all others.
         """
-        if self._grpc_port == self._settings.app_port or (protocol == GRPC) == self._probes_grpc:
+        hosts, port = self._find_listener(request)
+        probed_port = self._grpc_port if self._probes_grpc else self._settings.app_port
+        if probed_port in (None, port) and (hosts == self._hosts or not self._may_be_loopback_only):
             self.health.on_connection_refused()
             return 0.0
         self.health.request_probe()
@@ -88,13 +116,65 @@ class LocalApp:
 
     async def close(self) -> None:
         await self.links.close()
-        if self._grpc_client is not None:
-            await self._grpc_client.close()
+        clients: list[HttpClient] = [*self._http1_clients.values(), *self._http2_clients.values()]
+        for client in clients:
+            await client.close()
+
+    def _resolve_port(self, target_port: str) -> int:
+        """Return the number of a Service's `targetPort`, or 0 if the pod has no port of that name."""
+        return int(target_port) if target_port.isdecimal() else self._settings.pod_ports.get(target_port, 0)
+
+    def _find_exposed_ports(self, snapshot: Snapshot) -> None:
+        settings = self._settings
+        labels = self._membership.registration.instance.metadata
+        numbers = {
+            self._resolve_port(port.target_port)
+            for port in snapshot.captured_ports.values()
+            if port.service == settings.service and port.may_use_mesh and port.selects(settings.instance, labels)
+        }
+        own_ports = {settings.port, settings.admin_port, settings.dns_port, *settings.intercept, *settings.host_ports}
+        self._exposed_ports = numbers - own_ports - {0, CAPTURE_PORT}
+
+    def _find_listener(self, request: Request) -> _Listener:
+        if request.target_port:
+            return _Listener(self._pod_hosts, self._resolve_port(request.target_port))
+        return _Listener(self._hosts, (self._grpc_port if request.protocol == GRPC else self._settings.app_port) or 0)
+
+    def _get_http1_client(self, listener: _Listener) -> Client:
+        if listener not in self._http1_clients:
+            client = Client(
+                listener.hosts[0],
+                listener.port,
+                max_response=self._settings.max_body,
+                max_header=self._settings.max_header,
+                max_connections=self._settings.app_max_open,
+                max_concurrency=self._settings.app_concurrency,
+                sibling=self._client,
+                awaits_cancelled=True,
+                budget=self._admission.memory.budget,
+                connect=listener.create_connector(),
+            )
+            client.on_limit_change = self._report_connection_limit
+            self._http1_clients[listener] = client
+        return self._http1_clients[listener]
+
+    def _get_http2_client(self, listener: _Listener) -> "Http2Client":
+        if listener not in self._http2_clients:
+            self._http2_clients[listener] = create_http2_client(
+                listener.hosts[0],
+                listener.port,
+                max_response=self._settings.max_body,
+                max_header=self._settings.max_header,
+                connect=listener.create_connector(),
+            )
+        return self._http2_clients[listener]
 
     @property
     def connection_limit(self) -> int | None:
         """The observed number of HTTP connections that the app serves concurrently; None if unknown or irrelevant."""
-        return None if self._client is None or self.links.is_serving else self._client.app_connection_limit
+        clients = [client for (_, port), client in self._http1_clients.items() if port == self._settings.app_port]
+        limits = [client.app_connection_limit for client in clients if client.app_connection_limit is not None]
+        return None if self.links.is_serving else min(limits, default=None)
 
     @contextmanager
     def replacing(self) -> Iterator[None]:
@@ -129,6 +209,7 @@ class LocalApp:
         if is_serving:
             topics = ", ".join(f"{self._settings.service}@{major}" for major in self._settings.served_majors)
             logger.info("the app is receiving messages over its link (topics: %s)", topics)
+            self._is_link_only = not self.links.has_http_fallback
             self.serving.set()
             self.health.request_probe()
         else:
@@ -140,22 +221,31 @@ class LocalApp:
         port = self._settings.app_port
         port_probe = None if port is None else partial(self._probe_port, port)
         return await self.links.check_health(
-            PROBE_TIMEOUT_SECONDS, port_probe, port_expected=bool(self._settings.app_health)
+            self._settings.app_health_timeout, port_probe, port_expected=bool(self._settings.app_health)
         )
 
     async def _probe_port(self, port: int) -> HealthCheckResult:
         settings = self._settings
-        path, host, token, headers = (
-            settings.app_health,
-            settings.app_host,
-            settings.app_token,
-            settings.app_health_headers,
-        )
+        timeout = settings.app_health_timeout
         if self._probes_grpc:
-            service = unquote(path.partition("?service=")[2])
-            result = await probe_grpc(self.select_client(GRPC), service, PROBE_TIMEOUT_SECONDS, token)
+            port = self._grpc_port or port
+            service = unquote(settings.app_health.partition("?service=")[2])
+            client = self._get_http2_client(_Listener(self._hosts, port))
+            result = await probe_grpc(client, service, timeout, settings.app_token)
         else:
-            result = await probe(port, path, PROBE_TIMEOUT_SECONDS, host, token, self._client, headers)
+            result = await probe(
+                port,
+                settings.app_health,
+                timeout,
+                host=settings.app_host or format_host_port(self._hosts[0], port),
+                token=settings.app_token,
+                sibling=self._client,
+                extra_headers=settings.app_health_headers,
+                connect=_Listener(self._hosts, port).create_connector(),
+            )
+        if self._may_be_loopback_only:
+            connect = _Listener(self._pod_hosts, port).create_connector()
+            self._may_be_loopback_only = not (await probe(port, path="", timeout=timeout, connect=connect)).healthy
         if result.status == HTTPStatus.TOO_MANY_REQUESTS:
             return HealthCheckResult(overloaded=True)
         return HealthCheckResult(result.detail)

@@ -118,7 +118,7 @@ class Standby:
         exchange.respond(Problem(Code.UNAVAILABLE, self._reason).as_response())
 
     def _run_startup_checks(self) -> dict[str, str]:
-        if self._clock.monotonic() < self._startup_deadline:
+        if self._clock.monotonic() < self._startup_deadline or self._settings.capture == "strict":
             return {"settings": self._reason}
         if not self.has_app_started:
             logger.warning(

@@ -145,11 +145,10 @@ ALLOWED_IMPORTS = {
     "meshq_sidecar.load_report": (
         *SHARED_LAYER,
         "meshq_sidecar.api.status",
-        "meshq_sidecar.direct_traffic",
+        "meshq_sidecar.capture",
         "meshq_sidecar.inbound",
     ),
     "meshq_sidecar.capture": (*SHARED_LAYER, "meshq.adapters.http", "meshq_sidecar"),
-    "meshq_sidecar.direct_traffic": ("meshq_sidecar.capture",),
 }
 """What each package or module may import besides itself. The longest matching name applies."""
 

@@ -1,12 +1,16 @@
 """Connects to a server by host and port, trying both loopback addresses for `localhost`."""
 
 import asyncio
-from collections.abc import Callable
+from collections.abc import Awaitable, Callable, Sequence
+from contextlib import suppress
 from typing import Any
 
 LOCALHOST = "localhost"
 _LOOPBACK_ADDRESSES = ("127.0.0.1", "::1")
 """An app that listens on `localhost` binds one or both of these. Node.js binds only the first that resolves."""
+
+Connect = Callable[[Callable[[], asyncio.BaseProtocol]], Awaitable[tuple[asyncio.Transport, Any]]]
+"""Opens a connection like `HttpAddress.connect`."""
 
 
 class HttpAddress:
@@ -30,3 +34,13 @@ class HttpAddress:
                 return connection
         assert first_error is not None
         raise first_error
+
+
+async def connect_to_first(
+    addresses: Sequence[HttpAddress], protocol_factory: Callable[[], asyncio.BaseProtocol]
+) -> tuple[asyncio.Transport, Any]:
+    """Connect to the first address that accepts the connection. If all fail, raise the last `OSError`."""
+    for address in addresses[:-1]:
+        with suppress(OSError):
+            return await address.connect(protocol_factory)
+    return await addresses[-1].connect(protocol_factory)

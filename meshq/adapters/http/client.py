@@ -22,7 +22,7 @@ from dataclasses import dataclass
 from functools import lru_cache
 from typing import cast
 
-from meshq.adapters.http.address import HttpAddress
+from meshq.adapters.http.address import Connect, HttpAddress
 from meshq.adapters.http.request_writer import RequestStreamWriter, encode_stream_headers
 from meshq.adapters.http.response_reader import ResponseReader
 from meshq.adapters.http.sockets import half_close, is_accepted, is_reset, read_data_after_reset, send_quick_ack
@@ -468,6 +468,7 @@ class Client:
             app responds or closes its side, or when it times out. Otherwise the connection is aborted.
         budget: The memory budget to which incomplete responses and the buffers of streams are charged. By default the
             client has its own.
+        connect: Opens the connections, if they are not ordinary ones to `host`.
     """
 
     def __init__(
@@ -485,11 +486,13 @@ class Client:
         is_local: bool = True,
         awaits_cancelled: bool = False,
         budget: MemoryBudget | None = None,
+        connect: Connect | None = None,
     ) -> None:
         self.budget = budget or MemoryBudget(DEFAULT_BUDGET_BYTES)
         self.awaits_cancelled = awaits_cancelled
         self._is_local = is_local
-        self._address = HttpAddress(host, port)
+        self._port = port
+        self._open_connection = connect or HttpAddress(host, port).connect
         self._max_response_bytes = max_response
         self._max_header_bytes = max_header
         self._max_connections = max_connections
@@ -537,7 +540,7 @@ class Client:
         head = _encode_head(request)
         has_large_body = len(request.body or b"") >= _LARGE_BODY_BYTES or request.stream is not None
         pending_request = _PendingRequest(
-            self, request, head or b"", on_done, has_large_body, _uses_connection_auth(request.headers), timeout
+            self, request, head or b"", on_done, has_large_body, uses_connection_auth(request.headers), timeout
         )
         if head is None:
             loop.call_soon(
@@ -617,7 +620,7 @@ class Client:
     async def _connect(self, pending_request: _PendingRequest) -> None:
         try:
             async with asyncio.timeout(CONNECT_TIMEOUT_SECONDS):
-                _, connection = await self._address.connect(
+                _, connection = await self._open_connection(
                     lambda: _ClientConnection(self, self._max_response_bytes, self._max_header_bytes)
                 )
             if connection.is_usable:
@@ -630,7 +633,7 @@ class Client:
         except OSError as error:
             reason = error.strerror or error
             pending_request.fail(
-                FailureKind.CONNECTION_REFUSED, f"cannot connect to the app on port {self._address.port}: {reason}"
+                FailureKind.CONNECTION_REFUSED, f"cannot connect to the app on port {self._port}: {reason}"
             )
             return
         finally:
@@ -799,9 +802,9 @@ def _encode_head(request: HttpRequest) -> bytes | None:
     return b"\r\n".join([b"%b %b HTTP/1.1" % (method, target), *map(b": ".join, headers), head_terminator])
 
 
-def _uses_connection_auth(headers: Headers) -> bool:
+def uses_connection_auth(headers: Headers, name: bytes = b"authorization") -> bool:
     """Return whether the request uses NTLM or Negotiate, so that other callers must not reuse its connection."""
-    credentials = get_header(headers, b"authorization")
+    credentials = get_header(headers, name)
     return credentials is not None and credentials.lstrip().lower().startswith(_CONNECTION_AUTH_SCHEMES)
 
 

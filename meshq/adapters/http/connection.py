@@ -100,6 +100,14 @@ class ConnectionOwner(Protocol):
     ) -> None: ...
 
 
+class Diversion(NamedTuple):
+    """Lets another protocol take over an HTTP/1 connection at the start of a request, if no other is pending."""
+
+    should_divert: Callable[[RequestHead | None], bool]
+    """Receives each request's head, or None if the server would reject it."""
+    create_protocol: Callable[[], UpgradedConnection]
+
+
 class ClientContext(NamedTuple):
     """The request handler and identity assigned to a new connection."""
 
@@ -110,6 +118,7 @@ class ClientContext(NamedTuple):
     """How long the connection stays open between requests, in seconds. None selects `Limits.idle_timeout`."""
     rejection_filter: RejectionFilter | None = None
     stream_filter: StreamFilter | None = None
+    diversion: Diversion | None = None
 
     def offer_stream(self, head: RequestHead) -> BodyStream | None:
         """Return a stream for a body that arrives slowly, or None if the handler needs the complete body."""

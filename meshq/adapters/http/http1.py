@@ -39,7 +39,7 @@ from meshq.adapters.http.connection import (
     get_min_body_rate,
 )
 from meshq.adapters.http.request import MalformedRequestError, RequestHead, describe_body_timeout
-from meshq.adapters.http.request_reader import RequestReader
+from meshq.adapters.http.request_reader import RequestDivertedError, RequestReader
 from meshq.adapters.http.response import (
     CHUNKED_FRAMING,
     CONTINUE_RESPONSE,
@@ -434,8 +434,13 @@ class Http1Connection(HttpConnection):
         """Parse and dispatch all requests that can start now, and return whether there were any."""
         has_requests = False
         while self._reader.buffered_bytes and self._can_parse_next_request():
+            diversion = None if self._exchanges or self._has_received_eof else self._context.diversion
             try:
-                parsed_request = self._reader.next_request()
+                parsed_request = self._reader.next_request(None if diversion is None else diversion.should_divert)
+            except RequestDivertedError:
+                assert diversion is not None
+                self.switch_protocol(b"", diversion.create_protocol())
+                break
             except MalformedRequestError as error:
                 self._reject(rejection_response(error.status, error.detail))
                 return True

@@ -14,7 +14,7 @@ from h2 import events
 from h2.errors import ErrorCodes
 from h2.exceptions import ProtocolError
 
-from meshq.adapters.http.address import HttpAddress
+from meshq.adapters.http.address import Connect, HttpAddress
 from meshq.adapters.http.http2_session import STREAM_WINDOW_BYTES, ClientSession
 from meshq.aio.streams import StreamAbortedError, iterate_stream
 from meshq.aio.tasks import BackgroundTasks, wait_for_event
@@ -46,10 +46,26 @@ class Http2Client:
         port: The server's port.
         max_response: The size limit of a response that may not be streamed, in bytes.
         max_header: The size limit of a response's headers and, separately, of its trailers, in bytes.
+        idle_timeout: The seconds after which a connection without streams is closed. None keeps it open.
+        connect: Opens the connections, if they are not ordinary ones to `host`.
     """
 
-    def __init__(self, host: str, port: int, *, max_response: int, max_header: int) -> None:
-        self._address, self._max_response, self._max_header = HttpAddress(host, port), max_response, max_header
+    def __init__(
+        self,
+        host: str,
+        port: int,
+        *,
+        max_response: int,
+        max_header: int,
+        idle_timeout: float | None = None,
+        connect: Connect | None = None,
+    ) -> None:
+        self._port = port
+        self._open_connection = connect or HttpAddress(host, port).connect
+        self._max_response = max_response
+        self._max_header = max_header
+        self._idle_timeout = idle_timeout
+        self._connect_error: OSError | None = None
         self._connections: list[_Connection] = []
         self._connecting = asyncio.Lock()
         self._tasks = BackgroundTasks()
@@ -78,10 +94,10 @@ class Http2Client:
             try:
                 connection = self._find_connection() or await self._connect(timeout)
             except OSError as error:
-                detail = f"cannot connect to port {self._address.port}: {error.strerror or error}"
+                detail = f"cannot connect to port {self._port}: {error.strerror or error}"
                 return RequestFailure(FailureKind.CONNECTION_REFUSED, detail)
             if connection is None:
-                detail = f"port {self._address.port} does not speak HTTP/2 without TLS: see MESHQ_APP_GRPC_PORT"
+                detail = f"port {self._port} does not speak HTTP/2 without TLS: see MESHQ_APP_GRPC_PORT"
                 outcome = RequestFailure(FailureKind.CONNECTION_BROKEN, detail)
                 continue
             stream = _Stream(connection, request)
@@ -104,10 +120,18 @@ class Http2Client:
 
     async def _connect(self, timeout: float) -> "_Connection | None":
         """Return a connection with room, or None if the server rejects the handshake. Raises `OSError`."""
+        earlier_error = self._connect_error
         async with self._connecting:
             if (connection := self._find_connection()) is not None:
                 return connection
-            _, connection = await self._address.connect(lambda: _Connection(self._max_header))
+            # The requests that have waited for an attempt share its failure, or their timeouts would add up.
+            if self._connect_error is not None and self._connect_error is not earlier_error:
+                raise OSError(*self._connect_error.args)
+            try:
+                _, connection = await self._open_connection(lambda: _Connection(self._max_header, self._idle_timeout))
+            except OSError as error:
+                self._connect_error = error
+                raise
             try:
                 # A gRPC server can listen long before it starts to serve.
                 if not await wait_for_event(connection.has_handshake_ended, min(timeout, HANDSHAKE_TIMEOUT_SECONDS)):
@@ -272,7 +296,9 @@ def _build_headers(request: HttpRequest) -> Headers:
 class _Connection(asyncio.Protocol):
     """One connection. It writes once per event-loop iteration."""
 
-    def __init__(self, max_header: int) -> None:
+    def __init__(self, max_header: int, idle_timeout: float | None) -> None:
+        self._idle_timeout = idle_timeout
+        self._idle_timer: asyncio.TimerHandle | None = None
         self.session, self.max_header = ClientSession(), max_header
         self.streams: dict[int, _Stream] = {}
         self.has_handshake_ended = asyncio.Event()
@@ -333,6 +359,14 @@ class _Connection(asyncio.Protocol):
         if self.session.highest_outbound_stream_id > self.session.HIGHEST_ALLOWED_STREAM_ID // 2:
             self._accepts_streams = False  # stream IDs cannot be reused
         if self.has_handshake_ended.is_set() and not (self._accepts_streams or self.streams):
+            self.abort()
+        elif self._idle_timeout is not None and self._accepts_streams and not self.streams:
+            if self._idle_timer is not None:
+                self._idle_timer.cancel()
+            self._idle_timer = self._loop.call_later(self._idle_timeout, self._close_if_idle)
+
+    def _close_if_idle(self) -> None:
+        if not self.streams:
             self.abort()
 
     def pause_writing(self) -> None:

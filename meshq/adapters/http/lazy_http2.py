@@ -2,6 +2,7 @@
 
 from typing import TYPE_CHECKING
 
+from meshq.adapters.http.address import Connect
 from meshq.adapters.http.connection import ClientContext, ConnectionOwner
 from meshq.interfaces import UpgradedConnection
 
@@ -15,7 +16,17 @@ def accept_http2(server: ConnectionOwner, context: ClientContext) -> UpgradedCon
     return Http2Connection(server, context, is_local=True)
 
 
-def create_http2_client(host: str, port: int, *, max_response: int, max_header: int) -> "Http2Client":
+def create_http2_client(
+    host: str,
+    port: int,
+    *,
+    max_response: int,
+    max_header: int,
+    idle_timeout: float | None = None,
+    connect: Connect | None = None,
+) -> "Http2Client":
     from meshq.adapters.http.http2_client import Http2Client
 
-    return Http2Client(host, port, max_response=max_response, max_header=max_header)
+    return Http2Client(
+        host, port, max_response=max_response, max_header=max_header, idle_timeout=idle_timeout, connect=connect
+    )

@@ -5,7 +5,7 @@ from collections.abc import Sequence
 from functools import partial
 from typing import NamedTuple
 
-from meshq.adapters.http.address import LOCALHOST, HttpAddress
+from meshq.adapters.http.address import LOCALHOST, Connect, HttpAddress
 from meshq.adapters.http.client import Client
 from meshq.aio.tasks import resolve_future
 from meshq.core.grpc import CONTENT_TYPE, HEALTH_PATH, MESSAGE_PREFIX_BYTES, Status
@@ -33,8 +33,9 @@ async def probe(
     token: str = "",
     sibling: Client | None = None,
     extra_headers: Sequence[tuple[str, str]] = (),
+    connect: Connect | None = None,
 ) -> ProbeResult:
-    """Check the health of the app on localhost.
+    """Check the health of the app.
 
     Args:
         port: The app's port.
@@ -45,9 +46,10 @@ async def probe(
         token: Value of the `Meshq-App-Token` header, which identifies the sidecar to the app.
         sibling: The app's main client. Its idle connections are closed if they block the probe's connection.
         extra_headers: Names and values of more headers. They replace the default headers of the same names.
+        connect: Opens the connection, if the app is not on localhost.
     """
     if not path:
-        return await _probe_tcp(port, timeout)
+        return await _probe_tcp(port, timeout, connect or HttpAddress(LOCALHOST, port).connect)
     headers = [
         (b"Host", (host or f"{LOCALHOST}:{port}").encode()),
         (b"User-Agent", b"meshq"),
@@ -58,7 +60,9 @@ async def probe(
     replaced_names = {name.lower().encode() for name, _ in extra_headers}
     headers = [header for header in headers if header[0].lower() not in replaced_names]
     headers += [(name.encode(), value.encode()) for name, value in extra_headers]
-    outcome = await send_request(port, HttpRequest(b"GET", path.encode(), headers, None), timeout, sibling)
+    outcome = await send_request(
+        port, HttpRequest(b"GET", path.encode(), headers, None), timeout, sibling, connect=connect
+    )
     if isinstance(outcome, RequestFailure):
         return ProbeResult(False, None, f"GET {path}: {outcome.detail}")
     if 200 <= outcome.status < 400:
@@ -89,11 +93,16 @@ async def probe_grpc(client: HttpClient, service: str, timeout: float, token: st
 
 
 async def send_request(
-    port: int, request: HttpRequest, timeout: float, sibling: Client | None = None, host: str = LOCALHOST
+    port: int,
+    request: HttpRequest,
+    timeout: float,
+    sibling: Client | None = None,
+    host: str = LOCALHOST,
+    connect: Connect | None = None,
 ) -> HttpResponse | RequestFailure:
     """Send one request over a new connection, and return the response or the failure."""
     future: asyncio.Future[HttpResponse | RequestFailure] = asyncio.get_running_loop().create_future()
-    client = Client(host, port, max_response=MAX_RESPONSE_BYTES, sibling=sibling)
+    client = Client(host, port, max_response=MAX_RESPONSE_BYTES, sibling=sibling, connect=connect)
     client.request(request, timeout, partial(resolve_future, future))
     try:
         return await future
@@ -101,10 +110,10 @@ async def send_request(
         await client.close()
 
 
-async def _probe_tcp(port: int, timeout: float) -> ProbeResult:
+async def _probe_tcp(port: int, timeout: float, connect: Connect) -> ProbeResult:
     try:
         async with asyncio.timeout(timeout):
-            transport, _ = await HttpAddress(LOCALHOST, port).connect(asyncio.Protocol)
+            transport, _ = await connect(asyncio.Protocol)
     except TimeoutError:
         return ProbeResult(False, None, f"port {port} did not accept a connection within {timeout:g} s")
     except OSError as error:

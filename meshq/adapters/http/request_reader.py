@@ -176,6 +176,10 @@ def _check_partial_size_line(data: bytes, position: int) -> None:
         )
 
 
+class RequestDivertedError(Exception):
+    """The next request is not for this reader. `take_remaining_data` returns it from its first byte."""
+
+
 class RequestReader:
     """Buffers the input of one HTTP/1 connection and parses it into requests.
 
@@ -254,11 +258,14 @@ class RequestReader:
             or (self._chunked_decoder is not None and self._chunked_decoder.has_started)
         )
 
-    def next_request(self) -> tuple[RequestHead, bytes | BodyStream | None] | None:
+    def next_request(
+        self, should_divert: Callable[[RequestHead | None], bool] | None = None
+    ) -> tuple[RequestHead, bytes | BodyStream | None] | None:
         """Return the head and body of the next request, or None if more bytes are needed.
 
         Raises:
             MalformedRequestError: The request is invalid or exceeds a limit. Do not call this method again afterwards.
+            RequestDivertedError: `should_divert` has returned True for the request's head, or for None if it is invalid.
         """
         while self._head is None:
             if self._position == len(self._data):
@@ -267,7 +274,7 @@ class RequestReader:
                 self._has_skipped_blank_line = True  # RFC 9112 section 2.2 allows one empty line before a request
                 self._position += 2
                 continue
-            head = self._read_head()
+            head = self._read_head() if should_divert is None else self._read_or_divert_head(should_divert)
             if head is None:
                 return None
             limits = self._limits
@@ -361,6 +368,18 @@ class RequestReader:
         self._head = self._chunked_decoder = self.incomplete_head = None
         self._has_skipped_blank_line = False
         return head, body
+
+    def _read_or_divert_head(self, should_divert: Callable[[RequestHead | None], bool]) -> RequestHead | None:
+        start = self._position
+        try:
+            head = self._read_head()
+            if head is None or not should_divert(head):
+                return head
+        except MalformedRequestError:
+            if not should_divert(None):
+                raise
+        self._position = start
+        raise RequestDivertedError
 
     def _read_head(self) -> RequestHead | None:
         start = self._position

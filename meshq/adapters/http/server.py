@@ -21,6 +21,7 @@ from meshq.adapters.http.acceptor import LISTEN_BACKLOG, Acceptor, PendingHandsh
 from meshq.adapters.http.client_index import ClientIndex
 from meshq.adapters.http.connection import ClientContext, Http2Factory, HttpConnection, ManagedConnection
 from meshq.adapters.http.http1 import Http1Connection
+from meshq.adapters.http.pipe import Pipe
 from meshq.adapters.http.request import Limits
 from meshq.aio.tasks import noop, wait_for_event
 from meshq.core.traffic.memory_budget import MemoryBudget, ResponseBufferBudget
@@ -144,6 +145,24 @@ class Server:
         listener = await loop.create_server(partial(protocol_factory, None), host, port, backlog=LISTEN_BACKLOG)
         self._listeners.append(listener)
         return int(listener.sockets[0].getsockname()[1])
+
+    async def listen_with_pipes(self, host: str, port: int, on_open: Callable[[Pipe], None]) -> None:
+        """Accept connections that need not carry HTTP. They count toward the server's limit, and close with it."""
+
+        def accept(pipe: Pipe) -> None:
+            pipe.on_close(self.on_connection_lost)
+            self.on_connection_made(pipe, client="")
+            if pipe.is_open:
+                on_open(pipe)
+
+        self._listeners.append(
+            await self._loop.create_server(partial(Pipe, accept), host, port, backlog=LISTEN_BACKLOG)
+        )
+
+    def adopt(self, pipe: Pipe, context: ClientContext) -> None:
+        """Serve HTTP on a connection whose unread bytes start with a request."""
+        if pipe.is_open:
+            pipe.hand_over(Http1Connection(self, noop, lambda _: context))
 
     def stop_listening(self) -> None:
         """Close the listening sockets, so that another server can bind the ports. Existing connections stay open."""

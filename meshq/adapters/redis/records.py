@@ -49,6 +49,7 @@ class InstanceRecord(NamedTuple):
     workload: str
     inbox: int
     holds_policy: bool
+    requires_mesh: bool
 
 
 class InstanceEntry(NamedTuple):
@@ -84,6 +85,7 @@ def encode_instance(instance: Instance, process: str = "") -> bytes:
             "workload": instance.workload,
             "inbox": instance.inbox,
             "holds_policy": instance.holds_policy,
+            "requires_mesh": instance.requires_mesh,
         }
     )
 
@@ -216,6 +218,7 @@ def decode_instance(
         record.workload,
         record.inbox,
         record.holds_policy,
+        record.requires_mesh,
     )
     has_unlogged_expiry = has_pause_ended or (is_expired and not is_evicted and expiry_marker == 0)
     return InstanceEntry(
@@ -259,6 +262,7 @@ def _decode_record(packed: bytes) -> InstanceRecord:
         _share(workload),
         inbox,
         bool(content.get("holds_policy")),
+        bool(content.get("requires_mesh")),
     )
 
 

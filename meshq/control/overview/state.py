@@ -63,15 +63,16 @@ def _build_capture_records(snapshot: Snapshot, stats: GoldenMetrics) -> Records:
     for key, table in snapshot.capture_tables.items():
         namespace = names.get_namespace(key)
         for port in table.ports:
-            is_captured = not port.reason and (port.addresses[0], port.port) in snapshot.captured_ports
+            is_captured = not port.reason and snapshot.has_queues(port.service)
             records[f"{port.name}.{namespace}:{port.port}"] = {
                 "namespace": namespace,
                 "port": port.port,
                 "service": names.format_service(port.service) if port.service else None,
                 **_describe_reason("" if is_captured else port.reason or "unregistered"),
             }
-    for service, reason in snapshot.capturing_services.items():
-        if reason := reason or stats.capture_problems.get(service, ""):
+    for service in filter(snapshot.get_instances, snapshot.services):
+        caller = snapshot.get_capture_caller(service)
+        if caller is not None and (reason := caller.reason or stats.capture_problems.get(service, "")):
             name = names.format_service(service)
             records[name] = {
                 **names.namespace_as_field(service),

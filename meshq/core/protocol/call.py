@@ -11,6 +11,7 @@ the first of two duplicates counts. The header itself is end-to-end and crosses 
 """
 
 import re
+from collections.abc import Callable
 from functools import lru_cache
 from typing import NamedTuple
 from urllib.parse import unquote_to_bytes
@@ -54,6 +55,14 @@ class DurableOptions(NamedTuple):
     """The value of `Meshq-Parent`, which has not been verified."""
 
 
+class CaptureOptions(NamedTuple):
+    """The options of a captured call."""
+
+    may_pass_through: bool
+    should_withdraw: Callable[[], bool]
+    """Returns whether the call should leave the mesh. It is polled for as long as that is safe."""
+
+
 class Call(NamedTuple):
     """An outbound call, parsed from an app's HTTP request."""
 
@@ -89,6 +98,7 @@ class Call(NamedTuple):
     """At the gateway, the client's address, for session affinity."""
     protocol: str = ""
     """The request's `HttpRequest.protocol`."""
+    capture: CaptureOptions | None = None
 
     @property
     def idempotency_key(self) -> bytes | None:
@@ -100,7 +110,7 @@ def without_headers_and_body(call: Call) -> Call:
     """Return a copy without headers and buffered body, to free their memory once the message has been encoded."""
     return Call(
         call.address, call.method, call.target, _NO_HEADERS, None, None, None, call.route, call.key, call.priority,
-        call.durable, b"", False, False, call.stream, call.accepts_stream, "", call.protocol,
+        call.durable, b"", False, False, call.stream, call.accepts_stream, "", call.protocol, call.capture,
     )  # fmt: skip
 
 

@@ -146,8 +146,8 @@ class Request(NamedTuple):
     deferrals: int = 0
     """How many earlier attempts the app has deferred."""
     first_deferred_ms: int = 0
-    captured: bool = False
-    """Whether the caller is unaware of the mesh, so that its `Idempotency-Key` is for the app."""
+    target_port: str = ""
+    """For a captured call, the number or the name of the pod's port. Its `Idempotency-Key` is then for the app."""
     protocol: str = ""
     """The `HttpRequest.protocol` of a request-reply call."""
     labels: str = ""
@@ -158,11 +158,11 @@ class Request(NamedTuple):
     @property
     def is_open_ended(self) -> bool:
         """Whether only configured timeouts apply once the call has started, because nobody has chosen the defaults."""
-        return (self.captured or self.protocol == GRPC) and not self.mirrored
+        return (bool(self.target_port) or self.protocol == GRPC) and not self.mirrored
 
     @property
     def has_idempotency_key(self) -> bool:
-        return not self.captured and get_header(self.headers, b"idempotency-key") is not None
+        return not self.target_port and get_header(self.headers, b"idempotency-key") is not None
 
     @property
     def is_job(self) -> bool:

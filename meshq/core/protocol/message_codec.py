@@ -62,7 +62,7 @@ have the same meaning in every version.
                 That body is then the end of the payload
       cn  uint  request-reply call: the caller's number for this copy; absent if there is no caller to ask
       sm  uint  request-reply call: the caller accepts stream frames; when it sent the call, mesh time in milliseconds
-      cp  bool  request-reply call: it was captured transparently; default false
+      cp  word  captured request-reply call: the number or the name of its Service's target port
       pr  word  request-reply call: `grpc`, or `h2` for another HTTP/2 request; absent for HTTP/1.1
       sb  array the body follows in stream frames. Its length (uint or nil), whether it is a WebSocket
                 tunnel (bool), and whether the client expects 100 Continue (bool)
@@ -190,7 +190,7 @@ def _optional_fields(record: type[Message], **keys: str) -> list[tuple[str, int,
 _REQUEST_FIELDS = _optional_fields(
     Request, s="selector", d="deadline_ms", w="remaining_ms", n="attempt", o="selector_misses", c="verified_caller",
     x="key", z="mirrored", l="replay_ms", g="key_forwarded", u="prefix", t="crash_count", q="unversioned",
-    gk="key_generated", sm="sent_ms", cn="number", cp="captured", pr="protocol",
+    gk="key_generated", sm="sent_ms", cn="number", cp="target_port", pr="protocol",
 )  # fmt: skip
 _DURABLE_FIELDS = _optional_fields(
     Request, a="accepted_ms", v="event", b="callback", r="reply_copy_to", j="replays", y="retry_state",
@@ -428,7 +428,7 @@ def _decode_request(message_id: str, fields: dict[str, Any], payload: bytes) -> 
         proof,
         _decode_uint(fields["df"], "df") or 0 if accepted_ms is not None and "df" in fields else 0,
         _decode_uint(fields["dt"], "dt") or 0 if accepted_ms is not None and "dt" in fields else 0,
-        "cp" in fields and _decode_flag(fields["cp"], "cp") and accepted_ms is None,
+        _decode_token(fields["cp"], "cp", 16) if accepted_ms is None and "cp" in fields else "",
         _decode_token(fields["pr"], "pr", 16) if accepted_ms is None and "pr" in fields else "",
         _decode_text(fields["lb"], "lb", MAX_LABELS_LENGTH + 2) if accepted_ms is not None and "lb" in fields else "",
         _decode_lineage(fields["ln"]) if accepted_ms is not None and "ln" in fields else None,

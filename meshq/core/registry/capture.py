@@ -16,7 +16,7 @@ Endpoint = tuple[str, int]
 Labels = tuple[tuple[str, str], ...]
 
 REASONS = {
-    "opted-out": "it, its namespace or one of its pods has meshq.io/capture: disabled",
+    "opted-out": "it, its namespace or one of its pods has meshq.io/capture: disabled, or its pods get no sidecar",
     "headless": "it has no cluster IP",
     "no-selector": "it has no selector",
     "not-tcp": "it does not use TCP",
@@ -24,7 +24,9 @@ REASONS = {
     "no-pods": "it selects no pod",
     "unmeshed-pods": "it selects pods without a sidecar: if they should have one, restart them",
     "several-services": "its pods belong to several mesh services: give them the same meshq.io/service annotation",
-    "other-port": "it does not target a port to which the sidecar delivers calls (meshq.io/app-port or app-grpc-port)",
+    "other-port": "it targets a port for metrics, debugging or peers, or one that the app does not have",
+    "no-app-port": "its pods had no HTTP port when they got their sidecars: restart them, or set meshq.io/app-port",
+    "opaque": "its name starts with tcp: if it carries HTTP or gRPC, set its appProtocol to http or grpc",
     "not-http": "it is not known to carry HTTP/1.1 or gRPC without TLS: if it does, name the port http or grpc",
     "ingress-policy": "a NetworkPolicy selects its pods: to capture it, list its callers in the MeshService's route.allow",
     "unregistered": "none of its pods has registered with the mesh yet",
@@ -32,9 +34,30 @@ REASONS = {
     "egress-policy": "an egress NetworkPolicy selects it: to capture anyway, annotate it meshq.io/capture: enabled",
     "no-rules": "a pod has no capture rules: see its meshq.io/warnings annotation and the log of meshq-init",
     "bypassed": "a socket-level load balancer bypasses the capture rules: with Cilium, set socketLB.hostNamespaceOnly=true",
+    "early-connections": "a pod has connections that it opened before they could be captured: restart it",
     "several-clusters": "several clusters share this mesh, and their cluster IPs may overlap",
 }
 """Why a Service's port is not captured, or why a service does not capture its own calls."""
+
+PASSTHROUGH_REASONS = REASONS | {
+    "broker": "the broker is unavailable, or blocks publishing",
+    "unreachable": "the mesh cannot reach a Ready pod: check that its sidecars can connect to the broker and to Redis",
+    "no-ready-pod": "the mesh knows no pod that is Ready and passes its sidecar's probe",
+    "other-protocol": "the connection carries TLS, or another protocol that is not HTTP",
+    "own-connection": "it is a CONNECT, proxy, upgrade, NTLM or Negotiate request, or is not valid HTTP/1.1",
+    "released": "the port is no longer captured, but the caller still has a connection to it",
+}
+"""Why a captured request or connection goes to its original destination instead of through the mesh."""
+
+MESH_ONLY_REASONS = {
+    "strict": "it, the caller or one of their namespaces has meshq.io/capture: strict",
+    "allow": "its route policy has an allow list",
+    "split": "its route policy splits its traffic",
+    "app-settings": "it sets MESHQ_APP_CONCURRENCY or MESHQ_APP_TOKEN",
+    "access": "the access policy may deny the call",
+    "policy-unknown": "its route policy is unknown",
+}
+"""Why the calls to a Service's port fail closed: they wait for the mesh or fail, and never pass through."""
 
 
 class ServicePort(NamedTuple):
@@ -43,38 +66,78 @@ class ServicePort(NamedTuple):
     name: str
     port: int
     reason: str = ""
-    """A key of `REASONS`, or "" if the port is captured."""
+    """A key of `REASONS`, or "" if the mesh can carry its calls."""
     service: str = ""
-    """The mesh service whose app port it targets, or ""."""
+    """The mesh service of its pods, or ""."""
     addresses: tuple[str, ...] = ()
+    """Its cluster IPs; empty if it does not lead to an HTTP or gRPC port."""
     selector: Labels = ()
+    target_port: str = ""
+    """The number or the name of the pods' port."""
     has_affinity: bool = False
-    unready: tuple[str, ...] = ()
-    """The instances that fail a readiness probe which their sidecar does not repeat."""
     is_public: bool = False
     """Whether clients outside the cluster can reach it."""
-    target_port: str = ""
+    is_strict: bool = False
+    """Whether the Service or its namespace has `meshq.io/capture: strict`."""
+    mesh_only: str = ""
+    """A key of `MESH_ONLY_REASONS` that follows from its pods or its MeshService, or ""."""
+    ready: frozenset[str] = frozenset()
+    """The instance IDs of its Ready pods that have a sidecar."""
+    unready: frozenset[str] = frozenset()
+    """The same for its other pods. An instance that is in neither set is newer than the table."""
+    is_pod_coming: bool = False
+    """Whether it has no Ready pod, but one is starting or an autoscaler can start one."""
+    last_ready_ms: int = 0
+    """The mesh time at which it lost its last Ready pod; 0 if it has one, or never had."""
     pod_labels: Labels = ()
-    """The labels of one of its pods. With `target_port`, they stand in for the pods while there are none."""
-    is_grpc: bool | None = None
-    """If the app has separate ports for HTTP and gRPC, which of them it targets."""
+    """The labels of one of its pods. With `workload`, they stand in for the pods while there are none."""
+    workload: str = ""
 
-    def selects(self, labels: Mapping[str, str]) -> bool:
-        return all(labels.get(name) == value for name, value in self.selector)
+    @property
+    def may_use_mesh(self) -> bool:
+        """Whether the mesh can carry its calls, at least to the pods that have a sidecar."""
+        return self.reason in ("", "unmeshed-pods")
+
+    def selects(self, instance: str, labels: Mapping[str, str]) -> bool:
+        return instance in self.ready or all(labels.get(name) == value for name, value in self.selector)
+
+
+class CaptureCaller(NamedTuple):
+    """How a mesh service captures its own calls."""
+
+    service: str = ""
+    """Its identifier. "" stands for each service of the namespace that the table does not list."""
+    reason: str = ""
+    """A key of `REASONS` if its calls may not use the mesh."""
+    is_strict: bool = False
+    callees: tuple[str, ...] | None = None
+    """The services that the access policy is known to let it call; None for all."""
 
 
 class CaptureTable(NamedTuple):
     """What is captured in one namespace."""
 
     ports: tuple[ServicePort, ...]
-    callers: Labels
-    """Each mesh service that has pods, with the reason why it may not capture its calls, or ""."""
+    callers: tuple[CaptureCaller, ...]
+    policy_services: tuple[str, ...] = ()
+    """The services whose permissions `meshq policy` manages, so that only the broker knows them."""
+
+
+def encode_table(table: CaptureTable) -> list[Any]:
+    """Return the table as JSON, in which its tuples and sets are arrays."""
+    ports = [[sorted(value) if isinstance(value, frozenset) else value for value in port] for port in table.ports]
+    return [ports, [list(caller) for caller in table.callers], list(table.policy_services)]
 
 
 def decode_table(value: Any) -> CaptureTable:
-    """Decode a table from JSON, in which its tuples are arrays. Raise ValueError or TypeError if it is malformed."""
-    ports, callers = _to_tuples(value)
-    return CaptureTable(tuple(ServicePort(*row[: len(ServicePort._fields)]) for row in ports), callers)
+    """Decode the result of `encode_table`. Raise ValueError or TypeError if it is malformed."""
+    port_rows, caller_rows, policy_services, *_ = _to_tuples(value)
+    ports = [ServicePort(*row[: len(ServicePort._fields)]) for row in port_rows]
+    return CaptureTable(
+        tuple(port._replace(ready=frozenset(port.ready), unready=frozenset(port.unready)) for port in ports),
+        tuple(CaptureCaller(*row[: len(CaptureCaller._fields)]) for row in caller_rows),
+        policy_services,
+    )
 
 
 def _to_tuples(value: Any) -> Any:

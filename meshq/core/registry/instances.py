@@ -21,8 +21,8 @@ from math import inf
 from types import MappingProxyType
 from typing import NamedTuple
 
-from meshq.core.names import Version
-from meshq.core.registry.capture import CaptureTable, Endpoint, ServicePort
+from meshq.core.names import Version, get_namespace
+from meshq.core.registry.capture import CaptureCaller, CaptureTable, Endpoint, ServicePort
 from meshq.core.registry.route_policy import Policy
 from meshq.core.selectors import parse_selector
 from meshq.core.subscriptions.model import SubscriptionDeclaration
@@ -153,6 +153,8 @@ class Instance:
     """A random number that identifies the sidecar's process to callers; 0 for an instance without a sidecar."""
     holds_policy: bool = False
     """Whether it had a route policy for its service when it registered. This reveals a policy that the registry lost."""
+    requires_mesh: bool = False
+    """Whether it sets MESHQ_APP_CONCURRENCY or MESHQ_APP_TOKEN, which a call that passes through would bypass."""
 
     def select_pauses(self, records: Iterable[ServicePause]) -> dict[str, Pause]:
         """Return the active pauses of its service, its release, and its own and served major versions."""
@@ -257,28 +259,43 @@ class Snapshot:
     def capture_tables(self) -> Mapping[str, CaptureTable]:
         return {name: policy.capture for name, policy in self.policies.items() if policy.capture is not None}
 
-    @cached_property
-    def capturing_services(self) -> Mapping[str, str]:
-        """Each service in a labelled namespace, with the reason why it may not capture its calls, or ""."""
+    def get_capture_caller(self, service: str) -> CaptureCaller | None:
+        """Return a service's row in its namespace's table, or else the default row. None if there is no table."""
+        namespace = get_namespace(service)
+        tables = [table for name, table in self.capture_tables.items() if get_namespace(name) == namespace]
+        callers = {caller.service: caller for table in tables for caller in table.callers}
+        caller = callers.get(service) or callers.get("")
         is_ambiguous = len({name.partition("_")[0] for name in self.capture_tables}) > 1
-        callers = [caller for table in self.capture_tables.values() for caller in table.callers]
-        return {service: "several-clusters" if is_ambiguous else reason for service, reason in callers}
+        return caller._replace(reason="several-clusters") if caller and is_ambiguous else caller
 
     @cached_property
     def captured_ports(self) -> Mapping[Endpoint, ServicePort]:
-        """The ports to capture. Their services have registered at some time, and so have queues."""
-        return {
-            (address, port.port): port
-            for table in self.capture_tables.values()
-            for port in table.ports
-            if not port.reason and port.service in self.services and self.services[port.service].majors
-            for address in port.addresses
-        }
+        """The HTTP and gRPC ports of all tables, including those whose `reason` keeps their calls out of the mesh."""
+        ports = [port for table in self.capture_tables.values() for port in table.ports]
+        return {(address, port.port): port for port in ports for address in port.addresses}
 
     def get_latest(self, port: ServicePort) -> ServicePort:
         """Return the current state of a call's port, or `port` itself if that no longer leads to the same service."""
         latest = self.captured_ports.get((port.addresses[0], port.port), port)
         return latest if latest.service == port.service else port
+
+    def get_instances(self, service: str) -> tuple[Instance, ...]:
+        record = self.services.get(service)
+        return () if record is None else record.instances
+
+    def has_queues(self, service: str) -> bool:
+        """Return whether an instance that serves calls has ever registered."""
+        return service in self.services and bool(self.services[service].majors)
+
+    def requires_mesh(self, service: str) -> bool:
+        return any(each.requires_mesh and each.state is not InstanceState.DOWN for each in self.get_instances(service))
+
+    def is_policy_unknown(self, service: str) -> bool:
+        """Return whether an instance of the service holds a route policy that the registry has lost."""
+        return service not in self.policy_updated_ms and any(
+            each.holds_policy and each.majors and each.state is not InstanceState.DOWN
+            for each in self.get_instances(service)
+        )
 
     def get_policy(self, service: str) -> Policy:
         """Return the service's route policy, or an empty policy if it has none."""

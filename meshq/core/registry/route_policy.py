@@ -29,8 +29,8 @@ class WhenAbsent(Enum):
     FAIL = "fail"  # reject with `no-instance`
 
 
-def default_when_absent(fallback: Collection[int]) -> WhenAbsent:
-    return WhenAbsent.FALLBACK if fallback else WhenAbsent.WAIT
+def default_when_absent(fallback: Collection[int]) -> WhenAbsent | None:
+    return WhenAbsent.FALLBACK if fallback else None
 
 
 class Mirror(NamedTuple):
@@ -89,7 +89,8 @@ class Policy:
     mirror: Mirror | None = None
     fallback: tuple[int, ...] = ()
     """Fallback major versions in order of preference, for unversioned calls under `WhenAbsent.FALLBACK`."""
-    when_absent: WhenAbsent = WhenAbsent.WAIT
+    when_absent: WhenAbsent | None = None
+    """None is like `WAIT`, except that a captured call waits only for a pod that is coming."""
     deprecated: Mapping[int, Deprecation] = field(default_factory=lambda: MappingProxyType({}))
     timeout_ms: int | None = None
     """The timeout for calls that do not set one."""

@@ -23,7 +23,7 @@ from meshq.core.names import (
     qualify,
 )
 from meshq.core.protocol.call import MAX_CALL_DELAY_SECONDS, MAX_TIMEOUT_MS
-from meshq.core.registry.capture import TABLE_PREFIX, decode_table
+from meshq.core.registry.capture import TABLE_PREFIX, decode_table, encode_table
 from meshq.core.registry.route_policy import (
     MAX_BACKLOG_LIMIT,
     MAX_RETRY_DELAYS,
@@ -72,7 +72,7 @@ def policy_as_json(policy: Policy) -> dict[str, Any]:
         }
     if policy.fallback:
         result["fallback"] = [str(major) for major in policy.fallback]
-    if policy.when_absent is not default_when_absent(policy.fallback):
+    if policy.when_absent is not None and policy.when_absent is not default_when_absent(policy.fallback):
         result["whenAbsent"] = policy.when_absent.value
     if policy.deprecated:
         result["deprecated"] = {
@@ -96,7 +96,7 @@ def policy_as_json(policy: Policy) -> dict[str, Any]:
     if policy.managed_by:
         result["managedBy"] = policy.managed_by
     if policy.capture is not None:
-        result["capture"] = [list(map(list, policy.capture.ports)), policy.capture.callers]
+        result["capture"] = encode_table(policy.capture)
     return result
 
 

@@ -161,6 +161,7 @@ _INSTANCE_COLUMNS: dict[str, Callable[[Any], Any]] = {
     "workload": str,
     "inbox": int,
     "holds_policy": bool,
+    "requires_mesh": bool,
 }
 """The `Instance` attributes in the order in which they are stored, each with its decoder."""
 

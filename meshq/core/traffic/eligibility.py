@@ -61,28 +61,43 @@ def get_session(affinity: str, call: Call, calling_instance: str) -> bytes:
 class Eligibility:
     """A route policy's `split`, applied to a major version whose `ready` instances are known.
 
-    For a captured call, only the pods that its Service `port` selects are eligible. If the Service singles out pods of
-    one side, as a canary's own Service does, the split does not apply.
+    For a captured call, only the Ready pods that its Service `port` selects are eligible. A pod that is newer than the
+    capture table is judged by its sidecar's probe, unless the call `may_pass_through` and leave that to Kubernetes. If
+    the Service singles out pods of one side, as a canary's own Service does, the split does not apply.
     """
 
-    def __init__(self, split: Sequence[Subset], ready: Sequence[Instance], port: ServicePort | None = None) -> None:
+    def __init__(
+        self,
+        split: Sequence[Subset],
+        ready: Sequence[Instance],
+        port: ServicePort | None = None,
+        *,
+        may_pass_through: bool = False,
+    ) -> None:
+        self._port = port
+        self._may_pass_through = may_pass_through
         if port is not None:
-            selected = [instance for instance in ready if port.selects(instance.metadata)]
+            selected = [instance for instance in ready if port.selects(instance.id, instance.metadata)]
             if len(selected) < len(ready) and len({get_side(split, instance) for instance in selected}) < 2:
                 split = ()
-            ready = [instance for instance in selected if instance.id not in port.unready]
-        self.split, self._port = split, port
+            ready = [instance for instance in selected if self._is_endpoint(port, instance)]
+        self.split = split
         self._weights = [subset.weight for subset in order_by_weight(split)] or [1, 0]
         self._ready_sides = {get_side(split, instance) for instance in ready}
 
     def may_take(self, instance: Instance, selector: Selector | None, side: int) -> bool:
         """Return whether a ready instance may take a message with this exact or range selector, or for this side."""
-        if (port := self._port) is not None and (instance.id in port.unready or not port.selects(instance.metadata)):
+        if self._port is not None and not self._is_endpoint(self._port, instance):
             return False
         if selector is not None:
             return selector.matches(instance.version)
         own_side = get_side(self.split, instance)
         return self._weights[own_side] > 0 and (side == own_side or not self.is_active(side))
+
+    def _is_endpoint(self, port: ServicePort, instance: Instance) -> bool:
+        if self._may_pass_through:
+            return instance.id in port.ready
+        return instance.id not in port.unready and port.selects(instance.id, instance.metadata)
 
     def is_active(self, side: int) -> bool:
         """Return whether a side takes its own share."""

@@ -280,8 +280,9 @@ def _resolve(address: Address, snapshot: Snapshot) -> Route | Problem | Weighted
 def _route_captured(service: ServiceRecord, policy: Policy, port: ServicePort) -> Route | Problem | WeightedRoutes:
     """Spread calls over the pods that a Service selects, of any major version, unless the route policy chooses."""
     running = [each for each in service.instances if each.majors and each.state not in TERMINATING_STATES]
-    selected = [each for each in running if port.selects(each.metadata)]
+    selected = [each for each in running if port.selects(each.id, each.metadata)]
     ready = [each for each in selected if each.state is InstanceState.READY and each.id not in port.unready]
+    ready = [each for each in ready if each.id in port.ready] or ready
     excluded = {major for each in running for major in each.majors}.difference(*[each.majors for each in selected])
     chosen = policy.weights or ({} if policy.current is None else {policy.current: 1})
     weights = {

@@ -63,6 +63,13 @@ class AccessRules:
         access = self._access.get(service, self._default)
         return access.to_permissions(service, None, may_not_call, self.shared.get(get_namespace(service)))
 
+    def list_callees(self) -> dict[str, tuple[str, ...] | None]:
+        """Return what each service with an `access` block may call, and under "" the default. None stands for all."""
+        lists = {
+            service: access.list_callees(service) for service, access in {**self._access, "": self._default}.items()
+        }
+        return {service: None if callees is None else tuple(callees) for service, callees in lists.items()}
+
     def is_unshared(self, destination: str, key: str) -> bool:
         """Return whether a binding gives one namespace's queue or exchange the events that another does not share."""
         owner, event = re.match(r"meshq\.(?:log\.|[a-z0-9-]+)_([a-z0-9-]+)\.", destination), re.search(r"(^|\.)_", key)

@@ -93,7 +93,13 @@ class Controller:
         services = ServiceReconciler(cluster, splits, self._registry, self._clock, provisioner.get_result)
         network_policies = NetworkPolicyReconciler(cluster, self._registry, on_network_change)
         capture = CaptureReconciler(
-            cluster, metadata_api, network_policies, self._registry, lambda _: capture_due.set()
+            cluster,
+            metadata_api,
+            network_policies,
+            provisioner,
+            self._registry,
+            self._clock,
+            lambda _: capture_due.set(),
         )
 
         async def provision() -> float:

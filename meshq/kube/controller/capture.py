@@ -5,17 +5,21 @@ from collections import defaultdict
 from collections.abc import Callable
 from urllib.parse import quote
 
+from meshq.core.names import get_namespace
 from meshq.core.registry.capture import TABLE_PREFIX, CaptureTable
 from meshq.core.registry.route_policy import Policy
-from meshq.interfaces import Registry, RegistryUnavailableError
-from meshq.kube.capture import Namespace, Pod, build_table, select_service, to_pod
-from meshq.kube.controller.cluster import Cluster, ErrorLog, join_service
+from meshq.interfaces import Clock, Registry, RegistryUnavailableError
+from meshq.kube.capture import Access, Namespace, Pod, build_table, get_woken_workload, to_pod
+from meshq.kube.controller.cluster import Cluster, ErrorLog, get_service_id, join_service
 from meshq.kube.controller.network_policies import NetworkPolicyReconciler
+from meshq.kube.controller.provisioner import Provisioner
+from meshq.kube.network_policy import restricts_callers
 from meshq.kube.sidecar_config import SERVICE_METADATA_KEY
 from meshq.kube.watch import KubeObject, ObjectCache, ObjectSource
 
 RESYNC_INTERVAL_SECONDS = 2.0
 """Interval between checks for route policies that have changed, and for tables that the registry has lost."""
+AUTOSCALERS_PATH = "/apis/autoscaling/v2/horizontalpodautoscalers"
 OTHER_PODS_PATH = (
     f"/api/v1/pods?labelSelector={quote('!' + SERVICE_METADATA_KEY)}"
     f"&fieldSelector={quote('status.phase!=Succeeded,status.phase!=Failed')}"
@@ -28,8 +32,10 @@ class CaptureReconciler:
     Args:
         cluster: The watched objects.
         metadata_source: A client that returns only the metadata of objects.
-        network_policies: Provides the NetworkPolicies, and the pods that have a sidecar.
+        network_policies: Provides the Services, the NetworkPolicies, and the pods that have a sidecar.
+        provisioner: Provides the access rules.
         registry: The mesh's registry.
+        clock: Source of mesh time.
         on_change: Called when an object in `caches` has changed.
     """
 
@@ -38,20 +44,27 @@ class CaptureReconciler:
         cluster: Cluster,
         metadata_source: ObjectSource,
         network_policies: NetworkPolicyReconciler,
+        provisioner: Provisioner,
         registry: Registry,
+        clock: Clock,
         on_change: Callable[[object], None],
     ) -> None:
         self._cluster, self._registry, self._errors = cluster, registry, ErrorLog()
-        self._services = ObjectCache(cluster.api, "/api/v1/services", on_change, select_service)
+        self._provisioner = provisioner
+        self._clock = clock
+        self._services = network_policies.services
+        self._autoscalers = ObjectCache(
+            cluster.api, AUTOSCALERS_PATH, on_change, lambda autoscaler: {"workload": get_woken_workload(autoscaler)}
+        )
         other_pods = ObjectCache(metadata_source, OTHER_PODS_PATH, on_change, lambda pod: {"capture": to_pod(pod)})
         self._pod_caches, self._policies = (network_policies.pods, other_pods), network_policies.policies
-        self.caches = (self._services, other_pods)
+        self.caches = (self._autoscalers, other_pods)
         self._tables: dict[str, CaptureTable] = {}
         """The latest tables by name, which outlast a data loss of the registry."""
 
     async def reconcile(self) -> float:
         """Run once, and return the time in seconds after which to run again even if no object has changed."""
-        if all(cache.is_listed for cache in (self._services, self._policies, *self._pod_caches)):
+        if all(cache.is_listed for cache in (self._services, self._autoscalers, self._policies, *self._pod_caches)):
             try:
                 await self._write_tables()
             except RegistryUnavailableError as error:
@@ -66,7 +79,7 @@ class CaptureReconciler:
         for name, namespace in self._list_namespaces().items():
             with self._errors.isolate(f"the capture table of {name}"):
                 key = join_service(prefix, name)
-                self._tables[key] = build_table(namespace, snapshot, previous.get(key))
+                self._tables[key] = build_table(namespace, snapshot, previous.get(key), self._clock.mesh_ms())
             await asyncio.sleep(0)  # the leader must renew its lease meanwhile
         for key in stored.keys() | self._tables.keys():
             if (table := self._tables.get(key)) != stored.get(key):
@@ -85,12 +98,38 @@ class CaptureReconciler:
                 pods[name] += filter(None, [obj["capture"]])
         # A pod or a policy that exceeds the namespace's quota is unknown, and might forbid capture.
         reasons = {name: "too-large" for cache in (self._policies, *self._pod_caches) for name, _ in cache.rejected}
+        autoscaled = defaultdict[str, set[str]](set)
+        for (name, _), obj in self._autoscalers.objects.items():
+            autoscaled[name] |= {obj["workload"]} - {""}
+        names = list(filter(self._cluster.is_enabled, services.keys() | pods.keys()))
+        access = self._read_access(names)
         return {
             name: Namespace(
                 services[name],
                 pods[name],
                 policies[name],
-                "opted-out" if self._cluster.disables_capture(name) else reasons.get(name, ""),
+                reason="opted-out" if self._cluster.get_capture_choice(name) == "disabled" else reasons.get(name, ""),
+                is_strict=self._cluster.get_capture_choice(name) == "strict",
+                access=access[name],
+                autoscaled=autoscaled[name],
             )
-            for name in filter(self._cluster.is_enabled, services.keys() | pods.keys())
+            for name in names
+        }
+
+    def _read_access(self, namespaces: list[str]) -> dict[str, Access]:
+        callees = defaultdict[str, dict[str, tuple[str, ...] | None]](dict)
+        for service, names in self._provisioner.read_access_rules().list_callees().items():
+            callees[get_namespace(service)][service] = names
+        restricted = {get_service_id(obj) for obj in self._cluster.list_services() if restricts_callers(obj)}
+        all_policy_services = self._provisioner.list_policy_services()
+        policy_services = defaultdict[str, list[str]](list)
+        for service in sorted(all_policy_services or ()):
+            policy_services[get_namespace(service)].append(service)
+        return {
+            name: Access(
+                callees=callees[""] | callees[name],
+                restricted=restricted,
+                policy_services=None if all_policy_services is None else tuple(policy_services[name]),
+            )
+            for name in namespaces
         }

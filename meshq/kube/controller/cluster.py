@@ -187,8 +187,8 @@ class Cluster:
         """Return whether the namespace's services lose their credentials. Merely removing the label does not do that."""
         return self._get_label(namespace, INJECT_METADATA_KEY) == "disabled"
 
-    def disables_capture(self, namespace: str) -> bool:
-        return get_capture_choice(self._get_namespace(namespace)) == "disabled"
+    def get_capture_choice(self, namespace: str) -> str:
+        return get_capture_choice(self._get_namespace(namespace))
 
     def is_privileged(self, namespace: str) -> bool:
         return self._get_label(namespace, PRIVILEGED_LABEL) == "true"

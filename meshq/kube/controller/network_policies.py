@@ -3,10 +3,11 @@
 import logging
 from collections import defaultdict
 from collections.abc import Callable, Sequence
+from functools import cache
 
 from meshq.core.names import split_namespace
 from meshq.interfaces import Registry, RegistryUnavailableError
-from meshq.kube.capture import to_pod
+from meshq.kube.capture import Template, find_exposed_ports, select_service, to_pod
 from meshq.kube.controller.cluster import Cluster, ErrorLog
 from meshq.kube.network_policy import (
     MANAGED_BY_LABEL,
@@ -49,17 +50,15 @@ class NetworkPolicyReconciler:
             on_change,
             lambda pod: {"pod": to_app_pod(pod), "capture": to_pod(pod)},
         )
-        self.caches = (self.policies, self.pods)
+        self.services = ObjectCache(self._api, "/api/v1/services", on_change, select_service)
+        self.caches = (self.policies, self.pods, self.services)
         self._errors = ErrorLog()
 
     async def reconcile(self) -> float:
         """Run once, and return the time in seconds after which to run again even if no object has changed."""
-        if not all(cache.is_listed for cache in self.caches):
+        if not all(objects.is_listed for objects in self.caches):
             return RESYNC_INTERVAL_SECONDS
         restricted = await self._read_restricted_services()
-        pods = defaultdict[NamespacedName, list[AppPod]](list)
-        for pod in filter(None, (obj["pod"] for obj in self.pods.objects.values())):
-            pods[pod.namespace, pod.service].append(pod)
         policies = defaultdict[str, list[KubeObject]](list)
         existing: dict[NamespacedName, KubeObject] = {}
         for (namespace, name), policy in self.policies.objects.items():
@@ -69,6 +68,7 @@ class NetworkPolicyReconciler:
         if restricted is None:  # an outage must not open a port
             restricted = set(existing)
         restricted |= {get_namespaced_name(obj) for obj in self._cluster.list_services() if restricts_callers(obj)}
+        pods = self._list_pods(restricted)
         unread_policies = {namespace: [name] for namespace, name in self.policies.rejected}
 
         for key in restricted | existing.keys():
@@ -87,6 +87,24 @@ class NetworkPolicyReconciler:
                     await self._write(pods[key], existing.get(key))
         self._errors.flush()
         return RESYNC_INTERVAL_SECONDS
+
+    def _list_pods(self, restricted: set[NamespacedName]) -> defaultdict[NamespacedName, list[AppPod]]:
+        """Return the pods of these services, each with all ports to which the mesh delivers calls."""
+        services = defaultdict[str, list[KubeObject]](list)
+        for (namespace, _), service in self.services.objects.items():
+            services[namespace].append(service)
+
+        @cache
+        def list_ports(namespace: str, template: Template) -> set[int]:
+            return find_exposed_ports(template, services[namespace])
+
+        pods = defaultdict[NamespacedName, list[AppPod]](list)
+        for obj in self.pods.objects.values():
+            pod: AppPod | None = obj["pod"]
+            if pod is not None and (pod.namespace, pod.service) in restricted:
+                ports = {*pod.ports, *list_ports(pod.namespace, obj["capture"].template)}
+                pods[pod.namespace, pod.service].append(pod._replace(ports=tuple(ports)))
+        return pods
 
     async def _read_restricted_services(self) -> set[NamespacedName] | None:
         """Return the services whose route policy in the registry has `allow`, or None if that is unavailable."""

@@ -92,13 +92,20 @@ class Provisioner:
         """Return the state of provisioning for the current generation of a MeshService."""
         return self._results.get(get_revision(service), PENDING)
 
+    def read_access_rules(self) -> AccessRules:
+        return AccessRules(self._cluster, ALLOW_ALL if self._options.default_allow else DENY_ALL)
+
+    def list_policy_services(self) -> list[str] | None:
+        """Return the services whose users `meshq policy` manages, or None until the broker has listed its users."""
+        return self._users.list_policy_services() if self._users.has_read_broker_users else None
+
     async def reconcile(self) -> float:
         """Run once, and return the time in seconds after which to run again even if no object has changed."""
         self._expire_recent_calls()
         unavailable = await self._read_users()
         # Read only now, and without waiting in between, so that they are recent and consistent with each other.
         requests = self._list_requests()
-        access = AccessRules(self._cluster, ALLOW_ALL if self._options.default_allow else DENY_ALL)
+        access = self.read_access_rules()
         revisions = {get_service_id(obj): get_revision(obj) for obj in self._cluster.list_services()}
         uids, results = self._admit(requests)
         unavailable = unavailable or await self._write_users(uids)

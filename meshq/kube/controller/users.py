@@ -88,6 +88,10 @@ class ServerUsers:
         if not actual["vhosts"]:
             await self._declare_topology()
 
+    @property
+    def has_read_broker_users(self) -> bool:
+        return bool(self._broker_users)  # the controller's own user is always among them
+
     def list_policy_services(self) -> list[str]:
         """Return the services whose users `meshq policy` manages."""
         return [

@@ -6,7 +6,7 @@ import random
 from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, NamedTuple
 
-from meshq.core.names import format_service, parse_topic
+from meshq.core.names import format_service, parse_topic, topic_name
 from meshq.core.registry.capture import ServicePort
 from meshq.core.registry.instances import Instance, InstanceState
 from meshq.core.selectors import Selector
@@ -36,6 +36,7 @@ class Restriction(NamedTuple):
     """Selects the side of a split."""
     session: bytes = b""
     port: ServicePort | None = None
+    may_pass_through: bool = False
 
 
 UNRESTRICTED = Restriction()
@@ -105,8 +106,8 @@ class Balancer:
         self._targets: dict[tuple[str, int], Target] = {}
         self._ready_by_topic: dict[str, list[Target]] = {}
         """Cached for `_snapshot`."""
-        self._peers: dict[tuple[str, Selector | None, int, ServicePort | None], list[Target]] = {}
-        """The ready instances that may take a call, by its topic, selector, side and port. Cached until `refresh`."""
+        self._peers: dict[tuple[str, Selector | None, int, ServicePort | None, bool], list[Target]] = {}
+        """The ready instances that may take a call, by its topic, side and restriction. Cached until `refresh`."""
         self._ejected: dict[Target, list[Target]] = {}
         """The ejected instances, each with the group in which it is an outlier."""
 
@@ -151,11 +152,11 @@ class Balancer:
         """Return whether an instance may take a call from the queue. The snapshot may not show yet that it is ready."""
         if restriction is UNRESTRICTED and not self._ejected:
             return True
-        if target.instance is None:  # its labels are unknown, but a captured call cannot wait out a registry outage
-            return restriction.port is None or self._snapshot.stale
+        if target.instance is None:  # its labels are unknown, but a call that fails closed has no other path
+            return restriction.port is None or (self._snapshot.stale and not restriction.may_pass_through)
         if target in self._list_ready(topic) or (restriction.session and self._list_peers(topic, restriction, now)):
             return target in self.list_eligible(topic, restriction, now)
-        eligibility = self._build_eligibility(topic, restriction.port, now)
+        eligibility = self._build_eligibility(topic, restriction, now)
         side = pick_side(eligibility.split, restriction.draw)
         return eligibility.may_take(target.instance, restriction.selector, side)
 
@@ -165,20 +166,23 @@ class Balancer:
             return ready
         if selector is None:
             side = pick_side(self._snapshot.get_policy(topic.partition(".")[0]).split, restriction.draw)
-        if (peers := self._peers.get(key := (topic, selector, side, restriction.port))) is None:
-            eligibility = self._build_eligibility(topic, restriction.port, now)
-            if self._snapshot.stale:  # the registry cannot report that an instance has stopped
+        key = (topic, selector, side, restriction.port, restriction.may_pass_through)
+        if (peers := self._peers.get(key)) is None:
+            eligibility = self._build_eligibility(topic, restriction, now)
+            # A stale snapshot cannot show that an instance has stopped, and none shows that it has lost the broker.
+            if self._snapshot.stale or restriction.may_pass_through:
                 ready = [target for target in ready if not target.is_silent(now)]
             peers = self._peers[key] = [
                 target for target in ready if target.instance and eligibility.may_take(target.instance, selector, side)
             ]
         return peers
 
-    def _build_eligibility(self, topic: str, port: ServicePort | None, now: float) -> Eligibility:
+    def _build_eligibility(self, topic: str, restriction: Restriction, now: float) -> Eligibility:
         responsive = [each for each in self._list_ready(topic) if not each.is_silent(now)]
         split = self._snapshot.get_policy(topic.partition(".")[0]).split
         instances = [target.instance for target in responsive if target.instance is not None]
-        return Eligibility(split, instances, None if port is None else self._snapshot.get_latest(port))
+        port = None if restriction.port is None else self._snapshot.get_latest(restriction.port)
+        return Eligibility(split, instances, port, may_pass_through=restriction.may_pass_through)
 
     def refresh(self) -> None:
         """Take into account which instances have fallen silent, or respond again."""
@@ -227,6 +231,16 @@ class Balancer:
 
     def find(self, service: str, inbox: int) -> Target | None:
         return self._targets.get((service, inbox))
+
+    def list_pods(self, port: ServicePort) -> list[Target]:
+        """Return the instances of a Service's Ready pods, whatever their version and their own state."""
+        snapshot = self._snapshots.snapshot
+        ready = snapshot.get_latest(port).ready
+        return [
+            self.get(topic_name(port.service, instance.version.major), instance.inbox)
+            for instance in snapshot.get_instances(port.service)
+            if instance.id in ready and instance.inbox and instance.state is not InstanceState.DOWN
+        ]
 
     def list_awaited(self) -> list[Target]:
         self._forget_stopped_instances()

@@ -2,6 +2,7 @@
 
 import asyncio
 import math
+import random
 from collections import Counter
 from collections.abc import Awaitable
 from contextlib import suppress
@@ -16,7 +17,7 @@ from meshq.core.delivery.decisions import ReleaseReason, is_safe_to_retry
 from meshq.core.diagnostics.journal import matches_id
 from meshq.core.errors import Code, Problem, ProblemError
 from meshq.core.grpc import GRPC
-from meshq.core.http import HttpResponse, get_header
+from meshq.core.http import SAFE_METHODS, HttpResponse, get_header
 from meshq.core.names import format_topic
 from meshq.core.protocol.call import PRIORITIES, without_headers_and_body
 from meshq.core.protocol.message import FrameType, StreamAddress, StreamedBody, StreamFrame
@@ -28,10 +29,12 @@ from meshq.core.protocol.topology import (
     fast_path_routing_key,
     reply_queue_from_key,
 )
-from meshq.core.registry.instances import InstanceState, is_in_panic_mode
+from meshq.core.registry.capture import ServicePort
+from meshq.core.registry.instances import Instance, InstanceState, is_in_panic_mode
 from meshq.core.registry.load_reports import OutboundStats
 from meshq.core.registry.request_stats import add_sample
 from meshq.core.registry.route_policy import CLIENT_AFFINITY
+from meshq.core.selectors import Address, major_selector
 from meshq.core.streams import BodyStream
 from meshq.core.traffic.eligibility import generate_draws, get_session, hash_key
 from meshq.core.traffic.limits import MAX_BATCH_CALLS, request_too_large
@@ -39,7 +42,7 @@ from meshq.core.traffic.load_shedding import LoadShedder
 from meshq.core.traffic.routing import check_selector, explain_unroutable, resolve_route
 from meshq.interfaces import BrokerState, Publication
 from meshq.messaging.batcher import Batcher
-from meshq.messaging.calls.balancer import BACKOFF_SECONDS, UNRESTRICTED, Balancer, Restriction, Target
+from meshq.messaging.calls.balancer import BACKOFF_SECONDS, OVERDUE_SECONDS, UNRESTRICTED, Balancer, Restriction, Target
 from meshq.messaging.calls.counts import CallCounts
 from meshq.messaging.calls.inbox import Inbox, Serve, format_return_id
 from meshq.messaging.calls.pending import PendingCall, Signal
@@ -66,6 +69,16 @@ RUNNING_PROBE_SECONDS = 0.75
 """The minimum interval after the holder has reported the call as running."""
 WAITING_REPEAT_SECONDS = 0.75
 """The minimum interval at which a call that waits at its caller looks for instances again, and reminds them."""
+BROKER_TRUST_SECONDS = 0.05
+"""How long after a message has arrived the broker is assumed to work.
+
+RabbitMQ reports an alarm only in response to a message, which it holds and delivers later. A call that is sent directly
+could then no longer pass through. So after a longer silence, a ping goes first.
+"""
+
+
+class CallWithdrawnError(Exception):
+    """A captured call has left the mesh, as `CaptureOptions.should_withdraw` asked. It can be sent elsewhere."""
 
 
 class _HolderTimeouts(NamedTuple):
@@ -153,6 +166,16 @@ class RequestReplyClient:
     def list_ejected(self) -> tuple[str, ...]:
         return self._balancer.list_ejected()
 
+    @property
+    def has_broker(self) -> bool:
+        """Whether the broker accepts calls, and can deliver their replies."""
+        return self._broker.state.can_publish and bool(self._broker.reply_to)
+
+    def is_silent(self, instance: Instance) -> bool:
+        """Return whether an instance has stopped responding to this caller."""
+        target = self._balancer.find(instance.service, instance.inbox)
+        return target is not None and target.is_silent(self._clock.monotonic())
+
     def call(self, message: OutboundCall) -> Awaitable[HttpResponse]:
         """Encode a call to a service in the mesh, and `send` it."""
         sender, call, route, stream = self._sender, message.call, message.route, message.call.stream
@@ -173,7 +196,7 @@ class RequestReplyClient:
         if stream is not None:
             streamed_body = StreamedBody(stream.length, stream.is_tunnel, stream.expects_continue)
             request = request._replace(body=None, streamed_body=streamed_body)
-        is_restricted = route.selector or route.selects_instances or request.captured
+        is_restricted = route.selector or route.selects_instances or call.capture
         restriction = self._get_restriction(message) if is_restricted else UNRESTRICTED
         pending_call = PendingCall(
             message.id, without_headers_and_body(call), route, destination, encode_request(request),
@@ -192,7 +215,8 @@ class RequestReplyClient:
         session = get_session(affinity, call, self._sender.instance)
         sticky_value = (policy.sticky and get_header(call.headers, policy.sticky.encode())) or session
         draw = hash_key(sticky_value) if sticky_value else next(self._draws)
-        return Restriction(call.address.selector if route.selector else None, draw, session, port)
+        may_pass_through = call.capture is not None and call.capture.may_pass_through
+        return Restriction(call.address.selector if route.selector else None, draw, session, port, may_pass_through)
 
     def send(self, call: PendingCall) -> Awaitable[HttpResponse]:
         """Admit a call, and return its coroutine, which must be awaited. Cancelling its task cancels the call.
@@ -204,14 +228,20 @@ class RequestReplyClient:
             self._record_failure(call, problem.code)
             raise ProblemError(problem)
         self._call_counts.record_sent(call)
-        self._try_send_directly(call)
+        target = self._select_directly(call, call.started_at)
+        if target is not None and call.restriction.may_pass_through and self._must_ping_first(call):
+            return self._run(call, target_to_ping=target)
+        if target is not None:
+            self._send_directly(call, target, call.started_at)
         return self._run(call)
 
     # --- the life of a call -------------------------------------------------------------------------------------------
 
-    async def _run(self, call: PendingCall) -> HttpResponse:
+    async def _run(self, call: PendingCall, target_to_ping: Target | None = None) -> HttpResponse:
         outcome: HttpResponse | Problem | None = None
         try:
+            if target_to_ping is not None and (outcome := await self._send_after_ping(call, target_to_ping)):
+                return self._conclude(call, outcome)
             is_queued = False
             while True:
                 if call.holder is None and (outcome := await self._await_holder(call, is_queued)):
@@ -228,6 +258,25 @@ class RequestReplyClient:
             return self._conclude(call, outcome)
         finally:
             self._remove(call, isinstance(outcome, HttpResponse))
+
+    async def _send_after_ping(self, call: PendingCall, target: Target) -> Problem | None:
+        """Send the call directly once the broker has delivered a message. Otherwise leave it to the queue."""
+        if not self.inbox.awaiting_message:
+            self._ping(target)
+        self.inbox.awaiting_message[call] = None
+        call.probe_at = self._clock.monotonic() + FIRST_PROBE_SECONDS
+        try:
+            event = await call.receive()
+        finally:
+            self.inbox.awaiting_message.pop(call, None)
+        if isinstance(event, Problem):
+            return event
+        now = self._clock.monotonic()
+        if event is not Signal.BROKER_WORKS:
+            self._withdraw_if_asked(call)
+        elif (holder := self._select_directly(call, now)) is not None:
+            self._send_directly(call, holder, now)
+        return None
 
     async def _await_holder(self, call: PendingCall, is_queued: bool) -> HttpResponse | Problem | None:
         """Wait until an instance is appointed, or else return the call's outcome."""
@@ -264,6 +313,8 @@ class RequestReplyClient:
                 event = await call.receive()
                 if isinstance(event, HttpResponse | Problem):
                     return event
+                if call.holder is None and isinstance(event, Signal):
+                    self._withdraw_if_asked(call)
                 if isinstance(event, StreamFrame) and event.type is FrameType.CLAIM:  # of an obsolete copy
                     self.inbox.send_reset(call.id, event.address)
                 if call.holder is not None or (event is Signal.TIMER and self._may_share_queue(call)):
@@ -292,6 +343,8 @@ class RequestReplyClient:
             event, delay = await call.receive(), None
             if isinstance(event, HttpResponse | Problem):
                 return event
+            if isinstance(event, Signal):
+                self._withdraw_if_asked(call)
             if isinstance(event, StreamFrame):
                 if event.type is FrameType.CLAIM and (
                     self._try_refuse_claim(call, event) or self._on_claim(call, event, oldest_valid_copy)
@@ -304,7 +357,9 @@ class RequestReplyClient:
             elif is_due or is_delayed:
                 continue
             elif event is Signal.UNROUTABLE:
-                if call.external is None:
+                if call.call.capture is not None:  # its Service exists, and the next sidecar declares the queue
+                    delay = WAITING_REPEAT_SECONDS
+                elif call.external is None:
                     delay = self._sender.get_resend_delay(call.call.key, call.route.topic, call.started_at)
                 if delay is None:
                     return self._explain_unroutable(call)
@@ -357,6 +412,8 @@ class RequestReplyClient:
                 unreachable_since, holder.backoff_until = min(unreachable_since, now), now + BACKOFF_SECONDS
             elif event is not Signal.TIMER or not self._can_probe:  # silence proves nothing now
                 interrupted_at, call.probe_at = now, now
+                if call.restriction.may_pass_through and call.call.method in SAFE_METHODS and not self.has_broker:
+                    self._withdraw_if_asked(call)
             else:
                 may_retry = may_replace_holder(call.is_idempotent, call.crash_count) and not call.call.key
                 timeouts, grace = (
@@ -366,6 +423,11 @@ class RequestReplyClient:
                 if is_lost and now - interrupted_at >= grace:
                     return self._on_holder_lost(call)
                 self._send_grant(call, now)
+
+    def _withdraw_if_asked(self, call: PendingCall) -> None:
+        """A copy that stays in the queue is harmless, because it cannot start without a grant."""
+        if call.call.capture is not None and call.call.capture.should_withdraw():
+            raise CallWithdrawnError
 
     def _conclude(self, call: PendingCall, outcome: HttpResponse | Problem) -> HttpResponse:
         if isinstance(outcome, HttpResponse):
@@ -441,12 +503,20 @@ class RequestReplyClient:
         restriction, now = call.restriction, self._clock.monotonic()
         if restriction.port is None or self._balancer.list_eligible(call.route.topic, restriction, now):
             return False
-        route = resolve_route(call.call.address, self._sender.snapshots.snapshot)
-        if isinstance(route, Problem) or not self._balancer.list_eligible(route.topic, restriction, now):
-            return False
-        call.route, call.destination = route, call_destination(route.topic, "")
-        self._call_counts.record_sent(call)
-        return True
+        snapshot = self._sender.snapshots.snapshot
+        service = call.call.address.service
+        addresses = [call.call.address]
+        if restriction.may_pass_through and snapshot.get_policy(service).current is None:
+            majors = {instance.version.major for instance in snapshot.get_instances(service)}
+            addresses += [Address(service, major_selector(major)) for major in majors]
+        for address in addresses:
+            route = resolve_route(address, snapshot)
+            if not isinstance(route, Problem) and self._balancer.list_eligible(route.topic, restriction, now):
+                call.route = route
+                call.destination = call_destination(route.topic, "")
+                self._call_counts.record_sent(call)
+                return True
+        return False
 
     def _try_refuse_claim(self, call: PendingCall, claim: StreamFrame) -> bool:
         topic = call.route.topic
@@ -557,15 +627,23 @@ class RequestReplyClient:
 
     # --- sending ------------------------------------------------------------------------------------------------------
 
-    def _try_send_directly(self, call: PendingCall) -> None:
-        route, now = call.route, call.started_at
+    def _select_directly(self, call: PendingCall, now: float) -> Target | None:
+        """Return the instance to which the call can be sent without its queue, if there is one."""
+        route = call.route
         if not route.fast_path or call.call.key or call.external is not None or self._blocked_calls:
-            return
+            return None
         # An instance in a stale snapshot may be gone, and could then not confirm that it has not started the call.
         if not self._broker.reply_to or (self._sender.snapshots.snapshot.stale and not call.is_idempotent):
-            return
-        if (holder := self._balancer.select(route.topic, call.restriction, now, self._batching_for)) is not None:
-            self._send_directly(call, holder, now)
+            return None
+        return self._balancer.select(route.topic, call.restriction, now, self._batching_for)
+
+    def _must_ping_first(self, call: PendingCall) -> bool:
+        return call.call.method not in SAFE_METHODS and call.started_at > self.inbox.received_at + BROKER_TRUST_SECONDS
+
+    def _ping(self, target: Target) -> None:
+        target.on_sent(self._clock.monotonic())
+        self.inbox.send_grant("ping", StreamAddress(target.service, target.inbox, 1), 0)
+        self._schedule_probes()
 
     def _send_directly(self, call: PendingCall, holder: Target, now: float) -> None:
         self._appoint(call, holder, Grant(holder.inbox, call.number), now)
@@ -602,8 +680,7 @@ class RequestReplyClient:
         remaining_ms = call.deadline_ms - self._clock.mesh_ms()
         if remaining_ms <= 0:
             return _DEADLINE_PASSED
-        can_publish = self._broker.state.can_publish and bool(self._broker.reply_to)
-        if can_publish and (self._blocked_since is None or not self._blocked_calls):
+        if self.has_broker and (self._blocked_since is None or not self._blocked_calls):
             self._blocked_since = None
             if problem := self._prepare_copy(call, call.is_sent or call in self._blocked_calls):
                 return problem
@@ -665,7 +742,7 @@ class RequestReplyClient:
 
     @property
     def _can_probe(self) -> bool:
-        return self._broker.state.can_publish and bool(self._broker.reply_to) and not self.inbox.peers.is_blocked
+        return self.has_broker and not self.inbox.peers.is_blocked
 
     def _schedule_probes(self) -> None:
         if self._probe_timer is None:
@@ -675,21 +752,35 @@ class RequestReplyClient:
         """Wake the calls whose probe is due, and ask each silent instance that holds none whether it is alive."""
         self._probe_timer, now = None, self._clock.monotonic()
         self._balancer.refresh()
+        waiting_ports: dict[ServicePort, None] = {}
         for call in self._calls:
             if call.holder is not None or call.is_waiting_for_room or call.restriction.port is not None:
                 self._schedule_probes()
                 if now >= call.probe_at:
                     call.post(Signal.TIMER)
+                    if call.holder is None and call.restriction.may_pass_through and call.restriction.port:
+                        waiting_ports[call.restriction.port] = None
         for target in self._balancer.list_awaited():
             self._schedule_probes()
             if not target.call_count and self._can_probe:
-                self.inbox.send_grant("ping", StreamAddress(target.service, target.inbox, 1), 0)
+                self._ping(target)
+        for port in waiting_ports if self._can_probe else ():
+            self._ping_pods(port, now)
+
+    def _ping_pods(self, port: ServicePort, now: float) -> None:
+        """Find out whether calls wait because a Service's pods are busy, or because they are unreachable."""
+        targets = self._balancer.list_pods(port)
+        if targets and all(now - target.awaited_since <= OVERDUE_SECONDS for target in targets):
+            targets = [random.choice(targets)]  # one response is enough
+        for target in targets:
+            if target.awaited_since == math.inf:
+                self._ping(target)
 
     def _on_deadline(self, call: PendingCall) -> None:
         stream = self.inbox.streams.get(call.id)
         now, since = self._clock.monotonic(), -math.inf
-        if call.is_open_ended and call.holder is not None:  # the timeout limits only the wait for one
-            since = now
+        if call.is_open_ended and call.holder is not None:  # the timeout limits the wait for one, or for the broker
+            since = now if self.has_broker else self._block()
         elif stream is not None:
             body = call.call.stream  # a pause of its client is limited by the stream's idle timeout
             since = now if body is not None and body.is_starved else stream.last_progress_at

@@ -2,6 +2,7 @@
 
 import asyncio
 import logging
+import math
 from collections.abc import Callable, Coroutine
 from functools import partial
 from typing import Any, NamedTuple
@@ -73,6 +74,10 @@ class Inbox:
         self._expected_replies: dict[str, tuple[str, set[asyncio.Queue[Response | ErrorReply]]]] = {}
         """By message ID: the called service, and a queue for each waiting submission."""
         self.expected_reply_count = 0
+        self.received_at = -math.inf
+        """The monotonic time of the latest message."""
+        self.awaiting_message: dict[PendingCall, None] = {}
+        """The calls that get `Signal.BROKER_WORKS` with the next message, in order."""
 
     def open(self, serve: Serve | None) -> None:
         sender, self._serve = self._sender, serve
@@ -122,6 +127,11 @@ class Inbox:
     # --- messages -----------------------------------------------------------------------------------------------------
 
     def on_reply(self, correlation_id: str, delivery: Delivery) -> None:
+        self.received_at = self._sender.clock.monotonic()
+        if self.awaiting_message:
+            for call in self.awaiting_message:
+                call.post(Signal.BROKER_WORKS)
+            self.awaiting_message.clear()
         if delivery.content_type != CONTENT_TYPE:
             self._on_external_reply(correlation_id, delivery)
             return

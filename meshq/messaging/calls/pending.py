@@ -25,6 +25,7 @@ class Signal(Enum):
     TIMER = auto()
     APPOINTED = auto()  # an instance has offered room, and the call has been sent to it
     BROKER_CHANGED = auto()
+    BROKER_WORKS = auto()  # it has just delivered a message
     UNROUTABLE = auto()  # a copy for the call's queue has reached no queue
     RETURNED = auto()  # the call was sent directly, and has certainly not reached its holder
     HOLDER_UNREACHABLE = auto()  # the holder's queue is missing

@@ -1,13 +1,15 @@
 """The kubelet's startup and readiness probes: `/startupz` and `/readyz/pod`.
 
 `/readyz` reports whether the sidecar can use the mesh. A pod must not depend on that, or an outage of the broker would
-remove every meshed pod from its Kubernetes Services, although the app can still serve their requests.
+remove every meshed pod from its Kubernetes Services, although the app can still serve their requests. Nor must
+it depend on the sidecar's probe of an app that the kubelet can probe itself.
 """
 
 import logging
 from collections.abc import Callable
 
 from meshq.interfaces import Broker, Clock
+from meshq_sidecar.local_app import LocalApp
 
 logger = logging.getLogger(__name__)
 
@@ -28,20 +30,37 @@ class PodProbes:
 
     Args:
         run_readiness_checks: Runs the `/readyz` checks.
+        check_capture: Returns why the app must not start yet, or "".
+        app: The local app.
         broker: The broker connection.
         clock: Source of monotonic time.
-        was_ready: Whether the pod was already ready before the sidecar had its settings.
+        is_mesh_optional: Whether the pod has a sidecar only because of its namespace, and so works without the broker.
+        has_started: Whether the app had already started before the sidecar had its settings.
     """
 
-    def __init__(self, run_readiness_checks: Checks, broker: Broker, clock: Clock, *, was_ready: bool) -> None:
+    def __init__(
+        self,
+        run_readiness_checks: Checks,
+        check_capture: Callable[[], str],
+        app: LocalApp,
+        broker: Broker,
+        clock: Clock,
+        *,
+        is_mesh_optional: bool,
+        has_started: bool,
+    ) -> None:
         self._run_readiness_checks = run_readiness_checks
+        self._check_capture = check_capture
+        self._app = app
         self._broker = broker
         self._clock = clock
         self._startup_deadline = clock.monotonic() + STARTUP_WAIT_SECONDS
-        self._has_started = self._was_ready = was_ready
+        self._is_mesh_optional = is_mesh_optional
+        self._has_started = has_started
+        self._was_ready = False
 
     def run_startup_checks(self) -> dict[str, str]:
-        """Fail until the app's first call can succeed, but for no longer than `STARTUP_WAIT_SECONDS`."""
+        """Fail until the app's first call can succeed, but wait at most `STARTUP_WAIT_SECONDS` for the servers."""
         if self._has_started:
             return {}
         all_checks = self._run_readiness_checks()
@@ -49,6 +68,8 @@ class PodProbes:
         errors = "; ".join(filter(None, checks.values()))
         if errors and self._clock.monotonic() < self._startup_deadline:
             return checks
+        if error := self._check_capture():
+            return {"capture": error}
         if errors:
             logger.warning(
                 "letting the app start after %g s, although calls may fail: %s", STARTUP_WAIT_SECONDS, errors
@@ -59,14 +80,16 @@ class PodProbes:
     def run_readiness_checks(self) -> dict[str, str]:
         """Run the `/readyz` checks, except those that an outage causes to fail.
 
-        A pod that has never been ready also stays unready while the broker rejects its credentials or its queues. That
-        stops the rollout of a misconfigured sidecar.
+        A pod that has asked for the mesh, and has never been ready, also stays unready while the broker rejects its
+        credentials or its queues. That stops the rollout of a misconfigured sidecar.
         """
         if startup_checks := self.run_startup_checks():  # for a pod whose startup probe uses another path
             return startup_checks
         checks = self._run_readiness_checks()
+        if not self._app.is_reachable_only_through_mesh:
+            checks.pop("app", None)
         is_outage = bool(checks["broker"] or checks["registry"]) and not self._broker.state.is_rejected
-        if self._was_ready or is_outage:
+        if self._was_ready or self._is_mesh_optional or is_outage:
             checks = {name: error for name, error in checks.items() if name not in SERVER_CHECKS}
         self._was_ready = self._was_ready or not any(checks.values())
         return checks

@@ -61,21 +61,21 @@ class AppClient:
     """Sends messages to the local app as HTTP requests.
 
     Args:
-        select_client: Returns the transport to the app for a `Request.protocol`.
+        select_client: Returns the transport to the app for a request.
         clock: Clock used to time requests.
         settings: Provides MESHQ_APP_TOKEN and MESHQ_APP_HOST.
         admission: Provides the timeouts, the memory budget and the number of requests in flight.
-        on_connection_refused: Receives the request's protocol, and returns the seconds to wait before it is requeued.
+        on_connection_refused: Receives the request, and returns the seconds to wait before it is requeued.
         on_unversioned_call: Receives the topic of each request whose caller did not specify a version.
     """
 
     def __init__(
         self,
-        select_client: Callable[[str], HttpClient],
+        select_client: Callable[[Request], HttpClient],
         clock: Clock,
         settings: Settings,
         admission: Admission,
-        on_connection_refused: Callable[[str], float],
+        on_connection_refused: Callable[[Request], float],
         on_unversioned_call: Callable[[str], None],
     ) -> None:
         self._select_client = select_client
@@ -157,9 +157,7 @@ class AppClient:
         )
         timeout = source.get_timeout(request, self.timeouts)
         app_request = _AppRequest(request, on_done)
-        cancel = self._select_client(request.protocol).request(
-            http_request, timeout, partial(self._on_outcome, app_request)
-        )
+        cancel = self._select_client(request).request(http_request, timeout, partial(self._on_outcome, app_request))
         return partial(self._cancel, app_request, cancel)
 
     def _cancel(self, app_request: _AppRequest, cancel: Callable[[], None]) -> None:
@@ -181,9 +179,7 @@ class AppClient:
             if (now := self._clock.monotonic()) - self.last_crash.started_at >= CRASH_WINDOW_SECONDS:
                 self.last_crash = AppCrash(now, self._slots.in_flight)
             self.last_crash.reset_count += 1
-        elif outcome.kind is FailureKind.CONNECTION_REFUSED and (
-            delay := self._on_connection_refused(request.protocol)
-        ):
+        elif outcome.kind is FailureKind.CONNECTION_REFUSED and (delay := self._on_connection_refused(request)):
             asyncio.get_running_loop().call_later(delay, app_request.on_done, outcome)
             return
         app_request.on_done(outcome)

@@ -38,6 +38,7 @@ class InboundContext:
     releases: ReleaseRouter
     admission: Admission
     app_client: AppClient
+    is_port_exposed: Callable[[str], bool]
     has_app_died: Callable[[], Awaitable[bool]]
     """Checks the app after it has dropped a connection."""
     idempotency_guard: IdempotencyGuard

@@ -7,6 +7,7 @@ from meshq.core.protocol.message import Request
 from meshq.messaging.handler import stack
 from meshq_sidecar.inbound.calls import layers as calls
 from meshq_sidecar.inbound.calls.deduplicate import DeduplicateCalls
+from meshq_sidecar.inbound.calls.ports import check_port
 from meshq_sidecar.inbound.consume import consume
 from meshq_sidecar.inbound.context import InboundContext
 from meshq_sidecar.inbound.layers import external, ordering, subscription
@@ -31,6 +32,7 @@ def build_call_stack(context: InboundContext, list_running: Callable[[], list[Re
         DeduplicateCalls(context),
         calls.IsolatePoisonRequests(context, list_running),
         partial(calls.admit, context),
+        partial(check_port, context),
         partial(trace, context.tracer) if context.tracer else None,
         to=context.app_client.deliver,
     )

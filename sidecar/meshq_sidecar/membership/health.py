@@ -9,6 +9,7 @@ from collections.abc import Awaitable, Callable
 from typing import NamedTuple
 
 from meshq.aio.tasks import wait_for_event
+from meshq.settings import Settings
 
 
 class HealthCheckResult(NamedTuple):
@@ -28,14 +29,13 @@ THROTTLED_PROBE_INTERVAL_SECONDS = 1.0
 HEALTHY_PROBE_INTERVAL_SECONDS = 5.0
 EXIT_SECONDS = 0.02
 """How long a dying process may take to close its listening socket after its connections."""
-FAILURE_THRESHOLD = 3
-"""Consecutive failed probes that mark the app unhealthy. One successful probe marks it healthy again."""
 
 
 class AppHealthMonitor:
     """Probes the app periodically and tracks whether it is healthy.
 
     Args:
+        settings: Provides the probe's interval and thresholds.
         probe: Runs one health check.
         on_change: Called with the new health and the failure reason on each change. The app starts as unhealthy.
         adjust_capacity: Called after each successful probe with whether the app is overloaded. Returns whether its
@@ -43,16 +43,22 @@ class AppHealthMonitor:
     """
 
     def __init__(
-        self, probe: Probe, on_change: Callable[[bool, str], None], adjust_capacity: Callable[[bool], bool]
+        self,
+        settings: Settings,
+        probe: Probe,
+        on_change: Callable[[bool, str], None],
+        adjust_capacity: Callable[[bool], bool],
     ) -> None:
         self.is_healthy = False
         self.was_ever_healthy = False
         self.unhealthy_reason = "the app has not been probed yet"
+        self._settings = settings
         self._probe = probe
         self._on_change = on_change
         self._adjust_capacity = adjust_capacity
         self._is_app_throttled = False
         self._consecutive_failures = 0
+        self._consecutive_successes = 0
         self._probe_requested = asyncio.Event()
         self._is_suspended = False
 
@@ -82,15 +88,20 @@ class AppHealthMonitor:
 
     def on_connection_refused(self) -> None:
         """Mark the app unhealthy immediately because a connection to it was refused."""
-        self._consecutive_failures = FAILURE_THRESHOLD
+        self._consecutive_successes = 0
         self._set_health(False, "the app refuses connections")
         self._probe_requested.set()
 
     @property
     def _probe_interval(self) -> float:
-        if not self.is_healthy or self._consecutive_failures:
+        interval = self._settings.app_health_interval
+        if not (self.is_healthy or self._consecutive_successes):
             return UNHEALTHY_PROBE_INTERVAL_SECONDS
-        return THROTTLED_PROBE_INTERVAL_SECONDS if self._is_app_throttled else HEALTHY_PROBE_INTERVAL_SECONDS
+        if not self.is_healthy or self._consecutive_failures:
+            return interval or UNHEALTHY_PROBE_INTERVAL_SECONDS
+        return (
+            THROTTLED_PROBE_INTERVAL_SECONDS if self._is_app_throttled else interval or HEALTHY_PROBE_INTERVAL_SECONDS
+        )
 
     def _on_probe_result(self, result: HealthCheckResult) -> None:
         if self._is_suspended:
@@ -98,12 +109,15 @@ class AppHealthMonitor:
         if not result.error:
             self._consecutive_failures = 0
             self._is_app_throttled = self._adjust_capacity(result.overloaded)
-            self._set_health(True, "")
+            self._consecutive_successes += 1
+            if self._consecutive_successes >= self._settings.app_health_successes:
+                self._set_health(True, "")
             return
+        self._consecutive_successes = 0
         self._consecutive_failures += 1
         if not self.is_healthy:
             self.unhealthy_reason = result.error
-        elif self._consecutive_failures >= FAILURE_THRESHOLD:
+        elif self._consecutive_failures >= self._settings.app_health_failures:
             self._set_health(False, result.error)
 
     def _set_health(self, healthy: bool, reason: str) -> None:

@@ -99,6 +99,7 @@ class Membership:
             self.state_machine.status.reported_state,
             workload=settings.workload,
             inbox=self.inbox,
+            requires_mesh=settings.app_concurrency is not None or bool(settings.app_token),
         )
         self.current_version_writer = CurrentVersionWriter(
             registry, settings.service, settings.instance, lambda: self.registration.request_sync()
@@ -198,9 +199,7 @@ class Membership:
         self.registration.set_holds_policy(
             self._settings.service in snapshot.policies, is_lost=self.watcher.holds_lost_policy
         )
-        is_unknown = self._settings.service not in snapshot.policy_updated_ms and any(
-            peer.holds_policy and peer.majors and peer.state is not InstanceState.DOWN for peer in instances
-        )
+        is_unknown = snapshot.is_policy_unknown(self._settings.service)
         (self.policy_unknown.set if is_unknown else self.policy_unknown.clear)()
         self.state_machine.update(policy_unknown=is_unknown)
 

@@ -1,7 +1,4 @@
-"""Forwards HTTP requests to hosts outside the mesh.
-
-This covers proxy requests to the hosts in MESHQ_PASSTHROUGH, and requests on a captured connection whose Service is no
-longer captured.
+"""Forwards proxy requests to the hosts in MESHQ_PASSTHROUGH.
 
 To prevent DNS rebinding, a name is resolved once per request and the connection goes to the checked address. The
 sidecar never connects to this machine or to a cloud metadata service.
@@ -12,7 +9,6 @@ import socket
 from collections.abc import Callable
 
 from meshq.aio.tasks import BackgroundTasks
-from meshq.core.delivery.timeouts import MAX_APP_TIMEOUT_SECONDS
 from meshq.core.errors import Code, Problem
 from meshq.core.http import (
     FailureKind,
@@ -46,10 +42,6 @@ class PassthroughProxy:
     def forward(self, exchange: HttpExchange, host: str, port: int, target: bytes) -> None:
         self._tasks.start(self._forward(exchange, host, port, target), f"forward to {host}")
 
-    def forward_to(self, exchange: HttpExchange, address: tuple[str, int]) -> None:
-        """Forward a request to the address that its client has connected to."""
-        self._send(exchange, address[0], address, exchange.request.target, MAX_APP_TIMEOUT_SECONDS)
-
     async def close(self) -> None:
         await self._tasks.close()
         await self._pool.close()
@@ -59,10 +51,7 @@ class PassthroughProxy:
         ip = await _resolve(host, port)
         if isinstance(ip, Problem):
             _respond(exchange, ip.as_response())
-        else:
-            self._send(exchange, host, (ip, port), target, REQUEST_TIMEOUT_SECONDS)
-
-    def _send(self, exchange: HttpExchange, host: str, address: tuple[str, int], target: bytes, timeout: float) -> None:
+            return
         request = exchange.request
         headers = split_headers(request.headers).headers
         upstream_request = HttpRequest(request.method, target, headers, request.body, request.stream, True)
@@ -71,7 +60,7 @@ class PassthroughProxy:
             _respond(exchange, _to_response(outcome, host))
 
         pool = self._http2_pool if request.protocol else self._pool
-        exchange.on_disconnect(pool.request(address, upstream_request, timeout, on_outcome))
+        exchange.on_disconnect(pool.request((ip, port), upstream_request, REQUEST_TIMEOUT_SECONDS, on_outcome))
 
 
 def _respond(exchange: HttpExchange, response: HttpResponse) -> None:

@@ -15,8 +15,8 @@ from contextlib import ExitStack
 from http.server import BaseHTTPRequestHandler, HTTPServer
 from pathlib import Path
 
-from meshq.core.registry.capture import CaptureTable, ServicePort
-from meshq_sidecar.direct_traffic import DirectTraffic
+from meshq.core.registry.capture import CaptureCaller, CaptureTable, ServicePort
+from meshq_sidecar.capture.direct_traffic import DirectTraffic
 from tests.support import ROOT
 from tests.support.processes import embedded_mesh
 from tests.support.processes.pods import WAIT_TIMEOUT_SECONDS, environment
@@ -24,10 +24,13 @@ from tests.support.servers.processes import ServerProcess, wait_for
 
 V4, V6, OTHER = "10.96.0.7", "fd00:96::7", "10.96.0.8"
 POD_IP = "10.96.0.1"
+ORDERS = ServicePort("orders", 8080, "", "orders_shop", (V4, V6), target_port="8080", ready=frozenset(["orders-1"]))
+UNREACHABLE = ORDERS._replace(port=7070, service="billing_shop")
 URLS = {
     "IPv4": f"http://{V4}:8080/",
     "IPv6": f"http://[{V6}]:8080/",
     "IPv4-mapped": f"http://[::ffff:{V4}]:8080/",
+    "passthrough": f"http://[{V6}]:7070/",
     "other port": f"http://{V4}:9090/",
     "other address": f"http://{OTHER}:8080/",
 }
@@ -39,7 +42,7 @@ def serve(port):
             with server.accept()[0] as client:
                 client.recv(4096)
                 client.sendall(b"HTTP/1.0 200 OK\\r\\n\\r\\n")
-for port in (8080, 9090):
+for port in (7070, 8080, 9090):
     threading.Thread(target=serve, args=(port,)).start()
 """
 
@@ -86,15 +89,20 @@ def start_cluster_network(stack: ExitStack) -> list[str]:
 
 def detect_direct_traffic(enter: list[str]) -> list[bool]:
     """Return what is detected after the sidecar's calls, a host's probes of both containers, and another's connection."""
-    traffic = DirectTraffic([8080], 3701)
+    traffic = DirectTraffic(3701)
 
     def connect(source: str, port: int, then: str) -> bool:
         code = f"import socket; s = socket.create_connection(('{POD_IP}', {port}), None, ('{source}', 0)); {then}"
         subprocess.run([*enter, sys.executable, "-S", "-c", code], check=True)
-        return traffic.is_present()
+        return traffic.is_present([8080])
 
     probe = r"s.send(b'GET /livez HTTP/1.0\r\n\r\n'); s.makefile().read()"
-    return [traffic.is_present(), connect(V4, 3701, probe), connect(V4, 8080, probe), connect(OTHER, 8080, "s.close()")]
+    return [
+        traffic.is_present([8080]),
+        connect(V4, 3701, probe),
+        connect(V4, 8080, probe),
+        connect(OTHER, 8080, "s.close()"),
+    ]
 
 
 def main(folder: Path) -> None:
@@ -105,8 +113,8 @@ def main(folder: Path) -> None:
         ports = {"MESHQ_APP_PORT": "8080", "MESHQ_PORT": "3700", "MESHQ_ADMIN_PORT": "3701", "MESHQ_DNS_PORT": "3702"}
         command = embedded_mesh.command(
             {"MESHQ_SERVICE": "app", "MESHQ_NAMESPACE": "shop"},
-            {"MESHQ_SERVICE": "orders", "MESHQ_NAMESPACE": "shop", **ports},
-            capture=CaptureTable((ServicePort("orders", 8080, "", "orders_shop", (V4, V6)),), (("app_shop", ""),)),
+            {"MESHQ_SERVICE": "orders", "MESHQ_NAMESPACE": "shop", "MESHQ_INSTANCE": "orders-1", **ports},
+            capture=CaptureTable((ORDERS, UNREACHABLE), (CaptureCaller("app_shop"),)),
         )
         sidecars = ServerProcess(["setpriv", "--bounding-set=-all", *command], folder / "log", environment({}))
         results: dict[str, object] = {"before": wait_for_route("direct")}

@@ -25,7 +25,14 @@ def test_only_the_services_port_is_captured_and_only_while_the_sidecar_runs(tmp_
     assert process.returncode == 0, process.stderr + (tmp_path / "log").read_text()
 
     def expect(route: str) -> dict[str, str]:
-        return {"IPv4": route, "IPv6": route, "IPv4-mapped": route, "other port": "direct", "other address": "direct"}
+        return {
+            "IPv4": route,
+            "IPv6": route,
+            "IPv4-mapped": route,
+            "passthrough": route.replace("mesh", "direct"),
+            "other port": "direct",
+            "other address": "direct",
+        }
 
     assert json.loads(process.stdout) == {
         "before": expect("direct"),

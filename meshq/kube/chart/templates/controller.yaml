@@ -48,6 +48,8 @@ rules:
 {{ include "meshq.clusterRole" $component }}
 rules:
   - {apiGroups: [""], resources: [namespaces, pods, services], verbs: [list, watch]}
+  # Captured calls wait for a workload that an autoscaler can wake.
+  - {apiGroups: [autoscaling], resources: [horizontalpodautoscalers], verbs: [list, watch]}
   # Neither verb reveals a Secret's data. `patch` would, in its response.
   - {apiGroups: [""], resources: [secrets], verbs: [create, update]}
   # Enough to annotate a pod, but not to change its images.

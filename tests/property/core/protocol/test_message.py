@@ -77,7 +77,7 @@ durable_requests = st.builds(
     *common_fields,
     *durable_fields,
     *trailing_fields,
-    captured=st.just(False),
+    target_port=st.just(""),
     protocol=empty_string,
     labels=st.sampled_from(["", ",order=7,tenant=a b,"]),
     lineage=st.none() | st.builds(Lineage, st.just("parent"), st.just("root"), numbers),

@@ -1,0 +1,140 @@
+"""Decides whether a captured request uses the mesh, passes through, waits or fails (docs/internals/capture.md)."""
+
+from collections.abc import Callable
+from enum import Enum, auto
+from typing import NamedTuple
+
+from meshq.core.registry.capture import CaptureCaller, ServicePort
+from meshq.core.registry.instances import LIVE_STATES, Instance, InstanceState, Snapshot
+from meshq.core.registry.route_policy import WhenAbsent
+
+REPLACEMENT_WAIT_MS = 30_000
+"""How long calls wait for a replacement after a Service has lost its last Ready pod, even if none is starting."""
+
+
+class Path(Enum):
+    """What to do with a captured request now."""
+
+    MESH = auto()
+    PASSTHROUGH = auto()
+    WAIT = auto()  # at the caller, because the service has no queue yet
+    FAIL = auto()
+
+
+class Decision(NamedTuple):
+    """A path, and for `PASSTHROUGH` and `FAIL` its cause: a key of `PASSTHROUGH_REASONS`."""
+
+    path: Path
+    reason: str = ""
+
+
+class Reach(Enum):
+    """Which of a Service's pods the mesh can reach."""
+
+    READY = auto()  # a Ready pod, although it may be busy, paused or ejected
+    UNREACHABLE = auto()  # none, but Kubernetes has a Ready pod, or may have one that is unknown here
+    DRAINING = auto()  # only a pod that is shutting down
+    NONE = auto()
+
+
+class Destination(NamedTuple):
+    """A Service port, as one caller sees it."""
+
+    port: ServicePort
+    obstacle: str
+    """Why the mesh must not carry this caller's requests to it: a key of `PASSTHROUGH_REASONS`, or ""."""
+    mesh_only: str
+    """Why they must not pass through: a key of `MESH_ONLY_REASONS`, or ""."""
+
+    @property
+    def is_redirected(self) -> bool:
+        """Whether new connections go to the sidecar. Those opened during a first rollout can then use the mesh later."""
+        return self.obstacle in ("", "unmeshed-pods") or bool(self.mesh_only)
+
+
+def describe_destination(snapshot: Snapshot, port: ServicePort, caller: CaptureCaller) -> Destination:
+    mesh_only = find_mesh_only_reason(snapshot, port, caller)
+    obstacle = caller.reason or port.reason
+    if obstacle == "unmeshed-pods" and mesh_only and port.service:
+        obstacle = ""  # the pods that have a sidecar take all calls
+    return Destination(port, obstacle, mesh_only)
+
+
+def find_mesh_only_reason(snapshot: Snapshot, port: ServicePort, caller: CaptureCaller) -> str:
+    """Return why the caller's requests to a port fail closed, as a key of `MESH_ONLY_REASONS`; "" if they do not."""
+    if "opted-out" in (port.reason, caller.reason):
+        return ""
+    if port.is_strict or caller.is_strict:
+        return "strict"
+    if caller.reason or not port.may_use_mesh or not port.service:
+        return ""  # the connection is not captured, so the mesh's rules do not apply
+    policy = snapshot.get_policy(port.service)
+    if policy.allow is not None:
+        return "allow"
+    if policy.split or policy.weights:
+        return "split"
+    if caller.callees is not None and port.service not in (caller.service, *caller.callees):
+        return "access"
+    if snapshot.requires_mesh(port.service):
+        return "app-settings"
+    return port.mesh_only or ("policy-unknown" if snapshot.is_policy_unknown(port.service) else "")
+
+
+def find_reach(snapshot: Snapshot, port: ServicePort, is_silent: Callable[[Instance], bool]) -> Reach:
+    """Compare the pods that Kubernetes reports with the instances that respond through the broker."""
+    states: dict[str, InstanceState] = {}
+    for instance in snapshot.get_instances(port.service):
+        if instance.state is InstanceState.DOWN or not port.selects(instance.id, instance.metadata):
+            continue
+        if is_silent(instance):
+            continue
+        if instance.state in LIVE_STATES and instance.id in port.ready:
+            return Reach.READY
+        if instance.state is InstanceState.PAUSED and instance.id not in port.unready:
+            return Reach.READY
+        states[instance.id] = instance.state
+    has_unlisted_pod = any(state is InstanceState.READY and pod not in port.unready for pod, state in states.items())
+    if snapshot.stale or has_unlisted_pod or not port.ready <= states.keys():
+        return Reach.UNREACHABLE
+    return Reach.DRAINING if InstanceState.DRAINING in states.values() else Reach.NONE
+
+
+def should_wait_for_pod(snapshot: Snapshot, port: ServicePort, now_ms: int) -> bool:
+    """Return whether the Service has a pod that is Ready, coming or just gone, or its route policy asks to wait."""
+    return (
+        bool(port.ready)
+        or port.is_pod_coming
+        or now_ms < port.last_ready_ms + REPLACEMENT_WAIT_MS
+        or snapshot.get_policy(port.service).when_absent is WhenAbsent.WAIT
+    )
+
+
+def choose_path(
+    snapshot: Snapshot, destination: Destination, reach: Reach, *, has_broker: bool, may_wait: bool, is_new: bool
+) -> Decision:
+    """Choose the path of a request that no instance can have started.
+
+    Args:
+        snapshot: The caller's registry snapshot.
+        destination: Where the app has sent the request.
+        reach: The result of `find_reach`.
+        has_broker: Whether the broker is connected, and accepts messages.
+        may_wait: The result of `should_wait_for_pod`, or True if the request has a `Meshq-Timeout`.
+        is_new: Whether the request has neither waited nor been refused by its original destination.
+    """
+    may_pass_through = not destination.mesh_only
+    if destination.obstacle:
+        return Decision(Path.PASSTHROUGH if may_pass_through else Path.FAIL, destination.obstacle)
+    if may_pass_through and not has_broker:
+        # Without either server, as after an uninstallation, nothing shows that a pod is coming.
+        if is_new or (may_wait and not snapshot.stale):
+            return Decision(Path.PASSTHROUGH, "broker")
+        return Decision(Path.FAIL, "no-ready-pod")
+    # The table may be stale, so a new request tries Kubernetes. A backlog must not, or it would flood a pod that wakes.
+    if may_pass_through and is_new and reach is Reach.NONE:
+        return Decision(Path.PASSTHROUGH, "no-ready-pod")
+    if may_pass_through and reach is Reach.UNREACHABLE:
+        return Decision(Path.PASSTHROUGH, "unreachable") if is_new or may_wait else Decision(Path.FAIL, "no-ready-pod")
+    if not may_wait and reach in (Reach.NONE, Reach.DRAINING):
+        return Decision(Path.FAIL, "no-ready-pod")
+    return Decision(Path.MESH if snapshot.has_queues(destination.port.service) else Path.WAIT)

@@ -1,0 +1,185 @@
+"""Accepts captured connections, and relays those that the mesh cannot carry."""
+
+import asyncio
+import logging
+from collections.abc import Coroutine
+from contextlib import ExitStack, closing, suppress
+from functools import partial
+from typing import Any, cast
+
+from meshq.adapters.http.connection import ClientContext, Diversion
+from meshq.adapters.http.pipe import Pipe, relay
+from meshq.adapters.http.request import RequestHead
+from meshq.adapters.http.server import Server
+from meshq.adapters.http.verbatim import forward_requests, is_http_response, needs_own_connection, starts_with_http
+from meshq.aio.tasks import BackgroundTasks, run_with_timeout
+from meshq.core.errors import Code, problem_error
+from meshq.core.registry.capture import CAPTURE_PORT, REASONS, Endpoint
+from meshq.interfaces import HttpExchange
+from meshq.messaging.outbound import Caller
+from meshq.settings import Settings
+from meshq_sidecar.api.listeners import has_ipv6_loopback
+from meshq_sidecar.capture import rules
+from meshq_sidecar.capture.redirects import Redirects
+from meshq_sidecar.capture.requests import CapturedRequests
+from meshq_sidecar.membership.watcher import RegistryWatcher
+
+logger = logging.getLogger(__name__)
+
+IDLE_TIMEOUT_SECONDS = 24 * 3600.0
+"""The app's HTTP client does not know of the sidecar, so it must be the one that closes an idle connection."""
+GREETING_DELAY_SECONDS = 0.25
+"""How long a new connection is silent before the sidecar checks whether its server speaks first."""
+GREETING_TIMEOUT_SECONDS = 10.0
+"""How long it then waits for that server. An idle HTTP connection must not occupy a pod for longer."""
+TABLE_WAIT_SECONDS = 5.0
+"""How long the app's start waits for the controller to list its service."""
+
+
+class Capture:
+    """The sidecar's port for captured connections."""
+
+    def __init__(self, settings: Settings, server: Server, caller: Caller, watcher: RegistryWatcher) -> None:
+        self._settings = settings
+        self._server = server
+        self._watcher = watcher
+        self._clock = caller.sender.clock
+        self._table_deadline = self._clock.monotonic() + TABLE_WAIT_SECONDS
+        self._tasks = BackgroundTasks()
+        self._redirects = Redirects(settings.service, is_strict=settings.capture == "strict")
+        self._requests = CapturedRequests(settings, caller, self._redirects, self._tasks)
+        self._is_listening = False
+        self._lacks_rules = False
+
+    @property
+    def problem(self) -> str:
+        """A key of `REASONS` if this pod does not capture all its calls."""
+        return "no-rules" if self._lacks_rules else self._redirects.problem
+
+    async def open(self) -> None:
+        """Start to capture, if the pod has the rules."""
+        if self._settings.capture == "disabled":
+            return
+        self._lacks_rules = not rules.send_to_rules(rules.REMOVE, ("127.0.0.1", CAPTURE_PORT))
+        if self._lacks_rules:
+            return
+        try:
+            for host in ("127.0.0.1", "::1") if has_ipv6_loopback() else ("127.0.0.1",):
+                await self._server.listen_with_pipes(host, CAPTURE_PORT, self._accept)
+        except OSError as error:
+            logger.warning("not capturing calls: cannot listen on port %d: %s", CAPTURE_PORT, error)
+            self._lacks_rules = True
+            return
+        self._is_listening = True
+        self._watcher.on_change(self._redirects.on_snapshot)
+        self._tasks.start(self._redirects.run_checks(), "find connections that escape capture")
+
+    def check_startup(self) -> str:
+        """Return why the app must not start yet, or "". A connection that it opened now would escape capture."""
+        caller = self._watcher.snapshot.get_capture_caller(self._settings.service)
+        is_strict = self._settings.capture == "strict" or (caller is not None and caller.is_strict)
+        if is_strict and self.problem in ("no-rules", "bypassed"):
+            return f"meshq.io/capture is strict, but {REASONS[self.problem]}"
+        if is_strict and caller is None:
+            return "meshq.io/capture is strict, but there is no capture table yet: check the controller and Redis"
+        is_listed = caller is not None and bool(caller.service)
+        if self._is_listening and not is_listed and self._clock.monotonic() < self._table_deadline:
+            return "waiting for the capture table"
+        return ""
+
+    def release(self) -> None:
+        """Stop capturing new connections."""
+        self._redirects.close()
+
+    async def close(self) -> None:
+        await self._tasks.close()
+        await self._requests.close()
+
+    def _accept(self, client: Pipe) -> None:
+        endpoint = rules.get_original_destination(client.transport.get_extra_info("socket"))
+        self._start(client, self._serve(client, endpoint))
+
+    def _start(self, client: Pipe, coroutine: Coroutine[Any, Any, None]) -> None:
+        self._tasks.start(coroutine, "serve a captured connection").add_done_callback(lambda _: client.close())
+
+    async def _serve(self, client: Pipe, endpoint: Endpoint | None) -> None:
+        if endpoint is None:
+            self._server.adopt(client, ClientContext(_reject_uncaptured))
+            return
+        with client.abort_on_error():
+            await self._watcher.first_read_attempted.wait()  # the rules outlast a crash of the sidecar
+            self._redirects.on_connection(endpoint)
+            if not self._may_pass_through(endpoint):
+                self._serve_http(client, endpoint)
+            elif upstream := await self._wait_for_greeting(client, endpoint):
+                await self._relay(client, upstream, endpoint)
+            elif await starts_with_http(client) or not self._may_pass_through(endpoint):
+                self._serve_http(client, endpoint)
+            else:
+                await self._relay(client, await self._connect(endpoint), endpoint)
+
+    def _serve_http(self, client: Pipe, endpoint: Endpoint) -> None:
+        def should_divert(head: RequestHead | None) -> bool:
+            return (head is None or needs_own_connection(head)) and self._may_pass_through(endpoint)
+
+        def forward(diverted: Pipe) -> None:
+            self._start(diverted, self._forward(diverted, endpoint))
+
+        context = ClientContext(
+            partial(self._requests.handle, endpoint),
+            idle_timeout=IDLE_TIMEOUT_SECONDS,
+            stream_filter=partial(self._requests.should_stream, endpoint),
+            diversion=Diversion(should_divert, partial(Pipe, forward)),
+        )
+        self._server.adopt(client, context)
+
+    def _may_pass_through(self, endpoint: Endpoint) -> bool:
+        return not self._requests.get_destination(endpoint).mesh_only
+
+    def _record(self, endpoint: Endpoint, reason: str) -> None:
+        self._requests.record_passthrough(self._requests.get_destination(endpoint).port, reason)
+
+    async def _connect(self, endpoint: Endpoint) -> Pipe:
+        self._requests.activate(self._requests.get_destination(endpoint).port)
+        _, upstream = await self._requests.connect(endpoint, Pipe)
+        return cast(Pipe, upstream)
+
+    async def _wait_for_greeting(self, client: Pipe, endpoint: Endpoint) -> Pipe | None:
+        """Return a connection to the destination if that speaks before the client does, as MySQL and SSH do."""
+        if await run_with_timeout(client.wait_readable(), GREETING_DELAY_SECONDS):
+            return None
+        greeting = self._tasks.start(self._read_greeting(endpoint), "wait for a greeting")
+        request = self._tasks.start(client.wait_readable(), "wait for a request")
+        try:
+            await asyncio.wait((greeting, request), return_when=asyncio.FIRST_COMPLETED)
+            return greeting.result() if greeting.done() else None
+        finally:
+            greeting.cancel()
+            request.cancel()
+
+    async def _read_greeting(self, endpoint: Endpoint) -> Pipe | None:
+        with suppress(OSError), ExitStack() as stack:
+            _, upstream = await self._requests.connect(endpoint, Pipe)
+            stack.callback(upstream.close)
+            await run_with_timeout(upstream.wait_readable(), GREETING_TIMEOUT_SECONDS)
+            if upstream.buffer and not is_http_response(upstream.buffer):
+                stack.pop_all()
+                return cast(Pipe, upstream)
+        return None
+
+    async def _relay(self, client: Pipe, upstream: Pipe, endpoint: Endpoint) -> None:
+        self._record(endpoint, "other-protocol")
+        with closing(upstream):
+            await relay(client, upstream)
+
+    async def _forward(self, client: Pipe, endpoint: Endpoint) -> None:
+        """Forward requests on a connection of their own, and then return the client's connection to the HTTP server."""
+        with client.abort_on_error(), closing(await self._connect(endpoint)) as upstream:
+            self._record(endpoint, "own-connection")
+            may_continue = partial(self._may_pass_through, endpoint)
+            if await forward_requests(client, upstream, self._settings.max_header, may_continue):
+                self._serve_http(client, endpoint)
+
+
+def _reject_uncaptured(_: HttpExchange) -> None:
+    raise problem_error(Code.MISDIRECTED, "this port serves only captured connections: use the Service's address")

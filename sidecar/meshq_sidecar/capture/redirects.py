@@ -1,0 +1,112 @@
+"""Keeps the rules' destinations in line with the capture tables, and detects the connections that escape them."""
+
+import asyncio
+import logging
+from contextlib import closing, suppress
+
+from meshq.core.registry.capture import REASONS, CaptureCaller, Endpoint, ServicePort
+from meshq.core.registry.instances import EMPTY_SNAPSHOT, Snapshot
+from meshq.core.traffic.capture import Destination, describe_destination
+from meshq_sidecar.capture import rules
+
+logger = logging.getLogger(__name__)
+
+CHECK_INTERVAL_SECONDS = 30.0
+BYPASS_CHECK_TIMEOUT_SECONDS = 2.0
+
+
+class Redirects:
+    """The destinations whose connections the rules send to the sidecar.
+
+    Args:
+        service: This sidecar's service.
+        is_strict: Whether MESHQ_CAPTURE is `strict`, which applies even without a table.
+    """
+
+    def __init__(self, service: str, *, is_strict: bool) -> None:
+        self._service = service
+        self._is_strict = is_strict
+        self._has_snapshot = False
+        self._destinations: dict[Endpoint, Destination] = {}
+        self._redirected: set[Endpoint] = set()
+        self._has_redirected = asyncio.Event()
+        self._early_sockets: set[rules.TcpSocket] = set()
+        """The connections that were already open when their destination was added."""
+        self._probe: tuple[Endpoint, asyncio.Event] | None = None
+        self._is_bypassed = False
+        self._is_closed = False
+
+    @property
+    def problem(self) -> str:
+        """A key of `REASONS` if connections escape capture."""
+        return "bypassed" if self._is_bypassed else "early-connections" if self._early_sockets else ""
+
+    def get_destination(self, endpoint: Endpoint) -> Destination:
+        """Return a connection's destination, even if the tables no longer list it."""
+        if (destination := self._destinations.get(endpoint)) is not None:
+            return destination
+        # Without a snapshot, the entry is from an earlier process, which may have known of a restriction.
+        mesh_only = "strict" if self._is_strict else "" if self._has_snapshot else "policy-unknown"
+        return Destination(ServicePort(*endpoint), obstacle="released", mesh_only=mesh_only)
+
+    def on_connection(self, endpoint: Endpoint) -> None:
+        if self._probe is not None and endpoint == self._probe[0]:
+            self._probe[1].set()
+        if endpoint not in self._redirected and not self.get_destination(endpoint).is_redirected:
+            rules.send_to_rules(rules.REMOVE, endpoint)  # an earlier process has left it, and the set cannot be listed
+
+    def on_snapshot(self, snapshot: Snapshot) -> None:
+        self._has_snapshot = snapshot is not EMPTY_SNAPSHOT
+        caller = snapshot.get_capture_caller(self._service) or CaptureCaller(reason="released")
+        caller = caller._replace(service=self._service, is_strict=caller.is_strict or self._is_strict)
+        self._destinations = {
+            endpoint: describe_destination(snapshot, port, caller) for endpoint, port in snapshot.captured_ports.items()
+        }
+        if not self._is_closed:
+            self._redirect({endpoint for endpoint, each in self._destinations.items() if each.is_redirected})
+
+    def close(self) -> None:
+        """Let an app that outlives the sidecar connect directly, except to the destinations that fail closed."""
+        self._is_closed = True
+        self._redirect({endpoint for endpoint in self._redirected if self.get_destination(endpoint).mesh_only})
+
+    async def run_checks(self) -> None:
+        await self._has_redirected.wait()
+        while True:
+            if self._redirected:
+                await self._check_bypass(min(self._redirected))
+            if self._early_sockets:
+                self._early_sockets &= _list_connections(self._redirected)
+            await asyncio.sleep(CHECK_INTERVAL_SECONDS)
+
+    def _redirect(self, endpoints: set[Endpoint]) -> None:
+        removed = self._redirected - endpoints
+        for endpoint in removed:
+            rules.send_to_rules(rules.REMOVE, endpoint)
+        missing = endpoints - self._redirected
+        if missing:
+            self._early_sockets |= _list_connections(missing)
+        # A destination cannot be added if the pod has no route to it. The next snapshot tries again.
+        added = {endpoint for endpoint in missing if rules.send_to_rules(rules.ADD, endpoint)}
+        self._redirected = (self._redirected - removed) | added
+        if added or removed:
+            logger.info("capturing the calls to %d Service ports", len(self._redirected))
+            self._has_redirected.set()
+
+    async def _check_bypass(self, endpoint: Endpoint) -> None:
+        """Connect to a captured destination. A socket-level load balancer replaces it before the rules can see it."""
+        arrived = asyncio.Event()
+        self._probe = (endpoint, arrived)
+        with suppress(OSError):
+            async with asyncio.timeout(BYPASS_CHECK_TIMEOUT_SECONDS):
+                transport, _ = await asyncio.get_running_loop().create_connection(asyncio.Protocol, *endpoint)
+                with closing(transport):
+                    await arrived.wait()
+        if not (arrived.is_set() or self._is_bypassed):
+            logger.warning("%s", REASONS["bypassed"])
+        self._is_bypassed = not arrived.is_set()
+
+
+def _list_connections(endpoints: set[Endpoint]) -> set[rules.TcpSocket]:
+    established = (each for each in rules.iter_tcp_sockets() if each.state == rules.ESTABLISHED)
+    return {each for each in established if rules.parse_endpoint(each.remote) in endpoints}

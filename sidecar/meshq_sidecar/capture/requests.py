@@ -1,0 +1,308 @@
+"""Sends each captured request through the mesh, or else to its original destination."""
+
+import asyncio
+import logging
+from collections.abc import Callable
+from functools import partial
+from typing import Any
+
+from meshq.adapters.http.client import CONNECT_TIMEOUT_SECONDS, Client
+from meshq.adapters.http.lazy_http2 import create_http2_client
+from meshq.aio.tasks import BackgroundTasks
+from meshq.core.delivery.timeouts import MAX_APP_TIMEOUT_SECONDS
+from meshq.core.errors import Code, Problem, ProblemError, problem_error
+from meshq.core.http import (
+    FailureKind,
+    HttpRequest,
+    HttpResponse,
+    RequestFailure,
+    get_error_code,
+    get_header,
+    internal_error_response,
+    split_headers,
+    to_origin_form,
+)
+from meshq.core.protocol.call import DEFAULT_TIMEOUT_MS, Call, CaptureOptions, parse_call
+from meshq.core.registry.capture import MESH_ONLY_REASONS, PASSTHROUGH_REASONS, Endpoint, ServicePort
+from meshq.core.selectors import Address
+from meshq.core.traffic.capture import Decision, Destination, Path, choose_path, find_reach, should_wait_for_pod
+from meshq.core.traffic.memory_budget import MemoryBudget
+from meshq.core.traffic.routing import NoInstanceProblem, Route, resolve_route
+from meshq.interfaces import HttpClient, HttpExchange
+from meshq.messaging.calls.caller import MAX_PENDING_CALLS, CallWithdrawnError
+from meshq.messaging.outbound import Caller
+from meshq.settings import Settings
+from meshq.web.client_pool import ClientPool
+from meshq_sidecar.capture import rules
+from meshq_sidecar.capture.redirects import Redirects
+from meshq_sidecar.outbound.passthrough import MAX_CLIENTS
+
+logger = logging.getLogger(__name__)
+
+CONTROL_HEADERS = (b"meshq-timeout", b"meshq-deadline")
+"""The only `Meshq-*` headers that have an effect. The request may come from the Internet, through an ingress proxy."""
+RETRY_SECONDS = 0.5
+"""The interval at which a request that neither path can take is decided again."""
+ABSENT_CONNECT_TIMEOUT_SECONDS = 0.25
+"""The time to connect to a Service without Ready pods. kube-proxy's rejection is rate-limited, and may never arrive."""
+IDLE_TIMEOUT_SECONDS = 1.0
+"""How long a passthrough connection stays open without requests. Until then, it keeps its pod from scaling to zero."""
+
+
+class CapturedRequests:
+    """Handles the requests on captured connections."""
+
+    def __init__(self, settings: Settings, caller: Caller, redirects: Redirects, tasks: BackgroundTasks) -> None:
+        self._settings = settings
+        self._caller = caller
+        self._sender = caller.sender
+        self._clock = caller.sender.clock
+        self._redirects = redirects
+        self._tasks = tasks
+        self._http1_pool = ClientPool(self._create_http1_client, MAX_CLIENTS)
+        self._http2_pool = ClientPool(self._create_http2_client, MAX_CLIENTS)
+        self._response_budget = MemoryBudget(settings.max_memory // 4)
+        self._buffered_bytes = 0
+        """The size of the unanswered requests, which are kept in case they have to change paths."""
+        self._denied_services: set[str] = set()
+        """The services whose last call was denied. The table does not know of permissions that were set by hand."""
+
+    async def close(self) -> None:
+        await self._http1_pool.close()
+        await self._http2_pool.close()
+
+    def get_destination(self, endpoint: Endpoint) -> Destination:
+        destination = self._redirects.get_destination(endpoint)
+        if destination.port.service in self._denied_services and not (destination.mesh_only or destination.obstacle):
+            return destination._replace(mesh_only="access")
+        return destination
+
+    def should_stream(self, endpoint: Endpoint, request: HttpRequest) -> bool:
+        destination = self.get_destination(endpoint)
+        return bool(destination.obstacle) or self._caller.should_stream(_parse_call(request, destination.port))
+
+    def handle(self, endpoint: Endpoint, exchange: HttpExchange) -> None:
+        request = exchange.request
+        if request.method == b"CONNECT":
+            raise problem_error(Code.MISDIRECTED, "the mesh cannot carry CONNECT, and this request cannot pass through")
+        task = self._tasks.start(self._respond(endpoint, exchange), "send a captured request")
+        exchange.on_disconnect(task.cancel)
+
+    async def _respond(self, endpoint: Endpoint, exchange: HttpExchange) -> None:
+        request = exchange.request
+        size = len(request.body or b"") + sum([len(value) for _, value in request.headers])
+        if self._buffered_bytes and self._buffered_bytes + size > self._settings.max_memory // 2:
+            detail = "the captured calls that await a response exceed half of MESHQ_MAX_MEMORY"
+            exchange.respond(Problem(Code.OVERLOADED, detail).as_response())
+            return
+        self._buffered_bytes += size
+        try:
+            response = await self._send(endpoint, request)
+        except ProblemError as error:
+            response = error.problem.as_response()
+        except Exception:
+            logger.exception("a captured request failed unexpectedly")
+            response = internal_error_response()
+        finally:
+            self._buffered_bytes -= size
+        exchange.respond(response)
+
+    async def _send(self, endpoint: Endpoint, request: HttpRequest) -> HttpResponse:
+        """Try the paths until one takes the request. It changes paths only while that cannot repeat an effect."""
+        destination = self.get_destination(endpoint)
+        call = _parse_call(request, destination.port)
+        waits_anyway = get_header(request.headers, b"meshq-timeout") is not None
+        timeout = self._get_timeout(call)
+        deadline = self._clock.monotonic() + (DEFAULT_TIMEOUT_MS / 1000 if timeout is None else timeout)
+        is_new = True
+        while (remaining := deadline - self._clock.monotonic()) > 0:
+            destination = self.get_destination(endpoint)
+            path, reason = self._choose_path(destination, waits_anyway=waits_anyway, is_new=is_new)
+            if path is Path.MESH:
+                if timeout is not None and not is_new:
+                    call = call._replace(timeout_ms=max(1, round(1000 * remaining)))
+                if response := await self._call(endpoint, destination, call, waits_anyway=waits_anyway):
+                    return response
+            elif path is Path.FAIL:
+                raise ProblemError(_explain_failure(destination, reason))
+            else:
+                self.activate(destination.port)
+                if path is Path.PASSTHROUGH:
+                    outcome = await self._pass_through(endpoint, call, None if timeout is None else remaining)
+                    if isinstance(outcome, HttpResponse) or outcome.kind is not FailureKind.CONNECTION_REFUSED:
+                        self.record_passthrough(destination.port, reason)
+                        return _to_response(destination.port, outcome)
+                    if destination.obstacle:
+                        return _to_response(destination.port, outcome)
+                if not is_new:
+                    await asyncio.sleep(min(RETRY_SECONDS, remaining))
+            is_new = False
+        raise problem_error(Code.DEADLINE, f"no pod of {_format_port(destination.port)} took the call in time")
+
+    def _get_timeout(self, call: Call) -> float | None:
+        """Return the seconds that the caller or the route policy allows for the call, or None if neither sets a limit."""
+        policy = self._sender.snapshots.snapshot.policies.get(call.address.service)
+        timeout_ms = call.timeout_ms or (None if policy is None else policy.timeout_ms)
+        if call.deadline_ms is not None:
+            timeout_ms = min(timeout_ms or DEFAULT_TIMEOUT_MS, call.deadline_ms - self._clock.mesh_ms())
+        return None if timeout_ms is None else timeout_ms / 1000
+
+    def _choose_path(self, destination: Destination, *, waits_anyway: bool, is_new: bool) -> Decision:
+        snapshot = self._sender.snapshots.snapshot
+        client = self._caller.request_reply_client
+        return choose_path(
+            snapshot,
+            destination,
+            find_reach(snapshot, destination.port, client.is_silent),
+            has_broker=client.has_broker,
+            may_wait=waits_anyway or should_wait_for_pod(snapshot, destination.port, self._clock.mesh_ms()),
+            is_new=is_new,
+        )
+
+    async def _call(
+        self, endpoint: Endpoint, destination: Destination, call: Call, *, waits_anyway: bool
+    ) -> HttpResponse | None:
+        """Send the call through the mesh. Return None if it has left the mesh, to be decided again."""
+        port = destination.port
+
+        def should_withdraw() -> bool:
+            latest = self.get_destination(endpoint)
+            if (latest.port.service, latest.port.target_port) != (port.service, port.target_port):
+                return True
+            return self._choose_path(latest, waits_anyway=waits_anyway, is_new=False).path is not Path.MESH
+
+        options = CaptureOptions(may_pass_through=not destination.mesh_only, should_withdraw=should_withdraw)
+        try:
+            response = await self._caller.call_captured(
+                call._replace(address=Address(port.service, port=port), capture=options)
+            )
+        except CallWithdrawnError:
+            return None
+        error_code = get_error_code(response)
+        if error_code == Code.DENIED:
+            self._denied_services.add(port.service)
+        elif not error_code:
+            self._denied_services.discard(port.service)
+        return response
+
+    # --- passthrough --------------------------------------------------------------------------------------------------
+
+    async def _pass_through(
+        self, endpoint: Endpoint, call: Call, timeout: float | None
+    ) -> HttpResponse | RequestFailure:
+        done: asyncio.Future[HttpResponse | RequestFailure] = asyncio.get_running_loop().create_future()
+
+        def on_done(outcome: HttpResponse | RequestFailure) -> None:
+            if done.cancelled():
+                _discard(outcome)
+            else:
+                done.set_result(outcome)
+
+        request = HttpRequest(
+            call.method.encode(),
+            call.target,
+            call.headers,
+            call.body,
+            call.stream,
+            accepts_stream=True,
+            protocol=call.protocol,
+        )
+        pool = self._http2_pool if call.protocol else self._http1_pool
+        cancel = pool.request(endpoint, request, timeout or MAX_APP_TIMEOUT_SECONDS, on_done)
+        try:
+            return await done
+        except asyncio.CancelledError:
+            cancel()
+            if not done.cancelled():
+                _discard(done.result())
+            raise
+
+    async def connect(
+        self, endpoint: Endpoint, protocol_factory: Callable[[], asyncio.BaseProtocol]
+    ) -> tuple[asyncio.Transport, Any]:
+        """Connect to the original destination. Raises `OSError`."""
+        destination = self.get_destination(endpoint)
+        has_pods = destination.obstacle or destination.port.ready
+        timeout = CONNECT_TIMEOUT_SECONDS if has_pods else ABSENT_CONNECT_TIMEOUT_SECONDS
+        return await rules.connect_directly(endpoint, timeout, protocol_factory)
+
+    def activate(self, port: ServicePort) -> None:
+        """Trigger scale from zero, if necessary, for a request that is not in its queue."""
+        snapshot = self._sender.snapshots.snapshot
+        if snapshot.has_queues(port.service):
+            route = resolve_route(Address(port.service, port=port), snapshot)
+            if isinstance(route, Route | NoInstanceProblem) and route.topic_to_activate:
+                self._sender.activate(route.topic_to_activate)
+
+    def record_passthrough(self, port: ServicePort, reason: str) -> None:
+        """Count a request or a connection that has passed through. `reason` is a key of `PASSTHROUGH_REASONS`."""
+        logger.debug("passed a call to %s through: %s", _format_port(port), PASSTHROUGH_REASONS.get(reason, reason))
+
+    def _create_http1_client(self, host: str, port: int) -> HttpClient:
+        return Client(
+            host,
+            port,
+            max_response=self._settings.max_body,
+            max_header=self._settings.max_header,
+            max_connections=MAX_PENDING_CALLS,
+            stream_idle_timeout=self._settings.stream_idle_timeout,
+            idle_timeout=IDLE_TIMEOUT_SECONDS,
+            is_local=False,
+            budget=self._response_budget,
+            connect=partial(self.connect, (host, port)),
+        )
+
+    def _create_http2_client(self, host: str, port: int) -> HttpClient:
+        return create_http2_client(
+            host,
+            port,
+            max_response=self._settings.max_body,
+            max_header=self._settings.max_header,
+            idle_timeout=IDLE_TIMEOUT_SECONDS,
+            connect=partial(self.connect, (host, port)),
+        )
+
+
+def _parse_call(request: HttpRequest, port: ServicePort) -> Call:
+    headers = split_headers(request.headers)
+    if given := headers.control_headers:
+        headers = headers._replace(control_headers={name: given[name] for name in CONTROL_HEADERS if name in given})
+    return parse_call(
+        request,
+        Address(port.service, port=port),
+        to_origin_form(request.target),
+        presplit_headers=headers,
+        route="capture",
+        transparent=True,
+        accepts_stream=True,
+    )
+
+
+def _discard(outcome: HttpResponse | RequestFailure) -> None:
+    if isinstance(outcome, HttpResponse) and outcome.stream is not None:
+        outcome.stream.cancel()
+
+
+def _format_port(port: ServicePort) -> str:
+    return f"{port.name}:{port.port}"
+
+
+def _to_response(port: ServicePort, outcome: HttpResponse | RequestFailure) -> HttpResponse:
+    if isinstance(outcome, HttpResponse):
+        return outcome
+    detail = f"the call passed through to {_format_port(port)}: {outcome.detail}"
+    if outcome.kind is FailureKind.CONNECTION_REFUSED:
+        return Problem(Code.UNAVAILABLE, detail).as_response()
+    code = Code.DEADLINE if outcome.kind is FailureKind.TIMEOUT else Code.BAD_GATEWAY
+    return Problem(code, detail, retryable=False).as_response()
+
+
+def _explain_failure(destination: Destination, reason: str) -> Problem:
+    name = _format_port(destination.port)
+    if not destination.obstacle:
+        return Problem(Code.NO_INSTANCE, f"{name} has no Ready pod, and none is known to be starting")
+    return Problem(
+        Code.UNAVAILABLE,
+        f"the mesh cannot carry calls to {name} ({PASSTHROUGH_REASONS.get(reason, reason)}), and they may not pass "
+        f"through ({MESH_ONLY_REASONS.get(destination.mesh_only, destination.mesh_only)})",
+    )

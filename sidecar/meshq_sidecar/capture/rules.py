@@ -1,0 +1,106 @@
+"""The kernel's part of capture: the rules in sidecar/capture.nft, and the pod's TCP sockets."""
+
+import asyncio
+import errno
+import socket
+from collections.abc import Callable, Iterator
+from contextlib import suppress
+from ipaddress import ip_address
+from pathlib import Path
+from struct import pack
+from typing import Any, NamedTuple
+
+from meshq.aio.tasks import run_with_timeout
+from meshq.core.registry.capture import CAPTURE_PORT, Endpoint
+
+ADD = b"meshq:+\n"
+REMOVE = b"meshq:-\n"
+SO_ORIGINAL_DST = 80
+"""The socket option for IPv4 and IPv6, from linux/netfilter_ipv4.h."""
+SO_PRIORITY = 12
+"""From asm-generic/socket.h."""
+EXEMPT_PRIORITY = 5
+"""The rules do not redirect a socket with this priority. It needs no capability, and no `IP_TOS` value maps to it."""
+KEEPALIVE_SECONDS = 30
+SOCKET_TABLES = (Path("/proc/net/tcp"), Path("/proc/net/tcp6"))
+ESTABLISHED = "01"
+"""`TCP_ESTABLISHED`, as the socket tables write it."""
+
+
+class TcpSocket(NamedTuple):
+    """A row of the socket tables (proc_net(5)). `parse_endpoint` converts its addresses."""
+
+    local: str
+    remote: str
+    state: str
+
+
+def send_to_rules(command: bytes, endpoint: Endpoint) -> bool:
+    """Send a command to the rules, and return whether they consumed it, which the kernel reports as EPERM."""
+    with suppress(OSError), socket.socket(_get_family(endpoint), socket.SOCK_DGRAM) as sock:
+        sock.bind(("", CAPTURE_PORT))
+        try:
+            sock.sendto(command, endpoint)
+        except PermissionError:
+            return True
+    return False
+
+
+def get_original_destination(sock: Any) -> Endpoint | None:
+    """Return the address to which the client connected, or None if the connection was not redirected."""
+    is_ipv6 = sock.family == socket.AF_INET6
+    try:
+        raw = sock.getsockopt(socket.IPPROTO_IPV6 if is_ipv6 else socket.IPPROTO_IP, SO_ORIGINAL_DST, 28)
+    except OSError:
+        return None
+    address = ip_address(raw[8:24] if is_ipv6 else raw[4:8])  # struct sockaddr_in6 or sockaddr_in
+    return None if address.is_loopback else (str(address), int.from_bytes(raw[2:4], "big"))
+
+
+async def connect_directly(
+    endpoint: Endpoint, timeout: float, protocol_factory: Callable[[], asyncio.BaseProtocol]
+) -> tuple[asyncio.Transport, Any]:
+    """Connect like `loop.create_connection`, but without being redirected. Raises `OSError`."""
+    loop = asyncio.get_running_loop()
+    sock = socket.socket(_get_family(endpoint), socket.SOCK_STREAM)
+    try:
+        sock.setblocking(False)
+        sock.setsockopt(socket.SOL_SOCKET, SO_PRIORITY, EXEMPT_PRIORITY)
+        # The app's own keep-alive probes end at the sidecar.
+        sock.setsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE, 1)
+        sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_KEEPIDLE, KEEPALIVE_SECONDS)
+        sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_KEEPINTVL, KEEPALIVE_SECONDS)
+        # A busy event loop can reach the timeout long after the kernel has connected.
+        if not await run_with_timeout(loop.sock_connect(sock, endpoint), timeout) and not _is_connected(sock):
+            raise TimeoutError(errno.ETIMEDOUT, "Connection timed out")
+        return await loop.create_connection(protocol_factory, sock=sock)
+    except BaseException:
+        sock.close()
+        raise
+
+
+def iter_tcp_sockets() -> Iterator[TcpSocket]:
+    for table in SOCKET_TABLES:
+        with suppress(OSError), table.open() as lines:
+            next(lines, "")  # the column names
+            for line in lines:
+                yield TcpSocket(*line.split(None, 4)[1:4])
+
+
+def parse_endpoint(text: str) -> Endpoint:
+    """Parse a hexadecimal address and port. The address consists of 32-bit words in the host's byte order."""
+    host, _, port = text.partition(":")
+    address = ip_address(b"".join([pack("=I", int(host[start : start + 8], 16)) for start in range(0, len(host), 8)]))
+    return str(getattr(address, "ipv4_mapped", None) or address), int(port, 16)
+
+
+def _is_connected(sock: socket.socket) -> bool:
+    try:
+        sock.getpeername()
+    except OSError:
+        return False
+    return True
+
+
+def _get_family(endpoint: Endpoint) -> socket.AddressFamily:
+    return socket.AF_INET6 if ":" in endpoint[0] else socket.AF_INET

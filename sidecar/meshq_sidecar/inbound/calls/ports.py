@@ -1,0 +1,38 @@
+"""The layer that confines captured calls to the ports that a Service exposes."""
+
+import asyncio
+from collections.abc import Awaitable
+
+from meshq.core.errors import Code, Problem, ProblemError, problem_error
+from meshq.core.http import FailureKind, RequestFailure
+from meshq_sidecar.inbound.context import InboundContext
+from meshq_sidecar.inbound.message import Attempt, Message, Serve
+
+TABLE_DELAY_SECONDS = 1.0
+"""How much later than the caller this sidecar may receive the capture table that lists a new port."""
+
+
+def check_port(context: InboundContext, inner: Serve, message: Message) -> Awaitable[Attempt]:
+    return _deliver(context, inner, message) if message.request.target_port else inner(message)
+
+
+async def _deliver(context: InboundContext, inner: Serve, message: Message) -> Attempt:
+    port = message.request.target_port
+    assert message.call is not None
+    if not context.is_port_exposed(port):
+        await asyncio.sleep(TABLE_DELAY_SECONDS)
+        if not context.is_port_exposed(port):
+            raise problem_error(Code.MISDIRECTED, f"no captured Service leads to port {port} of this pod")
+        if message.call.is_interrupted:
+            return Attempt(message.request, message.call.interruption)
+    attempt = await inner(message)
+    if not _is_refused(attempt) or await context.has_app_died() or message.call.is_interrupted:
+        return attempt
+    attempt = await inner(message)  # the app may have restarted just before that probe
+    if _is_refused(attempt):
+        raise ProblemError(Problem(Code.BAD_GATEWAY, f"the app is healthy, but refuses connections to port {port}"))
+    return attempt
+
+
+def _is_refused(attempt: Attempt) -> bool:
+    return isinstance(attempt.outcome, RequestFailure) and attempt.outcome.kind is FailureKind.CONNECTION_REFUSED
