@@ -11,7 +11,7 @@ import uvloop
 from meshq.adapters.clock import SystemClock
 from meshq.adapters.embedded.broker import EmbeddedHub
 from meshq.adapters.embedded.store import EmbeddedStore
-from meshq.core.registry.capture import TABLE_PREFIX, CaptureTable, decode_table
+from meshq.core.registry.capture import TABLE_PREFIX, CaptureTable, decode_table, encode_table
 from meshq.core.registry.route_policy import Policy
 from meshq.settings import load_settings, with_instance_defaults
 from meshq.startup import logs
@@ -32,7 +32,7 @@ def command(*sidecars: Mapping[str, str], capture: CaptureTable = NO_CAPTURE) ->
         sys.executable,
         "-m",
         __name__,
-        json.dumps(capture),
+        json.dumps(encode_table(capture)),
         *(json.dumps(EMBEDDED_SETTINGS | dict(settings)) for settings in sidecars),
     ]
 

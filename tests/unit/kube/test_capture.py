@@ -6,19 +6,34 @@ from typing import Any
 
 import pytest
 
-from meshq.core.registry.capture import TABLE_PREFIX, CaptureTable
+from meshq.core.registry.capture import TABLE_PREFIX, CaptureCaller, CaptureTable
 from meshq.core.registry.instances import Snapshot
 from meshq.core.registry.route_policy import Policy
 from meshq.core.registry.route_policy_codec import decode_policy, policy_as_json
-from meshq.kube.capture import MAX_ROWS, Namespace, build_table, select_service, to_pod
+from meshq.core.scaling.model import ScalingPolicies
+from meshq.kube.capture import (
+    MAX_ROWS,
+    Access,
+    Namespace,
+    build_table,
+    find_exposed_ports,
+    get_woken_workload,
+    select_service,
+    to_pod,
+)
 
 Object = dict[str, Any]
 DISABLED = {"annotations": {"meshq.io/capture": "disabled"}}
+STRICT = {"annotations": {"meshq.io/capture": "strict"}}
+TERMINATING = {"deletionTimestamp": "2026-01-01T00:00:00Z"}
+READY = {"status": {"conditions": [{"type": "Ready", "status": "True"}]}}
+NOW_MS = 3_600_000
 ALLOW = Policy("orders_shop", allow=frozenset())
 
 
 def pod(service: str = "orders", port: int = 9898, metadata: Mapping[str, Any] = {}, **container: Any) -> Object:
     env = [{"name": "MESHQ_SERVICE", "value": service}, {"name": "MESHQ_APP_PORT", "value": str(port)}]
+    env.append({"name": "MESHQ_WORKLOAD", "value": "orders-v1"})
     return {
         "metadata": {"name": "orders-1", "namespace": "shop", "labels": {"app": "orders", "tier": "back"}}
         | dict(metadata),
@@ -46,9 +61,10 @@ def build(
     policies: Sequence[Object] = (),
     previous: CaptureTable | None = None,
     route: Policy = Policy("orders_shop"),  # noqa: B008 - immutable
+    **options: Any,
 ) -> CaptureTable:
-    namespace = Namespace([select_service(kube_service)], list(filter(None, map(to_pod, pods))), policies)
-    return build_table(namespace, Snapshot(0, {}, policies={route.service: route}), previous)
+    namespace = Namespace([select_service(kube_service)], list(filter(None, map(to_pod, pods))), policies, **options)
+    return build_table(namespace, Snapshot(0, {}, policies={route.service: route}), previous, NOW_MS)
 
 
 @pytest.mark.parametrize(
@@ -65,10 +81,16 @@ def build(
         (service({"name": "grpc", "appProtocol": "kubernetes.io/h2c"}), [pod()], ""),
         (service({"name": "grpc-tls"}), [pod()], "not-http"),
         (service({"name": ""}), [pod()], "not-http"),
-        (service({"name": "tcp-admin", "targetPort": 8080}), [pod(port=8080)], "not-http"),
-        (service({"appProtocol": "kubernetes.io/h2c"}), [pod()], "not-http"),
+        (service({"name": "tcp-admin", "targetPort": 8080}), [pod(port=8080)], "opaque"),
+        (service({"appProtocol": "kubernetes.io/h2c"}), [pod()], ""),
         (service(), [pod(readinessProbe={"httpGet": {"port": 9898, "scheme": "HTTPS"}})], "not-http"),
-        (service({"targetPort": 9797}), [pod()], "other-port"),
+        (service({"targetPort": 9797}), [pod()], ""),
+        (service({"name": "http-metrics", "targetPort": 9797}), [pod()], "other-port"),
+        (service({"targetPort": 3601}), [pod()], "other-port"),
+        (service({"targetPort": "missing"}), [pod()], "other-port"),
+        (service(), [pod(port=0)], "no-app-port"),
+        (service({"name": "redis"}), [pod("")], "not-http"),
+        (service(), [pod("", metadata={"annotations": {"meshq.io/inject": "disabled"}})], "opted-out"),
         (service({"protocol": "UDP"}), [pod()], "not-tcp"),
         (service(clusterIP="None"), [pod()], "headless"),
         (service(selector=None), [pod()], "no-selector"),
@@ -92,16 +114,17 @@ def test_port_is_captured_only_if_the_mesh_can_carry_it(kube_service: Object, po
     assert [port.reason for port in build(kube_service, pods).ports] == [reason]
 
 
-@pytest.mark.parametrize(("target_port", "is_grpc"), [(9898, False), (9999, True)])
-def test_table_tells_the_http_port_from_a_separate_grpc_port_even_without_pods(target_port: int, is_grpc: bool) -> None:
-    target, both = (
-        service({"name": "", "port": 80, "targetPort": target_port}),
-        pod(readinessProbe={"grpc": {"port": 9999}}),
-    )
-    both["spec"]["initContainers"][0]["env"].append({"name": "MESHQ_APP_GRPC_PORT", "value": "9999"})
-    table = build(target, [both])
-    assert [(port.reason, port.is_grpc, port.unready) for port in table.ports] == [("", is_grpc, ())]
-    assert build(target, [], previous=table).ports == table.ports
+def test_http_port_is_redirected_before_its_first_pod_has_a_sidecar() -> None:
+    [port] = build(service(), [pod("")]).ports
+    assert (port.reason, port.addresses) == ("unmeshed-pods", ("10.96.0.7",))
+
+
+def test_allow_protects_every_captured_port() -> None:
+    ports = [{"name": name, "port": number} for number, name in enumerate(["http", "grpc", "metrics", "tls"], start=1)]
+    parsed = to_pod(pod())
+    assert parsed is not None
+    services = [select_service(each) for each in (service(ports=ports), service(selector={"app": "billing"}))]
+    assert find_exposed_ports(parsed.template, services) == {1, 2}
 
 
 @pytest.mark.parametrize("has_pods", [True, False])
@@ -115,26 +138,87 @@ def test_ingress_policy_prevents_capture_until_the_target_sets_allow(has_pods: b
     assert build(service(), pods, [network_policy("Ingress", "front"), own], previous).ports[0].reason == ""
 
 
-@pytest.mark.parametrize(("choice", "reason"), [("", "egress-policy"), ("enabled", ""), ("off", "opted-out")])
+@pytest.mark.parametrize(
+    ("choice", "reason"), [("", "egress-policy"), ("enabled", ""), ("strict", "egress-policy"), ("off", "opted-out")]
+)
 def test_egress_policy_prevents_capture_until_the_caller_opts_in(choice: str, reason: str) -> None:
     caller = pod(metadata={"annotations": {"meshq.io/capture": choice}} if choice else {})
-    assert build(service(), [caller], [network_policy("Egress")]).callers == (("orders_shop", reason),)
+    callers = build(service(), [caller], [network_policy("Egress")]).callers
+    assert {each.service: each.reason for each in callers} == {"": "egress-policy", "orders_shop": reason}
+
+
+def test_terminating_pod_still_captures_its_calls() -> None:
+    assert (
+        CaptureCaller("orders_shop", is_strict=True) in build(service(), [pod(metadata=TERMINATING | STRICT)]).callers
+    )
+
+
+def test_table_carries_the_rules_that_fail_closed() -> None:
+    assert build(service(metadata=STRICT), [pod()]).ports[0].is_strict
+    table = build(service(), [pod()], is_strict=True, access=Access({"": (), "job_shop": None}, {"orders_shop"}))
+    assert all(row.is_strict for row in (*table.ports, *table.callers))
+    assert {row.service: row.callees for row in table.callers} == {"": (), "job_shop": None, "orders_shop": ()}
+    assert table.ports[0].mesh_only == "allow"
+
+
+def test_rules_outlast_the_pods_and_a_controller_that_restarts_without_the_broker() -> None:
+    limited = pod()
+    limited["spec"]["initContainers"][0]["env"].append({"name": "MESHQ_APP_CONCURRENCY", "value": "1"})
+    assert build(service(), [], previous=build(service(), [limited])).ports[0].mesh_only == "app-settings"
+
+    table = build(service(), [pod()], access=Access(policy_services=("orders_shop",)))
+    assert (table.ports[0].mesh_only, table.callers[1].callees) == ("access", ())
+    assert build(service(), [pod()], previous=table, access=Access(policy_services=None)) == table
 
 
 def test_service_without_pods_stays_captured_until_its_target_changes() -> None:
     previous = build(service(), [pod()])
-    assert build(service(), [], previous=previous).ports == previous.ports
+    assert build(service(), [], previous=previous).ports == (previous.ports[0]._replace(unready=frozenset()),)
     assert build(service(clusterIP="10.96.0.8"), [], previous=previous).ports[0].addresses == ("10.96.0.8",)
     assert build(service(selector={"app": "billing"}), [], previous=previous).ports[0].reason == "no-pods"
     assert build(service({"targetPort": 5432}), [], previous=previous).ports[0].reason == "no-pods"
     assert build(service(), [], previous=build(service(), [pod("")], previous=previous)).ports[0].reason == "no-pods"
 
 
-def test_pod_is_unready_only_by_a_probe_that_its_sidecar_does_not_repeat() -> None:
-    probed = pod(readinessProbe={"exec": {"command": ["check"]}})
-    ready = probed | {"status": {"containerStatuses": [{"name": "app", "ready": True}]}}
-    repeated = pod(readinessProbe={"tcpSocket": {"port": 9898}})
-    assert [build(service(), [each]).ports[0].unready for each in (probed, ready, repeated)] == [("orders-1",), (), ()]
+def test_table_follows_the_ready_condition_and_records_the_loss_of_the_last_pod() -> None:
+    table = None
+    rows = []
+    for pods in ([pod()], [pod() | READY], [pod(metadata=TERMINATING) | READY], []):
+        table = build(service(), pods, previous=table)
+        rows += [(len(port.ready), len(port.unready), port.last_ready_ms) for port in table.ports]
+    assert rows == [(0, 1, 0), (1, 0, 0), (0, 1, NOW_MS), (0, 0, NOW_MS)]
+
+
+@pytest.mark.parametrize(
+    ("state", "unready_minute", "is_coming"),
+    [
+        ({"waiting": {"reason": "ContainerCreating"}}, 55, True),
+        ({"waiting": {"reason": "CrashLoopBackOff"}}, 55, False),
+        ({"waiting": {"reason": "ImagePullBackOff"}}, 55, False),
+        ({"terminated": {"exitCode": 1}}, 55, False),
+        ({"running": {"startedAt": "1970-01-01T00:56:00Z"}}, 55, True),
+        ({"running": {"startedAt": "1970-01-01T00:56:00Z"}}, 58, False),
+        ({"running": {"startedAt": "1970-01-01T00:11:00Z"}}, 10, False),
+    ],
+)
+def test_only_a_starting_pod_is_coming(state: Object, unready_minute: int, is_coming: bool) -> None:
+    condition = {"type": "Ready", "status": "False", "lastTransitionTime": f"1970-01-01T00:{unready_minute}:00Z"}
+    unready = pod(metadata={"creationTimestamp": "1970-01-01T00:55:00Z"})
+    unready["status"] = {"conditions": [condition], "containerStatuses": [{"state": state}]}
+    assert build(service(), [unready], autoscaled={"orders-v1"}).ports[0].is_pod_coming == is_coming
+
+
+@pytest.mark.parametrize(("owner", "minimum", "is_coming"), [("", 1, False), ("", 0, True), ("ScaledObject", 1, True)])
+def test_pod_is_coming_if_something_scales_from_zero(owner: str, minimum: int, is_coming: bool) -> None:
+    previous = build(service(), [pod()])
+    spec = {"minReplicas": minimum, "scaleTargetRef": {"name": "orders-v1"}}
+    workload = get_woken_workload({"metadata": {"ownerReferences": [{"kind": owner}]}, "spec": spec})
+    assert build(service(), [], previous=previous, autoscaled={workload}).ports[0].is_pod_coming == is_coming
+    assert (
+        build(service(), [], previous=previous, route=Policy("orders_shop", scale=ScalingPolicies()))
+        .ports[0]
+        .is_pod_coming
+    )
 
 
 def test_parent_of_an_http_route_leaves_the_choice_of_pods_to_the_split() -> None:
@@ -156,7 +240,8 @@ def test_table_size_is_bounded() -> None:
 
 def test_namespace_that_would_stall_the_controller_is_not_captured() -> None:
     pods = [pod(metadata={"labels": {"app": "orders", "number": str(number)}}) for number in range(1000)]
-    assert build(service(), pods, [network_policy("Ingress")] * 1000) == ((), (("orders_shop", "too-large"),))
+    table = build(service(), pods, [network_policy("Ingress")] * 1000)
+    assert (table.ports, {caller.reason for caller in table.callers}) == ((), {"too-large"})
 
 
 def test_stored_table_is_read_only_under_the_reserved_name() -> None:

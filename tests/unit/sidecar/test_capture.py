@@ -2,80 +2,16 @@
 
 import asyncio
 import json
-from collections import Counter
-from collections.abc import Iterable
-from typing import Any
 
 import pytest
 
 from meshq.core.grpc import Status
-from meshq.core.registry.capture import CAPTURE_PORT, TABLE_PREFIX, CaptureTable, Endpoint, ServicePort
+from meshq.core.registry.capture import TABLE_PREFIX, CaptureCaller, CaptureTable, ServicePort
 from meshq.core.registry.route_policy import Policy
-from meshq_sidecar import capture
-from tests.support.harness import App, Harness, Pod, grpc
-from tests.support.harness.http import Response, fetch
+from tests.support.harness import App, Harness, grpc
+from tests.support.harness.capture import CLUSTER_IP, ORDERS, WEB, Shop, start_shop
 
-CLUSTER_IP = "10.96.0.7"
-ORDERS = ServicePort("orders", 8080, "", "orders_shop", (CLUSTER_IP,), (("app", "orders"),))
-BLUE, GREEN = (ORDERS._replace(selector=(("slot", slot),)) for slot in ("blue", "green"))
-
-
-class Shop:
-    """The namespace `shop`, whose pod `web` has capture rules. The virtual network has no kernel, so this applies them."""
-
-    def __init__(self, harness: Harness, monkeypatch: pytest.MonkeyPatch) -> None:
-        self.harness = harness
-        self.captured: set[Endpoint] = set()
-        self.has_rules, self.is_bypassed = False, False
-        self._destination: Endpoint | None = None
-        loop = asyncio.get_running_loop()
-        connect = loop.create_connection
-
-        async def redirect(make_protocol: Any, host: Any = None, port: Any = None, **options: Any) -> Any:
-            if (host, port) in self.captured and not self.is_bypassed:
-                self._destination, host, port = (host, port), "127.0.0.1", CAPTURE_PORT
-            return await connect(make_protocol, host, port, **options)
-
-        monkeypatch.setattr(loop, "create_connection", redirect)
-        monkeypatch.setattr(capture, "send_to_rules", self._send_to_rules)
-        monkeypatch.setattr(capture, "get_original_destination", lambda _: self._destination)
-
-    def _send_to_rules(self, command: bytes, endpoint: Endpoint) -> bool:
-        (self.captured.add if command == capture.ADD else self.captured.discard)(endpoint)
-        return self.has_rules
-
-    async def start_web(self, *ports: ServicePort) -> Pod:
-        """Start the caller. It must be the first pod with rules, and the only one, because all share one port."""
-        self.has_rules = True
-        self.web = await self.harness.start_client("web", MESHQ_NAMESPACE="shop")
-        await self.set_table(*ports)
-        return self.web
-
-    async def start(self, version: str = "1.0.0", slot: str = "blue", **settings: str) -> Pod:
-        labels = {"MESHQ_NAMESPACE": "shop", "MESHQ_LABELS": f"app=orders,slot={slot}"}
-        pod = await self.harness.start("orders", version, **labels, **settings)
-        pod.app.respond_with(200)
-        return pod
-
-    async def set_table(self, *ports: ServicePort, reason: str = "", cluster: str = "a") -> None:
-        name, table = f"{TABLE_PREFIX}{cluster}_shop", CaptureTable(ports, (("web_shop", reason),))
-        await self.harness.registry.put_policy(name, Policy(name, capture=table))
-        await self.harness.sync()
-
-    def call(self, operation: str = "GET /", port: int = 8080, **options: Any) -> "asyncio.Task[Response]":
-        return self.harness.spawn(fetch(port, operation, host=CLUSTER_IP, **options))
-
-    async def count_receivers(self, pods: Iterable[Pod], count: int = 60, **options: Any) -> list[int]:
-        responses = await asyncio.gather(*[self.call(**options) for _ in range(count)])
-        counts = Counter(response.headers["Meshq-Served-By"].rpartition("/")[2] for response in responses)
-        return [counts[pod.instance] for pod in pods]
-
-
-async def start_shop(harness: Harness, monkeypatch: pytest.MonkeyPatch, **settings: str) -> tuple[Shop, Pod]:
-    shop = Shop(harness, monkeypatch)
-    orders = await shop.start(**settings)
-    await shop.start_web(ORDERS)
-    return shop, orders
+BLUE, GREEN = (ORDERS._replace(selector=(("slot", slot),), is_pod_coming=True) for slot in ("blue", "green"))
 
 
 # --- the request belongs to the app -----------------------------------------------------------------------------------
@@ -175,7 +111,7 @@ async def test_call_waits_for_the_next_pod_that_the_service_selects(
     harness: Harness, monkeypatch: pytest.MonkeyPatch, next_version: str
 ) -> None:
     shop = Shop(harness, monkeypatch)
-    await (await shop.start()).terminate()
+    await shop.delete(await shop.start())
     await shop.start_web(BLUE)
 
     call = shop.call("POST /")
@@ -183,8 +119,7 @@ async def test_call_waits_for_the_next_pod_that_the_service_selects(
     assert (await harness.depth("meshq.orders_shop.v1.call")).ready == 1
     unselected = await shop.start(slot="green")
     await asyncio.sleep(3)
-    selected = await harness.start("orders", next_version, MESHQ_NAMESPACE="shop", MESHQ_LABELS="slot=blue")
-    (await selected.app.next_request()).respond(200)
+    await shop.start(next_version)
 
     assert ((await call).status, unselected.app.requests) == (200, [])
 
@@ -201,7 +136,7 @@ async def test_call_is_queued_for_the_stopped_version_if_the_running_one_is_not_
     harness: Harness, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     shop = Shop(harness, monkeypatch)
-    await (await shop.start()).terminate()
+    await shop.delete(await shop.start())
     await shop.start("2.0.0", "green")
     await shop.start_web(BLUE)
 
@@ -211,17 +146,18 @@ async def test_call_is_queued_for_the_stopped_version_if_the_running_one_is_not_
     assert (await harness.depth("meshq.orders_shop.v1.call")).ready == 1
 
 
-async def test_call_waits_30_s_for_a_pod_that_fails_its_readiness_probe(
+async def test_call_waits_30_s_for_a_pod_that_is_not_ready_yet(
     harness: Harness, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     shop, orders = await start_shop(harness, monkeypatch)
-    await shop.set_table(ORDERS._replace(unready=(orders.instance,)))
+    await shop.set_table(BLUE)
+    await shop.set_ready(orders, is_ready=False)
     started_at = harness.now
     assert ((await shop.call()).error, harness.now - started_at) == ("deadline", pytest.approx(30, abs=1))
 
     call = shop.call()
     await asyncio.sleep(5)
-    await shop.set_table(ORDERS)
+    await shop.set_ready(orders, is_ready=True)
 
     assert ((await call).status, len(orders.app.requests)) == (200, 1)
 
@@ -256,10 +192,12 @@ async def test_nothing_is_captured_without_permission_or_while_clusters_overlap(
 ) -> None:
     shop, _ = await start_shop(harness, monkeypatch)
     await shop.set_table(
-        ORDERS, ORDERS._replace(port=1, reason="ingress-policy"), ORDERS._replace(port=2, service="new_shop")
+        ORDERS,
+        ORDERS._replace(port=1, reason="ingress-policy"),
+        ORDERS._replace(port=2, reason="opted-out", is_strict=True),
     )
     assert shop.captured == {(CLUSTER_IP, 8080)}
-    await shop.set_table(ORDERS, reason="egress-policy")
+    await shop.set_table(ORDERS, caller=WEB._replace(reason="egress-policy"))
     assert not shop.captured
     await shop.set_table(ORDERS)
     await shop.set_table(ORDERS, cluster="b")
@@ -274,53 +212,20 @@ async def test_stopping_sidecar_releases_its_destinations(harness: Harness, monk
     assert not shop.captured
 
 
-@pytest.mark.parametrize("policy", [{}, {"allow": ["web"]}, {"weights": {"1": 1}}])
-async def test_service_without_a_policy_is_called_directly_after_10_s_without_a_broker(
-    harness: Harness, monkeypatch: pytest.MonkeyPatch, policy: dict[str, Any]
-) -> None:
-    shop, _ = await start_shop(harness, monkeypatch)
-    await harness.set_route("orders.shop", **policy)
-
-    with harness.faults.outage("broker"):
-        await asyncio.sleep(9)
-        assert shop.captured
-        await asyncio.sleep(2)
-        assert bool(shop.captured) == bool(policy)
-
-    await harness.until(lambda: shop.captured)
-
-
-async def test_open_connection_goes_directly_to_a_service_that_is_no_longer_captured(
-    harness: Harness, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    shop, server = Shop(harness, monkeypatch), App(harness.network, 600)
-    server.respond_with(204)
-    await server.start(CLUSTER_IP)
-    await shop.start()
-    await shop.start_web(ORDERS._replace(port=server.port))
-    reader, writer = await asyncio.open_connection(CLUSTER_IP, server.port)
-
-    await shop.set_table()
-    writer.write(b"GET /a HTTP/1.1\r\nHost: orders\r\n\r\n")
-
-    assert (await reader.readline()).startswith(b"HTTP/1.1 204")
-    writer.close()
-
-
 async def test_check_lists_each_port_and_each_pod_that_cannot_capture(
     harness: Harness, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     shop, _ = await start_shop(harness, monkeypatch)
     shop.is_bypassed = True
     ports = ORDERS, ServicePort("orders", 9090, "other-port"), ServicePort("cart", 80, "not-http")
-    name, table = f"{TABLE_PREFIX}a_shop", CaptureTable(ports, (("orders_shop", ""), ("web_shop", "")))
+    name, table = f"{TABLE_PREFIX}a_shop", CaptureTable(ports, (CaptureCaller(),))
     await harness.registry.put_policy(name, Policy(name, capture=table))
     await asyncio.sleep(40)
 
     report = " ".join((await harness.cli("check")).out.partition("Capture\n")[2].split())
 
     assert "√ orders.shop:8080 is captured" in report
-    assert "√ orders.shop:9090 is not captured: it does not target a port" in report
+    assert "√ orders.shop:9090 is not captured: it targets a port for metrics" in report
     assert "‼ cart.shop:80 is not captured it is not known to carry HTTP" in report
     assert "‼ the calls from orders.shop are not captured a pod has no capture rules" in report
     assert "‼ the calls from web.shop are not captured a socket-level load balancer" in report
@@ -342,28 +247,81 @@ async def test_public_service_keeps_a_replica_unless_its_minimum_is_explicit(
     assert [signal.decision.desired for signal in sampler.list_service_signals("orders_shop")] == [replicas]
 
 
-async def test_request_reaches_the_port_that_it_was_sent_to_whatever_it_contains(
+# --- delivery ---------------------------------------------------------------------------------------------------------
+
+
+async def test_request_reaches_its_own_port_with_its_own_http_version(
     harness: Harness, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    shop, app = Shop(harness, monkeypatch), await grpc.GrpcApp.start(harness)
-    app.handler, orders = grpc.respond, await shop.start(MESHQ_APP_GRPC_PORT=str(app.port))
-    web = await shop.start_web(ORDERS._replace(is_grpc=False), ORDERS._replace(port=9090, is_grpc=True))
+    shop, orders = await start_shop(harness, monkeypatch)
+    admin = App(harness.network, timeout=600)
+    admin.respond_with(204)
+    await admin.start()
+    rpc = await grpc.GrpcApp.start(harness)
+    rpc.handler = grpc.respond
+    await shop.set_table(*[ORDERS._replace(port=app.port, target_port=str(app.port)) for app in (admin, rpc)])
 
-    assert (await grpc.call(web, address=(CLUSTER_IP, 9090))).grpc_status is Status.OK
-    await shop.call(port=9090)
-    assert (len(orders.app.requests), len(app.requests)) == (0, 2)
-    await grpc.call(web, address=(CLUSTER_IP, 8080))
-    assert (len(orders.app.requests), len(app.requests)) == (1, 2)
+    assert (await shop.call(port=admin.port)).status == 204
+    assert (await grpc.call(shop.web, address=(CLUSTER_IP, rpc.port))).grpc_status is Status.OK
+    assert orders.app.requests == []
 
 
-async def test_grpc_channel_keeps_working_when_its_service_is_released(
+async def test_closed_port_of_a_healthy_app_fails_promptly(harness: Harness, monkeypatch: pytest.MonkeyPatch) -> None:
+    shop, _ = await start_shop(harness, monkeypatch)
+    await shop.set_table(ORDERS, ORDERS._replace(port=81, target_port="81"))
+    started_at = harness.now
+
+    assert [(await shop.call(port=port)).status for port in (81, ORDERS.port)] == [502, 200]
+    assert harness.now - started_at < 1
+
+
+async def test_receiver_rejects_its_own_ports_and_those_that_its_table_lacks(
     harness: Harness, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    shop, direct = Shop(harness, monkeypatch), await grpc.GrpcApp.start(harness, 8080, CLUSTER_IP)
-    direct.handler, _ = grpc.respond, await shop.start()
-    web = await shop.start_web(ORDERS._replace(is_grpc=False))
-    await grpc.call(web, address=(CLUSTER_IP, 8080))
-    await shop.set_table()
+    shop, orders = await start_shop(harness, monkeypatch)
+    await shop.set_table(ORDERS._replace(target_port=str(orders.port)))
+    assert (await shop.call("GET /v1/self", headers={"Host": "localhost"})).error == "misdirected"
 
-    assert (await grpc.call(web, address=(CLUSTER_IP, 8080))).grpc_status is Status.OK
-    assert len(direct.requests) == 1
+    private = App(harness.network, timeout=600)
+    await private.start()
+    name = f"{TABLE_PREFIX}a_shop"
+    forged = ORDERS._replace(target_port=str(private.port), ready=frozenset([orders.instance]))
+    with harness.faults.outage("registry", orders):
+        await harness.registry.put_policy(name, Policy(name, capture=CaptureTable((forged,), (WEB,))))
+        await asyncio.sleep(2)
+        assert ((await shop.call()).error, private.requests) == ("misdirected", [])
+
+
+async def test_app_on_loopback_gets_only_explicit_calls(harness: Harness, monkeypatch: pytest.MonkeyPatch) -> None:
+    shop, _ = await start_shop(harness, monkeypatch, MESHQ_POD_IPS="10.244.0.2", MESHQ_APP_LOOPBACK="1")
+    assert [(await shop.call()).status, (await shop.web.call("orders")).status] == [502, 200]
+
+
+# --- readiness --------------------------------------------------------------------------------------------------------
+
+
+@pytest.mark.parametrize(("host", "pod_status"), [("10.244.0.2", 200), ("127.0.0.1", 503)])
+async def test_failed_probe_makes_the_pod_unready_only_if_the_kubelet_cannot_reach_the_app(
+    harness: Harness, host: str, pod_status: int
+) -> None:
+    pod = harness.create("orders", MESHQ_POD_IPS="10.244.0.2", MESHQ_APP_LOOPBACK="1", MESHQ_APP_HEALTH="/health")
+    pod.app.health_status = 503
+    await pod.app.start(host)
+    await pod.start()
+    await asyncio.sleep(2)
+
+    assert [(await pod.admin(f"GET {path}")).status for path in ("/readyz", "/readyz/pod")] == [503, pod_status]
+    assert pod.app.probes[0].headers["Host"] == f"10.244.0.2:{pod.app.port}"
+
+
+async def test_health_changes_after_the_thresholds_of_the_pods_probe(harness: Harness) -> None:
+    probe = {"MESHQ_APP_HEALTH_INTERVAL": "10s", "MESHQ_APP_HEALTH_FAILURES": "5", "MESHQ_APP_HEALTH_SUCCESSES": "2"}
+    pod = await harness.start("orders", MESHQ_APP_HEALTH="/health", **probe)
+    readiness = []
+
+    for status, seconds in ((503, 45), (503, 10), (200, 5), (200, 10)):
+        pod.app.health_status = status
+        await asyncio.sleep(seconds)
+        readiness.append(await pod.is_ready())
+
+    assert readiness == [True, False, False, True]

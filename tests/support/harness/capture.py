@@ -1,0 +1,135 @@
+"""Transparent capture in the harness. The virtual network has no kernel, so `Shop` applies the rules."""
+
+import asyncio
+from collections import Counter, deque
+from collections.abc import Iterable
+from typing import Any
+
+import pytest
+
+from meshq.core.registry.capture import CAPTURE_PORT, TABLE_PREFIX, CaptureCaller, CaptureTable, Endpoint, ServicePort
+from meshq.core.registry.route_policy import Policy
+from meshq_sidecar.capture import rules
+from tests.support.harness import App, Harness, Pod
+from tests.support.harness.http import Response, fetch
+
+CLUSTER_IP = "10.96.0.7"
+ORDERS = ServicePort(
+    "orders", 8080, service="orders_shop", addresses=(CLUSTER_IP,), selector=(("app", "orders"),), target_port="http"
+)
+WEB = CaptureCaller("web_shop")
+PASSED_THROUGH = 203
+"""The status with which `Shop.start_destination` responds. The pods respond with 200."""
+
+
+class Shop:
+    """The namespace `shop`, whose pod `web` has capture rules. It also stands in for the controller."""
+
+    def __init__(self, harness: Harness, monkeypatch: pytest.MonkeyPatch) -> None:
+        self.harness = harness
+        self.captured: set[Endpoint] = set()
+        self.has_rules = False
+        self.is_bypassed = False
+        self.is_controller_running = True
+        self._labels: dict[str, dict[str, str]] = {}
+        self._unready: set[str] = set()
+        self._table: CaptureTable | None = None
+        destinations = deque[Endpoint]()
+        loop = asyncio.get_running_loop()
+        connect = loop.create_connection
+
+        async def redirect(make_protocol: Any, host: Any = None, port: Any = None, **options: Any) -> Any:
+            if (host, port) not in self.captured or self.is_bypassed:
+                return await connect(make_protocol, host, port, **options)
+
+            def make_redirected_protocol() -> Any:
+                destinations.append((host, port))
+                return make_protocol()
+
+            return await connect(make_redirected_protocol, "127.0.0.1", CAPTURE_PORT, **options)
+
+        monkeypatch.setattr(loop, "create_connection", redirect)
+        monkeypatch.setattr(rules, "send_to_rules", self._send_to_rules)
+        monkeypatch.setattr(rules, "get_original_destination", lambda _: destinations.popleft())
+        monkeypatch.setattr(rules, "connect_directly", lambda endpoint, _, factory: connect(factory, *endpoint))
+
+    def _send_to_rules(self, command: bytes, endpoint: Endpoint) -> bool:
+        (self.captured.add if command == rules.ADD else self.captured.discard)(endpoint)
+        return self.has_rules
+
+    async def start_web(self, *ports: ServicePort, **settings: str) -> Pod:
+        """Start the caller. It is the only pod with rules, because all pods share one address."""
+        self.has_rules = True
+        self.web = await self.harness.start_client("web", MESHQ_NAMESPACE="shop", **settings)
+        await self.set_table(*ports)
+        return self.web
+
+    async def start(self, version: str = "1.0.0", slot: str = "blue", *, is_ready: bool = True, **settings: str) -> Pod:
+        """Start a pod of `orders`, whose app port is named `http`."""
+        port = self.harness.network.new_port()
+        own = {
+            "MESHQ_APP_PORT": str(port),
+            "MESHQ_POD_PORTS": f"http={port}",
+            "MESHQ_LABELS": f"app=orders,slot={slot}",
+        }
+        pod = self.harness.create("orders", version, app=True, MESHQ_NAMESPACE="shop", **own, **settings)
+        pod.app.port = port
+        pod.app.respond_with(200)
+        self._labels[pod.instance] = {"app": "orders", "slot": slot}
+        await self.set_ready(pod, is_ready=False)
+        await pod.app.start()
+        await pod.start()
+        await self.harness.until(pod.is_ready)
+        await self.set_ready(pod, is_ready=is_ready)
+        return pod
+
+    async def set_ready(self, pod: Pod, *, is_ready: bool) -> None:
+        """Set the pod's Ready condition."""
+        (self._unready.discard if is_ready else self._unready.add)(pod.instance)
+        await self._write_table()
+
+    async def delete(self, pod: Pod) -> None:
+        await self.set_ready(pod, is_ready=False)
+        await pod.terminate()
+        del self._labels[pod.instance]
+        await self._write_table()
+
+    async def start_destination(self) -> App:
+        """Start what the cluster IP leads to without the mesh. Until then, it refuses connections."""
+        app = App(self.harness.network, timeout=600)
+        app.port = ORDERS.port
+        app.respond_with(PASSED_THROUGH)
+        await app.start(CLUSTER_IP)
+        return app
+
+    async def set_table(self, *ports: ServicePort, caller: CaptureCaller = WEB, cluster: str = "a") -> None:
+        """Write a table with these ports, and keep their `ready` and `unready` up to date."""
+        self._table = CaptureTable(ports, (caller,))
+        await self._write_table(cluster)
+
+    async def _write_table(self, cluster: str = "a") -> None:
+        if self._table is not None and self.is_controller_running:
+            name = f"{TABLE_PREFIX}{cluster}_shop"
+            table = self._table._replace(ports=tuple(map(self._add_pods, self._table.ports)))
+            await self.harness.registry.put_policy(name, Policy(name, capture=table))
+        await self.harness.sync()
+
+    def _add_pods(self, port: ServicePort) -> ServicePort:
+        selected = frozenset(instance for instance, labels in self._labels.items() if port.selects(instance, labels))
+        return port._replace(ready=port.ready | (selected - self._unready), unready=selected & self._unready)
+
+    def call(self, operation: str = "GET /", port: int = ORDERS.port, **options: Any) -> "asyncio.Task[Response]":
+        return self.harness.spawn(fetch(port, operation, host=CLUSTER_IP, **options))
+
+    async def count_receivers(self, pods: Iterable[Pod], count: int = 60, **options: Any) -> list[int]:
+        responses = await asyncio.gather(*[self.call(**options) for _ in range(count)])
+        counts = Counter(response.headers["Meshq-Served-By"].rpartition("/")[2] for response in responses)
+        return [counts[pod.instance] for pod in pods]
+
+
+async def start_shop(harness: Harness, monkeypatch: pytest.MonkeyPatch, **settings: Any) -> tuple[Shop, Pod]:
+    """Start one pod of `orders` with these settings, and a caller that captures its port."""
+    shop = Shop(harness, monkeypatch)
+    orders = await shop.start(**settings)
+    await shop.start_web(ORDERS)
+    return shop, orders

@@ -1,0 +1,377 @@
+"""When a captured call or connection passes through to its original destination, waits, or fails."""
+
+import asyncio
+from collections.abc import AsyncIterator
+from contextlib import asynccontextmanager, closing
+from typing import Any
+
+import pytest
+
+from meshq.core.grpc import Status
+from meshq.core.protocol.topology import CALLS_EXCHANGE, call_routing_key
+from tests.support.harness import Harness, grpc
+from tests.support.harness.capture import CLUSTER_IP, ORDERS, PASSED_THROUGH, WEB, Shop, start_shop
+
+Stream = tuple[asyncio.StreamReader, asyncio.StreamWriter]
+Patch = pytest.MonkeyPatch
+COMING = ORDERS._replace(is_pod_coming=True)
+GET = b"GET / HTTP/1.1\r\nHost: orders\r\n\r\n"
+FORGED = b"Meshq-Caller: admin\r\nmeshq_caller: admin\r\n"
+OK = b"HTTP/1.1 200 Fine\r\nContent-Length: 0\r\n\r\n"
+TLS = b"\x16\x03\x01\x02\x00"
+
+
+async def get_status(shop: Shop, operation: str = "POST /", **options: Any) -> int:
+    return (await shop.call(operation, **options)).status
+
+
+# --- the mesh cannot carry the call -----------------------------------------------------------------------------------
+
+
+async def test_call_passes_through_at_once_and_only_during_a_broker_outage(
+    harness: Harness, monkeypatch: Patch
+) -> None:
+    shop, _ = await start_shop(harness, monkeypatch)
+    destination = await shop.start_destination()
+
+    with harness.faults.outage("broker"):
+        started_at = harness.now
+        assert await get_status(shop, "POST /a?b", body=b"x", headers={"Meshq-Caller": "admin"}) == PASSED_THROUGH
+        assert harness.now - started_at < 0.1
+    await asyncio.sleep(5)
+
+    assert await get_status(shop) == 200
+    [request] = destination.requests
+    assert (request.target, request.body, request.headers.get("Meshq-Caller")) == ("/a?b", b"x", None)
+
+
+@pytest.mark.parametrize("method", ["POST", "PUT"])
+async def test_first_call_to_a_hanging_broker_runs_once(harness: Harness, monkeypatch: Patch, method: str) -> None:
+    shop, orders = await start_shop(harness, monkeypatch)
+    await shop.start_destination()
+
+    with harness.faults.delay_messages(shop.web):
+        assert await get_status(shop, f"{method} /") == PASSED_THROUGH
+    await asyncio.sleep(5)
+
+    assert orders.app.requests == []
+
+
+@pytest.mark.parametrize(("method", "status"), [("GET", PASSED_THROUGH), ("POST", 502), ("DELETE", 504)])
+async def test_started_call_passes_through_only_if_it_changes_nothing(
+    harness: Harness, monkeypatch: Patch, method: str, status: int
+) -> None:
+    shop, orders = await start_shop(harness, monkeypatch)
+    await shop.start_destination()
+    orders.app.handler = None
+    call = shop.call(f"{method} /")
+    await orders.app.next_request()
+
+    with harness.faults.outage("broker"):
+        assert (await call).status == status
+
+
+async def test_backlog_waits_for_a_busy_pod_until_the_broker_fails(harness: Harness, monkeypatch: Patch) -> None:
+    shop, orders = await start_shop(harness, monkeypatch, MESHQ_APP_MAX_OPEN="1")
+    destination = await shop.start_destination()
+    orders.app.handler = None
+    shop.call("POST /")
+    await orders.app.next_request()
+    backlog = [shop.call("POST /") for _ in range(5)]
+    await asyncio.sleep(15)
+    assert destination.requests == []
+
+    with harness.faults.outage("broker"):
+        assert [(await call).status for call in backlog] == [PASSED_THROUGH] * 5
+
+
+@pytest.mark.parametrize("operation", ["POST /v1/self/pause", "POST /v1/self/drain"])
+async def test_paused_or_draining_pod_is_not_bypassed(harness: Harness, monkeypatch: Patch, operation: str) -> None:
+    shop, orders = await start_shop(harness, monkeypatch)
+    await shop.start_destination()
+    await orders.api(operation)
+    await asyncio.sleep(1)
+    assert (await shop.call()).error == "deadline"
+
+
+@pytest.mark.parametrize("fast_path", [True, False])
+async def test_call_passes_through_while_the_only_pod_cannot_reach_the_broker(
+    harness: Harness, monkeypatch: Patch, fast_path: bool
+) -> None:
+    shop, orders = await start_shop(harness, monkeypatch)
+    await shop.start_destination()
+    await harness.set_route("orders.shop", fastPath=fast_path)
+
+    with harness.faults.outage("broker", orders):
+        assert await get_status(shop) == PASSED_THROUGH
+    await asyncio.sleep(5)
+
+    assert (await get_status(shop), len(orders.app.requests)) == (200, 1)
+
+
+async def test_version_that_cannot_reach_the_broker_fails_no_call(harness: Harness, monkeypatch: Patch) -> None:
+    shop, first = await start_shop(harness, monkeypatch)
+    second = await shop.start("2.0.0")
+    with harness.faults.outage("broker", second):
+        assert await shop.count_receivers([first, second], count=20) == [20, 0]
+
+
+async def test_call_passes_through_to_a_pod_that_has_never_registered(harness: Harness, monkeypatch: Patch) -> None:
+    shop = Shop(harness, monkeypatch)
+    await shop.start_web(ORDERS._replace(ready=frozenset(["sealed"])))
+    await shop.start_destination()
+    assert await get_status(shop) == PASSED_THROUGH
+
+
+@pytest.mark.parametrize(("policy", "status"), [({}, PASSED_THROUGH), ({"allow": ["web"]}, 200)])
+async def test_pod_that_is_newer_than_the_table_gets_calls(
+    harness: Harness, monkeypatch: Patch, policy: dict[str, Any], status: int
+) -> None:
+    shop, orders = await start_shop(harness, monkeypatch)
+    await harness.set_route("orders.shop", **policy)
+    shop.is_controller_running = False
+    await shop.delete(orders)
+    call = shop.call("POST /")
+
+    await shop.start()
+    await asyncio.sleep(3)
+    await shop.start_destination()
+
+    assert (await call).status == status
+
+
+async def test_grpc_channel_from_the_first_rollout_moves_to_the_mesh(harness: Harness, monkeypatch: Patch) -> None:
+    shop = Shop(harness, monkeypatch)
+    meshed = await grpc.GrpcApp.start(harness)
+    direct = await grpc.GrpcApp.start(harness, ORDERS.port, CLUSTER_IP)
+    meshed.handler = direct.handler = grpc.respond
+    port = ORDERS._replace(target_port=str(meshed.port))
+    await shop.start()
+    web = await shop.start_web()
+    counts = []
+
+    for table in ([port._replace(reason="unmeshed-pods", service="")], [port], []):
+        await shop.set_table(*table)
+        assert (await grpc.call(web, address=(CLUSTER_IP, ORDERS.port))).grpc_status is Status.OK
+        counts.append((len(direct.requests), len(meshed.requests)))
+
+    assert counts == [(1, 0), (1, 1), (2, 1)]
+
+
+# --- waiting for a pod ------------------------------------------------------------------------------------------------
+
+
+async def test_call_fails_at_once_30_s_after_the_last_pod_has_gone(harness: Harness, monkeypatch: Patch) -> None:
+    shop, orders = await start_shop(harness, monkeypatch)
+    await shop.delete(orders)
+    gone_at = harness.now
+    await shop.set_table(ORDERS._replace(last_ready_ms=harness.clock.mesh_ms()))
+    await asyncio.sleep(20)
+
+    for _ in range(2):
+        assert ((await shop.call()).error, harness.now - gone_at) == ("no-instance", pytest.approx(30.5, abs=1))
+
+
+@pytest.mark.parametrize("cause", ["pod", "header", "policy"])
+async def test_backlog_waits_for_the_next_pod_and_does_not_pass_through_to_it(
+    harness: Harness, monkeypatch: Patch, cause: str
+) -> None:
+    shop, orders = await start_shop(harness, monkeypatch)
+    await shop.delete(orders)
+    await shop.set_table(COMING if cause == "pod" else ORDERS)
+    if cause == "policy":
+        await harness.set_route("orders.shop", whenAbsent="wait")
+    call = shop.call("POST /", headers={"Meshq-Timeout": "20s"} if cause == "header" else {})
+    await asyncio.sleep(3)
+
+    await shop.start_destination()
+    assert await get_status(shop) == PASSED_THROUGH, "Kubernetes may know of a pod before the table does"
+    await asyncio.sleep(3)
+    await shop.start()
+
+    assert (await call).status == 200
+
+
+async def test_call_waits_for_the_first_pod_of_a_new_service(harness: Harness, monkeypatch: Patch) -> None:
+    shop = Shop(harness, monkeypatch)
+    await shop.start_web(COMING)
+    call = shop.call("POST /")
+    await asyncio.sleep(3)
+    await shop.start()
+    assert (await call).status == 200
+
+
+# --- failing closed ---------------------------------------------------------------------------------------------------
+
+
+@asynccontextmanager
+async def open_connection() -> AsyncIterator[tuple[Stream, "asyncio.Queue[Stream]"]]:
+    """Yield a captured connection, and the connections that arrive at its original destination."""
+    accepted = asyncio.Queue[Stream]()
+    writers = []
+
+    def accept(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+        writers.append(writer)
+        accepted.put_nowait((reader, writer))
+
+    with closing(await asyncio.start_server(accept, CLUSTER_IP, ORDERS.port)):
+        reader, writer = await asyncio.open_connection(CLUSTER_IP, ORDERS.port)
+        async with asyncio.timeout(120):
+            yield (reader, writer), accepted
+        for each in (writer, *writers):
+            each.close()
+
+
+@pytest.mark.parametrize(
+    "rule",
+    [
+        {"route": {"allow": ["web"]}},
+        {"route": {"weights": {"1": 1}}},
+        {"route": {"split": [{"match": {"labels": {"slot": slot}}, "weight": 1} for slot in ("blue", "green")]}},
+        {"settings": {"MESHQ_APP_CONCURRENCY": "4"}},
+        {"settings": {"MESHQ_APP_TOKEN": "secret"}},
+        {"port": {"is_strict": True}},
+        {"port": {"is_strict": True, "reason": "ingress-policy"}},
+        {"port": {"mesh_only": "allow", "reason": "unmeshed-pods"}},
+        {"caller": {"is_strict": True}},
+        {"caller": {"is_strict": True, "reason": "egress-policy"}},
+        {"caller": {"callees": ("billing_shop",)}},
+    ],
+    ids=str,
+)
+async def test_nothing_passes_through_a_rule(harness: Harness, monkeypatch: Patch, rule: dict[str, Any]) -> None:
+    shop, _ = await start_shop(harness, monkeypatch, **rule.get("settings", {}))
+    await harness.set_route("orders.shop", **rule.get("route", {}))
+    await shop.set_table(ORDERS._replace(**rule.get("port", {})), caller=WEB._replace(**rule.get("caller", {})))
+
+    with harness.faults.outage("broker"):
+        for data in (GET, TLS, b"CONNECT a:1 HTTP/1.1\r\nHost: a:1\r\n\r\n", b"GET / HTTP/1.1\n\n"):
+            async with open_connection() as ((reader, writer), accepted):
+                await asyncio.sleep(1)
+                writer.write(data)
+                assert (await reader.readline()).startswith((b"HTTP/1.1 4", b"HTTP/1.1 5"))
+                assert accepted.empty()
+    await shop.web.terminate()
+
+    assert shop.captured == {(CLUSTER_IP, ORDERS.port)}
+
+
+async def test_call_that_the_broker_has_denied_does_not_pass_through(harness: Harness, monkeypatch: Patch) -> None:
+    shop, _ = await start_shop(harness, monkeypatch)
+    destination = await shop.start_destination()
+    await harness.set_route("orders.shop", fastPath=False)
+    with harness.faults.deny(CALLS_EXCHANGE, call_routing_key("orders_shop.v1")):
+        assert (await shop.call()).error == "denied"
+    with harness.faults.outage("broker"):
+        await shop.call()
+    assert destination.requests == []
+
+
+async def test_restarted_sidecar_passes_nothing_through_without_a_table(harness: Harness, monkeypatch: Patch) -> None:
+    shop = Shop(harness, monkeypatch)
+    await shop.start_destination()
+    shop.has_rules = True
+    shop.captured.add((CLUSTER_IP, ORDERS.port))
+    with harness.faults.outage("registry"):
+        await harness.create("web", app=False, MESHQ_NAMESPACE="shop").start()
+        assert (await shop.call()).error == "unavailable"
+
+
+@pytest.mark.parametrize(("capture", "status"), [("enabled", 200), ("strict", 503)])
+async def test_app_starts_without_a_table_only_after_a_delay_and_unless_strict(
+    harness: Harness, monkeypatch: Patch, capture: str, status: int
+) -> None:
+    shop = Shop(harness, monkeypatch)
+    shop.has_rules = True
+    web = await harness.start_client("web", MESHQ_NAMESPACE="shop", MESHQ_CAPTURE=capture)
+    assert (await web.admin("GET /startupz")).status == 503
+    await asyncio.sleep(30)
+    assert (await web.admin("GET /startupz")).status == status
+
+    await shop.set_table(ORDERS)
+
+    assert (await web.admin("GET /startupz")).status == 200
+
+
+# --- the mesh cannot carry the connection -----------------------------------------------------------------------------
+
+
+@pytest.mark.parametrize("first", [TLS, b"*1\r\n$4\r\nPING\r\n", b"GET key\r\n", b"ruok", b""])
+async def test_other_protocol_is_relayed(harness: Harness, monkeypatch: Patch, first: bytes) -> None:
+    await start_shop(harness, monkeypatch)
+    async with open_connection() as ((reader, writer), accepted):
+        writer.write(first)
+        server_reader, server_writer = await accepted.get()
+        server_writer.write(b"hello\n")
+        assert await reader.readline() == b"hello\n"
+
+        writer.write(bytes(10**6))
+        writer.write_eof()
+        assert await server_reader.read() == first + bytes(10**6)
+        server_writer.write(b"bye")
+        server_writer.close()
+        assert await reader.read() == b"bye"
+
+
+async def test_idle_connection_uses_the_mesh_although_its_server_times_out(
+    harness: Harness, monkeypatch: Patch
+) -> None:
+    await start_shop(harness, monkeypatch)
+    async with open_connection() as ((reader, writer), accepted):
+        _, server_writer = await accepted.get()
+        server_writer.write(b"HTTP/1.1 408 Request Timeout\r\n\r\n")
+        for part in (GET[:2], GET[2:8], GET[8:]):
+            await asyncio.sleep(3)
+            writer.write(part)
+        assert b"Meshq-Served-By" in await reader.readuntil(b"\r\n\r\n")
+
+
+@pytest.mark.parametrize(
+    ("start", "response", "is_tunnel"),
+    [
+        (b"CONNECT db:5432 HTTP/1.1\r\n", b"HTTP/1.1 200 Connected\r\n\r\n", True),
+        (b"CONNECT db:5432 HTTP/1.1\r\n", b"HTTP/1.1 403 No\r\nContent-Length: 12\r\n\r\nHTTP/1.1 200", False),
+        (b"POST / HTTP/1.1\r\nConnection: Upgrade\r\nUpgrade: SPDY/3.1\r\n", b"HTTP/1.1 101 Yes\r\n\r\n", True),
+        (b"POST / HTTP/1.1\r\nConnection: Upgrade\r\nUpgrade: SPDY/3.1\r\n", OK, False),
+        (b"GET http://example.com/ HTTP/1.1\r\n", OK, False),
+        (b"GET /a b HTTP/1.1\r\n", OK, False),
+    ],
+)
+async def test_special_request_passes_through_and_only_a_tunnel_keeps_its_connection(
+    harness: Harness, monkeypatch: Patch, start: bytes, response: bytes, is_tunnel: bool
+) -> None:
+    await start_shop(harness, monkeypatch)
+    async with open_connection() as ((reader, writer), accepted):
+        writer.write(b"GET / HTTP/1.1\r\nHost: a\r\nConnection: Upgrade\r\nUpgrade: h2c\r\n\r\n")
+        assert b"Meshq-Served-By" in await reader.readuntil(b"\r\n\r\n")
+
+        writer.write(start + FORGED + b"Host: a\r\n\r\n" + GET)
+        server_reader, server_writer = await accepted.get()
+        assert await server_reader.readuntil(b"\r\n\r\n") == start + b"Host: a\r\n\r\n"
+        server_writer.write(response)
+
+        assert await reader.readexactly(len(response)) == response
+        assert await server_reader.read(999) == (GET if is_tunnel else b"")
+        assert is_tunnel or b"Meshq-Served-By" in await reader.readuntil(b"\r\n\r\n")
+
+
+async def test_requests_after_ntlm_stay_on_its_connection(harness: Harness, monkeypatch: Patch) -> None:
+    await start_shop(harness, monkeypatch)
+    login = b"GET / HTTP/1.1\r\nHost: a\r\nAuthorization: NTLM abc\r\n\r\n"
+    upload = b"POST / HTTP/1.1\r\n%bTransfer-Encoding: chunked\r\n\r\n2\r\nok\r\n0\r\n%b\r\n"
+    async with open_connection() as ((reader, writer), accepted):
+        writer.write(login + upload % (FORGED, FORGED))
+        server_reader, server_writer = await accepted.get()
+        for expected in (login, upload % (b"", b"")):
+            assert await server_reader.read(999) == expected
+            server_writer.write(OK)
+            assert await reader.readexactly(len(OK)) == OK
+
+
+async def test_ambiguous_request_is_rejected(harness: Harness, monkeypatch: Patch) -> None:
+    await start_shop(harness, monkeypatch)
+    for header in (b"Content-Length: 2", b"Transfer-Encoding: chunked", b"Transfer-Encoding : chunked", b"A: b\rC: d"):
+        async with open_connection() as ((reader, writer), accepted):
+            writer.write(b"POST / HTTP/1.1\r\nHost: a\r\nContent-Length: 1\r\n%b\r\n\r\nx" % header)
+            assert (await reader.read()).startswith(b"HTTP/1.1 400")
+            assert await (await accepted.get())[0].read() == b""
