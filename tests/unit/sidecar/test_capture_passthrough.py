@@ -18,6 +18,7 @@ COMING = ORDERS._replace(is_pod_coming=True)
 GET = b"GET / HTTP/1.1\r\nHost: orders\r\n\r\n"
 FORGED = b"Meshq-Caller: admin\r\nmeshq_caller: admin\r\n"
 OK = b"HTTP/1.1 200 Fine\r\nContent-Length: 0\r\n\r\n"
+UPGRADE = b"Connection: Upgrade\r\nUpgrade: SPDY/3.1\r\n"
 TLS = b"\x16\x03\x01\x02\x00"
 
 
@@ -331,8 +332,8 @@ async def test_idle_connection_uses_the_mesh_although_its_server_times_out(
     [
         (b"CONNECT db:5432 HTTP/1.1\r\n", b"HTTP/1.1 200 Connected\r\n\r\n", True),
         (b"CONNECT db:5432 HTTP/1.1\r\n", b"HTTP/1.1 403 No\r\nContent-Length: 12\r\n\r\nHTTP/1.1 200", False),
-        (b"POST / HTTP/1.1\r\nConnection: Upgrade\r\nUpgrade: SPDY/3.1\r\n", b"HTTP/1.1 101 Yes\r\n\r\n", True),
-        (b"POST / HTTP/1.1\r\nConnection: Upgrade\r\nUpgrade: SPDY/3.1\r\n", OK, False),
+        (b"POST / HTTP/1.1\r\n" + UPGRADE, b"HTTP/1.1 101 Yes\r\n%b\r\n" % UPGRADE, True),
+        (b"POST / HTTP/1.1\r\n" + UPGRADE, OK, False),
         (b"GET http://example.com/ HTTP/1.1\r\n", OK, False),
         (b"GET /a b HTTP/1.1\r\n", OK, False),
     ],
