@@ -3,7 +3,9 @@
 control: {replicas: 1}
 controller: {replicas: 1}
 signals: {replicas: 1}
-webhook: {replicas: 1}
+webhook:
+  replicas: 1
+  failurePolicy: Ignore # otherwise each restart of the only replica would block the creation of pods
 gateway: {replicas: 1}
 rabbitmq:
   replicas: 1
