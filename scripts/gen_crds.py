@@ -5,6 +5,7 @@ from typing import Any
 from pydantic import BaseModel
 
 from meshq.cli.output import as_yaml
+from meshq.core.scaling.deployment import SCALABLE_KINDS
 from meshq.formats.mesh_service import MeshServiceSpec
 from meshq.gateway.config.policy import GatewayPolicySpec
 from meshq.kube.install import CHART_DIR
@@ -34,10 +35,19 @@ CONDITIONS = {
     },
 }
 ACCEPTED_ACCESS = STRING | {"description": "The last accepted `access` and `share` blocks, as JSON."}
+SCALED_WORKLOADS = {
+    "type": "array",
+    "description": "The workloads that the `scale` block applies to.",
+    "items": {
+        "type": "object",
+        "required": ["kind", "name"],
+        "properties": {"kind": STRING | {"enum": list(SCALABLE_KINDS)}, "name": STRING},
+    },
+}
 SCALING = {
     "type": "object",
     "description": "What `meshq signals` does with the `scale` block. `state` is Active, Delegated, Pending or Failed.",
-    "properties": {"state": STRING, "message": STRING},
+    "properties": {"state": STRING, "message": STRING, "workloads": SCALED_WORKLOADS},
 }
 
 

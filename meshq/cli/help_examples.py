@@ -55,7 +55,7 @@ EXAMPLES = {
         "install --set imageRepository=registry.example.com/platform | kubectl apply -f -",
         "install --profile dev | kubectl apply -f -",
     ),
-    "uninstall": ("uninstall | kubectl delete --ignore-not-found -f -",),
+    "uninstall": ("uninstall --prepare | kubectl delete --ignore-not-found -f -",),
     "inject": ("inject deployment.yaml | kubectl apply -f -",),
     "uninject": ("uninject deployment.yaml",),
     "policy render": ("policy render policy.yaml | kubectl apply -f -",),
@@ -67,6 +67,7 @@ EXAMPLES = {
     "control token": ("control token orders",),
     "signals": ("signals --listen 0.0.0.0",),
     "webhook": ("webhook",),
+    "uninstall-hook": ("uninstall-hook",),
     "generate-secrets": ("generate-secrets meshq-tokens",),
     "controller": ("controller --default-access deny",),
     "gateway": ("gateway --config gateway.yaml", "gateway --check"),
@@ -79,7 +80,7 @@ SECTIONS = {
     "Observe": ("check", "dashboard", "top", "services", "instances", "stat", "queues", "tap", "trace"),
     "Manage jobs and events": ("jobs", "dead", "subscriptions"),
     "Operate services": ("route", "scale", "pause", "resume", "drain", "retire", "gc"),
-    "Deploy": ("install", "uninstall", "inject", "uninject", "policy", "migrate", "generate-secrets"),
+    "Deploy": ("install", "uninstall", "inject", "uninject", "policy", "migrate", "generate-secrets", "uninstall-hook"),
     "Run a server": ("sidecar", "gateway", "control", "signals", "controller", "webhook"),
 }
 """The headings of `meshq --help`, each with its commands."""

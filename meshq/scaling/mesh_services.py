@@ -88,14 +88,16 @@ class MeshServiceScaling:
                 self._workloads[namespace] = previous.get(namespace, {})
                 message = f"a workload in this namespace has an invalid pod template: {error!r:.200}"
                 errors[namespace] = Outcome(ScalingState.FAILED, message)
-        targets, outcomes = [], {}
+        targets = []
+        statuses = {}
         for namespace, service in scaled:
             service_targets, service_outcomes = self._select(namespace, service)
             targets += service_targets
-            outcomes[namespace, service] = [errors[namespace]] if namespace in errors else service_outcomes
+            outcomes = [errors[namespace]] if namespace in errors else service_outcomes
+            statuses[namespace, service] = _build_status(outcomes, service_targets)
         self._scaler.set_discovered_targets(targets)
         for (namespace, service), resource in list(self._mesh_services.objects.items()):
-            status = _build_status(outcomes.get((namespace, service), ()))
+            status = statuses.get((namespace, service))
             if status != resource.get("status", {}).get("scaling"):
                 await self._set_status(namespace, service, status)
 
@@ -158,7 +160,7 @@ class MeshServiceScaling:
                 found[service] = {target._replace(topic=qualify(service, namespace)): instances[target]}
         return dict(found)
 
-    async def _set_status(self, namespace: str, service: str, status: Mapping[str, str] | None) -> None:
+    async def _set_status(self, namespace: str, service: str, status: Mapping[str, Any] | None) -> None:
         path = f"{_API_PATH}/namespaces/{namespace}/meshservices/{service}/status"
         try:
             await self._cluster.send("PATCH", path, {"status": {"scaling": status}}, ignored_statuses={404, 409})
@@ -167,6 +169,18 @@ class MeshServiceScaling:
             if not self._is_status_failing:
                 logger.warning("failed to update the status of MeshService %s/%s: %s", namespace, service, error)
             self._is_status_failing = True
+
+
+async def list_scaled_workloads(cluster: ObjectSource) -> list[ScaleTarget]:
+    """Return the workloads in the `status.scaling` of all MeshServices. Raises KubernetesApiError."""
+    target_lists, _ = await cluster.list_objects(f"{_API_PATH}/meshservices", _get_scaled_workloads)
+    return [target for targets in target_lists for target in targets]
+
+
+def _get_scaled_workloads(mesh_service: KubeObject) -> list[ScaleTarget]:
+    namespace = mesh_service["metadata"]["namespace"]
+    workloads = mesh_service.get("status", {}).get("scaling", {}).get("workloads", ())
+    return [ScaleTarget(namespace, workload["name"], topic="", kind=workload["kind"]) for workload in workloads]
 
 
 def _asks_for_scaling(mesh_service: KubeObject) -> bool:
@@ -197,9 +211,9 @@ def _is_rolling_out(resource: KubeObject) -> bool:
     return bool(status.get("updatedReplicas", 0) < status.get("replicas", 0))
 
 
-def _build_status(outcomes: Sequence[Outcome]) -> dict[str, str] | None:
-    """Combine the outcomes of a service's workloads into its `status.scaling`, which is None if there are none."""
-    if not outcomes:
-        return None
+def _build_status(outcomes: Sequence[Outcome], targets: Sequence[ScaleTarget]) -> dict[str, Any]:
+    """Combine the outcomes of a service's workloads into its `status.scaling`."""
     state = min((outcome.state for outcome in outcomes), key=list(ScalingState).index)
-    return {"state": state.value, "message": "; ".join(dict.fromkeys(outcome.message for outcome in outcomes))}
+    message = "; ".join(dict.fromkeys(outcome.message for outcome in outcomes))
+    workloads = [{"kind": target.kind, "name": target.name} for target in targets]
+    return {"state": state.value, "message": message, "workloads": workloads}

@@ -56,6 +56,7 @@ def test_packaged_chart_renders_same_manifests_as_meshq_install(dist: Path) -> N
         "meshq",
         str(dist / f"meshq-chart-{__version__}.tgz"),
         "--namespace=meshq",
+        "--no-hooks",
     ]
     made = subprocess.run([*command, "--set=secret=own"], check=True, capture_output=True, text=True, timeout=120)
     found, expected = (

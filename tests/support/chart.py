@@ -11,9 +11,9 @@ from tests.support.servers.requirements import require_program
 
 
 def render_manifests(namespace: str, values: Mapping[str, Any] | None = None) -> str:
-    """Return the manifests without the CRDs. Raises MissingRequirementError without Helm."""
+    """Return the manifests without the CRDs and hooks. Raises MissingRequirementError without Helm."""
     require_program("helm")
-    return render_chart(namespace, "--values=-", stdin=json.dumps(values or {}).encode())
+    return render_chart(namespace, "--no-hooks", "--values=-", stdin=json.dumps(values or {}).encode())
 
 
 def parse_manifests(text: str) -> list[Any]:

@@ -4,11 +4,14 @@
 pods. `meshq inject` and `meshq uninject` add and remove sidecars in a manifest.
 """
 
+import json
+import os
 import sys
+import time
 from collections.abc import Callable
 from enum import StrEnum
 from pathlib import Path
-from typing import TYPE_CHECKING, Annotated
+from typing import TYPE_CHECKING, Annotated, Any
 
 import typer
 
@@ -19,6 +22,10 @@ from meshq.startup.extras import describe_missing_package
 if TYPE_CHECKING:
     from meshq.kube.inject import InjectionResult
     from meshq.kube.pod import SidecarDefaults
+
+UNINSTALL_HOOK = "meshq-uninstall"
+"""The name of the chart's pre-delete Job."""
+HOOK_POLL_INTERVAL_SECONDS = 1.0
 
 
 class Profile(StrEnum):
@@ -74,7 +81,7 @@ def install(
 
     Needs Helm: the command runs `helm template` on the chart in deploy/helm, and passes --values and --set to it.
     """
-    manifests_yaml = _render_manifests(namespace, profile, files, settings, "--include-crds")
+    manifests_yaml = _render_manifests(namespace, profile, files, settings, "--include-crds", "--no-hooks")
     typer.echo(f"---\napiVersion: v1\nkind: Namespace\nmetadata:\n  name: {namespace}\n{manifests_yaml}", nl=False)
 
 
@@ -83,11 +90,22 @@ def uninstall(
     profile: ProfileOption = None,
     files: ValuesFilesOption = None,
     settings: SetValuesOption = None,
+    prepare: Annotated[
+        bool,
+        typer.Option(
+            "--prepare",
+            help="First run the chart's uninstall hook in kubectl's current context. It stops autoscaling, restores "
+            "the workloads that meshq has scaled to zero, and names the Services that fail closed.",
+        ),
+    ] = False,
 ) -> None:
     """Print the Kubernetes resources to delete to remove meshq.
 
     Pass the same values as to `meshq install`, and pipe the output to `kubectl delete --ignore-not-found -f -`.
     Resources that must be removed manually are listed on stderr. Needs Helm.
+
+    Without --prepare, the command does not access the cluster. With it, the command exits with 1 and prints no
+    resources if the hook cannot run.
     """
     from ruamel.yaml import YAML
 
@@ -96,6 +114,15 @@ def uninstall(
         for resource in YAML(typ="safe").load_all(_render_manifests(namespace, profile, files, settings))
         if resource and resource["metadata"].get("annotations", {}).get("helm.sh/resource-policy") != "keep"
     ]
+    (hook,) = (resource for resource in resources if resource["metadata"]["name"] == UNINSTALL_HOOK)
+    if prepare:
+        _run_uninstall_hook(hook)
+    else:
+        typer.echo(
+            "meshq: warning: without --prepare, workloads that meshq has scaled to zero stay at zero, and the "
+            "Services that fail closed are not listed",
+            err=True,
+        )
     # The APIService precedes the ClusterRole that owns it, or Kubernetes could delete it before kubectl does.
     resources.sort(key=lambda resource: resource["kind"] != "APIService")
     # Delete cluster-scoped resources first: without its server, a webhook would block the creation of pods.
@@ -121,6 +148,41 @@ UNINSTALL_NOTES = (
     "- the Secrets and NetworkPolicies that `meshq policy render` generated for services",
     "- in your own RabbitMQ and Redis: the mesh's users, queues, messages and keys",
 )
+
+
+def _run_uninstall_hook(job: dict[str, Any]) -> None:
+    """Run the Job as `helm uninstall` does, and copy its log to stderr. Exit with 1 unless it succeeds."""
+    from meshq.cli.kubectl import Kubectl, KubectlError, get_current_context
+
+    context = get_current_context()
+    if not context:
+        exit_with_error(EXIT_FAILURE, "--prepare needs kubectl on the PATH, with a current context")
+    kubectl = Kubectl(context)
+    reference = (f"--namespace={job['metadata']['namespace']}", f"job/{UNINSTALL_HOOK}")
+    advice = "pass the same values as to `meshq install`, or omit --prepare to skip the hook"
+    typer.echo(f"meshq: running the Job {UNINSTALL_HOOK} in Kubernetes context {context}", err=True)
+    try:
+        kubectl.run("delete", "--ignore-not-found", *reference)
+        kubectl.run("create", "--filename=-", stdin=json.dumps(job))
+        conditions: set[str] = set()
+        while conditions.isdisjoint({"Complete", "Failed"}):  # the Job has a deadline
+            time.sleep(HOOK_POLL_INTERVAL_SECONDS)
+            status = json.loads(kubectl.run("get", "--output=json", *reference))["status"]
+            conditions = {condition["type"] for condition in status.get("conditions", ())}
+        typer.echo(kubectl.run("logs", *reference), err=True, nl=False)
+    except KubectlError as error:
+        exit_with_error(EXIT_FAILURE, f"failed to run the Job {UNINSTALL_HOOK}: {error}", advice)
+    if "Failed" in conditions:
+        exit_with_error(EXIT_FAILURE, f"the Job did not succeed: see `kubectl describe {' '.join(reference)}`", advice)
+
+
+def uninstall_hook() -> None:
+    """Prepare the cluster for the removal of meshq. The chart runs this in its pre-delete Job."""
+    import asyncio
+
+    from meshq.cli.uninstall_hook import run
+
+    asyncio.run(run(os.environ, report=lambda line: typer.echo(f"meshq: {line}")))
 
 
 def generate_secrets(names: Annotated[list[str], typer.Argument(metavar="SECRET")]) -> None:

@@ -107,12 +107,15 @@ def test_uninstall_lists_all_installed_resources_except_namespace() -> None:
     assert gone.index(("MutatingWebhookConfiguration", "meshq-webhook")) < gone.index(("Deployment", "meshq-control"))
     assert {kind for kind, _ in set(made) - set(gone)} <= {"Namespace", "CustomResourceDefinition"}
     assert "kubectl delete namespace meshq" in uninstalled.stderr
+    assert set(gone) - set(made) == {("Job", "meshq-uninstall")}, "installing must not run the hook"
+    assert "without --prepare" in uninstalled.stderr
 
 
 def test_default_install_needs_only_the_image_repository_and_contains_no_secret() -> None:
     command = ["install", "--set", "imageRepository=example.com/platform"]
     text = CliRunner().invoke(app, command).stdout
     assert text == CliRunner().invoke(app, command).stdout, "an upgrade must not replace a generated value"
+    assert "failurePolicy: Fail" in text
     assert set(re.findall(r"[\w./-]+:" + re.escape(__version__), text)) == {
         f"example.com/platform/{name}:{__version__}" for name in ("meshq", "meshq-sidecar")
     }
@@ -129,6 +132,7 @@ def test_dev_profile_has_one_replica_of_each_component_and_requests_under_1536_m
     assert {spec["replicas"] for spec in specs} == {1}
     containers = [container for spec in specs for container in spec["template"]["spec"]["containers"]]
     assert sum(parse_size(each["resources"]["requests"]["memory"] + "B") for each in containers) < 1536 * 2**20
+    assert "failurePolicy: Fail" not in result.stdout, "a single webhook pod must not block other pods"
 
 
 def test_values_and_policy_files_in_deployment_docs_are_consistent() -> None:

@@ -442,3 +442,20 @@ spec:
                 properties:
                   state: *id001
                   message: *id001
+                  workloads:
+                    type: array
+                    description: The workloads that the `scale` block applies
+                      to.
+                    items:
+                      type: object
+                      required:
+                      - kind
+                      - name
+                      properties:
+                        kind:
+                          type: string
+                          enum:
+                          - Deployment
+                          - StatefulSet
+                          - Rollout
+                        name: *id001

@@ -116,7 +116,10 @@ readinessProbe:
 - {name: {{ .name }}, valueFrom: {secretKeyRef: {name: {{ .secret }}, key: {{ or .key .name }}{{ if .optional }}, optional: true{{ end }}}}}
 {{- end }}
 
-{{/* The `env` entries with which a component connects to RabbitMQ and Redis as the mesh's administrator. */}}
+{{/*
+The `env` entries with which a component connects to RabbitMQ and Redis as the mesh's administrator. With
+"optionalSecrets", the pod starts even if their Secrets do not exist.
+*/}}
 {{- define "meshq.serverEnv" -}}
 {{- $secret := or .Values.secret "meshq-servers" -}}
 {{- if .Values.secret -}}
@@ -125,16 +128,16 @@ readinessProbe:
 - {name: MESHQ_MESH, value: {{ toJson .Values.mesh }}}
 {{- end }}
 {{- if include "meshq.bundlesRabbitmq" . }}
-{{ include "meshq.secretEnv" (dict "name" "RABBITMQ_PASSWORD" "secret" "meshq-rabbitmq" "key" "password") }}
+{{ include "meshq.secretEnv" (dict "name" "RABBITMQ_PASSWORD" "secret" "meshq-rabbitmq" "key" "password" "optional" .optionalSecrets) }}
 - {name: MESHQ_BROKER_URL, value: "amqps://meshq-control:$(RABBITMQ_PASSWORD)@meshq-rabbitmq.{{ .Release.Namespace }}/{{ .Values.mesh }}"}
 {{- else }}
-{{ include "meshq.secretEnv" (dict "name" "MESHQ_BROKER_URL" "secret" $secret) }}
+{{ include "meshq.secretEnv" (dict "name" "MESHQ_BROKER_URL" "secret" $secret "optional" .optionalSecrets) }}
 {{- end }}
 {{- if include "meshq.bundlesRedis" . }}
-{{ include "meshq.secretEnv" (dict "name" "REDIS_PASSWORD" "secret" "meshq-redis" "key" "password") }}
+{{ include "meshq.secretEnv" (dict "name" "REDIS_PASSWORD" "secret" "meshq-redis" "key" "password" "optional" .optionalSecrets) }}
 - {name: MESHQ_REGISTRY_URL, value: "rediss://:$(REDIS_PASSWORD)@meshq-redis.{{ .Release.Namespace }}"}
 {{- else }}
-{{ include "meshq.secretEnv" (dict "name" "MESHQ_REGISTRY_URL" "secret" $secret) }}
+{{ include "meshq.secretEnv" (dict "name" "MESHQ_REGISTRY_URL" "secret" $secret "optional" .optionalSecrets) }}
 {{- end }}
 {{ include "meshq.secretEnv" (dict "name" "MESHQ_MANAGEMENT_URL" "secret" $secret "optional" true) }}
 {{- if .Values.blobUrl }}
@@ -143,6 +146,19 @@ readinessProbe:
 {{ include "meshq.secretEnv" (dict "name" "MESHQ_BLOB_URL" "secret" $secret "optional" true) }}
 {{- end }}
 {{- include "meshq.caEnv" . }}
+{{- end }}
+
+{{/* The `env` entries of `meshq signals`, from which the uninstall hook learns what it scales. */}}
+{{- define "meshq.signalsEnv" }}
+{{- if .Values.signals.serviceAccountToken }}
+- {name: MESHQ_SIGNALS_SERVICE, value: {{ .Release.Namespace }}/meshq-signals}
+{{- if .Values.signals.directScaling }}
+- {name: MESHQ_SIGNALS_MESH_SERVICES, value: "1"}
+{{- end }}
+{{- end }}
+{{- range .Values.signals.env }}
+- {{ toJson . }}
+{{- end }}
 {{- end }}
 
 {{/* An `env` entry that comes from `secret`, from "value" if that is set, or else from the generated Secret. */}}
@@ -163,13 +179,13 @@ readinessProbe:
 - {name: ca, mountPath: /etc/meshq-ca, readOnly: true}
 {{- end }}{{ end }}
 
-{{/* With "generatesCa", the pod starts without the Secret meshq-tls, and trusts that CA once the kubelet adds it. */}}
+{{/* With "optionalSecrets", the pod starts without the Secret meshq-tls, and trusts that CA once the kubelet adds it. */}}
 {{- define "meshq.caVolume" }}{{ if include "meshq.hasCa" . }}
 - name: ca
   projected:
     sources:
       {{- if include "meshq.bundlesServer" . }}
-      - secret: {name: meshq-tls, items: [{key: ca.crt, path: bundled.crt}]{{ if .generatesCa }}, optional: true{{ end }}}
+      - secret: {name: meshq-tls, items: [{key: ca.crt, path: bundled.crt}]{{ if .optionalSecrets }}, optional: true{{ end }}}
       {{- end }}
       {{- with .Values.caSecret }}
       - secret: {name: {{ . }}, items: [{key: ca.crt, path: ca.crt}]}

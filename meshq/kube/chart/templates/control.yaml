@@ -58,7 +58,7 @@ automountServiceAccountToken: false
               - serviceAccountToken: {path: token, expirationSeconds: 600}
               - configMap: {name: kube-root-ca.crt, items: [{key: ca.crt, path: ca.crt}]}
               - downwardAPI: {items: [{path: namespace, fieldRef: {fieldPath: metadata.namespace}}]}
-        {{- include "meshq.caVolume" (dict "Values" .Values "generatesCa" true) | indent 8 }}
+        {{- include "meshq.caVolume" (dict "Values" .Values "optionalSecrets" true) | indent 8 }}
 ---
 apiVersion: v1
 kind: Service

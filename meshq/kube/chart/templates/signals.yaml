@@ -24,15 +24,7 @@ automountServiceAccountToken: {{ .Values.signals.serviceAccountToken }}
           command: [meshq, signals]
           env:
             {{- include "meshq.serverEnv" . | nindent 12 }}
-            {{- if .Values.signals.serviceAccountToken }}
-            - {name: MESHQ_SIGNALS_SERVICE, value: {{ .Release.Namespace }}/meshq-signals}
-            {{- if .Values.signals.directScaling }}
-            - {name: MESHQ_SIGNALS_MESH_SERVICES, value: "1"}
-            {{- end }}
-            {{- end }}
-            {{- range .Values.signals.env }}
-            - {{ toJson . }}
-            {{- end }}
+            {{- include "meshq.signalsEnv" . | indent 12 }}
           ports:
             - {name: keda, containerPort: 3591}
             - {name: http, containerPort: 3592}
@@ -68,6 +60,9 @@ kind: Secret
 {{ include "meshq.role" $component }}
 rules:
   - {apiGroups: [""], resources: [secrets], resourceNames: [meshq-signals], verbs: [get, patch]}
+  # The uninstall hook stops `meshq signals`, and waits until its pods have gone.
+  - {apiGroups: [apps], resources: [deployments/scale], resourceNames: [meshq-signals], verbs: [patch]}
+  - {apiGroups: [""], resources: [pods], verbs: [list]}
 ---
 {{ include "meshq.clusterRole" $component }}
 rules:

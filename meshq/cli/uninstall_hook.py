@@ -1,0 +1,90 @@
+"""The program of the chart's pre-delete hook (`meshq uninstall-hook`).
+
+A step that fails only prints a warning, because a failed hook would prevent the removal of a broken mesh.
+"""
+
+from collections.abc import Callable, Mapping
+
+from meshq.adapters import factory
+from meshq.adapters.clock import SystemClock
+from meshq.aio.tasks import TimeLimit
+from meshq.cli.restore_workloads import restore_workloads
+from meshq.core.names import format_service, get_namespace
+from meshq.core.registry.capture import MESH_ONLY_REASONS, CaptureCaller, ServicePort
+from meshq.core.registry.instances import Snapshot
+from meshq.core.scaling.deployment import KubernetesApiError
+from meshq.core.traffic.capture import find_mesh_only_reason
+from meshq.interfaces import RegistryUnavailableError
+from meshq.settings import InvalidSettingsError
+from meshq.settings.servers import load_server_settings, tls_files
+
+REGISTRY_TIMEOUT_SECONDS = 10.0
+MAX_LISTED_CALLERS = 5
+RESTART_ADVICE = (
+    "once meshq is uninstalled, restart the callers to remove their sidecars: "
+    "kubectl rollout restart deployment,statefulset,daemonset -n NAMESPACE"
+)
+
+
+async def run(environment: Mapping[str, str], report: Callable[[str], None]) -> None:
+    """Restore the workloads that meshq has scaled to zero, and `report` the Services that fail closed."""
+    try:
+        await restore_workloads(environment, report)
+    except (KubernetesApiError, ValueError) as error:
+        report(f"warning: failed to restore the workloads at zero replicas: {error}; scale them with `kubectl scale`")
+    try:
+        snapshot = await _read_snapshot(environment)
+    except (RegistryUnavailableError, InvalidSettingsError, OSError, ValueError) as error:
+        report(f"warning: cannot list the Services that fail closed: {str(error) or 'the registry did not respond'}")
+        report(RESTART_ADVICE)
+        return
+    lines = describe_fail_closed_ports(snapshot)
+    if not lines:
+        report("no Service fails closed: captured calls will pass through")
+        return
+    report("warning: without meshq, calls to these Services fail for as long as the caller has a sidecar:")
+    for line in lines:
+        report(f"- {line}")
+    report(RESTART_ADVICE)
+
+
+def describe_fail_closed_ports(snapshot: Snapshot) -> list[str]:
+    """Return one line for each captured port and each reason why calls to it do not pass through."""
+    callers: dict[str, CaptureCaller] = {}
+    for table_name, table in snapshot.capture_tables.items():
+        for caller in table.callers:
+            name = format_service(caller.service) if caller.service else f"new services in {get_namespace(table_name)}"
+            callers[name] = caller
+    lines = []
+    for table_name, table in snapshot.capture_tables.items():
+        for port in table.ports:
+            if port.addresses:
+                address = f"{port.name}.{get_namespace(table_name)}:{port.port}"
+                lines += [f"{address} {text}" for text in _describe_failing_callers(snapshot, port, callers)]
+    return sorted(lines)
+
+
+def _describe_failing_callers(snapshot: Snapshot, port: ServicePort, callers: Mapping[str, CaptureCaller]) -> list[str]:
+    if reason := find_mesh_only_reason(snapshot, port, CaptureCaller()):
+        return [f"from all callers: {MESH_ONLY_REASONS[reason]}"]
+    names_by_reason: dict[str, list[str]] = {}
+    for name in sorted(callers):
+        if reason := find_mesh_only_reason(snapshot, port, callers[name]):
+            names_by_reason.setdefault(reason, []).append(name)
+    descriptions = []
+    for reason, names in names_by_reason.items():
+        listed = ", ".join(names[:MAX_LISTED_CALLERS])
+        if len(names) > MAX_LISTED_CALLERS:
+            listed += f" and {len(names) - MAX_LISTED_CALLERS} more"
+        descriptions.append(f"from {listed}: {MESH_ONLY_REASONS[reason]}")
+    return descriptions
+
+
+async def _read_snapshot(environment: Mapping[str, str]) -> Snapshot:
+    settings = load_server_settings(environment, extra_errors=[])
+    registry = factory.create_registry(settings.registry_url, settings.mesh, SystemClock(), tls_files(environment))
+    try:
+        async with TimeLimit(REGISTRY_TIMEOUT_SECONDS):
+            return await registry.snapshot()
+    finally:
+        await registry.close()
