@@ -11,12 +11,20 @@ groups:
       - alert: MeshqHighErrorRate
         expr: |
           sum by (service) (rate(meshq_outbound_requests_total{code=~"5..|bad-gateway|deadline|no-instance|overloaded|unavailable"}[5m]))
-            / sum by (service) (rate(meshq_outbound_requests_total[5m])) > 0.05
+            / sum by (service) (rate(meshq_outbound_requests_total{code!="withdrawn"}[5m])) > 0.05
         for: 5m
         labels: {severity: critical}
         annotations:
           summary: "{{ $value | humanizePercentage }} of calls to {{ $labels.service }} are failing"
           description: "Check for ready instances with `meshq instances {{ $labels.service }}`, and inspect a failed call with `meshq trace ID`."
+      - alert: MeshqCallsBypassMesh
+        # The excluded reasons follow from the app's protocol, so they are permanent.
+        expr: sum by (destination, reason) (rate(meshq_passthrough_total{reason!~"other-protocol|own-connection"}[5m])) > 0
+        for: 15m
+        labels: {severity: warning}
+        annotations:
+          summary: "Captured calls to {{ $labels.destination }} bypass the mesh: {{ $labels.reason }}"
+          description: "meshq neither queues nor encrypts them. `meshq check` names the callers and explains the reason."
       - alert: MeshqBacklogTooOld
         expr: max by (topic) (meshq_scale_oldest_age_seconds) > 300
         for: 5m

@@ -190,6 +190,7 @@ class PrometheusMetrics:
             "Inbound messages handled by this app",
             "The app's processing time per message",
         )
+        self._passthrough_counts: dict[tuple[str, str], int] = {}
         self._event_counts = dict.fromkeys(EVENT_COUNTERS.keys() - EVENTS_WITH_REASON, 0)
         """Event counts, keyed by `<event>` or `<event>:<reason>`."""
         self._collectors: list[Callable[[], Metric]] = []
@@ -200,6 +201,12 @@ class PrometheusMetrics:
 
     def record_call(self, service: str, route: str, code: str, seconds: float) -> None:
         self._outbound_requests.observe((format_service(service), route, code), seconds)
+
+    def record_passthrough(self, destination: str, reason: str) -> None:
+        labels = (destination, reason)
+        if len(self._passthrough_counts) >= MAX_LABEL_SETS and labels not in self._passthrough_counts:
+            labels = (OVERFLOW_LABEL_VALUE, OVERFLOW_LABEL_VALUE)
+        self._passthrough_counts[labels] = self._passthrough_counts.get(labels, 0) + 1
 
     def record_handled(self, topic: str, code: str, seconds: float) -> None:
         self._inbound_requests.observe((topic, code), seconds)
@@ -226,6 +233,14 @@ class PrometheusMetrics:
 
         yield from self._outbound_requests.collect()
         yield from self._inbound_requests.collect()
+        passthrough = CounterMetricFamily(
+            name="meshq_passthrough",
+            documentation="Captured requests and connections that went to their original destination without the mesh",
+            labels=["destination", "reason"],
+        )
+        for labels, count in self._passthrough_counts.items():
+            passthrough.add_metric(labels, count)
+        yield passthrough
         families = {
             event: CounterMetricFamily(f"meshq_{name}", help, labels=["reason"] if event in EVENTS_WITH_REASON else [])
             for event, (name, help) in EVENT_COUNTERS.items()

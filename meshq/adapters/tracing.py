@@ -175,6 +175,8 @@ class OtelTracer:
             span.set_attribute("http.response.status_code", int(code) if response is None else response.status)
         if code == "client-closed":
             span.set_attribute("meshq.cancelled", True)
+        elif code == "withdrawn":
+            span.set_attribute("meshq.withdrawn", value=True)
         elif response is not None and response.grpc_status is not None:
             _set_grpc_status(span, response.grpc_status)
         elif code >= "4" and code != "no-subscriber":

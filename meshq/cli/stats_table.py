@@ -63,6 +63,9 @@ def _build_table(rows: Iterable[Row], key_columns: tables.Columns) -> Table:
 
 
 def _format_note(row: Row) -> str:
+    if row.get("destination"):
+        outcome = "bypassed the mesh" if row["passthrough"] else "failed"
+        return tables.sanitize_line(f"calls to {row['destination']} {outcome}: {row['detail']}")
     if row.get("event"):
         return f"event {tables.sanitize_line(format_topic(row['event']))}"
     if row["version"] is None:
@@ -84,7 +87,8 @@ def callers_table(body: list[dict[str, Any]]) -> Table:
     """Return the totals of all versions, followed by one row per version and caller."""
     rows = [{**version, "caller": "(all)"} for version in body]
     rows += [
-        {key: version.get(key) for key in ("namespace", "topic", "version")} | caller
+        {key: version.get(key) for key in ("namespace", "topic", "version", "destination", "passthrough", "detail")}
+        | caller
         for version in body
         for caller in version["callers"]
     ]

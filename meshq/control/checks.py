@@ -1,6 +1,8 @@
 """The broker, Redis and mesh checks of `meshq check`. They turn statistics into findings, without I/O."""
 
+import json
 import re
+import shlex
 from collections.abc import Iterable, Iterator, Mapping
 from datetime import datetime
 from typing import Any, NamedTuple
@@ -24,8 +26,20 @@ from meshq.core.units import pluralize
 
 DESTRUCTIVE_POLICY_KEYS = {"expires": "deletes queues", "message-ttl": "deletes messages"}
 """RabbitMQ policy keys that cause data loss, mapped to their effect."""
-EXPECTED_REASONS = ("opted-out", "headless", "no-selector", "not-tcp", "no-pods", "unmeshed-pods", "other-port")
-"""The reasons against capture that a healthy installation has, for its databases and metrics ports."""
+EXPECTED_REASONS = (
+    "opted-out",
+    "headless",
+    "no-selector",
+    "not-tcp",
+    "no-pods",
+    "unmeshed-pods",
+    "other-port",
+    "unsupported-protocol",
+)
+"""The reasons against capture that a healthy installation has, for its databases and metrics ports.
+
+Calls that pass through to `unmeshed-pods` get a warning of their own.
+"""
 LENGTH_LIMIT_KEYS = ("max-length", "max-length-bytes")
 REDIS_CONNECTIONS_PER_SIDECAR = 5
 MAX_CLOCK_SKEW_SECONDS = 30
@@ -335,15 +349,37 @@ def check_mesh(overview: Overview) -> Iterator[Finding]:
 
 
 def check_capture(overview: Overview) -> Iterator[Finding]:
-    """List each Service port of the labelled namespaces. One that is meant to stay outside the mesh is no warning."""
+    """List each Service port of the labelled namespaces, and then the captured calls that did not use the mesh."""
     for name, record in sorted(overview["capture"].items(), key=lambda item: (item[1]["namespace"], item[0])):
-        subject = f"{name} is" if record["port"] else f"the calls from {name} are"
-        if record["captured"]:
-            yield ok_finding(f"{subject} captured")
-        elif record["reason"] in EXPECTED_REASONS:
-            yield ok_finding(f"{subject} not captured: {record['detail']}")
-        else:
-            yield Finding(CheckStatus.WARNING, f"{subject} not captured", record["detail"] or record["reason"])
+        yield _check_capture_record(name, record)
+    for row in overview["captureStats"].values():
+        callers = abbreviate_list([caller["caller"] for caller in row["callers"]])
+        subject = f"{pluralize(row['requests'], 'call')} from {callers} to {row['destination']}"
+        outcome = "bypassed the mesh" if row["passthrough"] else "failed"
+        yield Finding(CheckStatus.WARNING, f"{subject} {outcome} in the last minute", row["detail"])
+
+
+def _check_capture_record(name: str, record: Mapping[str, Any]) -> Finding:
+    state = record["state"]
+    detail = record["detail"] or ""
+    mesh_only = record["failsClosed"]
+    if state == "failing":
+        direction = "to" if record["port"] else "from"
+        hint = f"the mesh cannot carry them ({detail}), and they fail closed ({mesh_only})"
+        return Finding(CheckStatus.FAILED, f"the captured calls {direction} {name} fail", hint)
+    message = f"{name} is {state}" if record["port"] else f"the calls from {name} are {state}"
+    if mesh_only:
+        verb = "fails" if record["port"] else "fail"
+        message += f", and {verb} closed: {mesh_only}"
+    if state == "captured":
+        return ok_finding(message)
+    if record["reason"] in EXPECTED_REASONS:
+        return ok_finding(f"{message}: {detail}")
+    if record["port"] and record["reason"] in ("opaque", "not-http"):
+        patch = json.dumps({"spec": {"ports": [{"port": record["port"], "appProtocol": "http"}]}})
+        command = ["kubectl", "-n", record["namespace"], "patch", "service", name.partition(".")[0], "-p", patch]
+        return Finding(CheckStatus.WARNING, message, f"{detail}, and otherwise to tcp", shlex.join(command))
+    return Finding(CheckStatus.WARNING, message, detail)
 
 
 def _unchecked(subject: str, hint: str) -> Finding:

@@ -247,6 +247,8 @@ def _describe_send(step: Step) -> str:
     code, subject = step["code"], step["request"] or "the event"
     if code == "client-closed" and not step["durable"]:
         return f"{subject} was cancelled: the client disconnected"
+    if code == "withdrawn":
+        return f"{subject} was withdrawn from the mesh, so that the caller's sidecar could choose another path"
     if not step["topic"] or (step["durable"] and not code.isdigit() and code != "no-subscriber"):
         return f"{subject} was rejected: {code}"
     if not step["durable"]:
@@ -300,6 +302,8 @@ def _derive_outcomes(data: _TraceData) -> list[_Outcome]:
 def _outcome_from_interruption(data: _TraceData) -> _Outcome | None:
     """Return the outcome of a call that was cancelled or whose stream broke, otherwise None."""
     sent_step, history = data.sent_step, data.history
+    if sent_step is not None and sent_step["code"] == "withdrawn":
+        return _Outcome("cancelled", _describe_send(sent_step))
     if aborted_step := next((step for step in history if step.get("outcome") == "aborted"), None):
         return _Outcome("failed", f"the stream was aborted: {aborted_step['detail']}")
     if any(step.get("outcome") == "cancelled" or step.get("decision") == "cancelled" for step in history):

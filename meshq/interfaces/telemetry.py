@@ -34,7 +34,7 @@ class Tracer(Protocol):
         Args:
             message_id: The ID that was passed to `start_call` or `start_publish`.
             topic: The destination topic; "" if it is unknown.
-            code: An HTTP status, a mesh error code or `client-closed`.
+            code: An HTTP status, a mesh error code, `client-closed` or `withdrawn`.
             response: The response to a request-reply call. If it is streamed, the span lasts until `end_stream`.
         """
 
@@ -110,9 +110,12 @@ class Metrics(Protocol):
         Args:
             service: The called service.
             route: The addressing mode by which the call reached the sidecar.
-            code: An HTTP status, a mesh error code or `client-closed`.
+            code: An HTTP status, a mesh error code, `client-closed` or `withdrawn`.
             seconds: The duration of the call.
         """
+
+    def record_passthrough(self, destination: str, reason: str) -> None:
+        """Count a captured request or connection that has passed through to a Service port."""
 
     def record_handled(self, topic: str, code: str, seconds: float) -> None:
         """Record an inbound message that the app has handled.

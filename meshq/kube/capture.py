@@ -20,7 +20,16 @@ from meshq.kube.detect import PER_POD_LABELS
 from meshq.kube.label_selector import matches_selector
 from meshq.kube.network_policy import is_managed
 from meshq.kube.pod import SIDECAR_CONTAINER, get_previous_injection, get_sidecar_environment, is_disabled
-from meshq.kube.ports import GRPC, HTTP, HTTP2, MAX_EXAMINED_ITEMS, Port, describe_port, list_known_ports
+from meshq.kube.ports import (
+    DATA_STORE_PORTS,
+    GRPC,
+    HTTP,
+    HTTP2,
+    MAX_EXAMINED_ITEMS,
+    Port,
+    describe_port,
+    list_known_ports,
+)
 from meshq.kube.quota import MIB, measure
 from meshq.kube.sidecar_config import ANNOTATION_PREFIX, SKIPPED_ANNOTATION, get_capture_choice
 from meshq.kube.watch import KubeObject
@@ -202,10 +211,7 @@ def _check_service(service: KubeObject, entry: KubeObject) -> str:
         return "headless"
     if not service.get("selector"):
         return "no-selector"
-    if entry.get("protocol", "TCP") != "TCP":
-        return "not-tcp"
-    # By a convention of Istio, a port named `tcp` or `tcp-*` is opaque.
-    return "opaque" if str(entry.get("name")).partition("-")[0] == "tcp" and not entry.get("appProtocol") else ""
+    return "" if entry.get("protocol", "TCP") == "TCP" else "not-tcp"
 
 
 def _has_special_routing(service: KubeObject) -> bool:
@@ -221,7 +227,12 @@ def _check_target(template: Template, entry: KubeObject) -> str:
     if template.service and (not port.number or str(port.number) == template.admin_port):
         return "other-port"
     protocols = {port.protocol, service_port.protocol} - {""}
-    if not protocols or not protocols <= {HTTP, GRPC, HTTP2}:
+    if not protocols <= {HTTP, GRPC, HTTP2}:
+        return "unsupported-protocol"
+    # By a convention of Istio, a port named `tcp` or `tcp-*` is opaque.
+    if str(entry.get("name")).partition("-")[0] == "tcp" and not entry.get("appProtocol"):
+        return "opaque"
+    if not protocols:
         return "not-http"
     return "no-app-port" if template.service and not template.app_ports else ""
 
@@ -331,7 +342,7 @@ class _TableBuilder:
             return port._replace(reason="opted-out")
         # Only the labels of a pod without a sidecar are known, so the others decide about the protocol.
         if reason := next(filter(None, (_check_target(template, entry) for template in meshed or templates)), ""):
-            return port._replace(reason=reason)
+            return port._replace(reason=_refine_reason(service, reason))
 
         target = meshed[0] if meshed else Template(labels=())
         policy = self._snapshot.get_policy(target.service)
@@ -386,6 +397,15 @@ class _TableBuilder:
             return has_scaling_policy or target.workload in self._namespace.autoscaled
         starts_ms = [pod.starting_since_ms for pod in pods if pod.starting_since_ms is not None]
         return any(self._now_ms < start_ms + MAX_STARTUP_MS for start_ms in starts_ms)
+
+
+def _refine_reason(service: KubeObject, reason: str) -> str:
+    """Replace a result of `_check_target` if its advice does not apply to the Service."""
+    if service["choice"] == "disabled":
+        return "opted-out"
+    # A data store's other ports are for replication and clustering.
+    is_data_store = any(entry["port"] in DATA_STORE_PORTS for entry in service["ports"][:MAX_EXAMINED_ITEMS])
+    return "unsupported-protocol" if is_data_store and reason in ("opaque", "not-http") else reason
 
 
 def _recall(last: ServicePort, service: KubeObject, entry: KubeObject) -> list[Template]:

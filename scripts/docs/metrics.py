@@ -27,6 +27,7 @@ def _record_sample_traffic(metrics: Metrics) -> None:
     """Record one value for each labelled metric, because such a metric is only exported after its first use."""
     metrics.record_call("orders", "host", "200", 0.1)
     metrics.record_handled("orders.v1", "200", 0.1)
+    metrics.record_passthrough(destination="orders.shop:8080", reason="broker")
     for event in EVENT_COUNTERS:
         metrics.count(f"{event}:why" if event in EVENTS_WITH_REASON else event)
 

@@ -330,7 +330,7 @@ class Sidecar:
         )
         self._status.register_gauges(self.metrics)
         self._load_reporter = LoadReporter(
-            self._status, self._counters, self._sender.stats_recorder, self._clock, lambda: self._capture.problem
+            self._status, self._counters, self._sender.stats_recorder, self._clock, lambda: self._capture
         )
 
     def _init_api(self, listeners: SidecarPorts | None) -> None:

@@ -9,6 +9,7 @@ from meshq.core.registry.request_stats import StatsRecorder, encode_window
 from meshq.interfaces import Clock
 from meshq_sidecar.api.status import SidecarStatus
 from meshq_sidecar.capture.direct_traffic import DirectTraffic
+from meshq_sidecar.capture.listener import Capture
 from meshq_sidecar.inbound.load_counters import InboundCounters
 
 
@@ -20,7 +21,7 @@ class LoadReporter:
     inbound_counters: InboundCounters
     stats_recorder: StatsRecorder
     clock: Clock
-    get_capture_problem: Callable[[], str]
+    get_capture: Callable[[], Capture]
 
     def __post_init__(self) -> None:
         settings = self.status.settings
@@ -56,7 +57,8 @@ class LoadReporter:
             max_open=status.settings.app_max_open if slots else 0,
             admission=admission if admission.reason and status.is_serving() else None,
             ejected=status.request_reply_client.list_ejected(),
-            capture_problem=self.get_capture_problem(),
+            capture_problem=self.get_capture().problem,
+            capture_stats=self.get_capture().stats.encode(),
             # Reading the socket tables takes milliseconds, and matters only while the mesh has no work for the app.
             has_direct_traffic=not load.in_flight
             and self._direct_traffic is not None

@@ -90,6 +90,7 @@ def check(
     else:
         rows = [
             {"group": group, "status": finding.status.label, "message": finding.message, "hint": finding.hint}
+            | ({"command": finding.command} if finding.command else {})
             for group, findings in findings_by_group.items()
             for finding in findings
         ]
@@ -168,4 +169,6 @@ def print_findings(group: str, findings: Iterable[Finding]) -> None:
         typer.echo(fit_text(sanitize_text(finding.message), f"{finding.status.value} "))
         if finding.hint and finding.status is not CheckStatus.OK:
             typer.echo(fit_text(sanitize_text(finding.hint), "    "))
+        if finding.command:
+            typer.echo(f"    {sanitize_text(finding.command)}")
     typer.echo()

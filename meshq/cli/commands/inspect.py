@@ -148,7 +148,7 @@ def _resolve_tap_target(
 
 def _describe_status(status: str | None) -> str:
     """Return a warning if no message can have this `--status`, and otherwise ""."""
-    codes = [*Code, *(kind.label for kind in FailureKind), "client-closed"]
+    codes = [*Code, *(kind.label for kind in FailureKind), "client-closed", "withdrawn"]
     if not status or status in codes or re.fullmatch("[1-5]([0-9]{2}|xx)", status):
         return ""
     return f"--status {status} is not a known status or error code{suggest_name(status, codes)}"
@@ -183,7 +183,7 @@ def format_message_row(message: dict[str, Any]) -> list[Cell]:
     )
     return [
         Cell(format_local_time(message["at"])),
-        Cell(sanitize_line(code).rjust(3), "green" if code < "4" else "red"),
+        Cell(sanitize_line(code).rjust(3), "green" if code < "4" or code == "withdrawn" else "red"),
         Cell(format_latency(message["seconds"]).rjust(7)),
         Cell(f"{sanitize_line(message['from'])} → {sanitize_line(format_topic(message['to'] or '(none)'))}"),
         Cell(sanitize_line(label), "bold"),

@@ -55,6 +55,8 @@ def stat(
     A request-reply call fails if it times out or gets a 5xx status. A job or an event fails once for each
     attempt that is retried or dead-lettered.
 
+    Captured calls that bypassed the mesh, or failed before entering it, have a row for each destination and reason.
+
     P50, P95 and P99 are the latency from sending a request to the app's response. WAIT is the part spent in the queue,
     and PROC is the app's processing time. Percentiles are estimates, accurate to about 9 %.
     """

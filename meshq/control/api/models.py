@@ -242,13 +242,22 @@ class CallerStats(_GoldenMetrics):
 
 
 class VersionStats(_GoldenMetrics, _SplitShare):
-    """The golden metrics of one service version."""
+    """The golden metrics of one service version or, with `destination`, of captured calls that did not use the mesh."""
 
     service: str
     namespace: str | None = namespace_field()
-    topic: str
+    topic: str | None
+    """Null, like `version`, in a row with `destination`."""
     version: str | None
     """Null for calls that got no reply while the topic had no instance, or instances of several versions."""
+    destination: str | None = optional_field()
+    """The Kubernetes Service port, such as `orders.shop:8080`. A relayed connection counts as one request."""
+    passthrough: bool | None = optional_field()
+    """True if the calls passed through to `destination`, and false if they failed in the caller's sidecar."""
+    reason: str | None = optional_field()
+    """Why they passed through, such as `broker`, or the error code with which they failed."""
+    detail: str | None = optional_field()
+    """An explanation of `reason`."""
     instances: int | None = optional_field()
     """The number of instances of this version. Like `ready` and `ejected`, it is absent if `version` is null."""
     ready: int | None = optional_field()

@@ -155,7 +155,7 @@ class Paginator:
             return rows
 
         def key(row: dict[str, Any]) -> str:
-            values = [*(row[field] for field in key_fields), row.get("namespace", "")]
+            values = [*(row.get(field, "") for field in key_fields), row.get("namespace", "")]
             return " ".join("~" if value is None else value for value in values).rstrip()  # null sorts last
 
         remaining_rows = sorted((row for row in rows if key(row) > self.after_key), key=key)

@@ -13,6 +13,7 @@ from meshq.control.api.parameters import Paging, ServiceFilter, ServiceName
 from meshq.control.api.routers import error_responses, public_router, read_router
 from meshq.control.errors import NotFoundError, UnavailableError
 from meshq.control.mesh import ControlledMesh
+from meshq.control.overview.capture import build_capture_rows
 from meshq.control.overview.stats import GoldenMetrics
 from meshq.core.names import format_service, service_from_fields
 from meshq.scaling.models import ScaleExplanation, ScaleStatus
@@ -32,8 +33,11 @@ async def list_stats(mesh: Mesh, paging: Paging, service: ServiceFilter = None) 
     """List the success rate, request rate and latency percentiles of each service version over the last minute."""
     await mesh.registry_cache.fetch()
     reports = await mesh.get_reports(STATS_CACHE_SECONDS)
-    rows = GoldenMetrics(mesh.registry_cache.snapshot, reports, mesh.clock.mesh_ms(), mesh.get_own_stats()).build_rows()
-    return paging.paginate([row for row in rows if service in (None, service_from_fields(row))], "topic", "version")
+    snapshot = mesh.registry_cache.snapshot
+    stats = GoldenMetrics(snapshot, reports, mesh.clock.mesh_ms(), mesh.get_own_stats())
+    rows = [*stats.build_rows(), *build_capture_rows(snapshot, stats).values()]
+    selected_rows = [row for row in rows if service in (None, service_from_fields(row))]
+    return paging.paginate(selected_rows, "topic", "version", "destination", "reason")
 
 
 @read_router.get("/v1/scale", response_model=list[ScaleStatus])

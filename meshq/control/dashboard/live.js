@@ -8,7 +8,7 @@ const IDLE_TIMEOUT_MS = 40000; // the stream is aborted if no data arrives for t
 
 export const live = {
   at: 0, // the mesh time of the latest update, in Unix milliseconds
-  state: null, // {mesh, services, topics, capture, calls, events, stats, problems}, each with records by name
+  state: null, // {mesh, services, topics, capture, captureStats, calls, events, stats, problems}, each with records by name
   times: [], // the sample times of the history
   maxSamples: 0,
   history: new Map(), // maps each topic to {waiting, inRate, outRate}, each with one value per sample time

@@ -50,9 +50,21 @@ const READY_COLUMN = {
 
 const CAPTURE_COLUMNS = [
   { name: "Calls", sortKey: ({ name }) => name, cell: ({ name, port }) => `${port ? "to" : "from"} ${name}` },
-  { name: "Captured", sortKey: ({ captured }) => Number(captured), cell: ({ captured }) => (captured ? "yes" : "no") },
+  { name: "State", sortKey: ({ state }) => state, cell: ({ state }) => state },
   { name: "Mesh service", wideOnly: true, cell: ({ service }) => (service ? serviceLink(service) : notApplicable()) },
   { name: "Reason", cell: ({ detail }) => detail ?? notApplicable() },
+  { name: "Fails closed", cell: ({ failsClosed }) => failsClosed ?? notApplicable() },
+];
+const CAPTURE_STATS_COLUMNS = [
+  {
+    name: "Destination",
+    sortKey: ({ destination }) => destination,
+    cell: ({ destination, passthrough }) => [healthIcon(passthrough ? "warning" : "bad"), destination],
+  },
+  { name: "Caller", sortKey: ({ caller }) => caller, cell: ({ caller }) => serviceLink(caller) },
+  { name: "Outcome", cell: ({ passthrough }) => (passthrough ? "bypassed the mesh" : "failed") },
+  ...RATE_COLUMNS.map((column) => ({ ...column, wideOnly: true })),
+  { name: "Reason", cell: ({ detail }) => detail },
 ];
 
 export function servicesPage(render) {
@@ -77,16 +89,23 @@ export function servicesPage(render) {
     "Service",
   );
   const drawCapture = createTable(render, "Transparent capture", CAPTURE_COLUMNS, "Calls");
+  const drawCaptureStats = createTable(render, "Calls outside the mesh", CAPTURE_STATS_COLUMNS, "Destination");
   return {
     title: () => "Services",
     draw: () => {
       const rows = getVersionRows(getRecords("services").map(([, service]) => service));
       const ports = getRecords("capture").map(([name, record]) => ({ name, ...record }));
+      const calls = getRecords("captureStats").flatMap(([, row]) => row.callers.map((each) => ({ ...row, ...each })));
       return [
         h("h1", null, "Services"),
         rows.length
           ? [h("p.subtitle", null, `Success rate, request rate and latency. ${METRICS_NOTE}`), drawTable(rows)]
           : h("p.empty", null, "No service has registered yet."),
+        calls.length > 0 && [
+          h("h2", null, "Calls outside the mesh"),
+          h("p.subtitle", null, "Captured calls of the last minute that bypassed the mesh, or failed to enter it."),
+          drawCaptureStats(calls),
+        ],
         ports.length > 0 && [
           h("h2", null, "Transparent capture"),
           h("p.subtitle", null, "Whether calls to each Kubernetes Service in a labelled namespace use the mesh."),

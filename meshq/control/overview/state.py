@@ -8,11 +8,11 @@ from collections import defaultdict
 from collections.abc import Iterable, Mapping, Sequence
 from typing import Any
 
+from meshq.control.overview.capture import build_capture_records, build_capture_rows
 from meshq.control.overview.stats import GoldenMetrics, Traffic, VersionKey
 from meshq.core import names
 from meshq.core.protocol.topology import NAME_PREFIX
 from meshq.core.registry import views
-from meshq.core.registry.capture import REASONS
 from meshq.core.registry.instances import ServiceRecord, Snapshot
 from meshq.core.registry.request_stats import estimate_percentile
 from meshq.core.units import round_finite
@@ -51,40 +51,11 @@ def build_overview(
             for name, record in snapshot.services.items()
         },
         "topics": build_topic_records(snapshot, queue_rows),
-        "capture": _build_capture_records(snapshot, stats),
+        "capture": build_capture_records(snapshot, stats),
+        "captureStats": build_capture_rows(snapshot, stats),
         "calls": build_call_records(stats, callers),
         "stats": {f"{row['topic']} {row['version'] or ''}".rstrip(): row for row in stats.build_rows()},
     }
-
-
-def _build_capture_records(snapshot: Snapshot, stats: GoldenMetrics) -> Records:
-    """Return a record for each Service port, and one without `port` for each service that captures none of its calls."""
-    records: Records = {}
-    for key, table in snapshot.capture_tables.items():
-        namespace = names.get_namespace(key)
-        for port in table.ports:
-            is_captured = not port.reason and snapshot.has_queues(port.service)
-            records[f"{port.name}.{namespace}:{port.port}"] = {
-                "namespace": namespace,
-                "port": port.port,
-                "service": names.format_service(port.service) if port.service else None,
-                **_describe_reason("" if is_captured else port.reason or "unregistered"),
-            }
-    for service in filter(snapshot.get_instances, snapshot.services):
-        caller = snapshot.get_capture_caller(service)
-        if caller is not None and (reason := caller.reason or stats.capture_problems.get(service, "")):
-            name = names.format_service(service)
-            records[name] = {
-                **names.namespace_as_field(service),
-                "port": None,
-                "service": name,
-                **_describe_reason(reason),
-            }
-    return records
-
-
-def _describe_reason(reason: str) -> dict[str, Any]:
-    return {"captured": not reason, "reason": reason or None, "detail": REASONS.get(reason)}
 
 
 def diff_overviews(old_overview: Overview, new_overview: Overview) -> dict[str, dict[str, dict[str, Any] | None]]:

@@ -5,6 +5,7 @@ The metrics cover about the last minute (see core/registry/request_stats.py). An
 
 from collections import Counter, defaultdict
 from collections.abc import Iterator, Sequence
+from contextlib import suppress
 from dataclasses import dataclass, field
 from typing import Any, NamedTuple
 
@@ -75,6 +76,15 @@ class VersionKey(NamedTuple):
     """Empty for calls that no instance has held while the topic had no instance, or instances of several versions."""
 
 
+class CaptureKey(NamedTuple):
+    """Identifies the captured calls to one Service port that did not use the mesh, for one reason."""
+
+    destination: str
+    reason: str
+    is_passthrough: bool
+    """False for calls that failed in the caller's sidecar."""
+
+
 class GoldenMetrics:
     """The statistics of a whole mesh at one moment.
 
@@ -93,6 +103,8 @@ class GoldenMetrics:
         admission_reasons: The number of instances that each reason limits, keyed like `not_ready`.
         ejected: The number of instances that a caller has ejected as outliers, keyed like `not_ready`.
         capture_problems: For each service with a pod that cannot capture calls, the reason.
+        capture_totals: The captured calls that did not use the mesh.
+        capture_by_caller: The same for each calling service.
         last_failures: The latest failure of each instance, however long ago.
         last_attempt_failed: The versions with an instance whose most recent attempt failed.
     """
@@ -107,6 +119,8 @@ class GoldenMetrics:
         self.not_ready: defaultdict[tuple[str, str], set[NotReadyStatus]] = defaultdict(set)
         self.admission_reasons: defaultdict[tuple[str, str], Counter[str]] = defaultdict(Counter)
         self.capture_problems: dict[str, str] = {}
+        self.capture_totals: defaultdict[CaptureKey, Traffic] = defaultdict(Traffic)
+        self.capture_by_caller: defaultdict[CaptureKey, dict[str, Traffic]] = defaultdict(dict)
         self.last_attempt_failed: set[VersionKey] = set()
         self.last_failures: defaultdict[VersionKey, set[str]] = defaultdict(set)
         self._by_caller: defaultdict[VersionKey, defaultdict[tuple[str, str], Traffic]] = defaultdict(
@@ -147,6 +161,9 @@ class GoldenMetrics:
         report = instance_report.report
         if report.capture_problem:
             self.capture_problems[instance.service] = report.capture_problem
+        if report.capture_stats:
+            with suppress(ValueError):
+                self._add_capture_window(instance.service, decode_window(report.capture_stats))
         if report.not_ready_status is not None and instance.state in NOT_READY_STATES:
             self.not_ready[instance.service, str(instance.version)].add(report.not_ready_status)
         if admission := get_admission_limit(instance.state, report):
@@ -167,6 +184,13 @@ class GoldenMetrics:
             self.by_version[key].add(RequestStats(), MIN_WINDOW_SECONDS)
             self.attempts_by_version[key].add(RequestStats(), MIN_WINDOW_SECONDS)
         self._add_window(instance.service, str(instance.version), window)
+
+    def _add_capture_window(self, caller: str, window: StatsWindow) -> None:
+        seconds = max(window.seconds, MIN_WINDOW_SECONDS)
+        for series, stats in window.series.items():
+            key = CaptureKey(series.topic, series.peer or "other", is_passthrough=not series.is_outbound)
+            self.capture_totals[key].add(stats, seconds)
+            self.capture_by_caller[key].setdefault(caller, Traffic()).add(stats, seconds)
 
     def _add_window(self, service: str, version: str, window: StatsWindow) -> None:
         seconds = max(window.seconds, MIN_WINDOW_SECONDS)

@@ -37,6 +37,8 @@ class Finding(NamedTuple):
     message: str
     hint: str = ""
     """The details of the problem, and its fix if one is known."""
+    command: str = ""
+    """A shell command that applies the fix. It is never wrapped, so that it can be copied."""
 
 
 def ok_finding(message: str) -> Finding:

@@ -62,7 +62,7 @@ class SendEntry(NamedTuple):
     """When the sender received the reply, or the confirmation that the message was accepted."""
     topic: str
     code: str
-    """The outcome as in the metrics' `code` label: an HTTP status, a mesh error code or `client-closed`."""
+    """The outcome as in the metrics' `code` label: an HTTP status, a mesh error code, `client-closed` or `withdrawn`."""
     method: str
     path: bytes
     delay: int | None

@@ -30,8 +30,8 @@ MAX_MESSAGES_PER_POLL = 50
 IDLE_TIMEOUT_SECONDS = 10.0
 """A tap ends this long after its last poll."""
 
-_SUCCESS_CODES = ("no-subscriber",)
-"""The mesh error codes that `meshq tap` treats as success, in addition to HTTP statuses below 400."""
+_SUCCESS_CODES = ("no-subscriber", "withdrawn")
+"""The codes that `meshq tap` treats as success, in addition to HTTP statuses below 400."""
 
 
 class TapFilter(NamedTuple):

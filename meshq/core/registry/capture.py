@@ -27,9 +27,11 @@ REASONS = {
     "other-port": "it targets a port for metrics, debugging or peers, or one that the app does not have",
     "no-app-port": "its pods had no HTTP port when they got their sidecars: restart them, or set meshq.io/app-port",
     "opaque": "its name starts with tcp: if it carries HTTP or gRPC, set its appProtocol to http or grpc",
-    "not-http": "it is not known to carry HTTP/1.1 or gRPC without TLS: if it does, name the port http or grpc",
+    "not-http": "its protocol is unknown: if it carries HTTP or gRPC, set its appProtocol to http or grpc",
+    "unsupported-protocol": "it carries TLS, a database protocol or another protocol that is not HTTP or gRPC",
     "ingress-policy": "a NetworkPolicy selects its pods: to capture it, list its callers in the MeshService's route.allow",
     "unregistered": "none of its pods has registered with the mesh yet",
+    "passthrough": "calls to it have bypassed the mesh in the last minute",
     "too-large": "its namespace or its pods' labels exceed meshq's size limits",
     "egress-policy": "an egress NetworkPolicy selects it: to capture anyway, annotate it meshq.io/capture: enabled",
     "no-rules": "a pod has no capture rules: see its meshq.io/warnings annotation and the log of meshq-init",
@@ -49,8 +51,16 @@ PASSTHROUGH_REASONS = REASONS | {
 }
 """Why a captured request or connection goes to its original destination instead of through the mesh."""
 
+FAILURE_REASONS = {
+    "no-instance": "it has no Ready pod, and none is known to be starting",
+    "unavailable": "the mesh cannot carry them, and they fail closed",
+    "deadline": "no pod took them in time",
+    "overloaded": "the caller's unanswered calls exceed half of its MESHQ_MAX_MEMORY",
+}
+"""Why captured requests fail without using the mesh or passing through, by error code."""
+
 MESH_ONLY_REASONS = {
-    "strict": "it, the caller or one of their namespaces has meshq.io/capture: strict",
+    "strict": "the Service, the caller or one of their namespaces has meshq.io/capture: strict",
     "allow": "its route policy has an allow list",
     "split": "its route policy splits its traffic",
     "app-settings": "it sets MESHQ_APP_CONCURRENCY or MESHQ_APP_TOKEN",
@@ -97,6 +107,9 @@ class ServicePort(NamedTuple):
     def may_use_mesh(self) -> bool:
         """Whether the mesh can carry its calls, at least to the pods that have a sidecar."""
         return self.reason in ("", "unmeshed-pods")
+
+    def format_name(self, namespace: str) -> str:
+        return f"{self.name}.{namespace}:{self.port}"
 
     def selects(self, instance: str, labels: Mapping[str, str]) -> bool:
         return instance in self.ready or all(labels.get(name) == value for name, value in self.selector)

@@ -274,6 +274,16 @@ class Snapshot:
         ports = [port for table in self.capture_tables.values() for port in table.ports]
         return {(address, port.port): port for port in ports for address in port.addresses}
 
+    @cached_property
+    def captured_port_names(self) -> Mapping[Endpoint, str]:
+        """The name of each of the `captured_ports`, such as `orders.shop:8080`."""
+        return {
+            (address, port.port): port.format_name(get_namespace(name))
+            for name, table in self.capture_tables.items()
+            for port in table.ports
+            for address in port.addresses
+        }
+
     def get_latest(self, port: ServicePort) -> ServicePort:
         """Return the current state of a call's port, or `port` itself if that no longer leads to the same service."""
         latest = self.captured_ports.get((port.addresses[0], port.port), port)

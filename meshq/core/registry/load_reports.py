@@ -17,6 +17,7 @@ The encoding is a msgpack map:
     p   str   why its pod cannot capture calls: a key of `capture.REASONS`
     t   bool  clients reach its app without the mesh
     g   bin   request counts and latency histograms of the last minute (see request_stats.py)
+    b   bin   the same for the captured calls that did not use the mesh
 
 A reader ignores unknown keys and extra array elements. A missing key means an empty value. Counters start at 0 when the
 process starts.
@@ -140,6 +141,12 @@ class LoadReport:
     """The instances that this caller has ejected as outliers, each as `<service identifier>/<instance id>`."""
     capture_problem: str = ""
     has_direct_traffic: bool = False
+    capture_stats: bytes = b""
+    """Like `request_stats`, for the captured calls that did not use the mesh.
+
+    The `topic` of a series is the destination, and its `peer` the reason. `is_outbound` marks the calls that failed in
+    the sidecar instead of passing through.
+    """
 
 
 class InstanceReport(NamedTuple):
@@ -209,6 +216,8 @@ def encode_report(report: LoadReport) -> bytes:
         content["t"] = True
     if report.request_stats:
         content["g"] = report.request_stats
+    if report.capture_stats:
+        content["b"] = report.capture_stats
     packed_report: bytes = msgpack.packb(content, default=dict)
     return packed_report
 
@@ -261,6 +270,7 @@ def decode_report(packed_report: bytes) -> LoadReport:
         _decode_names(content, "j"),
         _decode_text(content.get("p", "")),
         content.get("t") is True,
+        content["b"] if isinstance(content.get("b"), bytes) else b"",
     )
 
 

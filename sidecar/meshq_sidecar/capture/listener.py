@@ -22,6 +22,7 @@ from meshq_sidecar.api.listeners import has_ipv6_loopback
 from meshq_sidecar.capture import rules
 from meshq_sidecar.capture.redirects import Redirects
 from meshq_sidecar.capture.requests import CapturedRequests
+from meshq_sidecar.capture.stats import CaptureStats
 from meshq_sidecar.membership.watcher import RegistryWatcher
 
 logger = logging.getLogger(__name__)
@@ -47,7 +48,8 @@ class Capture:
         self._table_deadline = self._clock.monotonic() + TABLE_WAIT_SECONDS
         self._tasks = BackgroundTasks()
         self._redirects = Redirects(settings.service, is_strict=settings.capture == "strict")
-        self._requests = CapturedRequests(settings, caller, self._redirects, self._tasks)
+        self.stats = CaptureStats(caller.sender)
+        self._requests = CapturedRequests(settings, caller, self._redirects, self.stats, self._tasks)
         self._is_listening = False
         self._lacks_rules = False
 
@@ -136,9 +138,6 @@ class Capture:
     def _may_pass_through(self, endpoint: Endpoint) -> bool:
         return not self._requests.get_destination(endpoint).mesh_only
 
-    def _record(self, endpoint: Endpoint, reason: str) -> None:
-        self._requests.record_passthrough(self._requests.get_destination(endpoint).port, reason)
-
     async def _connect(self, endpoint: Endpoint) -> Pipe:
         self._requests.activate(self._requests.get_destination(endpoint).port)
         _, upstream = await self._requests.connect(endpoint, Pipe)
@@ -168,14 +167,14 @@ class Capture:
         return None
 
     async def _relay(self, client: Pipe, upstream: Pipe, endpoint: Endpoint) -> None:
-        self._record(endpoint, "other-protocol")
+        self.stats.record_connection(endpoint, reason="other-protocol")
         with closing(upstream):
             await relay(client, upstream)
 
     async def _forward(self, client: Pipe, endpoint: Endpoint) -> None:
         """Forward requests on a connection of their own, and then return the client's connection to the HTTP server."""
         with client.abort_on_error(), closing(await self._connect(endpoint)) as upstream:
-            self._record(endpoint, "own-connection")
+            self.stats.record_connection(endpoint, reason="own-connection")
             may_continue = partial(self._may_pass_through, endpoint)
             if await forward_requests(client, upstream, self._settings.max_header, may_continue):
                 self._serve_http(client, endpoint)

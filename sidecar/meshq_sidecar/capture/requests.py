@@ -35,6 +35,7 @@ from meshq.settings import Settings
 from meshq.web.client_pool import ClientPool
 from meshq_sidecar.capture import rules
 from meshq_sidecar.capture.redirects import Redirects
+from meshq_sidecar.capture.stats import CaptureStats
 from meshq_sidecar.outbound.passthrough import MAX_CLIENTS
 
 logger = logging.getLogger(__name__)
@@ -52,12 +53,15 @@ IDLE_TIMEOUT_SECONDS = 1.0
 class CapturedRequests:
     """Handles the requests on captured connections."""
 
-    def __init__(self, settings: Settings, caller: Caller, redirects: Redirects, tasks: BackgroundTasks) -> None:
+    def __init__(
+        self, settings: Settings, caller: Caller, redirects: Redirects, stats: CaptureStats, tasks: BackgroundTasks
+    ) -> None:
         self._settings = settings
         self._caller = caller
         self._sender = caller.sender
         self._clock = caller.sender.clock
         self._redirects = redirects
+        self._stats = stats
         self._tasks = tasks
         self._http1_pool = ClientPool(self._create_http1_client, MAX_CLIENTS)
         self._http2_pool = ClientPool(self._create_http2_client, MAX_CLIENTS)
@@ -90,15 +94,18 @@ class CapturedRequests:
 
     async def _respond(self, endpoint: Endpoint, exchange: HttpExchange) -> None:
         request = exchange.request
+        started_at = self._clock.monotonic()
         size = len(request.body or b"") + sum([len(value) for _, value in request.headers])
         if self._buffered_bytes and self._buffered_bytes + size > self._settings.max_memory // 2:
             detail = "the captured calls that await a response exceed half of MESHQ_MAX_MEMORY"
+            self._stats.record_failure(endpoint, Code.OVERLOADED, started_at)
             exchange.respond(Problem(Code.OVERLOADED, detail).as_response())
             return
         self._buffered_bytes += size
         try:
-            response = await self._send(endpoint, request)
+            response = await self._send(endpoint, request, started_at)
         except ProblemError as error:
+            self._stats.record_failure(endpoint, error.problem.code, started_at)
             response = error.problem.as_response()
         except Exception:
             logger.exception("a captured request failed unexpectedly")
@@ -107,13 +114,13 @@ class CapturedRequests:
             self._buffered_bytes -= size
         exchange.respond(response)
 
-    async def _send(self, endpoint: Endpoint, request: HttpRequest) -> HttpResponse:
+    async def _send(self, endpoint: Endpoint, request: HttpRequest, started_at: float) -> HttpResponse:
         """Try the paths until one takes the request. It changes paths only while that cannot repeat an effect."""
         destination = self.get_destination(endpoint)
         call = _parse_call(request, destination.port)
         waits_anyway = get_header(request.headers, b"meshq-timeout") is not None
         timeout = self._get_timeout(call)
-        deadline = self._clock.monotonic() + (DEFAULT_TIMEOUT_MS / 1000 if timeout is None else timeout)
+        deadline = started_at + (DEFAULT_TIMEOUT_MS / 1000 if timeout is None else timeout)
         is_new = True
         while (remaining := deadline - self._clock.monotonic()) > 0:
             destination = self.get_destination(endpoint)
@@ -129,11 +136,11 @@ class CapturedRequests:
                 self.activate(destination.port)
                 if path is Path.PASSTHROUGH:
                     outcome = await self._pass_through(endpoint, call, None if timeout is None else remaining)
-                    if isinstance(outcome, HttpResponse) or outcome.kind is not FailureKind.CONNECTION_REFUSED:
-                        self.record_passthrough(destination.port, reason)
-                        return _to_response(destination.port, outcome)
-                    if destination.obstacle:
-                        return _to_response(destination.port, outcome)
+                    is_refused = isinstance(outcome, RequestFailure) and outcome.kind is FailureKind.CONNECTION_REFUSED
+                    if destination.obstacle or not is_refused:
+                        response = _to_response(destination.port, outcome)
+                        self._stats.record_passthrough(endpoint, reason, response, started_at)
+                        return response
                 if not is_new:
                     await asyncio.sleep(min(RETRY_SECONDS, remaining))
             is_new = False
@@ -233,10 +240,6 @@ class CapturedRequests:
             route = resolve_route(Address(port.service, port=port), snapshot)
             if isinstance(route, Route | NoInstanceProblem) and route.topic_to_activate:
                 self._sender.activate(route.topic_to_activate)
-
-    def record_passthrough(self, port: ServicePort, reason: str) -> None:
-        """Count a request or a connection that has passed through. `reason` is a key of `PASSTHROUGH_REASONS`."""
-        logger.debug("passed a call to %s through: %s", _format_port(port), PASSTHROUGH_REASONS.get(reason, reason))
 
     def _create_http1_client(self, host: str, port: int) -> HttpClient:
         return Client(

@@ -79,17 +79,21 @@ def build(
         (service({"name": "grpc"}), [pod()], ""),
         (service({"name": "", "port": 80}), [pod(readinessProbe={"grpc": {"port": 9898}})], ""),
         (service({"name": "grpc", "appProtocol": "kubernetes.io/h2c"}), [pod()], ""),
-        (service({"name": "grpc-tls"}), [pod()], "not-http"),
+        (service({"name": "grpc-tls"}), [pod()], "unsupported-protocol"),
+        (service({"name": "tcp-postgresql"}), [pod()], "unsupported-protocol"),
+        (service({"name": "tcp-service", "appProtocol": "tcp"}), [pod()], "unsupported-protocol"),
+        (service({"name": "tcp-service", "appProtocol": "http"}), [pod()], ""),
+        (service({"name": "tcp-service"}, {"annotations": {"meshq.io/capture": "disabled"}}), [pod()], "opted-out"),
         (service({"name": ""}), [pod()], "not-http"),
         (service({"name": "tcp-admin", "targetPort": 8080}), [pod(port=8080)], "opaque"),
         (service({"appProtocol": "kubernetes.io/h2c"}), [pod()], ""),
-        (service(), [pod(readinessProbe={"httpGet": {"port": 9898, "scheme": "HTTPS"}})], "not-http"),
+        (service(), [pod(readinessProbe={"httpGet": {"port": 9898, "scheme": "HTTPS"}})], "unsupported-protocol"),
         (service({"targetPort": 9797}), [pod()], ""),
         (service({"name": "http-metrics", "targetPort": 9797}), [pod()], "other-port"),
         (service({"targetPort": 3601}), [pod()], "other-port"),
         (service({"targetPort": "missing"}), [pod()], "other-port"),
         (service(), [pod(port=0)], "no-app-port"),
-        (service({"name": "redis"}), [pod("")], "not-http"),
+        (service({"name": "redis"}), [pod("")], "unsupported-protocol"),
         (service(), [pod("", metadata={"annotations": {"meshq.io/inject": "disabled"}})], "opted-out"),
         (service({"protocol": "UDP"}), [pod()], "not-tcp"),
         (service(clusterIP="None"), [pod()], "headless"),
@@ -249,3 +253,8 @@ def test_stored_table_is_read_only_under_the_reserved_name() -> None:
     stored = json.loads(json.dumps(policy_as_json(Policy("any", capture=table))))
     assert decode_policy(f"{TABLE_PREFIX}a_shop", stored)[0].capture == table
     assert decode_policy("orders_shop", stored)[0].capture is None
+
+
+def test_unknown_port_of_a_data_store_counts_as_unsupported() -> None:
+    rabbitmq = service(ports=[{"name": "epmd", "port": 4369}, {"name": "amqp", "port": 5672}])
+    assert {port.reason for port in build(rabbitmq, [pod("")]).ports} == {"unsupported-protocol"}

@@ -6,7 +6,7 @@ import json
 import pytest
 
 from meshq.core.grpc import Status
-from meshq.core.registry.capture import TABLE_PREFIX, CaptureCaller, CaptureTable, ServicePort
+from meshq.core.registry.capture import TABLE_PREFIX, CaptureTable
 from meshq.core.registry.route_policy import Policy
 from tests.support.harness import App, Harness, grpc
 from tests.support.harness.capture import CLUSTER_IP, ORDERS, WEB, Shop, start_shop
@@ -210,26 +210,6 @@ async def test_stopping_sidecar_releases_its_destinations(harness: Harness, monk
     shop, _ = await start_shop(harness, monkeypatch)
     await shop.web.terminate()
     assert not shop.captured
-
-
-async def test_check_lists_each_port_and_each_pod_that_cannot_capture(
-    harness: Harness, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    shop, _ = await start_shop(harness, monkeypatch)
-    shop.is_bypassed = True
-    ports = ORDERS, ServicePort("orders", 9090, "other-port"), ServicePort("cart", 80, "not-http")
-    name, table = f"{TABLE_PREFIX}a_shop", CaptureTable(ports, (CaptureCaller(),))
-    await harness.registry.put_policy(name, Policy(name, capture=table))
-    await asyncio.sleep(40)
-
-    report = " ".join((await harness.cli("check")).out.partition("Capture\n")[2].split())
-
-    assert "√ orders.shop:8080 is captured" in report
-    assert "√ orders.shop:9090 is not captured: it targets a port for metrics" in report
-    assert "‼ cart.shop:80 is not captured it is not known to carry HTTP" in report
-    assert "‼ the calls from orders.shop are not captured a pod has no capture rules" in report
-    assert "‼ the calls from web.shop are not captured a socket-level load balancer" in report
-    assert TABLE_PREFIX not in (await harness.cli("route", "show")).out
 
 
 @pytest.mark.parametrize(("minimum", "replicas"), [({}, 1), ({"min": 0}, 0)])

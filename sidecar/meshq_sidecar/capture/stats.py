@@ -1,0 +1,83 @@
+"""Counts the captured calls that do not use the mesh, for the metrics, the log and the load report."""
+
+import heapq
+import logging
+
+from meshq.core.errors import Code
+from meshq.core.http import HttpResponse
+from meshq.core.registry.capture import PASSTHROUGH_REASONS, Endpoint
+from meshq.core.registry.request_stats import (
+    MAX_SERIES,
+    RequestStats,
+    SeriesKey,
+    StatsRecorder,
+    add_sample,
+    encode_window,
+)
+from meshq.messaging.sender import Sender
+
+logger = logging.getLogger(__name__)
+
+WARNING_INTERVAL_SECONDS = 600.0
+"""The minimum time between two warnings about the same destination and reason."""
+
+
+class CaptureStats:
+    """The statistics of the calls that pass through, or that fail without taking either path."""
+
+    def __init__(self, sender: Sender) -> None:
+        self._sender = sender
+        self._clock = sender.clock
+        self._recorder = StatsRecorder(self._clock.monotonic())
+        self._muted_until: dict[SeriesKey, float] = {}
+
+    def record_connection(self, endpoint: Endpoint, reason: str) -> None:
+        """Count a connection that has passed through. `reason` is a key of `PASSTHROUGH_REASONS`."""
+        self._count_passthrough(endpoint, reason)
+
+    def record_passthrough(self, endpoint: Endpoint, reason: str, response: HttpResponse, started_at: float) -> None:
+        """Count a request that has passed through. `started_at` is the monotonic time of its arrival."""
+        seconds = self._clock.monotonic() - started_at
+        stats = self._count_passthrough(endpoint, reason)
+        add_sample(stats.latency, seconds)
+        if response.effective_status >= 500:
+            stats.failures += 1
+        code = str(response.effective_status)
+        self._sender.metrics.record_call(self._get_service(endpoint), route="passthrough", code=code, seconds=seconds)
+
+    def record_failure(self, endpoint: Endpoint, code: Code, started_at: float) -> None:
+        """Count a request that neither the mesh nor its original destination has taken."""
+        now = self._clock.monotonic()
+        seconds = now - started_at
+        stats = self._recorder.get_series(SeriesKey(self._get_name(endpoint), code.value, is_outbound=True), now)
+        stats.requests += 1
+        stats.failures += 1
+        add_sample(stats.latency, seconds)
+        self._sender.metrics.record_call(self._get_service(endpoint), route="capture", code=code.value, seconds=seconds)
+
+    def encode(self) -> bytes:
+        """Return the value of `LoadReport.capture_stats`, which has only the busiest series."""
+        window = self._recorder.get_window(self._clock.monotonic())
+        busiest = heapq.nlargest(MAX_SERIES, window.series.items(), key=lambda item: item[1].requests)
+        return encode_window(window._replace(series=dict(busiest))) if busiest else b""
+
+    def _count_passthrough(self, endpoint: Endpoint, reason: str) -> RequestStats:
+        now = self._clock.monotonic()
+        name = self._get_name(endpoint)
+        key = SeriesKey(name, reason)
+        if now >= self._muted_until.get(key, now):
+            self._muted_until = {other: until for other, until in self._muted_until.items() if until > now}
+            self._muted_until[key] = now + WARNING_INTERVAL_SECONDS
+            logger.warning("calls to %s bypass the mesh: %s", name, PASSTHROUGH_REASONS.get(reason, reason))
+        self._sender.metrics.record_passthrough(name, reason)
+        stats = self._recorder.get_series(key, now)
+        stats.requests += 1
+        return stats
+
+    def _get_name(self, endpoint: Endpoint) -> str:
+        host, port = endpoint
+        return self._sender.snapshots.snapshot.captured_port_names.get(endpoint) or f"{host}:{port}"
+
+    def _get_service(self, endpoint: Endpoint) -> str:
+        port = self._sender.snapshots.snapshot.captured_ports.get(endpoint)
+        return port.service if port is not None and port.service else "unknown"
