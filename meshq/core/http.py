@@ -4,7 +4,7 @@ All parts are bytes, as on the wire. Header names keep their case; compare them 
 
 The HTTP server, the link, broker messages and requests to an app all validate methods, targets and headers with the
 same rules. Any difference between them would allow request smuggling. The rules are the strict reading of RFC 9110
-(sections 5.5 and 5.6.2) and RFC 9112 (section 3.2).
+(sections 5.5 and 5.6.2) and RFC 9112 (section 3.2), except that an app can receive a target with non-ASCII bytes.
 
 End-to-end headers cross the mesh unchanged and in order. Hop-by-hop headers (RFC 9110 section 7.6.1), headers named in
 `Connection`, and all `Meshq-*` headers are removed. `Meshq-*` headers are instructions to the app's own sidecar, and no
@@ -232,6 +232,8 @@ def get_error_code(response: HttpResponse) -> str:
 TOKEN_PATTERN = rb"[!#$%&'*+\-.^_`|~0-9A-Za-z]+"
 TARGET_CHAR_PATTERN = rb'[!"$-~]'
 """The characters allowed in a request target. "#" is excluded, because a fragment is never sent."""
+LENIENT_TARGET_CHAR_PATTERN = rb'[!"$-~\x80-\xff]'
+"""Also allows non-ASCII bytes, which curl and Go leave unencoded in a query. A captured call keeps them."""
 MAX_METHOD_LENGTH = 32
 MAX_HEADER_NAME_BYTES = 1024
 """The maximum length of a header name. Without it, a sender could fill the name caches with huge entries."""
@@ -240,6 +242,7 @@ _TOKEN_CHAR_TABLE = bytes(re.fullmatch(TOKEN_PATTERN, bytes((byte,))) is not Non
 _CONTROL_CHAR_TABLE = bytes(byte == 127 or (byte < 32 and byte != ord("\t")) for byte in range(256))
 """Tables for bytes.translate: 1 for a matching byte, else 0. Several times faster than a regular expression."""
 _PATH_REGEX = re.compile(rb"/" + TARGET_CHAR_PATTERN + rb"*")
+_LENIENT_PATH_REGEX = re.compile(rb"/" + LENIENT_TARGET_CHAR_PATTERN + rb"*")
 _HOST_REGEX = re.compile(rb"(?:(?:[\w\-.~!$&'()*+,;=]|%[0-9A-Fa-f]{2})+|\[([0-9A-Fa-f:.]+)\])(?::([0-9]{0,5}))?")
 MAX_HOST_BYTES = 255 + len(":65535")
 """The maximum length of a host with its port (RFC 3986 section 3.2.2)."""
@@ -255,7 +258,7 @@ def is_valid_path(path: bytes) -> bool:
 
 def is_valid_target(target: bytes, method: bytes) -> bool:
     """Return whether `target` is valid in a request to an app: a path, or `*` with OPTIONS."""
-    return _PATH_REGEX.fullmatch(target) is not None or (target == b"*" and method == b"OPTIONS")
+    return _LENIENT_PATH_REGEX.fullmatch(target) is not None or (target == b"*" and method == b"OPTIONS")
 
 
 def is_valid_host(value: bytes) -> bool:

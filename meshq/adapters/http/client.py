@@ -23,7 +23,7 @@ from functools import lru_cache
 from typing import cast
 
 from meshq.adapters.http.address import Connect, HttpAddress
-from meshq.adapters.http.request_writer import RequestStreamWriter, encode_stream_headers
+from meshq.adapters.http.request_writer import RequestStreamWriter, encode_stream_headers, restore_signed_framing
 from meshq.adapters.http.response_reader import ResponseReader
 from meshq.adapters.http.sockets import half_close, is_accepted, is_reset, read_data_after_reset, send_quick_ack
 from meshq.aio.tasks import BackgroundTasks, noop
@@ -537,10 +537,14 @@ class Client:
     def request(self, request: HttpRequest, timeout: float, on_done: ResponseCallback) -> Callable[[], None]:
         """Send a request; see `interfaces.HttpClient`. `on_done` is never called before this method returns."""
         loop = asyncio.get_running_loop()
+        authorization = get_header(request.headers, b"authorization")
+        if authorization is not None:
+            request = restore_signed_framing(request, authorization)
         head = _encode_head(request)
         has_large_body = len(request.body or b"") >= _LARGE_BODY_BYTES or request.stream is not None
+        has_connection_auth = authorization is not None and uses_connection_auth(request.headers)
         pending_request = _PendingRequest(
-            self, request, head or b"", on_done, has_large_body, uses_connection_auth(request.headers), timeout
+            self, request, head or b"", on_done, has_large_body, has_connection_auth, timeout
         )
         if head is None:
             loop.call_soon(

@@ -119,6 +119,8 @@ class ClientContext(NamedTuple):
     rejection_filter: RejectionFilter | None = None
     stream_filter: StreamFilter | None = None
     diversion: Diversion | None = None
+    is_lenient: bool = False
+    """The value of `RequestReader.is_lenient`."""
 
     def offer_stream(self, head: RequestHead) -> BodyStream | None:
         """Return a stream for a body that arrives slowly, or None if the handler needs the complete body."""

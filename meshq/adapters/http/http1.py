@@ -267,6 +267,7 @@ class Http1Connection(HttpConnection):
         if self._identify_client is not None:
             self._context = self._identify_client(self._transport)
             self.client = self._context.client_id
+            self._reader.is_lenient = self._context.is_lenient
             self._identify_client = None
         self._phase_started_at = self._server.now()
         sock = transport.get_extra_info("socket")

@@ -323,7 +323,9 @@ class Http2Connection(HttpConnection):
         stream = self._streams[event.stream_id] = _Stream(self, event.stream_id, now, now, self._received_bytes)
         stream.is_grpc = has_grpc_content_type(event.headers)
         try:
-            head = stream.incomplete_head = parse_http2_headers(event.headers, event.stream_ended is None, self._limits)
+            head = stream.incomplete_head = parse_http2_headers(
+                event.headers, event.stream_ended is None, self._limits, allows_non_ascii=self._context.is_lenient
+            )
         except MalformedRequestError as error:
             stream.incomplete_head = error.head
             stream.request = method_only_request(dict(event.headers).get(b":method", b""))

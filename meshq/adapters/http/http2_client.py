@@ -1,4 +1,4 @@
-"""A full-duplex HTTP/2 client without TLS, for gRPC servers. It implements `interfaces.HttpClient`.
+"""A full-duplex HTTP/2 client without TLS. It implements `interfaces.HttpClient`.
 
 A response that fits one flow-control window, and ends within `UNARY_SECONDS` of its headers, is returned whole with its
 trailers. Any other is streamed. A request that the server has not processed (RFC 9113 section 8.7) is sent again.
@@ -18,8 +18,16 @@ from meshq.adapters.http.address import Connect, HttpAddress
 from meshq.adapters.http.http2_session import STREAM_WINDOW_BYTES, ClientSession
 from meshq.aio.streams import StreamAbortedError, iterate_stream
 from meshq.aio.tasks import BackgroundTasks, wait_for_event
-from meshq.core.grpc import CONTENT_TYPE, UNARY_SECONDS, Status, parse_timeout_ms
-from meshq.core.http import FailureKind, Headers, HttpRequest, HttpResponse, RequestFailure, are_valid_headers
+from meshq.core.grpc import CONTENT_TYPE, UNARY_SECONDS, Status, has_grpc_content_type, parse_timeout_ms
+from meshq.core.http import (
+    FailureKind,
+    Headers,
+    HttpRequest,
+    HttpResponse,
+    RequestFailure,
+    are_valid_headers,
+    get_header,
+)
 from meshq.core.protocol.message_codec import MAX_HTTP_HEADERS
 from meshq.core.streams import BodyStream
 
@@ -195,8 +203,14 @@ class _Stream:
         self.download = BodyStream()
         self.download.on_writable, self.download.on_cancel = self._open_window, self.close
         connection.streams[self.id] = self
-        self._session.send_headers(self.id, _build_headers(request))
-        self.upload.start(lambda: connection.schedule_sending(self))
+        self._is_grpc = has_grpc_content_type(request.headers)
+        self._is_head_request = request.method == b"HEAD"
+        has_body = self._is_grpc or request.stream is not None or bool(request.body)
+        self._session.send_headers(self.id, _build_headers(request, self._is_grpc), end_stream=not has_body)
+        if has_body:
+            self.upload.start(lambda: connection.schedule_sending(self))
+        else:
+            connection.schedule_sending()
 
     def send(self) -> bool:
         """Send as much of the request as flow control allows, and return whether that is all that has arrived."""
@@ -236,16 +250,22 @@ class _Stream:
             self._end(fields)
         else:
             self.status, self.headers = int(status), fields
+            if not (self._is_grpc or self._is_head_request or self.status in (204, 304)):
+                self.download.length = _parse_content_length(fields)
             self.has_started.set()
 
     def _on_reset(self, code: Any) -> None:
-        """End the response with the status that a gRPC client derives from the reset."""
+        """Fail the request, or end a gRPC response with the status that its client would derive from the reset."""
         if code == ErrorCodes.REFUSED_STREAM:
             self.fail(_UNPROCESSED)
             return
+        detail = f"the app reset the stream with error code {int(code)}"
+        if not self._is_grpc:
+            self.fail(RequestFailure(FailureKind.CONNECTION_BROKEN, detail))
+            return
         is_late = self._timeout_ms is not None and time.monotonic() - self._started_at >= self._timeout_ms / 1000
         status = Status.DEADLINE_EXCEEDED if is_late else _STATUS_BY_RESET.get(code, Status.INTERNAL)
-        trailers = status.as_trailers(f"the app reset the stream with error code {int(code)}")
+        trailers = status.as_trailers(detail)
         if not self.has_started.is_set():
             self.headers, trailers = [CONTENT_TYPE, *trailers], []
         self._end(trailers)
@@ -281,14 +301,28 @@ class _Stream:
         self.has_paused.set()
 
 
-def _build_headers(request: HttpRequest) -> Headers:
+def _parse_content_length(headers: Headers) -> int | None:
+    value = get_header(headers, b"content-length") or b""
+    return int(value) if value.isdigit() and len(value) <= 18 else None
+
+
+def _build_framing_headers(request: HttpRequest, is_grpc: bool) -> Headers:
+    if is_grpc:
+        return [(b"te", b"trailers")]
+    length = None if request.body is None else len(request.body)
+    if request.stream is not None:
+        length = request.stream.length
+    return [] if length is None else [(b"content-length", b"%d" % length)]
+
+
+def _build_headers(request: HttpRequest, is_grpc: bool) -> Headers:
     authority = next((value for name, value in request.headers if name.lower() == b"host"), b"localhost")
     return [
         (b":method", request.method),
         (b":scheme", b"http"),
         (b":path", request.target),
         (b":authority", authority),
-        (b"te", b"trailers"),
+        *_build_framing_headers(request, is_grpc),
         *(header for header in request.headers if header[0].lower() != b"host"),
     ]
 

@@ -16,6 +16,7 @@ from typing import NamedTuple, NoReturn
 import httptools
 
 from meshq.core.http import (
+    LENIENT_TARGET_CHAR_PATTERN,
     MAX_HEADER_NAME_BYTES,
     TARGET_CHAR_PATTERN,
     TOKEN_PATTERN,
@@ -31,6 +32,9 @@ CHUNKED = -1
 HEAD_END = b"\r\n\r\n"
 
 _REQUEST_LINE_PATTERN = re.compile(rb"(" + TOKEN_PATTERN + rb") (" + TARGET_CHAR_PATTERN + rb"+) HTTP/1\.([01])\r\n")
+_LENIENT_REQUEST_LINE_PATTERN = re.compile(
+    rb"(%b) (%b+) HTTP/1\.([01])\r\n" % (TOKEN_PATTERN, LENIENT_TARGET_CHAR_PATTERN)
+)
 _PLACEHOLDER_REQUEST_LINE = b"GET / HTTP/1.1\r\n"
 _VERSION_PATTERN = re.compile(rb"HTTP/[0-9]\.[0-9]")
 _PORT_SUFFIX_PATTERN = re.compile(rb":[0-9]+\Z")
@@ -43,6 +47,7 @@ _CONNECTION_SPECIFIC_HEADERS = frozenset(
 _FRAMING_HEADERS = frozenset({b"host", b"content-length", b"expect"})
 _WHITESPACE_BYTES = frozenset(b" \t")
 _TARGET_PATTERN = re.compile(TARGET_CHAR_PATTERN + rb"+")
+_LENIENT_TARGET_PATTERN = re.compile(LENIENT_TARGET_CHAR_PATTERN + rb"+")
 _TOKEN = re.compile(TOKEN_PATTERN)
 _CONTENT_LENGTH_PATTERN = re.compile(rb"[0-9]{1,18}")
 # Bytes that are invalid regardless of what follows. A CR at the very end is allowed, because its LF may still arrive.
@@ -157,13 +162,14 @@ class HeaderCollector:
         self.headers.append((name, value))
 
 
-def parse_head(raw_head: bytes, limits: Limits) -> RequestHead:
-    """Parse a complete request head, including the empty line that ends it.
+def parse_head(raw_head: bytes, limits: Limits, *, allows_non_ascii: bool = False) -> RequestHead:
+    """Parse a complete request head, including the empty line that ends it. `allows_non_ascii` applies to the target.
 
     Raises:
         MalformedRequestError: The head is invalid or exceeds `limits`.
     """
-    line_match = _REQUEST_LINE_PATTERN.match(raw_head)
+    line_pattern = _LENIENT_REQUEST_LINE_PATTERN if allows_non_ascii else _REQUEST_LINE_PATTERN
+    line_match = line_pattern.match(raw_head)
     if line_match is None or line_match.end() > limits.max_header_bytes + 2:
         _reject_request_line(raw_head, limits)
     method, target, minor_digit = line_match.groups()
@@ -210,7 +216,9 @@ def parse_head(raw_head: bytes, limits: Limits) -> RequestHead:
     return head
 
 
-def parse_http2_headers(headers: Headers, has_body: bool, limits: Limits) -> RequestHead:
+def parse_http2_headers(
+    headers: Headers, has_body: bool, limits: Limits, *, allows_non_ascii: bool = False
+) -> RequestHead:
     """Validate the headers of an HTTP/2 request, and convert them to an HTTP/1.1 head.
 
     The rules of RFC 9113 section 8.3 apply, in addition to those of `parse_head`.
@@ -219,6 +227,7 @@ def parse_http2_headers(headers: Headers, has_body: bool, limits: Limits) -> Req
         headers: The decoded headers, including pseudo-headers.
         has_body: Whether the stream remains open after the headers.
         limits: The server's limits.
+        allows_non_ascii: Whether the target may contain unencoded non-ASCII bytes.
 
     Raises:
         MalformedRequestError: The headers are invalid or exceed `limits`.
@@ -242,7 +251,8 @@ def parse_http2_headers(headers: Headers, has_body: bool, limits: Limits) -> Req
             431,
             f"the request has over {limits.max_header_count} headers or over {limits.max_header_bytes} bytes of headers",
         )
-    if not _TOKEN.fullmatch(method) or not _TARGET_PATTERN.fullmatch(target):
+    target_pattern = _LENIENT_TARGET_PATTERN if allows_non_ascii else _TARGET_PATTERN
+    if not _TOKEN.fullmatch(method) or not target_pattern.fullmatch(target):
         raise MalformedRequestError(
             400, f"the method {_format_value(method)} or the target {_format_value(target)} is malformed"
         )

@@ -1,11 +1,13 @@
 """An incremental, I/O-free parser that assembles requests from received bytes, one at a time and on demand.
 
-Chunked bodies must follow RFC 9112 section 7.1 exactly.
+Chunked bodies must follow RFC 9112 section 7.1 exactly, except that an app may pad a chunk size with trailing whitespace.
 """
 
 import re
 from collections.abc import Callable
+from contextlib import suppress
 
+from meshq.adapters.http.normalize import merge_repeated_framing
 from meshq.adapters.http.request import (
     CHUNKED,
     HEAD_END,
@@ -40,6 +42,8 @@ _CHUNK_EXTENSION_PATTERN = rb"[ \t]*;[ \t]*%b(?:[ \t]*=[ \t]*(?:%b|%b))?" % (
 _SIZE_LINE_PATTERN = re.compile(rb"([0-9a-fA-F]+)(?:\r\n|((?:%b)+)\r\n)" % _CHUNK_EXTENSION_PATTERN)
 _PARTIAL_SIZE_LINE_PATTERN = re.compile(rb"(?:[0-9a-fA-F]+(?:[ \t]*;" + _FIELD_TEXT_PATTERN + rb"\r?|[ \t]+|\r)?)?\Z")
 """Matches any prefix of a chunk-size line. Extensions are validated once the line is complete."""
+_PADDED_SIZE_LINE_PATTERN = re.compile(rb"([0-9a-fA-F]+)([ \t]+)\r\n")
+_PARTIAL_PADDED_SIZE_LINE_PATTERN = re.compile(rb"[0-9a-fA-F]+[ \t]+\r\Z")
 _TRAILERS_PATTERN = re.compile(rb"(?:" + TOKEN_PATTERN + rb":" + _FIELD_TEXT_PATTERN + rb"\r\n)+")
 _FORBIDDEN_TRAILER_PATTERN = re.compile(
     rb"^(?:content-length|transfer-encoding|host|connection|expect):", re.IGNORECASE | re.MULTILINE
@@ -62,9 +66,11 @@ class ChunkedBodyDecoder:
         max_body: Maximum size of the decoded body, in bytes.
         max_trailer_bytes: Maximum total size of the trailers, in bytes.
         setting: The setting that determines `max_body`, for the error message.
+        allows_padding: Whether whitespace may follow a chunk size. It counts toward `MAX_EXTENSION_BYTES`.
     """
 
     __slots__ = (
+        "_allows_padding",
         "_checked_trailer_bytes",
         "_declared_bytes",
         "_extension_bytes",
@@ -78,7 +84,10 @@ class ChunkedBodyDecoder:
         "trailers",
     )
 
-    def __init__(self, max_body: int, max_trailer_bytes: int, setting: str = "") -> None:
+    def __init__(
+        self, max_body: int, max_trailer_bytes: int, setting: str = "", *, allows_padding: bool = False
+    ) -> None:
+        self._allows_padding = allows_padding
         self.body = bytearray()
         self.done = False
         self.trailers: list[tuple[bytes, bytes]] = []
@@ -111,8 +120,10 @@ class ChunkedBodyDecoder:
         while not self._in_trailers:
             if size is None:
                 line = _SIZE_LINE_PATTERN.match(data, position, position + MAX_CHUNK_LINE_BYTES)
+                if line is None and self._allows_padding:
+                    line = _PADDED_SIZE_LINE_PATTERN.match(data, position, position + MAX_CHUNK_LINE_BYTES)
                 if line is None:
-                    _check_partial_size_line(data, position)
+                    _check_partial_size_line(data, position, self._allows_padding)
                     return position
                 digits, extensions = line.groups()
                 size, position = int(digits, 16), line.end()
@@ -166,9 +177,12 @@ class ChunkedBodyDecoder:
         return end + 4
 
 
-def _check_partial_size_line(data: bytes, position: int) -> None:
+def _check_partial_size_line(data: bytes, position: int, allows_padding: bool) -> None:
     """Raise `MalformedRequestError` unless `data[position:]` can still become a valid chunk-size line."""
-    if len(data) - position >= MAX_CHUNK_LINE_BYTES or _PARTIAL_SIZE_LINE_PATTERN.match(data, position) is None:
+    line = _PARTIAL_SIZE_LINE_PATTERN.match(data, position)
+    if line is None and allows_padding:
+        line = _PARTIAL_PADDED_SIZE_LINE_PATTERN.match(data, position)
+    if line is None or len(data) - position >= MAX_CHUNK_LINE_BYTES:
         raise MalformedRequestError(
             400,
             "a chunk must begin with a hexadecimal size, optional extensions (;name=value) and CRLF, "
@@ -186,6 +200,8 @@ class RequestReader:
     Attributes:
         stream: The streamed body or WebSocket tunnel that the input currently belongs to. While it is set, call
             `fill_stream` instead of `next_request`.
+        is_lenient: Whether to accept unencoded non-ASCII bytes in a target, identical repetitions of a framing header,
+            and padded chunk sizes. It is set for captured connections, whose clients were written for another server.
     """
 
     __slots__ = (
@@ -198,11 +214,13 @@ class RequestReader:
         "_limits",
         "_position",
         "incomplete_head",
+        "is_lenient",
         "stream",
     )
 
     def __init__(self, limits: Limits) -> None:
         self._limits = limits
+        self.is_lenient = False
         self._data = b""
         self._position = 0  # start of the unparsed bytes
         self._checked_bytes = 0  # bytes after `_position` already searched for the end of the head
@@ -288,7 +306,10 @@ class RequestReader:
             self._head = head
             if head.body_length == CHUNKED:
                 self._chunked_decoder = ChunkedBodyDecoder(
-                    limits.max_request_body, limits.max_header_bytes, limits.max_body_setting
+                    limits.max_request_body,
+                    limits.max_header_bytes,
+                    limits.max_body_setting,
+                    allows_padding=self.is_lenient,
                 )
         if self._chunked_decoder is None:
             body = self._read_fixed_length_body(self._head)
@@ -396,6 +417,9 @@ class RequestReader:
         try:
             return parse_head(raw_head, self._limits)
         except MalformedRequestError as error:
+            if self.is_lenient and error.status == 400:
+                with suppress(MalformedRequestError):
+                    return parse_head(merge_repeated_framing(raw_head), self._limits, allows_non_ascii=True)
             self.incomplete_head = error.head
             # Prefer the error that would have been raised if the head had arrived in pieces.
             check_partial_head(raw_head[:-1], 0, self._limits)

@@ -1,14 +1,38 @@
 """Writes a streamed request body, or the client's side of a WebSocket connection, to the app."""
 
 import asyncio
+import re
 from collections.abc import Callable
 
 from meshq.adapters.http.sockets import half_close
-from meshq.core.http import are_valid_header_names, has_control_chars
+from meshq.core.http import HttpRequest, are_valid_header_names, has_control_chars
 from meshq.core.streams import BodyStream, StreamOutcome
 
 CONTINUE_TIMEOUT_SECONDS = 1.0
 """How long to wait for `100 Continue` before sending the body anyway. It is curl's default."""
+
+_SIGNED_HEADERS_PATTERN = re.compile(rb"AWS4-.*?SignedHeaders=([^, ]+)")
+
+
+def restore_signed_framing(request: HttpRequest, authorization: bytes) -> HttpRequest:
+    """Restore `Expect` and chunked encoding if an AWS Signature Version 4 covers them, as with some S3 clients.
+
+    The body then becomes a stream, so that its connection is not reused: the app may respond without reading it.
+    """
+    match = _SIGNED_HEADERS_PATTERN.match(authorization)
+    if match is None:
+        return request
+    signed_names = match[1].split(b";")
+    is_chunked = b"transfer-encoding" in signed_names
+    has_expect = b"expect" in signed_names
+    if request.stream is None and request.body is not None and (is_chunked or has_expect):
+        stream = BodyStream(None if is_chunked else len(request.body))
+        stream.write(request.body)
+        stream.end()
+        request = request._replace(body=None, stream=stream)
+    if has_expect and (request.stream is None or not request.stream.expects_continue):
+        request = request._replace(headers=[*request.headers, (b"Expect", b"100-continue")])
+    return request
 
 
 def encode_stream_headers(stream: BodyStream) -> bytes:

@@ -1,9 +1,9 @@
 """An incremental, I/O-free parser for the app's HTTP/1 responses.
 
-The parser tolerates mistakes that are harmless on a connection that only this sidecar uses: a duplicate Content-Length,
-Content-Length together with chunked encoding, and bare LF in the head. It is strict wherever the boundary between two
-responses would be ambiguous. As with requests, httptools gets one complete head at a time, and a chunked body must
-follow RFC 9112 exactly.
+The parser tolerates the mistakes that common clients tolerate: repeated framing headers, Content-Length together with
+chunked encoding, `Transfer-Encoding: identity`, padded chunk sizes, bare LF in the head, and those that normalize.py
+corrects. It rejects a response whose end is ambiguous, and does not reuse the connection if there is any doubt. As with
+requests, httptools gets one complete head at a time.
 """
 
 import re
@@ -12,6 +12,7 @@ from collections.abc import Sequence
 
 import httptools
 
+from meshq.adapters.http.normalize import merge_repeated_framing, normalize_response_head
 from meshq.adapters.http.request import HeaderCollector, MalformedRequestError
 from meshq.adapters.http.request_reader import ChunkedBodyDecoder
 from meshq.adapters.http.response import FRAMING_HEADERS
@@ -27,9 +28,7 @@ from meshq.core.streams import BodyStream
 
 MAX_HEADERS = 256
 _CONTENT_HEADERS = frozenset({b"content-type", b"content-encoding", b"content-digest"})
-_DUPLICATE_CONTENT_LENGTH_PATTERN = re.compile(
-    rb"(?is)(\ncontent-length:[ \t]*(\d+)[ \t]*\r?\n(?:.*?\n)??)content-length:[ \t]*\2[ \t]*\r?\n"
-)
+_SUPPORTED_CODINGS = frozenset({b"chunked", b"identity"})
 _HEAD_END_PATTERN = re.compile(rb"\n\r?\n")
 
 
@@ -169,22 +168,17 @@ class ResponseReader:
             self._complete(b"", False)
 
     def _read_head(self, head: bytes) -> None:
-        collector = HeaderCollector()
-        parser = httptools.HttpResponseParser(collector)
-        parser.set_dangerous_leniencies(lenient_chunked_length=True, lenient_optional_cr_before_lf=True)
+        is_well_formed = True
         try:
-            parser.feed_data(head)
-        except httptools.HttpParserUpgrade:
-            pass
-        except httptools.HttpParserError as error:
-            # An identical Content-Length can be repeated (RFC 9110 section 8.6).
-            deduplicated_head = _DUPLICATE_CONTENT_LENGTH_PATTERN.sub(rb"\1", head)
-            if deduplicated_head == head:
+            status, headers = _parse_head(head)
+        except httptools.HttpParserError:
+            normalized_head = normalize_response_head(head)
+            is_well_formed = normalized_head == head
+            try:
+                status, headers = _parse_head(merge_repeated_framing(normalized_head))
+            except httptools.HttpParserError as error:
                 self._fail(f"the app's response is not HTTP: {error}")
-            else:
-                self._read_head(deduplicated_head)
-            return
-        status, headers = parser.get_status_code(), collector.headers
+                return
         if len(headers) > MAX_HEADERS or (
             len(head) > MAX_HEADER_NAME_BYTES and any(len(name) > MAX_HEADER_NAME_BYTES for name, _ in headers)
         ):
@@ -192,6 +186,7 @@ class ResponseReader:
         elif status >= 200 or (status == 101 and self._is_upgrade):
             self.status, self.headers_complete = status, True
             self._read_headers(headers, head.startswith(b"HTTP/1.1"))
+            self._keep_alive &= is_well_formed
         elif status == 101:
             self._fail("the app switched protocols (101) although no upgrade was requested")
         elif status == 100:  # the final response follows, as after any other interim response
@@ -211,7 +206,7 @@ class ResponseReader:
                 if self._is_head_request or self.status == 304:  # describes the omitted body, so forward it
                     self._headers.append((name, value))
             elif lowercase_name == b"transfer-encoding":
-                codings.append(value.lower().strip(b", \t"))
+                codings += value.lower().replace(b",", b" ").split()
             elif lowercase_name == b"connection":
                 connection_options += [option.strip(b" \t") for option in value.lower().split(b",")]
             else:
@@ -227,15 +222,16 @@ class ResponseReader:
             self._keep_alive &= length == 0 and not codings
         elif self.status == 101:
             self.start_stream()
-        elif codings == [b"chunked"]:
-            self._chunked_decoder = ChunkedBodyDecoder(sys.maxsize, self._remaining_header_bytes)
+        elif not _SUPPORTED_CODINGS.issuperset(codings):
+            coding = b", ".join(codings)[:40].decode("latin-1")
+            self._fail(f"the app used the unsupported transfer coding {coding!r}")
+        elif b"chunked" in codings:
+            self._chunked_decoder = ChunkedBodyDecoder(sys.maxsize, self._remaining_header_bytes, allows_padding=True)
             # With both framing headers, or chunking in HTTP/1.0, the end of the response is ambiguous: do not reuse the
             # connection.
             self._keep_alive &= length is None and is_http11
-        elif codings:
-            coding = b", ".join(codings)[:40].decode("latin-1")
-            self._fail(f"the app used the unsupported transfer coding {coding!r}")
         else:
+            self._keep_alive &= not codings
             self._content_length = length
             if length is not None and length > self._max_body and self._accepts_stream:
                 self.start_stream()
@@ -281,6 +277,18 @@ class ResponseReader:
     def _fail_head_too_large(self) -> None:
         limits_text = f"{self._max_header_bytes} bytes, {MAX_HEADERS} headers, {MAX_HEADER_NAME_BYTES} bytes per name"
         self._fail(f"the app's response headers exceed a limit ({limits_text})")
+
+
+def _parse_head(head: bytes) -> tuple[int, Headers]:
+    """Return the status and the headers. Raises `httptools.HttpParserError`."""
+    collector = HeaderCollector()
+    parser = httptools.HttpResponseParser(collector)
+    parser.set_dangerous_leniencies(lenient_chunked_length=True, lenient_optional_cr_before_lf=True)
+    try:  # noqa: SIM105 - `suppress` would slow down every response
+        parser.feed_data(head)
+    except httptools.HttpParserUpgrade:
+        pass
+    return parser.get_status_code(), collector.headers
 
 
 def _parse_keep_alive_timeout(header_value: bytes) -> float | None:

@@ -15,10 +15,14 @@ import struct
 import termios
 from collections.abc import Iterator
 from contextlib import suppress
+from ipaddress import ip_address
 from typing import Any
 
 MAX_UNSENT_BYTES = 256 * 1024
 """TCP_NOTSENT_LOWAT for streams. It does not limit the data in flight, so it does not reduce throughput."""
+
+SO_ORIGINAL_DST = 80
+"""The socket option for IPv4 and IPv6, from linux/netfilter_ipv4.h."""
 
 _NETLINK_SOCK_DIAG = 4
 _SOCK_DIAG_BY_FAMILY = 20
@@ -48,7 +52,8 @@ def is_peer_closed(sock: Any, has_received_eof: bool) -> bool:
         if _is_peer_local(sock):
             return _get_peer_inode(sock) == 0
     except FileNotFoundError:
-        return True
+        if get_original_destination(sock) is None:  # a redirect can change the peer's port, which hides its socket
+            return True
     except (OSError, AttributeError, struct.error):
         pass
     if has_received_eof or sock is None or sock.fileno() < 0:
@@ -81,7 +86,22 @@ def count_unread_bytes(sock: Any) -> int:
 
 def _is_peer_local(sock: Any) -> bool:
     local_address, peer_address = sock.getsockname()[0], sock.getpeername()[0]
-    return bool(peer_address in (local_address, "::1") or peer_address.startswith("127."))
+    if peer_address in (local_address, "::1") or peer_address.startswith("127."):
+        return True
+    return get_original_destination(sock) is not None
+
+
+def get_original_destination(sock: Any) -> tuple[str, int] | None:
+    """Return the address to which the client connected, or None if the connection was not redirected to loopback."""
+    is_ipv6 = sock.family == socket.AF_INET6
+    try:
+        if sock.getsockname()[0] not in ("127.0.0.1", "::1"):
+            return None
+        raw = sock.getsockopt(socket.IPPROTO_IPV6 if is_ipv6 else socket.IPPROTO_IP, SO_ORIGINAL_DST, 28)
+    except OSError:
+        return None
+    address = ip_address(raw[8:24] if is_ipv6 else raw[4:8])  # struct sockaddr_in6 or sockaddr_in
+    return None if address.is_loopback else (str(address), int.from_bytes(raw[2:4], "big"))
 
 
 def is_accepted(client_socket: socket.socket) -> bool | None:
@@ -107,7 +127,8 @@ def _query_peer(sock: Any) -> bytes:
         FileNotFoundError: The peer's socket does not exist.
         OSError: The kernel query failed.
     """
-    peer_address, local_address = sock.getpeername(), sock.getsockname()
+    peer_address = sock.getpeername()
+    local_address = get_original_destination(sock) or sock.getsockname()
     request = _DIAG_REQUEST_STRUCT.pack(sock.family, socket.IPPROTO_TCP, 0, 0, 0xFFFFFFFF) + _PORT_PAIR_STRUCT.pack(
         peer_address[1], local_address[1]
     )

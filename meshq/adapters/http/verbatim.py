@@ -212,7 +212,7 @@ async def _copy_body(client: Pipe, upstream: Pipe, length: int, max_trailer_byte
             length -= len(data)
             await upstream.write(data)
         return
-    decoder = ChunkedBodyDecoder(sys.maxsize, max_trailer_bytes)
+    decoder = ChunkedBodyDecoder(sys.maxsize, max_trailer_bytes, allows_padding=True)
     while not decoder.done:
         consumed = decoder.feed(client.buffer, 0)
         client.buffer = client.buffer[consumed:]

@@ -383,6 +383,8 @@ def _decode_request(message_id: str, fields: dict[str, Any], payload: bytes) -> 
         raise DecodeError("record field m is not a valid HTTP method")
     if not isinstance(target, bytes) or not is_valid_target(target, method_bytes):
         raise DecodeError("record field p is not a valid request path")
+    if not target.isascii() and ("cp" not in fields or "a" in fields):
+        raise DecodeError("record field p has non-ASCII bytes, which only a captured call may have")
     accepted_ms = _decode_uint(fields["a"], "a") if "a" in fields else None
     native_message = None
     if "am" in fields:

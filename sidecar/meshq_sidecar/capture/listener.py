@@ -132,6 +132,7 @@ class Capture:
             idle_timeout=IDLE_TIMEOUT_SECONDS,
             stream_filter=partial(self._requests.should_stream, endpoint),
             diversion=Diversion(should_divert, partial(Pipe, forward)),
+            is_lenient=True,
         )
         self._server.adopt(client, context)
 

@@ -10,13 +10,12 @@ from pathlib import Path
 from struct import pack
 from typing import Any, NamedTuple
 
+from meshq.adapters.http.sockets import get_original_destination as get_original_destination  # noqa: PLC0414
 from meshq.aio.tasks import run_with_timeout
 from meshq.core.registry.capture import CAPTURE_PORT, Endpoint
 
 ADD = b"meshq:+\n"
 REMOVE = b"meshq:-\n"
-SO_ORIGINAL_DST = 80
-"""The socket option for IPv4 and IPv6, from linux/netfilter_ipv4.h."""
 SO_PRIORITY = 12
 """From asm-generic/socket.h."""
 EXEMPT_PRIORITY = 5
@@ -44,17 +43,6 @@ def send_to_rules(command: bytes, endpoint: Endpoint) -> bool:
         except PermissionError:
             return True
     return False
-
-
-def get_original_destination(sock: Any) -> Endpoint | None:
-    """Return the address to which the client connected, or None if the connection was not redirected."""
-    is_ipv6 = sock.family == socket.AF_INET6
-    try:
-        raw = sock.getsockopt(socket.IPPROTO_IPV6 if is_ipv6 else socket.IPPROTO_IP, SO_ORIGINAL_DST, 28)
-    except OSError:
-        return None
-    address = ip_address(raw[8:24] if is_ipv6 else raw[4:8])  # struct sockaddr_in6 or sockaddr_in
-    return None if address.is_loopback else (str(address), int.from_bytes(raw[2:4], "big"))
 
 
 async def connect_directly(

@@ -71,7 +71,8 @@ def test_chunked_body_is_accepted_only_if_it_matches_the_abnf(
 ) -> None:
     for body in generate_bodies():
         result = read([head + body])
-        assert result in ([b"x"] if ONE_CHUNK.match(body) else [error, None]), body
+        unpadded = re.sub(rb"(?m)^([01]+)[ \t]+\r", rb"\1\r", body) if read is read_response else body
+        assert result in ([b"x"] if ONE_CHUNK.match(unpadded) else [error, None]), body
         assert read([head, *split_bytes(body)]) == result, body
 
 

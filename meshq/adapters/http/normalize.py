@@ -1,0 +1,46 @@
+"""Rewrites harmless deviations from RFC 9112 in a head that the strict parser has rejected.
+
+The result is parsed strictly again, and the sidecar writes its own framing for the next hop. Two parsers therefore never
+see the deviation, and cannot disagree about it. Conflicting lengths are left in place, so they are still rejected.
+"""
+
+import re
+
+from meshq.core.http import are_valid_header_names
+
+_FOLD_PATTERN = re.compile(rb"\r?\n[ \t]+")
+_LINE_END_PATTERN = re.compile(rb"\r?\n")
+_CONTROL_CHAR_PATTERN = re.compile(rb"[\x01-\x08\x0b\x0c\x0e-\x1f\x7f]")
+"""The control characters except NUL, CR and LF, which RFC 9110 section 5.5 calls dangerous."""
+
+
+def merge_repeated_framing(head: bytes) -> bytes:
+    """Keep one copy of each value of Content-Length and Transfer-Encoding (RFC 9110 section 8.6)."""
+    lines = []
+    seen: set[tuple[bytes, bytes]] = set()
+    for line in head.split(b"\r\n"):
+        name, _, values = line.lower().partition(b":")
+        if name not in (b"content-length", b"transfer-encoding"):
+            lines.append(line)
+            continue
+        for value in values.split(b","):
+            header = (name, value.strip(b" \t"))
+            if header not in seen:
+                seen.add(header)
+                lines.append(b": ".join(header))
+    return b"\r\n".join(lines)
+
+
+def normalize_response_head(head: bytes) -> bytes:
+    """Unfold headers, remove stray whitespace and control characters, and drop lines that are not headers.
+
+    RFC 9112 sections 5.1 and 5.2 permit a proxy to correct the whitespace of a response.
+    """
+    status_line, *header_lines = _LINE_END_PATTERN.split(_FOLD_PATTERN.sub(b" ", head))
+    lines = [b" ".join(status_line.split())]
+    for line in header_lines:
+        name, colon, value = _CONTROL_CHAR_PATTERN.sub(b" ", line).partition(b":")
+        name = name.rstrip(b" \t")
+        if colon and are_valid_header_names([name]):
+            lines.append(name + colon + value)
+    return b"\r\n".join(lines) + b"\r\n\r\n"
