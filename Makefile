@@ -72,7 +72,7 @@ test: $(ready) need-test-tools  ## Run the main test suite (starts RabbitMQ and 
 check-suite = $(if $(filter-out $(1),$(SUITE)),$(error unknown SUITE "$(SUITE)"; choose from: $(1)))
 
 # tests/conftest.py assigns each extended test to one part. A part that fails does not stop the others.
-test-suites := contract e2e faults broker-faults browser docker kubernetes
+test-suites := contract e2e capture faults broker-faults browser docker kubernetes
 test-all:  ## Run the extended suite, or a part: SUITE=faults
 	@$(call check-suite,$(test-suites)) status=0; summary=; \
 	for suite in $(or $(SUITE),$(test-suites)); do \
@@ -96,6 +96,10 @@ test-all-contract: try-seaweedfs
 
 test-all-e2e: try-seaweedfs try-postgresql need-h2spec need-grpc-suites .venv/mcp build/tools/oasdiff
 	@$(call run-suite,$(call workers,3) --one-rabbitmq)
+
+test-all-capture: try-seaweedfs
+	@$(prepare) etcd etcdctl rclone
+	@$(call run-suite,tests/capture)
 
 test-all-faults:
 	@$(call run-suite,$(call workers,3) --one-rabbitmq tests/fault)

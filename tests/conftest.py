@@ -59,7 +59,7 @@ typer.testing._get_command = functools.cache(typer.testing._get_command)
 
 collect_ignore = ["cluster"]  # destructive; only `make test-kubernetes` runs these tests
 
-SUITES = ("contract", "e2e", "faults", "broker-faults", "browser", "docker", "kubernetes")
+SUITES = ("contract", "e2e", "capture", "faults", "broker-faults", "browser", "docker", "kubernetes")
 
 NO_DOCKER_MESSAGE = "no Docker engine answers"
 
@@ -94,7 +94,7 @@ def _get_suite(item: pytest.Function) -> str | None:
         return None
     if folder == "fault":
         return "broker-faults" if "fault_cluster" in item.fixturenames else "faults"
-    return "e2e"
+    return "capture" if folder == "capture" else "e2e"
 
 
 def _close_and_then_warn(loop: uvloop.Loop) -> None:

@@ -14,6 +14,8 @@ DEBIAN_PACKAGES = {
     "busybox": "busybox-static",
     "curl": "curl",
     "dig": "bind9-dnsutils",
+    "etcd": "etcd-server",
+    "etcdctl": "etcd-client",
     "ip": "iproute2",
     "iptables": "iptables",
     "jq": "jq",
@@ -22,6 +24,7 @@ DEBIAN_PACKAGES = {
     "node": "nodejs",
     "prometheus": "prometheus",
     "promtool": "prometheus",
+    "rclone": "rclone",
     "ss": "iproute2",
 }
 """The package that provides each program."""

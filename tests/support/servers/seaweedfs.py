@@ -31,21 +31,28 @@ class S3Server(NamedTuple):
         return [] if response.status_code == 404 else [entry["FullPath"] for entry in response.json()["Entries"] or ()]
 
 
-@contextmanager
-def running_server(folder: Path) -> Iterator[S3Server]:
-    """Run the server during the `with` block, with its data in `folder`."""
+def prepare_command(folder: Path) -> list[str]:
+    """Write the server's credentials to `folder`, and return a command that runs it there on its default ports."""
     weed = shutil.which("weed") or shutil.which("weed", path=ROOT / ".venv" / "seaweedfs" / "bin")
     if weed is None:
         raise MissingRequirementError("needs SeaweedFS: `make need-seaweedfs` installs it")
     key, secret = CREDENTIALS.values()
     identity = {"name": key, "credentials": [{"accessKey": key, "secretKey": secret}], "actions": ["Admin"]}
     (folder / "s3.json").write_text(json.dumps({"identities": [identity]}))
+    return [
+        *(weed, "server", "-s3", "-s3.config=s3.json", "-s3.port.iceberg=0", f"-dir={folder}", f"-ip={LOOPBACK}"),
+        *("-master.raftHashicorp", "-master.volumeSizeLimitMB=512", "-volume.max=100"),
+    ]
+
+
+@contextmanager
+def running_server(folder: Path) -> Iterator[S3Server]:
+    """Run the server during the `with` block, with its data in `folder`."""
     ports = {
         f"{part}.port{kind}": free_port() for part in ("master", "volume", "filer", "s3") for kind in ("", ".grpc")
     }
     command = [
-        *(weed, "server", "-s3", "-s3.config=s3.json", "-s3.port.iceberg=0", f"-dir={folder}", f"-ip={LOOPBACK}"),
-        *("-master.raftHashicorp", "-master.volumeSizeLimitMB=512", "-volume.max=100"),
+        *prepare_command(folder),
         *(f"-{name}={port}" for name, port in ports.items()),
     ]
     process = ServerProcess(command, folder / "log", folder=folder)

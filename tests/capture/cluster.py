@@ -1,0 +1,251 @@
+"""Runs a scenario against one server from three client pods, and compares the results.
+
+The sidecars are real processes without capabilities, with the environment that injection writes and the real nftables
+rules. `Cluster` stands in for the kubelet, and publishes the capture table as the controller does. Inbound connections
+are never redirected, so a client without a sidecar meets no sidecar at all, and is the control.
+"""
+
+import asyncio
+import json
+import sys
+from collections.abc import Callable, Mapping
+from contextlib import ExitStack
+from pathlib import Path
+from typing import Any, NamedTuple, TypeVar
+from urllib.parse import urlsplit
+
+import trustme
+import yaml
+
+from meshq.adapters.clock import SystemClock
+from meshq.adapters.factory import create_registry
+from meshq.core.registry.instances import InstanceState
+from meshq.core.registry.route_policy import Policy
+from meshq.kube.capture import Namespace, build_table, select_service, to_pod
+from meshq.kube.inject import inject
+from meshq.kube.pod import SIDECAR_CONTAINER, SidecarDefaults
+from meshq.settings.model import DEFAULT_ADMIN_PORT
+from meshq_sidecar.capture.rules import EXEMPT_PRIORITY
+from tests.capture.network import NODE_IP, TIMEOUT_SECONDS, Host, Node
+from tests.support import ROOT
+from tests.support.servers.processes import wait_for
+
+MESH = "capture"
+NAMESPACE = "shop"
+TABLE_NAME = f"meshq-capture-test_{NAMESPACE}"
+BROKER_PORT = 5672
+REGISTRY_PORT = 6379
+CLOSED_PORT = 1
+DELIVERED_METRIC = "meshq_inbound_requests_total"
+PASSTHROUGH_COUNTER_RULES = f"""
+    add table ip test
+    add counter ip test passthrough
+    add chain ip test output {{ type filter hook output priority filter; }}
+    add rule ip test output meta priority 0:{EXEMPT_PRIORITY} tcp flags psh counter name passthrough
+"""
+WITHOUT_CAPABILITIES = ("setpriv", "--bounding-set=-all", "--inh-caps=-all", "--no-new-privs")
+
+Result = TypeVar("Result")
+
+
+class Response(NamedTuple):
+    """The parts of a response that must not depend on its path."""
+
+    status: int
+    version: str
+    headers: dict[str, list[str]]
+    body: bytes
+
+
+class Pod(Host):
+    """A host whose folder contains ca.crt and, if it has a Service, tls.crt and tls.key for the cluster IP."""
+
+    @property
+    def name(self) -> str:
+        return self.folder.name
+
+    def curl(self, url: str, *options: str) -> Response:
+        body_file = self.folder / "body"
+        body_file.write_bytes(b"")
+        head = self.run("curl", "-sS", "--cacert", "ca.crt", "--dump-header", "-", "--output", "body", *options, url)
+        final_head = head[head.rfind("\nHTTP/") + 1 :]
+        status_line, *lines = filter(None, final_head.splitlines())
+        version, status, *_ = status_line.split()
+        headers: dict[str, list[str]] = {}
+        for line in lines:
+            name, _, value = line.partition(":")
+            if not name.lower().startswith(("date", "connection", "meshq-")):
+                headers.setdefault(name.lower(), []).append(value.strip())
+        return Response(int(status), version, headers, b"" if "--head" in options else body_file.read_bytes())
+
+    def count_passthrough_packets(self) -> int:
+        """Return how many data packets the sidecar has sent to original destinations, as the kernel counts them."""
+        listing = json.loads(self.run("nft", "--json", "list counter ip test passthrough"))
+        return listing["nftables"][-1]["counter"]["packets"]
+
+    def count_deliveries(self) -> float:
+        """Return how many requests the pod's app has received through the mesh."""
+        lines = self.run("curl", "-sSf", f"http://127.0.0.1:{DEFAULT_ADMIN_PORT}/metrics").splitlines()
+        return sum(float(line.split()[-1]) for line in lines if line.startswith(DELIVERED_METRIC))
+
+    def wait_for_redirect(self, cluster_ip: str, port: int) -> None:
+        entry = f"{cluster_ip} . {port}"
+        wait_for(lambda: entry in self.run("nft", "-n", "list", "ruleset"), TIMEOUT_SECONDS, f"{self.name} has {entry}")
+
+
+class Service(NamedTuple):
+    """A Kubernetes Service with one meshed pod."""
+
+    cluster: "Cluster"
+    ip: str
+    pod: Pod
+
+    def compare(self, scenario: Callable[[Pod], Result], *, uses_mesh: bool = True) -> Result:
+        """Assert that `scenario` returns the same result in every client pod, and return it.
+
+        Args:
+            scenario: Calls this Service from the given pod.
+            uses_mesh: Whether the mesh must carry all its requests. Otherwise some must pass through.
+        """
+        expected = scenario(self.cluster.plain_client)
+        assert self._run(scenario, self.cluster.meshed_client, uses_mesh=uses_mesh) == expected
+        assert self._run(scenario, self.cluster.brokerless_client, uses_mesh=False) == expected
+        return expected
+
+    def _run(self, scenario: Callable[[Pod], Result], client: Pod, *, uses_mesh: bool) -> Result:
+        delivered = self.pod.count_deliveries()
+        passed = client.count_passthrough_packets()
+        result = scenario(client)
+        if uses_mesh:
+            assert client.count_passthrough_packets() == passed, "a request bypassed the mesh"
+            wait_for(lambda: self.pod.count_deliveries() > delivered, TIMEOUT_SECONDS, "a mesh delivery")
+        else:
+            assert client.count_passthrough_packets() > passed, "nothing passed through the sidecar"
+        return result
+
+
+class Cluster:
+    """One node with the three client pods. Closing `stack` stops everything."""
+
+    def __init__(self, stack: ExitStack, folder: Path, broker_url: str, registry_url: str) -> None:
+        self._stack = stack
+        self._folder = folder
+        self._broker_url = broker_url
+        self._registry_url = registry_url
+        self._authority = trustme.CA()
+        self._pod_count = 0
+        self._pod_objects: list[dict[str, Any]] = []
+        self._service_objects: list[dict[str, Any]] = []
+        self._node = stack.enter_context(Node(folder / "node"))
+        self._node.expose(BROKER_PORT, _get_address(broker_url))
+        self._node.expose(REGISTRY_PORT, _get_address(registry_url))
+        self.plain_client = self._add_pod("plain")
+        self.meshed_client = self._add_pod("meshed")
+        self.brokerless_client = self._add_pod("brokerless")
+        self._start_sidecar(self.meshed_client, BROKER_PORT)
+        self._start_sidecar(self.brokerless_client, CLOSED_PORT)
+        wait_for(lambda: asyncio.run(self._publish_table(self.meshed_client)), TIMEOUT_SECONDS, "the client is ready")
+
+    def deploy(self, name: str, ports: Mapping[str, int], start_app: Callable[[Pod], object]) -> Service:
+        """Create a Service with these named ports and its pod, and wait until the clients capture all of them."""
+        cluster_ip = f"10.96.0.{len(self._service_objects) + 1}"
+        entries = [{"name": port_name, "port": port} for port_name, port in ports.items()]
+        spec = {"clusterIP": cluster_ip, "selector": {"app": name}, "ports": entries}
+        metadata = {"name": name, "namespace": NAMESPACE}
+        self._service_objects.append({"apiVersion": "v1", "kind": "Service", "metadata": metadata, "spec": spec})
+
+        pod = self._add_pod(name)
+        certificate = self._authority.issue_cert(cluster_ip, pod.ip)
+        certificate.cert_chain_pems[0].write_to_path(pod.folder / "tls.crt")
+        certificate.private_key_pem.write_to_path(pod.folder / "tls.key")
+        self._node.add_cluster_ip(cluster_ip, pod)
+        self._start_sidecar(pod, BROKER_PORT)
+        start_app(pod)
+
+        wait_for(lambda: asyncio.run(self._publish_table(pod)), TIMEOUT_SECONDS, f"{pod.folder} is ready")
+        for port in ports.values():
+            pod.wait_for_port(port)
+            for client in (self.meshed_client, self.brokerless_client, pod):
+                client.wait_for_redirect(cluster_ip, port)
+        return Service(self, cluster_ip, pod)
+
+    def _add_pod(self, name: str) -> Pod:
+        self._pod_count += 1
+        pod = self._stack.enter_context(Pod(f"10.244.1.{self._pod_count}", self._folder / name))
+        self._node.attach(pod)
+        self._authority.cert_pem.write_to_path(pod.folder / "ca.crt")
+        return pod
+
+    def _inject(self, name: str) -> dict[str, Any]:
+        """Return the injected pod of a minimal Deployment."""
+        metadata = {"name": name, "namespace": NAMESPACE}
+        container = {"name": "app", "image": f"{name}:1.0.0"}
+        template = {"metadata": {"labels": {"app": name}}, "spec": {"containers": [container]}}
+        workload = {"apiVersion": "apps/v1", "kind": "Deployment", "metadata": metadata, "spec": {"template": template}}
+        manifest = yaml.safe_dump_all([workload, *self._service_objects])
+        injected = inject(manifest, SidecarDefaults(installs_capture_rules=True))
+        pod_object = next(yaml.safe_load_all(injected.text))["spec"]["template"]
+        pod_object["metadata"] |= metadata
+        return pod_object
+
+    def _start_sidecar(self, pod: Pod, broker_port: int) -> None:
+        pod_object = self._inject(pod.name)
+        pod_object["status"] = {"phase": "Running", "conditions": [{"type": "Ready", "status": "True"}]}
+        self._pod_objects.append(pod_object)
+        labels = pod_object["metadata"]["labels"]
+        (pod.folder / "labels").write_text("\n".join(f'{key}="{value}"' for key, value in labels.items()))
+        env = _resolve_sidecar_environment(pod, pod_object)
+        del env["MESHQ_CONFIG"]  # the mounted Secret, which the following settings replace
+        env["MESHQ_MESH"] = MESH
+        env["MESHQ_BROKER_URL"] = _point_at_node(self._broker_url, broker_port)
+        env["MESHQ_REGISTRY_URL"] = _point_at_node(self._registry_url, REGISTRY_PORT)
+        env["MESHQ_LABELS"] = str(pod.folder / "labels")
+        env["XDG_CACHE_HOME"] = str(pod.folder)
+        pod.run("nft", "--file", str(ROOT / "sidecar" / "capture.nft"))
+        pod.run("nft", "--file", "-", stdin=PASSTHROUGH_COUNTER_RULES)
+        pod.start(*WITHOUT_CAPABILITIES, sys.executable, "-m", "meshq_sidecar", log="sidecar.log", env=env)
+
+    async def _publish_table(self, new_pod: Pod) -> bool:
+        """Publish the capture table if the pod's sidecar has registered as ready, and return whether it has."""
+        registry = create_registry(self._registry_url, MESH, SystemClock())
+        try:
+            snapshot = await registry.snapshot()
+            instances = snapshot.get_instances(f"{new_pod.name}_{NAMESPACE}")
+            if not any(instance.state is InstanceState.READY for instance in instances):
+                return False
+            services = [select_service(service) for service in self._service_objects]
+            pods = [to_pod(pod) for pod in self._pod_objects]
+            previous = snapshot.capture_tables.get(TABLE_NAME)
+            table = build_table(Namespace(services, pods, policies=[]), snapshot, previous)
+            await registry.put_policy(TABLE_NAME, Policy(TABLE_NAME, managed_by="meshq controller", capture=table))
+            return True
+        finally:
+            await registry.close()
+
+
+def _resolve_sidecar_environment(pod: Pod, pod_object: dict[str, Any]) -> dict[str, str]:
+    """Return the sidecar's environment, with the values of the Downward API."""
+    fields = {
+        "metadata.name": pod.name,
+        "metadata.namespace": NAMESPACE,
+        "status.hostIP": NODE_IP,
+        "status.podIP": pod.ip,
+        "status.podIPs": pod.ip,
+    }
+    containers = {container["name"]: container for container in pod_object["spec"]["initContainers"]}
+    return {
+        entry["name"]: entry["value"] if "value" in entry else fields[entry["valueFrom"]["fieldRef"]["fieldPath"]]
+        for entry in containers[SIDECAR_CONTAINER]["env"]
+    }
+
+
+def _get_address(url: str) -> tuple[str, int]:
+    """Return the first of the URL's servers."""
+    parts = urlsplit(url.partition(",")[0])
+    return parts.hostname, parts.port
+
+
+def _point_at_node(url: str, port: int) -> str:
+    parts = urlsplit(url)
+    credentials, separator, _ = parts.netloc.rpartition("@")
+    return parts._replace(netloc=f"{credentials}{separator}{NODE_IP}:{port}").geturl()

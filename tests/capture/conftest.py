@@ -1,0 +1,31 @@
+"""The cluster that the tests of one file share."""
+
+from collections.abc import Iterator
+from contextlib import ExitStack
+
+import pytest
+
+from tests.capture.cluster import Cluster
+from tests.e2e.sidecar.namespaces import in_namespaces
+from tests.support.servers import find
+from tests.support.servers.requirements import require_program, require_root
+
+
+@pytest.fixture(scope="module")
+def cluster(request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPathFactory) -> Iterator[Cluster]:
+    require_root()
+    for program in ("curl", "nft", "nsenter", "setpriv"):
+        require_program(program)
+    in_namespaces("true")  # skips the test in a container that forbids namespaces
+    rabbitmq = request.getfixturevalue("rabbitmq")
+    with ExitStack() as stack:
+        redis = stack.enter_context(find.dedicated_redis())
+        vhost = rabbitmq.new_vhost()
+        stack.callback(rabbitmq.delete_vhost, vhost)
+        yield Cluster(stack, tmp_path_factory.mktemp("capture"), rabbitmq.url(vhost), redis.new_database())
+
+
+@pytest.fixture(params=["http", "https"])
+def scheme(request: pytest.FixtureRequest) -> str:
+    """The servers name their TLS ports `http` or `http-*` too, so that the connections are captured and relayed."""
+    return request.param
