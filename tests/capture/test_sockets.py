@@ -245,6 +245,18 @@ def test_client_that_half_closes_receives_its_pipelined_responses(app: Service) 
     assert app.compare(send_and_half_close) == [(200, b"GET / None b''"), (200, b"POST / None b'ok'"), b""]
 
 
+def test_proxy_request_may_be_pipelined_between_ordinary_requests(app: Service) -> None:
+    proxy_request, _ = REQUESTS["forward-proxy"]
+
+    def send_and_half_close(pod: Pod) -> list[tuple[int, bytes]]:
+        with connect(pod, app) as connection:
+            connection.socket.sendall(GET + b"\r\n" + proxy_request + GET + b"\r\n")
+            connection.socket.shutdown(socket.SHUT_WR)
+            return [connection.read_response() for _ in range(3)]
+
+    assert app.compare(send_and_half_close, uses_mesh=False)[1] == (200, b"GET http://example.com/ a b''")
+
+
 def test_app_sees_that_its_client_has_disconnected(app: Service) -> None:
     def disconnect(pod: Pod) -> str:
         with connect(pod, app) as connection:

@@ -101,7 +101,7 @@ class ConnectionOwner(Protocol):
 
 
 class Diversion(NamedTuple):
-    """Lets another protocol take over an HTTP/1 connection at the start of a request, if no other is pending."""
+    """Lets another protocol take over an HTTP/1 connection at the start of a request."""
 
     should_divert: Callable[[RequestHead | None], bool]
     """Receives each request's head, or None if the server would reject it."""

@@ -4,7 +4,7 @@
   that is full.
 - A body is streamed if it exceeds `Limits.max_body`, or if it arrives slowly and the `StreamFilter` accepts it.
 - Pipelined requests run concurrently only if all of them have safe methods (RFC 9112 section 9.3.2). Any other request
-  waits for the preceding responses.
+  waits for the preceding responses, as does every request on a connection with a `Diversion`.
 - One event-loop iteration handles at most about `max_pipelined_requests` requests per connection, however many are buffered.
 - A request that is rejected during parsing is the last on its connection, because the end of its body is unknown. After
   the response, further input is discarded (a lingering close). Closing with unread data would make the kernel send a
@@ -429,18 +429,22 @@ class Http1Connection(HttpConnection):
             and self._reader.stream is None
             and not self._write_paused
             and len(self._exchanges) < self._limits.max_pipelined_requests
+            and not (self._exchanges and self._context.diversion)
         )
 
     def _read_requests(self) -> bool:
         """Parse and dispatch all requests that can start now, and return whether there were any."""
         has_requests = False
         while self._reader.buffered_bytes and self._can_parse_next_request():
-            diversion = None if self._exchanges or self._has_received_eof else self._context.diversion
+            diversion = self._context.diversion
             try:
                 parsed_request = self._reader.next_request(None if diversion is None else diversion.should_divert)
             except RequestDivertedError:
                 assert diversion is not None
-                self.switch_protocol(b"", diversion.create_protocol())
+                protocol = diversion.create_protocol()
+                self.switch_protocol(b"", protocol)
+                if self._has_received_eof:
+                    cast(asyncio.Protocol, protocol).eof_received()
                 break
             except MalformedRequestError as error:
                 self._reject(rejection_response(error.status, error.detail))
