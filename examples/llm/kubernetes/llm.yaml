@@ -22,6 +22,7 @@ spec:
       labels: {app.kubernetes.io/name: llm, app.kubernetes.io/version: 1.0.0}
       annotations:
         meshq.io/service: llm
+        meshq.io/app-port: "8080" # lets the sidecar reach an app that listens only on loopback
         meshq.io/app-max-open: "4" # further prompts wait in the queue
     spec:
       terminationGracePeriodSeconds: 120 # open streams may finish during this time

@@ -21,6 +21,7 @@ spec:
       labels: {app.kubernetes.io/name: web, app.kubernetes.io/version: 1.0.0}
       annotations:
         meshq.io/service: web
+        meshq.io/app-port: "8080" # lets the sidecar reach an app that listens only on loopback
     spec:
       securityContext: {runAsNonRoot: true, seccompProfile: {type: RuntimeDefault}}
       containers:

@@ -22,6 +22,7 @@ spec:
       labels: {app.kubernetes.io/name: billing, app.kubernetes.io/version: 1.1.0}
       annotations:
         meshq.io/service: billing
+        meshq.io/app-port: "8080" # lets the sidecar reach an app that listens only on loopback
         meshq.io/app-health: /healthz
     spec:
       securityContext: {runAsNonRoot: true, seccompProfile: {type: RuntimeDefault}}

@@ -22,6 +22,7 @@ spec:
       labels: {app.kubernetes.io/name: orders, track: v1, app.kubernetes.io/version: 1.4.2}
       annotations:
         meshq.io/service: orders
+        meshq.io/app-port: "8080" # lets the sidecar reach an app that listens only on loopback
         meshq.io/app-health: /healthz
     spec:
       securityContext: {runAsNonRoot: true, seccompProfile: {type: RuntimeDefault}}
@@ -50,6 +51,7 @@ spec:
       labels: {app.kubernetes.io/name: orders, track: v2, app.kubernetes.io/version: 2.0.0}
       annotations:
         meshq.io/service: orders
+        meshq.io/app-port: "8080" # lets the sidecar reach an app that listens only on loopback
         meshq.io/app-health: /healthz
     spec:
       securityContext: {runAsNonRoot: true, seccompProfile: {type: RuntimeDefault}}

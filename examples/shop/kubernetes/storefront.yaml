@@ -21,6 +21,7 @@ spec:
       labels: {app.kubernetes.io/name: storefront, app.kubernetes.io/version: 1.0.0}
       annotations:
         meshq.io/service: storefront
+        meshq.io/app-port: "8080" # lets the sidecar reach an app that listens only on loopback
         meshq.io/app-health: /healthz
         meshq.io/intercept: 8081=billing@1 # the app calls http://localhost:8081
         meshq.io/subscribe: placed:orders.placed=/on/placed
