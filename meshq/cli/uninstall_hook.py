@@ -11,7 +11,7 @@ from meshq.aio.tasks import TimeLimit
 from meshq.cli.restore_workloads import restore_workloads
 from meshq.core.names import format_service, get_namespace
 from meshq.core.registry.capture import MESH_ONLY_REASONS, CaptureCaller, ServicePort
-from meshq.core.registry.instances import Snapshot
+from meshq.core.registry.instances import InstanceState, Snapshot
 from meshq.core.scaling.deployment import KubernetesApiError
 from meshq.core.traffic.capture import find_mesh_only_reason
 from meshq.interfaces import RegistryUnavailableError
@@ -38,6 +38,11 @@ async def run(environment: Mapping[str, str], report: Callable[[str], None]) -> 
         report(f"warning: cannot list the Services that fail closed: {str(error) or 'the registry did not respond'}")
         report(RESTART_ADVICE)
         return
+    for service in snapshot.services:
+        for instance in snapshot.get_instances(service):
+            if instance.commands.drain and instance.state is InstanceState.DRAINING:
+                command = f"kubectl delete pod -n {get_namespace(service)} {instance.id}"
+                report(f"warning: a pod of {format_service(service)} has been drained, and stays unready: {command}")
     lines = describe_fail_closed_ports(snapshot)
     if not lines:
         report("no Service fails closed: captured calls will pass through")

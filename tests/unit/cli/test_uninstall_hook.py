@@ -8,7 +8,9 @@ from typer.testing import CliRunner
 from meshq.adapters import factory
 from meshq.adapters.clock import SystemClock
 from meshq.cli.main import app
+from meshq.core.names import Version
 from meshq.core.registry.capture import TABLE_PREFIX, CaptureCaller, CaptureTable, ServicePort
+from meshq.core.registry.instances import Instance, InstanceState
 from meshq.core.registry.route_policy import Policy
 
 pytestmark = pytest.mark.redis
@@ -49,6 +51,18 @@ def test_hook_does_not_warn_if_all_calls_pass_through(redis_url: str) -> None:
     asyncio.run(store_table(redis_url, CaptureTable((WEB,), (CaptureCaller(),))))
 
     assert run_hook(redis_url) == ["meshq: no Service fails closed: captured calls will pass through"]
+
+
+def test_hook_names_a_pod_whose_scale_down_it_has_interrupted(redis_url: str) -> None:
+    async def drain() -> None:
+        registry = factory.create_registry(redis_url, mesh="default", clock=SystemClock())
+        await registry.register(Instance("web_shop", "web-1", Version(1, 0, 0), (1,), InstanceState.DRAINING))
+        await registry.request_drain("web_shop", "web-1")
+        await registry.close()
+
+    asyncio.run(drain())
+
+    assert run_hook(redis_url)[0].endswith("kubectl delete pod -n shop web-1")
 
 
 def test_hook_succeeds_with_a_warning_if_redis_is_unavailable() -> None:
