@@ -235,7 +235,7 @@ def _parse_port_annotation(name: str, annotation: str) -> int:
 def _describe_choice(subject: str, candidates: list[ports.Port], setting: str) -> list[str]:
     if len(candidates) < 2:
         return []
-    choice = f"{subject} go to {candidates[0]}, not to {' or '.join(map(str, candidates[1:]))}"
+    choice = f"explicit {subject} go to {candidates[0]}, not to {' or '.join(map(str, candidates[1:]))}"
     return [f"{choice}: confirm the port with the annotation {_annotation_key(setting)}"]
 
 

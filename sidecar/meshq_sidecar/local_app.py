@@ -248,6 +248,15 @@ class LocalApp:
             self._may_be_loopback_only = not (await probe(port, path="", timeout=timeout, connect=connect)).healthy
         if result.status == HTTPStatus.TOO_MANY_REQUESTS:
             return HealthCheckResult(overloaded=True)
+        if (
+            result.detail
+            and result.status is None
+            and LOCALHOST not in self._hosts
+            and not self.health.was_ever_healthy
+        ):
+            return HealthCheckResult(
+                f"{result.detail} (if it listens only on loopback, annotate it with meshq.io/app-port)"
+            )
         return HealthCheckResult(result.detail)
 
     def _on_health_change(self, healthy: bool, reason: str) -> None:

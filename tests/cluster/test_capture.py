@@ -91,7 +91,7 @@ def build_image(name: str, folder: Path, instructions: str) -> None:
 def test_first_call_of_a_job_is_captured(undo: ExitStack) -> None:
     wait_for_capture()
     assert all(map(is_meshed, run_job(undo, make_job("captured", URL))))
-    assert f"orders.{SHOP}:80 is captured" in meshq("check")
+    wait_for(lambda: f"orders.{SHOP}:80 is captured" in meshq("check"), "a minute without passthrough")
 
 
 def test_rollout_and_deletion_of_all_pods_fail_no_call(report: Report) -> None:

@@ -40,7 +40,7 @@ def found(pod: dict[str, Any], sidecar: dict[str, Any], tmp_path_factory: pytest
     (item,) = labels_volume["downwardAPI"]["items"]
     assert (labels_mount["name"], item["fieldRef"]) == (labels_volume["name"], {"fieldPath": "metadata.labels"})
     (folder / item["path"]).write_text('app="greeter"')
-    fields = {"metadata.name": "greeter", "metadata.namespace": "shop"}
+    fields = {"metadata.name": "greeter", "metadata.namespace": "shop", "status.podIPs": "10.244.0.2"}
     given = {
         entry["name"]: entry["value"] if "value" in entry else fields[entry["valueFrom"]["fieldRef"]["fieldPath"]]
         for entry in sidecar["env"]

@@ -204,7 +204,7 @@ async def test_route_set_rejects_weights_that_are_not_two_releases(
 async def test_route_set_fallback_option_enables_fallback_unless_when_absent_is_also_given(harness: Harness) -> None:
     await register(harness, "orders", "host-a", "1.0.0")
 
-    async def stored() -> tuple[tuple[int, ...], WhenAbsent]:
+    async def stored() -> tuple[tuple[int, ...], WhenAbsent | None]:
         policy = (await harness.registry.snapshot()).policies["orders"]
         return policy.fallback, policy.when_absent
 
@@ -218,7 +218,7 @@ async def test_route_set_fallback_option_enables_fallback_unless_when_absent_is_
         assert await put("--fallback", "1") == ""
         assert await stored() == ((1,), WhenAbsent.FALLBACK)
         assert await put("--unset", "fallback") == ""
-        assert await stored() == ((), WhenAbsent.WAIT)
+        assert await stored() == ((), None)
     warning = await put("--fallback", "1", "--when-absent", "wait")
     assert warning == "meshq: whenAbsent: wait turns fallback off\n"
     await put("--timeout", "5s")

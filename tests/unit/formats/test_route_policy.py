@@ -112,7 +112,7 @@ def test_when_absent_key_defaults_to_fallback_if_a_fallback_list_is_set() -> Non
     assert build_policy(fallback=["1"]).when_absent is WhenAbsent.FALLBACK
     assert build_policy(fallback=["1"], whenAbsent="fail").when_absent is WhenAbsent.FAIL
     assert build_policy(fallback=["1"], whenAbsent="wait").when_absent is WhenAbsent.WAIT
-    assert build_policy(fallback=[]).when_absent is WhenAbsent.WAIT
+    assert build_policy(fallback=[]).when_absent is None
 
 
 @pytest.mark.parametrize("fallback", [[], ["1"]])
@@ -124,7 +124,7 @@ def test_when_absent_key_is_serialized_only_if_it_differs_from_the_default(
         return
     policy = build_policy(fallback=fallback, whenAbsent=when_absent)
     serialized = policy_as_json(policy)
-    usual = "fallback" if fallback else "wait"
+    usual = "fallback" if fallback else None
     assert serialized.get("whenAbsent") == (None if when_absent == usual else when_absent)
     assert parse_policy("orders", serialized) == policy
 

@@ -251,6 +251,13 @@ def test_readiness_probe_path_and_headers_are_copied() -> None:
     )
 
 
+def test_sidecar_gets_the_timing_of_the_readiness_probe_and_the_names_of_the_ports() -> None:
+    probe = {"tcpSocket": {"port": "web"}, "timeoutSeconds": 7, "failureThreshold": 9}
+    injected, _ = run_inject(deployment(readinessProbe=probe, ports={"web": 8080}))
+    names = [f"APP_HEALTH_{name}" for name in ("TIMEOUT", "INTERVAL", "FAILURES", "SUCCESSES")]
+    assert get_settings(injected, *names, "POD_PORTS") == ("7s", "10s", "9", "1", "web=8080")
+
+
 @pytest.mark.parametrize(("pod_user", "sidecar_user"), [(None, None), (1000920000, None), (0, 65532)])
 def test_sidecar_sets_a_user_only_if_the_pod_runs_as_root(pod_user: int | None, sidecar_user: int | None) -> None:
     workload = deployment()

@@ -85,14 +85,17 @@ SERVICE = {"metadata": {"name": "prod-orders"}, "spec": {"selector": {"app": "or
 
 
 class ScriptedApi:
-    """Responds to each lookup of Services or namespaces with the next list, and fails when there is none left."""
+    """Responds to each lookup of Services with the next list, and fails when there is none left."""
 
-    def __init__(self, *service_lists: list[Any]) -> None:
+    def __init__(self, *service_lists: list[Any], namespace_labels: dict[str, str] | None = None) -> None:
+        self._namespace = {"metadata": {"labels": namespace_labels}}
         self._service_lists = list(service_lists)
 
     async def list_objects(self, path: str, select: Any) -> tuple[list[Any], str]:
         if "/pods" in path:
             return [], ""
+        if "/namespaces?" in path:
+            return [select(self._namespace)], ""
         if not self._service_lists:
             raise KubernetesApiError("too many requests")
         return list(map(select, self._service_lists.pop(0))), ""
@@ -131,9 +134,14 @@ def test_webhook_waits_briefly_for_the_service(api: ScriptedApi, name: str) -> N
 def test_capture_container_is_added_only_where_the_namespace_admits_it(
     labels: dict[str, str], containers: list[str], has_warning: bool
 ) -> None:
-    patch = admit_with(ScriptedApi([{"metadata": {"labels": labels}}], [SERVICE]), 8080, capture=True)
+    patch = admit_with(ScriptedApi([SERVICE], namespace_labels=labels), 8080, capture=True)
     assert [container["name"] for container in patch["/spec/initContainers"]] == containers
     assert ("capture.mode=cni" in str(patch)) == has_warning
+
+
+def test_sidecar_is_strict_if_its_namespace_is() -> None:
+    patch = admit_with(ScriptedApi([SERVICE], namespace_labels={"meshq.io/capture": "strict"}), 8080)
+    assert {"name": "MESHQ_CAPTURE", "value": "strict"} in patch["/spec/initContainers"][0]["env"]
 
 
 def test_failed_lookup_does_not_guess_a_name_and_does_not_block_a_database() -> None:

@@ -8,7 +8,7 @@ import pytest
 from meshq.core.grpc import Status
 from meshq.core.registry.capture import TABLE_PREFIX, CaptureTable
 from meshq.core.registry.route_policy import Policy
-from tests.support.harness import App, Harness, grpc
+from tests.support.harness import App, Harness, Pod, grpc
 from tests.support.harness.capture import CLUSTER_IP, ORDERS, WEB, Shop, start_shop
 
 BLUE, GREEN = (ORDERS._replace(selector=(("slot", slot),), is_pod_coming=True) for slot in ("blue", "green"))
@@ -272,9 +272,30 @@ async def test_receiver_rejects_its_own_ports_and_those_that_its_table_lacks(
         assert ((await shop.call()).error, private.requests) == ("misdirected", [])
 
 
-async def test_app_on_loopback_gets_only_explicit_calls(harness: Harness, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_app_loopback_applies_only_to_explicit_calls(harness: Harness, monkeypatch: pytest.MonkeyPatch) -> None:
     shop, _ = await start_shop(harness, monkeypatch, MESHQ_POD_IPS="10.244.0.2", MESHQ_APP_LOOPBACK="1")
     assert [(await shop.call()).status, (await shop.web.call("orders")).status] == [502, 200]
+
+
+async def test_pod_ports_resolve_a_named_target_port_for_each_pod(
+    harness: Harness, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    shop, first = await start_shop(harness, monkeypatch)
+    second = await shop.start()
+    assert first.app.port != second.app.port
+    assert min(await shop.count_receivers([first, second])) > 0
+
+
+async def test_pod_ips_replace_loopback_and_are_tried_in_order(harness: Harness) -> None:
+    pod = harness.create("orders", MESHQ_POD_IPS="fd00::2,10.244.0.2")
+    await pod.app.start("127.0.0.1")
+    await pod.start()
+    await asyncio.sleep(1)
+    assert b"meshq.io/app-port" in (await pod.admin("GET /readyz")).body
+
+    await pod.app.start("10.244.0.2")
+
+    await harness.until(pod.is_ready)
 
 
 # --- readiness --------------------------------------------------------------------------------------------------------
@@ -294,14 +315,38 @@ async def test_failed_probe_makes_the_pod_unready_only_if_the_kubelet_cannot_rea
     assert pod.app.probes[0].headers["Host"] == f"10.244.0.2:{pod.app.port}"
 
 
-async def test_health_changes_after_the_thresholds_of_the_pods_probe(harness: Harness) -> None:
-    probe = {"MESHQ_APP_HEALTH_INTERVAL": "10s", "MESHQ_APP_HEALTH_FAILURES": "5", "MESHQ_APP_HEALTH_SUCCESSES": "2"}
-    pod = await harness.start("orders", MESHQ_APP_HEALTH="/health", **probe)
-    readiness = []
+async def count_probes_until(pod: Pod, *, is_healthy: bool) -> int:
+    """Change the result of the app's probe, and return the number of probes after which the sidecar follows."""
+    pod.app.probes.clear()
+    pod.app.health_status = 200 if is_healthy else 503
+    while await pod.is_ready() != is_healthy:  # noqa: ASYNC110 - polls in virtual time
+        await asyncio.sleep(0.2)
+    return len(pod.app.probes)
 
-    for status, seconds in ((503, 45), (503, 10), (200, 5), (200, 10)):
-        pod.app.health_status = status
-        await asyncio.sleep(seconds)
-        readiness.append(await pod.is_ready())
 
-    assert readiness == [True, False, False, True]
+async def test_app_health_failures_make_the_app_unhealthy(harness: Harness) -> None:
+    pod = await harness.start("orders", MESHQ_APP_HEALTH="/health", MESHQ_APP_HEALTH_FAILURES="7")
+    assert await count_probes_until(pod, is_healthy=False) == 7
+
+
+async def test_app_health_successes_make_the_app_healthy(harness: Harness) -> None:
+    pod = await harness.start("orders", MESHQ_APP_HEALTH="/health", MESHQ_APP_HEALTH_SUCCESSES="4")
+    await count_probes_until(pod, is_healthy=False)
+    assert await count_probes_until(pod, is_healthy=True) == 4
+
+
+async def test_app_health_interval_also_applies_between_failures(harness: Harness) -> None:
+    pod = await harness.start("orders", MESHQ_APP_HEALTH="/health", MESHQ_APP_HEALTH_INTERVAL="3s")
+    await count_probes_until(pod, is_healthy=False)
+    assert pod.app.probes[2].received_at - pod.app.probes[0].received_at == pytest.approx(6, abs=0.1)
+
+
+@pytest.mark.parametrize(("timeout", "is_healthy"), [("2s", False), ("10s", True)])
+async def test_app_health_timeout_limits_a_slow_probe(harness: Harness, timeout: str, is_healthy: bool) -> None:
+    probe = {"MESHQ_APP_HEALTH": "/health", "MESHQ_APP_HEALTH_HEADERS": "User-Agent: slow"}
+    pod = harness.create("orders", app=True, MESHQ_APP_HEALTH_TIMEOUT=timeout, **probe)
+    pod.app.respond_with(200, after=3)
+    await pod.app.start()
+    await pod.start()
+    await asyncio.sleep(5)
+    assert await pod.is_ready() == is_healthy

@@ -279,7 +279,7 @@ async def test_restarted_sidecar_passes_nothing_through_without_a_table(harness:
 
 
 @pytest.mark.parametrize(("capture", "status"), [("enabled", 200), ("strict", 503)])
-async def test_app_starts_without_a_table_only_after_a_delay_and_unless_strict(
+async def test_capture_delays_the_app_without_a_table_and_if_strict_holds_it(
     harness: Harness, monkeypatch: Patch, capture: str, status: int
 ) -> None:
     shop = Shop(harness, monkeypatch)

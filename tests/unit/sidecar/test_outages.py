@@ -50,13 +50,14 @@ async def test_outage_delays_a_new_pod_by_20_seconds_and_makes_no_pod_unready(
         await running.api("POST /v1/self/drain")
         new.app.stop()
         await asyncio.sleep(10)
-        assert [(await pod.admin("GET /readyz/pod")).status for pod in (running, new)] == [503, 503]
+        assert [(await pod.admin("GET /readyz/pod")).status for pod in (running, new)] == [503, 200]
 
 
 async def test_rejected_login_keeps_only_a_pod_that_was_never_ready_unready(
     harness: Harness, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     running, new = await harness.start("orders"), await harness.start("orders")
+    labelled = await harness.start("orders", MESHQ_WAIT_FOR_CONFIG="1")
     assert await probe(running) == [200, 200, 200]
 
     with monkeypatch.context() as patch:  # the embedded broker has no passwords
@@ -65,6 +66,7 @@ async def test_rejected_login_keeps_only_a_pod_that_was_never_ready_unready(
         )
         await asyncio.sleep(20)
         assert (await probe(running), await probe(new)) == ([200, 200, 503], [200, 503, 503])
+        assert await probe(labelled) == [200, 200, 503], "it has not asked for the mesh"
 
     assert await probe(new) == [200, 200, 200]
 

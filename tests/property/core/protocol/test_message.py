@@ -66,6 +66,7 @@ request_reply_requests = st.builds(
     first_deferred_ms=st.just(0),
     number=st.integers(0, 2**62),
     sent_ms=st.none() | numbers,
+    target_port=st.sampled_from(["", "8080", "http"]),
     protocol=st.sampled_from(["", "grpc", "h2"]),
     labels=empty_string,
     lineage=st.none(),
