@@ -336,8 +336,14 @@ class _TableBuilder:
         last = self._last_ports.get((port.name, port.port), port)
         templates = [group.template for group in selected if group.has_endpoints] or _recall(last, service, entry)
         meshed = sorted(template for template in templates if template.service)
+        addresses = tuple(service.get("clusterIPs") or [service["clusterIP"]])
+        is_strict = self._namespace.is_strict or service["choice"] == "strict"
         if not templates:
-            return port._replace(reason="no-pods")
+            is_opted_out = service["choice"] == "disabled" or self._namespace.reason == "opted-out"
+            if is_opted_out or _check_target(Template(labels=()), entry):
+                return port._replace(reason="no-pods")
+            # Strict calls must not reach its first pod directly if that starts while the controller is down.
+            return port._replace(reason="no-pods", addresses=addresses, is_strict=is_strict)
         if not meshed and all(template.choice == "disabled" for template in templates):
             return port._replace(reason="opted-out")
         # Only the labels of a pod without a sidecar are known, so the others decide about the protocol.
@@ -356,12 +362,12 @@ class _TableBuilder:
         return port._replace(
             reason=self._namespace.reason or self._check_pods(service, templates, has_allow=policy.allow is not None),
             service=target.service,
-            addresses=tuple(service.get("clusterIPs") or [service["clusterIP"]]),
+            addresses=addresses,
             selector=() if is_parent else tuple(sorted(service["selector"].items())),
             target_port=_get_target_port(entry),
             has_affinity=service.get("sessionAffinity") == "ClientIP",
             is_public=service.get("type") in ("NodePort", "LoadBalancer") or bool(service.get("externalIPs")),
-            is_strict=self._namespace.is_strict or service["choice"] == "strict",
+            is_strict=is_strict,
             mesh_only=self._find_mesh_only_reason(target.service, meshed),
             ready=ready,
             unready=frozenset(pod.instance for pod in pods) - ready,
@@ -385,10 +391,10 @@ class _TableBuilder:
         return next((reason for reason, applies in checks.items() if applies), "")
 
     def _find_mesh_only_reason(self, service: str, templates: Sequence[Template]) -> str:
-        if any(template.requires_mesh for template in templates) or self._snapshot.requires_mesh(service):
-            return "app-settings"
         if service in self._namespace.access.restricted:
             return "allow"
+        if any(template.requires_mesh for template in templates) or self._snapshot.requires_mesh(service):
+            return "app-settings"
         return "access" if service in self._policy_services else ""
 
     def _is_pod_coming(self, target: Template, pods: Sequence[Pod]) -> bool:

@@ -692,11 +692,11 @@ class Client:
             self._record_app_connection_limit(
                 self._accepted_connection_count
             )  # counted before the idle connections close
-        self._close_idle_connections()
+        self.close_idle_connections()
         if self._sibling_client is not None:
-            self._sibling_client._close_idle_connections()
+            self._sibling_client.close_idle_connections()
 
-    def _close_idle_connections(self) -> None:
+    def close_idle_connections(self) -> None:
         """Close idle connections and temporarily shorten keep-alive, because an idle one may be blocking the app."""
         self._short_keepalive_until = asyncio.get_running_loop().time() + SHORT_KEEPALIVE_MODE_SECONDS
         idle_connections, self._idle_connections = self._idle_connections, []

@@ -6,6 +6,7 @@ from collections.abc import Callable
 from typing import NamedTuple, Protocol
 
 from meshq.adapters.http.request import CHUNKED, Limits, RequestHead
+from meshq.aio.tasks import noop
 from meshq.core.errors import Code, Problem, ProblemError
 from meshq.core.http import HttpRequest, HttpResponse
 from meshq.core.streams import BodyStream
@@ -121,6 +122,7 @@ class ClientContext(NamedTuple):
     diversion: Diversion | None = None
     is_lenient: bool = False
     """The value of `RequestReader.is_lenient`."""
+    on_http1_close: Callable[[], None] = noop
 
     def offer_stream(self, head: RequestHead) -> BodyStream | None:
         """Return a stream for a body that arrives slowly, or None if the handler needs the complete body."""

@@ -360,6 +360,7 @@ class Http1Connection(HttpConnection):
         self._state = _CLOSED
         self._server.on_connection_lost(self)
         self._abandon_exchanges()
+        self._context.on_http1_close()
         self._unsent_tls_chunks.clear()
         self._response_reservations.clear()
         self.response_budget.recipients.pop(self, None)

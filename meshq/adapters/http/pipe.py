@@ -71,6 +71,7 @@ class Pipe(asyncio.BufferedProtocol):
     def abort(self) -> None:
         """Reset the connection, so that the peer cannot mistake what it has received for a complete message."""
         if not self._is_detached:
+            self.buffer = b""
             set_reset_on_close(self.transport, is_enabled=True)
             self.transport.abort()
 

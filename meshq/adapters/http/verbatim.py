@@ -28,8 +28,10 @@ HTTP2_SETTINGS_FRAME = b"\x04\x00\x00\x00\x00\x00"
 _IGNORED_UPGRADES = (b"h2c", b"tls/")
 """Java's and Apache's clients offer these with ordinary requests, and a server is free to ignore them."""
 _METHODS = tuple(f"{method} ".encode() for method in (*HTTPMethod, "PRI"))
-_POSSIBLE_START = re.compile(rb"(?:%b)?(?:[ \t]|\Z)" % TOKEN_PATTERN)
-_CERTAIN_START = re.compile(rb"%b[ \t]+(?:/|https?:)" % TOKEN_PATTERN, re.IGNORECASE)
+_SPACES = re.compile(rb"[\s\x1c-\x1f\x85\xa0]+")
+"""What some server accepts between the parts of a request line. Python's splits at any Unicode whitespace."""
+_POSSIBLE_START = re.compile(rb"(?:%b)?(?: |\Z)" % TOKEN_PATTERN)
+_CERTAIN_START = re.compile(rb"%b (?:/|https?:)" % TOKEN_PATTERN, re.IGNORECASE)
 _HEAD_END = re.compile(rb"\n\r?\n")
 _FOLD = re.compile(rb"\n[ \t]+")
 _NAME_WORD = re.compile(rb"[a-z0-9]+")
@@ -41,19 +43,20 @@ async def starts_with_http(client: Pipe) -> bool:
 
     Anything that a lenient server might take for a request counts, because a relayed request keeps its headers.
     """
-    while len(client.buffer) < READ_BYTES:
+    while True:
         line, line_break, _ = client.buffer.lstrip().partition(b"\n")
-        if line_break or (line and client.has_ended):
-            return b"HTTP/" in line.upper() and _POSSIBLE_START.match(line) is not None
-        if client.has_ended or _CERTAIN_START.match(line):
-            return True
+        line = _SPACES.sub(b" ", line).lstrip()
         if not _POSSIBLE_START.match(line):
             return False
+        has_path = _CERTAIN_START.match(line) is not None
         has_known_method = any(method.startswith(line[: len(method)]) for method in _METHODS)
+        if line_break or (line and client.has_ended):
+            return b"HTTP/" in line.upper() or (has_known_method and has_path)
+        if has_path or client.has_ended or len(client.buffer) >= READ_BYTES:
+            return True
         timeout = None if has_known_method else FIRST_LINE_SECONDS
         if not await run_with_timeout(client.wait_readable(len(client.buffer) + 1), timeout):
             return False
-    return _POSSIBLE_START.match(client.buffer.lstrip()) is not None
 
 
 def is_http_response(data: bytes) -> bool:

@@ -71,7 +71,7 @@ def _describe_port(snapshot: Snapshot, port: ServicePort, *, is_bypassed: bool) 
     destination = describe_destination(snapshot, port, CaptureCaller())
     reason = destination.obstacle
     if reason:
-        state = "failing" if destination.mesh_only else "not captured"
+        state = "failing" if destination.mesh_only and port.reason != "no-pods" else "not captured"
     elif not snapshot.has_queues(port.service):
         state = "failing" if destination.mesh_only and port.ready else "not captured"
         reason = "unregistered"

@@ -17,7 +17,7 @@ class Path(Enum):
 
     MESH = auto()
     PASSTHROUGH = auto()
-    WAIT = auto()  # at the caller, because the service has no queue yet
+    WAIT = auto()  # at the caller, until the service has a queue, or the table shows its `allow`
     FAIL = auto()
 
 
@@ -66,15 +66,18 @@ def find_mesh_only_reason(snapshot: Snapshot, port: ServicePort, caller: Capture
         return ""
     if port.is_strict or caller.is_strict:
         return "strict"
-    if caller.reason or not port.may_use_mesh or not port.service:
-        return ""  # the connection is not captured, so the mesh's rules do not apply
     policy = snapshot.get_policy(port.service)
-    if policy.allow is not None:
+    has_allow = policy.allow is not None or port.mesh_only == "allow"
+    # A port with an ingress policy leaves the mesh while the registry lacks its `allow`, as after a data loss.
+    is_captured = port.may_use_mesh or (port.reason == "ingress-policy" and has_allow)
+    if caller.reason or not is_captured or not port.service:
+        return ""  # the mesh's rules do not apply
+    if has_allow:
         return "allow"
-    if policy.split or policy.weights:
-        return "split"
     if caller.callees is not None and port.service not in (caller.service, *caller.callees):
         return "access"
+    if policy.split or policy.weights:
+        return "split"
     if snapshot.requires_mesh(port.service):
         return "app-settings"
     return port.mesh_only or ("policy-unknown" if snapshot.is_policy_unknown(port.service) else "")
@@ -96,7 +99,9 @@ def find_reach(snapshot: Snapshot, port: ServicePort, is_silent: Callable[[Insta
     has_unlisted_pod = any(state is InstanceState.READY and pod not in port.unready for pod, state in states.items())
     if snapshot.stale or has_unlisted_pod or not port.ready <= states.keys():
         return Reach.UNREACHABLE
-    return Reach.DRAINING if InstanceState.DRAINING in states.values() else Reach.NONE
+    draining = {pod for pod, state in states.items() if state is InstanceState.DRAINING}
+    is_draining = bool(draining) and port.ready <= draining
+    return Reach.DRAINING if is_draining else Reach.NONE
 
 
 def should_wait_for_pod(snapshot: Snapshot, port: ServicePort, now_ms: int) -> bool:
@@ -123,6 +128,8 @@ def choose_path(
         is_new: Whether the request has neither waited nor been refused by its original destination.
     """
     may_pass_through = not destination.mesh_only
+    if destination.obstacle and destination.mesh_only == "allow":
+        return Decision(Path.WAIT)
     if destination.obstacle:
         return Decision(Path.PASSTHROUGH if may_pass_through else Path.FAIL, destination.obstacle)
     if may_pass_through and not has_broker:

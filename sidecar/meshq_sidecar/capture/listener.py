@@ -2,8 +2,8 @@
 
 import asyncio
 import logging
-from collections.abc import Coroutine
-from contextlib import ExitStack, closing, suppress
+from collections.abc import Coroutine, Iterator
+from contextlib import ExitStack, contextmanager, suppress
 from functools import partial
 from typing import Any, cast
 
@@ -15,6 +15,7 @@ from meshq.adapters.http.verbatim import forward_requests, is_http_response, nee
 from meshq.aio.tasks import BackgroundTasks, run_with_timeout
 from meshq.core.errors import Code, problem_error
 from meshq.core.registry.capture import CAPTURE_PORT, REASONS, Endpoint
+from meshq.core.registry.instances import InstanceState, Snapshot
 from meshq.interfaces import HttpExchange
 from meshq.messaging.outbound import Caller
 from meshq.settings import Settings
@@ -50,6 +51,7 @@ class Capture:
         self._redirects = Redirects(settings.service, is_strict=settings.capture == "strict")
         self.stats = CaptureStats(caller.sender)
         self._requests = CapturedRequests(settings, caller, self._redirects, self.stats, self._tasks)
+        self._relays: dict[Pipe, Endpoint] = {}
         self._is_listening = False
         self._lacks_rules = False
 
@@ -73,7 +75,7 @@ class Capture:
             self._lacks_rules = True
             return
         self._is_listening = True
-        self._watcher.on_change(self._redirects.on_snapshot)
+        self._watcher.on_change(self._on_snapshot)
         self._tasks.start(self._redirects.run_checks(), "find connections that escape capture")
 
     def check_startup(self) -> str:
@@ -95,7 +97,6 @@ class Capture:
 
     async def close(self) -> None:
         await self._tasks.close()
-        await self._requests.close()
 
     def _accept(self, client: Pipe) -> None:
         endpoint = rules.get_original_destination(client.transport.get_extra_info("socket"))
@@ -122,22 +123,51 @@ class Capture:
 
     def _serve_http(self, client: Pipe, endpoint: Endpoint) -> None:
         def should_divert(head: RequestHead | None) -> bool:
-            return (head is None or needs_own_connection(head)) and self._may_pass_through(endpoint)
+            return (head is None or needs_own_connection(head)) and self._may_forward(endpoint)
 
         def forward(diverted: Pipe) -> None:
             self._start(diverted, self._forward(diverted, endpoint))
 
+        upstream = self._requests.create_upstream(endpoint)
         context = ClientContext(
-            partial(self._requests.handle, endpoint),
+            partial(self._requests.handle, upstream),
             idle_timeout=IDLE_TIMEOUT_SECONDS,
             stream_filter=partial(self._requests.should_stream, endpoint),
             diversion=Diversion(should_divert, partial(Pipe, forward)),
             is_lenient=True,
+            on_http1_close=upstream.on_client_closed,
         )
         self._server.adopt(client, context)
 
     def _may_pass_through(self, endpoint: Endpoint) -> bool:
         return not self._requests.get_destination(endpoint).mesh_only
+
+    def _may_forward(self, endpoint: Endpoint) -> bool:
+        """Any client can send a request that needs its own connection, so that must not get past a pause."""
+        instances = self._watcher.snapshot.get_instances(self._requests.get_destination(endpoint).port.service)
+        states = {instance.state for instance in instances}
+        is_paused = InstanceState.PAUSED in states and InstanceState.READY not in states
+        return self._may_pass_through(endpoint) and not is_paused
+
+    @contextmanager
+    def _relaying(self, client: Pipe, upstream: Pipe, endpoint: Endpoint) -> Iterator[None]:
+        """Close `upstream` after the block. Until then, a new access rule ends the connection."""
+        self._relays[client] = endpoint
+        try:
+            self._end_if_forbidden(client, endpoint)
+            yield
+        finally:
+            del self._relays[client]
+            upstream.close()
+
+    def _on_snapshot(self, snapshot: Snapshot) -> None:
+        self._redirects.on_snapshot(snapshot)
+        for client, endpoint in self._relays.items():
+            self._end_if_forbidden(client, endpoint)
+
+    def _end_if_forbidden(self, client: Pipe, endpoint: Endpoint) -> None:
+        if self._requests.get_destination(endpoint).mesh_only in ("strict", "allow", "access"):
+            client.abort()
 
     async def _connect(self, endpoint: Endpoint) -> Pipe:
         self._requests.activate(self._requests.get_destination(endpoint).port)
@@ -169,16 +199,18 @@ class Capture:
 
     async def _relay(self, client: Pipe, upstream: Pipe, endpoint: Endpoint) -> None:
         self.stats.record_connection(endpoint, reason="other-protocol")
-        with closing(upstream):
+        with self._relaying(client, upstream, endpoint):
             await relay(client, upstream)
 
     async def _forward(self, client: Pipe, endpoint: Endpoint) -> None:
         """Forward requests on a connection of their own, and then return the client's connection to the HTTP server."""
-        with client.abort_on_error(), closing(await self._connect(endpoint)) as upstream:
+        with client.abort_on_error():
+            upstream = await self._connect(endpoint)
             self.stats.record_connection(endpoint, reason="own-connection")
-            may_continue = partial(self._may_pass_through, endpoint)
-            if await forward_requests(client, upstream, self._settings.max_header, may_continue):
-                self._serve_http(client, endpoint)
+            may_continue = partial(self._may_forward, endpoint)
+            with self._relaying(client, upstream, endpoint):
+                if await forward_requests(client, upstream, self._settings.max_header, may_continue):
+                    self._serve_http(client, endpoint)
 
 
 def _reject_uncaptured(_: HttpExchange) -> None:

@@ -6,10 +6,8 @@ from collections.abc import Callable
 from functools import partial
 from typing import Any
 
-from meshq.adapters.http.client import CONNECT_TIMEOUT_SECONDS, Client
-from meshq.adapters.http.lazy_http2 import create_http2_client
+from meshq.adapters.http.client import CONNECT_TIMEOUT_SECONDS
 from meshq.aio.tasks import BackgroundTasks
-from meshq.core.delivery.timeouts import MAX_APP_TIMEOUT_SECONDS
 from meshq.core.errors import Code, Problem, ProblemError, problem_error
 from meshq.core.http import (
     FailureKind,
@@ -28,15 +26,14 @@ from meshq.core.selectors import Address
 from meshq.core.traffic.capture import Decision, Destination, Path, choose_path, find_reach, should_wait_for_pod
 from meshq.core.traffic.memory_budget import MemoryBudget
 from meshq.core.traffic.routing import NoInstanceProblem, Route, resolve_route
-from meshq.interfaces import HttpClient, HttpExchange
-from meshq.messaging.calls.caller import MAX_PENDING_CALLS, CallWithdrawnError
+from meshq.interfaces import HttpExchange
+from meshq.messaging.calls.caller import CallWithdrawnError
 from meshq.messaging.outbound import Caller
 from meshq.settings import Settings
-from meshq.web.client_pool import ClientPool
 from meshq_sidecar.capture import rules
 from meshq_sidecar.capture.redirects import Redirects
 from meshq_sidecar.capture.stats import CaptureStats
-from meshq_sidecar.outbound.passthrough import MAX_CLIENTS
+from meshq_sidecar.capture.upstream import Upstream
 
 logger = logging.getLogger(__name__)
 
@@ -46,8 +43,6 @@ RETRY_SECONDS = 0.5
 """The interval at which a request that neither path can take is decided again."""
 ABSENT_CONNECT_TIMEOUT_SECONDS = 0.25
 """The time to connect to a Service without Ready pods. kube-proxy's rejection is rate-limited, and may never arrive."""
-IDLE_TIMEOUT_SECONDS = 1.0
-"""How long a passthrough connection stays open without requests. Until then, it keeps its pod from scaling to zero."""
 
 
 class CapturedRequests:
@@ -63,17 +58,11 @@ class CapturedRequests:
         self._redirects = redirects
         self._stats = stats
         self._tasks = tasks
-        self._http1_pool = ClientPool(self._create_http1_client, MAX_CLIENTS)
-        self._http2_pool = ClientPool(self._create_http2_client, MAX_CLIENTS)
         self._response_budget = MemoryBudget(settings.max_memory // 4)
         self._buffered_bytes = 0
         """The size of the unanswered requests, which are kept in case they have to change paths."""
         self._denied_services: set[str] = set()
         """The services whose last call was denied. The table does not know of permissions that were set by hand."""
-
-    async def close(self) -> None:
-        await self._http1_pool.close()
-        await self._http2_pool.close()
 
     def get_destination(self, endpoint: Endpoint) -> Destination:
         destination = self._redirects.get_destination(endpoint)
@@ -85,14 +74,15 @@ class CapturedRequests:
         destination = self.get_destination(endpoint)
         return bool(destination.obstacle) or self._caller.should_stream(_parse_call(request, destination.port))
 
-    def handle(self, endpoint: Endpoint, exchange: HttpExchange) -> None:
+    def handle(self, upstream: Upstream, exchange: HttpExchange) -> None:
         request = exchange.request
         if request.method == b"CONNECT":
             raise problem_error(Code.MISDIRECTED, "the mesh cannot carry CONNECT, and this request cannot pass through")
-        task = self._tasks.start(self._respond(endpoint, exchange), "send a captured request")
+        task = self._tasks.start(self._respond(upstream, exchange), "send a captured request")
         exchange.on_disconnect(task.cancel)
 
-    async def _respond(self, endpoint: Endpoint, exchange: HttpExchange) -> None:
+    async def _respond(self, upstream: Upstream, exchange: HttpExchange) -> None:
+        endpoint = upstream.endpoint
         request = exchange.request
         started_at = self._clock.monotonic()
         size = len(request.body or b"") + sum([len(value) for _, value in request.headers])
@@ -103,7 +93,7 @@ class CapturedRequests:
             return
         self._buffered_bytes += size
         try:
-            response = await self._send(endpoint, request, started_at)
+            response = await self._send(upstream, request, started_at)
         except ProblemError as error:
             self._stats.record_failure(endpoint, error.problem.code, started_at)
             response = error.problem.as_response()
@@ -114,8 +104,9 @@ class CapturedRequests:
             self._buffered_bytes -= size
         exchange.respond(response)
 
-    async def _send(self, endpoint: Endpoint, request: HttpRequest, started_at: float) -> HttpResponse:
+    async def _send(self, upstream: Upstream, request: HttpRequest, started_at: float) -> HttpResponse:
         """Try the paths until one takes the request. It changes paths only while that cannot repeat an effect."""
+        endpoint = upstream.endpoint
         destination = self.get_destination(endpoint)
         call = _parse_call(request, destination.port)
         waits_anyway = get_header(request.headers, b"meshq-timeout") is not None
@@ -135,7 +126,7 @@ class CapturedRequests:
             else:
                 self.activate(destination.port)
                 if path is Path.PASSTHROUGH:
-                    outcome = await self._pass_through(endpoint, call, None if timeout is None else remaining)
+                    outcome = await upstream.send(call, None if timeout is None else remaining)
                     is_refused = isinstance(outcome, RequestFailure) and outcome.kind is FailureKind.CONNECTION_REFUSED
                     if destination.obstacle or not is_refused:
                         response = _to_response(destination.port, outcome)
@@ -186,7 +177,7 @@ class CapturedRequests:
         except CallWithdrawnError:
             return None
         error_code = get_error_code(response)
-        if error_code == Code.DENIED:
+        if error_code == Code.DENIED and not destination.mesh_only:
             self._denied_services.add(port.service)
         elif not error_code:
             self._denied_services.discard(port.service)
@@ -194,35 +185,8 @@ class CapturedRequests:
 
     # --- passthrough --------------------------------------------------------------------------------------------------
 
-    async def _pass_through(
-        self, endpoint: Endpoint, call: Call, timeout: float | None
-    ) -> HttpResponse | RequestFailure:
-        done: asyncio.Future[HttpResponse | RequestFailure] = asyncio.get_running_loop().create_future()
-
-        def on_done(outcome: HttpResponse | RequestFailure) -> None:
-            if done.cancelled():
-                _discard(outcome)
-            else:
-                done.set_result(outcome)
-
-        request = HttpRequest(
-            call.method.encode(),
-            call.target,
-            call.headers,
-            call.body,
-            call.stream,
-            accepts_stream=True,
-            protocol=call.protocol,
-        )
-        pool = self._http2_pool if call.protocol else self._http1_pool
-        cancel = pool.request(endpoint, request, timeout or MAX_APP_TIMEOUT_SECONDS, on_done)
-        try:
-            return await done
-        except asyncio.CancelledError:
-            cancel()
-            if not done.cancelled():
-                _discard(done.result())
-            raise
+    def create_upstream(self, endpoint: Endpoint) -> Upstream:
+        return Upstream(endpoint, self._settings, self._response_budget, partial(self.connect, endpoint))
 
     async def connect(
         self, endpoint: Endpoint, protocol_factory: Callable[[], asyncio.BaseProtocol]
@@ -241,30 +205,6 @@ class CapturedRequests:
             if isinstance(route, Route | NoInstanceProblem) and route.topic_to_activate:
                 self._sender.activate(route.topic_to_activate)
 
-    def _create_http1_client(self, host: str, port: int) -> HttpClient:
-        return Client(
-            host,
-            port,
-            max_response=self._settings.max_body,
-            max_header=self._settings.max_header,
-            max_connections=MAX_PENDING_CALLS,
-            stream_idle_timeout=self._settings.stream_idle_timeout,
-            idle_timeout=IDLE_TIMEOUT_SECONDS,
-            is_local=False,
-            budget=self._response_budget,
-            connect=partial(self.connect, (host, port)),
-        )
-
-    def _create_http2_client(self, host: str, port: int) -> HttpClient:
-        return create_http2_client(
-            host,
-            port,
-            max_response=self._settings.max_body,
-            max_header=self._settings.max_header,
-            idle_timeout=IDLE_TIMEOUT_SECONDS,
-            connect=partial(self.connect, (host, port)),
-        )
-
 
 def _parse_call(request: HttpRequest, port: ServicePort) -> Call:
     headers = split_headers(request.headers)
@@ -279,11 +219,6 @@ def _parse_call(request: HttpRequest, port: ServicePort) -> Call:
         transparent=True,
         accepts_stream=True,
     )
-
-
-def _discard(outcome: HttpResponse | RequestFailure) -> None:
-    if isinstance(outcome, HttpResponse) and outcome.stream is not None:
-        outcome.stream.cancel()
 
 
 def _format_port(port: ServicePort) -> str:

@@ -159,6 +159,8 @@ def test_terminating_pod_still_captures_its_calls() -> None:
 
 def test_table_carries_the_rules_that_fail_closed() -> None:
     assert build(service(metadata=STRICT), [pod()]).ports[0].is_strict
+    [empty] = build(service(metadata=STRICT), []).ports
+    assert (empty.is_strict, empty.addresses) == (True, ("10.96.0.7",))
     table = build(service(), [pod()], is_strict=True, access=Access({"": (), "job_shop": None}, {"orders_shop"}))
     assert all(row.is_strict for row in (*table.ports, *table.callers))
     assert {row.service: row.callees for row in table.callers} == {"": (), "job_shop": None, "orders_shop": ()}

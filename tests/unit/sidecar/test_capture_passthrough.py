@@ -92,7 +92,28 @@ async def test_paused_or_draining_pod_is_not_bypassed(harness: Harness, monkeypa
     await shop.start_destination()
     await orders.api(operation)
     await asyncio.sleep(1)
-    assert (await shop.call()).error == "deadline"
+    headers = {"Authorization": "Negotiate x"} if operation.endswith("pause") else {}
+    assert (await shop.call(headers=headers)).error == "deadline"
+
+
+async def test_ready_pod_that_fails_its_sidecars_probe_gets_calls_during_a_rollout(
+    harness: Harness, monkeypatch: Patch
+) -> None:
+    shop, old = await start_shop(harness, monkeypatch)
+    (await shop.start()).app.stop()
+    await old.api("POST /v1/self/drain")
+    await shop.start_destination()
+    await asyncio.sleep(7)
+    assert await get_status(shop) == PASSED_THROUGH
+
+
+async def test_passthrough_connection_closes_with_the_clients(harness: Harness, monkeypatch: Patch) -> None:
+    shop, _ = await start_shop(harness, monkeypatch)
+    destination = await shop.start_destination()
+    with harness.faults.outage("broker"):
+        await shop.call()
+        await asyncio.sleep(0.01)
+        assert destination.requests[0].transport.is_closing()
 
 
 @pytest.mark.parametrize("fast_path", [True, False])
@@ -234,6 +255,7 @@ async def open_connection() -> AsyncIterator[tuple[Stream, "asyncio.Queue[Stream
         {"port": {"is_strict": True}},
         {"port": {"is_strict": True, "reason": "ingress-policy"}},
         {"port": {"mesh_only": "allow", "reason": "unmeshed-pods"}},
+        {"port": {"mesh_only": "allow", "reason": "ingress-policy"}},
         {"caller": {"is_strict": True}},
         {"caller": {"is_strict": True, "reason": "egress-policy"}},
         {"caller": {"callees": ("billing_shop",)}},
@@ -255,6 +277,16 @@ async def test_nothing_passes_through_a_rule(harness: Harness, monkeypatch: Patc
     await shop.web.terminate()
 
     assert shop.captured == {(CLUSTER_IP, ORDERS.port)}
+
+
+async def test_new_allow_list_ends_a_relayed_connection(harness: Harness, monkeypatch: Patch) -> None:
+    await start_shop(harness, monkeypatch)
+    async with open_connection() as ((_, writer), accepted):
+        writer.write(TLS)
+        server_reader, _ = await accepted.get()
+        await harness.set_route("orders.shop", allow=["billing"])
+        with pytest.raises(ConnectionResetError):
+            await server_reader.read()
 
 
 async def test_call_that_the_broker_has_denied_does_not_pass_through(harness: Harness, monkeypatch: Patch) -> None:
@@ -354,6 +386,18 @@ async def test_special_request_passes_through_and_only_a_tunnel_keeps_its_connec
         assert await reader.readexactly(len(response)) == response
         assert await server_reader.read(999) == (GET if is_tunnel else b"")
         assert is_tunnel or b"Meshq-Served-By" in await reader.readuntil(b"\r\n\r\n")
+
+
+async def test_request_line_that_only_a_lenient_server_accepts_is_not_relayed(
+    harness: Harness, monkeypatch: Patch
+) -> None:
+    await start_shop(harness, monkeypatch)
+    for start, rest in ((b"GET\t", b"/ HTTP/1.1\r\n"), (b"GET\x0b/ HTTP/1.1\r\n", b""), (b"GET /\r\n", b"")):
+        async with open_connection() as ((_, writer), accepted):
+            writer.write(start)
+            await asyncio.sleep(1)
+            writer.write(rest + FORGED + b"\r\n")
+            assert await (await accepted.get())[0].readuntil(b"\r\n\r\n") == start + rest + b"\r\n"
 
 
 async def test_requests_after_ntlm_stay_on_its_connection(harness: Harness, monkeypatch: Patch) -> None:

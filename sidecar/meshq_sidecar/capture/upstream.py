@@ -1,0 +1,93 @@
+"""Passes the requests of one captured connection through to its original destination."""
+
+import asyncio
+from functools import cached_property
+
+from meshq.adapters.http.address import Connect
+from meshq.adapters.http.client import Client
+from meshq.adapters.http.lazy_http2 import create_http2_client
+from meshq.core.delivery.timeouts import MAX_APP_TIMEOUT_SECONDS
+from meshq.core.http import HttpRequest, HttpResponse, RequestFailure, filter_response_headers
+from meshq.core.protocol.call import Call
+from meshq.core.registry.capture import Endpoint
+from meshq.core.traffic.memory_budget import MemoryBudget
+from meshq.interfaces import HttpClient
+from meshq.settings import Settings
+
+IDLE_TIMEOUT_SECONDS = 1.0
+"""How long a passthrough connection stays open without requests. Until then, it keeps its pod from scaling to zero."""
+
+
+class Upstream:
+    """A connection to the original destination, which is open only while it is in use.
+
+    Captured connections do not share one. Kubernetes balances connections, not requests, and a single-threaded server
+    serves nobody else until its client disconnects.
+    """
+
+    def __init__(self, endpoint: Endpoint, settings: Settings, budget: MemoryBudget, connect: Connect) -> None:
+        self.endpoint = endpoint
+        self._settings = settings
+        self._budget = budget
+        self._connect = connect
+        self._http1_client: Client | None = None
+
+    async def send(self, call: Call, timeout: float | None) -> HttpResponse | RequestFailure:
+        """Send a call with its own HTTP version. `timeout` is the time for its response, in seconds."""
+        done: asyncio.Future[HttpResponse | RequestFailure] = asyncio.get_running_loop().create_future()
+
+        def on_done(outcome: HttpResponse | RequestFailure) -> None:
+            if done.cancelled():
+                _discard(outcome)
+            else:
+                done.set_result(outcome)
+
+        request = HttpRequest(
+            call.method.encode(), call.target, call.headers, call.body, call.stream, accepts_stream=True
+        )
+        client = self._http2_client if call.protocol else self._get_http1_client()
+        cancel = client.request(request, timeout or MAX_APP_TIMEOUT_SECONDS, on_done)
+        try:
+            outcome = await done
+        except asyncio.CancelledError:
+            cancel()
+            if not done.cancelled():
+                _discard(done.result())
+            raise
+        if isinstance(outcome, RequestFailure):
+            return outcome
+        has_no_body = call.method == "HEAD" or outcome.status == 304
+        return outcome._replace(headers=filter_response_headers(outcome.headers, keep_content_length=has_no_body))
+
+    def on_client_closed(self) -> None:
+        if self._http1_client is not None:
+            self._http1_client.close_idle_connections()
+
+    def _get_http1_client(self) -> Client:
+        if self._http1_client is None:
+            self._http1_client = Client(
+                *self.endpoint,
+                max_response=self._settings.max_body,
+                max_header=self._settings.max_header,
+                stream_idle_timeout=self._settings.stream_idle_timeout,
+                idle_timeout=IDLE_TIMEOUT_SECONDS,
+                is_local=False,
+                budget=self._budget,
+                connect=self._connect,
+            )
+        return self._http1_client
+
+    @cached_property
+    def _http2_client(self) -> HttpClient:
+        return create_http2_client(
+            *self.endpoint,
+            max_response=self._settings.max_body,
+            max_header=self._settings.max_header,
+            idle_timeout=IDLE_TIMEOUT_SECONDS,
+            connect=self._connect,
+        )
+
+
+def _discard(outcome: HttpResponse | RequestFailure) -> None:
+    if isinstance(outcome, HttpResponse) and outcome.stream is not None:
+        outcome.stream.cancel()
