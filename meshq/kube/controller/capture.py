@@ -76,7 +76,7 @@ class CaptureReconciler:
         snapshot, prefix = await self._registry.snapshot(), TABLE_PREFIX + self._cluster.id
         stored = {name: table for name, table in snapshot.capture_tables.items() if name.startswith(prefix)}
         previous, self._tables = stored | self._tables, {}
-        for name, namespace in self._list_namespaces().items():
+        for name, namespace in self._list_namespaces(set(map(get_namespace, previous))).items():
             with self._errors.isolate(f"the capture table of {name}"):
                 key = join_service(prefix, name)
                 self._tables[key] = build_table(namespace, snapshot, previous.get(key), self._clock.mesh_ms())
@@ -87,7 +87,7 @@ class CaptureReconciler:
                     key, table and Policy(key, managed_by="meshq controller", capture=table)
                 )
 
-    def _list_namespaces(self) -> dict[str, Namespace]:
+    def _list_namespaces(self, with_table: set[str]) -> dict[str, Namespace]:
         services, policies = defaultdict[str, list[KubeObject]](list), defaultdict[str, list[KubeObject]](list)
         pods = defaultdict[str, list[Pod]](list)
         for cache, by_namespace in ((self._services, services), (self._policies, policies)):
@@ -101,7 +101,13 @@ class CaptureReconciler:
         autoscaled = defaultdict[str, set[str]](set)
         for (name, _), obj in self._autoscalers.objects.items():
             autoscaled[name] |= {obj["workload"]} - {""}
-        names = list(filter(self._cluster.is_enabled, services.keys() | pods.keys()))
+        # Removing the label leaves the sidecars running, and their calls must still obey `allow` and wake services.
+        leaving = {name for name in with_table if any(pod.template.service for pod in pods.get(name, ()))}
+        names = [
+            name
+            for name in services.keys() | pods.keys()
+            if self._cluster.is_enabled(name) or (name in leaving and not self._cluster.is_disabled(name))
+        ]
         access = self._read_access(names)
         return {
             name: Namespace(
