@@ -5,6 +5,8 @@ import random
 import pytest
 
 from tests.capture.cluster import Cluster, Pod, Service
+from tests.capture.network import TIMEOUT_SECONDS
+from tests.support.servers.processes import wait_for
 from tests.support.servers.seaweedfs import BUCKET, CREDENTIALS, prepare_command
 
 pytestmark = pytest.mark.long
@@ -24,6 +26,10 @@ def start_seaweedfs(pod: Pod) -> None:
     pod.start(*prepare_command(pod.folder), f"-s3.ip.bind={pod.ip}", *tls_options, log="seaweedfs.log")
     pod.wait_for_port(PORTS["http"])
     assert pod.curl(f"http://{pod.ip}:{PORTS['http']}/{BUCKET}", *SIGNING_OPTIONS, "--request", "PUT").status == 200
+    # SeaweedFS opens its port before it can assign a volume, and fails uploads until then.
+    (pod.folder / "first").write_bytes(bytes(MIB))
+    upload = (f"http://{pod.ip}:{PORTS['http']}/{BUCKET}/first", *SIGNING_OPTIONS, "--upload-file", "first")
+    wait_for(lambda: pod.curl(*upload).status == 200, TIMEOUT_SECONDS, "SeaweedFS to store an object")
 
 
 @pytest.fixture(scope="module")
