@@ -584,6 +584,11 @@ def test_network_policy_exists_while_callers_are_restricted_and_no_other_policy_
     assert eventually(read_ports) == [1, 8081]
     add_pod(9090)
     eventually(lambda: read_ports() == [1, 8081, 9091])
+    spec = {"selector": {"meshq.io/service": "guarded"}, "ports": [{"name": "http-admin", "port": 7000}]}
+    world.kube.apply(
+        {"apiVersion": "v1", "kind": "Service", "metadata": {"namespace": SHOP, "name": "admin"}, "spec": spec}
+    )
+    eventually(lambda: read_ports() == [1, 7001, 8081, 9091])
 
     metadata = {"namespace": SHOP, "name": "deny-all"}
     world.kube.apply({"apiVersion": "networking.k8s.io/v1", "kind": "NetworkPolicy", "metadata": metadata, "spec": {}})
