@@ -138,6 +138,33 @@ def test_capture_ends_without_a_failed_call_when_the_target_leaves_the_mesh(undo
     load.assert_no_failures(report)
 
 
+def test_passthrough_gets_past_no_rule_even_after_the_label_is_removed(staging: None, undo: ExitStack) -> None:
+    def send(name: str) -> Response:
+        return web.send(f"http://{name}/work", method="POST", timeout=5)
+
+    web = Client(STAGING, "web")
+    lift_pod_security(STAGING)
+    installations.enable_injection(STAGING)
+    for name in ("web", "open", "guarded", "strict", "sealed"):
+        apply(*make_app(name, STAGING))
+    kubectl("label", "-n", STAGING, "service/strict", "meshq.io/capture=strict")
+    deny_all = {"podSelector": {"matchLabels": {"app": "sealed"}}}
+    apply(make_object("networking.k8s.io/v1", "NetworkPolicy", "sealed", STAGING, spec=deny_all))
+    apply(make_object("meshq.io/v1alpha1", "MeshService", "guarded", STAGING, spec={"route": {"allow": ["web"]}}))
+    wait_for_rollouts(STAGING)
+    kubectl("label", "namespace", STAGING, "meshq.io/inject-")
+    assert send("sealed").status == 0
+    for name in ("open", "guarded", "strict"):
+        wait_for_capture(f"http://{name}/work", web)
+
+    undo.callback(wait_for_rollouts, MESHQ)
+    undo.callback(kubectl, "scale", "-n", MESHQ, "statefulset/meshq-rabbitmq", "--replicas=1")
+    kubectl("scale", "-n", MESHQ, "statefulset/meshq-rabbitmq", "--replicas=0")
+
+    wait_for(lambda: send("open"), "a call to pass through", is_direct)
+    assert [name for name in ("guarded", "strict", "sealed") if send(name).status == 200] == []
+
+
 def test_service_scales_to_zero_only_without_clients_outside_the_mesh(undo: ExitStack) -> None:
     for name in ("busy", "idle"):  # the kubelet probes the app ports of both
         add(undo, *make_app(name))
