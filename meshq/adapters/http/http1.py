@@ -62,7 +62,14 @@ from meshq.adapters.http.sockets import (
 )
 from meshq.aio.tasks import call_logging_errors, call_soon_if_open
 from meshq.core.errors import Code, Problem, ProblemError
-from meshq.core.http import BaseHttpExchange, HttpRequest, HttpResponse, internal_error_response, method_only_request
+from meshq.core.http import (
+    SAFE_METHODS,
+    BaseHttpExchange,
+    HttpRequest,
+    HttpResponse,
+    internal_error_response,
+    method_only_request,
+)
 from meshq.core.streams import CLIENT_DISCONNECTED, STREAM_DELAY_SECONDS, BodyStream, StreamOutcome
 from meshq.core.traffic.memory_budget import SMALL_BODY_BYTES, MemoryReservation
 from meshq.interfaces import HttpHandler, UpgradedConnection
@@ -78,8 +85,6 @@ TUNNEL_CLOSE_SECONDS = 1.0
 FIRST_POLL_SECONDS = 0.002
 MAX_POLL_SECONDS = 0.5
 """Socket states that cause no event are polled at intervals that double from `FIRST_POLL_SECONDS` up to this."""
-
-_SAFE_METHODS = frozenset({b"GET", b"HEAD", b"OPTIONS", b"TRACE"})
 
 
 class _ConnectionState(Enum):
@@ -123,7 +128,7 @@ class _Http1Exchange(BaseHttpExchange["Http1Connection"]):
 
     @property
     def has_safe_method(self) -> bool:
-        return self.request.method in _SAFE_METHODS
+        return self.request.method.decode() in SAFE_METHODS
 
     def respond(self, response: HttpResponse) -> None:
         connection = self._connection

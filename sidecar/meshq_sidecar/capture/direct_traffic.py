@@ -2,9 +2,10 @@
 
 from collections.abc import Collection
 
-from meshq_sidecar.capture.rules import iter_tcp_sockets, parse_endpoint, send_to_rules
+from meshq_sidecar.capture.rules import iter_tcp_sockets, parse_address, send_to_rules
 
-ADD_MONITOR, IS_VISITED = b"meshq:m\n", b"meshq:?\n"
+ADD_MONITOR = b"meshq:m\n"
+IS_VISITED = b"meshq:?\n"
 MAX_MONITORS = 64
 
 
@@ -21,17 +22,16 @@ class DirectTraffic:
 
     def is_present(self, app_ports: Collection[int]) -> bool:
         clients = set[str]()
-        peers = {f"{port:04X}": clients for port in app_ports} | {self._admin_port: set()}
+        monitors = set[str]()
+        peers_by_port = {f"{port:04X}": clients for port in app_ports} | {self._admin_port: monitors}
         for local, remote, _ in iter_tcp_sockets():
-            if (port := local[-4:]) in peers and not remote.endswith(":0000") and remote[:-5] != local[:-5]:
-                peers[port].add(remote[:-5])
-        for address in set(map(_parse_address, peers[self._admin_port])) - self._monitors:
+            local_host, local_port = local.split(":")
+            remote_host, remote_port = remote.split(":")
+            if local_port in peers_by_port and remote_port != "0000" and remote_host != local_host:
+                peers_by_port[local_port].add(remote_host)
+        for address in set(map(parse_address, monitors)) - self._monitors:
             if len(self._monitors) < MAX_MONITORS:
                 self._monitors.add(address)
                 send_to_rules(ADD_MONITOR, (address, 1))
-        has_clients = not self._monitors.issuperset(map(_parse_address, clients))
+        has_clients = not self._monitors.issuperset(map(parse_address, clients))
         return has_clients or any(send_to_rules(IS_VISITED, ("127.0.0.1", port)) for port in app_ports)
-
-
-def _parse_address(text: str) -> str:
-    return parse_endpoint(f"{text}:0")[0]

@@ -76,10 +76,15 @@ def iter_tcp_sockets() -> Iterator[TcpSocket]:
 
 
 def parse_endpoint(text: str) -> Endpoint:
-    """Parse a hexadecimal address and port. The address consists of 32-bit words in the host's byte order."""
-    host, _, port = text.partition(":")
+    """Parse a hexadecimal address and port."""
+    host, port = text.split(":")
+    return parse_address(host), int(port, 16)
+
+
+def parse_address(host: str) -> str:
+    """Parse a hexadecimal address, which consists of 32-bit words in the host's byte order."""
     address = ip_address(b"".join([pack("=I", int(host[start : start + 8], 16)) for start in range(0, len(host), 8)]))
-    return str(getattr(address, "ipv4_mapped", None) or address), int(port, 16)
+    return str(getattr(address, "ipv4_mapped", None) or address)
 
 
 def _is_connected(sock: socket.socket) -> bool:

@@ -46,6 +46,23 @@ async def test_call_passes_through_at_once_and_only_during_a_broker_outage(
     assert (request.target, request.body, request.headers.get("Meshq-Caller")) == ("/a?b", b"x", None)
 
 
+async def test_unanswered_calls_that_pass_through_hold_at_most_half_of_the_memory_budget(
+    harness: Harness, monkeypatch: Patch
+) -> None:
+    shop = Shop(harness, monkeypatch)
+    await shop.start()
+    await shop.start_web(ORDERS, MESHQ_MAX_MEMORY="16MiB")
+    destination = await shop.start_destination()
+    destination.respond_with(PASSED_THROUGH, after=5)
+    body = bytes(2**15)
+
+    with harness.faults.outage("broker"):
+        responses = await asyncio.gather(*[shop.call("POST /", body=body) for _ in range(260)])
+        assert {response.error for response in responses} == {None, "overloaded"}
+        assert len(destination.requests) * len(body) <= 8 * 2**20
+        assert await get_status(shop, body=body) == PASSED_THROUGH
+
+
 @pytest.mark.parametrize("method", ["POST", "PUT"])
 async def test_first_call_to_a_hanging_broker_runs_once(harness: Harness, monkeypatch: Patch, method: str) -> None:
     shop, orders = await start_shop(harness, monkeypatch)
