@@ -195,11 +195,11 @@ class QueueConsumer:
         sender = context.identify_sender(request, delivery)
         reply_to = "" if request.event or request.mirrored else sender.authorize_reply_to(delivery.reply_to)
         message = Message(request, selector, sender, self._source, lease, context.clock.monotonic(), reply_to)
-        if not is_wanted or self._serve is None:
+        if is_wanted and self._is_handing_over:  # the subscription remains, so a requeued message would come right back
+            self._held[lease] = message, None
+        elif not is_wanted or self._serve is None:
             self._held[lease] = message, None
             self._requeue(message)
-        elif self._is_handing_over:
-            self._held[lease] = message, None
         elif request.accepted_ms is None:
             self._start(message, self._calls.serve_ordered)
         else:

@@ -491,3 +491,20 @@ async def test_deferrals_persist_when_another_instance_takes_over_the_partition(
     assert harness.now - deferred_at == pytest.approx(9, abs=0.1)
     (await expect(other, "a1", DELIVERY_LIMIT + 3)).respond()
     await expect(other, "a2")
+
+
+async def test_event_waits_while_its_partition_is_handed_to_another_major_version(harness: Harness) -> None:
+    subscription = '[{"name": "paid", "event": "paid@1", "path": "/paid", "mode": "ordered"}]'
+    old, checkout = await start(harness, MESHQ_SUBSCRIBE=subscription)
+    await checkout.publish("paid@1", body=b"first", headers={"Meshq-Key": "a"})
+    first = await old.app.next_request()
+    new = await harness.start("orders", "2.0.0", MESHQ_SUBSCRIBE=subscription)
+    await harness.set_route("orders", current=2)
+
+    await checkout.publish("paid@1", body=b"second", headers={"Meshq-Key": "a"})
+    await asyncio.sleep(5)
+    assert new.app.requests == []
+    first.respond()
+
+    second = await new.app.next_request()
+    assert (second.body, second.attempt) == (b"second", 1)
