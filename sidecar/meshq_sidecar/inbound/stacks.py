@@ -65,6 +65,7 @@ def build_stack(
         partial(check_deadline, context),
         limiter.enforce if source.holds_calls else None,
         jobs.claim if source.holds_calls else None,
+        partial(check_deadline, context) if source.holds_calls else None,  # again: the store may have been slow
         commit,
         partial(ordering.count_attempt, context) if source.ordered else None,
         partial(trace, context.tracer) if context.tracer else None,

@@ -798,3 +798,15 @@ async def test_deferrals_count_toward_neither_the_retry_limit_nor_the_circuit_br
     assert harness.now - started_at == pytest.approx(13, abs=0.5)
     await harness.settle()
     assert [item["attempts"] for item in await harness.dead_letters("orders.v1")] == [14]
+
+
+async def test_job_does_not_start_if_its_deadline_passes_while_it_is_being_claimed(harness: Harness) -> None:
+    orders = await harness.start("orders")
+    checkout = await harness.start_client("checkout")
+
+    with harness.faults.latency("store", seconds=1.5, pod=orders):
+        job_id = await checkout.send("orders", headers={"Meshq-Deadline": str(harness.now_ms + 1000)})
+        await asyncio.sleep(10)
+
+    assert orders.app.requests == []
+    assert (await checkout.result(job_id)).headers["Meshq-Request-Reason"] == "deadline"
