@@ -3,7 +3,7 @@
 A message is unversioned if its caller did not specify a version. A major version is stopped if it receives no default
 traffic and has no available instances. Callers may keep sending to its queues for up to 30 seconds, and retries return
 from the delay queues much later. One instance of the current major version therefore sweeps the old queues after each
-change, and periodically.
+change, and then with backoff.
 """
 
 import asyncio
@@ -36,11 +36,10 @@ from meshq_sidecar.inbound.queue_source import QueueSource
 
 logger = logging.getLogger(__name__)
 
-SWEEP_DELAY_AFTER_CHANGE_SECONDS, SWEEP_INTERVAL_SECONDS = 2.0, 60.0
-"""Time until the queues of stopped major versions are next checked for messages to move.
-
-The short delay applies after the set of stopped versions has changed, and the interval applies otherwise.
-"""
+MIN_SWEEP_INTERVAL_SECONDS = 2.0
+MAX_SWEEP_INTERVAL_SECONDS = 60.0
+SWEEP_BACKOFF_FACTOR = 1.05
+"""The interval grows from each change, so it lengthens a drain or a retry delay by about a twentieth."""
 REPUBLISH_AFTER_DELIVERIES = DELIVERY_LIMIT // 2
 """Delivery count at or above which a message that stays in a stopped version's queue is republished to it.
 
@@ -104,13 +103,12 @@ class StoppedVersionShovel:
                 yield topic_name(service_name, major)
 
     async def run(self) -> None:
-        timeout: float | None = None
+        interval = MIN_SWEEP_INTERVAL_SECONDS
         while True:
-            timeout = (
-                SWEEP_DELAY_AFTER_CHANGE_SECONDS
-                if await wait_for_event(self._stopped_topics_changed, timeout)
-                else SWEEP_INTERVAL_SECONDS
-            )
+            if await wait_for_event(self._stopped_topics_changed, interval if self._stopped_topics else None):
+                interval = MIN_SWEEP_INTERVAL_SECONDS
+            else:
+                interval = min(SWEEP_BACKOFF_FACTOR * interval, MAX_SWEEP_INTERVAL_SECONDS)
             self._stopped_topics_changed.clear()
             try:
                 for stopped_topic in self._stopped_topics:
@@ -121,8 +119,6 @@ class StoppedVersionShovel:
                     ", ".join(map(format_topic, self._stopped_topics)),
                     error,
                 )
-            if not self._stopped_topics:
-                timeout = None
 
     async def _sweep(self, stopped_topic: str) -> None:
         partition_queues = (

@@ -134,7 +134,7 @@ async def test_only_one_instance_of_the_current_version_moves_the_old_versions_m
     assert await harness.depth(OLD_QUEUE) == (1, 0), "the message stays until its copy is confirmed"
 
 
-async def test_late_message_for_a_stopped_version_moves_to_the_current_version_within_a_minute(
+async def test_late_message_for_a_stopped_version_moves_to_the_current_version_within_seconds(
     harness: Harness,
 ) -> None:
     _, old, new = await start_versions(harness)
@@ -148,7 +148,7 @@ async def test_late_message_for_a_stopped_version_moves_to_the_current_version_w
         await harness.publish_raw(
             Publication(topology.CALLS_EXCHANGE, topology.work_routing_key("orders.v1"), body, "m1", "call"), "x"
         )
-    await asyncio.sleep(60)
+    await asyncio.sleep(3)
 
     (request,) = new.app.requests
     assert "Meshq-Caller" not in request.headers, "moving a message does not authenticate its sender"
