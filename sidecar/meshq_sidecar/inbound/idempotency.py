@@ -64,6 +64,8 @@ MAX_UNCERTAIN_CLAIMS = 1000
 
 Claims beyond this number are not released, and expire with their lease.
 """
+MAX_WATCHED_CLAIMS = 1000
+"""Maximum number of other instances' claims whose time without a renewal is remembered."""
 CLOSE_TIMEOUT_SECONDS = 1.0
 """Time allowed at shutdown to write the remaining responses for idempotency keys to the store."""
 
@@ -79,6 +81,12 @@ class ClaimToken(NamedTuple):
     attempt: int
     is_durable: bool
     is_long_job: bool = False
+
+
+class _WatchedClaim(NamedTuple):
+    expires_at_ms: int = 0
+    unrenewed_seconds: float = 0.0
+    """How long this instance has polled the claim without seeing a renewal."""
 
 
 class ClaimAcquired(NamedTuple):
@@ -124,6 +132,8 @@ class IdempotencyGuard:
         self._is_renewing_claims = False
         self._unconfirmed_claims: dict[ClaimToken, float] = {}
         """Claims that may or may not exist because the store became unavailable, each with its lease expiry."""
+        self._watched_claims: dict[IdempotencyKey, _WatchedClaim] = {}
+        """This outlasts a delivery. A busy instance requeues its waiting messages too often for one to see a claim go stale."""
         self._writes = BackgroundTasks()
         self._tasks = BackgroundTasks()
 
@@ -237,27 +247,36 @@ class IdempotencyGuard:
         get_time = self._clock.monotonic
         last_response_at = get_time()
         deadline, backoff_seconds = last_response_at + self._lease_seconds, MIN_BACKOFF_SECONDS
-        # Expiry of the other owner's claim, and the time at which this instance last saw it renewed.
-        claim_expiry_ms, last_renewal_at = 0, get_time()
+        watched = self._watched_claims.get(token.key, _WatchedClaim())
+        has_polled = False
         while True:
-            stale_expiry_ms = claim_expiry_ms if get_time() - last_renewal_at >= STALE_CLAIM_SECONDS else 0
+            stale_expiry_ms = watched.expires_at_ms if watched.unrenewed_seconds >= STALE_CLAIM_SECONDS else 0
             try:
                 claim = await self._store.claim_key(token.key, token.owner, self._lease_seconds, stale_expiry_ms)
             except StoreUnavailableError:
                 self._metrics.count("store_unavailable")
                 if not token.is_durable and get_time() - last_response_at >= MAX_STORE_OUTAGE_SECONDS:
                     raise
-                claim_expiry_ms = 0  # the owner could not renew its claim during the outage either
+                watched = _WatchedClaim()  # the owner could not renew its claim during the outage either
             else:
+                elapsed_seconds = get_time() - last_response_at
                 last_response_at = get_time()
+                is_renewed = has_polled and watched.expires_at_ms not in (0, claim.expires_at_ms)
                 if (
                     claim.state is not ClaimState.RUNNING
                     or (not token.is_durable and get_time() >= deadline)
-                    or (token.is_long_job and claim_expiry_ms not in (0, claim.expires_at_ms))
+                    or (token.is_long_job and is_renewed)
                 ):
+                    self._watched_claims.pop(token.key, None)
                     return claim
-                if claim.expires_at_ms != claim_expiry_ms:
-                    claim_expiry_ms, last_renewal_at = claim.expires_at_ms, get_time()
+                if claim.expires_at_ms == watched.expires_at_ms:
+                    watched = watched._replace(unrenewed_seconds=watched.unrenewed_seconds + elapsed_seconds)
+                else:
+                    watched = _WatchedClaim(claim.expires_at_ms)
+            has_polled = True
+            self._watched_claims[token.key] = watched
+            if len(self._watched_claims) > MAX_WATCHED_CLAIMS:
+                del self._watched_claims[next(iter(self._watched_claims))]
             await asyncio.sleep(backoff_seconds)
             backoff_seconds = min(2 * backoff_seconds, MAX_BACKOFF_SECONDS)
 

@@ -525,3 +525,18 @@ async def test_unexpected_store_error_is_logged_and_leaves_no_call_waiting(
 
     assert (await pay(checkout)).status == status
     harness.exceptions.remove(error)
+
+
+async def test_key_of_a_lost_instance_is_taken_over_although_its_message_keeps_being_requeued(harness: Harness) -> None:
+    orders, checkout = await start(harness)
+    await pay_durably(checkout)
+    await orders.app.next_request()
+    other = await switch_instance(harness, orders)
+    await orders.kill()
+
+    for _ in range(4):
+        await asyncio.sleep(6)
+        await other.api("POST /v1/self/pause", json={})
+        await other.api("POST /v1/self/resume")
+
+    assert len(other.app.requests) == 1
