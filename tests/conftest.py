@@ -37,6 +37,7 @@ from tests.support.servers.processes import free_port as find_free_port
 from tests.support.servers.rabbitmq import Cluster
 from tests.support.servers.redis import RedisDatabases, RedisServer
 from tests.support.servers.vhosts import mesh_vhost
+from tests.support.watchdog import watch_test_meshes
 
 # The fast profile is deterministic, so a CI failure is caused by the change. The deep profile tries new examples.
 settings.register_profile(
@@ -111,6 +112,7 @@ def _close_and_then_warn(loop: uvloop.Loop) -> None:
 
 def pytest_configure() -> None:
     uvloop.Loop.close = _close_and_then_warn
+    watch_test_meshes()
     # A command that finds no other mesh uses the current kubeconfig, which must never be the developer's.
     os.environ["KUBECONFIG"] = os.devnull
     os.environ["PATH"] += f"{os.pathsep}{ROOT / '.venv' / 'bin'}"  # where `make` installs Helm

@@ -1,7 +1,7 @@
 """An event loop in virtual time: when the loop is idle, its ManualClock jumps to the next deadline.
 
-Minutes of test time take milliseconds, the order of events is deterministic, and a test that would wait forever fails
-instead. Only use it for code that runs entirely in this loop: threads and sockets get no time to make progress.
+Minutes of test time take milliseconds, the order of events is deterministic, and a watchdog ends a test that is
+stuck. Only use it for code that runs entirely in this loop: threads and sockets get no time to make progress.
 """
 
 import asyncio
@@ -10,6 +10,7 @@ from collections.abc import Callable, Coroutine
 from typing import Any, TypeVar
 
 from meshq.adapters.clock import ManualClock
+from tests.support.watchdog import Watchdog
 
 T = TypeVar("T")
 
@@ -17,51 +18,39 @@ WAIT_TIMEOUT_SECONDS = 600.0
 """Timeout for any wait in a test, in virtual time."""
 
 
-class DeadlockError(Exception):
-    """The test is waiting, but the loop is idle and has no timers."""
-
-
-MAX_BUSY_ITERATIONS = 50_000
-"""Time passes only while the loop is idle, so without this limit no timeout would end a livelock."""
-
-
-class LivelockError(Exception):
-    """The event loop has been busy for MAX_BUSY_ITERATIONS without any time passing."""
-
-
 class _TimeSkippingSelector(selectors.SelectSelector):
-    def __init__(self, clock: ManualClock, idle: Callable[[], bool]) -> None:
+    def __init__(self, wait: Callable[[float | None], None]) -> None:
         super().__init__()
-        self._clock = clock
-        self._idle = idle
-        self._busy_iterations = 0
-        self._busy_since = clock.monotonic()
+        self._wait = wait
 
     def select(self, timeout: float | None = None) -> list[tuple[selectors.SelectorKey, int]]:
-        self._count_iteration()
-        if timeout != 0 and self._idle():
-            return super().select(0)
-        if timeout is None:
-            raise DeadlockError
-        if timeout > 0:
-            self._clock.advance(timeout)
-        return super().select(0)
-
-    def _count_iteration(self) -> None:
-        now = self._clock.monotonic()
-        self._busy_iterations = self._busy_iterations + 1 if now == self._busy_since else 0
-        self._busy_since = now
-        if self._busy_iterations == MAX_BUSY_ITERATIONS:
-            self._busy_iterations = 0
-            raise LivelockError
+        self._wait(timeout)
+        has_sockets = len(self._fd_to_key) > 1  # besides the one that wakes the loop, which never sleeps
+        return super().select(0) if has_sockets else []
 
 
 class VirtualLoop(asyncio.SelectorEventLoop):
     """The event loop. It calls `idle` before advancing the clock; `idle` returns whether it created new work."""
 
     def __init__(self, clock: ManualClock, idle: Callable[[], bool] = lambda: False) -> None:
-        super().__init__(_TimeSkippingSelector(clock, idle))
+        super().__init__(_TimeSkippingSelector(self._skip_time))
         self._manual_clock = clock
+        self._idle = idle
+        self._watchdog = Watchdog()
+
+    def run_until_complete(self, future: Any) -> Any:
+        future = asyncio.ensure_future(future, loop=self)
+        self._watchdog.test = future if isinstance(future, asyncio.Task) else None
+        with self._watchdog.watch_cpu_time():
+            return super().run_until_complete(future)
+
+    def _skip_time(self, seconds: float | None) -> None:
+        self._watchdog.check(self)
+        if seconds == 0 or self._idle():
+            return
+        if seconds is None:
+            self._watchdog.report_endless_wait("the event loop is idle, and has no timers")
+        self._manual_clock.advance(seconds)
 
     def time(self) -> float:
         return self._manual_clock.monotonic()
