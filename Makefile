@@ -122,7 +122,7 @@ soak-tests.chaos := test_chaos.py
 soak-tests.crash := test_crashing_url.py
 soak-tests.hostile := test_hostile.py
 soak-tests.limits := job_rate.py
-soak-tests.operations := test_operations_simulated.py test_operations.py
+soak-tests.operations := test_operations.py
 soak-tests.outage := gateway_outage.py
 soak:  ## Run a soak test: SUITE=chaos SECONDS=600 SEED=7
 	@$(call check-suite,chaos crash hostile limits operations outage) SOAK_SECONDS=$(or $(SECONDS),$(if $(filter outage,$(SUITE)),60,600)) SOAK_SEED=$(SEED) \

@@ -165,4 +165,5 @@ nav:
       - Claim check: internals/claim-check.md
       - Wire formats: internals/wire-formats.md
       - Registry schema: internals/registry-schema.md
+      - The simulation: internals/simulation.md
       - Guarantees and their tests: internals/guarantee-tests.md

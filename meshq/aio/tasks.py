@@ -130,12 +130,13 @@ class BackgroundTasks:
     """A group of background tasks that are cancelled together. Task failures are logged."""
 
     def __init__(self) -> None:
-        self._running_tasks: set[asyncio.Task[Any]] = set()
+        self._running_tasks: dict[asyncio.Task[Any], None] = {}
+        """Oldest first. A set would cancel them in an order that depends on their addresses."""
 
     def start(self, coroutine: Coroutine[Any, Any, Any], name: str) -> asyncio.Task[Any]:
         """Run `coroutine` as a task of this group. `name` identifies the task in the log if it fails."""
         task = asyncio.get_running_loop().create_task(coroutine, name=name)
-        self._running_tasks.add(task)
+        self._running_tasks[task] = None
         task.add_done_callback(self._on_task_done)
         return task
 
@@ -155,7 +156,7 @@ class BackgroundTasks:
         await asyncio.gather(*self._running_tasks, return_exceptions=True)
 
     def _on_task_done(self, task: asyncio.Task[Any]) -> None:
-        self._running_tasks.discard(task)
+        del self._running_tasks[task]
         if not task.cancelled() and task.exception() is not None:
             logger.error("background task '%s' failed", task.get_name(), exc_info=task.exception())
 

@@ -1,8 +1,7 @@
 """Random operations on real processes, during which every call must get a response.
 
 `meshq signals` scales Deployments of sidecars while major versions are rolled out, pods are lost, and Redis and the
-broker's statistics become unavailable. `make soak SUITE=operations SECONDS=600 SEED=7` is the long run; it first simulates a
-week in virtual time (tests/fault/test_operations_simulated.py).
+broker's statistics become unavailable. `make soak SUITE=operations SECONDS=600 SEED=7` is the long run.
 """
 
 import os
@@ -20,7 +19,7 @@ from meshq.core.names import format_topic
 from tests.fault.management_proxy import management_proxy
 from tests.support.fakes.http_node import ScriptedResponse
 from tests.support.fakes.kube_api import FakeKubeApi, running_kube_api
-from tests.support.operations import EVENTS_PER_DAY, SEED, generate_week
+from tests.support.operations import EVENT_COUNT, SEED, generate_events
 from tests.support.policies import parse_policy
 from tests.support.processes.pods import ProcessMesh, ProcessPod, SidecarProcess, running_process_mesh
 from tests.support.processes.signals import signals_in_thread
@@ -173,7 +172,7 @@ def test_every_call_succeeds_during_rollouts_and_outages_with_real_processes(
         )
         shop.make_current(1)
         with shop.load(gateway):
-            for event in generate_week(SEED, 1, DURATION_SECONDS, 1).events:
+            for event in generate_events(SEED, DURATION_SECONDS):
                 shop.log(event.kind)
                 match event.kind:
                     case "node lost":
@@ -194,6 +193,6 @@ def test_every_call_succeeds_during_rollouts_and_outages_with_real_processes(
                         signals.enter_context(signals_in_thread(environment, access))
                     case _:
                         shop.make_current(3 - shop.current)
-                shop.reconcile_for(DURATION_SECONDS / EVENTS_PER_DAY - event.duration)
+                shop.reconcile_for(DURATION_SECONDS / EVENT_COUNT - event.duration)
         print(f"operations: answers {dict(shop.statuses)}")
         assert set(shop.statuses) == {200}, shop.format_failure("calls failed")

@@ -1,8 +1,8 @@
-"""Transparent capture in the harness. The virtual network has no kernel, so `Shop` applies the rules."""
+"""Transparent capture in the harness. The virtual network has no kernel, so `CaptureRules` applies the rules."""
 
 import asyncio
 from collections import Counter, deque
-from collections.abc import Iterable
+from collections.abc import Callable, Iterable
 from typing import Any
 
 import pytest
@@ -22,25 +22,26 @@ PASSED_THROUGH = 203
 """The status with which `Shop.start_destination` responds. The pods respond with 200."""
 
 
-class Shop:
-    """The namespace `shop`, whose pod `web` has capture rules. It also stands in for the controller."""
+class CaptureRules:
+    """The kernel's rules in one pod. Only one pod can have them, because all pods share one address.
 
-    def __init__(self, harness: Harness, monkeypatch: pytest.MonkeyPatch) -> None:
-        self.harness = harness
+    Args:
+        resolve: Returns the address to which kube-proxy leads a connection that is not captured.
+    """
+
+    def __init__(
+        self, monkeypatch: pytest.MonkeyPatch, resolve: Callable[[Endpoint], Endpoint] = lambda endpoint: endpoint
+    ) -> None:
         self.captured: set[Endpoint] = set()
         self.has_rules = False
         self.is_bypassed = False
-        self.is_controller_running = True
-        self._labels: dict[str, dict[str, str]] = {}
-        self._unready: set[str] = set()
-        self._table: CaptureTable | None = None
         destinations = deque[Endpoint]()
         loop = asyncio.get_running_loop()
         connect = loop.create_connection
 
         async def redirect(make_protocol: Any, host: Any = None, port: Any = None, **options: Any) -> Any:
             if (host, port) not in self.captured or self.is_bypassed:
-                return await connect(make_protocol, host, port, **options)
+                return await connect(make_protocol, *resolve((host, port)), **options)
 
             def make_redirected_protocol() -> Any:
                 destinations.append((host, port))
@@ -51,14 +52,28 @@ class Shop:
         monkeypatch.setattr(loop, "create_connection", redirect)
         monkeypatch.setattr(rules, "send_to_rules", self._send_to_rules)
         monkeypatch.setattr(rules, "get_original_destination", lambda _: destinations.popleft())
-        monkeypatch.setattr(rules, "connect_directly", lambda endpoint, _, factory: connect(factory, *endpoint))
+        monkeypatch.setattr(
+            rules, "connect_directly", lambda endpoint, _, factory: connect(factory, *resolve(endpoint))
+        )
 
     def _send_to_rules(self, command: bytes, endpoint: Endpoint) -> bool:
         (self.captured.add if command == rules.ADD else self.captured.discard)(endpoint)
         return self.has_rules
 
+
+class Shop(CaptureRules):
+    """The namespace `shop`, whose pod `web` has capture rules. It also stands in for the controller."""
+
+    def __init__(self, harness: Harness, monkeypatch: pytest.MonkeyPatch) -> None:
+        super().__init__(monkeypatch)
+        self.harness = harness
+        self.is_controller_running = True
+        self._labels: dict[str, dict[str, str]] = {}
+        self._unready: set[str] = set()
+        self._table: CaptureTable | None = None
+
     async def start_web(self, *ports: ServicePort, **settings: str) -> Pod:
-        """Start the caller. It is the only pod with rules, because all pods share one address."""
+        """Start the caller."""
         self.has_rules = True
         self.web = await self.harness.start_client("web", MESHQ_NAMESPACE="shop", **settings)
         await self.set_table(*ports)

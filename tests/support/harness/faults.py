@@ -1,13 +1,15 @@
 """The fault injector, and the proxies through which it acts on a sidecar's broker, registry, store and disk."""
 
 import asyncio
+import copyreg
 import inspect
 import math
 import random
 import threading
 from collections.abc import Callable, Sequence
+from copy import deepcopy
 from dataclasses import dataclass, field
-from types import SimpleNamespace
+from types import MappingProxyType, SimpleNamespace
 from typing import TYPE_CHECKING, Any, Literal, Self
 
 import pytest
@@ -31,6 +33,10 @@ if TYPE_CHECKING:
 
 Dependency = Literal["broker", "registry", "store", "statistics"]
 """`statistics` is the broker's management API, which only the control plane uses."""
+REGISTRY_SESSION_STATE = ("_generation", "_changed", "_broadcasts", "_broadcast_count")
+"""The attributes of the embedded registry that a data loss leaves alone, because its waiting clients share them."""
+
+copyreg.pickle(MappingProxyType, lambda mapping: (MappingProxyType, (dict(mapping),)))  # for `deepcopy`
 
 
 @dataclass(eq=False)
@@ -106,7 +112,7 @@ class FaultInjector:
 
     def __init__(self, harness: "Harness") -> None:
         self._harness = harness
-        self._faults: list[InjectedFault] = []
+        self._faults: dict[str, list[InjectedFault]] = {}
         self._crash: Crash | None = None
         self._crashed: set[Pod] = set()
 
@@ -145,6 +151,10 @@ class FaultInjector:
         """Let publishes reach the broker, but withhold their confirms until the fault ends."""
         return self._add("confirm", pod, exchange)
 
+    def lose_confirms(self, *, times: float = math.inf) -> InjectedFault:
+        """Let publishes reach the broker, but report that their outcome is unknown, as after a leader change."""
+        return self._add("lost confirm", None, remaining=times)
+
     def hold_publishes(self, pod: "Pod | None" = None, *, exchange: str | None = None) -> InjectedFault:
         """Keep publishes in `InjectedFault.held` for the test to complete. When the fault ends, the rest are sent."""
         fault = self._add("hold", pod, exchange)
@@ -157,9 +167,16 @@ class FaultInjector:
         return fault
 
     def broker_alarm(self) -> InjectedFault:
-        """Report that the broker blocks publishers, and withhold the publishes that wait for a confirm."""
+        """Block all publishing, as RabbitMQ does when it is short of memory or disk space."""
+
+        def notify_sidecars() -> None:
+            for pod in self._harness.pods:
+                if pod.running:
+                    pod.broker.notify_state()
+
         fault = self._add("alarm", None)
-        fault.on_end.append(self.hold_publishes().end)
+        fault.on_end.append(notify_sidecars)
+        notify_sidecars()
         return fault
 
     def block_sends(self, pod: "Pod | None" = None) -> InjectedFault:
@@ -228,7 +245,7 @@ class FaultInjector:
             same_epoch: The registry keeps its identity, like a Redis that restarts from a very old backup.
         """
         registry = self._harness.registry
-        preserved = ("_generation", "_changed", "_broadcasts", "_broadcast_count", "_epoch" if same_epoch else "")
+        preserved = (*REGISTRY_SESSION_STATE, "_epoch" if same_epoch else "")
         empty = vars(EmbeddedRegistry(self._harness.clock, rng=random.Random(random.random())))
         vars(registry).update({name: value for name, value in empty.items() if name not in preserved})
         registry.tick()
@@ -237,18 +254,36 @@ class FaultInjector:
         """Empty the store, like a Redis without persistence that restarts."""
         vars(self._harness.store).update(vars(EmbeddedStore(self._harness.clock)))
 
+    def stop_replication(self) -> InjectedFault:
+        """When the fault ends, undo the registry's and the store's writes since now, like a Redis failover."""
+        harness = self._harness
+        registry = {name: value for name, value in vars(harness.registry).items() if name not in REGISTRY_SESSION_STATE}
+        registry, store = deepcopy((registry, vars(harness.store)), {id(harness.clock): harness.clock})
+
+        def fail_over() -> None:
+            vars(harness.store).update(store)
+            vars(harness.registry).update(registry)
+            harness.registry.tick()
+
+        return self._add("replication", None, on_end=[fail_over])
+
     def hit(self, kind: str, pod: "Pod | None", target: str | None = None) -> InjectedFault | None:
         """Return the active fault that affects this operation, and count the hit."""
-        for fault in self._faults:
-            if fault.remaining and fault.kind == kind and fault.pod in (None, pod) and fault.target in (None, target):
+        for fault in self._faults.get(kind, ()):
+            if fault.remaining and fault.pod in (None, pod) and fault.target in (None, target):
                 fault.remaining -= 1
                 fault.hits += 1
                 return fault
         return None
 
+    def get_latency(self, dependency: str, pod: "Pod | None") -> float:
+        faults = self._faults.get(f"{dependency} latency", ())
+        return max([fault.value for fault in faults if fault.remaining and fault.pod in (None, pod)], default=0.0)
+
     def _add(self, kind: str, pod: "Pod | None", target: str | None = None, **options: Any) -> InjectedFault:
-        self._faults.append(InjectedFault(kind, pod, target, **options))
-        return self._faults[-1]
+        fault = InjectedFault(kind, pod, target, **options)
+        self._faults.setdefault(kind, []).append(fault)
+        return fault
 
 
 class ServerProxy:
@@ -276,8 +311,8 @@ class ServerProxy:
             self.calls.append(method)
             self._check(method)
             result = await operation(*args, **kwargs)
-            if latency := self._faults.hit(f"{self._name} latency", self._pod):
-                await asyncio.sleep(latency.value)
+            if seconds := self._faults.get_latency(self._name, self._pod):
+                await asyncio.sleep(seconds)
             self._check(method)  # a blocking query may have started before the outage
             return result
 
@@ -332,6 +367,9 @@ class BrokerProxy:
         state: BrokerState = self._client.state
         return state._replace(can_publish=False) if self._faults.hit("alarm", self._pod) else state
 
+    def on_state_change(self, callback: Callable[[BrokerState], None]) -> None:
+        self._client.on_state_change(lambda _: callback(self.state))
+
     async def open(self) -> None:
         if outage := self._faults.hit("broker outage", self._pod):
             self.disconnect(outage)
@@ -376,7 +414,7 @@ class BrokerProxy:
         return self._client.subscribe(queue, prefetch, deliver, **options)
 
     def send(self, publication: Publication) -> bool:
-        if not self._faults.survives(self._pod, f"send {publication.kind}"):
+        if not self._faults.survives(self._pod, f"send {publication.kind}") or self._faults.hit("alarm", self._pod):
             return False
         if self._is_denied(publication):
             return True
@@ -394,7 +432,7 @@ class BrokerProxy:
         return sent
 
     def publish(self, publication: Publication, on_done: Callable[[PublishOutcome], None]) -> None:
-        if not self._faults.survives(self._pod, f"publish {publication.kind}"):
+        if not self._faults.survives(self._pod, f"publish {publication.kind}") or self._faults.hit("alarm", self._pod):
             on_done(PublishOutcome.UNAVAILABLE)
             return
         if self._is_denied(publication):
@@ -415,7 +453,9 @@ class BrokerProxy:
 
     def _forward(self, publication: Publication, done: Callable[[PublishOutcome], None]) -> None:
         def confirm(outcome: PublishOutcome) -> None:
-            if not self._faults.survives(self._pod, f"confirm {publication.kind}"):
+            if not self._faults.survives(self._pod, f"confirm {publication.kind}") or self._faults.hit(
+                "lost confirm", self._pod
+            ):
                 done(PublishOutcome.UNKNOWN)
             elif held := self._faults.hit("confirm", self._pod, publication.exchange):
                 held.on_end.append(lambda: done(outcome))

@@ -23,12 +23,12 @@ def frame(message: bytes) -> bytes:
 EMPTY_MESSAGE = frame(b"")
 
 
-def respond(exchange: HttpExchange, status: Status = Status.OK) -> None:
+def respond(exchange: HttpExchange, status: Status = Status.OK, message: bytes = b"") -> None:
     """Send one message and OK, or else a Trailers-Only error."""
     trailers = status.as_trailers("")
     is_ok = status is Status.OK
     exchange.respond(
-        HttpResponse(200, [CONTENT_TYPE], EMPTY_MESSAGE, None, trailers)
+        HttpResponse(200, [CONTENT_TYPE], frame(message), None, trailers)
         if is_ok
         else HttpResponse(200, [CONTENT_TYPE, *trailers])
     )
@@ -39,6 +39,7 @@ class GrpcApp:
 
     def __init__(self, port: int) -> None:
         self.port = port
+        self.server = Server(Limits(max_stream_body=2**30), http2_factory=accept_http2)
         self.requests: list[HttpRequest] = []
         self._exchanges: asyncio.Queue[HttpExchange] = asyncio.Queue()
         self.handler: Callable[[HttpExchange], None] = self._exchanges.put_nowait
@@ -46,8 +47,7 @@ class GrpcApp:
     @classmethod
     async def start(cls, harness: Harness, port: int = 0, host: str = "127.0.0.1") -> "GrpcApp":
         app = cls(port or harness.network.new_port())
-        server = Server(Limits(max_stream_body=2**30), http2_factory=accept_http2)
-        await server.listen(host, app.port, app._handle)
+        await app.server.listen(host, app.port, app._handle)
         return app
 
     def _handle(self, exchange: HttpExchange) -> None:
@@ -74,7 +74,8 @@ def call(
     async def send() -> HttpResponse:
         channel = _get_channel(pod, address or ("127.0.0.1", pod.port))
         response = await channel.send(HttpRequest(b"POST", b"/t.T/Call", headers, data, stream, True), 10**6)
-        assert isinstance(response, HttpResponse), response
+        if not isinstance(response, HttpResponse):
+            raise ConnectionError(response.detail)
         return response
 
     return pod.harness.spawn(send())

@@ -121,6 +121,10 @@ class AppRequest:
         """Whether the connection closed before the response, for example because the sidecar timed out."""
         return not self.responded and self._connection.transport.is_closing()
 
+    def on_disconnect(self, callback: Callable[[], object]) -> None:
+        """Call `callback` if the connection closes before the response."""
+        self._connection.on_lost = lambda: self.responded or callback()
+
     def ignore_disconnect(self) -> None:
         """Keep the connection open if the sidecar half-closes it, like a server whose handler blocks."""
         self._connection.ignores_eof = True
@@ -226,6 +230,10 @@ class _AppConnection(asyncio.Protocol):
         self._parser = h11.Connection(h11.SERVER, MAX_HEAD_BYTES)
         self._chunks: list[bytes] = []
         self.ignores_eof = False
+        self.on_lost: Callable[[], object] = lambda: None
+
+    def connection_lost(self, exc: Exception | None) -> None:
+        self.on_lost()
 
     def eof_received(self) -> bool:
         return self.ignores_eof

@@ -30,6 +30,7 @@ from meshq.control.app import ControlServer, build_mesh, build_queue_lister
 from meshq.core.names import qualify
 from meshq.interfaces import Broker, Publication, PublishOutcome, QueueStats
 from meshq.scaling.sampler import Sampler
+from meshq_sidecar.capture import direct_traffic, rules
 from tests.support.harness import cli
 from tests.support.harness.cli import CliResult
 from tests.support.harness.faults import Disk, FaultInjector, ServerProxy
@@ -91,6 +92,7 @@ class Harness:
         self.faults = FaultInjector(self)
         self.logs: list[logging.LogRecord] = []
         """The records that meshq has logged at level INFO and above."""
+        self.on_log: Callable[[logging.LogRecord], None] = self.logs.append
         self.exceptions: list[BaseException] = []
         """Unhandled exceptions. A test that expects one removes it."""
         self.jitter = 0.0
@@ -110,7 +112,7 @@ class Harness:
         self._cleanup = AsyncExitStack()
         self._wait_timeout = VIRTUAL_WAIT_TIMEOUT_SECONDS if self.virtual else REAL_WAIT_TIMEOUT_SECONDS
         self._pod_counts = Counter[str]()
-        self._tasks: set[asyncio.Task[Any]] = set()
+        self._tasks: list[asyncio.Task[Any]] = []
         self._hub: EmbeddedHub | None = None
         self._clients: dict[str, Broker] = {}
         self._control_port: int | None = None
@@ -200,7 +202,7 @@ class Harness:
     def spawn(self, work: Coroutine[Any, Any, T]) -> "asyncio.Task[T]":
         """Run `work` in the background. It is cancelled at the end of the test."""
         task = asyncio.ensure_future(work)
-        self._tasks.add(task)
+        self._tasks.append(task)
         return task
 
     # --- the control plane --------------------------------------------------------------------------------------------
@@ -331,16 +333,19 @@ class Harness:
 
     # --- running a test -----------------------------------------------------------------------------------------------
 
-    def run(self, test: Callable[[], Awaitable[T]]) -> T:
-        """Run `test` on a new event loop, then stop everything."""
+    def run(self, test: Callable[[], Awaitable[T]], *, seed: int = 0) -> T:
+        """Run `test` on a new event loop, then stop everything. In virtual time, `seed` determines all random values."""
         with pytest.MonkeyPatch.context() as patch:
             make_loop: Callable[[], asyncio.AbstractEventLoop] = asyncio.SelectorEventLoop
             if isinstance(clock := self.clock, ManualClock):
                 disk = Disk(patch, self.faults)
                 make_loop = lambda: VirtualLoop(clock, disk.commit)
                 patch.setattr("meshq.adapters.embedded.delivery.EmbeddedDelivery", NativeDelivery)
-                random.seed(0)
-                patch.setattr(os, "urandom", random.Random(0).randbytes)
+                random.seed(seed)
+                patch.setattr(os, "urandom", random.Random(seed).randbytes)
+                patch.setattr(random, "_urandom", os.urandom)  # the source of the module `secrets`
+                patch.setattr(rules, "SOCKET_TABLES", ())  # the machine's sockets are not the pod's
+                patch.setattr(direct_traffic, "send_to_rules", lambda *_: False)
             patch.setattr(meshq_sidecar.app, "read_nameservers", tuple)
             recorder = logging.Handler()
             recorder.emit = self._record  # type: ignore[method-assign]
@@ -381,6 +386,6 @@ class Harness:
         await self.settle()
 
     def _record(self, record: logging.LogRecord) -> None:
-        self.logs.append(record)
+        self.on_log(record)
         if record.exc_info and record.exc_info[1] and record.levelno >= logging.ERROR:
             self.exceptions.append(record.exc_info[1])

@@ -1,0 +1,118 @@
+"""The applications in the pods. They follow each message's script, and record what they receive."""
+
+import asyncio
+from collections.abc import Callable
+
+from meshq.aio.tasks import run_with_timeout
+from meshq.core.grpc import Status
+from meshq.core.http import get_header
+from meshq.interfaces import HttpExchange
+from tests.simulation.clients import submit
+from tests.simulation.cluster import Member
+from tests.simulation.history import Attempt
+from tests.simulation.scenario import DEFERRAL_SECONDS
+from tests.support.harness import AppRequest, grpc
+
+APP_FAULTS = {"failing-instance": 500, "hanging-instance": 500, "failing-dependency": 503}
+"""The status with which an app responds during each of its faults."""
+CHILD_POLL_SECONDS = 2.0
+MAX_WAIT_SECONDS = 300.0
+"""The time after which a parent gives up on its children, so that one stuck child does not prolong the run."""
+
+
+def install_client(member: Member) -> None:
+    """Run the app of a calling service, which receives only callbacks."""
+    history = member.deployment.cluster.history
+
+    def receive_callback(request: AppRequest) -> None:
+        message = history.messages[request.target.removeprefix("/")]
+        message.callback_count += 1
+        history.log(f"{message.name} calls back")
+        request.respond()
+
+    member.pod.app.handler = receive_callback
+
+
+class Server:
+    """The app of `work` and `orders`. It responds with the message's name, and stops work when its client disconnects."""
+
+    def __init__(self, member: Member) -> None:
+        self._member = member
+        self._cluster = member.deployment.cluster
+        self._history = self._cluster.history
+        member.pod.app.handler = self._receive_http
+        member.grpc_app.handler = self._receive_grpc
+
+    def _receive_http(self, request: AppRequest) -> None:
+        name = request.headers["X-Name"]
+
+        def respond(status: int) -> None:
+            headers = {"Retry-After": str(DEFERRAL_SECONDS)} if status == 429 else {}
+            request.respond(status, name.encode(), headers=headers)
+
+        request.on_disconnect(self._start(name, respond, message_id=request.headers.get("Meshq-Message-Id", "")))
+
+    def _receive_grpc(self, exchange: HttpExchange) -> None:
+        name = get_header(exchange.request.headers, b"x-name") or b""
+
+        def respond(status: int) -> None:
+            grpc.respond(exchange, Status.OK if status == 200 else Status.INTERNAL, name)
+
+        exchange.on_disconnect(self._start(name.decode(), respond, message_id=""))
+
+    def _start(self, name: str, respond: Callable[[int], None], message_id: str) -> Callable[[], None]:
+        """Start a handler, and return the function that interrupts it."""
+        history = self._history
+        attempt = Attempt(history.messages[name], self._member.replica, history.now)
+        attempt.message.attempts.append(attempt)
+        history.attempts.append(attempt)
+        history.log(f"{name} starts on {attempt.replica.name}")
+
+        async def handle() -> None:
+            attempt.status = await self._work(attempt, message_id)
+            attempt.ended_at = history.now
+            history.log(f"{name} ends with {attempt.status} on {attempt.replica.name}")
+            respond(attempt.status)
+
+        def interrupt() -> None:
+            if task.cancel():
+                attempt.ended_at = history.now
+                history.log(f"{name} is interrupted on {attempt.replica.name}")
+
+        task = self._cluster.spawn(handle())
+        return interrupt
+
+    async def _work(self, attempt: Attempt, message_id: str) -> int:
+        message = attempt.message
+        for fault in self._history.find_periods(APP_FAULTS, since=self._history.now):
+            if fault.replica in (None, attempt.replica):
+                attempt.fault = fault.name
+                await asyncio.sleep(0.01)
+                while fault.name == "hanging-instance" and fault.ended_at > self._history.now:
+                    await asyncio.sleep(1)
+                return APP_FAULTS[fault.name]
+        for child in message.children:
+            while (await submit(self._cluster, self._member, child, parent_id=message_id)).status != 202:
+                await asyncio.sleep(CHILD_POLL_SECONDS)
+        if message.waits_for_children and not await run_with_timeout(
+            self._wait_for_children(attempt), MAX_WAIT_SECONDS
+        ):
+            return 400
+        await asyncio.sleep(message.seconds)
+        step = sum(bool(earlier.status) and not earlier.fault for earlier in message.attempts)
+        return message.script[step] if step < len(message.script) else 200
+
+    async def _wait_for_children(self, attempt: Attempt) -> None:
+        attempt.wait_started_at = self._history.now
+        for child in attempt.message.children:
+            while await self._is_pending(child.id):
+                await asyncio.sleep(CHILD_POLL_SECONDS)
+        attempt.wait_ended_at = self._history.now
+        self._history.log(f"{attempt.message.name} has the outcomes of its children")
+
+    async def _is_pending(self, job_id: str) -> bool:
+        try:
+            response = await self._member.pod.result(job_id)
+        except ConnectionError:  # the sidecar is stopping, and is about to interrupt this handler
+            return True
+        return response.status != 404 and "Meshq-Job-State" not in response.headers

@@ -1,0 +1,202 @@
+"""What the apps, the clients and the operator have observed in a run. The invariants can read nothing else.
+
+Times are seconds of virtual time since the run began. `NEVER` is the time of something that has not happened.
+"""
+
+import math
+from collections.abc import Callable, Iterable, Iterator
+from dataclasses import dataclass, field
+from typing import Any, Literal, NamedTuple
+
+from tests.simulation.scenario import Scenario
+
+NEVER = math.inf
+DEAD_LETTER_KINDS = ("dead", "lost")
+"""The kinds of queue whose messages wait for an operator."""
+
+Kind = Literal["job", "event", "call", "grpc", "captured"]
+
+
+@dataclass(eq=False)
+class Replica:
+    """A pod, as Kubernetes sees it."""
+
+    name: str
+    service: str
+    version: str
+    created_at: float
+    ready_at: float = NEVER
+    stopping_at: float = NEVER
+    gone_at: float = NEVER
+    was_killed: bool = False
+
+    def is_ready(self, at: float) -> bool:
+        return self.ready_at <= at < self.stopping_at
+
+
+@dataclass(eq=False, kw_only=True)
+class Message:
+    """A job, an event or a call: first what its client asks for, and then what has become of it."""
+
+    name: str
+    kind: Kind
+    seconds: float
+    """How long the app works on it."""
+    script: tuple[int, ...] = ()
+    """The statuses of the app's first responses. Later ones are 200."""
+    method: str = "POST"
+    tenant: str = ""
+    ordering_key: str = ""
+    session: str = ""
+    version: str = ""
+    delay: float = 0.0
+    timeout: float = NEVER
+    """The seconds until a call times out, or until a job's deadline."""
+    is_timeout_sent: bool = True
+    has_idempotency_key: bool = False
+    has_callback: bool = False
+    is_forbidden: bool = False
+    is_probe: bool = False
+    """Whether it tests the capacity of the idle mesh, at the end of the run."""
+    parent: "Message | None" = None
+    children: list["Message"] = field(default_factory=list)
+    waits_for_children: bool = False
+
+    id: str = ""
+    submissions: list["Submission"] = field(default_factory=list)
+    attempts: list["Attempt"] = field(default_factory=list)
+    cancel_requested_at: float = NEVER
+    cancel_confirmed_at: float = NEVER
+    replayed_at: list[float] = field(default_factory=list)
+    dead_letter_reasons: list[str] = field(default_factory=list)
+    """Those of its dead letters at the end, and of those that the operator has dropped."""
+    callback_count: int = 0
+    final_state: str = ""
+    """A job's state at its status URL at the end, or `unknown`."""
+
+    @property
+    def service(self) -> str:
+        return "orders" if self.kind == "captured" else "work"
+
+    @property
+    def is_durable(self) -> bool:
+        return self.kind in ("job", "event")
+
+    @property
+    def sent_at(self) -> float:
+        return self.submissions[0].sent_at
+
+    @property
+    def accepted_at(self) -> float:
+        return min((each.ended_at for each in self.submissions if each.status == 202), default=NEVER)
+
+    @property
+    def statuses(self) -> list[int]:
+        return [attempt.status for attempt in self.attempts]
+
+
+@dataclass(eq=False)
+class Submission:
+    """A client's request to its sidecar."""
+
+    sender: Replica
+    sent_at: float
+    ended_at: float = NEVER
+    status: int = 0
+    error: str = ""
+    """meshq's error code, `disconnected` if the connection broke, or `abandoned` if the client gave up."""
+    body: bytes = b""
+
+
+@dataclass(eq=False)
+class Attempt:
+    """A request that an app has received."""
+
+    message: Message
+    replica: Replica
+    started_at: float
+    ended_at: float = NEVER
+    status: int = 0
+    """0 if the connection closed before the response."""
+    fault: str = ""
+    """The fault that made the app fail or hang, if any."""
+    wait_started_at: float = NEVER
+    """When the handler began to wait for its children."""
+    wait_ended_at: float = NEVER
+
+    def is_open(self, at: float) -> bool:
+        return self.started_at <= at < self.ended_at
+
+    def is_working(self, at: float) -> bool:
+        return self.is_open(at) and not self.wait_started_at <= at < self.wait_ended_at
+
+
+@dataclass(eq=False)
+class Period:
+    """The time during which a fault or an operation was in effect."""
+
+    name: str
+    started_at: float
+    ended_at: float = NEVER
+    replica: Replica | None = None
+
+
+class Inspection(NamedTuple):
+    """The operator's view of `work` at one time."""
+
+    at: float
+    queued_count: int
+    """The ready and in-flight messages that `meshq queues` shows, without dead letters."""
+    job_states: dict[str, str]
+    """The states that `meshq jobs list` shows, by job ID."""
+
+
+@dataclass
+class History:
+    scenario: Scenario
+    get_time: Callable[[], float]
+    timeline: list[tuple[float, str]] = field(default_factory=list)
+    messages: dict[str, Message] = field(default_factory=dict)
+    """The messages that have been sent, by name."""
+    attempts: list[Attempt] = field(default_factory=list)
+    replicas: list[Replica] = field(default_factory=list)
+    periods: list[Period] = field(default_factory=list)
+    inspections: list[Inspection] = field(default_factory=list)
+    final_queues: list[dict[str, Any]] = field(default_factory=list)
+    """The rows of `meshq queues --all` at the end."""
+    final_gauges: dict[str, float] = field(default_factory=dict)
+    """The sidecars' gauges of work in progress at the end."""
+    ended_at: float = NEVER
+
+    @property
+    def now(self) -> float:
+        return self.get_time()
+
+    def log(self, text: str) -> None:
+        self.timeline.append((self.now, text))
+
+    def record_cancellation(self, job: Message, status: int) -> None:
+        self.log(f"{job.name} is cancelled: {status}")
+        if status in (202, 204):
+            job.cancel_confirmed_at = min(job.cancel_confirmed_at, self.now)
+
+    def select(self, *kinds: Kind) -> list[Message]:
+        return [message for message in self.messages.values() if message.kind in kinds]
+
+    def select_accepted(self, *kinds: Kind) -> list[Message]:
+        return [message for message in self.select(*kinds) if message.id]
+
+    def find_periods(self, names: Iterable[str], since: float = 0.0, until: float = NEVER) -> Iterator[Period]:
+        return (
+            each for each in self.periods if each.name in names and each.started_at <= until and each.ended_at >= since
+        )
+
+    def had(self, names: Iterable[str], since: float = 0.0, until: float = NEVER) -> bool:
+        """Return whether one of the named faults or operations was in effect at any time in an interval."""
+        return any(self.find_periods(names, since, until))
+
+    def list_ready(self, service: str, at: float) -> list[Replica]:
+        return [replica for replica in self.replicas if replica.service == service and replica.is_ready(at)]
+
+    def list_open(self, at: float) -> list[Attempt]:
+        return [attempt for attempt in self.attempts if attempt.started_at <= at < attempt.ended_at]

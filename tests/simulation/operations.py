@@ -1,0 +1,214 @@
+"""What an operator does: deployments, and the requests to the control API that the CLI's commands make."""
+
+import asyncio
+from collections.abc import Awaitable, Callable
+from dataclasses import replace
+from random import Random
+from typing import Any
+
+from tests.simulation.cluster import Cluster
+from tests.simulation.history import DEAD_LETTER_KINDS, Inspection, Message, Period
+from tests.support.harness import Response
+
+Action = Callable[[Cluster, Random], Awaitable[None]]
+
+
+def draw_duration(rng: Random) -> float:
+    """Return seconds on either side of the mesh's timeouts and leases."""
+    return rng.choice((0.5, 4, 15, 35))
+
+
+async def run_command(cluster: Cluster, operation: str, **options: Any) -> Response:
+    """Send a request to the control API, and repeat it during an outage."""
+    while (response := await cluster.harness.control(operation, **options)).status == 503:
+        await asyncio.sleep(2)
+    if not operation.startswith("GET"):
+        cluster.history.log(f"* {operation} {options.get('json', '')}: {response.status}")
+    assert response.status < 300 or response.status in (404, 409), (operation, response)
+    return response
+
+
+async def change_policy(cluster: Cluster, **changes: Any) -> None:
+    cluster.policy = {name: value for name, value in (cluster.policy | changes).items() if value is not None}
+    await run_command(cluster, f"PUT /v1/routes/{cluster.qualify('work')}", json=cluster.policy)
+
+
+async def list_queues(cluster: Cluster) -> list[dict[str, Any]]:
+    return list((await run_command(cluster, "GET /v1/queues?all=true")).json())
+
+
+def count_queued(rows: list[dict[str, Any]]) -> int:
+    return sum((row["ready"] or 0) + (row["inFlight"] or 0) for row in rows if row["kind"] not in DEAD_LETTER_KINDS)
+
+
+def find_message(cluster: Cluster, message_id: str) -> Message | None:
+    """Return None for a message whose client got no ID."""
+    return next((message for message in cluster.history.messages.values() if message.id == message_id), None)
+
+
+def record_dead_letters(cluster: Cluster, letters: list[dict[str, Any]]) -> None:
+    for letter in letters:
+        if message := find_message(cluster, letter["id"]):
+            message.dead_letter_reasons.append(letter["reason"])
+            cluster.history.log(f"{message.name} is a dead letter: {letter['reason']}")
+
+
+async def inspect(cluster: Cluster) -> None:
+    """`meshq queues work` and `meshq jobs list work`."""
+    started_at = cluster.history.now
+    queues = await run_command(cluster, f"GET /v1/queues?service={cluster.qualify('work')}")
+    jobs = await run_command(cluster, "GET /v1/jobs?limit=1000")
+    if queues.status == 200 and cluster.history.now < started_at + 1:
+        states = {job["id"]: job["state"] for job in jobs.json()["jobs"]}
+        cluster.history.inspections.append(Inspection(started_at, count_queued(queues.json()), states))
+
+
+async def watch(cluster: Cluster, rng: Random) -> None:
+    for _ in range(5):
+        await asyncio.sleep(rng.uniform(5, 15))
+        await inspect(cluster)
+
+
+# --- deployments ------------------------------------------------------------------------------------------------------
+
+
+def _get_next_minor(version: str) -> str:
+    major, minor, _ = version.split(".")
+    return f"{major}.{int(minor) + 1}.0"
+
+
+async def roll_out(cluster: Cluster, _: Random) -> None:
+    servers = [cluster.deployments[name] for name in ("work", "orders") if name in cluster.deployments]
+    async with cluster.release_lock:
+        with cluster.record_period("rollout"):
+            await asyncio.gather(*[each.roll_out(_get_next_minor(each.version)) for each in servers])
+
+
+async def roll_out_major(cluster: Cluster, rng: Random) -> None:
+    """Deploy the next major version. Then either roll it back, or try to retire the previous one."""
+    work = cluster.deployments["work"]
+    async with cluster.release_lock:
+        previous = work.version
+        major = int(previous.partition(".")[0])
+        with cluster.record_period("major-rollout"):
+            await work.roll_out(f"{major + 1}.0.0")
+            await asyncio.sleep(draw_duration(rng))
+            if rng.random() < 0.3:
+                await work.roll_out(previous)
+            else:
+                with cluster.record_period("retire"):
+                    await run_command(
+                        cluster, f"POST /v1/retire/{cluster.qualify('work')}@{major}", json={"idleFor": "10s"}
+                    )
+
+
+async def release_canary(cluster: Cluster, rng: Random) -> None:
+    """Shift traffic to a canary in steps, and then promote it or roll it back."""
+    stable = cluster.deployments["work"]
+    async with cluster.release_lock:
+        canary = replace(stable, name="canary", version=_get_next_minor(stable.version), desired=1)
+        with cluster.record_period("canary"):
+            for weight in (0, 20, 60, rng.choice((0, 100))):
+                weights = {stable.version: 100 - weight, canary.version: weight}
+                split = [{"match": {"version": version}, "weight": weights[version]} for version in weights]
+                await change_policy(cluster, split=split)
+                canary.apply()
+                await asyncio.sleep(rng.choice((4, 15)))
+            if weight:
+                await stable.roll_out(canary.version)
+            canary.scale(0)
+            await change_policy(cluster, split=None)
+
+
+async def restart_all(cluster: Cluster, _: Random) -> None:
+    """Delete all pods of the servers at once."""
+    with cluster.record_period("restart"):
+        for member in cluster.list_ready("work", "orders"):
+            member.deployment.delete(member)
+        await cluster.deployments["work"].wait_until_available()
+
+
+# --- commands ---------------------------------------------------------------------------------------------------------
+
+
+async def drain(cluster: Cluster, rng: Random) -> None:
+    """`meshq drain`, before a pod is deleted."""
+    if workers := cluster.list_ready("work"):
+        member = rng.choice(workers)
+        with cluster.record_period("drain", member.replica):
+            await run_command(cluster, f"POST /v1/instances/{member.replica.name}/drain")
+            await asyncio.sleep(draw_duration(rng))
+            member.deployment.delete(member)
+
+
+async def pause(cluster: Cluster, rng: Random) -> None:
+    """`meshq pause` and `meshq resume`. An operator who purges does so in between, as the guide recommends."""
+    path = f"/v1/services/{cluster.qualify('work')}"
+    async with cluster.release_lock:
+        with cluster.record_period("pause"):
+            if (await run_command(cluster, f"POST {path}/pause", json={})).status == 200:
+                with cluster.record_period("confirmed-pause"):
+                    await asyncio.sleep(draw_duration(rng))
+                    if cluster.scenario.has("purge"):
+                        await purge(cluster, rng)
+            while (await run_command(cluster, f"POST {path}/resume")).status != 200:
+                await asyncio.sleep(2)
+
+
+async def purge(cluster: Cluster, _: Random) -> None:
+    """`meshq queues purge`."""
+    history = cluster.history
+    started_at = history.now
+    with cluster.record_period("purge"):
+        response = await run_command(cluster, f"POST /v1/purge/{cluster.qualify('work')}")
+    if response.status == 200 and not response.json()["errors"]:
+        history.periods.append(Period("confirmed-purge", started_at, history.now))
+
+
+async def cancel_jobs(cluster: Cluster, rng: Random) -> None:
+    """`meshq jobs cancel`."""
+    unfinished = [job for job in cluster.history.select_accepted("job") if 200 not in job.statuses]
+    for job in rng.sample(unfinished, min(4, len(unfinished))):
+        job.cancel_requested_at = min(job.cancel_requested_at, cluster.history.now)
+        response = await run_command(cluster, f"DELETE /v1/jobs/{job.id}")
+        cluster.history.record_cancellation(job, response.status)
+
+
+async def clear_dead_letters(cluster: Cluster, rng: Random) -> None:
+    """`meshq dead replay` or `meshq dead drop`."""
+    await asyncio.sleep(draw_duration(rng))
+    command = rng.choice(("replay", "replay", "drop"))
+    for row in await list_queues(cluster):
+        if row["kind"] != "dead" or not row["ready"]:
+            continue
+        started_at = cluster.history.now
+        with cluster.record_period(command):
+            response = await run_command(cluster, f"POST /v1/dead/{row['topic']}/{command}", json={"all": True})
+        letters = response.json().get("deadLetters", [])
+        record_dead_letters(cluster, [letter for letter in letters if letter["outcome"] == "dropped"])
+        for letter in letters:
+            if letter["outcome"] == "replayed" and (message := find_message(cluster, letter["id"])):
+                message.replayed_at.append(started_at)
+                cluster.history.log(f"{message.name} is replayed")
+
+
+async def collect_garbage(cluster: Cluster, _: Random) -> None:
+    """`meshq gc`, which must never delete a queue that is needed."""
+    response = await run_command(cluster, "GET /v1/gc")
+    if response.status == 200 and response.json():
+        await run_command(cluster, "POST /v1/gc", json={"queues": [row["queue"] for row in response.json()]})
+
+
+OPERATIONS: dict[str, Action] = {
+    "rollout": roll_out,
+    "major-rollout": roll_out_major,
+    "canary": release_canary,
+    "restart": restart_all,
+    "watch": watch,
+    "drain": drain,
+    "pause": pause,
+    "purge": purge,
+    "operator-cancel": cancel_jobs,
+    "dead-letters": clear_dead_letters,
+    "gc": collect_garbage,
+}

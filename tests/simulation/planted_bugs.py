@@ -1,0 +1,120 @@
+"""One deliberate bug for each invariant, which shows that its checks can fail, and that no known defect hides that."""
+
+from collections.abc import Awaitable, Iterator
+from contextlib import contextmanager
+from typing import Any, NamedTuple
+
+import pytest
+
+from meshq_sidecar.inbound.admission.controller import Admission, Slot
+from meshq_sidecar.inbound.message import Attempt, Message, Serve
+from tests.simulation import invariants
+from tests.simulation.invariants import Check
+from tests.simulation.runner import Result, format_failure, run, shrink
+from tests.simulation.scenario import Scenario
+
+INBOUND = "meshq_sidecar.inbound"
+CALLER = "meshq.messaging.calls.caller.RequestReplyClient"
+
+
+class PlantedBug(NamedTuple):
+    check: Check
+    scenario: Scenario
+    target: str
+    """The dotted name of the attribute that `replacement` replaces."""
+    replacement: Any
+
+
+async def _skip(*_: object) -> None:
+    pass
+
+
+def _skip_layer(_: object, inner: Serve, message: Message) -> Awaitable[Attempt]:
+    return inner(message)
+
+
+def _keep_slot_after_400(admission: Admission, slot: Slot, release: Any = Admission.release) -> None:
+    if slot.outcome is not None and slot.outcome.status == 400 and admission.slots.in_flight <= 2:
+        admission.slots.acquire()
+    release(admission, slot)
+
+
+PLANTED_BUGS = {
+    "retry is not published": PlantedBug(
+        invariants.nothing_is_lost,
+        Scenario.parse(seed=0, options="jobs,retry"),
+        f"{INBOUND}.settlement.Settlement.republish",
+        _skip,
+    ),
+    "job starts without a claim": PlantedBug(
+        invariants.job_runs_once,
+        Scenario.parse(seed=1, options="jobs,slow,broker-outage,nack"),
+        f"{INBOUND}.layers.jobs.JobTracker.claim",
+        _skip_layer,
+    ),
+    "failure is not reported": PlantedBug(
+        invariants.job_reaches_final_state,
+        Scenario.parse(seed=0, options="jobs,reject"),
+        f"{INBOUND}.settlement.Settlement.send_failure",
+        _skip,
+    ),
+    "limits are ignored": PlantedBug(
+        invariants.tenant_concurrency_holds,
+        Scenario.parse(seed=0, options="jobs,tenant-concurrency"),
+        f"{INBOUND}.layers.limits.JobLimiter.enforce",
+        _skip_layer,
+    ),
+    "jobs run one at a time": PlantedBug(
+        invariants.free_capacity_is_used,
+        Scenario.parse(seed=0, options="jobs,slow"),
+        f"{INBOUND}.admission.controller.Admission._may_grant",
+        lambda admission: not admission.slots.in_flight,
+    ),
+    "outliers are not ejected": PlantedBug(
+        invariants.broken_instance_is_ejected,
+        Scenario.parse(seed=1, options="calls,failing-instance"),
+        f"{CALLER}._record_outcome",
+        lambda *_: None,
+    ),
+    "abandoned call keeps running": PlantedBug(
+        invariants.abandoned_call_is_dropped,
+        Scenario.parse(seed=0, options="overload,impatient"),
+        f"{CALLER}._reset_holder",
+        lambda *_: None,
+    ),
+    "running job ignores its cancellation": PlantedBug(
+        invariants.cancellation_stops_job,
+        Scenario.parse(seed=0, options="jobs,slow,cancel,operator-cancel"),
+        f"{INBOUND}.layers.jobs.JobTracker._interrupt_cancelled_jobs",
+        _skip,
+    ),
+    "captured call never passes through": PlantedBug(
+        invariants.captured_call_works,
+        Scenario.parse(seed=1, options="capture,broker-outage"),
+        "meshq.core.traffic.capture.find_mesh_only_reason",
+        lambda *_: "strict",
+    ),
+    "rejected job keeps its slot": PlantedBug(
+        invariants.slots_and_permits_return,
+        Scenario.parse(seed=0, options="jobs,reject"),
+        f"{INBOUND}.admission.controller.Admission.release",
+        _keep_slot_after_400,
+    ),
+}
+
+
+@contextmanager
+def _plant(name: str) -> Iterator[None]:
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr(PLANTED_BUGS[name].target, PLANTED_BUGS[name].replacement)
+        yield
+
+
+def run_with_bug(name: str) -> Result:
+    with _plant(name):
+        return run(PLANTED_BUGS[name].scenario)
+
+
+def report_bug(name: str, scenario: Scenario) -> str:
+    with _plant(name):
+        return format_failure(shrink(run(scenario)))

@@ -1,0 +1,76 @@
+"""What a seed selects, and the configuration that all runs share."""
+
+from dataclasses import dataclass
+from random import Random
+
+FEATURES = {
+    "jobs": "clients send jobs",
+    "events": "clients publish events",
+    "calls": "clients make HTTP calls",
+    "grpc": "clients make gRPC calls",
+    "capture": "an unmodified client calls the cluster IP of `orders`",
+    "namespace": "the services are in a namespace",
+    "autoscaler": "KEDA scales `work`, also to zero",
+    "spool": "the clients' sidecar has a spool on a persistent volume",
+    "allow": "an allow list excludes an intruder, which keeps trying",
+    "ordered": "jobs and events have ordering keys",
+    "idempotency": "messages have idempotency keys, and jobs are submitted again",
+    "selector": "jobs select a version",
+    "affinity": "calls have session affinity",
+    "queued-calls": "the fast path is off",
+    "impatient": "clients disconnect instead of sending a timeout",
+    "tenant-concurrency": "each tenant has a concurrency limit",
+    "tenant-rate": "each tenant has a rate limit",
+    "shared-rate": "all jobs share a rate limit",
+    "fan-out": "jobs send children, and wait for them",
+    "follow-up": "jobs send a child, and do not wait for it",
+    "callback": "jobs have callbacks",
+    "cancel": "clients cancel jobs",
+    "delay": "jobs have a delay",
+    "deadline": "jobs have a deadline",
+    "slow": "some jobs and events take longer than a drain",
+    "defer": "the app defers some jobs and events",
+    "retry": "the app fails some attempts",
+    "reject": "the app rejects some jobs and events permanently",
+}
+
+LOAD_SECONDS = 90.0
+"""The time during which clients send messages and faults begin."""
+SLOTS = 4
+"""MESHQ_APP_CONCURRENCY of `work`."""
+MAX_REPLICAS = 4
+TENANT_CONCURRENCY = 2
+TENANT_RATE = 1
+"""Job starts per second."""
+SHARED_RATE = 2
+RETRY_DELAYS = (1, 5, 10, 20)
+"""The seconds between the attempts of a job or an event."""
+MAX_ATTEMPTS = len(RETRY_DELAYS) + 1
+DEFERRAL_SECONDS = 8
+
+
+@dataclass(frozen=True)
+class Scenario:
+    """The input of one run. Its `options` are names of features, operations and faults."""
+
+    seed: int
+    options: frozenset[str]
+
+    @classmethod
+    def parse(cls, seed: int, options: str) -> "Scenario":
+        return cls(seed, frozenset(filter(None, options.split(","))))
+
+    def has(self, *options: str) -> bool:
+        """Return whether any of the options is on."""
+        return not self.options.isdisjoint(options)
+
+    def without(self, option: str) -> "Scenario":
+        return Scenario(self.seed, self.options - {option})
+
+    def get_random(self, *purpose: object) -> Random:
+        """Return the random numbers for one purpose, so that removing an option leaves the others' plans unchanged."""
+        return Random(f"{self.seed} {purpose}")
+
+    @property
+    def command(self) -> str:
+        return f".venv/bin/python -m tests.simulation {self.seed} --only={','.join(sorted(self.options))}"

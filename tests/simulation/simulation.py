@@ -1,0 +1,191 @@
+"""One run: deploy a mesh, load it while things go wrong, let it recover, and record how everything has ended.
+
+`front` sends jobs, events and calls to `work`. `web` makes captured calls to `orders`, and is the intruder at `work`.
+"""
+
+import asyncio
+import json
+from tempfile import TemporaryDirectory
+from typing import Any
+
+import pytest
+
+from tests.simulation import apps, operations, workload
+from tests.simulation.cluster import Cluster, Deployment, run_autoscaler, run_orders_service
+from tests.simulation.faults import FAULTS
+from tests.simulation.history import History, Message
+from tests.simulation.scenario import (
+    FEATURES,
+    LOAD_SECONDS,
+    MAX_ATTEMPTS,
+    MAX_REPLICAS,
+    RETRY_DELAYS,
+    SHARED_RATE,
+    SLOTS,
+    TENANT_CONCURRENCY,
+    TENANT_RATE,
+    Scenario,
+)
+from tests.support.harness import Harness
+
+ACTIONS = operations.OPERATIONS | FAULTS
+PROBABILITIES = dict.fromkeys(FEATURES, 0.3) | dict.fromkeys(ACTIONS, 0.15) | {"jobs": 0.85, "watch": 0.5}
+"""How often a seed selects each option. Leaving most out keeps one from masking another (Groce et al., Swarm Testing)."""
+LIMITS = {
+    "tenant-concurrency": {"label": "tenant", "concurrency": TENANT_CONCURRENCY},
+    "tenant-rate": {"label": "tenant", "rate": f"{TENANT_RATE}/s"},
+    "shared-rate": {"rate": f"{SHARED_RATE}/s"},
+}
+IDLE_GAUGES = (
+    "meshq_buffered_bytes",
+    "meshq_inbound_in_flight",
+    "meshq_inbound_open_streams",
+    "meshq_outbound_in_flight",
+    "meshq_outbound_open_streams",
+    "meshq_outbound_unconfirmed",
+    "meshq_spool_messages",
+)
+MAX_STALL_SECONDS = 700.0
+"""How long the run waits for a mesh in which no app starts anything. Some jobs rightly wait for ten minutes."""
+
+
+def choose_scenario(seed: int) -> Scenario:
+    draws = Scenario(seed, frozenset())
+    options = (name for name, chance in PROBABILITIES.items() if draws.get_random("select", name).random() < chance)
+    return Scenario(seed, frozenset(options))
+
+
+def simulate(harness: Harness, history: History) -> None:
+    """Run the history's scenario, and fill in the history."""
+
+    async def run() -> None:
+        cluster = Cluster(harness, history)
+        await _deploy(cluster, patch, volume)
+        await asyncio.gather(workload.run_workload(cluster), _perform_actions(cluster))
+        await _wait_until_idle(cluster)
+        await workload.probe_capacity(cluster)
+        await _wait_until_idle(cluster)
+        await _record_outcomes(cluster)
+
+    with pytest.MonkeyPatch.context() as patch, TemporaryDirectory() as volume:
+        harness.run(run, seed=history.scenario.seed)
+
+
+async def _deploy(cluster: Cluster, patch: pytest.MonkeyPatch, volume: str) -> None:
+    scenario = cluster.scenario
+    rng = scenario.get_random("deployment")
+    cluster.harness.jitter = rng.random()
+    if latency := rng.choice((0, 0.002, 0.03)):  # without it, no store request would overlap another event
+        cluster.harness.faults.latency("store", latency)
+    await operations.change_policy(cluster, **_build_policy(cluster))
+
+    def deploy(service: str, **fields: Any) -> None:
+        Deployment(cluster=cluster, name=service, service=service, **fields).apply()
+
+    deploy("work", install_app=apps.Server, desired=rng.randint(1, 3), settings=_build_worker_settings(scenario))
+    deploy(
+        "front", install_app=apps.install_client, settings={"MESHQ_SPOOL_DIR": volume if scenario.has("spool") else ""}
+    )
+    if scenario.has("capture"):
+        deploy("orders", install_app=apps.Server, desired=rng.randint(1, 2))
+        deploy("web", install_app=apps.install_client, settings={"MESHQ_CAPTURE": ""})
+        cluster.spawn(run_orders_service(cluster, patch))
+    elif scenario.has("allow"):
+        deploy("web", install_app=apps.install_client)
+    for deployment in cluster.deployments.values():
+        await deployment.wait_until_available()
+    if scenario.has("autoscaler"):
+        cluster.autoscaler = cluster.spawn(run_autoscaler(cluster))
+        if scenario.get_random("cold start").random() < 0.5:
+            await _wait_for_scale_to_zero(cluster)
+    await asyncio.sleep(10 - cluster.history.now % 10)  # so that removing an option rarely shifts the timeline
+
+
+def _build_policy(cluster: Cluster) -> dict[str, Any]:
+    scenario = cluster.scenario
+    policy: dict[str, Any] = {"fastPath": not scenario.has("queued-calls")}
+    if limits := [limit for feature, limit in LIMITS.items() if scenario.has(feature)]:
+        policy["limits"] = limits
+    if scenario.has("affinity"):
+        policy["affinity"] = "header:X-Session"
+    if scenario.has("allow"):
+        policy["allow"] = [cluster.qualify("front"), cluster.qualify("work")]
+    if scenario.has("autoscaler"):
+        policy["scale"] = {"min": 0, "max": MAX_REPLICAS, "idle": "30s", "stabilization": "15s"}
+    return policy
+
+
+def _build_worker_settings(scenario: Scenario) -> dict[str, str]:
+    settings = {
+        "MESHQ_APP_CONCURRENCY": str(SLOTS),
+        "MESHQ_APP_TIMEOUT": "10m",
+        "MESHQ_RETRY": f"{MAX_ATTEMPTS}:" + ",".join(f"{seconds}s" for seconds in RETRY_DELAYS),
+    }
+    if scenario.has("ordered"):
+        settings["MESHQ_ORDERED"] = "1"
+    if scenario.has("events"):
+        mode = "ordered" if scenario.has("ordered") else "shared"
+        settings["MESHQ_SUBSCRIBE"] = json.dumps([{"name": "things", "event": "thing@1", "path": "/", "mode": mode}])
+    return settings
+
+
+async def _perform_actions(cluster: Cluster) -> None:
+    """Perform each selected operation and fault once or twice, at random times. They may overlap."""
+    history = cluster.history
+
+    async def perform(name: str, number: int) -> None:
+        rng = cluster.scenario.get_random(name, number)
+        await asyncio.sleep(rng.uniform(0, LOAD_SECONDS))
+        latest = history.now + 10
+        while history.now < latest and not history.list_open(history.now):  # an idle mesh has little to get wrong
+            await asyncio.sleep(0.17)
+        await ACTIONS[name](cluster, rng)
+
+    async with asyncio.TaskGroup() as actions:
+        for name in filter(cluster.scenario.has, ACTIONS):
+            for number in range(cluster.scenario.get_random(name).randint(1, 2)):
+                actions.create_task(perform(name, number))
+
+
+async def _wait_until_idle(cluster: Cluster) -> None:
+    history = cluster.history
+    started_at = history.now
+    idle_checks = 0
+    while idle_checks < 2:
+        await asyncio.sleep(8 + (history.now - started_at) / 10)
+        is_busy = history.list_open(history.now) or operations.count_queued(await operations.list_queues(cluster))
+        idle_checks = 0 if is_busy else idle_checks + 1
+        if history.now > max([started_at, *(each.started_at for each in history.attempts)]) + MAX_STALL_SECONDS:
+            return
+
+
+async def _wait_for_scale_to_zero(cluster: Cluster) -> None:
+    latest = cluster.history.now + MAX_STALL_SECONDS
+    while cluster.deployments["work"].desired and cluster.history.now < latest:
+        await asyncio.sleep(5)
+
+
+async def _record_outcomes(cluster: Cluster) -> None:
+    history = cluster.history
+    await operations.inspect(cluster)
+    history.final_queues = await operations.list_queues(cluster)
+    operations.record_dead_letters(cluster, (await operations.run_command(cluster, "GET /v1/dead?limit=1000")).json())
+    for member in cluster.list_ready("front", "web", "work", "orders"):
+        metrics = await member.pod.admin("GET /metrics")
+        for line in metrics.body.decode().splitlines():
+            if line.startswith(IDLE_GAUGES):
+                name, value = line.split()
+                history.final_gauges[f"{name} of {member.replica.name}"] = float(value)
+
+    async def record_state(job: Message) -> None:
+        for member in cluster.list_ready(job.submissions[0].sender.service)[:1]:
+            response = await member.pod.result(job.id)
+            job.final_state = response.headers.get(
+                "Meshq-Job-State", "unknown" if response.status == 404 else "pending"
+            )
+            history.log(f"{job.name} is finally {job.final_state}")
+
+    await asyncio.gather(*map(record_state, history.select_accepted("job")))
+    if cluster.scenario.has("autoscaler"):
+        await _wait_for_scale_to_zero(cluster)
+    history.ended_at = history.now

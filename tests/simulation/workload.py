@@ -1,0 +1,146 @@
+"""The messages that the clients send, and when they send them."""
+
+import asyncio
+from contextlib import suppress
+
+from tests.simulation.clients import submit
+from tests.simulation.cluster import Cluster
+from tests.simulation.history import Kind, Message
+from tests.simulation.scenario import LOAD_SECONDS, SLOTS, TENANT_CONCURRENCY
+
+MESSAGES_PER_KIND = 40
+MEAN_BURST_SIZE = 6
+PROBE_SECONDS = 15.0
+
+
+async def run_workload(cluster: Cluster) -> None:
+    """Return when every message has been sent and answered."""
+    clients = {
+        "jobs": lambda: _send_durable(cluster, "job"),
+        "events": lambda: _send_durable(cluster, "event"),
+        "calls": lambda: _make_calls(cluster, "call"),
+        "grpc": lambda: _make_calls(cluster, "grpc"),
+        "capture": lambda: _make_calls(cluster, "captured"),
+        "allow": lambda: _intrude(cluster),
+    }
+    await asyncio.gather(*[run() for feature, run in clients.items() if cluster.scenario.has(feature)])
+
+
+async def send(cluster: Cluster, message: Message) -> None:
+    service = "web" if message.kind == "captured" or message.is_forbidden else "front"
+    senders = await cluster.wait_for_ready(service)
+    await submit(cluster, senders[-1], message)
+
+
+async def probe_capacity(cluster: Cluster) -> None:
+    """Send as many jobs as the idle mesh must be able to run concurrently, with every permit of both tenants."""
+    slot_count = SLOTS * max(1, len(cluster.list_ready("work")))
+    for number in range(slot_count):
+        tenant = chr(ord("a") + number // TENANT_CONCURRENCY)
+        await send(
+            cluster, Message(name=f"probe{number}", kind="job", seconds=PROBE_SECONDS, tenant=tenant, is_probe=True)
+        )
+
+
+def _uses(cluster: Cluster, name: str, feature: str, share: float) -> bool:
+    """Return whether the named message is among the `share` of messages that use a feature."""
+    return cluster.scenario.has(feature) and cluster.scenario.get_random(name, feature).random() < share
+
+
+def _plan_durable(cluster: Cluster, name: str, kind: Kind) -> Message:
+    rng = cluster.scenario.get_random(name)
+    message = Message(name=name, kind=kind, seconds=rng.choice((0.05, 0.2, 1, 3)))
+    message.has_idempotency_key = _uses(cluster, name, "idempotency", share=0.5)
+    if _uses(cluster, name, "slow", share=0.15):
+        message.seconds = 40
+    if _uses(cluster, name, "defer", share=0.2):
+        message.script += (429,)
+    if _uses(cluster, name, "retry", share=0.25):
+        message.script += (500,) * rng.choice((1, 1, 2, 3, 4, 6))
+    if _uses(cluster, name, "reject", share=0.15):
+        message.script += (400,)
+    return message
+
+
+def _add_job_options(cluster: Cluster, job: Message) -> None:
+    rng = cluster.scenario.get_random(job.name, "options")
+    job.tenant = rng.choice("aaab")
+    job.has_callback = _uses(cluster, job.name, "callback", share=0.5)
+    job.waits_for_children = _uses(cluster, job.name, "fan-out", share=0.15)
+    if _uses(cluster, job.name, "delay", share=0.2) and not job.ordering_key:
+        job.delay = 20
+    if _uses(cluster, job.name, "deadline", share=0.3):
+        job.timeout = job.delay + 5
+    if _uses(cluster, job.name, "selector", share=0.2) and (workers := cluster.list_ready("work")):
+        job.version = rng.choice(workers).replica.version
+    for number in range(3 if job.waits_for_children else _uses(cluster, job.name, "follow-up", share=0.3)):
+        child = _plan_durable(cluster, f"{job.name}.{number}", "job")
+        child.parent = job
+        child.tenant = job.tenant
+        child.has_idempotency_key = True  # as the SDK does, so that a parent's retry sends no second child
+        job.children.append(child)
+
+
+async def _send_durable(cluster: Cluster, kind: Kind) -> None:
+    """Send in bursts, and one at a time, so that the messages have a defined order."""
+    rng = cluster.scenario.get_random(kind)
+    async with asyncio.TaskGroup() as follow_ups:
+        for number in range(MESSAGES_PER_KIND):
+            pause = rng.expovariate(MESSAGES_PER_KIND / MEAN_BURST_SIZE / LOAD_SECONDS)
+            await asyncio.sleep(pause if rng.random() < 1 / MEAN_BURST_SIZE else 0.01)
+            message = _plan_durable(cluster, f"{kind}{number}", kind)
+            ordering_key = f"{kind}-key{rng.randrange(8)}"
+            if _uses(cluster, message.name, "ordered", share=0.6 if kind == "job" else 1):
+                message.ordering_key = ordering_key
+            if kind == "job":
+                _add_job_options(cluster, message)
+            await send(cluster, message)
+            if kind == "job":
+                follow_ups.create_task(_follow_up(cluster, message))
+
+
+async def _follow_up(cluster: Cluster, job: Message) -> None:
+    rng = cluster.scenario.get_random(job.name, "follow-up")
+    await asyncio.sleep(rng.expovariate(1 / 5))
+    if job.has_idempotency_key and rng.random() < 0.5:
+        await send(cluster, job)
+    if job.id and _uses(cluster, job.name, "cancel", share=0.3):
+        senders = await cluster.wait_for_ready("front")
+        job.cancel_requested_at = min(job.cancel_requested_at, cluster.history.now)
+        with suppress(ConnectionError):
+            response = await senders[-1].pod.api(f"DELETE /v1/requests/{job.id}")
+            cluster.history.record_cancellation(job, response.status)
+
+
+def plan_call(cluster: Cluster, name: str, kind: Kind) -> Message:
+    rng = cluster.scenario.get_random(name)
+    call = Message(name=name, kind=kind, seconds=rng.choice((0.01, 0.05, 0.2, 2)), timeout=45)
+    if kind != "grpc":
+        call.method = rng.choice(("GET", "POST"))
+    if kind == "call" and call.method == "POST":
+        call.has_idempotency_key = _uses(cluster, name, "idempotency", share=0.3)
+    if kind != "captured" and _uses(cluster, name, "affinity", share=0.5):
+        call.session = str(rng.randrange(5))
+    if kind == "captured" or cluster.scenario.has("impatient"):
+        call.timeout = 20 if kind == "captured" else 8
+        call.is_timeout_sent = False
+    return call
+
+
+async def _make_calls(cluster: Cluster, kind: Kind) -> None:
+    rng = cluster.scenario.get_random(kind)
+    async with asyncio.TaskGroup() as calls:
+        for number in range(MESSAGES_PER_KIND):
+            await asyncio.sleep(rng.expovariate(MESSAGES_PER_KIND / LOAD_SECONDS))
+            calls.create_task(send(cluster, plan_call(cluster, f"{kind}{number}", kind)))
+
+
+async def _intrude(cluster: Cluster) -> None:
+    rng = cluster.scenario.get_random("intruder")
+    async with asyncio.TaskGroup() as requests:
+        for number in range(20):
+            await asyncio.sleep(LOAD_SECONDS / 20)
+            message = Message(
+                name=f"forbidden{number}", kind=rng.choice(("job", "call")), seconds=0.01, is_forbidden=True
+            )
+            requests.create_task(send(cluster, message))
