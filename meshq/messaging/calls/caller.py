@@ -582,7 +582,7 @@ class RequestReplyClient:
         if is_rival and call.call.key and may_replace_holder(call.is_idempotent, call.crash_count):
             self._reset_holder(call)
             self._dismiss_holder(call)
-            call.crash_count += 1
+            self._count_attempt(call, call.crash_count + 1)
         self._on_claim(call, claim, call.number)
 
     def _on_release(self, call: PendingCall, holder: Target, release: StreamFrame) -> ReleaseReason | Problem:
@@ -596,7 +596,8 @@ class RequestReplyClient:
         elif reason is ReleaseReason.SELECTOR:
             call.set_request((request := call.request)._replace(selector_misses=request.selector_misses + 1))
         elif reason is ReleaseReason.RETRY:
-            if not call.is_idempotent:
+            # The holder of a redelivered copy does not know of the earlier start.
+            if not may_replace_holder(call.is_idempotent, call.crash_count):
                 return _explain_unknown_outcome(call)
             self._count_attempt(call, max(release.sequence, call.crash_count + 1))
         return reason
