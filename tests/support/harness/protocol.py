@@ -1,4 +1,4 @@
-"""Forges and repeats the records that sidecars exchange about a call, so that tests need not know the protocol."""
+"""Forges the records that sidecars exchange about a call, so that tests need not know the protocol."""
 
 from collections.abc import Iterable, Iterator
 from itertools import product
@@ -95,15 +95,6 @@ class Forger:
                 Publication(exchange, key, encode(record), self._id, "reply", reply_to), self._user
             )
         await self._harness.settle()
-
-
-async def repeat_records(*pods: Pod) -> None:
-    """Deliver a late duplicate of all that the pods have published, except requests."""
-    history = [(pod, publication) for pod in pods for publication in pod.broker.published]
-    for pod, publication in history:
-        if not isinstance(decode(publication.body)[0], Request):
-            pod.broker.send(publication)
-            await pod.harness.settle()
 
 
 def limit_call_history(monkeypatch: pytest.MonkeyPatch, count: int) -> None:

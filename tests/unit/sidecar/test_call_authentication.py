@@ -127,7 +127,8 @@ async def test_only_its_caller_cancels_a_retried_or_unauthenticated_call(
     await asyncio.sleep(1)
 
     if user == "shop" or not is_retried:  # a retry does not record the broker user of an unauthenticated caller
-        await Forger("mallory", request.id, shop, orders).control(FOREIGN_ADDRESS)
+        for reply_to in (FOREIGN_ADDRESS, shop.broker.reply_to):
+            await Forger("mallory", request.id, shop, orders).control(reply_to)
     await Forger(user, "another-call", shop, orders).control(shop.broker.reply_to)
     assert not request.disconnected
 

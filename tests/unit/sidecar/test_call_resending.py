@@ -1,14 +1,12 @@
 """A request-reply call is resent only if it is idempotent, or is known not to have started."""
 
 import asyncio
-import random
-from collections import Counter
 
 import pytest
 
 from tests.support.harness import Harness, Pod
 from tests.support.harness.calls import both_paths, start_shop_and_orders, stream_head
-from tests.support.harness.protocol import Forger, limit_call_history, repeat_records
+from tests.support.harness.protocol import Forger, limit_call_history
 
 IDEMPOTENT_METHODS = "GET", "HEAD", "PUT", "DELETE", "OPTIONS"
 OTHER_METHODS = "POST", "PATCH", "LOCK"
@@ -80,6 +78,18 @@ async def test_lost_ordered_post_is_not_resent_after_its_successor(harness: Harn
     assert ((await first).error, [request.target for request in orders.app.requests]) == ("unavailable", ["/second"])
 
 
+async def test_ordered_get_that_the_broker_has_redelivered_is_not_retried_again(harness: Harness) -> None:
+    shop, orders = await start_shop_and_orders(harness, fast_path=True, MESHQ_ORDERED="1")
+    call = shop.call("orders", headers={"Meshq-Key": "a"})
+    await orders.app.next_request()
+    successor = await harness.start("orders", MESHQ_ORDERED="1")
+    successor.app.handler = lambda request: request.reset()
+
+    await orders.kill()
+
+    assert ((await call).error, len(successor.app.requests)) == ("bad-gateway", 1)
+
+
 @both_paths
 async def test_post_is_not_resent_after_its_instance_has_forgotten_completing_it(
     harness: Harness, monkeypatch: pytest.MonkeyPatch, fast_path: bool
@@ -118,34 +128,6 @@ async def test_idempotent_upload_is_not_resent_once_it_has_begun(harness: Harnes
 
 
 @both_paths
-async def test_late_and_duplicate_messages_do_not_start_a_resent_post_again(harness: Harness, fast_path: bool) -> None:
-    shop, orders = await start_shop_and_orders(harness, fast_path)
-    with harness.faults.delay_messages(shop) as original:
-        original.remaining = 1
-        call = shop.call("orders", "POST /")
-        await harness.settle()
-        orders.app.stop()  # so the first resent copy is released too
-        harness.faults.report_lost_sends(shop)
-        await asyncio.sleep(1)
-        await orders.app.start()
-        request = await orders.app.next_request()
-        loss = harness.faults.lose_messages(orders)  # so the original stays with the instance that runs its copy
-    await asyncio.sleep(0.1)
-    reconnect(shop)
-    await asyncio.sleep(1)
-    loss.end()
-    other = await harness.start("orders")
-
-    await repeat_records(orders, other, shop)
-    await asyncio.sleep(1)
-    request.respond(201)
-
-    assert (await call).status == 201
-    await repeat_records(orders, other, shop)
-    assert orders.app.requests + other.app.requests == [request]
-
-
-@both_paths
 async def test_post_that_an_instance_could_not_start_moves_to_another(harness: Harness, fast_path: bool) -> None:
     shop, orders = await start_shop_and_orders(harness, fast_path)
     await orders.api("POST /v1/self/pause")
@@ -179,29 +161,6 @@ async def test_post_is_not_entrusted_to_an_instance_in_a_stale_snapshot(harness:
     reconnect(shop)
 
     assert [(await call).status for call in calls] == [200, 200]
-
-
-@both_paths
-async def test_post_starts_at_most_once_despite_lost_and_reordered_messages(harness: Harness, fast_path: bool) -> None:
-    shop, orders = await start_shop_and_orders(harness, fast_path, MESHQ_APP_CONCURRENCY="2")
-    instances = [orders, await harness.start("orders", MESHQ_APP_CONCURRENCY="2")]
-    for instance in instances:
-        instance.app.respond_with(after=0.7)
-    rng, faults, calls = random.Random(0), harness.faults, []
-
-    for number in range(40):
-        fault = rng.choice([faults.delay_messages, faults.lose_messages])(rng.choice([shop, *instances]))
-        fault.remaining = rng.randint(1, 3)
-        asyncio.get_running_loop().call_later(rng.uniform(0, 3), fault.end)
-        calls.append(shop.call("orders", f"POST /{number}"))
-        await asyncio.sleep(rng.choice([0.001, 0.1, 0.8]))
-        if rng.random() < 0.4:
-            reconnect(rng.choice([shop, *instances]))
-    await asyncio.sleep(3)
-    reconnect(shop)
-
-    assert {response.status for response in await asyncio.gather(*calls)} == {200}
-    assert set(Counter(request.target for pod in instances for request in pod.app.requests).values()) == {1}
 
 
 @both_paths
@@ -279,3 +238,47 @@ async def test_permission_that_arrives_after_its_revocation_does_not_start_a_pos
     request.respond(201)
 
     assert ((await call).status, other.app.requests) == (201, [])
+
+
+async def test_call_that_its_cancellation_has_overtaken_does_not_start(harness: Harness) -> None:
+    shop, orders = await start_shop_and_orders(harness, fast_path=True)
+    with harness.faults.delay_messages(shop) as delay:
+        delay.remaining = 1
+        call = shop.call("orders", "POST /")
+        await asyncio.sleep(0.01)
+        call.cancel()
+        await asyncio.sleep(0.01)
+    await asyncio.sleep(1)
+
+    assert (delay.hits, orders.app.requests) == (1, [])
+
+
+async def test_late_stream_does_not_replace_the_retry_at_the_same_instance(harness: Harness) -> None:
+    shop, orders = await start_shop_and_orders(harness, fast_path=True)
+    call = shop.call("orders")
+    first = await orders.app.next_request()
+    with harness.faults.delay_messages(orders) as delay:
+        first.transport.write(stream_head())
+        await harness.until(lambda: first.disconnected)
+        delay.remaining = 0
+        retry = await orders.app.next_request()
+    await harness.settle()
+
+    retry.respond(201)
+
+    assert (await call).status == 201
+
+
+async def test_queued_post_is_resent_if_its_caller_loses_only_the_reply_queue(
+    harness: Harness, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    # With RabbitMQ, the publishing connection can survive. The embedded broker has only one connection.
+    monkeypatch.setattr("meshq.messaging.calls.inbox.Inbox.on_sends_lost", lambda _: None)
+    shop, orders = await start_shop_and_orders(harness, fast_path=False)
+    orders.app.respond_with(201)
+    with harness.faults.hold_deliveries(orders):
+        call = shop.call("orders", "POST /")
+        await harness.settle()
+        reconnect(shop)
+
+    assert ((await call).status, len(orders.app.requests)) == (201, 1)

@@ -1,0 +1,121 @@
+"""Makes the harness's broker delay, reorder, drop, repeat and forge the records of request-reply calls."""
+
+import asyncio
+import random
+from collections import defaultdict
+from collections.abc import Collection
+
+import pytest
+
+from meshq.core.errors import Code
+from meshq.core.protocol.message import ErrorReply, FrameType, Message, Request, Response, StreamAddress, StreamFrame
+from meshq.core.protocol.message_codec import decode, encode
+from meshq.core.protocol.topology import CALLS_EXCHANGE, FAST_PATH_KIND, REPLIES_EXCHANGE, inbox_routing_key
+from meshq.interfaces import Publication, PublishOutcome
+from tests.support.harness import Harness
+
+DELAYS_SECONDS = (0.001, 0.05, 0.3, 0.6, 1.5, 3.5)
+"""They lie on both sides of the probe interval, the claim timeout, and the time after which a holder is replaced."""
+INTRUDER_ADDRESS = "mallory.a.b"
+
+
+class Adversary:
+    """Interferes with every message that a sidecar sends without waiting for a confirm.
+
+    It keeps the broker's promises on which the protocol depends: user IDs are true, a returned message was not
+    delivered, the loss of a queued call is reported, and a partition keeps its calls in order.
+
+    Args:
+        faults: Any of `delay`, `drop`, `repeat` and `forge`. Other names are ignored.
+    """
+
+    def __init__(
+        self, harness: Harness, monkeypatch: pytest.MonkeyPatch, rng: random.Random, faults: Collection[str]
+    ) -> None:
+        self.faults = faults
+        self.stolen: list[Message] = []
+        """The responses and stream data that were sent to the intruder."""
+        self.timelines = defaultdict[str, list[str]](list)
+        """What happened to each call's records, by call ID."""
+        self._harness = harness
+        self._rng = rng
+        self._route = harness.hub.messages.send
+        monkeypatch.setattr(harness.hub.messages, "send", self._send)
+
+    def _send(self, publication: Publication, user: str) -> PublishOutcome:
+        records = decode(publication.body)
+        if publication.routing_key == INTRUDER_ADDRESS:
+            self.stolen += [record for record in records if not isinstance(record, StreamFrame) or record.payload]
+            return PublishOutcome.CONFIRMED
+        if isinstance(records[0], Request) and records[0].key:
+            return self._deliver(publication, user)
+        if self._strikes("forge"):
+            self._forge(publication, self._rng.choice(records))
+        if self._strikes("drop"):
+            self._drop(publication, user)
+            return PublishOutcome.CONFIRMED
+        if self._strikes("delay"):
+            self._log("delayed", publication, user)
+            self._deliver_later(publication, user)
+            outcome = PublishOutcome.CONFIRMED
+        else:
+            outcome = self._deliver(publication, user)
+        if outcome is PublishOutcome.CONFIRMED and self._strikes("repeat"):
+            self._deliver_later(publication, user)
+        return outcome
+
+    def _strikes(self, fault: str) -> bool:
+        return fault in self.faults and self._rng.random() < 0.3
+
+    def _deliver(self, publication: Publication, user: str) -> PublishOutcome:
+        outcome = self._route(publication, user)
+        self._log(outcome.name.lower(), publication, user)
+        return outcome
+
+    def _deliver_later(self, publication: Publication, user: str) -> None:
+        asyncio.get_running_loop().call_later(self._rng.choice(DELAYS_SECONDS), self._deliver, publication, user)
+
+    def _drop(self, publication: Publication, user: str) -> None:
+        self._log("dropped", publication, user)
+        if publication.kind == "call":
+            caller = next(pod for pod in self._harness.pods if pod.service == user)
+            asyncio.get_running_loop().call_soon(self._harness.faults.report_lost_sends, caller, publication.message_id)
+
+    def _forge(self, seen: Publication, record: Message) -> None:
+        """Send each end of the call a record with the right ID and numbers, just before the true one."""
+        if isinstance(record, StreamFrame):
+            address = record.address
+        elif isinstance(record, Request) and seen.kind == FAST_PATH_KIND:
+            service, *_, inbox = seen.routing_key.split(".")
+            address = StreamAddress(service, int(inbox), record.number)
+        else:
+            return
+        choose = self._rng.choice
+        user = choose(["mallory", ""])  # a publisher may omit its user ID
+        caller_address = seen.reply_to or seen.routing_key
+        response = Response(record.id, status=200, headers=[], body=b"forged", served_by="")
+        frame = StreamFrame(record.id, choose(list(FrameType)), address, from_caller=False, payload=encode(response))
+
+        error = ErrorReply(record.id, Code.DENIED, detail="forged", retryable=True)
+        own_claim = frame._replace(type=FrameType.CLAIM, address=address._replace(service="mallory", inbox=1))
+        to_caller = choose([response, error, frame, frame._replace(type=FrameType.RELEASE), own_claim])
+        self._deliver(Publication(REPLIES_EXCHANGE, caller_address, encode(to_caller), record.id, kind="reply"), user)
+
+        frame_type = choose([FrameType.GRANT, FrameType.RESET, frame.type])
+        to_holder = frame._replace(type=frame_type, from_caller=True, sequence=address.number)
+        key = inbox_routing_key(address.service, address.inbox)
+        reply_to = choose([caller_address, INTRUDER_ADDRESS])
+        self._deliver(Publication(CALLS_EXCHANGE, key, encode(to_holder), record.id, FAST_PATH_KIND, reply_to), user)
+
+    def _log(self, outcome: str, publication: Publication, user: str) -> None:
+        for record in decode(publication.body):
+            line = f"{self._harness.now:.3f} {user!r} to {publication.routing_key}: {_describe(record)}, {outcome}"
+            self.timelines[record.id].append(line)
+
+
+def _describe(record: Message) -> str:
+    if isinstance(record, StreamFrame):
+        return f"{record.type.value} {record.address.number % 1000} {record.error}".strip()
+    if isinstance(record, Request):
+        return f"request {record.number % 1000} for {record.target.decode()}"
+    return type(record).__name__
