@@ -6,9 +6,10 @@ from collections.abc import Callable, Sequence
 from functools import cache
 
 from meshq.core.names import split_namespace
+from meshq.core.registry.instances import EMPTY_SNAPSHOT, Snapshot
 from meshq.interfaces import Registry, RegistryUnavailableError
 from meshq.kube.capture import Template, find_exposed_ports, select_service, to_pod
-from meshq.kube.controller.cluster import Cluster, ErrorLog
+from meshq.kube.controller.cluster import Cluster, ErrorLog, join_service
 from meshq.kube.network_policy import (
     MANAGED_BY_LABEL,
     NAME_PREFIX,
@@ -58,15 +59,19 @@ class NetworkPolicyReconciler:
         """Run once, and return the time in seconds after which to run again even if no object has changed."""
         if not all(objects.is_listed for objects in self.caches):
             return RESYNC_INTERVAL_SECONDS
-        restricted = await self._read_restricted_services()
+        try:
+            snapshot = await self._registry.snapshot()
+        except RegistryUnavailableError:
+            snapshot = EMPTY_SNAPSHOT
         policies = defaultdict[str, list[KubeObject]](list)
         existing: dict[NamespacedName, KubeObject] = {}
         for (namespace, name), policy in self.policies.objects.items():
             policies[namespace].append(policy)
             if is_managed(policy):
                 existing[namespace, name.removeprefix(NAME_PREFIX)] = policy
-        if restricted is None:  # an outage must not open a port
-            restricted = set(existing)
+        restricted = _list_restricted_services(snapshot)
+        # Neither an outage nor a data loss may open a port.
+        restricted |= {key for key in existing if not _is_route_policy_known(snapshot, key)}
         restricted |= {get_namespaced_name(obj) for obj in self._cluster.list_services() if restricts_callers(obj)}
         pods = self._list_pods(restricted)
         unread_policies = {namespace: [name] for namespace, name in self.policies.rejected}
@@ -106,15 +111,6 @@ class NetworkPolicyReconciler:
                 pods[pod.namespace, pod.service].append(pod._replace(ports=tuple(ports)))
         return pods
 
-    async def _read_restricted_services(self) -> set[NamespacedName] | None:
-        """Return the services whose route policy in the registry has `allow`, or None if that is unavailable."""
-        try:
-            policies = (await self._registry.snapshot()).policies
-        except RegistryUnavailableError:
-            return None
-        names = (split_namespace(service) for service, policy in policies.items() if policy.allow is not None)
-        return {(namespace, name) for name, namespace in names}
-
     async def _write(self, pods: Sequence[AppPod], existing: KubeObject | None) -> None:
         spec, path, name = build_spec(pods), _get_path(pods[0].namespace), f"{NAME_PREFIX}{pods[0].service}"
         if existing is None:
@@ -125,6 +121,20 @@ class NetworkPolicyReconciler:
                 logger.info("created the NetworkPolicy %s/%s", pods[0].namespace, name)
         elif existing["spec"] != spec:
             await self._api.send("PUT", f"{path}/{name}", {"metadata": existing["metadata"], "spec": spec}, {404, 409})
+
+
+def _list_restricted_services(snapshot: Snapshot) -> set[NamespacedName]:
+    names = (split_namespace(service) for service, policy in snapshot.policies.items() if policy.allow is not None)
+    return {(namespace, name) for name, namespace in names}
+
+
+def _is_route_policy_known(snapshot: Snapshot, key: NamespacedName) -> bool:
+    """Return whether the registry has the service's route policy or its removal, or its instances report having none."""
+    namespace, name = key
+    service = join_service(name, namespace)
+    instances = snapshot.get_instances(service)
+    has_no_policy = bool(instances) and not any(instance.holds_policy for instance in instances)
+    return service in snapshot.policy_updated_ms or has_no_policy
 
 
 def _get_path(namespace: str) -> str:

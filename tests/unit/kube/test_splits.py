@@ -1,9 +1,5 @@
 """The controller turns the HTTPRoutes of Services into splits, beside the other writers of a route policy."""
 
-from collections import defaultdict
-from collections.abc import Callable
-from copy import deepcopy
-from itertools import count
 from typing import Any
 
 import pytest
@@ -18,6 +14,7 @@ from meshq.kube.controller.cluster import Cluster
 from meshq.kube.controller.provisioner import PROVISIONED
 from meshq.kube.controller.services import ServiceReconciler
 from meshq.kube.controller.splits import RouteSplits
+from tests.support.fakes.kube_objects import KubeObjects
 from tests.support.registries import run_sync
 
 PARENT = {"group": "core", "kind": "Service", "name": "orders"}
@@ -42,34 +39,15 @@ def split(weight: int = 10, canary_label: str = "orders") -> list[dict[str, Any]
     ]
 
 
-class World:
+class World(KubeObjects):
     """A Kubernetes API and a registry. Each reconciliation is that of a new leader, which remembers nothing."""
 
     def __init__(self) -> None:
+        super().__init__()
         self.registry = EmbeddedRegistry(SystemClock())
-        self.objects = defaultdict[str, dict[str, Any]](dict)
-        self.status_writes = 0
-        self._versions = count(1)
-
-    def put(self, plural: str, name: str, spec: Any, namespace: str = "shop", **metadata: Any) -> None:
-        version = next(self._versions)
-        metadata |= {"namespace": namespace, "name": name, "uid": name, "creationTimestamp": f"{version:04}"}
-        obj = self.objects[plural].setdefault(name, {"metadata": metadata})
-        obj["metadata"] |= {"generation": version, "resourceVersion": str(version)}
-        obj["spec"] = spec
 
     def put_route(self, name: str = "orders", namespace: str = "shop", **spec: Any) -> None:
         self.put("httproutes", name, {"parentRefs": [PARENT], "rules": [rule()], **spec}, namespace)
-
-    async def list_objects(self, path: str, select: Callable[[Any], Any]) -> tuple[list[Any], str]:
-        plural = path.rpartition("/")[2]
-        is_installed = plural != "httproutes" or plural in self.objects
-        return [select(deepcopy(obj)) for obj in self.objects.get(plural, {}).values()], "1" * is_installed
-
-    async def set_status(self, path: str, version: str, status: Any) -> None:
-        plural, name = path.split("/")[-2:]
-        self.objects[plural][name]["status"] = status
-        self.status_writes += 1
 
     def reconcile(self, lists_routes: bool = True) -> dict[str, Any]:
         """Return the route policy of `orders`."""

@@ -1,0 +1,164 @@
+"""The controller keeps empty access lists apart from missing ones, and opens no port when Redis fails."""
+
+import asyncio
+import re
+from typing import Any
+
+import pytest
+
+from meshq.core.protocol.topology import CALLS_EXCHANGE, EVENTS_EXCHANGE
+from meshq.core.registry.route_policy import Policy
+from meshq.interfaces import RegistryPermissionError
+from meshq.kube.controller.access import ALLOW_ALL, DENY_ALL, AccessRules
+from meshq.kube.controller.cluster import Cluster
+from meshq.kube.controller.network_policies import NetworkPolicyReconciler
+from meshq.kube.controller.provisioner import PROVISIONED
+from meshq.kube.controller.services import ServiceReconciler
+from meshq.kube.controller.splits import RouteSplits
+from tests.support.fakes.kube_objects import KubeObjects
+from tests.support.harness import Harness
+
+ORDERS = "orders_shop"
+NO_CALLERS = Policy(ORDERS, allow=frozenset())
+EVERYTHING = {"calls", "publishes", "subscribes"}
+
+
+@pytest.fixture
+def kube() -> KubeObjects:
+    kube = KubeObjects()
+    kube.put("namespaces", "kube-system", spec={}, namespace="")
+    kube.put("namespaces", "shop", spec={}, namespace="", labels={"meshq.io/inject": "enabled"})
+    kube.put("clusterroles", "meshq-controller", spec={}, namespace="")
+    env = [{"name": "MESHQ_SERVICE", "value": "orders"}, {"name": "MESHQ_APP_PORT", "value": "80"}]
+    spec = {"initContainers": [{"name": "meshq", "env": env}], "containers": [{"name": "app"}]}
+    kube.put("pods", "orders-1", spec, labels={"meshq.io/service": "orders"})
+    return kube
+
+
+class Leader:
+    """One term of the controller."""
+
+    def __init__(self, harness: Harness, kube: Any) -> None:
+        registry = harness.connect_registry()
+        self.cluster = Cluster(kube, kube, lambda _: None)
+        self._splits = RouteSplits(self.cluster, lambda _: None)
+        self._services = ServiceReconciler(self.cluster, self._splits, registry, harness.clock, lambda _: PROVISIONED)
+        self._network = NetworkPolicyReconciler(self.cluster, registry, lambda _: None)
+
+    async def reconcile(self) -> None:
+        for cache in (*self.cluster.caches, *self._splits.caches, *self._network.caches):
+            await cache.refresh()
+        await self._services.reconcile()
+        await self._network.reconcile()
+
+
+def is_port_closed(kube: KubeObjects) -> bool:
+    return "meshq-allow-orders" in kube.objects["networkpolicies"]
+
+
+def list_granted(rules: AccessRules) -> set[str]:
+    topics = {topic.exchange: topic for topic in rules.build_permissions(ORDERS, may_not_call=()).topics}
+    matches = {
+        "calls": re.search(topics[CALLS_EXCHANGE].write, "billing_shop.v1.call"),
+        "publishes": re.search(topics[EVENTS_EXCHANGE].write, "_shop.paid.v1.0"),
+        "subscribes": re.search(topics[EVENTS_EXCHANGE].read, "_shop.paid.v1.*"),
+    }
+    return {key for key, match in matches.items() if match}
+
+
+@pytest.mark.parametrize(
+    ("spec", "granted"),
+    [
+        ({}, EVERYTHING),
+        ({"access": {}}, set()),
+        ({"access": None}, set()),
+        ({"acess": {}}, set()),
+        ({"access": {"calls": [], "publishes": "*", "subscribes": None}}, {"publishes"}),
+        ({"access": {"calls": "*", "publishes": [], "subscribes": []}}, {"calls"}),
+    ],
+)
+async def test_empty_access_grants_nothing_even_after_an_invalid_edit(
+    harness: Harness, kube: KubeObjects, spec: dict[str, Any], granted: set[str]
+) -> None:
+    for revision in (spec, {"route": {"timeout": "invalid"}}):
+        kube.put("meshservices", "orders", revision)
+        leader = Leader(harness, kube)
+        await leader.reconcile()
+
+        rules = AccessRules(leader.cluster, default=ALLOW_ALL)
+        assert list_granted(rules) == granted
+        assert rules.list_callees().get(ORDERS) == (None if "calls" in granted else ())
+
+
+async def test_default_deny_grants_nothing(harness: Harness, kube: KubeObjects) -> None:
+    rules = AccessRules(Leader(harness, kube).cluster, default=DENY_ALL)
+    assert (list_granted(rules), rules.list_callees()) == (set(), {"": ()})
+
+
+@pytest.mark.parametrize("patterns", [[], ["paid"]])
+async def test_empty_share_list_shares_no_event(harness: Harness, kube: KubeObjects, patterns: list[str]) -> None:
+    kube.put("meshservices", "orders", {"share": {"finance": patterns}})
+    leader = Leader(harness, kube)
+    await leader.reconcile()
+
+    permissions = AccessRules(leader.cluster, default=ALLOW_ALL).build_permissions("audit_finance", may_not_call=())
+
+    (events,) = [topic for topic in permissions.topics if topic.exchange == EVENTS_EXCHANGE]
+    assert bool(re.search(events.read, "_shop.paid.v1.*")) == bool(patterns)
+
+
+async def test_empty_allow_list_closes_the_port_in_an_outage_and_is_written_again_after_data_loss(
+    harness: Harness, kube: KubeObjects
+) -> None:
+    leader = Leader(harness, kube)
+    kube.put("meshservices", "orders", {"route": {"allow": []}})
+    with harness.faults.outage("registry"):
+        await leader.reconcile()
+    assert is_port_closed(kube)
+
+    await leader.reconcile()
+    harness.faults.lose_registry_data()
+    await leader.reconcile()
+    assert (await harness.registry.snapshot()).policies[ORDERS].allow == set()
+
+    await asyncio.sleep(1)
+    kube.put("meshservices", "orders", {"route": {}})
+    await leader.reconcile()
+    assert not is_port_closed(kube)
+
+
+@pytest.mark.parametrize("is_leader_new", [False, True])
+async def test_port_stays_closed_while_redis_is_unavailable_or_has_lost_the_allow_list(
+    harness: Harness, kube: KubeObjects, is_leader_new: bool
+) -> None:
+    await harness.registry.put_policy(ORDERS, NO_CALLERS)  # as with `meshq route set`
+    await harness.start("orders", MESHQ_NAMESPACE="shop")
+    leader = Leader(harness, kube)
+    await leader.reconcile()
+    if is_leader_new:
+        leader = Leader(harness, kube)
+
+    with harness.faults.outage("registry"):
+        await leader.reconcile()
+    assert is_port_closed(kube)
+
+    harness.faults.raise_error("registry", "restore", RegistryPermissionError("NOPERM"))  # a per-service Redis user
+    harness.faults.lose_registry_data()
+    for _ in range(10):
+        await leader.reconcile()
+        assert is_port_closed(kube)
+        await asyncio.sleep(5)
+
+    await harness.registry.put_policy(ORDERS, None)
+    await leader.reconcile()
+    assert not is_port_closed(kube)
+
+
+async def test_port_opens_when_an_allow_list_that_never_reached_redis_is_removed(
+    harness: Harness, kube: KubeObjects
+) -> None:
+    await harness.start("orders", MESHQ_NAMESPACE="shop")
+    for spec, is_closed in (({"route": {"allow": ["Not a name"]}}, True), ({}, False)):
+        kube.put("meshservices", "orders", spec)
+        await Leader(harness, kube).reconcile()
+        assert is_port_closed(kube) == is_closed
