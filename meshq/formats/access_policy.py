@@ -98,7 +98,8 @@ Destination = Annotated[
 ]
 Sources = Annotated[tuple[Source, ...], BeforeValidator(_as_list, list[Source] | Source | None)]
 Destinations = Annotated[tuple[Destination, ...], BeforeValidator(_as_list, list[Destination] | Destination | None)]
-NetworkPolicyPeers = list[dict[str, Any]]
+NetworkPolicyPeers = Annotated[list[dict[str, Any]], Field(min_length=1)]
+"""In Kubernetes, an empty list of peers would allow every destination."""
 
 
 class ServiceAccess(StrictModel):

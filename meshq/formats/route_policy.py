@@ -371,6 +371,17 @@ class RoutePolicy(StrictModel):
             raise ValueError('fallback needs a list of versions, as in fallback: ["1"]')
         return when_absent
 
+    @field_validator("allow")
+    @classmethod
+    def _check_allow(cls, allow: list[str] | None) -> list[str]:
+        """Reject null, which removing a YAML list's last item leaves, so that it does not allow every caller.
+
+        The schema stays nullable, because Kubernetes would otherwise remove the key silently.
+        """
+        if allow is None:
+            raise ValueError("has no value: write [] to allow no caller, or remove the key to allow all")
+        return allow
+
     def to_policy(self, service: str, *, now_ms: int = 0, previous_policy: Policy | None = None) -> Policy:
         """Build the policy that the mesh applies.
 

@@ -100,7 +100,7 @@ APP = "apps:\n- service: a\n  version: 1.0.0\n  command: run\n  "
         ("mesh", APP + "sidecar: {appTimeout: 1.5, ordered: 'on', retry: 3, serves: [2], maxBody: 4096}\n  scale: {}"),
         ("gateway", "routes: [{rules: [{matches: [{path: /a, headers: [{name: V, value: 2}]}], backendRefs: [a]}]}]"),
         ("gateway", "routes: [{rules: [{backendRefs: [{name: a@1}], maxBody: 100, timeouts: {request: 0s}}]}]"),
-        ("route-policy", "{weights: {1: 100.0}, fallback: [1, '2'], retry: '3:1s, 2s', current: '2', allow: null}"),
+        ("route-policy", "{weights: {1: 100.0}, fallback: [1, '2'], retry: '3:1s, 2s', current: '2', sticky: null}"),
         ("route-policy", "deprecated: {1: {sunset: 2027-01-31}, 2: {since: 2027-01-31T12:00:00+01:00}, 3: null}"),
         ("access-policy", "{services: {a: null, b: {calls: '*', from: {queue: q}, to: [{exchange: e}]}}, network: {}}"),
         ("sidecar", "{port: '3500', logLevel: '', intercept: {8081: b}, waitFor: 'a,b', retry: {attempts: 2}}"),

@@ -85,9 +85,7 @@ def test_documented_example_policy_parses_and_round_trips() -> None:
 
 def test_empty_or_null_keys_give_the_default_policy() -> None:
     assert build_policy() == Policy("orders")
-    assert build_policy(**dict.fromkeys(("weights", "sticky", "mirror", "fallback", "timeout", "allow"))) == Policy(
-        "orders"
-    )
+    assert build_policy(**dict.fromkeys(("weights", "sticky", "mirror", "fallback", "timeout"))) == Policy("orders")
     assert policy_as_json(Policy("orders")) == {"service": "orders"}
 
 
@@ -401,3 +399,8 @@ def test_stored_policy_with_an_unreadable_allow_list_allows_only_the_control_api
     policy, error = decode_route_policy("orders", stored.encode())
     assert policy == parse_policy("orders", {**understood, "allow": ["meshq-control"]})
     assert error
+
+
+def test_allow_without_a_value_is_rejected() -> None:
+    with pytest.raises(ValueError, match="write \\[] to allow no caller"):
+        build_policy(allow=None)

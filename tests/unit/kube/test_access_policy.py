@@ -197,6 +197,7 @@ def test_redis_user_accepts_old_and_new_password_during_secret_rotation() -> Non
         ({"broker": "amqp://ada:secret@rabbit"}, "broker: remove the user and password"),
         ({"registry": "http://x"}, "registry: must be a URL that begins with redis://"),
         ({"network": {"broker": []}}, "network.registry: is required"),
+        *(({"network": {key: []}}, f"network.{key}: is empty") for key in ("broker", "registry", "blobs", "dns")),
         ({"services": {"a.Back": {}}}, "'Back' is not a namespace"),
         ({"services": {"a": {}, "a.web": {}}}, "services.a.web: is the same service as a"),
         ({"namespace": None, "services": {"a.web": {}}}, "set `namespace` at the top of the file"),
