@@ -83,6 +83,7 @@ def test_config_errors_give_location_and_fix() -> None:
         ("{backendRefs: [a], mode: later}", "must be 'wait' or 'async'"),
         ("{backendRefs: [a], filters: [{requestRedirect: {}}]}", "cannot be combined with backendRefs"),
         ("{backendRefs: [a], access: {networks: []}}", "access.networks: is empty"),
+        ("{backendRefs: [a], access: {tokens: {issuer: i, jwks: 'https://i', audiences: []}}}", "audiences: is empty"),
         ("{backendRefs: [a], access: {clients: }}", "access.clients: is empty"),
         ("{backendRefs: [{name: a, filters: [{requestHeaderModifier: {}}, {requestHeaderModifier: {}}]}]}", "twice"),
         (

@@ -265,6 +265,7 @@ async def open_connection() -> AsyncIterator[tuple[Stream, "asyncio.Queue[Stream
     "rule",
     [
         {"route": {"allow": ["web"]}},
+        {"route": {"allow": []}},
         {"route": {"weights": {"1": 1}}},
         {"route": {"split": [{"match": {"labels": {"slot": slot}}, "weight": 1} for slot in ("blue", "green")]}},
         {"settings": {"MESHQ_APP_CONCURRENCY": "4"}},
@@ -276,6 +277,7 @@ async def open_connection() -> AsyncIterator[tuple[Stream, "asyncio.Queue[Stream
         {"caller": {"is_strict": True}},
         {"caller": {"is_strict": True, "reason": "egress-policy"}},
         {"caller": {"callees": ("billing_shop",)}},
+        {"caller": {"callees": ()}},
     ],
     ids=str,
 )
