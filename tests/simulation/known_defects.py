@@ -101,7 +101,7 @@ def lost_job_record_is_invented(history: History, finding: Finding) -> bool:
     invariants.dead_letter_has_cause,
     invariants.job_reaches_final_state,
     invariants.callback_arrives,
-    seed=3,
+    seed=4,
     options="jobs,defer,delay,major-rollout",
 )
 def retirement_ignores_delayed_jobs(_: History, finding: Finding) -> bool:
@@ -118,7 +118,7 @@ def failing_instance_takes_every_retry(_: History, finding: Finding) -> bool:
     return any(attempt.fault == "failing-instance" for attempt in finding.message.attempts)
 
 
-@known_defect(invariants.broken_instance_is_ejected, seed=0, options="calls,impatient,hanging-instance")
+@known_defect(invariants.broken_instance_is_ejected, seed=1, options="calls,impatient,hanging-instance")
 def hanging_instance_is_not_ejected(history: History, finding: Finding) -> bool:
     """A call whose client disconnects has no outcome for outlier detection."""
     return history.scenario.has("impatient") and history.had({"hanging-instance"}, finding.at, finding.at)
