@@ -418,11 +418,12 @@ class JobQuery(NamedTuple):
     root: str = ""
     is_child: bool | None = None
 
-    def matches_service(self, service: str) -> bool:
-        return self.service in ("", service) and self.namespace in ("", get_namespace(service))
-
     def matches_history(self, service: str, caller: str) -> bool:
-        return self.matches_service(service) and self.caller in ("", caller)
+        return (
+            self.service in ("", service)
+            and self.namespace in ("", get_namespace(service))
+            and self.caller in ("", caller)
+        )
 
     @property
     def label_patterns(self) -> list[str]:

@@ -159,7 +159,10 @@ class Store(Protocol):
         """Search the job history at the mesh time `now_ms`. A service must set `query.caller` to its own name."""
 
     async def count_jobs(self, query: JobQuery, now_ms: int) -> dict[JobState, int]:
-        """Count the jobs in every state, like `list_jobs`. `query.states` must be empty, and there is no limit."""
+        """Count the jobs in every state, like `list_jobs`, but without a limit.
+
+        The query must not set `states`, `parent`, `root` or `is_child`.
+        """
 
     async def acquire_lease(self, name: str, owner: str, ttl_seconds: float) -> bool:
         """Acquire or renew the leader lease `name` for `ttl_seconds`.

@@ -1,5 +1,7 @@
 """The index of the embedded store's job history."""
 
+from bisect import bisect_left, insort
+
 from meshq.core.jobs import HistoryGaps, Job
 
 MAX_INDEXED_JOBS = 10_000
@@ -17,38 +19,41 @@ class JobIndex:
         self._limit = min(limit, MAX_INDEXED_JOBS)
         self._unfinished: dict[str, Job] = {}
         self._finished: dict[str, Job] = {}
-        self.gaps: dict[str, HistoryGaps] = {}
-        """The gaps in the history of each service."""
+        self._eviction_order: list[tuple[str, str]] = []
+        """The cursor and the name of each finished job, sorted."""
+        self.gaps: dict[tuple[str, str], HistoryGaps] = {}
+        """The gaps in the history of each service and caller."""
+
+    def __contains__(self, name: str) -> bool:
+        return name in self._unfinished or name in self._finished
 
     @property
     def jobs(self) -> list[Job]:
         return [*self._unfinished.values(), *self._finished.values()]
 
-    def put(self, name: str, job: Job) -> bool:
-        """Add or replace a job. Return False if it does not fit, because the index is full of unfinished jobs."""
+    @property
+    def is_full(self) -> bool:
+        """Whether unfinished jobs, which cannot be evicted, take up the whole index."""
+        return len(self._unfinished) >= self._limit
+
+    def put(self, name: str, job: Job) -> None:
+        """Add or replace a job, unless it is unfinished and the index is full."""
         self.remove(name)
         if job.record.is_finished:
             self._finished[name] = job
-        elif len(self._unfinished) < self._limit:
+            insort(self._eviction_order, (job.cursor, name))
+        elif not self.is_full:
             self._unfinished[name] = job
-        else:
-            self.add_gaps(job.service, HistoryGaps(missed_ms=job.record.created_ms))
-            return False
-        return True
 
     def remove(self, name: str) -> None:
         self._unfinished.pop(name, None)
-        self._finished.pop(name, None)
+        if job := self._finished.pop(name, None):
+            del self._eviction_order[bisect_left(self._eviction_order, (job.cursor, name))]
 
     def evict(self) -> list[tuple[str, Job]]:
-        """Remove and return the jobs that finished first, until the index is within its limit."""
+        """Remove and return the oldest finished jobs, until the index is within its limit."""
         evicted = []
         while self._finished and len(self._unfinished) + len(self._finished) > self._limit:
-            name = next(iter(self._finished))
-            job = self._finished.pop(name)
-            self.add_gaps(job.service, HistoryGaps(evicted_ms=job.record.created_ms))
-            evicted.append((name, job))
+            _, name = self._eviction_order.pop(0)
+            evicted.append((name, self._finished.pop(name)))
         return evicted
-
-    def add_gaps(self, service: str, gaps: HistoryGaps) -> None:
-        self.gaps[service] = HistoryGaps(*map(max, gaps, self.gaps.get(service, gaps)))

@@ -20,6 +20,7 @@ from collections import Counter
 from collections.abc import Iterator, Mapping, Sequence
 from functools import partial
 from heapq import heappop, heappush
+from math import ceil
 from pathlib import Path
 from typing import Any, NamedTuple, TypeVar
 
@@ -297,13 +298,14 @@ class EmbeddedStore:
         result_ttl = ttl_seconds or retention.result_ttl
         existing_entry = self._get_unexpired_call(name)
         if existing_entry is None or not is_completed(existing_entry.status):
-            self._drop(f"result:{caller}:{message_id}")
             if is_storable(result) and self._has_quota_for(
                 result, caller, int(retention.max_bytes * (quota_factor or 1))
             ):
                 self._put(f"result:{caller}:{message_id}", result, result_ttl, on_disk=True)
             elif quota_factor:
                 raise StoreFullError("the storage quota is used up: lower MESHQ_RESULT_TTL")
+            else:
+                self._drop(f"result:{caller}:{message_id}")
             tombstone_seconds = retention.tombstone_ttl if self._tombstone_count < retention.max_tombstones else 0.0
             until_ms = self._to_expiry_ms(result_ttl)
             self._put(name, _CallEntry(callee, status, until_ms), result_ttl + tombstone_seconds, on_disk=True)
@@ -327,30 +329,54 @@ class EmbeddedStore:
     async def update_jobs(
         self, service: str, caller: str, updates: Mapping[str, JobUpdate], lost_until_ms: int = 0
     ) -> dict[str, JobRecord]:
-        retention, index, now_ms = self._retention, self._job_index, self._clock.mesh_ms()
-        known_gaps = dict(index.gaps)
-        index.add_gaps(service, HistoryGaps(missed_ms=lost_until_ms))
-        cancellations = {}
+        now_ms = self._clock.mesh_ms()
+        if lost_until_ms:
+            self._add_gaps(service, caller, HistoryGaps(missed_ms=lost_until_ms))
+        noteworthy = {}
         for job_id, update in updates.items():
             name = f"job:{service}:{caller}:{job_id}"
             stored = self._get(name, JobRecord)
             if (record := merge_update(stored, update, now_ms)) is not None:
-                is_settled = record.is_finished and not record.cancelled_by
-                ttl_seconds = retention.finished_job_ttl if is_settled else retention.unfinished_job_ttl
-                self._put(name, record, ttl_seconds, on_disk=True)
-                if not (index.put(name, Job(job_id, service, caller, record)) or stored or record.lease_until_ms):
-                    self._drop(name)
+                self._put_job(name, Job(job_id, service, caller, record), stored)
             record = record or stored
             if record and is_noteworthy(record, update):
-                cancellations[job_id] = record
-        for name, job in index.evict():
+                noteworthy[job_id] = record
+        for name, job in self._job_index.evict():
+            self._add_gaps(job.service, job.caller, HistoryGaps(evicted_ms=job.record.created_ms))
             if not job.record.cancelled_by:
-                self._put(name, job.record, retention.evicted_job_ttl)
-        for gaps_service, gaps in index.gaps.items() - known_gaps.items():
-            self._put(f"gaps:{gaps_service}", gaps, retention.finished_job_ttl, on_disk=True)
+                self._put(name, job.record, self._retention.evicted_job_ttl)
         if any(update.cancelled_by or update.state in FINISHED_STATES for update in updates.values()):
             await self._sync()
-        return cancellations
+        return noteworthy
+
+    def _put_job(self, name: str, job: Job, stored: JobRecord | None) -> None:
+        """Store a job's record, and index it by the rules of lua/store/update_jobs.lua."""
+        record = job.record
+        index = self._job_index
+        is_settled = record.is_finished and not record.cancelled_by
+        ttl_seconds = self._retention.finished_job_ttl if is_settled else self._retention.unfinished_job_ttl
+        if record.is_finished:
+            is_indexed = True
+        elif stored is None or stored.is_finished:
+            is_indexed = not index.is_full
+            if not is_indexed:
+                self._add_gaps(job.service, job.caller, HistoryGaps(missed_ms=record.created_ms))
+                if not (stored or record.lease_until_ms):  # a held job needs its record, which receives cancellations
+                    return
+        else:
+            is_indexed = name in index
+            if not is_indexed and index.is_full and not record.lease_until_ms:  # it counts against no limit
+                ttl_seconds = self._retention.evicted_job_ttl
+        self._put(name, record, ttl_seconds, on_disk=True)
+        if is_indexed:
+            index.put(name, job)
+
+    def _add_gaps(self, service: str, caller: str, gaps: HistoryGaps) -> None:
+        name = f"gaps:{service}:{caller}"
+        known_gaps = self._get(name, HistoryGaps) or HistoryGaps()
+        gaps = HistoryGaps(*map(max, gaps, known_gaps))
+        if gaps != known_gaps:
+            self._put(name, gaps, self._retention.finished_job_ttl, on_disk=True)
 
     async def get_job(self, service: str, caller: str, job_id: str) -> JobRecord | None:
         return self._get(f"job:{service}:{caller}:{job_id}", JobRecord)
@@ -358,7 +384,7 @@ class EmbeddedStore:
     async def list_jobs(self, query: JobQuery, now_ms: int) -> JobListing:
         self._delete_expired_entries()
         jobs = (job for job in self._job_index.jobs if query.matches(job, now_ms))
-        gaps = (gaps for service, gaps in self._job_index.gaps.items() if query.matches_service(service))
+        gaps = (gaps for history, gaps in self._job_index.gaps.items() if query.matches_history(*history))
         return build_listing(query, jobs, gaps)
 
     async def count_jobs(self, query: JobQuery, now_ms: int) -> dict[JobState, int]:
@@ -383,7 +409,7 @@ class EmbeddedStore:
         bucket_levels = {}
         for name, usage in usage_seconds.items():
             drained_at = max(now, self._get(f"rate:{service}:{name}", float) or 0.0) + usage
-            self._put(f"rate:{service}:{name}", drained_at, drained_at - now)
+            self._put(f"rate:{service}:{name}", drained_at, ceil((drained_at - now) * 1000) / 1000)
             bucket_levels[name] = drained_at - now
         return bucket_levels
 
@@ -399,7 +425,11 @@ class EmbeddedStore:
         buckets = [(item, self._get(f"bucket:{service}:{item.name}", Bucket) or Bucket()) for item in allowances]
         next_turn = use_allowances(action, buckets, permit, turn, now_ms)
         for allowance, bucket in buckets:
-            self._put(f"bucket:{service}:{allowance.name}", bucket, (bucket.idle_at_ms - now_ms + 1) / 1000)
+            name = f"bucket:{service}:{allowance.name}"
+            if bucket.idle_at_ms > now_ms:
+                self._put(name, bucket, ceil(bucket.idle_at_ms - now_ms) / 1000)
+            else:
+                self._drop(name)
         return next_turn
 
     def _to_expiry_ms(self, ttl_seconds: float) -> int:
@@ -453,6 +483,9 @@ class EmbeddedStore:
                 self._tombstone_count += sign
             case _Entry(JobRecord()) if sign < 0:
                 self._job_index.remove(name)
+            case _Entry(HistoryGaps() as gaps):
+                service, _, caller = name.removeprefix("gaps:").partition(":")
+                self._job_index.gaps[service, caller] = gaps if sign > 0 else HistoryGaps()
 
     def _delete_expired_entries(self) -> None:
         now = self._clock.mesh_ms()
@@ -477,8 +510,6 @@ class EmbeddedStore:
                 if isinstance(entry.value, JobRecord):
                     _, service, caller, job_id = name.split(":", 3)
                     self._job_index.put(name, Job(job_id, service, caller, entry.value))
-                elif isinstance(entry.value, HistoryGaps):
-                    self._job_index.add_gaps(name.partition(":")[2], entry.value)
 
 
 def _retry_state_name(key: IdempotencyKey) -> str:

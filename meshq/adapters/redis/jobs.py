@@ -88,7 +88,8 @@ class RedisJobHistory:
         return dict(_decode_records(noteworthy))
 
     async def _report_size(self, name: str, size: int) -> None:
-        args = (name, size, max(self._ttls_ms))
+        # The entry must outlive the records that are written until the next report.
+        args = (name, size, max(self._ttls_ms) + round(REPORT_INTERVAL_SECONDS * 1000))
         (other_jobs,) = await self._batcher.call("report_history", QUOTA_HASH_TAG, [self._sizes_key], args)
         if len(self._shares) >= MAX_REMEMBERED_SHARES:
             self._shares.clear()
@@ -153,7 +154,7 @@ class RedisJobHistory:
         keys = [self._index_key(name, kind), self._index_key(name, "gaps")]
         substrings = [*query.label_patterns, *filter(None, (query.parent, query.root))]
         generation = "" if query.is_child is None else "child" if query.is_child else "top"
-        filters = (query.id_prefix, dict.fromkeys(query.states, True), now_ms, substrings, generation)
+        filters = (query.id_prefix, dict.fromkeys(query.states or JobState, True), now_ms, substrings, generation)
         before = query.before
         while True:
             bounds = (f"({before}" if before else "+", f"[{query.since_ms:013d}")

@@ -5,7 +5,7 @@
 return for_each_item(1, 1, function(key_offset, arg_offset)
   local time = now_ms()
   local empty_at_ms = math.max(time, tonumber(redis.call('GET', KEYS[key_offset + 1]) or 0)) + ARGS[arg_offset + 1]
-  local ttl_ms = format_int(math.ceil(empty_at_ms - time))
+  local ttl_ms = format_int(math.max(1, math.ceil(empty_at_ms - time)))
   redis.call('SET', KEYS[key_offset + 1], string.format('%.3f', empty_at_ms), 'PX', ttl_ms)
   return empty_at_ms - time
 end)

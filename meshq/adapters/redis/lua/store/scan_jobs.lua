@@ -2,7 +2,7 @@
 -- tests on its encoded form. The caller checks the labels again, because their test can match too much.
 -- KEYS: the index, the hash of gaps (see update_jobs.lua).
 -- ARGS: key prefix of the records, the newest and the oldest cursor (ZRANGE BYLEX bounds), page size, maximum number of
---   matches, ID prefix, set of states (empty for all), the mesh time, substrings of which a record needs all,
+--   matches, ID prefix, set of states, the mesh time, substrings of which a record needs all,
 --   'top' for only top-level jobs, 'child' for only children, or ''.
 -- Returns: {the last cursor examined or false at the end, a flat list of ID and record, the two times of the gaps}.
 --   If the maximum is 0, the matches are only counted, and the flat list has each state and its count.
@@ -12,20 +12,24 @@ local MAX_RECORD_BYTES = 4096 -- meshq writes none that is larger
 local EMPTY_STRING = 0xa0 -- in msgpack; the last byte of a record without a parent
 local find, sub = string.find, string.sub
 
--- Follows `JobRecord.get_state` in core/jobs.py.
-local function get_state(value, now)
+-- Follows `JobRecord.get_state` in core/jobs.py. Returns nil if the cursor is that of an expired job with the same ID.
+local function get_state(value, cursor, now)
   -- Reading the fields one by one takes half as long as building a table.
-  local _, state, _, lease, _, _, _, _, labels, _, _, _, due = cmsgpack.unpack_limit(value, 12, ARRAY_HEADER_BYTES)
+  local _, state, _, lease, _, _, created, _, labels, _, _, _, due =
+    cmsgpack.unpack_limit(value, 12, ARRAY_HEADER_BYTES)
+  if created ~= tonumber(sub(cursor, 1, ID_START - 1)) then
+    return nil
+  end
   if (state == 'scheduled' and due <= now) or (state == 'running' and 0 < lease and lease < now) then
     return 'queued', labels
   end
   return state, labels
 end
 
-local function has_state(value, stored_states, states, now)
+local function has_state(value, cursor, stored_states, states, now)
   for i = 1, #stored_states do
     if find(value, stored_states[i], 1, true) then
-      local is_valid, state = pcall(get_state, value, now)
+      local is_valid, state = pcall(get_state, value, cursor, now)
       return is_valid and states[state]
     end
   end
@@ -41,11 +45,11 @@ local function has_all(value, substrings)
   return true
 end
 
-local function count_states(values, now, labels)
+local function count_states(values, cursors, now, labels)
   local counts, result = {}, {}
   for i = 1, #values do
     if values[i] and #values[i] <= MAX_RECORD_BYTES then
-      local is_valid, state, job_labels = pcall(get_state, values[i], now)
+      local is_valid, state, job_labels = pcall(get_state, values[i], cursors[i], now)
       if is_valid and type(state) == 'string' and has_all(tostring(job_labels), labels) then
         counts[state] = (counts[state] or 0) + 1
       end
@@ -77,14 +81,14 @@ return for_each_item(2, 10, function(key_offset, arg_offset)
     keys[i] = prefix .. sub(cursors[i], ID_START)
   end
   local values = #keys > 0 and redis.call('MGET', unpack(keys)) or {}
-  local matches, last_cursor, any_state, any_labels = {}, page[page_size] or false, #stored_states == 0, #labels == 0
+  local matches, last_cursor, any_labels = {}, page[page_size] or false, #labels == 0
   if limit == 0 then
-    return {last_cursor, count_states(values, now, labels), {}}
+    return {last_cursor, count_states(values, cursors, now, labels), {}}
   end
   for i = 1, #values do
     local value = values[i]
     if value and #value <= MAX_RECORD_BYTES and (generation == '' or (generation == 'top') == (value:byte(-1) == EMPTY_STRING))
-      and (any_labels or has_all(value, labels)) and (any_state or has_state(value, stored_states, states, now)) then
+      and (any_labels or has_all(value, labels)) and has_state(value, cursors[i], stored_states, states, now) then
       matches[#matches + 1] = sub(cursors[i], ID_START)
       matches[#matches + 1] = value
       if #matches == 2 * limit then

@@ -1,6 +1,7 @@
 -- Applies updates to the jobs that one service has sent to another, and evicts the oldest finished jobs.
 -- KEYS: the index of unfinished jobs, the index of finished jobs, the hash of gaps (`HistoryGaps` in core/jobs.py).
---   An index is a sorted set of `Job.cursor` values. The key of a record is in the same hash slot.
+--   An index is a sorted set of `Job.cursor` values. The key of a record is in the same hash slot. A cursor can outlive
+--   its record, whose ID a later job can reuse, so it is valid only if the creation times match.
 -- ARGS: key prefix of the records, map of job ID to `JobUpdate`, an empty `JobRecord`, maximum number of indexed jobs,
 --   creation time up to which updates were lost (or 0), TTL of an unfinished, a finished and an evicted record.
 -- Returns: {number of indexed jobs, a flat list of ID and record for each job that `is_noteworthy`}.
@@ -11,6 +12,7 @@ local HAS_CHILDREN, LIMIT, ROOT, PARENT = 27, 28, 29, 30
 local SUCCESSOR_GRACE_MS, CLOCK_TOLERANCE_MS, KEY_TTL_MS = 5000, 1000, 86400000
 local IS_FINISHED = {succeeded = true, failed = true, cancelled = true}
 local CURSOR_TIME_DIGITS, RUN_DIGITS = 13, 16
+local ARRAY_HEADER_BYTES = 3 -- in msgpack, for 16 or more fields
 local EXTRA_CLEANUP = 100 -- index entries removed per call beyond the number added, so that a lower limit takes effect
 local MIN_SCALED_LIMIT = 100
 local now = now_ms()
@@ -104,7 +106,7 @@ local function merge_update(stored, update, empty_record)
       stored[RESUBMITTED] = math.max(stored[RESUBMITTED], update[CREATED] or 0)
     end
     stored[LABELS], stored[PATH] = (update[LABELS] or '') ~= '' and update[LABELS] or stored[LABELS],
-      update[PATH] or stored[PATH]
+      (update[PATH] or '') ~= '' and update[PATH] or stored[PATH]
     if stored[PARENT] == '' and update[PARENT] then
       stored[ROOT], stored[PARENT] = update[ROOT], update[PARENT]
     end
@@ -113,7 +115,7 @@ local function merge_update(stored, update, empty_record)
     return nil
   end
   local record = stored or {unpack(empty_record)}
-  local created = stored and stored[CREATED] or update[CREATED] or now
+  local created = stored and stored[CREATED] or update[CREATED] or 0
   local min_attempt, cancelled_by = record[NEXT_ATTEMPT], record[CANCELLED_BY]
   if is_claim and record[LEASE] > 0 and record[HOLDER] ~= update[HOLDER] then -- the holder has died
     min_attempt = math.max(min_attempt, record[ATTEMPT] + (record[IS_ALONE] and 1 or 0))
@@ -122,7 +124,7 @@ local function merge_update(stored, update, empty_record)
   for field, value in pairs(update) do
     record[field] = value
   end
-  record[CREATED] = created
+  record[CREATED] = created > 0 and created or now
   if is_claim then
     record[STATE], record[ATTEMPT], record[RESUBMITTED] = 'running', math.max(update[ATTEMPT], min_attempt), 0
     record[LIMIT] = ''
@@ -141,14 +143,13 @@ local function merge_update(stored, update, empty_record)
   return record
 end
 
-local function add_to_index(index, cursors, ttl_ms)
+local function add_to_index(index, cursors)
   if #cursors > 0 then
     local scored = {}
     for i, cursor in ipairs(cursors) do
       scored[2 * i - 1], scored[2 * i] = '0', cursor
     end
     redis.call('ZADD', index, unpack(scored))
-    redis.call('PEXPIRE', index, ttl_ms)
   end
 end
 
@@ -182,7 +183,8 @@ return for_each_item(3, 8, function(key_offset, arg_offset)
     unpack(ARGS, arg_offset + 1, arg_offset + 8)
   -- Redis converts a number argument to a string on every call, which is slow.
   unfinished_ttl, finished_ttl, evicted_ttl = format_int(unfinished_ttl), format_int(finished_ttl), format_int(evicted_ttl)
-  local added, finished, replayed, noteworthy = {}, {}, {}, {}
+  local added, finished, opened, noteworthy = {}, {}, {}, {}
+  local written_indexes = {}
   local room -- read on demand: a job waits for its claim, which does not need it, and INFO is slow
   local function has_room()
     room = room or scale_limit(limit) - redis.call('ZCARD', unfinished_index)
@@ -201,7 +203,7 @@ return for_each_item(3, 8, function(key_offset, arg_offset)
         finished[#finished + 1] = string.format('%013d', record[CREATED]) .. id
       elseif was_finished or not stored then
         local cursor = string.format('%013d', record[CREATED]) .. id
-        replayed[#replayed + 1] = was_finished and cursor or nil
+        opened[#opened + 1] = cursor -- also without a record: a dead letter can be replayed after that has expired
         if has_room() then
           added[#added + 1] = cursor
         else -- a job that an instance holds needs its record, which receives cancellations
@@ -210,6 +212,7 @@ return for_each_item(3, 8, function(key_offset, arg_offset)
       end
       if must_store then
         value = cmsgpack.pack(record)
+        written_indexes[is_finished and finished_index or unfinished_index] = true
         -- A cancellation must last until the message is delivered.
         redis.call('SET', key, value, 'PX', is_finished and record[CANCELLED_BY] == '' and finished_ttl or unfinished_ttl)
         -- A released job outside the index counts against no limit, so a backlog of retries could fill Redis.
@@ -227,9 +230,12 @@ return for_each_item(3, 8, function(key_offset, arg_offset)
   end
 
   remove_from_index(unfinished_index, finished)
-  remove_from_index(finished_index, replayed)
-  add_to_index(unfinished_index, added, unfinished_ttl)
-  add_to_index(finished_index, finished, finished_ttl)
+  remove_from_index(finished_index, opened)
+  add_to_index(unfinished_index, added)
+  add_to_index(finished_index, finished)
+  for index in pairs(written_indexes) do
+    redis.call('PEXPIRE', index, unfinished_ttl) -- the longest TTL of a record in either index
+  end
   record_gap(gaps, 'missed', missed_ms, finished_ttl)
   local max_removals = #added + #finished + EXTRA_CLEANUP
   if #finished > 0 then
@@ -246,9 +252,12 @@ return for_each_item(3, 8, function(key_offset, arg_offset)
   for _, cursor in ipairs(evicted) do
     local key = prefix .. cursor:sub(CURSOR_TIME_DIGITS + 1)
     local value = redis.call('GET', key)
-    -- The record stays for a moment, so that a late cancellation still fails.
-    if value and (not value:find('cancelled', 1, true) or cmsgpack.unpack(value)[CANCELLED_BY] == '') then
-      redis.call('PEXPIRE', key, evicted_ttl, 'LT')
+    if value then
+      local _, _, _, _, cancelled_by, _, created = cmsgpack.unpack_limit(value, CREATED, ARRAY_HEADER_BYTES)
+      -- The record stays for a moment, so that a late cancellation still fails.
+      if cancelled_by == '' and created == tonumber(cursor:sub(1, CURSOR_TIME_DIGITS)) then
+        redis.call('PEXPIRE', key, evicted_ttl, 'LT')
+      end
     end
   end
   if #evicted > 0 then
