@@ -1,6 +1,5 @@
 """Instance leases of the embedded registry: visible states, expiry and eviction."""
 
-from collections import deque
 from collections.abc import Iterator, Mapping
 from dataclasses import dataclass, replace
 from random import Random
@@ -116,16 +115,22 @@ class LeaseTable:
         Maps (service, instance ID) to (pause, time until which it is retained), so that the pause applies again if the
         instance returns.
         """
-        self._recent_evictions: deque[tuple[int, int]] = deque()
-        """The (time, count) of each batch of evictions in the last second."""
+        self._recent_evictions = 0
+        self._eviction_window_end_ms = 0
+        """When `_recent_evictions` is reset: a second after the latest eviction, as in reserve_evictions.lua."""
         self._any_expired = False
         self._too_many_expired = False
         """Whether so many leases have expired that evictions are suspended (self-preservation mode)."""
-        self._grace_until_ms = 0
-        """The time until which evictions are suspended. This grace period starts when an expired lease is renewed."""
+        self._grace_ends_ms: dict[str, int] = {}
+        """The end of each service's latest grace period, which starts when one of its expired leases is renewed."""
         self.next_change_ms = NEVER_MS
         """The earliest time at which a lease or pause changes state by itself, for example by expiring."""
         self.self_preservation = False
+
+    @property
+    def _grace_until_ms(self) -> int:
+        """The time until which the evictions of all services are suspended."""
+        return max(self._grace_ends_ms.values(), default=0)
 
     def for_service(self, service: str) -> Mapping[str, Lease]:
         return self._leases_by_service.get(service, {})
@@ -142,11 +147,10 @@ class LeaseTable:
     def renew(self, lease: Lease, load: InstanceLoad, now_ms: int) -> bool:
         """Renew the lease. Return whether its visible state changed, as it does if the instance was suspect or down."""
         grace_period_ms = EVICTION_GRACE_MS * self._ttl_ms // LEASE_TTL_MS
-        if (
-            now_ms >= lease.deadline_ms
-            and now_ms >= self._grace_until_ms + (GRACE_PERIOD_SPACING_FACTOR - 1) * grace_period_ms
-        ):
-            self._grace_until_ms = now_ms + grace_period_ms
+        service = lease.record.service
+        next_grace_ms = self._grace_ends_ms.get(service, 0) + (GRACE_PERIOD_SPACING_FACTOR - 1) * grace_period_ms
+        if now_ms >= max(lease.deadline_ms, next_grace_ms):
+            self._grace_ends_ms[service] = now_ms + grace_period_ms
         lease.record = replace(lease.record, load=load, last_seen_ms=now_ms)
         lease.deadline_ms, lease.evicted_at_ms = now_ms + lease.ttl_ms, None
         changed = lease.refresh_state(now_ms)
@@ -182,6 +186,10 @@ class LeaseTable:
 
     def forget_service(self, service: str) -> None:
         self._leases_by_service.pop(service, None)
+        self._grace_ends_ms.pop(service, None)
+        self._retained_operator_pauses = {
+            key: pause for key, pause in self._retained_operator_pauses.items() if key[0] != service
+        }
         self._force_reevaluation()
 
     def touch(self, lease: Lease, now_ms: int) -> None:
@@ -202,7 +210,7 @@ class LeaseTable:
             pause_expired = lease.clear_expired_pauses(now_ms)
             if lease.refresh_state(now_ms) or pause_expired:
                 changed_services.add(lease.record.service)
-        next_eviction_slot_ms = self._recent_evictions[0][0] + SECOND_MS if self._recent_evictions else NEVER_MS
+        next_eviction_slot_ms = self._eviction_window_end_ms if self._recent_evictions else NEVER_MS
         change_times = (
             at_ms
             for lease in self
@@ -247,7 +255,8 @@ class LeaseTable:
         for lease in evicted_leases:
             lease.evicted_at_ms, lease.report = now_ms, None
         if evicted_leases:
-            self._recent_evictions.append((now_ms, len(evicted_leases)))
+            self._recent_evictions += len(evicted_leases)
+            self._eviction_window_end_ms = now_ms + SECOND_MS
         remaining_expired_leases = [lease for lease in expired_leases if lease.evicted_at_ms is None]
         self._any_expired = bool(remaining_expired_leases)
         self._too_many_expired = should_self_preserve(
@@ -260,6 +269,6 @@ class LeaseTable:
 
     def _remaining_eviction_budget(self, lease_count: int, now_ms: int) -> int:
         """Return the number of instances that the eviction rate limit allows now."""
-        while self._recent_evictions and self._recent_evictions[0][0] <= now_ms - SECOND_MS:
-            self._recent_evictions.popleft()
-        return max(0, eviction_limit(lease_count) - sum(count for _, count in self._recent_evictions))
+        if now_ms >= self._eviction_window_end_ms:
+            self._recent_evictions = 0
+        return max(0, eviction_limit(lease_count) - self._recent_evictions)

@@ -284,6 +284,9 @@ class EmbeddedRegistry:
                 del self._current_versions[service]
             if not (self._majors[service] or live_leases):
                 self._leases.forget_service(service)
+                self._replay_progress = {
+                    key: report for key, report in self._replay_progress.items() if report.service != service
+                }
                 del self._majors[service]
             self._note_change(service)
         return True

@@ -153,7 +153,7 @@ class RedisRegistry:
             b"" if report is None else encode_report(report),
         )
         keys = self._keys.service_keys(service)
-        ownership_status, now, has_unlogged_change, write_count, _ = await self._script_runner.run(
+        ownership_status, now, has_unlogged_change, write_count, next_expiry_ms = await self._script_runner.run(
             "service/heartbeat", keys, args
         )
         if ownership_status != b"ok":
@@ -162,7 +162,7 @@ class RedisRegistry:
             return None
         self._record_write_count(registration_key, write_count)
         if has_unlogged_change:
-            revision = await self._change_log.append_change("renew", format_subject(service, instance))
+            revision = await self._change_log.append_change("renew", format_subject(service, instance), next_expiry_ms)
             await self._mark_change_logged(service, now, instance)
             return HeartbeatAck(now, revision)
         return HeartbeatAck(now, (await self._sweeper.read_changes(service)).revision)

@@ -371,7 +371,7 @@ EVICTION_GRACE_MS = 2 * LEASE_TTL_MS
 Both events indicate a registry or network failure, after which all instances need time to send a heartbeat.
 """
 GRACE_PERIOD_SPACING_FACTOR = 4
-"""The minimum time between the starts of two eviction grace periods, as a multiple of `EVICTION_GRACE_MS`.
+"""The minimum time between the starts of two grace periods that one service causes, as a multiple of `EVICTION_GRACE_MS`.
 
 This prevents one flapping instance from blocking all evictions.
 """

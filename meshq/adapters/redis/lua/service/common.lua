@@ -150,9 +150,8 @@ local function write_commands(id, commands)
   return pause_end_ms or -1
 end
 
--- Adds the instance to the ready index of each of its major versions, or removes it, and updates the lowest ready
--- version. An unlisted major version (it may have been retired) is listed again only if `is_serving` is set.
-local function update_ready_index(id, is_ready, is_serving)
+-- Adds the instance to the ready index of each of its major versions, or removes it. Returns its record, if valid.
+local function set_ready(id, is_ready)
   local record = unpack_table(redis.call('HGET', INSTANCES, id))
   local majors, is_valid = record.majors, type(record.order) == 'string' and type(record.version) == 'string'
   if type(majors) ~= 'table' or not is_valid then
@@ -171,6 +170,16 @@ local function update_ready_index(id, is_ready, is_serving)
     else
       redis.call('ZREM', READY, member)
     end
+  end
+  return record
+end
+
+-- Calls set_ready(), and updates the lowest ready version of the instance's major versions. An unlisted major version
+-- (it may have been retired) is listed again only if `is_serving` is set.
+local function update_ready_index(id, is_ready, is_serving)
+  local record = set_ready(id, is_ready)
+  for _, major in ipairs(record and record.majors or {}) do
+    local prefix = string.format('%010d', major)
     local lowest = redis.call('ZRANGEBYLEX', READY, '[' .. prefix .. ':', '(' .. prefix .. ';', 'LIMIT', 0, 1)[1]
     if lowest then
       redis.call('HSET', SERVICE_INFO, format_int(major), string.match(lowest, '^[^:]*:[^:]*:([^:]*):'))
@@ -241,8 +250,8 @@ local function check_ownership(id, owner)
 end
 
 -- Applies `change` to the instance ARGV[1] if ARGV[2] passes check_ownership().
--- `change(id, status)` returns whether it changed the instance and, optionally, the time of the next pause expiry.
--- Returns: {ownership, now, whether the change must be logged, write count, time of the next pause expiry or -1}.
+-- `change(id, status)` returns whether it changed the instance and, optionally, when a lease or pause expires.
+-- Returns: {ownership, now, whether the change must be logged, write count, that time or -1}.
 local function update_instance(change)
   local id = ARGV[1]
   local ownership, status = check_ownership(id, ARGV[2])

@@ -21,7 +21,7 @@ local function renew(id, status)
   if was_expired and NOW >= (tonumber(redis.call('HGET', SERVICE_INFO, 'returned')) or 0) + 4 * tonumber(ARGV[5]) then
     redis.call('HSET', SERVICE_INFO, 'returned', format_int(NOW))
   end
-  return was_expired
+  return was_expired, NOW + status.ttl -- no sweep is scheduled for a lease that had expired
 end
 
 local ownership, status = check_ownership(ARGV[1], ARGV[2])

@@ -35,7 +35,13 @@ end
 if instance_count > 0 then
   return {1, 1, 0, NOW}
 end
-redis.call('DEL', INSTANCES, LEASES, EVICTED, READY, PAUSE_EXPIRIES, UNREPORTED, REPORTS, RETAINED_PAUSES)
+redis.call('DEL', INSTANCES, LEASES, EVICTED, READY, UNREPORTED, REPORTS, RETAINED_PAUSES)
 mark_unreported('')
-redis.call('HDEL', SERVICE_INFO, 'run', 'run:at', 'run:since', 'returned', 'created')
-return {1, 1, redis.call('EXISTS', KEYS[10], KEYS[11]) == 0 and 1 or 0, NOW}
+redis.call('HDEL', SERVICE_INFO, 'run', 'run:at', 'run:since', 'returned')
+if redis.call('EXISTS', KEYS[10], KEYS[11]) > 0 then
+  -- The service stays listed. Its pauses must still expire, and readers would take a missing `created` for data loss.
+  return {1, 1, 0, NOW}
+end
+redis.call('DEL', PAUSE_EXPIRIES)
+redis.call('HDEL', SERVICE_INFO, 'created')
+return {1, 1, 1, NOW}

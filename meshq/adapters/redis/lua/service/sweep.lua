@@ -30,14 +30,6 @@ local function get_due_ids(key, time)
   return ids
 end
 
-for _, id in ipairs(get_due_ids(PAUSE_EXPIRIES, NOW)) do
-  write_commands(id, read_commands(id))
-  local status = read_status(id)
-  if status then
-    refresh_readiness(id, status)
-  end
-  mark_unreported(string.sub(id, 1, 1) == '/' and '' or id) -- a slash marks the pause of a service or version
-end
 for _, id in ipairs(get_due_ids(EVICTED, NOW - retention_ms)) do
   retain_pause(id, tonumber(ARGV[3]))
   delete_instance(id)
@@ -46,6 +38,7 @@ end
 
 local expired = redis.call('ZRANGEBYSCORE', LEASES, '-inf', format_int(NOW), 'WITHSCORES', 'LIMIT', 0, MAX_ENTRIES)
 local candidates = {}
+local newly_expired = {}
 for i = 1, #expired, 2 do
   local id, deadline = expired[i], tonumber(expired[i + 1])
   local status = read_status(id)
@@ -57,7 +50,8 @@ for i = 1, #expired, 2 do
     if status.expiry_marker == 0 then
       status.expiry_marker = 1
       write_status(id, status)
-      update_ready_index(id, false)
+      set_ready(id, false)
+      newly_expired[#newly_expired + 1] = id
       mark_unreported(id)
     end
     if NOW < deadline + status.ttl then
@@ -66,6 +60,18 @@ for i = 1, #expired, 2 do
       candidates[#candidates + 1], candidates[#candidates + 2], candidates[#candidates + 3] = id, deadline, status.ttl
     end
   end
+end
+-- Only now, so that none of the instances that have expired together counts as the last ready one.
+for _, id in ipairs(newly_expired) do
+  update_ready_index(id, false)
+end
+for _, id in ipairs(get_due_ids(PAUSE_EXPIRIES, NOW)) do
+  write_commands(id, read_commands(id))
+  local status = read_status(id)
+  if status then
+    refresh_readiness(id, status)
+  end
+  mark_unreported(string.sub(id, 1, 1) == '/' and '' or id) -- a slash marks the pause of a service or version
 end
 
 local is_guarded = 0
