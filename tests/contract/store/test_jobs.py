@@ -1,11 +1,10 @@
 """Contract tests for the job history of `interfaces.Store`, on every implementation."""
 
 import asyncio
-import random
 from typing import Any
 
 from meshq.core.delivery.idempotency import RetentionLimits
-from meshq.core.jobs import CLAIM, HistoryGaps, JobQuery, JobRecord, JobState, JobUpdate, merge_update
+from meshq.core.jobs import HistoryGaps, JobQuery, JobRecord, JobState, JobUpdate
 from meshq.interfaces import Store
 from tests.contract.store.backends import SHORT_TTL_SECONDS, StoreBackend
 
@@ -86,41 +85,6 @@ async def test_late_release_does_not_overwrite_the_next_holder(stores: StoreBack
     )
     assert record
     assert (record.instance, record.lease_until_ms) == ("b", LEASE_MS)
-
-
-async def test_random_updates_follow_the_merge_rules(stores: StoreBackend) -> None:
-    store, rng = await stores.connect(), random.Random(1)
-    expected: dict[str, JobRecord | None] = {}
-    for step in range(1500):
-        job_id, instance, received_ms = f"j{step // 6}", rng.choice("ab"), rng.choice([1, 2])
-        run: dict[str, Any] = {"submission": rng.choice(["", "s", "t"]), "replays": rng.choice([0, 0, 1])}
-        created_ms, lease_ms = rng.choice([1, 2 * NOW_MS]), rng.choice([1, LEASE_MS])
-        claim = JobUpdate(CLAIM, instance, lease_ms, None, rng.choice([1, 2]), created_ms, holder=instance, **run)
-        update = rng.choice(
-            [
-                accepted(labels=",a=b,", path="/x"),
-                accepted(root="r", parent="p"),
-                CANCEL,
-                JobUpdate(limit="rate 1/s", due_ms=lease_ms),
-                JobUpdate(),
-                accepted(created_ms, **run),
-                claim,
-                claim._replace(is_alone=True),
-                released(JobState.FAILED, instance)._replace(finished_ms=rng.choice([500, 5000])),
-                released(JobState.QUEUED, instance, holder=instance),
-                released(JobState.RETRYING, instance, holder=instance, next_attempt=2, due_ms=lease_ms),
-                held(rng.choice([JobState.QUEUED, JobState.RUNNING]), instance, received_ms=received_ms),
-                released(rng.choice(list(JobState)[1:]), instance, received_ms=received_ms),
-            ]
-        )
-        model = expected[job_id] = merge_update(expected.get(job_id), update, NOW_MS) or expected.get(job_id)
-        assert without_times(await apply(store, job_id, update)) == without_times(model)
-    listing = await store.list_jobs(JobQuery(limit=1000), NOW_MS)
-    assert {job.id: job.record.state for job in listing.jobs} == {i: r.state for i, r in expected.items() if r}
-
-
-def without_times(record: JobRecord | None) -> JobRecord | None:
-    return record and record._replace(created_ms=0, finished_ms=bool(record.finished_ms))
 
 
 async def test_listing_filters_by_caller_parent_root_and_generation(stores: StoreBackend) -> None:

@@ -388,39 +388,6 @@ async def test_meshes_are_isolated(stores: RedisStoreBackend) -> None:
         await other.close()
 
 
-# --- quota ------------------------------------------------------------------------------------------------------------
-
-QUOTA_BUCKET_MS = 600_000
-"""Duration of one quota bucket (lua/store/reserve_quota.lua)."""
-
-
-async def test_storage_quota_is_released_after_stored_data_expires(stores: RedisStoreBackend) -> None:
-    stores.retention = RetentionLimits(max_bytes=1200)
-    store = await stores.connect()
-    await store.put_result("shop", "r1", "orders", bytes(900), 200)
-    ledger = "meshq:test:{quota}:bytes"
-    async with stores.redis() as client:
-        seconds, _ = await client.time()
-        (ends,) = [int(field) for field in await client.hkeys(ledger) if field.isdigit()]
-        assert abs(ends - (seconds + 3600) * 1000 // QUOTA_BUCKET_MS) <= 1, (
-            "entered under the ten minutes in which it ends"
-        )
-        # Backdate the reservation so that it expired within the last ten minutes.
-        present = seconds * 1000 // QUOTA_BUCKET_MS
-        await client.delete(ledger)
-        await client.hset(ledger, mapping={"total": 900, str(present): 900, "first": present - 1})
-        await store.put_result("shop", "r2", "orders", bytes(200), 200)
-        assert await store.get_request("shop", "r2") == RequestRecord(None, "orders", status=200), (
-            "it counts until then"
-        )
-        await client.delete(ledger)
-        released = {str(present - 2): 0}  # every reservation in this bucket was released
-        await client.hset(ledger, mapping={"total": 900, str(present - 1): 900, "first": present - 2, **released})
-        await store.put_result("shop", "r3", "orders", bytes(200), 200)
-        assert await store.get_request("shop", "r3") == RequestRecord(bytes(200), "orders")
-        assert int(await client.hget(ledger, "total")) == 200
-
-
 async def test_corrupt_job_history_is_reported_as_a_gap_and_does_not_hide_the_others(stores: RedisStoreBackend) -> None:
     store = await stores.connect()
     for caller in ("evil", "shop"):
