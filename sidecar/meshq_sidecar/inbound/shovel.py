@@ -69,6 +69,7 @@ class StoppedVersionShovel:
         self._current_topic = ""
         """The topic of the current major version, to which messages are moved."""
         self._stopped_topics_changed = asyncio.Event()
+        self._interval = MIN_SWEEP_INTERVAL_SECONDS
         self._unmovable_counts_by_queue: dict[str, int] = {}
         """Maps each queue to the number of its messages that explicitly address the stopped version, and so stay there.
 
@@ -103,12 +104,11 @@ class StoppedVersionShovel:
                 yield topic_name(service_name, major)
 
     async def run(self) -> None:
-        interval = MIN_SWEEP_INTERVAL_SECONDS
         while True:
-            if await wait_for_event(self._stopped_topics_changed, interval if self._stopped_topics else None):
-                interval = MIN_SWEEP_INTERVAL_SECONDS
+            if await wait_for_event(self._stopped_topics_changed, self._interval if self._stopped_topics else None):
+                self._interval = MIN_SWEEP_INTERVAL_SECONDS
             else:
-                interval = min(SWEEP_BACKOFF_FACTOR * interval, MAX_SWEEP_INTERVAL_SECONDS)
+                self._interval = min(SWEEP_BACKOFF_FACTOR * self._interval, MAX_SWEEP_INTERVAL_SECONDS)
             self._stopped_topics_changed.clear()
             try:
                 for stopped_topic in self._stopped_topics:
@@ -158,6 +158,8 @@ class StoppedVersionShovel:
                 format_topic(self._current_topic),
             )
         if counts[_Outcome.FAILED]:
+            # Each try counts toward the messages' delivery limit.
+            self._interval = min(2 * self._interval, MAX_SWEEP_INTERVAL_SECONDS)
             logger.warning(
                 "cannot move messages from queue %s: the matching queue of %s is full, unavailable or missing "
                 "(check MESHQ_ORDERED and MESHQ_DURABLE); will retry",

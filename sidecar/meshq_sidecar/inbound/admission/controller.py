@@ -128,7 +128,7 @@ class Admission:
         self._waiting: OrderedDict[Slot, None] = OrderedDict()
         self._quarantined: OrderedDict[Slot, None] = OrderedDict()
         """Messages that were in flight when the app crashed. They run one at a time, which isolates the cause."""
-        self._running: set[Slot] = set()
+        self._running: dict[Slot, None] = {}
         self._running_suspect: Slot | None = None
         self._trial: Slot | None = None
         """The one message that the half-open circuit has admitted."""
@@ -286,7 +286,7 @@ class Admission:
             self._clock.monotonic(),
             min(self.slots.in_flight, self._max_concurrency),
         )
-        self._running.add(slot)
+        self._running[slot] = None
         if slot.message.request.crash_count:
             self._running_suspect = slot
         if self.circuit_breaker.state is CircuitState.HALF_OPEN:
@@ -344,7 +344,7 @@ class Admission:
         if not slot.is_granted:
             (self._quarantined if slot.message.request.crash_count else self._waiting).pop(slot, None)
             return
-        self._running.remove(slot)
+        del self._running[slot]
         if self.parked:
             self._unpark(slot)
         self._end_isolation(slot)
