@@ -54,16 +54,17 @@ class Server:
 
     def _receive_grpc(self, exchange: HttpExchange) -> None:
         name = get_header(exchange.request.headers, b"x-name") or b""
+        message_id = get_header(exchange.request.headers, b"meshq-message-id") or b""
 
         def respond(status: int) -> None:
             grpc.respond(exchange, Status.OK if status == 200 else Status.INTERNAL, name)
 
-        exchange.on_disconnect(self._start(name.decode(), respond, message_id=""))
+        exchange.on_disconnect(self._start(name.decode(), respond, message_id=message_id.decode()))
 
     def _start(self, name: str, respond: Callable[[int], None], message_id: str) -> Callable[[], None]:
         """Start a handler, and return the function that interrupts it."""
         history = self._history
-        attempt = Attempt(history.messages[name], self._member.replica, history.now)
+        attempt = Attempt(history.messages[name], self._member.replica, history.now, is_from_mesh=bool(message_id))
         attempt.message.attempts.append(attempt)
         history.attempts.append(attempt)
         history.log(f"{name} starts on {attempt.replica.name}")

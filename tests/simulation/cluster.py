@@ -8,6 +8,7 @@ from typing import Any
 
 import pytest
 
+from meshq.aio.tasks import wait_for_event
 from meshq.core.errors import ProblemError
 from meshq.core.registry.capture import TABLE_PREFIX, CaptureTable, Endpoint
 from meshq.core.registry.route_policy import Policy
@@ -21,6 +22,7 @@ from tests.support.harness.grpc import GrpcApp
 SCHEDULING_SECONDS = 2.0
 APP_STARTUP_SECONDS = 1.0
 KEDA_POLL_SECONDS = 15.0
+RESYNC_SECONDS = 5.0
 
 
 class Cluster:
@@ -30,7 +32,7 @@ class Cluster:
         self.harness = harness
         self.history = history
         self.scenario = history.scenario
-        self.namespace = "shop" if self.scenario.has("namespace", "capture") else ""
+        self.namespace = self.scenario.namespace
         self.deployments: dict[str, Deployment] = {}
         self.policy: dict[str, Any] = {}
         """The route policy of `work`."""
@@ -71,7 +73,7 @@ class Cluster:
 
 @dataclass(eq=False)
 class Member:
-    """A pod of a Deployment."""
+    """A running pod of a Deployment: `pod` is its sidecar and HTTP app, and `replica` is its record in the history."""
 
     deployment: "Deployment"
     replica: Replica
@@ -255,9 +257,16 @@ async def run_orders_service(cluster: Cluster, patch: pytest.MonkeyPatch) -> Non
         has_changed.clear()
         pods = {each.name for each in cluster.history.replicas if each.service == "orders" and each.gone_at == NEVER}
         ready = frozenset(member.replica.name for member in orders.ready)
-        port = ORDERS._replace(ready=ready, unready=frozenset(pods - ready), is_pod_coming=not ready)
+        port = ORDERS._replace(
+            ready=ready,
+            unready=frozenset(pods - ready),
+            is_pod_coming=not ready,
+            is_strict=cluster.scenario.has("strict"),
+        )
+        table = CaptureTable((port,), (WEB,))
         try:
-            await registry.put_policy(name, Policy(name, capture=CaptureTable((port,), (WEB,))))
-            await has_changed.wait()
+            if (await registry.snapshot()).capture_tables.get(name) != table:
+                await registry.put_policy(name, Policy(name, capture=table))
+            await wait_for_event(has_changed, timeout=RESYNC_SECONDS)
         except RegistryUnavailableError:
             await asyncio.sleep(1)

@@ -97,7 +97,7 @@ async def restart_autoscaler(cluster: Cluster, rng: Random) -> None:
 # --- the broker -------------------------------------------------------------------------------------------------------
 
 
-async def restart_broker(cluster: Cluster, rng: Random) -> None:
+async def lose_broker(cluster: Cluster, rng: Random) -> None:
     with cluster.record_period("broker-outage"), cluster.harness.faults.outage("broker"):
         await asyncio.sleep(draw_duration(rng))
 
@@ -149,6 +149,17 @@ async def stop_redis(cluster: Cluster, rng: Random) -> None:
         await asyncio.sleep(draw_duration(rng))
 
 
+async def cut_redis_connection(cluster: Cluster, rng: Random) -> None:
+    faults = cluster.harness.faults
+    if member := _choose_server(cluster, rng):
+        with (
+            cluster.record_period("redis-cut", member.replica),
+            faults.outage("store", member.pod),
+            faults.outage("registry", member.pod),
+        ):
+            await asyncio.sleep(draw_duration(rng))
+
+
 async def slow_redis_down(cluster: Cluster, rng: Random) -> None:
     faults = cluster.harness.faults
     with (
@@ -180,7 +191,7 @@ FAULTS: dict[str, Action] = {
     "failing-dependency": fail_dependency,
     "overload": overload,
     "autoscaler-restart": restart_autoscaler,
-    "broker-outage": restart_broker,
+    "broker-outage": lose_broker,
     "broker-cut": cut_broker_connection,
     "broker-alarm": raise_broker_alarm,
     "broker-freeze": freeze_broker,
@@ -188,6 +199,7 @@ FAULTS: dict[str, Action] = {
     "nack": change_queue_leader,
     "statistics-outage": lose_statistics,
     "redis-outage": stop_redis,
+    "redis-cut": cut_redis_connection,
     "slow-redis": slow_redis_down,
     "redis-flush": flush_redis,
     "redis-failover": fail_redis_over,

@@ -8,6 +8,7 @@ from collections.abc import Callable, Iterable, Iterator
 from dataclasses import dataclass, field
 from typing import Any, Literal, NamedTuple
 
+from meshq.core.names import qualify
 from tests.simulation.scenario import Scenario
 
 NEVER = math.inf
@@ -19,7 +20,7 @@ Kind = Literal["job", "event", "call", "grpc", "captured"]
 
 @dataclass(eq=False)
 class Replica:
-    """A pod, as Kubernetes sees it."""
+    """The life of a pod, as Kubernetes has reported it."""
 
     name: str
     service: str
@@ -29,6 +30,10 @@ class Replica:
     stopping_at: float = NEVER
     gone_at: float = NEVER
     was_killed: bool = False
+
+    @property
+    def major(self) -> str:
+        return self.version.partition(".")[0]
 
     def is_ready(self, at: float) -> bool:
         return self.ready_at <= at < self.stopping_at
@@ -68,8 +73,7 @@ class Message:
     cancel_requested_at: float = NEVER
     cancel_confirmed_at: float = NEVER
     replayed_at: list[float] = field(default_factory=list)
-    dead_letter_reasons: list[str] = field(default_factory=list)
-    """Those of its dead letters at the end, and of those that the operator has dropped."""
+    dead_letters: list["DeadLetter"] = field(default_factory=list)
     callback_count: int = 0
     final_state: str = ""
     """A job's state at its status URL at the end, or `unknown`."""
@@ -94,6 +98,29 @@ class Message:
     def statuses(self) -> list[int]:
         return [attempt.status for attempt in self.attempts]
 
+    @property
+    def is_dead(self) -> bool:
+        """Whether it has a dead letter that has not been replayed."""
+        return len(self.dead_letters) > len(self.replayed_at)
+
+    @property
+    def last_seen_at(self) -> float:
+        """The last time at which it is known to have been unfinished."""
+        times = [*(each.ended_at for each in self.attempts), *(each.at for each in self.dead_letters)]
+        return max(times, default=self.cancel_confirmed_at if self.cancel_confirmed_at < NEVER else self.sent_at)
+
+
+class DeadLetter(NamedTuple):
+    at: float
+    reason: str
+
+
+class Purge(NamedTuple):
+    started_at: float
+    ended_at: float
+    removed_count: int
+    is_complete: bool
+
 
 @dataclass(eq=False)
 class Submission:
@@ -115,6 +142,7 @@ class Attempt:
     message: Message
     replica: Replica
     started_at: float
+    is_from_mesh: bool
     ended_at: float = NEVER
     status: int = 0
     """0 if the connection closed before the response."""
@@ -161,6 +189,7 @@ class History:
     attempts: list[Attempt] = field(default_factory=list)
     replicas: list[Replica] = field(default_factory=list)
     periods: list[Period] = field(default_factory=list)
+    purges: list[Purge] = field(default_factory=list)
     inspections: list[Inspection] = field(default_factory=list)
     final_queues: list[dict[str, Any]] = field(default_factory=list)
     """The rows of `meshq queues --all` at the end."""
@@ -171,6 +200,9 @@ class History:
     @property
     def now(self) -> float:
         return self.get_time()
+
+    def get_topic(self, major: str) -> str:
+        return f"{qualify('work', self.scenario.namespace)}.v{major}"
 
     def log(self, text: str) -> None:
         self.timeline.append((self.now, text))

@@ -1,13 +1,15 @@
 """What an operator does: deployments, and the requests to the control API that the CLI's commands make."""
 
 import asyncio
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable, Collection
 from dataclasses import replace
+from datetime import datetime
 from random import Random
 from typing import Any
 
+from tests.simulation.analysis import REDIS_FAULTS
 from tests.simulation.cluster import Cluster
-from tests.simulation.history import DEAD_LETTER_KINDS, Inspection, Message, Period
+from tests.simulation.history import DEAD_LETTER_KINDS, DeadLetter, Inspection, Message, Purge
 from tests.support.harness import Response
 
 Action = Callable[[Cluster, Random], Awaitable[None]]
@@ -18,13 +20,14 @@ def draw_duration(rng: Random) -> float:
     return rng.choice((0.5, 4, 15, 35))
 
 
-async def run_command(cluster: Cluster, operation: str, **options: Any) -> Response:
-    """Send a request to the control API, and repeat it during an outage."""
+async def run_command(cluster: Cluster, operation: str, *, refusals: Collection[int] = (), **options: Any) -> Response:
+    """Send a request to the control API, and repeat it during an outage. Only `refusals` are acceptable errors."""
     while (response := await cluster.harness.control(operation, **options)).status == 503:
         await asyncio.sleep(2)
     if not operation.startswith("GET"):
         cluster.history.log(f"* {operation} {options.get('json', '')}: {response.status}")
-    assert response.status < 300 or response.status in (404, 409), (operation, response)
+    is_forgotten = response.status in (404, 409) and cluster.history.had(REDIS_FAULTS)
+    assert response.status < 300 or response.status in refusals or is_forgotten, (operation, response)
     return response
 
 
@@ -49,8 +52,11 @@ def find_message(cluster: Cluster, message_id: str) -> Message | None:
 def record_dead_letters(cluster: Cluster, letters: list[dict[str, Any]]) -> None:
     for letter in letters:
         if message := find_message(cluster, letter["id"]):
-            message.dead_letter_reasons.append(letter["reason"])
-            cluster.history.log(f"{message.name} is a dead letter: {letter['reason']}")
+            age = cluster.harness.now_ms / 1000 - datetime.fromisoformat(letter["at"]).timestamp()
+            message.dead_letters.append(DeadLetter(cluster.history.now - age, letter["reason"]))
+            cluster.history.timeline.append(
+                (cluster.history.now - age, f"{message.name} is dead-lettered: {letter['reason']}")
+            )
 
 
 async def inspect(cluster: Cluster) -> None:
@@ -96,10 +102,13 @@ async def roll_out_major(cluster: Cluster, rng: Random) -> None:
             if rng.random() < 0.3:
                 await work.roll_out(previous)
             else:
-                with cluster.record_period("retire"):
-                    await run_command(
-                        cluster, f"POST /v1/retire/{cluster.qualify('work')}@{major}", json={"idleFor": "10s"}
-                    )
+                await _retire(cluster, f"{cluster.qualify('work')}@{major}")
+
+
+async def _retire(cluster: Cluster, address: str) -> None:
+    """`meshq retire`. A version that was rolled out at zero replicas is unknown."""
+    with cluster.record_period("retire"):
+        await run_command(cluster, f"POST /v1/retire/{address}", refusals={404, 409}, json={"idleFor": "10s"})
 
 
 async def release_canary(cluster: Cluster, rng: Random) -> None:
@@ -136,15 +145,16 @@ async def drain(cluster: Cluster, rng: Random) -> None:
     if workers := cluster.list_ready("work"):
         member = rng.choice(workers)
         with cluster.record_period("drain", member.replica):
-            await run_command(cluster, f"POST /v1/instances/{member.replica.name}/drain")
-            await asyncio.sleep(draw_duration(rng))
+            if (await run_command(cluster, f"POST /v1/instances/{member.replica.name}/drain")).status < 300:
+                with cluster.record_period("confirmed-drain", member.replica):
+                    await asyncio.sleep(draw_duration(rng))
             member.deployment.delete(member)
 
 
 async def pause(cluster: Cluster, rng: Random) -> None:
     """`meshq pause` and `meshq resume`. An operator who purges does so in between, as the guide recommends."""
     path = f"/v1/services/{cluster.qualify('work')}"
-    async with cluster.release_lock:
+    if not cluster.history.had({"pause"}, since=cluster.history.now):
         with cluster.record_period("pause"):
             if (await run_command(cluster, f"POST {path}/pause", json={})).status == 200:
                 with cluster.record_period("confirmed-pause"):
@@ -161,8 +171,9 @@ async def purge(cluster: Cluster, _: Random) -> None:
     started_at = history.now
     with cluster.record_period("purge"):
         response = await run_command(cluster, f"POST /v1/purge/{cluster.qualify('work')}")
-    if response.status == 200 and not response.json()["errors"]:
-        history.periods.append(Period("confirmed-purge", started_at, history.now))
+    if response.status == 200:
+        report = response.json()
+        history.purges.append(Purge(started_at, history.now, report["messages"], is_complete=not report["errors"]))
 
 
 async def cancel_jobs(cluster: Cluster, rng: Random) -> None:
@@ -170,7 +181,7 @@ async def cancel_jobs(cluster: Cluster, rng: Random) -> None:
     unfinished = [job for job in cluster.history.select_accepted("job") if 200 not in job.statuses]
     for job in rng.sample(unfinished, min(4, len(unfinished))):
         job.cancel_requested_at = min(job.cancel_requested_at, cluster.history.now)
-        response = await run_command(cluster, f"DELETE /v1/jobs/{job.id}")
+        response = await run_command(cluster, f"DELETE /v1/jobs/{job.id}", refusals={404, 409})
         cluster.history.record_cancellation(job, response.status)
 
 
@@ -185,7 +196,7 @@ async def clear_dead_letters(cluster: Cluster, rng: Random) -> None:
         with cluster.record_period(command):
             response = await run_command(cluster, f"POST /v1/dead/{row['topic']}/{command}", json={"all": True})
         letters = response.json().get("deadLetters", [])
-        record_dead_letters(cluster, [letter for letter in letters if letter["outcome"] == "dropped"])
+        record_dead_letters(cluster, [letter for letter in letters if letter["outcome"] != "skipped"])
         for letter in letters:
             if letter["outcome"] == "replayed" and (message := find_message(cluster, letter["id"])):
                 message.replayed_at.append(started_at)
@@ -194,7 +205,7 @@ async def clear_dead_letters(cluster: Cluster, rng: Random) -> None:
 
 async def collect_garbage(cluster: Cluster, _: Random) -> None:
     """`meshq gc`, which must never delete a queue that is needed."""
-    response = await run_command(cluster, "GET /v1/gc")
+    response = await run_command(cluster, "GET /v1/gc", refusals={409})
     if response.status == 200 and response.json():
         await run_command(cluster, "POST /v1/gc", json={"queues": [row["queue"] for row in response.json()]})
 

@@ -1,4 +1,4 @@
-"""One deliberate bug for each invariant, which shows that its checks can fail, and that no known defect hides that."""
+"""At least one deliberate bug for each invariant. Its checks must fail, and no known defect may hide that."""
 
 from collections.abc import Awaitable, Iterator
 from contextlib import contextmanager
@@ -86,6 +86,12 @@ PLANTED_BUGS = {
         invariants.cancellation_stops_job,
         Scenario.parse(seed=0, options="jobs,slow,cancel,operator-cancel"),
         f"{INBOUND}.layers.jobs.JobTracker._interrupt_cancelled_jobs",
+        _skip,
+    ),
+    "purge removes nothing": PlantedBug(
+        invariants.purge_removes_waiting_jobs,
+        Scenario.parse(seed=0, options="jobs,pause,purge"),
+        "meshq.control.purge.Purge._purge_queue",
         _skip,
     ),
     "captured call never passes through": PlantedBug(

@@ -69,9 +69,10 @@ def run(scenario: Scenario) -> Result:
     try:
         simulate(harness, history)
     except (Exception, StuckError) as error:  # noqa: BLE001 - it is reported like any other violation
-        check = "mesh_makes_progress" if isinstance(error, StuckError) else "nothing_raises"
+        check = "mesh_makes_progress" if isinstance(error, StuckError | TimeoutError) else "nothing_raises"
         detail = "".join(traceback.format_exception(error, limit=-6))
         return Result(scenario, history.timeline, [Violation(invariant=3, check=check, at=history.now, detail=detail)])
+    history.timeline.sort(key=lambda event: event[0])
     return Result(scenario, history.timeline, find_violations(history))
 
 
@@ -93,7 +94,8 @@ def shrink(result: Result) -> Result:
     while untried := sorted(result.scenario.options - needed, key=lambda option: (option in tried, option)):
         tried.add(untried[0])
         candidate = run(result.scenario.without(untried[0]))
-        if candidate.unexpected and candidate.unexpected[0].check == check:
+        candidate.violations = [violation for violation in candidate.unexpected if violation.check == check]
+        if candidate.violations:
             result = candidate
             needed.clear()  # an option may have been needed only together with this one
         else:

@@ -9,6 +9,7 @@ FEATURES = {
     "calls": "clients make HTTP calls",
     "grpc": "clients make gRPC calls",
     "capture": "an unmodified client calls the cluster IP of `orders`",
+    "strict": "that Service has `meshq.io/capture: strict`",
     "namespace": "the services are in a namespace",
     "autoscaler": "KEDA scales `work`, also to zero",
     "spool": "the clients' sidecar has a spool on a persistent volume",
@@ -70,6 +71,10 @@ class Scenario:
     def get_random(self, *purpose: object) -> Random:
         """Return the random numbers for one purpose, so that removing an option leaves the others' plans unchanged."""
         return Random(f"{self.seed} {purpose}")
+
+    @property
+    def namespace(self) -> str:
+        return "shop" if self.has("namespace", "capture") else ""
 
     @property
     def command(self) -> str:

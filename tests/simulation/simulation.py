@@ -29,8 +29,16 @@ from tests.simulation.scenario import (
 from tests.support.harness import Harness
 
 ACTIONS = operations.OPERATIONS | FAULTS
-PROBABILITIES = dict.fromkeys(FEATURES, 0.3) | dict.fromkeys(ACTIONS, 0.15) | {"jobs": 0.85, "watch": 0.5}
+PROBABILITIES = {
+    **dict.fromkeys(FEATURES, 0.3),
+    **dict.fromkeys(ACTIONS, 0.15),
+    **dict.fromkeys(("tenant-concurrency", "tenant-rate", "shared-rate"), 0.15),
+    "jobs": 0.85,
+    "calls": 0.5,
+    "watch": 0.5,
+}
 """How often a seed selects each option. Leaving most out keeps one from masking another (Groce et al., Swarm Testing)."""
+PREREQUISITES = {"strict": "capture", "autoscaler-restart": "autoscaler"}
 LIMITS = {
     "tenant-concurrency": {"label": "tenant", "concurrency": TENANT_CONCURRENCY},
     "tenant-rate": {"label": "tenant", "rate": f"{TENANT_RATE}/s"},
@@ -45,14 +53,16 @@ IDLE_GAUGES = (
     "meshq_outbound_unconfirmed",
     "meshq_spool_messages",
 )
+MAX_RUN_SECONDS = 6000.0
+"""The virtual time after which a run fails, for example because an operator's command never succeeds."""
 MAX_STALL_SECONDS = 700.0
 """How long the run waits for a mesh in which no app starts anything. Some jobs rightly wait for ten minutes."""
 
 
 def choose_scenario(seed: int) -> Scenario:
     draws = Scenario(seed, frozenset())
-    options = (name for name, chance in PROBABILITIES.items() if draws.get_random("select", name).random() < chance)
-    return Scenario(seed, frozenset(options))
+    options = {name for name, chance in PROBABILITIES.items() if draws.get_random("select", name).random() < chance}
+    return Scenario(seed, frozenset(name for name in options if PREREQUISITES.get(name, name) in options))
 
 
 def simulate(harness: Harness, history: History) -> None:
@@ -68,7 +78,7 @@ def simulate(harness: Harness, history: History) -> None:
         await _record_outcomes(cluster)
 
     with pytest.MonkeyPatch.context() as patch, TemporaryDirectory() as volume:
-        harness.run(run, seed=history.scenario.seed)
+        harness.run(lambda: asyncio.wait_for(run(), MAX_RUN_SECONDS), seed=history.scenario.seed)
 
 
 async def _deploy(cluster: Cluster, patch: pytest.MonkeyPatch, volume: str) -> None:

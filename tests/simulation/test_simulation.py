@@ -9,10 +9,17 @@ from tests.simulation.invariants import CHECKS
 from tests.simulation.known_defects import KNOWN_DEFECTS, KnownDefect
 from tests.simulation.planted_bugs import PLANTED_BUGS, report_bug, run_with_bug
 from tests.simulation.runner import create_pool, format_failure, run, shrink
-from tests.simulation.scenario import Scenario
+from tests.simulation.scenario import FEATURES, Scenario
 from tests.simulation.simulation import PROBABILITIES, choose_scenario
 
-SEEDS = range(20)
+SCENARIOS = [
+    *map(choose_scenario, range(16)),
+    # Combinations that matter, and that these few seeds may lack.
+    Scenario.parse(seed=20, options="capture,calls,jobs,spool,broker-outage,broker-alarm,kill-client"),
+    Scenario.parse(seed=21, options="capture,strict,allow,broker-outage,redis-flush,redis-cut"),
+    Scenario.parse(seed=22, options="calls,jobs,failing-instance,pause,purge"),
+    Scenario.parse(seed=23, options="calls,jobs,slow,autoscaler,autoscaler-restart"),
+]
 
 
 @pytest.fixture(scope="module")
@@ -21,28 +28,31 @@ def pool() -> Iterator[Executor]:
         yield pool
 
 
-@pytest.mark.parametrize("seed", SEEDS)
-def test_invariants_hold(pool: Executor, seed: int) -> None:
-    result = pool.submit(run, choose_scenario(seed)).result()
+@pytest.mark.parametrize("scenario", SCENARIOS, ids=lambda scenario: str(scenario.seed))
+def test_invariants_hold(pool: Executor, scenario: Scenario) -> None:
+    result = pool.submit(run, scenario).result()
     if result.unexpected:
         pytest.fail(format_failure(pool.submit(shrink, result).result()), pytrace=False)
 
 
-def test_seeds_cover_every_option() -> None:
-    assert {option for seed in SEEDS for option in choose_scenario(seed).options} == PROBABILITIES.keys()
+def test_scenarios_use_every_option() -> None:
+    assert {option for scenario in SCENARIOS for option in scenario.options} == PROBABILITIES.keys()
 
 
 @pytest.mark.parametrize("defect", KNOWN_DEFECTS, ids=lambda defect: defect.name)
 def test_known_defect_still_occurs(pool: Executor, defect: KnownDefect) -> None:
     result = pool.submit(run, defect.scenario).result()
 
+    assert not result.unexpected, format_failure(result)
     assert defect.name in {violation.known_defect for violation in result.violations}, (
         f"Try more seeds with `{defect.scenario.command} --count=50`. If none shows the defect, delete its entry."
     )
 
 
 def test_same_seed_gives_the_same_timeline_in_two_processes(pool: Executor) -> None:
-    scenario = Scenario.parse(seed=1, options="jobs,calls,ordered,idempotency,kill,broker-outage,redis-failover")
+    scenario = Scenario(
+        seed=1, options=frozenset({*FEATURES, "kill", "rollout", "broker-outage", "redis-failover"}) - {"slow"}
+    )
 
     with create_pool(size=1) as other_pool:
         assert pool.submit(run, scenario).result().timeline == other_pool.submit(run, scenario).result().timeline
@@ -57,6 +67,7 @@ def test_each_invariant_has_a_planted_bug() -> None:
 def test_planted_bug_is_caught(pool: Executor, name: str) -> None:
     result = pool.submit(run_with_bug, name).result()
 
+    assert not pool.submit(run, result.scenario).result().unexpected, "the scenario fails without the bug too"
     assert PLANTED_BUGS[name].check.__name__ in {violation.check for violation in result.unexpected}
 
 

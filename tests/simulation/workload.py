@@ -84,7 +84,7 @@ def _add_job_options(cluster: Cluster, job: Message) -> None:
 async def _send_durable(cluster: Cluster, kind: Kind) -> None:
     """Send in bursts, and one at a time, so that the messages have a defined order."""
     rng = cluster.scenario.get_random(kind)
-    async with asyncio.TaskGroup() as follow_ups:
+    async with asyncio.TaskGroup() as reactions:
         for number in range(MESSAGES_PER_KIND):
             pause = rng.expovariate(MESSAGES_PER_KIND / MEAN_BURST_SIZE / LOAD_SECONDS)
             await asyncio.sleep(pause if rng.random() < 1 / MEAN_BURST_SIZE else 0.01)
@@ -96,11 +96,11 @@ async def _send_durable(cluster: Cluster, kind: Kind) -> None:
                 _add_job_options(cluster, message)
             await send(cluster, message)
             if kind == "job":
-                follow_ups.create_task(_follow_up(cluster, message))
+                reactions.create_task(_resubmit_or_cancel(cluster, message))
 
 
-async def _follow_up(cluster: Cluster, job: Message) -> None:
-    rng = cluster.scenario.get_random(job.name, "follow-up")
+async def _resubmit_or_cancel(cluster: Cluster, job: Message) -> None:
+    rng = cluster.scenario.get_random(job.name, "reaction")
     await asyncio.sleep(rng.expovariate(1 / 5))
     if job.has_idempotency_key and rng.random() < 0.5:
         await send(cluster, job)

@@ -1,0 +1,217 @@
+"""Facts that follow from a history, such as when a message waited, and whether it could have started."""
+
+from collections.abc import Iterator
+from itertools import pairwise
+from typing import Any, NamedTuple
+
+from tests.simulation.history import DEAD_LETTER_KINDS, NEVER, Attempt, History, Message, Replica
+from tests.simulation.scenario import (
+    DEFERRAL_SECONDS,
+    RETRY_DELAYS,
+    SHARED_RATE,
+    SLOTS,
+    TENANT_CONCURRENCY,
+    TENANT_RATE,
+)
+
+CALLS = ("call", "grpc", "captured")
+REDIS_LOSS = {"redis-flush", "redis-failover"}
+REDIS_DOWN = {"redis-outage", "redis-cut"}
+REDIS_FAULTS = REDIS_LOSS | REDIS_DOWN
+BROKER_DOWN = {"broker-outage", "broker-cut", "broker-alarm"}
+BROKER_FAULTS = BROKER_DOWN | {"broker-freeze", "slow-confirms", "nack"}
+BROKEN_INSTANCE = {"failing-instance", "hanging-instance"}
+
+LEASE_SECONDS = 15.0
+"""The longest lease of an instance, a job, a permit or an idempotency key, and so the time to detect a failure."""
+PROPAGATION_SECONDS = 3.0
+"""The time for an operator's command or a cancellation to reach the sidecars."""
+CIRCUIT_SECONDS = 30.0
+"""The longest pause of the circuit breaker."""
+MAX_JITTER = 1.2
+
+# --- messages ---------------------------------------------------------------------------------------------------------
+
+
+def was_cancellation_requested(message: Message) -> bool:
+    return any(each.cancel_requested_at < NEVER for each in filter(None, (message, message.parent)))
+
+
+def may_be_purged(history: History, message: Message) -> bool:
+    return any(purge.removed_count and purge.ended_at >= message.sent_at for purge in history.purges)
+
+
+def may_be_cancelled(history: History, message: Message) -> bool:
+    return was_cancellation_requested(message) or may_be_purged(history, message)
+
+
+def was_restarted(message: Message, until: float) -> bool:
+    """Return whether a replay or another submission may have begun a new series of attempts."""
+    resubmitted_at = [submission.sent_at for submission in message.submissions[1:]]
+    return any(at <= until for at in message.replayed_at + resubmitted_at)
+
+
+def may_have_copies(history: History, message: Message, until: float) -> bool:
+    """Return whether a lost connection or confirm may have left two copies, with no record to tell them apart."""
+    has_record = message.kind == "job" and not history.had(REDIS_FAULTS, message.sent_at, until)
+    return not has_record and history.had(BROKER_FAULTS | {"kill", "kill-client"}, message.sent_at, until)
+
+
+def was_holder_lost(history: History, attempt: Attempt, until: float) -> bool:
+    """Return whether an attempt's pod may have ended before it could record the outcome."""
+    replica = attempt.replica
+    was_cut_off = history.had(BROKER_FAULTS, attempt.ended_at, attempt.ended_at + 1)
+    was_killed = replica.was_killed and replica.gone_at < attempt.ended_at + 1
+    return replica.gone_at <= until and (was_cut_off or was_killed)
+
+
+def get_backoff(attempt: Attempt, *, counts_interruptions: bool) -> float:
+    """Return the seconds until the next attempt. An interruption may or may not count as a failure."""
+    if attempt.status == 429:
+        return DEFERRAL_SECONDS
+    earlier = [each for each in attempt.message.attempts if each.started_at <= attempt.started_at]
+    failures = sum(each.status >= 500 or (counts_interruptions and not each.status) for each in earlier)
+    return RETRY_DELAYS[min(max(failures, 1), len(RETRY_DELAYS)) - 1]
+
+
+def list_unserved_queues(history: History) -> list[dict[str, Any]]:
+    """Return the queues in which jobs rightly wait for the return of the major version that they have selected."""
+    last_worker = [replica for replica in history.replicas if replica.service == "work"][-1]
+    majors = {job.version.partition(".")[0] for job in history.select("job") if job.version} - {last_worker.major}
+    rows = [row for row in history.final_queues if row["ready"] and row["kind"] not in DEAD_LETTER_KINDS]
+    return [row for row in rows if any(row["topic"] == history.get_topic(major) for major in majors)]
+
+
+def is_left_waiting(history: History, job: Message) -> bool:
+    topic = history.get_topic(job.version.partition(".")[0])
+    return any(row["topic"] == topic for row in list_unserved_queues(history))
+
+
+# --- pods -------------------------------------------------------------------------------------------------------------
+
+
+def list_healthy(history: History, service: str, at: float) -> list[Replica]:
+    faults = BROKEN_INSTANCE | {"drain", "app-crash", "broker-cut", "redis-cut"}
+    impaired = [period.replica for period in history.find_periods(faults, at - PROPAGATION_SECONDS, at)]
+    return [replica for replica in history.list_ready(service, at) if replica not in impaired]
+
+
+def list_working(history: History, at: float) -> list[Attempt]:
+    return [each for each in history.list_open(at) if each.replica.service == "work" and each.is_working(at)]
+
+
+def is_full(history: History, replica: Replica, at: float) -> bool:
+    return sum(attempt.replica is replica for attempt in list_working(history, at)) >= SLOTS
+
+
+def is_avoidable(history: History, attempt: Attempt, failures_to_detect: int) -> bool:
+    """Return whether an attempt went to an instance that had shown itself to be broken, beside a healthy one."""
+    at = attempt.started_at
+    if attempt.fault not in BROKEN_INSTANCE or attempt.message.session or attempt.message.version:
+        return False
+    if history.had({"canary", "major-rollout", "failing-dependency"}, at - CIRCUIT_SECONDS, at):
+        return False
+    similar = [each for each in history.attempts if each.message.is_durable == attempt.message.is_durable]
+    failures = sum(each.fault == attempt.fault and each.ended_at < at - 1 for each in similar)
+    return failures >= failures_to_detect and bool(list_healthy(history, "work", at))
+
+
+# --- waiting ----------------------------------------------------------------------------------------------------------
+
+
+class Wait(NamedTuple):
+    """The time that a message has spent in the mesh before an attempt, or before it timed out."""
+
+    message: Message
+    started_at: float
+    due_at: float
+    ended_at: float
+
+
+def list_waits(history: History) -> Iterator[Wait]:
+    for message in history.messages.values():
+        if message.is_forbidden:
+            continue
+        if message.id:
+            waits = _list_durable_waits(history, message)
+            yield from (wait for wait in waits if not any(wait.started_at <= at for at in message.replayed_at))
+        elif not message.is_durable and (message.attempts or not may_be_purged(history, message)):
+            ended_at = message.attempts[0].started_at if message.attempts else message.submissions[0].ended_at
+            yield Wait(message, started_at=message.sent_at, due_at=message.sent_at, ended_at=ended_at)
+
+
+def _list_durable_waits(history: History, message: Message) -> Iterator[Wait]:
+    ends = [attempt.started_at for attempt in message.attempts] + [letter.at for letter in message.dead_letters]
+    if not ends:
+        return
+    queued_at = message.accepted_at
+    if history.scenario.has("spool"):
+        for period in history.find_periods(BROKER_FAULTS | {"kill-client"}, message.sent_at, ends[0]):
+            queued_at = max(queued_at, period.ended_at)
+    yield Wait(message, started_at=queued_at, due_at=queued_at + message.delay, ended_at=ends[0])
+    for previous, attempt in pairwise(message.attempts):
+        if previous.status not in (200, 400):
+            due_at = previous.ended_at + MAX_JITTER * get_backoff(previous, counts_interruptions=True)
+            yield Wait(message, started_at=previous.ended_at, due_at=due_at, ended_at=attempt.started_at)
+
+
+def list_waiting(history: History, since: float, until: float) -> list[Wait]:
+    """Return the waits at `work` that have lasted for a whole interval."""
+    waits = [wait for wait in list_waits(history) if wait.message.service == "work"]
+    return [wait for wait in waits if wait.started_at <= since and wait.ended_at > until]
+
+
+def list_counted_waits(history: History, at: float) -> list[Wait]:
+    """Return the waits that are long enough to appear in the broker's statistics and the sidecars' heartbeats."""
+    return list_waiting(history, since=at - 10, until=at + 1)
+
+
+def is_limit_reached(history: History, job: Message, at: float) -> bool:
+    """Return whether a limit of the route policy keeps a job from starting. A child may use its parent's permit."""
+    has = history.scenario.has
+    if job.kind != "job" or not has("tenant-concurrency", "tenant-rate", "shared-rate"):
+        return False
+    started = [each for each in history.attempts if each.message.kind == "job" and each.started_at <= at]
+    own = [each for each in started if each.message.tenant == job.tenant]
+    holders = [each for each in own if (each.is_working(at) if job.parent else each.is_open(at))]
+    return (
+        (has("tenant-concurrency") and len(holders) >= TENANT_CONCURRENCY)
+        or (has("tenant-rate") and any(each.started_at > at - 2 / TENANT_RATE for each in own))
+        or (has("shared-rate") and any(each.started_at > at - 2 / SHARED_RATE for each in started))
+    )
+
+
+def _is_behind_its_key(history: History, message: Message, at: float) -> bool:
+    same_key = [each for each in history.messages.values() if each.ordering_key == message.ordering_key]
+    return bool(message.ordering_key) and any(
+        each.sent_at < message.sent_at and each.last_seen_at > at for each in same_key
+    )
+
+
+def _is_disrupted(history: History, message: Message, at: float) -> bool:
+    """Return whether a server that the message needs is down or its service is paused, or either has just been."""
+    for period in history.find_periods(
+        BROKER_FAULTS | REDIS_FAULTS | {"pause", "app-crash"}, at - PROPAGATION_SECONDS, at
+    ):
+        involved = [None, message.submissions[0].sender, *(attempt.replica for attempt in message.attempts)]
+        if period.replica in involved or at < period.started_at + LEASE_SECONDS:
+            return True
+    killed = [replica for replica in history.replicas if replica.was_killed]
+    is_undetected = any(replica.gone_at <= at < replica.gone_at + LEASE_SECONDS for replica in killed)
+    return is_undetected or (message.is_durable and history.had({"failing-dependency"}, at - CIRCUIT_SECONDS, at))
+
+
+def list_startable_seconds(history: History, wait: Wait) -> list[float]:
+    """Return the times, a second apart, at which a waiting message needed nothing but a slot."""
+    seconds = (wait.due_at + offset for offset in range(int(wait.ended_at - wait.due_at)))
+    obstacles = (_is_disrupted, is_limit_reached, _is_behind_its_key)
+    return [at for at in seconds if not any(applies(history, wait.message, at) for applies in obstacles)]
+
+
+def has_free_slot(history: History, message: Message, at: float) -> bool:
+    eligible = [each for each in history.list_ready(message.service, at) if message.version in ("", each.version)]
+    healthy = list_healthy(history, message.service, at)
+    is_free = [replica in healthy and not is_full(history, replica, at) for replica in eligible]
+    # The client cannot see to which instance, subset or major version such a message is assigned.
+    is_assigned = message.session or history.had({"canary"}, at, at) or len({each.major for each in eligible}) > 1
+    return any(is_free) and (all(is_free) or not is_assigned)
