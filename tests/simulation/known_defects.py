@@ -160,6 +160,13 @@ def ordered_work_uses_one_instance(history: History, finding: Finding) -> bool:
     return bool(finding.message.ordering_key) and len(full) >= invariants.MAX_JOB_WAIT_SECONDS
 
 
+@known_defect(invariants.free_capacity_is_used, seed=2, options="jobs,calls,hanging-instance")
+def prefetched_job_waits_at_full_instance(history: History, finding: Finding) -> bool:
+    """Only slow jobs reduce the prefetch, so an instance keeps the messages that it has fetched while calls fill it."""
+    holders = {each.replica for each in analysis.list_working(history, finding.at) if not each.message.is_durable}
+    return finding.message.is_durable and any(analysis.is_full(history, replica, finding.at) for replica in holders)
+
+
 @known_defect(invariants.retry_policy_holds, seed=3, options="jobs,ordered,retry,pause")
 def ordered_retry_loses_its_backoff(history: History, finding: Finding) -> bool:
     """An ordered message that returns to its queue loses its due time, and sometimes its attempt count."""

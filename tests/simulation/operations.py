@@ -161,6 +161,7 @@ async def pause(cluster: Cluster, rng: Random) -> None:
                     await asyncio.sleep(draw_duration(rng))
                     if cluster.scenario.has("purge"):
                         await purge(cluster, rng)
+                        await asyncio.sleep(2)
             while (await run_command(cluster, f"POST {path}/resume")).status != 200:
                 await asyncio.sleep(2)
 
