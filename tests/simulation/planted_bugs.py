@@ -90,7 +90,7 @@ PLANTED_BUGS = {
     ),
     "purge removes nothing": PlantedBug(
         invariants.purge_removes_waiting_jobs,
-        Scenario.parse(seed=0, options="jobs,pause,purge"),
+        Scenario.parse(seed=1, options="jobs,pause,purge"),
         "meshq.control.purge.Purge._purge_queue",
         _skip,
     ),

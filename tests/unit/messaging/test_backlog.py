@@ -49,6 +49,9 @@ async def test_calls_are_rejected_while_their_queue_is_at_its_backlog_limit(
     response = await checkout.call("orders", headers=headers)
 
     assert (response.status, response.error, response.headers["Retry-After"]) == (429, "overloaded", "1")
+    for _ in range(15):  # longer than an unused queue is tracked
+        await asyncio.sleep(1)
+        assert (await checkout.call("orders", headers=headers)).error == "overloaded"
     assert len(checkout.broker.published) == 2
     assert get_partition("a") != get_partition("b")
     await checkout.send("orders", headers={"Meshq-Key": "b"})  # the limit applies to each queue separately

@@ -46,6 +46,16 @@ async def test_call_passes_through_at_once_and_only_during_a_broker_outage(
     assert (request.target, request.body, request.headers.get("Meshq-Caller")) == ("/a?b", b"x", None)
 
 
+async def test_head_response_keeps_its_length_when_it_passes_through(harness: Harness, monkeypatch: Patch) -> None:
+    shop, _ = await start_shop(harness, monkeypatch)
+    (await shop.start_destination()).respond_with(PASSED_THROUGH, body=b"12345")
+
+    with harness.faults.outage("broker"):
+        response = await shop.call("HEAD /")
+
+    assert (response.status, response.headers["Content-Length"]) == (PASSED_THROUGH, "5")
+
+
 async def test_unanswered_calls_that_pass_through_hold_at_most_half_of_the_memory_budget(
     harness: Harness, monkeypatch: Patch
 ) -> None:
