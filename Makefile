@@ -11,7 +11,12 @@ BASE_IMAGE ?= $(shell cat sidecar/base.lock)
 BUILD ?=
 
 bin := .venv/bin
-ready := .venv/.installed
+# Each target installs only the Python packages that it needs into .venv. Each of these sets includes the one before.
+demo-packages := .venv/.installed-build
+test-packages := .venv/.installed-test
+check-packages := .venv/.installed-check
+all-packages := .venv/.installed-dev
+uv := $(bin)/python -m scripts.run_uv
 pytest := $(bin)/python -m pytest
 # Fails on a broken link or anchor.
 build-site := $(bin)/zensical build --clean --strict
@@ -33,23 +38,23 @@ help:
 	@awk -F ':.*## ' '/^##@ / { printf "%s\n", substr($$0, 5) } /^[a-z0-9-]+:.*## / { printf "  make %-16s %s\n", $$1, $$2 }' Makefile
 	@echo "docs/internals/contributing.md lists the suites and the less common targets."
 
-demo: build/demo/bin/meshq  ## Show what meshq does, in four scenes: FOR=20s
-	@exec build/demo/bin/python examples/demo/demo.py $(if $(FOR),--for "$(FOR)")
+demo: $(demo-packages)  ## Show what meshq does, in four scenes: FOR=20s
+	@exec $(bin)/python examples/demo/demo.py $(if $(FOR),--for "$(FOR)")
 
 # The script reads its other variables from the environment. examples/shop/README.md describes them.
-demo-kubernetes: $(ready) need-helm  ## Run the example shop on the cluster of KUBECONFIG
+demo-kubernetes: $(test-packages) need-helm  ## Run the example shop on the cluster of KUBECONFIG
 	@PATH="$(CURDIR)/$(bin):$$PATH" BASE_IMAGE="$(BASE_IMAGE)" scripts/demo-kubernetes.sh
 
-setup: $(ready) try-helm  ## Create the development environment in .venv
+setup: $(check-packages) try-helm  ## Create the development environment in .venv
 
-check: $(ready)  ## Check lint, formatting, types, layering and the docs
+check: $(check-packages)  ## Check lint, formatting, types, layering and the docs
 	@$(bin)/ruff check .
 	@$(bin)/ruff format --check .
 	@$(bin)/mypy
 	@$(pytest) -q tests/repo/test_layering.py tests/repo/test_pages.py::test_generated_files_are_up_to_date tests/typing
 	@$(build-site)
 
-format: $(ready)  ## Apply ruff's fixes and format the code
+format: $(check-packages)  ## Apply ruff's fixes and format the code
 	@$(bin)/ruff check --fix .
 	@$(bin)/ruff format .
 
@@ -65,7 +70,7 @@ durations := --durations=15 --durations-min=0.5
 # The workers share one RabbitMQ. The slowest directories come first.
 main-suite = $(call workers,4) --one-rabbitmq $(durations) tests/fault tests/e2e tests/contract tests/property
 
-test: $(ready) need-test-tools  ## Run the main test suite (starts RabbitMQ and Redis)
+test: $(test-packages) need-test-tools  ## Run the main test suite (starts RabbitMQ and Redis)
 	@$(pytest) $(main-suite) tests/repo tests/unit $(ARGS)
 
 # $(call check-suite,NAMES): stop unless every word of SUITE is one of the names.
@@ -89,7 +94,7 @@ long-pytest = $(long-environment) $(pytest)
 # $(call run-suite,OPTIONS). pytest exits with 5 if ARGS or a missing server leaves no test.
 run-suite = $(long-pytest) --suite $(@:test-all-%=%) $(durations) $(1) $(ARGS) || test $$? = 5
 
-$(addprefix test-all-,$(test-suites)) soak: $(ready) need-all-test-tools
+$(addprefix test-all-,$(test-suites)) soak: need-all-test-tools
 
 test-all-contract: try-seaweedfs
 	@$(call run-suite,$(call workers,4) --one-rabbitmq tests/contract)
@@ -129,40 +134,39 @@ soak:  ## Run a soak test: SUITE=chaos SECONDS=600 SEED=7
 		$(long-pytest) -s $(addprefix tests/fault/,$(foreach suite,$(or $(SUITE),chaos),$(soak-tests.$(suite)))) $(ARGS)
 
 # The tests read these variables from the environment. CONTRIBUTING.md describes them.
-test-kubernetes: $(ready)  ## Run the destructive tests on the cluster of KUBECONFIG
+test-kubernetes: $(test-packages)  ## Run the destructive tests on the cluster of KUBECONFIG
 	@$(pytest) tests/cluster $(ARGS)
 
 # Run the tests that need no servers.
-unit: $(ready)
+unit: $(test-packages)
 	@$(prepare) node
 	@$(pytest) -m "not rabbitmq and not redis and not docker and not kubernetes" tests/unit tests/property tests/repo $(ARGS)
 
 # uv finds or downloads each Python version.
 # Run the SDK tests on other Python versions: VERSIONS="3.12 3.13 3.14".
-test-python-versions: $(ready)
+test-python-versions: .venv/.locked
 	@set -e; for version in $(or $(VERSIONS),3.12 3.13 3.14); do \
 		python=.venv/pythons/$$version; echo "make: Python $$version"; \
-		$(bin)/uv venv --quiet --clear --python $$version $$python; \
-		$(bin)/uv pip install --quiet --python $$python --require-hashes -r requirements.lock; \
-		$(bin)/uv pip install --quiet --python $$python --no-deps --no-build-isolation --editable .; \
+		$(uv) venv --quiet --clear --python $$version $$python; \
+		$(call install,$$python,test,cli) || exit 1; \
 		$$python/bin/python -m pytest -q tests/unit/sdk tests/typing tests/e2e/sdk/test_examples.py $(ARGS); \
 	done
 
 # Compare real HTTP clients and servers with and without the mesh.
-compat: $(ready) need-servers need-node
+compat: $(all-packages) need-servers need-node
 	@$(bin)/python -m tests.compat $(ARGS)
 
-conformance: $(ready) need-kubernetes  ## Run the Gateway API conformance suite (Go, root)
+conformance: $(test-packages) need-kubernetes  ## Run the Gateway API conformance suite (Go, root)
 	@$(bin)/python -m tests.conformance $(ARGS)
 
 # Migrate apps from five AMQP libraries to sidecars under load (needs Go, Maven and npm).
-migration: $(ready) need-servers $(addprefix build/migration/,celery node_modules shop java/shop-1.jar)
+migration: $(test-packages) need-servers $(addprefix build/migration/,celery node_modules shop java/shop-1.jar)
 	@$(bin)/python -m tests.migration $(ARGS)
 
 # Each suite and its prerequisites. docs/reference/benchmarks.md describes them.
 bench.messaging := build/bench/.installed build/moleculer/node_modules build/job-peers need-servers need-nginx
 bench.streams := build/bench/.installed need-servers
-bench.scaling := $(ready)
+bench.scaling := $(all-packages)
 $(foreach suite,idle jobs registry,$(eval bench.$(suite) := need-servers))
 bench-suites := $(sort $(patsubst bench.%,%,$(filter bench.%,$(.VARIABLES))))
 
@@ -173,15 +177,15 @@ bench: $(bench.$(or $(SUITE),messaging))  ## Run a benchmark: SUITE=name ARGS=--
 ##@ Generate and release
 
 # Generate broker-config/definitions.json, and the image names in the Compose files.
-definitions: $(ready)
+definitions: $(test-packages)
 	@$(bin)/python -m scripts.gen_definitions
 
 # Capture the screenshots of the dashboard and the demo in docs/images/.
-screenshots: $(ready) need-node need-browser
+screenshots: $(all-packages) need-node need-browser
 	@$(bin)/python -m scripts.docs.screenshots
 	@PYTHONPATH=examples/demo $(bin)/python -m scripts.docs.demo_screenshot
 
-docs: $(ready)  ## Regenerate the reference pages and build the site
+docs: $(check-packages)  ## Regenerate the reference pages and build the site
 	@$(bin)/python -m scripts.docs
 	@$(build-site)
 
@@ -190,24 +194,23 @@ docs-serve: docs
 	@$(bin)/zensical serve $(ARGS)
 
 # Print size and structure statistics of the source.
-stats: $(ready)
+stats: $(test-packages)
 	@$(bin)/python -m scripts.stats
 
 # Generate the KEDA protobuf modules in meshq/adapters/keda_proto/.
-proto: $(ready)
+proto: $(test-packages)
 	@$(bin)/python -m grpc_tools.protoc -I meshq/adapters/keda_proto --python_out=meshq/adapters/keda_proto \
 		--pyi_out=meshq/adapters/keda_proto externalscaler.proto
 
 # One lock file serves every platform and Python 3.11 or later. It keeps extras, which pip requires with hashes, and omits
 # the index URL, so that pip uses the one configured locally.
-compile = UV_CUSTOM_COMPILE_COMMAND="make lock" $(bin)/uv pip compile --quiet --universal --python-version 3.11 \
+compile = UV_CUSTOM_COMPILE_COMMAND="make lock" $(uv) pip compile --quiet --universal --python-version 3.11 \
 	--no-strip-extras --generate-hashes --no-emit-index-url --no-emit-find-links
 
-lock: $(ready)  ## Update the dependency lock files
+lock: .venv/.locked  ## Update the dependency lock files
 	@$(compile) --upgrade --extra cli --group dev pyproject.toml -o requirements.lock
 	@$(compile) --constraint requirements.lock --extra tracing pyproject.toml -o sidecar/requirements.lock
 	@$(compile) --constraint requirements.lock --extra servers pyproject.toml -o sidecar/meshq.lock
-	@$(compile) --constraint requirements.lock --extra console pyproject.toml -o examples/demo/requirements.lock
 	@$(compile) --upgrade --group browser -o tests/support/browser.lock
 	@$(compile) --upgrade --group mcp -o tests/support/mcp.lock
 	@$(compile) --upgrade --group celery -o $(shop)/celery.lock
@@ -230,7 +233,7 @@ image:  ## Build the container images on BASE_IMAGE
 	build="docker build $(BUILD) -f sidecar/Dockerfile --build-arg PYTHON=$(BASE_IMAGE)"; \
 	$$build -t meshq-sidecar:$$version . && $$build --build-arg LOCK=meshq.lock --target meshq -t meshq:$$version .
 
-release: $(ready)  ## Build the release artifacts and SBOMs in dist/
+release: $(test-packages)  ## Build the release artifacts and SBOMs in dist/
 	@$(bin)/python -m scripts.release
 
 # Set-up
@@ -239,25 +242,25 @@ release: $(ready)  ## Build the release artifacts and SBOMs in dist/
 prepare := $(bin)/python -m tests.support.servers
 test-tools := node dig ip ss nft jq busybox
 
-need-servers: $(ready)
+need-servers: $(test-packages)
 	@$(prepare) servers
 
-need-test-tools: $(ready) try-helm
+need-test-tools: $(test-packages) try-helm
 	@$(prepare) servers $(test-tools)
 
-need-all-test-tools: $(ready) try-helm $(servers)
+need-all-test-tools: $(all-packages) try-helm $(servers)
 	@$(long-environment) $(prepare) servers $(test-tools) curl iptables libfaketime nginx prometheus promtool
 
 # Installs an optional program. If that fails, the tests that need it are skipped.
-try-%: $(ready)
+try-%: .venv/.locked
 	@$(MAKE) --silent need-$* || echo "make: continuing without the tests that need $*"
 
-$(CURDIR)/.venv/servers-%: | $(ready)
+$(CURDIR)/.venv/servers-%: | .venv/.locked
 	@echo "make: installing $(SERVERS) from conda-forge"
 	@micromamba create --quiet --yes --prefix $@ --override-channels --channel conda-forge $(SERVERS) || { rm -rf $@; exit 1; }
 
 helm-version := 4.2.0
-need-helm: $(ready)
+need-helm: .venv/.locked
 	@command -v helm >/dev/null || test -x $(bin)/helm || \
 		{ command -v micromamba >/dev/null && echo "make: installing Helm from conda-forge into $(bin)" && \
 			micromamba create --quiet --yes --prefix $(CURDIR)/.venv/helm --override-channels --channel conda-forge kubernetes-helm=$(helm-version) && \
@@ -297,22 +300,22 @@ build/keda/operator:
 	@rm -rf $(@D)/src
 
 # Install a Kubernetes API server from conda-forge into .venv (needs micromamba).
-need-kubernetes: $(ready) need-helm
+need-kubernetes: $(test-packages) need-helm
 	@$(bin)/python -m tests.support.servers.kubernetes
 
 # Install the S3 server SeaweedFS from conda-forge into .venv (needs micromamba).
-need-seaweedfs: $(ready)
+need-seaweedfs: .venv/.locked
 	@command -v weed >/dev/null || test -x .venv/seaweedfs/bin/weed || \
 		micromamba create --quiet --yes --prefix $(CURDIR)/.venv/seaweedfs --override-channels --channel conda-forge seaweedfs=4.18
 
 # Install Docker Compose from conda-forge into .venv, unless Docker has the plugin (needs micromamba).
-need-compose: $(ready)
+need-compose: .venv/.locked
 	@docker compose version >/dev/null 2>&1 || test -x $(bin)/docker-compose || { \
 		micromamba create --quiet --yes --prefix $(CURDIR)/.venv/compose --override-channels --channel conda-forge docker-compose=5.5 && \
 		ln -f .venv/compose/bin/docker-compose $(bin)/docker-compose; }
 
 # Install PostgreSQL from conda-forge into .venv (needs micromamba).
-need-postgresql: $(ready)
+need-postgresql: .venv/.locked
 	@command -v postgres >/dev/null || test -x .venv/postgresql/bin/postgres || \
 		micromamba create --quiet --yes --prefix $(CURDIR)/.venv/postgresql --override-channels --channel conda-forge postgresql=18
 
@@ -331,40 +334,37 @@ need-python:
 		{ echo "make: meshq needs Python 3.11 or later; name one: make PYTHON=python3.13" >&2; exit 1; }
 	@$(PYTHON) -c 'import ensurepip, venv' 2>/dev/null || { $(call debian-package,python3-venv,Python lacks its module venv); }
 
-# The demo's environment has only the packages that `meshq dev` needs. It links to the source, so that it needs no build
-# backend, and Python compiles only the modules that it imports.
-build/demo/bin/meshq: examples/demo/requirements.lock | need-python
-	@echo "make: installing meshq's dependencies into build/demo"
-	@$(PYTHON) -m venv --clear build/demo
-	@{ $(@D)/pip install --disable-pip-version-check --no-compile --no-deps --require-hashes -r $< && touch $(@D)/.locked; } | \
-		while read -r step name rest; do case $$step in Collecting) echo "  $$name";; Installing) echo "make: unpacking";; esac; done
-	@test -f $(@D)/.locked
-	@printf '%s\n' "$(CURDIR)" "$(CURDIR)/sidecar" > "$$(echo build/demo/lib/python*/site-packages)/meshq.pth"
-	@printf '#!/bin/sh\nexec "%s" -P -m meshq "$$@"\n' "$(CURDIR)/$(@D)/python" > $@ && chmod +x $@
-
-# Recreate the virtual environment, so that it contains only the locked packages.
+# Recreate the virtual environment, so that it contains only the locked packages. pip installs uv, and uv the rest.
 .venv/.locked: requirements.lock | need-python
-	@echo "make: installing into .venv (about half a minute)"
+	@echo "make: creating .venv"
 	@$(PYTHON) -m venv --clear .venv
-	@$(bin)/python -m pip install --quiet --disable-pip-version-check --require-hashes -r requirements.lock
+	@echo "make: installing uv"
+	@sed -n '/^uv==/,/# via/p' $< > .venv/uv.lock
+	@$(bin)/python -m pip install --quiet --disable-pip-version-check --require-hashes -r .venv/uv.lock
 	@touch $@
 
-# Install meshq itself. The build backend is in the lock file, so this downloads nothing.
-$(ready): .venv/.locked pyproject.toml
-	@$(bin)/python -m pip install --quiet --disable-pip-version-check --no-deps --no-build-isolation --editable .
+# $(call install,ENVIRONMENT,GROUP,EXTRA): install a dependency group and an extra of pyproject.toml, with the versions and
+# hashes of the lock file, and then meshq itself.
+install = $(uv) pip install --python $(1) --require-hashes --constraint requirements.lock --group $(2) --extra $(3) -r pyproject.toml && \
+	$(bin)/uv pip install --quiet --python $(1) --no-deps --no-build-isolation --editable .
+# Installs the lock file $< into the directory $@, apart from the packages of .venv.
+install-apart = rm -rf $@ && $(uv) pip install --python .venv --require-hashes --no-deps --target $@ -r $< || { rm -rf $@; exit 1; }
+
+$(demo-packages) $(test-packages) $(check-packages) $(all-packages): .venv/.installed-%: .venv/.locked pyproject.toml
+	@echo "make: installing meshq and the dependency group '$*' into .venv"
+	@$(call install,.venv,$*,$(if $(filter build,$*),console,cli))
 	@touch $@
 
 # The benchmarks run on the image's Python version. It must be an optimized build, like the image's, so it comes from uv
 # or conda-forge and never from the PATH.
 image-python := $(shell sed 's/^python:\([0-9.]*\).*/\1/' sidecar/base.lock)
-build/bench/.installed: requirements.lock sidecar/base.lock | $(ready)
+build/bench/.installed: requirements.lock sidecar/base.lock | .venv/.locked
 	@echo "make: installing Python $(image-python) into $(@D)"
-	@$(bin)/uv venv --quiet --clear --managed-python --python $(image-python) $(@D) || { \
+	@$(uv) venv --quiet --clear --managed-python --python $(image-python) $(@D) || { \
 		echo "make: trying conda-forge instead (needs micromamba)"; rm -rf build/python; \
 		micromamba create --quiet --yes --prefix $(CURDIR)/build/python --override-channels --channel conda-forge python=$(image-python) && \
-		$(bin)/uv venv --quiet --clear --python build/python/bin/python $(@D); }
-	@$(bin)/uv pip install --quiet --python $(@D) --require-hashes -r requirements.lock
-	@$(bin)/uv pip install --quiet --python $(@D) --no-deps --no-build-isolation --editable .
+		$(uv) venv --quiet --clear --python build/python/bin/python $(@D); }
+	@$(call install,$(@D),dev,cli)
 	@touch $@
 
 need-node:
@@ -377,9 +377,8 @@ need-browser: .venv/browser
 	@command -v chromium >/dev/null || command -v chromium-browser >/dev/null || command -v google-chrome >/dev/null || \
 		{ $(call debian-package,chromium fonts-dejavu-core,the dashboard tests need Chromium); }
 
-.venv/browser .venv/mcp: .venv/%: tests/support/%.lock $(ready)
-	@$(bin)/python -m pip install --quiet --disable-pip-version-check --require-hashes --no-deps --upgrade --target $@ -r $<
-	@touch $@
+.venv/browser .venv/mcp: .venv/%: tests/support/%.lock .venv/.locked
+	@$(install-apart)
 
 # For the test of docs/how-to/check-api-compatibility.md, which names the same version.
 build/tools/oasdiff: Makefile
@@ -391,15 +390,13 @@ build/moleculer/node_modules: benchmarks/moleculer/package-lock.json
 	@mkdir -p $(@D) && cp $(<D)/package*.json $(@D)
 	@npm ci --silent --ignore-scripts --prefix $(@D) && touch $@
 
-build/job-peers: benchmarks/job-peers.lock $(ready)
-	@$(bin)/python -m pip install --quiet --disable-pip-version-check --require-hashes --no-deps --upgrade --target $@ -r $<
-	@touch $@
+build/job-peers: benchmarks/job-peers.lock .venv/.locked
+	@$(install-apart)
 
 # The apps that `make migration` runs, and their dependencies.
 shop := tests/migration/shop
-build/migration/celery: $(shop)/celery.lock $(ready)
-	@$(bin)/python -m pip install --quiet --disable-pip-version-check --require-hashes --no-deps --upgrade --target $@ -r $<
-	@touch $@
+build/migration/celery: $(shop)/celery.lock .venv/.locked
+	@$(install-apart)
 
 build/migration/node_modules: $(shop)/package-lock.json
 	@mkdir -p $(@D) && cp $(shop)/package*.json $(@D)

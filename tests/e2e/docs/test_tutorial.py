@@ -37,7 +37,7 @@ def wheel(tmp_path_factory: pytest.TempPathFactory) -> Path:
 
 def install(requirement: str, venv: Path) -> dict[str, str]:
     """Install a requirement at the locked versions in a new environment, and return the variables that activate it."""
-    uv = [sys.executable, "-m", "uv", "--quiet"]
+    uv = [sys.executable, ROOT / "scripts" / "run_uv.py", "--quiet"]
     subprocess.run([*uv, "venv", "--python", sys.executable, venv], check=True)
     subprocess.run([*uv, "pip", "install", "--python", venv, "-c", ROOT / "requirements.lock", requirement], check=True)
     return {"PATH": f"{venv / 'bin'}{os.pathsep}{os.defpath}", "VIRTUAL_ENV": str(venv), "PYTHONPATH": ""}
