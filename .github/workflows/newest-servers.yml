@@ -27,7 +27,7 @@ jobs:
       MESHQ_TEST_RABBITMQ_IMAGE: ${{ matrix.rabbitmq }}
       MESHQ_TEST_REDIS_IMAGE: ${{ matrix.redis }}
     steps:
-      - uses: actions/checkout@v5
+      - uses: actions/checkout@08c6903cd8c0fde910a37f88322edcfb5dd907a8 # v5.0.0
         with:
           persist-credentials: false
       - run: make test-all SUITE=contract

@@ -17,7 +17,7 @@ jobs:
     runs-on: ubuntu-latest
     timeout-minutes: 45
     steps:
-      - uses: actions/checkout@v5
+      - uses: actions/checkout@08c6903cd8c0fde910a37f88322edcfb5dd907a8 # v5.0.0
         with:
           persist-credentials: false
       - run: make release
@@ -28,7 +28,7 @@ jobs:
           awk -v version="$version" '/^## /{ found = ($2 == version && $3 != "(unreleased)"); next } found' CHANGELOG.md > notes.md
           test -s notes.md || { echo "::error::CHANGELOG.md has no dated section for $version"; exit 1; }
           if grep --quiet "not yet released" README.md; then echo "::error::README.md, which PyPI shows, is not ready"; exit 1; fi
-      - uses: actions/upload-artifact@v4
+      - uses: actions/upload-artifact@ea165f8d65b6e75b540449e92b4886f43607fa02 # v4.6.2
         with:
           name: release
           path: |
@@ -48,7 +48,7 @@ jobs:
       GH_TOKEN: ${{ github.token }}
       GH_REPO: ${{ github.repository }}
     steps:
-      - uses: actions/download-artifact@v5
+      - uses: actions/download-artifact@634f93cb2916e3fdff6788551b99b062d0335ce0 # v5.0.0
         with:
           name: release
       - name: Push the images and the chart
@@ -73,7 +73,7 @@ jobs:
           mkdir ../pypi
           cp "meshq-$version-py3-none-any.whl" "meshq-$version.tar.gz" ../pypi
       # PyPI accepts each version only once, so this comes after the steps that can be repeated.
-      - uses: pypa/gh-action-pypi-publish@release/v1
+      - uses: pypa/gh-action-pypi-publish@dc37677b2e1c63e2034f94d8a5b11f265b73ba33 # v1.14.2
         with:
           packages-dir: pypi
           skip-existing: true
