@@ -47,11 +47,13 @@ demo-kubernetes: $(test-packages) need-helm  ## Run the example shop on the clus
 
 setup: $(check-packages) try-helm  ## Create the development environment in .venv
 
+# `make test` does not repeat these.
+static-checks := tests/repo/test_layering.py tests/repo/test_pages.py::test_generated_files_are_up_to_date
 check: $(check-packages)  ## Check lint, formatting, types, layering and the docs
 	@$(bin)/ruff check .
 	@$(bin)/ruff format --check .
 	@$(bin)/mypy
-	@$(pytest) -q tests/repo/test_layering.py tests/repo/test_pages.py::test_generated_files_are_up_to_date tests/typing
+	@$(pytest) -q $(static-checks) tests/typing
 	@$(build-site)
 
 format: $(check-packages)  ## Apply ruff's fixes and format the code
@@ -71,7 +73,7 @@ durations := --durations=15 --durations-min=0.5
 main-suite = $(call workers,4) --one-rabbitmq $(durations) tests/fault tests/e2e tests/contract tests/property
 
 test: $(test-packages) need-test-tools  ## Run the main test suite (starts RabbitMQ and Redis)
-	@$(pytest) $(main-suite) tests/repo tests/unit $(ARGS)
+	@$(pytest) $(main-suite) tests/repo tests/unit $(addprefix --deselect=,$(static-checks)) $(ARGS)
 
 # $(call check-suite,NAMES): stop unless every word of SUITE is one of the names.
 check-suite = $(if $(filter-out $(1),$(SUITE)),$(error unknown SUITE "$(SUITE)"; choose from: $(1)))

@@ -157,7 +157,7 @@ def _precompile_worker_share(config: pytest.Config) -> None:
     """
     if not (worker := getattr(config, "workerinput", None)) or not config.getoption("one_rabbitmq"):
         return
-    files = sorted((ROOT / "tests").rglob("test_*.py"))
+    files = sorted(file for folder in config.args for file in Path(folder).resolve().rglob("test_*.py"))
     for file in files[int(worker["workerid"].removeprefix("gw")) :: worker["workercount"]]:
         with suppress(Exception, pytest.skip.Exception):  # the collection reports it
             import_module(".".join(file.relative_to(ROOT).with_suffix("").parts))

@@ -122,7 +122,10 @@ def find_variable_readers() -> dict[str, list[str]]:
 
 
 def _find_variable_names(source: Path) -> Iterator[str]:
-    for node in ast.walk(ast.parse(source.read_text())):
+    text = source.read_text()
+    if not re.search("[\"']MESHQ_", text):  # parsing every module would take seconds
+        return
+    for node in ast.walk(ast.parse(text)):
         if (
             isinstance(node, ast.Constant)
             and isinstance(node.value, str)

@@ -14,6 +14,7 @@ from tests.support.monitoring import MONITORING_DIR, load_alert_rules, load_quer
 
 METRICS_PATH = REFERENCE_DIR / "metrics.md"
 PROMETHEUS_LABELS = {"instance", "namespace", "le"}
+QUERIES = load_queries()
 
 
 def exported_series() -> dict[str, set[str]]:
@@ -26,9 +27,10 @@ def exported_series() -> dict[str, set[str]]:
     return found
 
 
-@pytest.mark.parametrize("query_name", load_queries())
+@pytest.mark.parametrize("query_name", QUERIES)
 def test_promql_queries_use_only_exported_metrics_and_labels(query_name: str) -> None:
-    exported, query = exported_series(), load_queries()[query_name]
+    exported = exported_series()
+    query = QUERIES[query_name]
     selected = re.findall(r"(meshq_\w+)(?:\{([^}]*)\})?", query)
     assert selected or query.startswith("rabbitmq_")
     for series, matchers in selected:

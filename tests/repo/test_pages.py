@@ -98,7 +98,8 @@ def test_docs_pages_and_headings_cited_in_source_exist() -> None:
     sources = [file for folder in folders for file in (ROOT / folder).rglob("*") if file.suffix in suffixes]
     broken = []
     for source in (*sources, ROOT / "Makefile", ROOT / "pyproject.toml"):
-        for path, heading in re.findall(r'(?<![a-z]/)\b(docs/[\w/-]+\.md)(?:, "([^"\n]+)")?', source.read_text()):
+        text = "\n".join(line for line in source.read_text().splitlines() if "docs/" in line)
+        for path, heading in re.findall(r'(?<![a-z]/)\b(docs/[\w/-]+\.md)(?:, "([^"\n]+)")?', text):
             page = ROOT / path
             headings = re.findall(r"^#+ (.+)$", page.read_text(), re.MULTILINE) if page.exists() else []
             if not page.exists() or (heading and heading not in headings):

@@ -431,8 +431,12 @@ def walk_commands(command: Any) -> Iterator[Any]:
         yield from walk_commands(subcommands)
 
 
-def test_every_command_has_examples_and_untruncated_summary() -> None:
-    program: Any = typer.main.get_command(app)
+@pytest.fixture(scope="module")
+def program() -> Any:
+    return typer.main.get_command(app)
+
+
+def test_every_command_has_examples_and_untruncated_summary(program: Any) -> None:
     for command in walk_commands(program):
         assert "\n  meshq " in (command.epilog or ""), command.name
     listed = {name: each for name, each in program.commands.items() if not each.hidden}
@@ -441,9 +445,10 @@ def test_every_command_has_examples_and_untruncated_summary() -> None:
 
 
 @pytest.mark.parametrize("example", [line for lines in EXAMPLES.values() for line in lines])
-def test_help_example_parses_without_error(example: str) -> None:
+def test_help_example_parses_without_error(program: Any, example: str) -> None:
     """Only the argument validation that happens before the command runs is covered."""
-    args, command = shlex.split(example.partition(" | ")[0]), typer.main.get_command(app)
+    args = shlex.split(example.partition(" | ")[0])
+    command = program
     while args and args[0] in (subcommands := getattr(command, "commands", {})):
         command = subcommands[args.pop(0)]
     command.make_context("meshq", args)

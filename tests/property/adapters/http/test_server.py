@@ -63,7 +63,8 @@ def test_malformed_request_gets_same_status_however_it_is_split(case) -> None:
 
     expected = b"" if case.status is None else b"HTTP/1.1 %d" % case.status
     assert status([case.raw]) == expected
-    assert status([case.raw[i : i + 1] for i in range(len(case.raw))]) == expected
+    size = 1 + len(case.raw) // 2000  # single bytes, except in the long requests that exceed a size limit
+    assert status([case.raw[i : i + size] for i in range(0, len(case.raw), size)]) == expected
 
 
 FRAGMENTS = st.sampled_from(
