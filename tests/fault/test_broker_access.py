@@ -62,6 +62,7 @@ def test_sidecar_recovers_once_its_broker_password_and_virtual_host_are_configur
     [(b"HTTP/1.1 400 Bad Request\r\n\r\n", "does not speak AMQP"), (b"", "AMQP 0-9-1 handshake timed out")],
     ids=["HTTP server", "silent server"],
 )
+@pytest.mark.long  # starts a process for one error message
 def test_sidecar_reports_non_amqp_server_and_exits_promptly_on_sigterm(
     processes: ProcessMesh, response: bytes, reason: str
 ) -> None:
@@ -96,6 +97,7 @@ def test_sidecar_recovers_once_a_queue_with_conflicting_arguments_is_deleted(
     assert sidecar.wait_ready().call("orders@1").status == 200
 
 
+@pytest.mark.long  # contract/broker covers missing permissions
 def test_sidecar_reports_which_permission_its_broker_user_lacks(
     rabbitmq: Cluster, vhost: str, processes: ProcessMesh
 ) -> None:

@@ -75,6 +75,8 @@ class Scenario(NamedTuple):
     """The sender has a spool, and no broker for the first two seconds."""
     undecodable: bool = False
     """Another client publishes bytes that are not a message."""
+    receiver_in_gate: bool = True
+    """False if shorter scenarios take the receiver through the same kinds of step."""
     sender_in_gate: bool = False
     """Most scenarios are alike for the sender, so `make test` kills it only in these."""
     fast_path: bool = False
@@ -157,7 +159,9 @@ SCENARIOS = {
     ),
     "ordered with retries": Scenario(ordered("a1", "b1", "a2", a1=[500, 200])),
     "ordered with poison": Scenario(
-        ordered("a1", "b1", "a2", "b2", a1=[500], b1=[404]), dead_reasons=["attempts", "rejected"]
+        ordered("a1", "b1", "a2", "b2", a1=[500], b1=[404]),
+        dead_reasons=["attempts", "rejected"],
+        receiver_in_gate=False,
     ),
     "delayed call": Scenario([Message("call", ASYNC | {"Meshq-Delay": "3s"})], succeeds_after(1)),
     "event": Scenario([Message("event", {}, EVENT)], succeeds_after(1), sender_in_gate=True),
@@ -168,7 +172,9 @@ SCENARIOS = {
         [Message("call", {"Prefer": "respond-async, wait=5"})], is_completed_or_accepted
     ),
     "undecodable": Scenario([], garbage_is_dead_lettered, ["undecodable"], undecodable=True),
-    "spooled": Scenario([*ordered("a1", "a2"), Message("call")], spooled=True, sender_in_gate=True),
+    "spooled": Scenario(
+        [*ordered("a1", "a2"), Message("call")], spooled=True, receiver_in_gate=False, sender_in_gate=True
+    ),
 }
 SCENARIOS |= {
     f"fast-path {method}": SCENARIOS[f"request-reply {method}"]._replace(fast_path=True) for method in ("POST", "PUT")
@@ -346,7 +352,7 @@ class CrashRunner:
         pytest.param(name, victim, marks=[] if in_gate else [pytest.mark.long])
         for name, scenario in SCENARIOS.items()
         for victim, in_gate in (
-            ("receiver", not scenario.spooled),
+            ("receiver", scenario.receiver_in_gate),
             ("sender", scenario.sender_in_gate),
             ("everything", False),
         )

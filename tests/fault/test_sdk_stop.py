@@ -139,6 +139,7 @@ def test_stop_signal_finishes_running_handlers_and_requeues_other_messages(
 
 
 @pytest.mark.parametrize("served", ["embedded"], indirect=True)
+@pytest.mark.long  # a variation of the test above
 def test_app_exits_immediately_on_a_second_sigterm_without_losing_messages(served: ServedApp) -> None:
     app, sidecar = served
     message_ids = asyncio.run(send_messages(sidecar))

@@ -116,6 +116,7 @@ main()
 @pytest.mark.parametrize(
     "silent", [ScriptedResponse(silent=True), ScriptedResponse(b"[", missing_bytes=1000, trickling=True)]
 )
+@pytest.mark.long  # e2e/scaling covers an ordinary shutdown
 def test_autoscaling_service_exits_promptly_while_management_api_request_hangs(
     silent: ScriptedResponse, rabbitmq: Cluster, broker_url: str, redis_url: str, tmp_path: Path
 ) -> None:

@@ -79,6 +79,7 @@ def test_control_api_replicas_share_registrations_and_require_a_token_for_writes
         assert http_request(public, "DELETE", INSTANCE, Meshq_Token=token).status == 204
 
 
+@pytest.mark.long  # starts a process for one error message
 def test_control_command_exits_with_code_64_if_its_port_is_in_use(tmp_path: Path) -> None:
     closed = f"{LOOPBACK}:{free_port()}"
     cli = CliDriver(tmp_path, MESHQ_BROKER_URL=f"amqp://{closed}", MESHQ_REGISTRY_URL=f"redis://{closed}")

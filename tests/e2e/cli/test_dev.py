@@ -24,6 +24,7 @@ from tests.support.processes.dev_mesh import (
 from tests.support.servers.processes import wait_for
 
 
+@pytest.mark.long  # starts a mesh for one error message
 def test_app_that_never_becomes_ready_is_reported_with_its_last_output(tmp_path: Path) -> None:
     first = free_port_block()
     fails = "echo no database >&2; until [ -e go ]; do sleep 0.1; done; exit 3"
@@ -46,6 +47,7 @@ def test_app_that_never_becomes_ready_is_reported_with_its_last_output(tmp_path:
     assert "good never" not in dev.output
 
 
+@pytest.mark.long  # starts a mesh for one error message
 def test_dev_run_fails_when_an_app_is_not_ready_in_time(tmp_path: Path) -> None:
     write_mesh(tmp_path / "mesh", echo_app("deaf", free_port_block(), command="sleep 600"))
     with running_dev(tmp_path / "mesh", "--control-port", "0", "--ready-within", "1s") as dev:
@@ -84,6 +86,7 @@ def test_sdk_worker_that_starts_slowly_or_crashes_gets_no_warning_about_a_port(t
     assert not re.search("┆.* port", dev.output)
 
 
+@pytest.mark.long  # starts a mesh for one error message
 def test_unavailable_broker_is_reported_as_a_sidecar_error_not_an_app_error(tmp_path: Path) -> None:
     write_mesh(tmp_path / "mesh", echo_app("alpha", free_port_block()))
     unreachable_servers = ("--broker", "amqp://127.0.0.1:1", "--registry", "redis://127.0.0.1:1")
@@ -94,6 +97,7 @@ def test_unavailable_broker_is_reported_as_a_sidecar_error_not_an_app_error(tmp_
 
 
 @pytest.mark.needs_program("node")
+@pytest.mark.long  # test_dev_shop.py covers the addressing modes
 def test_node_client_calls_a_service_through_its_url_variable(tmp_path: Path) -> None:
     """Node's fetch ignores HTTP_PROXY, cannot resolve `*.localhost`, and drops a base URL's path when joining URLs."""
     first = free_port_block()
@@ -107,6 +111,7 @@ def test_node_client_calls_a_service_through_its_url_variable(tmp_path: Path) ->
         assert dev.stop() == 0
 
 
+@pytest.mark.long  # a variation of how a run ends
 def test_dev_run_fails_when_a_client_only_app_exits_with_a_nonzero_code(tmp_path: Path) -> None:
     unhappy = "trap 'echo unhappy; exit 5' TERM; echo trapped; while :; do sleep 0.1; done"
     write_mesh(tmp_path / "mesh", echo_app("unhappy", free_port_block(), command=unhappy, port=0))
@@ -117,6 +122,7 @@ def test_dev_run_fails_when_a_client_only_app_exits_with_a_nonzero_code(tmp_path
     assert "unhappy exited with code 5" in dev.output
 
 
+@pytest.mark.long  # a variation of how a run ends
 def test_dev_run_ends_after_the_duration_given_with_the_for_option(tmp_path: Path) -> None:
     write_mesh(tmp_path, echo_app("idle", free_port_block(), command="sleep 600", port=0))
     with running_dev(tmp_path, "--control-port", "0", "--for", "500ms") as dev:
@@ -145,6 +151,7 @@ def test_ctrl_c_lets_in_flight_request_finish_and_leaves_no_process(tmp_path: Pa
     wait_for_exit(pids)
 
 
+@pytest.mark.long  # a variation of how a run ends
 def test_app_that_exits_with_code_0_does_not_fail_the_dev_run(tmp_path: Path) -> None:
     first = free_port_block()
     once = echo_app("once", first, command="echo done")
@@ -170,6 +177,7 @@ while True: signal.pause()
 
 
 @pytest.mark.parametrize("serves", [True, False])
+@pytest.mark.long  # a variation of how a run ends
 def test_app_can_call_other_services_while_shutting_down(tmp_path: Path, serves: bool) -> None:
     first = free_port_block()
     (tmp_path / "leaving.py").write_text(CALL_ON_SHUTDOWN_SCRIPT)
@@ -182,6 +190,7 @@ def test_app_can_call_other_services_while_shutting_down(tmp_path: Path, serves:
         assert "said 202 200" in dev.output
 
 
+@pytest.mark.long  # a variation of how a run ends
 def test_second_ctrl_c_kills_an_app_that_ignores_sigterm(tmp_path: Path) -> None:
     stubborn = "trap '' TERM; echo deaf to it; while :; do sleep 0.1; done"
     write_mesh(tmp_path / "mesh", echo_app("stubborn", free_port_block(), command=stubborn, port=0))
@@ -195,6 +204,7 @@ def test_second_ctrl_c_kills_an_app_that_ignores_sigterm(tmp_path: Path) -> None
     wait_for_exit(pids)
 
 
+@pytest.mark.long  # a variation of how a run ends
 def test_dev_restarted_after_sigkill_keeps_dead_letters_and_leaves_no_old_app_running(tmp_path: Path) -> None:
     first = free_port_block()
     write_mesh(tmp_path / "mesh", echo_app("alpha", first, port=first + 7))
@@ -273,6 +283,7 @@ def test_dev_mesh_runs_on_rabbitmq_with_the_embedded_registry(tmp_path: Path, br
         assert dev.stop() == 0, dev.output
 
 
+@pytest.mark.long  # e2e/gateway covers the gateway process
 def test_gateway_named_in_the_mesh_file_routes_to_an_app(tmp_path: Path) -> None:
     first = free_port_block()
     gateway = {"listeners": [{"port": first + 50}], "routes": [{"rules": [{"backendRefs": ["alpha"]}]}]}

@@ -54,6 +54,7 @@ def test_restart_revives_an_exited_app_and_its_drained_sidecar_and_reports_a_fai
         assert dev.stop() == 0
 
 
+@pytest.mark.long  # a variation of a restart
 def test_reload_recovers_from_a_syntax_error_and_restarts_only_the_edited_app(tmp_path: Path) -> None:
     first = free_port_block()
     alpha = echo_app("alpha", first, command=f"{sys.executable} alpha.py", restart="never")

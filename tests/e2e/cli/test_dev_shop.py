@@ -126,6 +126,7 @@ def test_call_succeeds_after_dev_restarts_a_killed_app(shop: Shop) -> None:
     assert after["restarts"] >= 1
 
 
+@pytest.mark.long  # starts a process for one error message
 def test_second_dev_run_in_the_same_folder_is_rejected(shop: Shop) -> None:
     second = run_meshq("dev", cwd=shop.dev.folder)
     assert second.returncode == 64
@@ -133,6 +134,7 @@ def test_second_dev_run_in_the_same_folder_is_rejected(shop: Shop) -> None:
     assert f"(process {shop.dev.process.pid}" in second.stderr
 
 
+@pytest.mark.long  # starts a process for one error message
 def test_port_conflict_error_names_the_owning_process_and_the_setting_to_change(shop: Shop, tmp_path: Path) -> None:
     taken = int(shop.sidecar.rpartition(":")[2])
     write_mesh(tmp_path / "other", echo_app("alpha", taken))

@@ -308,6 +308,7 @@ def test_server_exits_cleanly_on_sigterm_with_connected_clients(
         assert not stream.failed, "KEDA comes back sooner after an end without an error"
 
 
+@pytest.mark.long  # starts a process for one error message
 def test_startup_error_message_names_the_port_that_is_in_use(replicas: SignalsReplicas, tmp_path: Path) -> None:
     taken = {"--grpc-port": replicas.via_management_api.grpc_port, "--http-port": replicas.via_management_api.port}
     for option, port in taken.items():
@@ -329,6 +330,7 @@ def test_startup_error_message_names_the_missing_dependency(replicas: SignalsRep
         )
 
 
+@pytest.mark.long  # a variation of how the server exits
 def test_signals_server_exits_with_1_when_reading_queue_statistics_raises_unexpectedly(
     replicas: SignalsReplicas, tmp_path: Path
 ) -> None:

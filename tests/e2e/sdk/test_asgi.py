@@ -6,6 +6,8 @@ import sys
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
+import pytest
+
 from meshq import SyncMesh
 from tests.support.processes import pods
 from tests.support.processes.dev_mesh import (
@@ -50,6 +52,7 @@ def test_service_under_uvicorn_accepts_events_and_caller_identity_only_from_its_
     assert "Traceback" not in dev.output
 
 
+@pytest.mark.long  # unit/sdk covers progress and cancellation
 def test_service_under_uvicorn_reports_progress_and_is_cancelled_with_its_job(tmp_path: Path) -> None:
     first = free_port_block()
     write_mesh(tmp_path, echo_app("orders", first, command=UVICORN, port=first + 90))

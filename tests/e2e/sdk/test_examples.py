@@ -71,6 +71,7 @@ def test_flask_example_calls_mesh_and_receives_calls_and_events(tmp_path: Path) 
     assert "Traceback" not in example.dev.output
 
 
+@pytest.mark.long  # unit/sdk covers jobs
 def test_task_queue_example_supports_retries_delays_and_fetching_results(tmp_path: Path) -> None:
     with running_example("worker", tmp_path / "examples") as example:
         for result in (
@@ -86,6 +87,7 @@ def test_task_queue_example_supports_retries_delays_and_fetching_results(tmp_pat
     assert "Traceback" not in example.dev.output
 
 
+@pytest.mark.long  # unit/sdk covers jobs
 def test_jobs_example_follows_one_labelled_job_and_cancels_another(tmp_path: Path) -> None:
     with running_example("jobs", tmp_path / "examples") as example:
         example.dev.wait_for(r"^client +│ report.pdf +\{'name': 'report.pdf', 'pages': 6, 'words': 2100\}$")

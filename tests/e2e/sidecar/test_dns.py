@@ -181,6 +181,7 @@ def test_host_port_routes_a_request_to_the_service_named_in_its_host_header(serv
 # --- a whole pod ------------------------------------------------------------------------------------------------------------------
 
 
+@pytest.mark.long  # starts a second mesh; the tests above cover the names and the routing
 def test_unmodified_app_in_pod_reaches_services_by_dns_name(tmp_path: Path) -> None:
     process = in_namespaces(sys.executable, "-m", "tests.e2e.sidecar.dns_pod", str(tmp_path))
     assert process.returncode == 0, process.stderr + (tmp_path / "pair.log").read_text()
@@ -211,6 +212,7 @@ def test_sidecar_resolves_its_servers_without_its_own_dns_port(tmp_path: Path) -
     assert set(re.findall(r"^meshq_dns_queries_total\S+ (\S+)$", process.stdout, re.MULTILINE)) == {"0.0"}
 
 
+@pytest.mark.long  # starts a process for one error message
 def test_sidecar_exits_with_64_if_it_may_not_bind_a_privileged_port() -> None:
     settings = {
         "MESHQ_SERVICE": "app", "MESHQ_SERVICE_VERSION": "1.0.0", "MESHQ_BROKER_URL": "embedded:",

@@ -54,6 +54,7 @@ def request_directly(port: int, path: str, method: str = "GET", host: str = HOST
 
 
 @pytest.mark.parametrize("case", CASES, ids=lambda case: case.name[:60])
+@pytest.mark.long  # test_httpbin_mesh.py would fail too
 def test_response_comparison_finds_no_difference_between_identical_requests(httpbin: int, case: Case) -> None:
     first, second = (exchange(case, AddressingMode.DIRECT, httpbin, HOST) for _ in range(2))
     assert compare(first, second, AddressingMode.DIRECT) == []

@@ -69,6 +69,7 @@ async def test_app_sees_the_timeout_minus_the_wait_and_may_use_all_of_it(harness
 
 
 @pytest.mark.parametrize("metadata", [{}, {"grpc_timeout": "100H"}], ids=["no deadline", "beyond the mesh's limit"])
+@pytest.mark.long  # test_capture.py covers the same for HTTP/1.1
 async def test_running_call_and_quiet_stream_have_no_default_timeout(harness: Harness, metadata: Any) -> None:
     app, _, web = await start(harness)
     requests, responses = BodyStream(), BodyStream()
@@ -109,6 +110,7 @@ async def test_watches_without_a_deadline_do_not_exhaust_the_limit_of_a_scaling_
     await harness.until(lambda: len(app.requests) == 40)
 
 
+@pytest.mark.long  # test_streams.py covers the memory budget
 async def test_unread_streams_beyond_the_memory_budget_do_not_break_their_channel(harness: Harness) -> None:
     app, web = await GrpcApp.start(harness), await harness.start_client("web", MESHQ_MAX_MEMORY="16MiB")
     await harness.start("orders", MESHQ_APP_GRPC_PORT=str(app.port))

@@ -53,7 +53,7 @@ async def test_scaling_policy_limits_calls_and_no_policy_limits_jobs(harness: Ha
 
 
 @both_paths
-@pytest.mark.parametrize("seconds", [0.005, 0.2])
+@pytest.mark.parametrize("seconds", [pytest.param(0.005, marks=pytest.mark.long), 0.2])
 async def test_call_does_not_wait_at_a_busy_instance_beside_an_idle_one(
     harness: Harness, fast_path: bool, seconds: float
 ) -> None:

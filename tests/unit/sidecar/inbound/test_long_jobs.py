@@ -20,6 +20,7 @@ def list_running(pod: Pod) -> list[str]:
     return [request.id for request in pod.app.in_flight]
 
 
+@pytest.mark.long  # simulates an hour of three sidecars
 async def test_job_runs_once_for_longer_than_an_hour_and_a_drain_waits_for_it(harness: Harness) -> None:
     busy, checkout = await start_worker(harness), await harness.start_client("checkout")
     call_id = await checkout.send("orders", "POST /long", headers={"Idempotency-Key": "k"})
