@@ -43,6 +43,12 @@ class Lease:
     reported_ms: int = 0
 
     @property
+    def published_record(self) -> Instance:
+        if self.record.state is self.published_state:  # the usual case; copying would be half of a snapshot's cost
+            return self.record
+        return replace(self.record, state=self.published_state)
+
+    @property
     def pauses(self) -> tuple[Pause | None, Pause | None]:
         return self.record.pause, self.record.commands.pause
 

@@ -382,7 +382,7 @@ class EmbeddedRegistry:
 
     def _build_service_record(self, name: str, majors: Mapping[int, Version]) -> ServiceRecord:
         leases = sorted(self._leases.for_service(name).items())
-        instances = (replace(lease.record, state=lease.published_state) for _, lease in leases)
+        instances = (lease.published_record for _, lease in leases)
         declarations = tuple(record.declaration for _, (record, _) in sorted(self._subscriptions.get(name, {}).items()))
         return ServiceRecord(
             name, MappingProxyType(dict(majors)), tuple(instances), self._current_versions.get(name), declarations
