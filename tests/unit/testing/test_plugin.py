@@ -63,6 +63,7 @@ class TestOrders:
     run_and_assert_outcomes(project, test, passed=3)
 
 
+@pytest.mark.long  # starts pytest for one variation
 def test_failed_test_shows_its_assertion_message(project: pytest.Pytester) -> None:
     test = """
 async def test_create(mesh):
@@ -88,6 +89,7 @@ def test_wrong(mesh):
     )
 
 
+@pytest.mark.long  # starts pytest for one variation
 def test_project_fixture_named_mesh_overrides_plugin_fixture(project: pytest.Pytester) -> None:
     test = """
 @pytest.fixture
@@ -100,6 +102,7 @@ def test_own(mesh):
     run_and_assert_outcomes(project, test, passed=1)
 
 
+@pytest.mark.long  # starts pytest for one variation
 def test_mesh_fixture_works_with_anyio_plugin(project: pytest.Pytester) -> None:
     test = """
 @pytest.fixture
@@ -136,6 +139,7 @@ async def test_of_a_mesh_that_is_not_open(not_open):
     result.stdout.fnmatch_lines(["*RuntimeError: this TestMesh is not open*"])
 
 
+@pytest.mark.long  # starts pytest for one variation
 def test_pytest_does_not_collect_test_mesh_classes(project: pytest.Pytester) -> None:
     run_and_assert_outcomes(project, "\nfrom meshq.testing import SyncTestMesh\n\ndef test_one(): pass\n", passed=1)
 
