@@ -182,7 +182,7 @@ async def test_failing_call_is_retried_through_the_delay_queues_and_then_dead_le
     await wait_for_depth(harness, WORK_QUEUE)
 
 
-@all_brokers
+@all_brokers_in_gate
 async def test_pausing_an_instance_does_not_count_against_any_delivery_limit(harness: Harness) -> None:
     """Before version 4.3, RabbitMQ counts every requeue against its own limit."""
     orders = await harness.start("orders")

@@ -11,7 +11,7 @@ import pytest
 from meshq.core.protocol import topology
 from meshq.core.protocol.declarations import DELIVERY_LIMIT, Binding, ExchangeSpec, QueueSpec, Topology
 from meshq.interfaces import Publication
-from tests.contract.delivery.brokers import all_brokers, rabbitmq_only_extended
+from tests.contract.delivery.brokers import all_brokers, all_brokers_in_gate, rabbitmq_only_extended
 from tests.contract.delivery.helpers import (
     EVENT,
     get_numbers,
@@ -203,7 +203,7 @@ async def test_events_with_the_same_sticky_header_value_go_to_the_same_version(h
     assert set(get_numbers(v1)).isdisjoint(get_numbers(v2))
 
 
-@all_brokers
+@all_brokers_in_gate
 async def test_old_version_processes_the_new_versions_queued_events_after_a_rollback(harness: Harness) -> None:
     v1, v2 = await start_version(harness, 1), await start_version(harness, 2)
     await set_weights(harness, 50, 50)
