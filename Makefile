@@ -70,7 +70,7 @@ clean:  ## Remove .venv, caches and build output
 workers = -n $(or $(JOBS),$(1)) --dist loadfile --no-loadscope-reorder
 durations := --durations=15 --durations-min=0.5
 # The workers share one RabbitMQ. The slowest directories come first.
-main-suite = $(call workers,4) --one-rabbitmq $(durations) tests/fault tests/e2e tests/contract tests/property
+main-suite = $(call workers,4) --one-rabbitmq $(durations) tests/simulation tests/fault tests/e2e tests/contract tests/property
 
 test: $(test-packages) need-test-tools  ## Run the main test suite (starts RabbitMQ and Redis)
 	@$(pytest) $(main-suite) tests/repo tests/unit $(addprefix --deselect=,$(static-checks)) $(ARGS)
@@ -96,7 +96,7 @@ long-pytest = $(long-environment) $(pytest)
 # $(call run-suite,OPTIONS). pytest exits with 5 if ARGS or a missing server leaves no test.
 run-suite = $(long-pytest) --suite $(@:test-all-%=%) $(durations) $(1) $(ARGS) || test $$? = 5
 
-$(addprefix test-all-,$(test-suites)) soak: need-all-test-tools
+$(addprefix test-all-,$(test-suites)): need-all-test-tools
 
 test-all-contract: try-seaweedfs
 	@$(call run-suite,$(call workers,4) --one-rabbitmq tests/contract)
@@ -132,8 +132,13 @@ soak-tests.limits := job_rate.py
 soak-tests.operations := test_operations.py
 soak-tests.outage := gateway_outage.py
 soak:  ## Run a soak test: SUITE=chaos SECONDS=600 SEED=7
-	@$(call check-suite,chaos crash hostile limits operations outage) SOAK_SECONDS=$(or $(SECONDS),$(if $(filter outage,$(SUITE)),60,600)) SOAK_SEED=$(SEED) \
-		$(long-pytest) -s $(addprefix tests/fault/,$(foreach suite,$(or $(SUITE),chaos),$(soak-tests.$(suite)))) $(ARGS)
+	@$(call check-suite,chaos crash hostile limits operations outage simulation) $(MAKE) --silent $(addprefix soak-,$(or $(SUITE),chaos))
+
+soak-simulation: $(test-packages)
+	@$(bin)/python -m tests.simulation $(SEED) --count=$(or $(SEEDS),1000) $(addprefix --jobs=,$(JOBS)) $(ARGS)
+
+soak-%: need-all-test-tools
+	@SOAK_SECONDS=$(or $(SECONDS),$(if $(filter outage,$*),60,600)) SOAK_SEED=$(SEED) $(long-pytest) -s tests/fault/$(soak-tests.$*) $(ARGS)
 
 # The tests read these variables from the environment. CONTRIBUTING.md describes them.
 test-kubernetes: $(test-packages)  ## Run the destructive tests on the cluster of KUBECONFIG
@@ -142,7 +147,7 @@ test-kubernetes: $(test-packages)  ## Run the destructive tests on the cluster o
 # Run the tests that need no servers.
 unit: $(test-packages)
 	@$(prepare) node
-	@$(pytest) -m "not rabbitmq and not redis and not docker and not kubernetes" tests/unit tests/property tests/repo $(ARGS)
+	@$(pytest) -m "not rabbitmq and not redis and not docker and not kubernetes" tests/unit tests/property tests/simulation tests/repo $(ARGS)
 
 # uv finds or downloads each Python version.
 # Run the SDK tests on other Python versions: VERSIONS="3.12 3.13 3.14".

@@ -11,6 +11,7 @@ from tests.support.harness import Response, grpc
 from tests.support.harness.capture import CLUSTER_IP, ORDERS
 from tests.support.harness.http import fetch
 
+LARGE_BODY = bytes(70_000)
 MAX_RESPONSE_SECONDS = 150.0
 """The time after which even a patient client gives up. It exceeds every timeout in the mesh."""
 
@@ -71,12 +72,13 @@ def _build_headers(cluster: Cluster, message: Message, parent_id: str) -> dict[s
 async def _send(sender: Member, message: Message, headers: dict[str, str]) -> Response:
     headers = {"X-Name": message.name, **headers}
     operation = f"{message.method} /"
+    body = LARGE_BODY if sender.deployment.cluster.scenario.has("large") and message.method == "POST" else None
     if message.kind == "event":
-        return await sender.pod.publish("thing@1", headers=headers)
+        return await sender.pod.publish("thing@1", headers=headers, body=body)
     if message.kind == "captured":
-        return await fetch(ORDERS.port, operation, host=CLUSTER_IP, headers=headers)
+        return await fetch(ORDERS.port, operation, host=CLUSTER_IP, headers=headers, body=body)
     if message.kind != "grpc":
-        return await sender.pod.call(_get_address(message), operation, headers=headers)
+        return await sender.pod.call(_get_address(message), operation, headers=headers, body=body)
     metadata = {name.lower(): value for name, value in headers.items()}
     response = await grpc.finish(grpc.call(sender.pod, host="work.mesh", **metadata))
     fields = Headers([*response.headers, *(response.trailers or ())])

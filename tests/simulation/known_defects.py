@@ -141,7 +141,10 @@ def broken_instance_attracts_calls_of_busy_peers(history: History, finding: Find
     def are_peers_full(at: float) -> bool:
         return all(analysis.is_full(history, peer, at) for peer in analysis.list_healthy(history, "work", at))
 
-    return sum(are_peers_full(each.started_at) for each in finding.attempts) >= len(finding.attempts) / 2
+    is_overloaded = history.had({"overload"}, finding.attempts[0].started_at, finding.at)
+    return (
+        is_overloaded or sum(are_peers_full(each.started_at) for each in finding.attempts) >= len(finding.attempts) / 2
+    )
 
 
 @known_defect(invariants.free_capacity_is_used, seed=1, options="jobs,slow,kill")

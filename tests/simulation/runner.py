@@ -58,10 +58,11 @@ def create_pool(size: int | None = None) -> Iterator[Executor]:
 
 def _prepare_process() -> None:
     gc.freeze()
-    gc.set_threshold(50_000)
+    gc.disable()  # its timing depends on earlier runs, and it would hide a reference cycle that holds memory
 
 
 def run(scenario: Scenario) -> Result:
+    gc.collect()
     harness = Harness()
     started_at = harness.now
     history = History(scenario, lambda: harness.now - started_at)

@@ -29,6 +29,7 @@ FEATURES = {
     "cancel": "clients cancel jobs",
     "delay": "jobs have a delay",
     "deadline": "jobs have a deadline",
+    "large": "bodies are large enough to count toward the sidecars' memory budgets",
     "slow": "some jobs and events take longer than a drain",
     "defer": "the app defers some jobs and events",
     "retry": "the app fails some attempts",

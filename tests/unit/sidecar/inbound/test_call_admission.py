@@ -1,8 +1,6 @@
 """How many request-reply calls an instance takes, and how they are counted."""
 
 import asyncio
-import random
-from collections import Counter
 from statistics import median
 
 import pytest
@@ -110,46 +108,6 @@ async def test_calls_return_to_the_fast_path_after_a_stall(harness: Harness) -> 
 
     assert median((await asyncio.gather(*calls))[-50:]) < 0.06
     assert await orders.metric("meshq_call_claims_total") == queued_count > 0
-
-
-@both_paths
-@pytest.mark.parametrize("seed", range(2))
-async def test_every_call_ends_and_no_slot_leaks_under_random_faults(
-    harness: Harness, fast_path: bool, seed: int
-) -> None:
-    shop, first = await start_shop_and_orders(harness, fast_path, MESHQ_APP_CONCURRENCY="2")
-    instances = [first, *[await harness.start("orders", MESHQ_APP_CONCURRENCY="2") for _ in range(2)]]
-    rng, faults, calls = random.Random(seed), harness.faults, []
-    for instance in instances:
-        instance.app.respond_with(after=rng.choice([0.01, 0.4]))
-    for number in range(80):
-        pod = rng.choice([shop, *(each for each in instances if each.running)])
-        calls.append(shop.call("orders", f"POST /{number}", headers={"Meshq-Timeout": rng.choice(["1s", "1m"])}))
-        await asyncio.sleep(rng.choice([0, 0.001, 0.2]))
-        if number == 40:
-            await first.kill()
-        elif (action := rng.randrange(6)) < 2:
-            fault = (faults.delay_messages, faults.lose_messages)[action](pod)
-            fault.remaining = rng.randint(1, 3)
-            asyncio.get_running_loop().call_later(rng.uniform(0, 3), fault.end)
-        elif action == 2:
-            faults.outage("broker", pod).end()
-        elif action == 3 and pod.broker.published:
-            pod.broker.send(rng.choice(pod.broker.published))
-        elif action == 4:
-            rng.choice(calls).cancel()
-    await asyncio.sleep(3)
-    faults.outage("broker", shop).end()
-    await asyncio.wait(calls, timeout=30)
-
-    assert all(call.done() for call in calls)
-    assert set(Counter(request.target for pod in instances for request in pod.app.requests).values()) == {1}
-    for instance in instances[1:]:
-        instance.app.handler = None
-    for _ in range(5):
-        shop.call("orders")
-    await asyncio.sleep(3)
-    assert [len(instance.app.in_flight) for instance in instances[1:]] == [2, 2]
 
 
 async def test_closed_connection_does_not_block_a_path_while_the_app_stays_healthy(harness: Harness) -> None:

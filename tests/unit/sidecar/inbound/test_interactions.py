@@ -1,13 +1,8 @@
 """Durable delivery where features meet: idempotency keys, ordering, pauses, reconnections and shutdown."""
 
 import asyncio
-import gc
-import random
-from collections import Counter
 
-import pytest
-
-from tests.support.harness import AppRequest, Harness, Pod
+from tests.support.harness import Harness, Pod
 
 KEY = {"Idempotency-Key": "k"}
 ORDERED = {"Meshq-Key": "a"}
@@ -86,61 +81,3 @@ async def test_stopping_sidecar_fetches_no_more_jobs(harness: Harness) -> None:
         depth = await harness.depth("meshq.orders.v1.work")
         await stopping
     assert depth == (1, 0)
-
-
-@pytest.mark.parametrize("seed", range(2))
-async def test_random_faults_lose_repeat_reorder_and_leak_nothing(harness: Harness, seed: int) -> None:
-    rng, loop = random.Random(seed), asyncio.get_running_loop()
-    settings = {"MESHQ_ORDERED": "1", "MESHQ_RETRY": "20:1s", "MESHQ_APP_CONCURRENCY": "3"}
-    pods = [await harness.start("orders", **settings) for _ in range(1 + seed % 2)]
-    checkout, failing_until = await harness.start_client("checkout"), 0.0
-    completed: list[AppRequest] = []
-    sent: list[str] = []
-    cancelled: set[str] = set()
-
-    def respond(request: AppRequest) -> None:
-        if harness.now < failing_until:
-            request.respond(503)
-        elif rng.random() < 0.1:
-            request.reset()
-        elif not request.disconnected:
-            completed.append(request)
-            request.respond()
-
-    for pod in pods:
-        pod.app.handler = lambda request: loop.call_later(rng.choice([0, 0, 0.1, 2]), respond, request)
-    harness.faults.latency("store", rng.choice([0, 0.05]))
-    gc.disable()
-    try:
-        for _ in range(120):
-            pod, action = rng.choice(pods), rng.randrange(14)
-            if action < 7:
-                headers = rng.choice([{}, ORDERED, {"Meshq-Key": "b6"}])
-                headers = headers | rng.choice([{}, {"Idempotency-Key": f"k{rng.randrange(20)}"}])
-                sent.append(await checkout.send("orders", headers=headers, body=bytes(70_000)))
-            elif action < 10:
-                pod.api(f"POST /v1/self/{'pause' if action == 7 else 'resume'}", json={})
-            elif action == 10 and len(pods) == 1:  # with two instances, a lost connection may repeat a job
-                loop.call_later(rng.choice([0, 0.1, 1.5]), harness.faults.outage("broker", pod).end)
-            elif action == 11 and rng.random() < 0.4:
-                failing_until = harness.now + 6
-            elif action == 12 and sent:
-                cancelled.add(call_id := rng.choice(sent[-8:]))
-                checkout.api(f"DELETE /v1/requests/{call_id}")
-            await asyncio.sleep(rng.choice([0, 0, 0, 0.1, 1]))
-        await asyncio.sleep(2)
-        for pod in pods:
-            await pod.api("POST /v1/self/resume")
-        await asyncio.sleep(150)
-        assert [await pod.metric("meshq_buffered_bytes") for pod in pods] == [0] * len(pods)
-    finally:
-        gc.enable()
-
-    assert {(await checkout.result(call_id)).status for call_id in sent if call_id not in cancelled} == {200}
-    completed = [request for request in completed if request.id not in cancelled]
-    assert max(Counter(request.headers.get("Idempotency-Key") or request.id for request in completed).values()) == 1
-    for key in ("a", "b6"):
-        order = [sent.index(request.id) for request in completed if request.headers.get("Meshq-Key") == key]
-        assert order == sorted(order)
-    for pod in pods:
-        assert (await pod.api("POST /v1/self/drain")).json()["drained"]
