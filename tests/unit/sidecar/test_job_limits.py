@@ -6,6 +6,7 @@ from typing import Any
 
 import pytest
 
+from meshq.core.protocol.message_codec import decode, encode
 from tests.support.harness import Harness, Pod
 from tests.support.harness.http import AppRequest
 
@@ -129,3 +130,20 @@ async def test_invalid_limit_is_rejected(harness: Harness, limit: Any) -> None:
     response = await harness.control("PUT /v1/routes/ocr", json={"limits": [limit]})
     assert response.status == 400
     assert "limits" in response.json()["detail"]
+
+
+async def test_job_is_claimed_although_a_limit_defers_its_copy_at_the_same_time(harness: Harness) -> None:
+    worker = await harness.start("orders")
+    shop = await harness.start_client("shop")
+    await harness.set_route("orders", limits=[{"concurrency": 1}])
+    harness.faults.latency("store", seconds=0.01)
+
+    with harness.faults.hold_deliveries(worker):
+        job_id = await shop.send("orders")
+        original = shop.broker.published[-1]
+        (request,) = decode(original.body)
+        await harness.publish_raw(original._replace(body=encode(request._replace(hops=1))), user="shop")
+        await asyncio.sleep(1)
+    await worker.app.next_request()
+
+    assert (await shop.result(job_id)).json()["state"] == "running"

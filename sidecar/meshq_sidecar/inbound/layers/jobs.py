@@ -320,7 +320,10 @@ class JobTracker:
     async def _write(self, caller: str, batch: list[tuple[str, JobUpdate]]) -> dict[str, JobRecord] | None:
         """Return the noteworthy records, or None if the store is unavailable."""
         try:
-            return await self._writer.write_now(self._service, caller, dict(batch))
+            records: dict[str, JobRecord] = {}
+            for updates in _split_at_repeated_jobs(batch):
+                records |= await self._writer.write_now(self._service, caller, updates)
+            return records
         except StoreUnavailableError as error:
             logger.debug("failed to read job records: %s", error)
         except Exception:  # the jobs are not to blame, so they continue as during an outage
@@ -366,6 +369,15 @@ class JobTracker:
             elif job.task is not None and not job.task.cancelling():
                 lease.activate()
                 job.is_interrupted = job.task.cancel()
+
+
+def _split_at_repeated_jobs(batch: list[tuple[str, JobUpdate]]) -> list[dict[str, JobUpdate]]:
+    """A write has one update per job, but each copy of a job has its own. A dropped claim would seem to be granted."""
+    writes: list[dict[str, JobUpdate]] = [{}]
+    for job_id, update in batch:
+        if writes[-1].setdefault(job_id, update) is not update:
+            writes.append({job_id: update})
+    return writes
 
 
 def _describe_cause(outcome: HttpResponse | RequestFailure | None) -> str | None:
