@@ -65,6 +65,11 @@ def was_holder_lost(history: History, attempt: Attempt, until: float) -> bool:
     return replica.gone_at <= until and (was_cut_off or was_killed)
 
 
+def may_have_two_outcomes(history: History, job: Message) -> bool:
+    """Return whether a lost holder may have sent one outcome to the caller, before its successor recorded another."""
+    return any(attempt.status and was_holder_lost(history, attempt, until=NEVER) for attempt in job.attempts)
+
+
 def get_backoff(attempt: Attempt, *, counts_interruptions: bool) -> float:
     """Return the seconds until the next attempt. An interruption may or may not count as a failure."""
     if attempt.status == 429:
@@ -191,14 +196,14 @@ def _is_behind_its_key(history: History, message: Message, at: float) -> bool:
 def _is_disrupted(history: History, message: Message, at: float) -> bool:
     """Return whether a server that the message needs is down or its service is paused, or either has just been."""
     for period in history.find_periods(
-        BROKER_FAULTS | REDIS_FAULTS | {"pause", "app-crash"}, at - PROPAGATION_SECONDS, at
+        BROKER_FAULTS | REDIS_FAULTS | {"slow-redis", "pause", "app-crash"}, at - PROPAGATION_SECONDS, at
     ):
         involved = [None, message.submissions[0].sender, *(attempt.replica for attempt in message.attempts)]
         if period.replica in involved or at < period.started_at + LEASE_SECONDS:
             return True
     killed = [replica for replica in history.replicas if replica.was_killed]
     is_undetected = any(replica.gone_at <= at < replica.gone_at + LEASE_SECONDS for replica in killed)
-    return is_undetected or (message.is_durable and history.had({"failing-dependency"}, at - CIRCUIT_SECONDS, at))
+    return is_undetected or history.had({"failing-dependency"}, at - CIRCUIT_SECONDS, at)
 
 
 def list_startable_seconds(history: History, wait: Wait) -> list[float]:

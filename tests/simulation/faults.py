@@ -1,6 +1,7 @@
 """What goes wrong. Each function injects one fault, and returns when it has ended."""
 
 import asyncio
+from dataclasses import replace
 from functools import partial
 from random import Random
 
@@ -36,6 +37,26 @@ async def kill_client(cluster: Cluster, _: Random) -> None:
     for member in cluster.list_ready("front"):
         with cluster.record_period("kill-client", member.replica):
             await member.deployment.kill(member, rescheduling_seconds=0)
+
+
+async def restart_selected_pod(cluster: Cluster, rng: Random) -> None:
+    """Restart the only pod of a version, while jobs that select it are waiting."""
+    work = cluster.deployments["work"]
+    async with cluster.release_lock:
+        if "hotfix" in cluster.deployments:
+            return
+        hotfix = replace(work, name="hotfix", version=work.version.removesuffix(".0") + ".1", desired=1)
+        hotfix.apply()
+        await hotfix.wait_until_available()
+        for number in range(2 * SLOTS):
+            await send(
+                cluster, Message(name=f"selected{number}", kind="job", seconds=3, tenant="c", version=hotfix.version)
+            )
+        hotfix.scale(0)
+        await asyncio.sleep(draw_duration(rng))
+        hotfix.scale(1)
+        await asyncio.sleep(15)
+        hotfix.scale(0)
 
 
 async def crash_app(cluster: Cluster, rng: Random) -> None:
@@ -185,6 +206,7 @@ async def fail_redis_over(cluster: Cluster, rng: Random) -> None:
 FAULTS: dict[str, Action] = {
     "kill": kill_server,
     "kill-client": kill_client,
+    "selected-pod-restart": restart_selected_pod,
     "app-crash": crash_app,
     "failing-instance": partial(break_instance, "failing-instance"),
     "hanging-instance": partial(break_instance, "hanging-instance"),

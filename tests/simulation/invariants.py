@@ -31,6 +31,7 @@ MAX_JOB_WAIT_SECONDS = 15
 MAX_CALL_WAIT_SECONDS = 5
 MAX_ACTIVATION_SECONDS = 30
 MAX_SCALE_UP_SECONDS = 60
+SELECTOR_WAIT_SECONDS = 600
 MAX_EJECTION_PROBES = 5
 MIN_GOODPUT = 0.6
 """The share of an overloaded service's capacity that must yield responses that reach their clients."""
@@ -245,7 +246,8 @@ def key_order_holds(history: History) -> Iterator[Finding]:
     for earlier in ordered:
         attempts = earlier.attempts[:MAX_ATTEMPTS]
         last = next((each for each in attempts if each.status in (200, 400)), attempts[-1])
-        is_across_majors = earlier.kind == "job" and history.had({"major-rollout"}, earlier.sent_at, last.ended_at)
+        since = earlier.sent_at - 2 * LEASE_SECONDS  # callers can use the old version for that long
+        is_across_majors = earlier.kind == "job" and history.had({"major-rollout"}, since, last.ended_at)
         if is_across_majors or analysis.was_restarted(earlier, last.started_at):
             continue
         for later in ordered:
@@ -311,7 +313,7 @@ def _is_justified(history: History, message: Message, letter: DeadLetter, attemp
         return message.is_forbidden
     if letter.reason == "no-such-version":
         matching = [each for each in history.replicas if each.service == "work" and each.version == message.version]
-        return not any(each.created_at <= letter.at < each.stopping_at for each in matching)
+        return not any(each.ready_at - SELECTOR_WAIT_SECONDS <= letter.at < each.stopping_at for each in matching)
     failures = [each for each in attempts if each.status not in (200, 429)]
     if any(each.status == 400 for each in failures):
         return True
@@ -429,7 +431,9 @@ def listed_state_is_true(history: History) -> Iterator[Finding]:
         expected |= {each.message: ("running",) for each in history.list_open(since) if each.is_open(at + 1)}
         if inspection is history.inspections[-1]:
             finished = [job for job in history.select("job") if job.final_state in ("succeeded", "failed", "cancelled")]
-            expected |= {job: (job.final_state,) for job in finished}
+            expected |= {
+                job: (job.final_state,) for job in finished if not analysis.may_have_two_outcomes(history, job)
+            }
         for job, states in expected.items():
             state = inspection.job_states.get(job.id, "missing")
             excuses = REDIS_FAULTS if state == "cancelled" else REDIS_LOSS  # in an outage, a cancelled job can start

@@ -62,6 +62,19 @@ def overload_times_out_every_call(_: History, finding: Finding) -> bool:
     )
 
 
+@known_defect(
+    invariants.free_capacity_is_used,
+    seed=1100,
+    options="overload,queued-calls,app-crash,broker-freeze,jobs,ordered,deadline,delay,idempotency",
+)
+def overload_ejects_healthy_instance(history: History, finding: Finding) -> bool:
+    """Calls that start too late count as failures of their instance, which is then left idle."""
+    timeouts = [each for each in history.attempts if each.message.name.startswith("overload") and not each.status]
+    recent = [each.replica for each in timeouts if finding.at - 30 < each.ended_at <= finding.at]
+    idle = [each for each in history.list_ready("work", finding.at) if not analysis.is_full(history, each, finding.at)]
+    return not finding.message.is_durable and any(recent.count(replica) >= 3 for replica in idle)
+
+
 # --- limits, child jobs and job records -------------------------------------------------------------------------------
 
 
@@ -170,12 +183,19 @@ def prefetched_job_waits_at_full_instance(history: History, finding: Finding) ->
     return finding.message.is_durable and any(analysis.is_full(history, replica, finding.at) for replica in holders)
 
 
+@known_defect(invariants.dead_letter_has_cause, seed=0, options="selected-pod-restart")
+def selector_does_not_wait_for_starting_pod(history: History, finding: Finding) -> bool:
+    """A job is dead-lettered within seconds if no instance matches its selector, even if one is about to."""
+    versions = [replica.version for replica in history.list_ready("work", finding.at)]
+    return "(no-such-version)" in finding.detail and finding.message.version not in versions
+
+
 @known_defect(invariants.retry_policy_holds, seed=3, options="jobs,ordered,retry,pause")
 def ordered_retry_loses_its_backoff(history: History, finding: Finding) -> bool:
     """An ordered message that returns to its queue loses its due time, and sometimes its attempt count."""
     message = finding.message
     has_moved = len({each.replica for each in message.attempts if each.started_at <= finding.at}) > 1
-    requeues = {"pause", "app-crash", "failing-dependency", "broker-outage", "broker-cut"}
+    requeues = {"pause", "canary", "major-rollout", "app-crash", "failing-dependency", "broker-outage", "broker-cut"}
     return bool(message.ordering_key) and (
         has_moved or history.had(requeues, message.attempts[0].started_at, finding.at)
     )

@@ -84,6 +84,9 @@ def simulate(harness: Harness, history: History) -> None:
 async def _deploy(cluster: Cluster, patch: pytest.MonkeyPatch, volume: str) -> None:
     scenario = cluster.scenario
     rng = scenario.get_random("deployment")
+    # The registry shares this clock, so following its delayed responses would set the time back again and again.
+    cluster.harness.clock.synchronize(cluster.harness.now_ms)
+    patch.setattr(cluster.harness.clock, "synchronize", lambda _: None)
     cluster.harness.jitter = rng.random()
     if latency := rng.choice((0, 0.002, 0.03)):  # without it, no store request would overlap another event
         cluster.harness.faults.latency("store", latency)

@@ -34,6 +34,9 @@ async def send(cluster: Cluster, message: Message) -> None:
 
 async def probe_capacity(cluster: Cluster) -> None:
     """Send as many jobs as the idle mesh must be able to run concurrently, with every permit of both tenants."""
+    for number in range(len(cluster.list_ready("work"))):  # a half-open circuit rightly admits only one job
+        await send(cluster, Message(name=f"warm-up{number}", kind="job", seconds=0.5, tenant=f"w{number}"))
+    await asyncio.sleep(3)
     slot_count = SLOTS * max(1, len(cluster.list_ready("work")))
     for number in range(slot_count):
         tenant = chr(ord("a") + number // TENANT_CONCURRENCY)
