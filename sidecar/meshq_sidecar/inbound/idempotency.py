@@ -250,7 +250,8 @@ class IdempotencyGuard:
         watched = self._watched_claims.get(token.key, _WatchedClaim())
         has_polled = False
         while True:
-            stale_expiry_ms = watched.expires_at_ms if watched.unrenewed_seconds >= STALE_CLAIM_SECONDS else 0
+            is_stale = watched.unrenewed_seconds + get_time() - last_response_at >= STALE_CLAIM_SECONDS
+            stale_expiry_ms = watched.expires_at_ms if is_stale else 0
             try:
                 claim = await self._store.claim_key(token.key, token.owner, self._lease_seconds, stale_expiry_ms)
             except StoreUnavailableError:
