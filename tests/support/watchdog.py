@@ -59,7 +59,7 @@ class Watchdog:
         self._busy_iterations = 0
         self._busy_cpu_seconds = 0.0
         awaited = getattr(self.test, "_fut_waiter", None)
-        if awaited is not self._awaited:
+        if awaited is None or awaited is not self._awaited:
             self._awaited = awaited
             self._awaited_since = now
         elif now > self._awaited_since + MAX_WAIT_SECONDS:
