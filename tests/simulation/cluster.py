@@ -200,6 +200,8 @@ class Deployment:
         async def shut_down() -> None:
             if member.pod.running:
                 await member.pod.terminate()
+            while member.pod.app.in_flight:  # the sidecar does not wait for calls that have passed through
+                await asyncio.sleep(0.1)
             self._stop_app(member)
 
         self.cluster.history.log(f"* {member.replica.name} gets SIGTERM")

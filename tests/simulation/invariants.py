@@ -269,7 +269,8 @@ def free_capacity_is_used(history: History) -> Iterator[Finding]:
         if wait.ended_at <= wait.due_at + limit:
             continue
         startable = analysis.list_startable_seconds(history, wait)
-        idle = [at for at in startable if analysis.has_free_slot(history, message, at)]
+        free = [at for at in startable if analysis.has_free_slot(history, message, at)]
+        idle = [at for previous, at in pairwise(free) if round(at - previous) == 1]  # not the gap between two jobs
         if len(idle) > limit:
             detail = f"waited for {len(idle)} s beside a free slot, between {idle[0]:.0f} and {idle[-1]:.0f} s"
             yield Finding(idle[limit], detail, message, wait)

@@ -114,6 +114,15 @@ def purge_misses_jobs_outside_their_queue(history: History, finding: Finding) ->
     return may_be_fetched or _may_be_in_delay_queue(history, finding.wait, finding.at)
 
 
+@known_defect(invariants.cancellation_stops_job, seed=5, options="jobs,follow-up,defer,retry,slow,cancel")
+def children_outlive_waiting_parent(_: History, finding: Finding) -> bool:
+    """Only the parent's service can find its children, and learns of the cancellation when the parent is delivered."""
+    parent = finding.message.parent
+    if parent is None or finding.message.cancel_confirmed_at < finding.at:
+        return False
+    return not any(each.is_open(parent.cancel_confirmed_at) and not each.status for each in parent.attempts)
+
+
 @known_defect(invariants.job_reaches_final_state, seed=0, options="jobs,redis-flush")
 def lost_job_record_is_invented(history: History, finding: Finding) -> bool:
     """The caller's sidecar reports a job whose outcome Redis has lost as pending for ever."""
@@ -186,7 +195,7 @@ def prefetched_job_waits_at_full_instance(history: History, finding: Finding) ->
 @known_defect(invariants.dead_letter_has_cause, seed=0, options="selected-pod-restart")
 def selector_does_not_wait_for_starting_pod(history: History, finding: Finding) -> bool:
     """A job is dead-lettered within seconds if no instance matches its selector, even if one is about to."""
-    versions = [replica.version for replica in history.list_ready("work", finding.at)]
+    versions = [replica.version for replica in history.list_ready("work", finding.at + invariants.ROUNDING_SECONDS)]
     return "(no-such-version)" in finding.detail and finding.message.version not in versions
 
 
