@@ -25,8 +25,10 @@ def test_job_of_a_killed_worker_moves_to_another_and_can_be_cancelled_there(
             return status
 
         shop.wait(lambda: get_status()["instance"] == "first", "the job to start")
+        first.app.wait_handled("/hold/job")
         mesh.pod("ocr", instance="second").sidecar.wait_ready()
         first.sidecar.kill()
+        first.app.wait_handled("/hold/job", times=2)  # the record names the new instance before the job starts there
         shop.wait(lambda: get_status()["instance"] == "second", "the job to start again")
 
         assert http_request(shop.port, url, "DELETE", {"Meshq-Api": "1"}).status == 202
