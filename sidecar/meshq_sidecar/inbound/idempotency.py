@@ -133,7 +133,7 @@ class IdempotencyGuard:
         self._unconfirmed_claims: dict[ClaimToken, float] = {}
         """Claims that may or may not exist because the store became unavailable, each with its lease expiry."""
         self._watched_claims: dict[IdempotencyKey, _WatchedClaim] = {}
-        """This outlasts a delivery. A busy instance requeues its waiting messages too often for one to see a claim go stale."""
+        """Kept across deliveries, because a busy instance requeues a waiting message before the claim becomes stale."""
         self._writes = BackgroundTasks()
         self._tasks = BackgroundTasks()
 

@@ -39,7 +39,7 @@ logger = logging.getLogger(__name__)
 MIN_SWEEP_INTERVAL_SECONDS = 2.0
 MAX_SWEEP_INTERVAL_SECONDS = 60.0
 SWEEP_BACKOFF_FACTOR = 1.05
-"""The interval grows from each change, so it lengthens a drain or a retry delay by about a twentieth."""
+"""The interval's growth per sweep. A job that returns 10 minutes after its version stopped waits up to 32 s."""
 REPUBLISH_AFTER_DELIVERIES = DELIVERY_LIMIT // 2
 """Delivery count at or above which a message that stays in a stopped version's queue is republished to it.
 

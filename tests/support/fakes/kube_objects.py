@@ -43,4 +43,4 @@ class KubeObjects:
             case "POST", [namespace, plural]:
                 self.put(plural, spec=body["spec"], namespace=namespace, **body["metadata"])
                 return body
-        raise NotImplementedError(f"{method} {path}")
+        raise AssertionError(f"unexpected request from the controller: {method} {path}")

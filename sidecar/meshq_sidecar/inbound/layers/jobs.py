@@ -372,7 +372,10 @@ class JobTracker:
 
 
 def _split_at_repeated_jobs(batch: list[tuple[str, JobUpdate]]) -> list[dict[str, JobUpdate]]:
-    """A write has one update per job, but each copy of a job has its own. A dropped claim would seem to be granted."""
+    """Split a batch into writes that each have at most one update per job.
+
+    Two copies of a job can have updates in one batch. If one replaced the other's claim, that would seem to be granted.
+    """
     writes: list[dict[str, JobUpdate]] = [{}]
     for job_id, update in batch:
         if writes[-1].setdefault(job_id, update) is not update:
