@@ -204,10 +204,10 @@ docs-serve: docs
 stats: $(test-packages)
 	@$(bin)/python -m scripts.stats
 
-# Generate the KEDA protobuf modules in meshq/adapters/keda_proto/.
+# Generate the KEDA protobuf modules in meshq/scaling/keda_proto/.
 proto: $(test-packages)
-	@$(bin)/python -m grpc_tools.protoc -I meshq/adapters/keda_proto --python_out=meshq/adapters/keda_proto \
-		--pyi_out=meshq/adapters/keda_proto externalscaler.proto
+	@$(bin)/python -m grpc_tools.protoc -I meshq/scaling/keda_proto --python_out=meshq/scaling/keda_proto \
+		--pyi_out=meshq/scaling/keda_proto externalscaler.proto
 
 # One lock file serves every platform and Python 3.11 or later. It keeps extras, which pip requires with hashes, and omits
 # the index URL, so that pip uses the one configured locally.

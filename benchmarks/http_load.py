@@ -17,7 +17,7 @@ from hpack import Encoder
 from benchmarks.arrivals import run_arrivals
 from benchmarks.measure import BODY, build_body, run_closed_loop
 from benchmarks.stall import run_open_loop
-from meshq.adapters.http.connection import HTTP2_PREFACE
+from meshq.http.connection import HTTP2_PREFACE
 
 DATA, HEADERS, SETTINGS, WINDOW_UPDATE = 0, 1, 4, 8
 END_STREAM, END_HEADERS = 1, 4

@@ -20,10 +20,10 @@ import uvloop
 
 from benchmarks.echo import Echo
 from benchmarks.measure import Host, python_command
-from meshq.adapters import factory
-from meshq.adapters.clock import SystemClock
+from meshq import backends
 from meshq.core.acl.definitions import topology_definitions
 from meshq.core.protocol.declarations import shared_topology
+from meshq.runtime.clock import SystemClock
 from meshq.settings import with_instance_defaults
 from meshq.settings.loader import load_sidecar_settings
 from meshq_sidecar.app import Sidecar
@@ -66,9 +66,9 @@ async def run_sidecars(broker_url: str, registry_url: str, services: int) -> Non
         # Each service has its own part of the registry: one process cannot keep a full snapshot for every sidecar.
         sidecar = Sidecar(
             settings,
-            factory.create_broker(broker_url, settings.instance, settings.service, clock, tls_files),
-            factory.create_registry(registry_url, settings.service, clock, tls_files),
-            factory.create_store(registry_url, settings.service, clock, tls_files),
+            backends.create_broker(broker_url, settings.instance, settings.service, clock, tls_files),
+            backends.create_registry(registry_url, settings.service, clock, tls_files),
+            backends.create_store(registry_url, settings.service, clock, tls_files),
             clock,
         )
         await sidecar.start()

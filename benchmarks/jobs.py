@@ -15,10 +15,10 @@ from typing import NamedTuple
 import uvloop
 from redis import Redis
 
-from meshq.adapters.clock import SystemClock
-from meshq.adapters.redis.store import RedisStore
 from meshq.control.app import ControlServer, build_mesh
 from meshq.core.jobs import JobState, JobUpdate
+from meshq.registry.redis.store import RedisStore
+from meshq.runtime.clock import SystemClock
 from tests.support.http_tools import RawPeer, connected
 from tests.support.servers.find import dedicated_redis
 

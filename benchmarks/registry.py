@@ -36,9 +36,9 @@ from benchmarks import registry_report
 from benchmarks.measure import Host
 from benchmarks.registry_load import MESH, build_instance
 from benchmarks.registry_report import Phase, Result, StateChange, percentile
-from meshq.adapters.redis.registry import RedisRegistry
 from meshq.core.registry.instances import InstanceLoad, InstanceState
 from meshq.interfaces import RegistryUnavailableError
+from meshq.registry.redis.registry import RedisRegistry
 from tests.support.servers import redis as servers
 from tests.support.servers.processes import ServerUnavailableError
 

@@ -18,11 +18,11 @@ from urllib.parse import urlsplit
 
 from redis.exceptions import ResponseError
 
-from meshq.adapters.redis import snapshot
-from meshq.adapters.redis.connection import RedisCommand
-from meshq.adapters.redis.registry import RedisRegistry
-from meshq.adapters.redis.snapshot import ServiceDecoder, ServiceSnapshot
 from meshq.core.registry.instances import Snapshot
+from meshq.registry.redis import snapshot
+from meshq.registry.redis.connection import RedisCommand
+from meshq.registry.redis.registry import RedisRegistry
+from meshq.registry.redis.snapshot import ServiceDecoder, ServiceSnapshot
 
 DECODE_CACHE_TTL_SECONDS = 30.0
 """How long decoded data is shared between readers.

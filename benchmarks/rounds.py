@@ -13,7 +13,7 @@ from tempfile import TemporaryDirectory
 from typing import NamedTuple, cast
 
 from benchmarks.measure import Sample
-from meshq.adapters.amqp.publisher import FORCED_CONFIRM_PERIOD_SECONDS
+from meshq.broker.rabbitmq.publisher import FORCED_CONFIRM_PERIOD_SECONDS
 from meshq.kube.certificates import issue_bundled_servers_certificate
 from tests.support.servers import rabbitmq, redis
 from tests.support.servers.processes import ServerUnavailableError, free_port

@@ -20,7 +20,7 @@ from benchmarks.measure import BODY, WARM_UP_SECONDS, Host, python_command
 from benchmarks.rounds import BenchEnvironment, start_environment
 from benchmarks.stream_peers import BASELINE_QUEUE, BASELINE_WINDOW, compute_checksum, generate_body
 from benchmarks.vhosts import get_first_node_url
-from meshq.adapters.amqp.publisher import FORCED_CONFIRM_PERIOD_SECONDS
+from meshq.broker.rabbitmq.publisher import FORCED_CONFIRM_PERIOD_SECONDS
 from tests.support.servers.processes import free_port
 
 SLOW_READER_BYTES_PER_SECOND = 10_000

@@ -2,7 +2,7 @@
 
 import sys
 
-from meshq.startup.extras import require_cli_extra
+from meshq.runtime.extras import require_cli_extra
 
 
 def main() -> None:

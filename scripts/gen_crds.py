@@ -6,9 +6,9 @@ from pydantic import BaseModel
 
 from meshq.cli.output import as_yaml
 from meshq.core.scaling.deployment import SCALABLE_KINDS
-from meshq.formats.mesh_service import MeshServiceSpec
 from meshq.gateway.config.policy import GatewayPolicySpec
 from meshq.kube.install import CHART_DIR
+from meshq.policies.mesh_service import MeshServiceSpec
 
 Schema = dict[str, Any]
 

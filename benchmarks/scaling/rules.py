@@ -9,9 +9,9 @@ from random import Random
 from typing import Any, ClassVar
 
 from benchmarks.scaling.observations import Observation, QueueCounts
-from meshq.core.scaling import recommender
-from meshq.core.scaling.history import EMPTY_HISTORY
 from meshq.core.scaling.model import SAMPLE_INTERVAL_SECONDS, Decision
+from meshq.scaling.algorithm import recommender
+from meshq.scaling.algorithm.history import EMPTY_HISTORY
 from meshq.scaling.simulate.traces import Trace
 
 # --- The decision logic of the Kubernetes HorizontalPodAutoscaler: tolerance, stabilization, policies ---

@@ -10,23 +10,23 @@ from datetime import UTC, datetime
 from typing import Any
 from urllib.parse import quote
 
-from meshq.adapters.amqp import url as amqp_url
-from meshq.adapters.amqp.administration import BrokerAdmin
-from meshq.adapters.amqp.management import ManagementQueueStats
-from meshq.adapters.amqp.probe import ListQueues, probe_broker
-from meshq.adapters.amqp.prometheus import PrometheusQueueStats
-from meshq.adapters.clock import SystemClock
-from meshq.adapters.redis import url as redis_url
-from meshq.adapters.redis.administration import RedisUserAdmin
-from meshq.adapters.redis.probe import probe_redis
-from meshq.adapters.tls import ReloadingTlsContext, create_client_context, fetch_certificate_expiry
+from meshq.broker.rabbitmq import url as amqp_url
+from meshq.broker.rabbitmq.administration import BrokerAdmin
+from meshq.broker.rabbitmq.management import ManagementQueueStats
+from meshq.broker.rabbitmq.probe import ListQueues, probe_broker
+from meshq.broker.rabbitmq.prometheus import PrometheusQueueStats
 from meshq.cli.exit_codes import EXIT_INVALID_SETTINGS, exit_on_invalid_settings, exit_with_error
 from meshq.control.checks import BrokerInfo, MeshSize, ServerCertificate, check_broker, check_certificates, check_redis
 from meshq.core.acl.definitions import CONTROLLER_MARKER_PREFIX, as_object, get_tags
 from meshq.core.diagnostics.findings import CheckStatus, Finding
 from meshq.core.names import format_service
-from meshq.formats.access_policy import AccessPolicy
 from meshq.kube.access_policy import PasswordDeriver, build_broker_definitions, build_redis_acls, redis_user
+from meshq.policies.access_policy import AccessPolicy
+from meshq.registry.redis import url as redis_url
+from meshq.registry.redis.administration import RedisUserAdmin
+from meshq.registry.redis.probe import probe_redis
+from meshq.runtime.clock import SystemClock
+from meshq.runtime.tls import ReloadingTlsContext, create_client_context, fetch_certificate_expiry
 from meshq.settings.servers import load_server_settings, tls_files
 
 CONNECT_TIMEOUT_SECONDS = 2.0

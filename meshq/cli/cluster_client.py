@@ -10,11 +10,11 @@ from contextlib import contextmanager
 from typing import Any
 from urllib.parse import urlsplit
 
-from meshq.adapters.clock import SystemClock
 from meshq.cli.client import ConnectionFailedError, ControlApiClient, StreamedBody
 from meshq.cli.kubectl import DEFAULT_NAMESPACE, WEBHOOK_PATH, Kubectl, KubectlError, PortForward
 from meshq.control import PORT
 from meshq.core.http import HttpRequest, HttpResponse
+from meshq.runtime.clock import SystemClock
 
 POD_SELECTOR = "app.kubernetes.io/name=meshq-control"
 RECONNECT_TIMEOUT_SECONDS = 120.0

@@ -10,8 +10,6 @@ from typing import TYPE_CHECKING, Any, TypeVar
 from urllib.parse import parse_qsl
 
 from meshq import __version__
-from meshq.adapters.clock import SystemClock
-from meshq.aio.streams import StreamAbortedError, iterate_stream
 from meshq.cli.client import CallResponse, MeshUnreachableError, StreamedBody, TruncatedBodyError, check_response
 from meshq.control import DOMAIN
 from meshq.control.app import build_mesh_from_urls
@@ -22,6 +20,8 @@ from meshq.core.errors import ProblemError
 from meshq.core.http import HttpRequest, HttpResponse
 from meshq.core.protocol.call import parse_call_address
 from meshq.core.streams import BodyStream
+from meshq.runtime.clock import SystemClock
+from meshq.runtime.streams import StreamAbortedError, iterate_stream
 from meshq.sdk.transport.loop_thread import LoopThread
 from meshq.sdk.transport.upload import Upload
 
@@ -144,8 +144,8 @@ class DirectClient:
         Raises:
             OSError: The port is in use.
         """
-        from meshq.adapters.http.asgi import AsgiServer
         from meshq.control.api.application import ControlApplication
+        from meshq.http.asgi import AsgiServer
 
         async def run() -> None:
             api = ControlApplication(self._mesh, ApiAccessRules(DOMAIN, operator_token=token), None, lambda: status)

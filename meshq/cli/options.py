@@ -19,7 +19,7 @@ from meshq.core.names import validate_namespace
 from meshq.core.units import parse_duration_ms
 
 if TYPE_CHECKING:
-    from meshq.formats.yaml_file import YamlDocument
+    from meshq.policies.yaml_file import YamlDocument
 
 MAX_BUFFERED_DATA_BYTES = 4 * 2**20
 """The size above which `meshq call` and `meshq publish` stream a file. It is the default of MESHQ_MAX_BODY."""
@@ -226,7 +226,7 @@ def read_file(file: str, param_hint: str) -> bytes:
 
 def read_document(file: str, param_hint: str, example: str) -> "YamlDocument":
     """Read a JSON or YAML mapping with `read_file`, keeping the line numbers for validation errors."""
-    from meshq.formats.yaml_file import YamlDocument
+    from meshq.policies.yaml_file import YamlDocument
     from meshq.settings import InvalidSettingsError
 
     try:

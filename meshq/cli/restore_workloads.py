@@ -7,8 +7,8 @@ has no replicas while direct scaling controls it, because direct scaling overrid
 import asyncio
 from collections.abc import Callable, Mapping, Sequence
 
-from meshq.adapters.kubernetes import KubernetesClient
 from meshq.core.scaling.deployment import KubernetesApiError, Pod, ScaleTarget
+from meshq.kube.client import KubernetesClient
 from meshq.scaling.app import connect_in_cluster
 from meshq.scaling.direct import parse_targets
 from meshq.scaling.mesh_services import list_scaled_workloads

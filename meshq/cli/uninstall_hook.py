@@ -5,9 +5,7 @@ A step that fails only prints a warning, because a failed hook would prevent the
 
 from collections.abc import Callable, Mapping
 
-from meshq.adapters import factory
-from meshq.adapters.clock import SystemClock
-from meshq.aio.tasks import TimeLimit
+from meshq import backends
 from meshq.cli.restore_workloads import restore_workloads
 from meshq.core.names import format_service, get_namespace
 from meshq.core.registry.capture import MESH_ONLY_REASONS, CaptureCaller, ServicePort
@@ -15,6 +13,8 @@ from meshq.core.registry.instances import InstanceState, Snapshot
 from meshq.core.scaling.deployment import KubernetesApiError
 from meshq.core.traffic.capture import find_mesh_only_reason
 from meshq.interfaces import RegistryUnavailableError
+from meshq.runtime.clock import SystemClock
+from meshq.runtime.tasks import TimeLimit
 from meshq.settings import InvalidSettingsError
 from meshq.settings.servers import load_server_settings, tls_files
 
@@ -87,7 +87,7 @@ def _describe_failing_callers(snapshot: Snapshot, port: ServicePort, callers: Ma
 
 async def _read_snapshot(environment: Mapping[str, str]) -> Snapshot:
     settings = load_server_settings(environment, extra_errors=[])
-    registry = factory.create_registry(settings.registry_url, settings.mesh, SystemClock(), tls_files(environment))
+    registry = backends.create_registry(settings.registry_url, settings.mesh, SystemClock(), tls_files(environment))
     try:
         async with TimeLimit(REGISTRY_TIMEOUT_SECONDS):
             return await registry.snapshot()

@@ -7,12 +7,7 @@ from collections.abc import Callable, Mapping, Sequence
 from typing import TYPE_CHECKING, Any
 
 from meshq import __version__
-from meshq.adapters import factory
-from meshq.adapters.clock import SystemClock
-from meshq.adapters.http.probe import send_request
-from meshq.adapters.metrics import PrometheusMetrics
-from meshq.adapters.tls import SYSTEM_TLS_FILES, ClientTlsFiles
-from meshq.aio.tasks import create_shutdown_event
+from meshq import backends
 from meshq.control import DOMAIN, SERVICE
 from meshq.control.authorization import ApiAccessRules
 from meshq.control.mesh import ControlledMesh, ListQueues
@@ -20,13 +15,18 @@ from meshq.control.tokens import RegistrationTokens
 from meshq.core.http import HttpRequest, HttpResponse, RequestFailure
 from meshq.core.names import format_host_port
 from meshq.core.scaling.model import SAMPLE_INTERVAL_SECONDS
+from meshq.http.probe import send_request
 from meshq.interfaces import BlobStore, Broker, Clock, Registry, Store
+from meshq.runtime import logs
+from meshq.runtime.clock import SystemClock
+from meshq.runtime.metrics import PrometheusMetrics
+from meshq.runtime.tasks import create_shutdown_event
+from meshq.runtime.tls import SYSTEM_TLS_FILES, ClientTlsFiles
 from meshq.scaling.on_demand import OnDemandSampler
 from meshq.scaling.sampler import Sampler
 from meshq.settings import InvalidSettingsError, SettingError, collect_errors, servers
 from meshq.settings.control import ControlSettings
 from meshq.settings.servers import tls_files
-from meshq.startup import logs
 
 if TYPE_CHECKING:
     from meshq.control.api.context import RestartApp
@@ -63,17 +63,17 @@ def build_mesh_from_urls(
     list_queues: ListQueues | None = None
     if broker_url:
         with collect_errors(errors, "MESHQ_BROKER_URL"):
-            broker = factory.create_broker(broker_url, "meshq control", SERVICE, clock, tls_config)
+            broker = backends.create_broker(broker_url, "meshq control", SERVICE, clock, tls_config)
     if broker is not None:
         with collect_errors(errors, "MESHQ_MANAGEMENT_URL"):
             list_queues = build_queue_lister(broker_url, environment.get("MESHQ_MANAGEMENT_URL", ""), clock, tls_config)
     if registry_url:
         with collect_errors(errors, "MESHQ_REGISTRY_URL"):
-            registry = factory.create_registry(registry_url, mesh_name, clock, tls_config)
-            store = factory.create_store(registry_url, mesh_name, clock, tls_config)
+            registry = backends.create_registry(registry_url, mesh_name, clock, tls_config)
+            store = backends.create_store(registry_url, mesh_name, clock, tls_config)
     blob_store: BlobStore | None = None
     with collect_errors(errors, "MESHQ_BLOB_URL"):
-        blob_store = factory.create_blob_store(environment.get("MESHQ_BLOB_URL", ""), mesh_name)
+        blob_store = backends.create_blob_store(environment.get("MESHQ_BLOB_URL", ""), mesh_name)
     if errors:
         raise InvalidSettingsError(errors)
     return build_mesh(broker, registry, list_queues, clock, blob_store=blob_store, store=store)
@@ -126,7 +126,7 @@ async def send_admin_request(
 def build_queue_lister(
     broker_url: str, management_url: str, clock: Clock, tls: ClientTlsFiles = SYSTEM_TLS_FILES
 ) -> ListQueues:
-    from meshq.adapters.amqp.management import ManagementQueueStats
+    from meshq.broker.rabbitmq.management import ManagementQueueStats
 
     return ManagementQueueStats(broker_url, management_url, clock, tls).queues
 
@@ -154,8 +154,8 @@ class ControlServer:
         restart_app: "RestartApp | None" = None,
     ) -> None:
         # Imported lazily: CLI commands that connect directly to the mesh use this module but need no server.
-        from meshq.adapters.http.asgi import AsgiServer, Limits
         from meshq.control.api.application import ControlApplication
+        from meshq.http.asgi import AsgiServer, Limits
 
         self._mesh = mesh
         self._api = ControlApplication(
@@ -175,12 +175,12 @@ class ControlServer:
             OSError: The port is in use.
         """
         port = await self._server.listen(host, port, self._api)
-        self._mesh.set_tracer(factory.create_tracer(os.environ, {"service.name": SERVICE}, self._mesh.clock))
+        self._mesh.set_tracer(backends.create_tracer(os.environ, {"service.name": SERVICE}, self._mesh.clock))
         await self._mesh.open()
         self._mesh.start_polling_registry()
         self._mesh.start_reporting_queue_depths()
         # Each replica sweeps for itself: it runs for long enough, and the operator writes few objects.
-        self._mesh.start_sweeping(factory.create_store("embedded:", "", self._mesh.clock))
+        self._mesh.start_sweeping(backends.create_store("embedded:", "", self._mesh.clock))
         return port
 
     async def close(self) -> None:

@@ -12,7 +12,6 @@ from contextlib import suppress
 from math import inf
 from typing import Any
 
-from meshq.aio.tasks import BackgroundTasks, noop
 from meshq.control import SERVICE, queues, trace
 from meshq.control.dead_letters.manager import DeadLetterManager
 from meshq.control.errors import ConflictError, UnavailableError, broker_not_ready_error
@@ -51,6 +50,7 @@ from meshq.messaging.outbound import Caller
 from meshq.messaging.queue_depths import report_all_queues
 from meshq.messaging.sender import Sender
 from meshq.messaging.stacks import build_call_stack, build_event_stack
+from meshq.runtime.tasks import BackgroundTasks, noop
 from meshq.scaling.on_demand import OnDemandSampler
 
 logger = logging.getLogger(__name__)

@@ -8,7 +8,6 @@ from collections.abc import Awaitable, Callable, Iterator
 from contextlib import contextmanager
 from dataclasses import replace
 
-from meshq.aio.tasks import BackgroundTasks
 from meshq.control.errors import NotFoundError, UnavailableError
 from meshq.core.diagnostics.findings import suggest_name
 from meshq.core.errors import Code, problem_error
@@ -19,6 +18,7 @@ from meshq.interfaces import Registry, RegistryUnavailableError
 from meshq.messaging.route_lookup import reply_to_lookups
 from meshq.messaging.sender import Sender
 from meshq.registry.restorer import RegistryRestorer
+from meshq.runtime.tasks import BackgroundTasks
 
 POLL_INTERVAL_SECONDS = 5.0
 """The timeout of one long poll for a registry change, and the interval between background polls of the registry."""

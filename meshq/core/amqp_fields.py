@@ -1,6 +1,6 @@
 """How configuration refers to the fields of a native AMQP message: header names and template placeholders.
 
-`meshq.interop.amqp_mapping` converts the messages and fills the templates.
+`meshq.messaging.interop.amqp_mapping` converts the messages and fills the templates.
 """
 
 import re

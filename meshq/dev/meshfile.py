@@ -28,12 +28,12 @@ from meshq.core.subscriptions.model import Subscription
 from meshq.core.subscriptions.parser import find_duplicates, parse_short_form, parse_subscription
 from meshq.core.validation import MappingValidationError
 from meshq.dev.process import RestartPolicy
-from meshq.formats import yaml_file
-from meshq.formats.model import StrictModel, did_you_mean
-from meshq.formats.route_policy import RoutePolicy
-from meshq.formats.scaling_policy import ScalingTargets
-from meshq.formats.types import MeshName, Port, ServiceAddress, ServiceName, Text, as_text, integer, matching_pattern
-from meshq.formats.yaml_file import YamlDocument
+from meshq.policies import yaml_file
+from meshq.policies.model import StrictModel, did_you_mean
+from meshq.policies.route_policy import RoutePolicy
+from meshq.policies.scaling_policy import ScalingTargets
+from meshq.policies.types import MeshName, Port, ServiceAddress, ServiceName, Text, as_text, integer, matching_pattern
+from meshq.policies.yaml_file import YamlDocument
 from meshq.settings import InvalidSettingsError, SettingError
 from meshq.settings.loader import BROKER_SCHEMES, REGISTRY_SCHEMES, SETTING_RULES, camel_case, parse_values
 
@@ -110,11 +110,11 @@ def _url_validator(schemes: tuple[str, ...], example: str) -> AfterValidator:
             raise ValueError(f"must be embedded, or a URL such as {example}")
         # Imported lazily, because the parsers load the client libraries.
         if schemes is BROKER_SCHEMES:
-            from meshq.adapters.amqp import url as amqp_url
+            from meshq.broker.rabbitmq import url as amqp_url
 
             amqp_url.parse_amqp_url(text)
         else:
-            from meshq.adapters.redis import url as redis_url
+            from meshq.registry.redis import url as redis_url
 
             redis_url.parse_redis_url(text)
         return text

@@ -20,9 +20,9 @@ from collections import defaultdict, deque
 from collections.abc import AsyncIterator, Callable, Iterable, Mapping
 from typing import TextIO
 
-from meshq.aio.tasks import BackgroundTasks
+from meshq.runtime.logs import JsonLinesFormatter
+from meshq.runtime.tasks import BackgroundTasks
 from meshq.settings import Settings
-from meshq.startup.logs import JsonLinesFormatter
 from meshq_sidecar.api import access_log
 
 MAX_QUEUED_LINES = 10_000

@@ -13,7 +13,6 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any, NamedTuple
 
 from meshq import __version__
-from meshq.adapters.clock import SystemClock
 from meshq.core import names
 from meshq.core.names import GATEWAY_NAME, EventAddress, format_topic
 from meshq.core.registry.instances import CurrentVersionRecord
@@ -26,7 +25,8 @@ from meshq.dev.meshfile import App, MeshFile, format_location
 from meshq.dev.process import RestartPolicy
 from meshq.dev.service_urls import FreePortFinder, assign_service_urls
 from meshq.dev.state import STATE_DIR_NAME
-from meshq.formats.model import did_you_mean
+from meshq.policies.model import did_you_mean
+from meshq.runtime.clock import SystemClock
 from meshq.settings import InvalidSettingsError, SettingError, Settings
 from meshq.settings.loader import camel_case
 

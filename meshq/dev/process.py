@@ -9,10 +9,10 @@ from dataclasses import dataclass
 from enum import Enum
 from pathlib import Path
 
-from meshq.aio.tasks import BackgroundTasks, wait_for_event
 from meshq.dev import reaper
 from meshq.dev.output import read_lines
 from meshq.interfaces import Clock
+from meshq.runtime.tasks import BackgroundTasks, wait_for_event
 
 INITIAL_BACKOFF_SECONDS = 0.5
 MAX_BACKOFF_SECONDS = 10.0

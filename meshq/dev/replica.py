@@ -7,13 +7,13 @@ from dataclasses import dataclass
 from functools import partial
 from typing import Any
 
-from meshq.adapters.http.probe import probe
-from meshq.aio.tasks import BackgroundTasks, run_with_timeout
 from meshq.dev import checks, sources
 from meshq.dev.output import TerminalOutput, current_label
 from meshq.dev.plan import PlannedReplica
 from meshq.dev.process import ProcessReaper, RestartPolicy, SupervisedProcess
+from meshq.http.probe import probe
 from meshq.interfaces import Clock
+from meshq.runtime.tasks import BackgroundTasks, run_with_timeout
 from meshq_sidecar.app import Sidecar
 
 PROBE_TIMEOUT_SECONDS = 2.0

@@ -10,9 +10,6 @@ from itertools import groupby
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
-from meshq.adapters.clock import SystemClock
-from meshq.adapters.lock import StorageUnavailableError
-from meshq.aio.tasks import BackgroundTasks, wait_for_event
 from meshq.control.app import ControlServer
 from meshq.control.errors import NotFoundError
 from meshq.control.tokens import RegistrationTokens
@@ -25,6 +22,9 @@ from meshq.dev.scaling import ReplicaScaler
 from meshq.dev.servers import Backends
 from meshq.dev.state import AlreadyRunningError, RunInfo, StateDirectory
 from meshq.interfaces import RegistryUnavailableError
+from meshq.runtime.clock import SystemClock
+from meshq.runtime.lock import StorageUnavailableError
+from meshq.runtime.tasks import BackgroundTasks, wait_for_event
 from meshq.scaling.on_demand import OnDemandSampler
 from meshq.scaling.sampler import Sampler
 from meshq.settings import InvalidSettingsError, SettingError

@@ -4,11 +4,11 @@ import asyncio
 from collections.abc import Callable, Sequence
 from typing import Any
 
-from meshq.aio.tasks import BackgroundTasks
 from meshq.dev import checks
 from meshq.dev.output import RUNNER_LABEL, TerminalOutput
 from meshq.dev.plan import AutoscaledApp, PlannedReplica
 from meshq.dev.replica import Replica, ReplicaPool
+from meshq.runtime.tasks import BackgroundTasks
 from meshq.scaling.signals import SignalSource
 from meshq.settings import InvalidSettingsError
 from meshq_sidecar.api.listeners import PortUnavailableError

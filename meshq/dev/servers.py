@@ -7,11 +7,8 @@ from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING, NamedTuple, TypeVar
 
-from meshq.adapters import factory
-from meshq.adapters.embedded.broker import EmbeddedBroker, EmbeddedHub
-from meshq.adapters.embedded.registry import EmbeddedRegistry
-from meshq.adapters.embedded.store import EmbeddedStore
-from meshq.adapters.tls import ClientTlsFiles
+from meshq import backends
+from meshq.broker.embedded.broker import EmbeddedBroker, EmbeddedHub
 from meshq.control import SERVICE
 from meshq.control.app import build_mesh, build_queue_lister
 from meshq.control.mesh import ControlledMesh, ListQueues
@@ -19,6 +16,9 @@ from meshq.core.scaling.model import SAMPLE_INTERVAL_SECONDS
 from meshq.dev.output import current_label
 from meshq.dev.plan import GATEWAY_HOST, Plan, PlannedGateway, PlannedReplica
 from meshq.interfaces import Broker, Clock, Delivery, QueueStats, Registry, Store
+from meshq.registry.embedded.registry import EmbeddedRegistry
+from meshq.registry.embedded.store import EmbeddedStore
+from meshq.runtime.tls import ClientTlsFiles
 from meshq.settings import Settings, with_instance_defaults
 from meshq.settings.servers import tls_files
 from meshq_sidecar.app import Sidecar, create_tracer
@@ -73,16 +73,16 @@ def connect(plan: Plan, state_dir: Path, clock: Clock, stack: AsyncExitStack) ->
         stack.push_async_callback(embedded_store.shutdown)
 
     def make_registry(files: ClientTlsFiles = default_tls_files) -> Registry:
-        return embedded_registry or factory.create_registry(plan.registry, plan.mesh, clock, files)
+        return embedded_registry or backends.create_registry(plan.registry, plan.mesh, clock, files)
 
     def make_store(files: ClientTlsFiles = default_tls_files) -> Store:
-        return embedded_store or factory.create_store(plan.registry, plan.mesh, clock, files)
+        return embedded_store or backends.create_store(plan.registry, plan.mesh, clock, files)
 
     def make_broker(name: str) -> Broker:
         return (
             embedded_hub.connect(SERVICE)
             if embedded_hub is not None
-            else factory.create_broker(plan.broker, name, SERVICE, clock, default_tls_files)
+            else backends.create_broker(plan.broker, name, SERVICE, clock, default_tls_files)
         )
 
     def make_instance(constructor: Callable[..., T], settings: Settings, label: str) -> T:
@@ -92,7 +92,7 @@ def connect(plan: Plan, state_dir: Path, clock: Clock, stack: AsyncExitStack) ->
             sidecar_broker: Broker = _LabelledBroker(embedded_hub, settings.service, label)
         else:
             name = f"meshq {settings.service} {settings.instance}"
-            sidecar_broker = factory.create_broker(plan.broker, name, settings.service, clock, files)
+            sidecar_broker = backends.create_broker(plan.broker, name, settings.service, clock, files)
         return constructor(
             settings,
             sidecar_broker,
@@ -119,7 +119,7 @@ def connect(plan: Plan, state_dir: Path, clock: Clock, stack: AsyncExitStack) ->
             build_queue_lister(plan.broker, os.environ.get("MESHQ_MANAGEMENT_URL", ""), clock, default_tls_files),
             SAMPLE_INTERVAL_SECONDS,
         )
-    blob_store = factory.create_blob_store(plan.blob_url, plan.mesh)
+    blob_store = backends.create_blob_store(plan.blob_url, plan.mesh)
     mesh = build_mesh(
         make_broker("meshq control"), make_registry(), list_queues, clock, stats_interval, blob_store, make_store()
     )

@@ -26,8 +26,8 @@ from dns.name import Name
 from dns.rcode import Rcode
 from dns.rdatatype import RdataType
 
-from meshq.aio.tasks import BackgroundTasks
 from meshq.interfaces import Clock
+from meshq.runtime.tasks import BackgroundTasks
 
 logger = logging.getLogger(__name__)
 

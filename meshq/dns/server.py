@@ -15,10 +15,10 @@ from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, cast
 
-from meshq.aio.tasks import BackgroundTasks
 from meshq.core.registry.instances import Snapshot
 from meshq.dns.resolv import Zone, parse_nameservers
 from meshq.interfaces import Clock
+from meshq.runtime.tasks import BackgroundTasks
 
 if TYPE_CHECKING:
     from meshq.dns.responder import Responder

@@ -19,7 +19,7 @@ from meshq.gateway.config.access import AccessRules, AttachedAccess, TokenRules
 from meshq.gateway.external_auth import ExternalAuthorizer
 from meshq.gateway.forwarded_headers import build_network_matcher
 from meshq.gateway.rate_limit import RateLimiter, SharedRateLimits
-from meshq.startup.extras import describe_missing_package
+from meshq.runtime.extras import describe_missing_package
 
 if TYPE_CHECKING:
     from meshq.gateway.jwt_auth import JwksKeySet

@@ -13,11 +13,6 @@ from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING
 
-from meshq.adapters.http.client import Client
-from meshq.adapters.http.connection import MIN_UPLOAD_RATE_UNDER_MEMORY_PRESSURE
-from meshq.adapters.http.server import Limits as HttpLimits
-from meshq.adapters.tls import get_file_fingerprint
-from meshq.aio.tasks import BackgroundTasks
 from meshq.core.diagnostics.findings import abbreviate_list, is_renewal_overdue
 from meshq.core.names import InvalidNameError, format_service, qualify
 from meshq.core.scaling.deployment import KubernetesApiError
@@ -33,16 +28,21 @@ from meshq.gateway.proxy import GatewayProxy
 from meshq.gateway.rate_limit import SharedRateLimits
 from meshq.gateway.rules import compile_config
 from meshq.gateway.tls import is_valid_key_pair, load_tls_contexts, read_certificate_validities
+from meshq.http.client import Client
+from meshq.http.client_pool import ClientPool
+from meshq.http.connection import MIN_UPLOAD_RATE_UNDER_MEMORY_PRESSURE
+from meshq.http.server import Limits as HttpLimits
 from meshq.interfaces import Broker, Clock, Registry, Store, Tracer
+from meshq.runtime.tasks import BackgroundTasks
+from meshq.runtime.tls import get_file_fingerprint
 from meshq.settings import InvalidSettingsError, SettingError, Settings
 from meshq.settings.ignored import find_non_default_fields, log_warnings
 from meshq.settings.loader import variable_name
-from meshq.web.client_pool import ClientPool
 from meshq_sidecar.app import Sidecar
 
 if TYPE_CHECKING:
-    from meshq.adapters.kubernetes import KubernetesClient, ServiceAccount
     from meshq.gateway.jwt_auth import JwksKeySet
+    from meshq.kube.client import KubernetesClient, ServiceAccount
 
 logger = logging.getLogger(__name__)
 
@@ -194,7 +194,7 @@ class Gateway:
             KubernetesApiError: The initial listing of Kubernetes objects failed.
         """
         if self._service_account is not None:
-            from meshq.adapters.kubernetes import KubernetesClient  # lazy import: saves 6 MB outside Kubernetes
+            from meshq.kube.client import KubernetesClient  # lazy import: saves 6 MB outside Kubernetes
 
             self._kubernetes_client = KubernetesClient(self._service_account)
             self._controller = KubernetesController(

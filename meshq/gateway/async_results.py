@@ -17,7 +17,6 @@ from html import escape
 from pathlib import Path
 from typing import Any, NamedTuple
 
-from meshq.aio.tasks import BackgroundTasks
 from meshq.core.errors import Code, Problem, ProblemError
 from meshq.core.http import (
     READ_METHODS,
@@ -39,6 +38,7 @@ from meshq.gateway.forwarded_headers import ForwardingInfo
 from meshq.gateway.rules import CompiledConfig, CompiledRule, HeaderChange
 from meshq.gateway.sanitize import redact_error, redact_status, redact_status_events, strip_internal_headers
 from meshq.interfaces import HttpExchange, StoreUnavailableError
+from meshq.runtime.tasks import BackgroundTasks
 
 logger = logging.getLogger(__name__)
 

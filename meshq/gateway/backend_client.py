@@ -5,7 +5,6 @@ import secrets
 from collections.abc import Callable, Mapping, Sequence
 from functools import partial
 
-from meshq.aio.tasks import noop
 from meshq.core.errors import Code, Problem
 from meshq.core.http import FailureKind, HttpRequest, HttpResponse, RequestFailure, get_error_code, get_header
 from meshq.core.names import get_namespace
@@ -14,9 +13,10 @@ from meshq.core.registry.instances import EMPTY_SNAPSHOT
 from meshq.core.selectors import Address
 from meshq.core.url_rewriting import PathMount, add_mount_prefix
 from meshq.gateway.config.fields import ServicePort
+from meshq.http.client_pool import ClientPool, Endpoint
 from meshq.messaging.outbound import Caller
 from meshq.messaging.sender import Sender
-from meshq.web.client_pool import ClientPool, Endpoint
+from meshq.runtime.tasks import noop
 
 MAX_ENDPOINTS_PER_CALL = 3
 """How many endpoints may refuse the connection before a call fails. It is ingress-nginx's default."""

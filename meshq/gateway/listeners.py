@@ -7,17 +7,17 @@ from dataclasses import replace
 from functools import partial
 from typing import NamedTuple
 
-from meshq.adapters.http.http2 import Http2Connection
-from meshq.adapters.http.server import ClientContext, ConnectionTracker, Server
-from meshq.adapters.http.server import Limits as HttpLimits
-from meshq.aio.tasks import BackgroundTasks
 from meshq.core.errors import Code, Problem
 from meshq.core.ip import get_client_id
 from meshq.core.traffic.memory_budget import MemoryBudget, ResponseBufferBudget
 from meshq.gateway.config.model import GatewayLimits, LoadedConfig
 from meshq.gateway.forwarded_headers import Peer, build_network_matcher
 from meshq.gateway.tls import TlsContexts, format_client_certificate, load_tls_contexts
+from meshq.http.http2 import Http2Connection
+from meshq.http.server import ClientContext, ConnectionTracker, Server
+from meshq.http.server import Limits as HttpLimits
 from meshq.interfaces import HttpExchange, HttpHandler, HttpServer, RejectionFilter, StreamFilter
+from meshq.runtime.tasks import BackgroundTasks
 from meshq.settings import Settings
 from meshq_sidecar.api.listeners import PortUnavailableError, listen_at, listen_for_admin
 from meshq_sidecar.api.routes import AdminApi

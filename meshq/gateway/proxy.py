@@ -13,7 +13,6 @@ from functools import lru_cache, partial
 from math import ceil
 from typing import TYPE_CHECKING, NamedTuple
 
-from meshq.aio.tasks import BackgroundTasks
 from meshq.core.delivery.idempotency import build_principal_header
 from meshq.core.errors import Code, Problem, ProblemError, problem_error
 from meshq.core.http import (
@@ -59,6 +58,7 @@ from meshq.gateway.rules import (
 from meshq.gateway.sanitize import redact_error, strip_internal_headers
 from meshq.interfaces import HttpExchange, HttpHandler, RejectionFilter, StreamFilter
 from meshq.messaging.calls.caller import MAX_SHARE_PER_SERVICE
+from meshq.runtime.tasks import BackgroundTasks
 
 if TYPE_CHECKING:
     from meshq.gateway.jwt_auth import JwksKeySet

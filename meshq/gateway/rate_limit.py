@@ -13,12 +13,12 @@ from hashlib import blake2b
 from itertools import islice
 from weakref import WeakValueDictionary
 
-from meshq.aio.tasks import BackgroundTasks
 from meshq.core.errors import Code, Problem
 from meshq.core.http import HttpResponse
 from meshq.core.units import format_duration_ms, pluralize
 from meshq.gateway.config.access import RateLimit
 from meshq.interfaces import Store, StoreUnavailableError
+from meshq.runtime.tasks import BackgroundTasks
 
 logger = logging.getLogger(__name__)
 

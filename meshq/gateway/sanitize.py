@@ -5,10 +5,10 @@ import logging
 from collections.abc import AsyncIterator
 from contextlib import suppress
 
-from meshq.aio.streams import StreamAbortedError, fill_stream, iterate_stream
 from meshq.core.errors import Code, Problem
 from meshq.core.http import Headers, HttpResponse, get_header
 from meshq.core.streams import BodyStream
+from meshq.runtime.streams import StreamAbortedError, fill_stream, iterate_stream
 
 logger = logging.getLogger(__name__)
 

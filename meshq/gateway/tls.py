@@ -9,9 +9,9 @@ from ipaddress import ip_address
 from pathlib import Path
 from typing import NamedTuple
 
-from meshq.adapters.tls import ServerTlsFiles, create_server_context, load_server_files
 from meshq.gateway.config.model import LoadedConfig
 from meshq.gateway.matching import HostnameMap
+from meshq.runtime.tls import ServerTlsFiles, create_server_context, load_server_files
 from meshq.settings import InvalidSettingsError, SettingError
 
 TlsContexts = dict[int, ssl.SSLContext]

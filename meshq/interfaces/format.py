@@ -1,4 +1,4 @@
-"""The interface to the conventions of external AMQP clients. `meshq.interop.formats` implements it."""
+"""The interface to the conventions of external AMQP clients. `meshq.messaging.interop.formats` implements it."""
 
 from typing import Protocol
 

@@ -100,7 +100,7 @@ class Metrics(Protocol):
         """Increment the counter of an infrequent event.
 
         Args:
-            event: A key of `meshq.adapters.metrics.EVENT_COUNTERS`, optionally followed by a colon and a reason, such as
+            event: A key of `meshq.runtime.metrics.EVENT_COUNTERS`, optionally followed by a colon and a reason, such as
                 `late_reply` or `requeued:selector`.
         """
 

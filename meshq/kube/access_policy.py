@@ -13,9 +13,9 @@ from meshq.core.acl.definitions import Definitions
 from meshq.core.acl.permissions import mesh_acl_rules, service_acl_rules
 from meshq.core.names import OPERATOR_NAME
 from meshq.core.protocol.declarations import shared_topology
-from meshq.formats.access_policy import AccessPolicy, Network
 from meshq.kube.pod import SETTINGS_DIR, SETTINGS_FILE
 from meshq.kube.sidecar_config import SERVICE_METADATA_KEY
+from meshq.policies.access_policy import AccessPolicy, Network
 
 DEFAULT_DNS_PEERS = [{"namespaceSelector": {"matchLabels": {"kubernetes.io/metadata.name": "kube-system"}}}]
 DEFAULT_PORTS = {"amqp": 5672, "amqps": 5671, "redis": 6379, "rediss": 6379}

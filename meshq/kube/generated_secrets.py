@@ -9,10 +9,10 @@ import secrets
 from collections.abc import Callable, Iterable
 from datetime import UTC, datetime
 
-from meshq.adapters.kubernetes import SERVICE_ACCOUNT_DIR, KubernetesClient, load_service_account
 from meshq.core.names import OPERATOR_NAME
 from meshq.kube.access_policy import build_secret
 from meshq.kube.certificates import issue_bundled_servers_certificate
+from meshq.kube.client import SERVICE_ACCOUNT_DIR, KubernetesClient, load_service_account
 
 SECRET_BYTES = 32
 MAX_BROKER_NODES = 7

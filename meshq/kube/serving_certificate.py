@@ -10,14 +10,14 @@ from pathlib import Path
 from tempfile import TemporaryDirectory
 from typing import TYPE_CHECKING
 
-from meshq.adapters.tls import create_server_context
 from meshq.core.scaling.deployment import KubernetesApiError
 from meshq.interfaces import Clock
 from meshq.kube import certificates
 from meshq.kube.certificates import IssuedCertificate, PemPair
+from meshq.runtime.tls import create_server_context
 
 if TYPE_CHECKING:
-    from meshq.adapters.kubernetes import KubernetesClient
+    from meshq.kube.client import KubernetesClient
 
 logger = logging.getLogger(__name__)
 

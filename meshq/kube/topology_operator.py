@@ -6,8 +6,8 @@ from typing import Any
 
 from meshq.core.acl.definitions import MESHQ_USER_TAG
 from meshq.core.names import OPERATOR_NAME
-from meshq.formats.access_policy import AccessPolicy
 from meshq.kube.access_policy import PasswordDeriver, build_broker_definitions, build_secret
+from meshq.policies.access_policy import AccessPolicy
 from meshq.settings import InvalidSettingsError, SettingError
 
 BUNDLED_RABBITMQ_NAME = "meshq-rabbitmq"

@@ -12,13 +12,12 @@ from fastapi import APIRouter, Depends, FastAPI, Request, Response
 from fastapi.responses import PlainTextResponse
 from pydantic import ValidationError
 
-from meshq.adapters.clock import SystemClock
-from meshq.adapters.http.asgi import AsgiServer, Limits
-from meshq.adapters.kubernetes import SERVICE_ACCOUNT_DIR, KubernetesClient, load_service_account
-from meshq.aio.tasks import BackgroundTasks, create_shutdown_event
 from meshq.core.http import problem_response
 from meshq.core.scaling.deployment import KubernetesApiError
+from meshq.http import apis
+from meshq.http.asgi import AsgiServer, Limits
 from meshq.kube.admission import ObjectLister, ReviewRequest, ReviewResponse, admit
+from meshq.kube.client import SERVICE_ACCOUNT_DIR, KubernetesClient, load_service_account
 from meshq.kube.pod import SidecarDefaults
 from meshq.kube.quota import KIB, MIB, estimate_memory
 from meshq.kube.serving_certificate import (
@@ -27,12 +26,13 @@ from meshq.kube.serving_certificate import (
     SelfManagedCertificate,
     ServingCertificate,
 )
+from meshq.runtime import logs
+from meshq.runtime.clock import SystemClock
+from meshq.runtime.tasks import BackgroundTasks, create_shutdown_event
 from meshq.settings import InvalidSettingsError, SettingError
 from meshq.settings.ignored import find_unused_variables, log_warnings
 from meshq.settings.loader import parse_values
 from meshq.settings.servers import get_variables
-from meshq.startup import logs
-from meshq.web import apis
 
 logger = logging.getLogger(__name__)
 

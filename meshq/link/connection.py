@@ -28,7 +28,6 @@ from dataclasses import dataclass
 from functools import partial
 from typing import cast
 
-from meshq.aio.tasks import call_logging_errors, noop, resolve_future, run_with_timeout
 from meshq.core.errors import Code, Problem, ProblemError
 from meshq.core.http import BaseHttpExchange, FailureKind, HttpRequest, HttpResponse, RequestFailure
 from meshq.core.protocol.message_codec import DecodeError
@@ -38,6 +37,7 @@ from meshq.interfaces import UpgradedConnection
 from meshq.link import frames
 from meshq.link.frames import FrameKind, Hello, Pong
 from meshq.link.streams import SentStream, StreamMultiplexer
+from meshq.runtime.tasks import call_logging_errors, noop, resolve_future, run_with_timeout
 
 logger = logging.getLogger(__name__)
 

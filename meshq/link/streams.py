@@ -6,10 +6,10 @@ from collections.abc import Callable
 from dataclasses import dataclass
 from functools import partial
 
-from meshq.aio.tasks import call_logging_errors
 from meshq.core.protocol.message_codec import DecodeError
 from meshq.core.streams import HIGH_WATER_BYTES, BodyStream, StreamOutcome
 from meshq.link import frames
+from meshq.runtime.tasks import call_logging_errors
 
 WINDOW_BYTES = 2 * HIGH_WATER_BYTES
 """The most unread data that a received stream can hold. One half is in transit while the reader takes the other."""

@@ -6,8 +6,8 @@ broker's queue statistics show the same messages a few seconds later.
 
 from contextlib import suppress
 
-from meshq.aio.tasks import BackgroundTasks
 from meshq.interfaces import BroadcastChannel, Clock, Registry, RegistryUnavailableError
+from meshq.runtime.tasks import BackgroundTasks
 
 ACTIVATION_INTERVAL_SECONDS = 1.0
 """Minimum time between two scale-from-zero signals for the same topic."""

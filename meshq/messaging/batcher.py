@@ -4,8 +4,8 @@ import asyncio
 from collections.abc import Awaitable, Callable
 from typing import Generic, TypeVar
 
-from meshq.aio.tasks import BackgroundTasks, call_logging_errors, resolve_future
 from meshq.core.traffic.limits import MAX_BATCH_BYTES, split_into_batches
+from meshq.runtime.tasks import BackgroundTasks, call_logging_errors, resolve_future
 
 KeyT = TypeVar("KeyT")
 ItemT = TypeVar("ItemT")

@@ -3,7 +3,7 @@
 import asyncio
 from collections.abc import Awaitable, Callable, Sized
 
-from meshq.aio.tasks import BackgroundTasks
+from meshq.runtime.tasks import BackgroundTasks
 
 FLUSH_RETRY_SECONDS = 1.0
 """Delay before the next flush after one has failed."""

@@ -8,7 +8,6 @@ mirrored after it is sent, with the same deadline. A durable call is mirrored on
 import asyncio
 from collections.abc import Awaitable
 
-from meshq.aio.tasks import BackgroundTasks
 from meshq.core.http import HttpResponse
 from meshq.core.protocol.message import Request
 from meshq.core.protocol.message_codec import encode_request
@@ -25,6 +24,7 @@ from meshq.messaging.message import (
     get_timeout_ms,
 )
 from meshq.messaging.sender import Sender
+from meshq.runtime.tasks import BackgroundTasks
 
 
 def mirror_call(sender: Sender, inner: SendCall, message: OutboundCall) -> Awaitable[HttpResponse]:

@@ -4,7 +4,7 @@ import asyncio
 from collections.abc import Hashable
 from contextlib import AbstractAsyncContextManager, nullcontext
 
-from meshq.aio.tasks import resolve_future
+from meshq.runtime.tasks import resolve_future
 
 _NO_LOCK = nullcontext()
 

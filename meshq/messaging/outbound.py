@@ -5,7 +5,6 @@ import logging
 from collections.abc import Awaitable, Callable, Coroutine, Iterable
 from typing import Any
 
-from meshq.aio.tasks import BackgroundTasks
 from meshq.core.delivery.idempotency import derive_job_proof, should_deduplicate
 from meshq.core.delivery.results import make_call_id
 from meshq.core.errors import Code, Problem, ProblemError
@@ -20,6 +19,7 @@ from meshq.messaging.message import OutboundCall, SendCall, build_request
 from meshq.messaging.mirror import send_copy
 from meshq.messaging.route_lookup import RouteLookup
 from meshq.messaging.sender import Sender
+from meshq.runtime.tasks import BackgroundTasks
 
 logger = logging.getLogger(__name__)
 

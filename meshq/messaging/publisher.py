@@ -5,10 +5,10 @@ from collections.abc import Callable, Mapping
 from functools import partial
 from typing import NamedTuple
 
-from meshq.aio.tasks import noop, resolve_future
 from meshq.core.backoff import backoff_seconds
 from meshq.interfaces import Broker, BrokerState, Clock, Publication, PublishOutcome
 from meshq.messaging.denial_cache import DenialCache
+from meshq.runtime.tasks import noop, resolve_future
 
 MAX_OUTAGE_WAIT_SECONDS = 12.0
 """How long new messages wait after the broker stopped accepting any. From then on, they fail immediately.

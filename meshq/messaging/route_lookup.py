@@ -11,7 +11,6 @@ import secrets
 from collections.abc import Callable
 from contextlib import closing, suppress
 
-from meshq.aio.tasks import BackgroundTasks, wait_for_event
 from meshq.core.errors import Code, Problem, ProblemError
 from meshq.core.protocol.declarations import route_lookup_topology
 from meshq.core.protocol.message import Response
@@ -23,6 +22,7 @@ from meshq.core.traffic.routing import RouteTable
 from meshq.interfaces import Delivery, Publication, PublishOutcome
 from meshq.messaging.calls.caller import RequestReplyClient
 from meshq.messaging.sender import Sender
+from meshq.runtime.tasks import BackgroundTasks, wait_for_event
 
 logger = logging.getLogger(__name__)
 

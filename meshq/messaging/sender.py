@@ -10,7 +10,6 @@ from functools import partial
 from io import BytesIO
 from typing import Protocol
 
-from meshq.aio.tasks import noop
 from meshq.core.diagnostics.journal import Journal
 from meshq.core.errors import Problem
 from meshq.core.grpc import GRPC
@@ -27,6 +26,7 @@ from meshq.messaging.durable.claim_check import ClaimCheck
 from meshq.messaging.message import OutboundCall, SendCall
 from meshq.messaging.publisher import Publisher
 from meshq.messaging.topic_usage import TopicUsage
+from meshq.runtime.tasks import noop
 
 
 class SnapshotSource(Protocol):

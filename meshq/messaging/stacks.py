@@ -3,7 +3,6 @@
 from collections.abc import Awaitable
 from functools import partial
 
-from meshq.aio.tasks import BackgroundTasks
 from meshq.core.http import HttpResponse
 from meshq.messaging.calls.caller import RequestReplyClient
 from meshq.messaging.durable.bodies import StoreLargeBody
@@ -16,6 +15,7 @@ from meshq.messaging.message import Acceptance, DurableMessage, OutboundCall, Se
 from meshq.messaging.mirror import MirrorJob, mirror_call
 from meshq.messaging.queue_depths import GetQueueStats
 from meshq.messaging.sender import Sender
+from meshq.runtime.tasks import BackgroundTasks
 
 
 def build_call_stack(

@@ -1,1 +1,1 @@
-"""Registry maintenance that sidecars, the control API and the autoscaling service share."""
+"""The registry and the store: Redis, and its embedded stand-in."""

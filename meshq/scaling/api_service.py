@@ -13,15 +13,15 @@ from contextlib import suppress
 
 from starlette.types import ASGIApp, Receive, Scope, Send
 
-from meshq.adapters.http.asgi import CLIENT_NAME_KEY
-from meshq.adapters.kubernetes import KubernetesClient
 from meshq.core.http import problem_response
 from meshq.core.scaling.deployment import KubernetesApiError
+from meshq.http import apis
+from meshq.http.asgi import CLIENT_NAME_KEY
 from meshq.interfaces import Clock
 from meshq.kube.certificates import PemPair
+from meshq.kube.client import KubernetesClient
 from meshq.kube.serving_certificate import SelfManagedCertificate, ServingCertificate
 from meshq.kube.watch import ObjectCache
-from meshq.web import apis
 
 logger = logging.getLogger(__name__)
 

@@ -16,33 +16,33 @@ import uvloop
 from starlette.types import ASGIApp
 
 from meshq import __version__
-from meshq.adapters import factory
-from meshq.adapters.amqp.management import ManagementQueueStats
-from meshq.adapters.amqp.prometheus import PrometheusQueueStats
-from meshq.adapters.clock import SystemClock
-from meshq.adapters.http.asgi import READ_ONLY_LIMITS, AsgiServer
-from meshq.adapters.keda_grpc import KedaServer
-from meshq.adapters.metrics import CONTENT_TYPE, SignalMetrics
-from meshq.adapters.tls import ClientTlsFiles, ServerTlsFiles, load_server_files
-from meshq.aio.tasks import BackgroundTasks, create_shutdown_event
+from meshq import backends
+from meshq.broker.rabbitmq.management import ManagementQueueStats
+from meshq.broker.rabbitmq.prometheus import PrometheusQueueStats
 from meshq.core.names import make_instance_id, parse_topic
 from meshq.core.registry.instances import Instance, Snapshot
 from meshq.core.scaling.deployment import KubernetesApiError, ScaleTarget
+from meshq.http.asgi import READ_ONLY_LIMITS, AsgiServer
 from meshq.interfaces import Clock
+from meshq.runtime import logs
+from meshq.runtime.clock import SystemClock
+from meshq.runtime.metrics import CONTENT_TYPE, SignalMetrics
+from meshq.runtime.tasks import BackgroundTasks, create_shutdown_event
+from meshq.runtime.tls import ClientTlsFiles, ServerTlsFiles, load_server_files
 from meshq.scaling.direct import DirectScaler, parse_targets
 from meshq.scaling.drain_tracker import DrainTracker
 from meshq.scaling.http import create_app
 from meshq.scaling.keda import KedaScaler
+from meshq.scaling.keda_grpc import KedaServer
 from meshq.scaling.leader_election import LeaderElection
 from meshq.scaling.sampler import ListQueues, Sampler
 from meshq.scaling.signals import GAUGES, LABELS, iter_gauge_rows
 from meshq.settings import InvalidSettingsError, SettingError, collect_errors, servers
 from meshq.settings.loader import parse_flag
 from meshq.settings.servers import ServerSettings, tls_files
-from meshq.startup import logs
 
 if TYPE_CHECKING:
-    from meshq.adapters.kubernetes import KubernetesClient
+    from meshq.kube.client import KubernetesClient
 
 
 logger = logging.getLogger(__name__)
@@ -123,7 +123,7 @@ def connect_in_cluster(environment: Mapping[str, str]) -> "KubernetesClient":
     Raises:
         KubernetesApiError: The process is not running in a pod.
     """
-    from meshq.adapters.kubernetes import KubernetesClient, load_service_account
+    from meshq.kube.client import KubernetesClient, load_service_account
 
     return KubernetesClient(load_service_account(environment))
 
@@ -160,8 +160,8 @@ class SignalsServer:
         tls = tls_files(environment)
         self._tls_credentials = None
         with collect_errors(errors, "MESHQ_REGISTRY_URL"):
-            self._registry = factory.create_registry(server.registry_url, server.mesh, clock, tls)
-            self._store = factory.create_store(server.registry_url, server.mesh, clock, tls)
+            self._registry = backends.create_registry(server.registry_url, server.mesh, clock, tls)
+            self._store = backends.create_store(server.registry_url, server.mesh, clock, tls)
         with collect_errors(errors, "MESHQ_BROKER_URL"):
             list_queues, get_stats_error = _create_stats_source(settings, clock, tls)
         if settings.tls is not None:

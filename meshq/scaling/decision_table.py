@@ -4,11 +4,11 @@ from collections import deque
 from collections.abc import Callable, Collection, Iterable, Mapping
 from dataclasses import dataclass, field, replace
 
-from meshq.core.scaling import recommender
-from meshq.core.scaling.explain import INITIAL_DECISION, build_adopted_decision
-from meshq.core.scaling.history import EMPTY_HISTORY, ScalingHistory
 from meshq.core.scaling.model import Decision, Sample, ScalingPolicy
-from meshq.core.scaling.startup_time import StartupTimeTracker
+from meshq.scaling.algorithm import recommender
+from meshq.scaling.algorithm.explain import INITIAL_DECISION, build_adopted_decision
+from meshq.scaling.algorithm.history import EMPTY_HISTORY, ScalingHistory
+from meshq.scaling.algorithm.startup_time import StartupTimeTracker
 from meshq.scaling.signals import DecisionRecord, ScalingSignal
 from meshq.scaling.workloads import Workload
 

@@ -18,7 +18,6 @@ from enum import StrEnum
 from math import ceil
 from typing import NamedTuple, Protocol
 
-from meshq.aio.tasks import wait_for_event
 from meshq.core.names import InvalidNameError, format_topic, parse_major, topic_name, validate_service_name
 from meshq.core.scaling.deployment import (
     DeploymentScale,
@@ -32,6 +31,7 @@ from meshq.core.scaling.deployment import (
 )
 from meshq.core.scaling.model import SAMPLE_INTERVAL_SECONDS
 from meshq.interfaces import RegistryUnavailableError
+from meshq.runtime.tasks import wait_for_event
 from meshq.scaling.drain_tracker import DrainTracker
 from meshq.scaling.first_start import needs_first_start
 from meshq.scaling.signals import SignalSource, resolve_topic

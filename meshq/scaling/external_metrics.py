@@ -24,6 +24,7 @@ from meshq.core.names import (
     topic_name,
     validate_service_name,
 )
+from meshq.http import apis
 from meshq.scaling.first_start import needs_first_start
 from meshq.scaling.label_selector import LabelRequirement, matches_selector, parse_label_selector
 from meshq.scaling.models import CamelCaseModel
@@ -34,7 +35,6 @@ from meshq.scaling.signals import (
     get_gauge_values,
     resolve_topic,
 )
-from meshq.web import apis
 
 API_GROUP = "external.metrics.k8s.io"
 API_VERSION = "v1beta1"

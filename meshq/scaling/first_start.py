@@ -2,7 +2,7 @@
 
 Such a workload has no queues and no subscriptions, so no message can activate it. It needs one replica to create them.
 The topic exists as soon as that replica registers. From then on the normal algorithm applies, and its idle timeout
-starts only when the replica is ready (see `meshq.core.scaling.recommender`). The registry holds the only state, so
+starts only when the replica is ready (see `meshq.scaling.algorithm.recommender`). The registry holds the only state, so
 restarting `meshq signals` does not repeat the first start.
 """
 

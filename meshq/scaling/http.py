@@ -10,11 +10,11 @@ from pydantic import BaseModel, Field
 
 from meshq.core.errors import Code, problem_error
 from meshq.core.names import MAX_SERVICE_ID_LENGTH, InvalidNameError, parse_service
+from meshq.http import apis
 from meshq.interfaces import Clock
 from meshq.scaling import external_metrics
 from meshq.scaling.models import ScaleExplanation, ScaleStatus, build_explanation, build_status
 from meshq.scaling.signals import SignalSource, describe_missing_signal
-from meshq.web import apis
 
 MAX_UNREADY_SECONDS = 30.0
 """How long a new replica waits for statistics before it reports ready. A broker failover takes at most half as long."""

@@ -1,4 +1,4 @@
-"""Implements KEDA's external scaler contract. `meshq.adapters.keda_grpc` is the gRPC layer.
+"""Implements KEDA's external scaler contract. `meshq.scaling.keda_grpc` is the gRPC layer.
 
 The only metric is `desired_replicas`, with a target of 1 per replica, so KEDA's HPA applies it unchanged. If the value
 is stale or unknown, the request fails as unavailable, and KEDA keeps the current replica count.
@@ -15,12 +15,12 @@ from difflib import get_close_matches
 from typing import NamedTuple
 from weakref import WeakValueDictionary
 
-from meshq.aio.tasks import wait_for_event
 from meshq.core.errors import Code, problem_error
 from meshq.core.names import parse_major, topic_name, validate_service_name
 from meshq.core.scaling.model import SAMPLE_INTERVAL_SECONDS, ScalingPolicy
 from meshq.core.selectors import parse_selector
 from meshq.core.validation import MappingReader, MappingValidationError
+from meshq.runtime.tasks import wait_for_event
 from meshq.scaling.first_start import needs_first_start
 from meshq.scaling.signals import (
     ScalingSignal,

@@ -10,7 +10,6 @@ from collections import defaultdict
 from collections.abc import Container, Mapping, Sequence
 from typing import Any, Protocol
 
-from meshq.aio.tasks import wait_for_event
 from meshq.core.names import format_topic, qualify, topic_name
 from meshq.core.registry.instances import Instance, InstanceState
 from meshq.core.scaling.deployment import SCALABLE_KINDS, KubernetesApiError, ScaleTarget, get_workloads_path
@@ -20,6 +19,7 @@ from meshq.kube.pod import identify_service, is_injected
 from meshq.kube.quota import MAX_MESH_SERVICE_BYTES, MIB, limit_total, select_mesh_service
 from meshq.kube.sidecar_config import INJECT_METADATA_KEY
 from meshq.kube.watch import KubeObject, ObjectCache, ObjectSource
+from meshq.runtime.tasks import wait_for_event
 from meshq.scaling.direct import DirectScaler, Outcome, ScalingState
 from meshq.scaling.sampler import Sampler
 

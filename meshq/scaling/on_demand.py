@@ -3,8 +3,8 @@
 import asyncio
 from typing import Any
 
-from meshq.aio.tasks import BackgroundTasks
 from meshq.interfaces import Clock
+from meshq.runtime.tasks import BackgroundTasks
 from meshq.scaling.models import build_explanation, build_status
 from meshq.scaling.sampler import Sampler
 

@@ -16,7 +16,6 @@ from dataclasses import dataclass
 from functools import partial
 from typing import TypeVar
 
-from meshq.aio.tasks import run_with_timeout
 from meshq.core import names
 from meshq.core.registry.instances import Snapshot, select_pauses
 from meshq.core.registry.load_reports import InstanceReport
@@ -24,6 +23,7 @@ from meshq.core.registry.recovery import SnapshotRecovery
 from meshq.core.scaling.model import SAMPLE_INTERVAL_SECONDS, ScalingPolicy
 from meshq.interfaces import BroadcastChannel, Clock, QueueStats, Registry, RegistryUnavailableError
 from meshq.registry.restorer import RegistryRestorer
+from meshq.runtime.tasks import run_with_timeout
 from meshq.scaling.decision_table import DecisionTable
 from meshq.scaling.leader_election import LeaderElection
 from meshq.scaling.replication import DecisionReplicator

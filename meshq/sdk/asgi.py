@@ -15,11 +15,11 @@ from starlette.requests import ClientDisconnect
 from starlette.types import ASGIApp, Message, Receive, Scope, Send
 from starlette.websockets import WebSocketDisconnect
 
-from meshq.aio.tasks import TimeLimit
 from meshq.core.http import FailureKind, Headers, HttpRequest, HttpResponse, RequestFailure, get_header
 from meshq.core.streams import STREAM_DELAY_SECONDS, BodyStream, StreamOutcome
 from meshq.link.connection import LinkExchange
 from meshq.link.frames import UNHANDLED_HEADER
+from meshq.runtime.tasks import TimeLimit
 from meshq.sdk.bodies import MAX_BODY_BYTES
 from meshq.sdk.cause import trim_traceback
 from meshq.sdk.errors import build_handler_failure

@@ -8,9 +8,9 @@ from functools import partial
 from typing import Any, Generic, Literal, Protocol, cast
 from urllib.parse import quote
 
-from meshq.aio.tasks import TimeLimit
 from meshq.core.errors import Code
 from meshq.core.http import HttpResponse, get_header
+from meshq.runtime.tasks import TimeLimit
 from meshq.sdk.errors import APP_ERROR_CODE, AppError, CallError, mesh_error, parse_call_error
 from meshq.sdk.reply import Body, decode_response
 from meshq.sdk.streaming import StreamedResponse, buffer_response

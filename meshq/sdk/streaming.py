@@ -8,11 +8,11 @@ from collections.abc import AsyncGenerator, AsyncIterator, Awaitable, Callable, 
 from contextlib import suppress
 from typing import Any, NamedTuple, Self, TypeVar
 
-from meshq.aio.streams import StreamAbortedError, iterate_stream
-from meshq.aio.tasks import TimeLimit
 from meshq.core.errors import Code
 from meshq.core.http import HttpResponse
 from meshq.core.streams import BodyStream, StreamOutcome
+from meshq.runtime.streams import StreamAbortedError, iterate_stream
+from meshq.runtime.tasks import TimeLimit
 from meshq.sdk.errors import MeshError, mesh_error
 from meshq.sdk.reply import decode_headers
 from meshq.sdk.transport.upload import Upload

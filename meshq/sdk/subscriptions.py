@@ -18,10 +18,10 @@ from fastapi.concurrency import run_in_threadpool
 from fastapi.routing import APIRoute
 from pydantic import BeforeValidator
 
-from meshq.aio.tasks import TimeLimit
 from meshq.core.subscriptions.model import EventPattern, SubscriptionMode
 from meshq.core.subscriptions.parser import default_subscription_name
 from meshq.core.subscriptions.records import EVENTS_PATH
+from meshq.runtime.tasks import TimeLimit
 from meshq.sdk.errors import INVALID_CODE, CallError, Problem
 from meshq.sdk.mesh import Mesh
 

@@ -14,7 +14,7 @@ The exported names are imported lazily, so that loading this package's pytest pl
 from importlib import import_module
 from typing import TYPE_CHECKING, Any
 
-from meshq.startup.extras import describe_missing_package
+from meshq.runtime.extras import describe_missing_package
 
 if TYPE_CHECKING:
     from meshq.testing.mesh import TestMesh as TestMesh

@@ -13,13 +13,13 @@ from typing import Any, cast
 from a2wsgi import WSGIMiddleware
 from starlette.types import ASGIApp, Receive, Scope, Send
 
-from meshq.adapters.embedded.broker import EmbeddedHub
-from meshq.adapters.embedded.registry import EmbeddedRegistry
-from meshq.adapters.embedded.store import EmbeddedStore
+from meshq.broker.embedded.broker import EmbeddedHub
 from meshq.core.http import HttpRequest, get_header
 from meshq.core.names import parse_topic
 from meshq.core.registry.instances import InstanceState
 from meshq.core.subscriptions.records import EVENTS_PATH
+from meshq.registry.embedded.registry import EmbeddedRegistry
+from meshq.registry.embedded.store import EmbeddedStore
 from meshq.sdk.asgi import is_wsgi
 from meshq.sdk.errors import Problem
 from meshq.sdk.mesh import Mesh

@@ -12,12 +12,12 @@ from contextlib import suppress
 from functools import partial
 from typing import Any, TypeVar
 
-from meshq.adapters.http.http1 import Http1Connection
-from meshq.adapters.http.server import ClientContext, Limits, Server
-from meshq.aio.streams import StreamAbortedError, iterate_stream, wait_writable
 from meshq.core.http import HttpRequest, HttpResponse
 from meshq.core.streams import BodyStream
+from meshq.http.http1 import Http1Connection
+from meshq.http.server import ClientContext, Limits, Server
 from meshq.interfaces import HttpHandler, StreamFilter
+from meshq.runtime.streams import StreamAbortedError, iterate_stream, wait_writable
 from meshq.sdk.mesh import Mesh
 from meshq.sdk.transport.loop_thread import THREAD_TASK_PREFIX
 from meshq.sdk.transport.upload import Upload

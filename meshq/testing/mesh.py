@@ -376,7 +376,7 @@ class TestMesh:
         Raises:
             ValueError: The policy is invalid, or the service is not in this mesh.
         """
-        from meshq.formats.route_policy import RoutePolicy  # imported late: building the model is slow
+        from meshq.policies.route_policy import RoutePolicy  # imported late: building the model is slow
 
         self._get_instances(service)
         route = RoutePolicy.model_validate(policy).to_policy(service, now_ms=self._time.clock.mesh_ms())

@@ -9,7 +9,7 @@ from typing import Any, NamedTuple
 
 from starlette.routing import compile_path
 
-from meshq.adapters.embedded.broker import EmbeddedBroker, EmbeddedHub
+from meshq.broker.embedded.broker import EmbeddedBroker, EmbeddedHub
 from meshq.core.http import HttpRequest, get_header
 from meshq.core.names import parse_topic
 from meshq.core.protocol.cause import Cause

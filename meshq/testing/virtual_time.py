@@ -27,7 +27,7 @@ from weakref import WeakSet
 
 import anyio.to_thread
 
-from meshq.adapters.clock import ManualClock, SystemClock
+from meshq.runtime.clock import ManualClock, SystemClock
 from meshq.sdk.transport.loop_thread import THREAD_TASK_PREFIX, get_running_loop_or_none
 
 P = ParamSpec("P")

@@ -8,12 +8,12 @@ from tempfile import TemporaryDirectory
 import yaml
 from prometheus_client.parser import text_string_to_metric_families
 
-from meshq.adapters.clock import SystemClock
-from meshq.adapters.embedded.broker import EmbeddedHub
-from meshq.adapters.embedded.registry import EmbeddedRegistry
-from meshq.adapters.embedded.store import EmbeddedStore
-from meshq.adapters.metrics import EVENT_COUNTERS, EVENTS_WITH_REASON, SignalMetrics
+from meshq.broker.embedded.broker import EmbeddedHub
 from meshq.interfaces import Metrics
+from meshq.registry.embedded.registry import EmbeddedRegistry
+from meshq.registry.embedded.store import EmbeddedStore
+from meshq.runtime.clock import SystemClock
+from meshq.runtime.metrics import EVENT_COUNTERS, EVENTS_WITH_REASON, SignalMetrics
 from meshq.scaling.signals import GAUGES, LABELS
 from meshq.settings import load_settings
 from meshq_sidecar.app import Sidecar

@@ -13,10 +13,10 @@ from meshq.core.subscriptions import parser
 from meshq.core.subscriptions.model import SubscriptionMode
 from meshq.core.traffic import sinks
 from meshq.dev.meshfile import MeshFile
-from meshq.formats.access_policy import EXCHANGE_SCHEMA, QUEUE_SCHEMA, STREAM_SCHEMA, AccessPolicy
-from meshq.formats.route_policy import Retry, RoutePolicy
-from meshq.formats.types import Size
 from meshq.gateway.config.model import GatewayFile
+from meshq.policies.access_policy import EXCHANGE_SCHEMA, QUEUE_SCHEMA, STREAM_SCHEMA, AccessPolicy
+from meshq.policies.route_policy import Retry, RoutePolicy
+from meshq.policies.types import Size
 from meshq.settings.loader import SETTING_RULES, camel_case, variable_name
 from meshq.settings.model import Settings
 from scripts.docs.schema_reference import Schema

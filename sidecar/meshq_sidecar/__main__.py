@@ -8,9 +8,9 @@ import os
 import sys
 from collections.abc import Sequence
 
+from meshq.runtime.extras import require_cli_extra
 from meshq.settings import EXIT_INVALID_SETTINGS, InvalidSettingsError, with_instance_defaults
 from meshq.settings.loader import load_sidecar_settings
-from meshq.startup.extras import require_cli_extra
 
 
 def main(arguments: Sequence[str] | None = None) -> None:

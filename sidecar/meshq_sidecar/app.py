@@ -9,22 +9,18 @@ from contextlib import AsyncExitStack
 from functools import partial
 from typing import Any, Protocol, TypeVar
 
-from meshq.adapters import factory
-from meshq.adapters.http.client import Client
-from meshq.adapters.http.lazy_http2 import accept_http2, create_http2_client
-from meshq.adapters.http.server import Limits as HttpLimits
-from meshq.adapters.http.server import Server
-from meshq.adapters.metrics import CONTENT_TYPE, PrometheusMetrics
-from meshq.adapters.snapshot_cache import SnapshotCache, get_cache_dir
-from meshq.aio.tasks import BackgroundTasks, run_with_timeout
+from meshq import backends
 from meshq.core import names
 from meshq.core.protocol.declarations import log_topology
 from meshq.core.registry.instances import InstanceState, Snapshot
 from meshq.core.traffic.memory_budget import ResponseBufferBudget
 from meshq.dns.resolv import DNS_PORT, filter_upstream_servers
 from meshq.dns.server import DnsServer, read_nameservers
+from meshq.http.client import Client
+from meshq.http.lazy_http2 import accept_http2, create_http2_client
+from meshq.http.server import Limits as HttpLimits
+from meshq.http.server import Server
 from meshq.interfaces import Broker, Clock, Registry, Store, Tracer
-from meshq.interop.workers import DivertToSinks, DivertToWorkers
 from meshq.messaging.activator import Activator
 from meshq.messaging.backlog_limiter import BacklogLimiter
 from meshq.messaging.blob_sweeper import BlobSweeper
@@ -33,11 +29,15 @@ from meshq.messaging.calls.holder import Holder
 from meshq.messaging.durable.claim_check import ClaimCheck
 from meshq.messaging.durable.events import EventPublisher
 from meshq.messaging.durable.send import DurableSender
+from meshq.messaging.interop.workers import DivertToSinks, DivertToWorkers
 from meshq.messaging.outbound import Caller
 from meshq.messaging.queue_depths import QueueDepths
 from meshq.messaging.route_lookup import fetch_snapshot, reply_to_lookups
 from meshq.messaging.sender import Sender
 from meshq.messaging.stacks import build_call_stack, build_event_stack
+from meshq.registry.snapshot_cache import SnapshotCache, get_cache_dir
+from meshq.runtime.metrics import CONTENT_TYPE, PrometheusMetrics
+from meshq.runtime.tasks import BackgroundTasks, run_with_timeout
 from meshq.settings import Settings
 from meshq_sidecar.api import access_log
 from meshq_sidecar.api.debug import DebugRequestLimiter, TapApi, TraceApi
@@ -133,7 +133,7 @@ class Sidecar:
         self._served_topics = tuple(names.topic_name(settings.service, major) for major in settings.served_majors)
         self._exit_stack = AsyncExitStack()
         """Closes the components in the reverse order of their creation."""
-        self.spool = factory.create_spool(settings.spool_dir, settings.spool_limit)
+        self.spool = backends.create_spool(settings.spool_dir, settings.spool_limit)
         for resource in (tracer, registry, store, self.spool, broker):
             if resource is not None:
                 self._own(resource)
@@ -175,7 +175,7 @@ class Sidecar:
         settings, broker, clock, tasks = self.settings, self._broker, self._clock, self._tasks
         self._queue_depths = QueueDepths(broker, self._registry)
         self._backlog_limiter = BacklogLimiter(self._queue_depths.get, self.watcher)
-        self._blob_store = factory.create_blob_store(settings.blob_url, settings.mesh)
+        self._blob_store = backends.create_blob_store(settings.blob_url, settings.mesh)
         claim_check = ClaimCheck(settings.service, self._blob_store, settings.stream_idle_seconds, settings.result_ttl)
         self._sender = sender = Sender(
             settings.service,
@@ -568,7 +568,7 @@ def create_tracer(settings: Settings, clock: Clock) -> Tracer | None:
         "service.version": str(settings.service_version),
         "service.instance.id": settings.instance,
     }
-    return factory.create_tracer(
+    return backends.create_tracer(
         os.environ, resource_attributes, clock, "meshq" if settings.broker_url == "embedded:" else "rabbitmq"
     )
 

@@ -10,12 +10,12 @@ from collections.abc import Callable
 from typing import Any
 from urllib.parse import parse_qs
 
-from meshq.aio.tasks import BackgroundTasks, wait_for_event
 from meshq.core.delivery.timeouts import QUEUE_CONSUMER_TIMEOUT_SECONDS
 from meshq.core.errors import Code, Problem
 from meshq.core.http import HttpResponse, SplitHeaders, json_response
 from meshq.core.units import parse_duration_ms
 from meshq.interfaces import HttpExchange
+from meshq.runtime.tasks import BackgroundTasks, wait_for_event
 from meshq_sidecar.inbound.receiver import Receiver
 
 logger = logging.getLogger(__name__)

@@ -9,16 +9,16 @@ from http import HTTPStatus
 from typing import TYPE_CHECKING, NamedTuple
 from urllib.parse import unquote
 
-from meshq.adapters.http.address import LOCALHOST, Connect, HttpAddress, connect_to_first
-from meshq.adapters.http.client import Client
-from meshq.adapters.http.lazy_http2 import create_http2_client
-from meshq.adapters.http.probe import probe, probe_grpc
 from meshq.core.grpc import GRPC, HEALTH_PATH
 from meshq.core.names import format_host_port
 from meshq.core.protocol.message import Request
 from meshq.core.registry.capture import CAPTURE_PORT
 from meshq.core.registry.instances import Snapshot
 from meshq.core.traffic.memory_budget import ResponseBufferBudget
+from meshq.http.address import LOCALHOST, Connect, HttpAddress, connect_to_first
+from meshq.http.client import Client
+from meshq.http.lazy_http2 import create_http2_client
+from meshq.http.probe import probe, probe_grpc
 from meshq.interfaces import HttpClient
 from meshq.settings import Settings
 from meshq_sidecar.inbound.admission.controller import Admission
@@ -28,7 +28,7 @@ from meshq_sidecar.membership.health import UNHEALTHY_PROBE_INTERVAL_SECONDS, Ap
 from meshq_sidecar.membership.membership import Membership
 
 if TYPE_CHECKING:
-    from meshq.adapters.http.http2_client import Http2Client
+    from meshq.http.http2_client import Http2Client
 
 logger = logging.getLogger(__name__)
 

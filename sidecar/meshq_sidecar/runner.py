@@ -14,18 +14,18 @@ from typing import Protocol
 
 import uvloop
 
-from meshq.adapters import factory
-from meshq.adapters.clock import SystemClock
-from meshq.adapters.lock import StorageUnavailableError
-from meshq.aio.tasks import create_shutdown_event
+from meshq import backends
 from meshq.core.scaling.deployment import KubernetesApiError
 from meshq.dns.resolv import DNS_PORT, filter_upstream_servers
 from meshq.dns.server import read_nameservers
 from meshq.interfaces import Broker, Clock, Registry, Store, Tracer
+from meshq.runtime import logs
+from meshq.runtime.clock import SystemClock
+from meshq.runtime.lock import StorageUnavailableError
+from meshq.runtime.tasks import create_shutdown_event
 from meshq.settings import EXIT_INVALID_SETTINGS, InvalidSettingsError, Settings, with_instance_defaults
 from meshq.settings.ignored import find_ineffective_settings, find_unknown_variables, log_warnings
 from meshq.settings.loader import make_password_reader
-from meshq.startup import logs
 from meshq_sidecar.api.listeners import PortUnavailableError
 from meshq_sidecar.app import Sidecar, create_tracer
 
@@ -174,14 +174,14 @@ async def _run(
         client_name = f"meshq {settings.service} {settings.instance}"
         reload_broker_url = make_password_reader(os.environ, "MESHQ_BROKER_URL", "brokerUrl")
         reload_registry_url = make_password_reader(os.environ, "MESHQ_REGISTRY_URL", "registryUrl")
-        broker = factory.create_broker(
+        broker = backends.create_broker(
             settings.broker_url, client_name, settings.service, clock, tls_files, reload_broker_url
         )
         with _without_opentelemetry():
-            registry = factory.create_registry(
+            registry = backends.create_registry(
                 settings.registry_url, settings.mesh, clock, tls_files, reload_registry_url
             )
-        store = factory.create_store(settings.registry_url, settings.mesh, clock, tls_files, reload_registry_url)
+        store = backends.create_store(settings.registry_url, settings.mesh, clock, tls_files, reload_registry_url)
         component = create_component(settings, broker, registry, store, clock, tracer=create_tracer(settings, clock))
     except (ValueError, OSError, InvalidSettingsError, StorageUnavailableError) as error:
         print(f"{name}: {error}", file=sys.stderr)

@@ -9,16 +9,16 @@ import logging
 import os
 from collections.abc import Mapping
 
-from meshq.adapters.http.lazy_http2 import accept_http2
-from meshq.adapters.http.server import Limits, Server
-from meshq.adapters.metrics import CONTENT_TYPE, PrometheusMetrics
-from meshq.aio.tasks import wait_for_event
 from meshq.core.errors import Code, Problem
 from meshq.core.http import HttpRequest
 from meshq.core.registry.instances import EMPTY_SNAPSHOT
 from meshq.dns.resolv import DNS_PORT, filter_upstream_servers
 from meshq.dns.server import DnsServer, read_nameservers
+from meshq.http.lazy_http2 import accept_http2
+from meshq.http.server import Limits, Server
 from meshq.interfaces import Clock, HttpExchange, HttpHandler
+from meshq.runtime.metrics import CONTENT_TYPE, PrometheusMetrics
+from meshq.runtime.tasks import wait_for_event
 from meshq.settings import Settings
 from meshq.settings.loader import load_sidecar_settings
 from meshq_sidecar.api.listeners import SidecarListeners, build_zone

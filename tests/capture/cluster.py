@@ -17,13 +17,13 @@ from urllib.parse import urlsplit
 import trustme
 import yaml
 
-from meshq.adapters.clock import SystemClock
-from meshq.adapters.factory import create_registry
+from meshq.backends import create_registry
 from meshq.core.registry.instances import InstanceState
 from meshq.core.registry.route_policy import Policy
 from meshq.kube.capture import Namespace, build_table, select_service, to_pod
 from meshq.kube.inject import inject
 from meshq.kube.pod import SIDECAR_CONTAINER, SidecarDefaults
+from meshq.runtime.clock import SystemClock
 from meshq.settings.model import DEFAULT_ADMIN_PORT
 from meshq_sidecar.capture.rules import EXEMPT_PRIORITY
 from tests.capture.network import NODE_IP, TIMEOUT_SECONDS, Host, Node

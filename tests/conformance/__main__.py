@@ -20,8 +20,8 @@ from pathlib import Path
 import yaml
 
 from meshq import __version__
-from meshq.adapters.kubernetes import KubernetesClient, ServiceAccount
 from meshq.gateway.kube.gateways import SUPPORTED_FEATURES
+from meshq.kube.client import KubernetesClient, ServiceAccount
 from tests.conformance.cloud import FakeLoadBalancer
 from tests.conformance.node import FakeKubelet
 from tests.support.gateway import RunningGateway

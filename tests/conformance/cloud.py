@@ -7,8 +7,8 @@ from functools import partial
 from itertools import count
 from typing import Any
 
-from meshq.adapters.kubernetes import KubernetesClient
 from meshq.gateway.kube.objects import Kind
+from meshq.kube.client import KubernetesClient
 from meshq.kube.watch import NamespacedName, get_namespaced_name
 from tests.support.servers.processes import LOOPBACK
 

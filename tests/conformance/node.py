@@ -8,8 +8,8 @@ from typing import Self
 
 import trustme
 
-from meshq.adapters.http.server import Server
 from meshq.core.http import HttpResponse
+from meshq.http.server import Server
 from meshq.interfaces import HttpExchange
 from tests.support.servers.kubernetes import KubernetesCluster
 from tests.support.servers.processes import LOOPBACK, ServerProcess, free_port

@@ -68,7 +68,7 @@ def backend(request: pytest.FixtureRequest, tmp_path: Path) -> Iterator[BrokerBa
 @pytest.fixture(params=REGISTRY_BACKENDS)
 def registries(request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch) -> Iterator[RegistryBackend]:
     for module in ("scripts", "registry"):  # these tests check Redis's responses, not its latency
-        monkeypatch.setattr(f"meshq.adapters.redis.{module}.CALL_TIMEOUT_SECONDS", 60.0)
+        monkeypatch.setattr(f"meshq.registry.redis.{module}.CALL_TIMEOUT_SECONDS", 60.0)
     if request.param == "embedded":
         yield EmbeddedRegistryBackend()
         return

@@ -19,10 +19,10 @@ import redis
 from pika import frame, spec
 from pika.exceptions import AMQPError
 
-from meshq.adapters.redis.keys import RegistryKeys
 from meshq.core.acl.permissions import REDIS_COMMANDS
 from meshq.core.protocol import topology
 from meshq.core.protocol.message_codec import CONTENT_TYPE
+from meshq.registry.redis.keys import RegistryKeys
 
 T = TypeVar("T")
 

@@ -12,7 +12,7 @@ from pathlib import Path
 
 import uvloop
 
-from meshq.adapters.spool.disk import DiskSpool
+from meshq.broker.spool.disk import DiskSpool
 from meshq.interfaces import SpoolOutcome
 from tests.support.spools import make_publication
 

@@ -10,13 +10,13 @@ from typing import Any
 import pytest
 import uvloop
 
-from meshq.adapters.amqp import broker, channel
-from meshq.adapters.amqp.broker import AmqpBroker
-from meshq.adapters.amqp.probe import probe_broker
-from meshq.adapters.amqp.publisher import MAX_UNCONFIRMED_BYTES, MAX_UNCONFIRMED_MESSAGES
-from meshq.adapters.amqp.url import parse_amqp_url
-from meshq.adapters.clock import SystemClock
+from meshq.broker.rabbitmq import broker, channel
+from meshq.broker.rabbitmq.broker import AmqpBroker
+from meshq.broker.rabbitmq.probe import probe_broker
+from meshq.broker.rabbitmq.publisher import MAX_UNCONFIRMED_BYTES, MAX_UNCONFIRMED_MESSAGES
+from meshq.broker.rabbitmq.url import parse_amqp_url
 from meshq.interfaces import BrokerState, BrokerUnavailableError, Delivery, PublishOutcome
+from meshq.runtime.clock import SystemClock
 from tests.contract.broker.backends import Recorder, eventually, message, publish_all, queue
 from tests.support.harness import Harness
 from tests.support.servers.find import dedicated_rabbitmq

@@ -7,8 +7,8 @@ import httpx
 from h2.errors import ErrorCodes
 from h2.settings import SettingCodes
 
-from meshq.adapters.http.connection import HTTP2_PREFACE
 from meshq.core.http import HttpResponse
+from meshq.http.connection import HTTP2_PREFACE
 from tests.support.fakes.doubles import until
 from tests.support.gateway import RunningGateway, run
 from tests.support.http2_client import (

@@ -9,10 +9,10 @@ from typing import Any
 
 import pytest
 
-from meshq.adapters.http.connection import LARGE_BODY_BYTES
-from meshq.adapters.http.http1 import READ_AHEAD_BYTES, Http1Connection
-from meshq.adapters.http.server import Limits
 from meshq.core.http import HttpResponse
+from meshq.http.connection import LARGE_BODY_BYTES
+from meshq.http.http1 import READ_AHEAD_BYTES, Http1Connection
+from meshq.http.server import Limits
 from meshq.interfaces import HttpExchange
 from tests.support.fakes.doubles import run_loop_once
 from tests.support.http_tools import (

@@ -14,10 +14,10 @@ from typing import NamedTuple
 
 import pytest
 
-from meshq.adapters import factory
-from meshq.adapters.clock import SystemClock
+from meshq import backends
 from meshq.core.job_limits import JobLimit
 from meshq.core.registry.route_policy import Policy
+from meshq.runtime.clock import SystemClock
 from tests.support.processes.pods import ProcessMesh, environment, running_process_mesh
 from tests.support.servers.processes import ServerProcess
 
@@ -38,7 +38,7 @@ class Pipeline:
 
     def start(self, *limits: JobLimit) -> None:
         async def put_policy() -> None:
-            registry = factory.create_registry(self._mesh.registry_url, "default", SystemClock())
+            registry = backends.create_registry(self._mesh.registry_url, "default", SystemClock())
             await registry.put_policy("worker", Policy("worker", limits=limits))
             await registry.close()
 

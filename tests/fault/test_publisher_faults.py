@@ -8,12 +8,12 @@ from itertools import count
 import pytest
 import uvloop
 
-from meshq.adapters.amqp import publisher
-from meshq.adapters.amqp.broker import AmqpBroker
-from meshq.adapters.clock import SystemClock
+from meshq.broker.rabbitmq import publisher
+from meshq.broker.rabbitmq.broker import AmqpBroker
 from meshq.core.protocol.declarations import Binding, QueueSpec, Topology
 from meshq.core.protocol.topology import CALLS_EXCHANGE
 from meshq.interfaces import PublishOutcome
+from meshq.runtime.clock import SystemClock
 from tests.contract.broker.backends import WAIT_TIMEOUT_SECONDS, eventually, message, publish_all, queue
 from tests.fault.deployment import get_leaders, wait_queues_persisted
 from tests.support.servers.processes import LOOPBACK

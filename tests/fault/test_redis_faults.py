@@ -10,12 +10,12 @@ import pytest
 import redis.asyncio
 import uvloop
 
-from meshq.adapters.redis.registry import RedisRegistry
-from meshq.adapters.redis.store import RedisStore
 from meshq.core.delivery.idempotency import IdempotencyKey
 from meshq.core.names import parse_version
 from meshq.core.registry.instances import Instance, InstanceLoad, InstanceState, Snapshot
 from meshq.interfaces import ClaimState, RegistryUnavailableError, StoreUnavailableError
+from meshq.registry.redis.registry import RedisRegistry
+from meshq.registry.redis.store import RedisStore
 from tests.fault.proxy import proxies
 from tests.support.servers.processes import LOOPBACK
 from tests.support.servers.redis import RedisDatabases

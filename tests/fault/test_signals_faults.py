@@ -106,7 +106,7 @@ def test_missing_broker_statistics_are_reported_as_stale_not_zero(
 
 WITHOUT_TIMEOUT = """
 from meshq.__main__ import main
-from meshq.adapters.amqp import http_endpoint
+from meshq.broker.rabbitmq import http_endpoint
 http_endpoint.REQUEST_TIMEOUT_SECONDS = 3600
 main()
 """

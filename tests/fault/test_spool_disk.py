@@ -10,7 +10,7 @@ from pathlib import Path
 
 import pytest
 
-from meshq.adapters.spool.disk import DiskSpool
+from meshq.broker.spool.disk import DiskSpool
 from meshq.interfaces import SpoolOutcome
 from tests.contract.broker.backends import eventually
 from tests.support.servers.requirements import MissingRequirementError, require_root

@@ -5,7 +5,7 @@ import subprocess
 import sys
 from pathlib import Path
 
-from meshq.adapters.spool.disk import DiskSpool
+from meshq.broker.spool.disk import DiskSpool
 from tests.support import ROOT
 from tests.support.spools import record_numbers, run_with_spool, take_all
 

@@ -2,9 +2,9 @@
 
 import yaml
 
-from meshq.formats.mesh_service import MeshServiceSpec
 from meshq.kube.detect import Workload
 from meshq.kube.pod import SidecarDefaults, inject
+from meshq.policies.mesh_service import MeshServiceSpec
 from tests.support import ROOT
 
 

@@ -10,11 +10,11 @@ import pytest
 from jsonschema import Draft202012Validator, FormatChecker
 
 from meshq.dev import meshfile
-from meshq.formats.access_policy import parse_access_policy
-from meshq.formats.route_policy import RoutePolicy
-from meshq.formats.yaml_file import YamlDocument
 from meshq.gateway.config.loader import parse_config
 from meshq.kube.install import CHART_DIR
+from meshq.policies.access_policy import parse_access_policy
+from meshq.policies.route_policy import RoutePolicy
+from meshq.policies.yaml_file import YamlDocument
 from meshq.settings import SettingError
 from meshq.settings.loader import SETTING_RULES, camel_case, parse_values
 from scripts import gen_crds

@@ -6,7 +6,7 @@ from itertools import count
 
 import pytest
 
-from meshq.adapters.clock import ManualClock
+from meshq.runtime.clock import ManualClock
 from meshq.testing import TestMesh
 from tests.support import virtual_time, watchdog
 from tests.support.watchdog import StuckError

@@ -3,10 +3,10 @@
 import asyncio
 from collections.abc import Callable
 
-from meshq.aio.tasks import run_with_timeout
 from meshq.core.grpc import Status
 from meshq.core.http import get_header
 from meshq.interfaces import HttpExchange
+from meshq.runtime.tasks import run_with_timeout
 from tests.simulation.clients import submit
 from tests.simulation.cluster import Member
 from tests.simulation.history import Attempt

@@ -8,11 +8,11 @@ from typing import Any
 
 import pytest
 
-from meshq.aio.tasks import wait_for_event
 from meshq.core.errors import ProblemError
 from meshq.core.registry.capture import TABLE_PREFIX, CaptureTable, Endpoint
 from meshq.core.registry.route_policy import Policy
 from meshq.interfaces import RegistryUnavailableError
+from meshq.runtime.tasks import wait_for_event
 from meshq.scaling.keda import KedaScaler
 from tests.simulation.history import NEVER, History, Period, Replica
 from tests.support.harness import Harness, Pod

@@ -18,12 +18,12 @@ import dns.rcode
 import dns.rdatatype
 import dns.rrset
 
-from meshq.adapters.clock import SystemClock
 from meshq.core.names import parse_version
 from meshq.core.registry.instances import EMPTY_SNAPSHOT, Instance, InstanceState, ServiceRecord, Snapshot
 from meshq.dns.forwarder import Forwarder
 from meshq.dns.resolv import Zone
 from meshq.dns.server import DnsServer
+from meshq.runtime.clock import SystemClock
 
 LOOPBACK = "127.0.0.1"
 WAIT_TIMEOUT_SECONDS = 60.0

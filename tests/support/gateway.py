@@ -6,12 +6,12 @@ from contextlib import AsyncExitStack
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Self
 
-from meshq.adapters.clock import SystemClock
-from meshq.adapters.embedded.broker import EmbeddedHub
-from meshq.adapters.embedded.store import EmbeddedStore
+from meshq.broker.embedded.broker import EmbeddedHub
 from meshq.gateway.app import Gateway
 from meshq.gateway.config.loader import load_config
 from meshq.interfaces import HttpHandler
+from meshq.registry.embedded.store import EmbeddedStore
+from meshq.runtime.clock import SystemClock
 from meshq.settings import Settings, load_settings, with_instance_defaults
 from meshq_sidecar.app import Sidecar
 from tests.support.fakes.doubles import until
@@ -20,7 +20,7 @@ from tests.support.registries import EmbeddedRegistryHub
 from tests.support.servers.processes import LOOPBACK, free_port
 
 if TYPE_CHECKING:
-    from meshq.adapters.kubernetes import ServiceAccount
+    from meshq.kube.client import ServiceAccount
 
 
 def make_settings(service: str, **overrides: str) -> Settings:

@@ -11,12 +11,12 @@ from unittest.mock import patch
 
 import yaml
 
-from meshq.adapters.http.server import Limits
-from meshq.adapters.kubernetes import ServiceAccount
 from meshq.core.http import HttpRequest, HttpResponse
 from meshq.core.scaling.deployment import KubernetesApiError
 from meshq.gateway.kube.objects import SECRET_TYPES, Kind
+from meshq.http.server import Limits
 from meshq.interfaces import HttpExchange, HttpHandler
+from meshq.kube.client import ServiceAccount
 from tests.support.fakes.doubles import until
 from tests.support.gateway import RunningGateway, poll_until
 from tests.support.http_tools import running_server
@@ -114,7 +114,7 @@ class ClusterGateway(RunningGateway):
         self.put(Kind.GATEWAY, "infra/edge", f"spec: {{gatewayClassName: meshq, listeners: [{listener}]}}")
 
     async def _start(self) -> None:
-        with patch("meshq.adapters.kubernetes.KubernetesClient", return_value=self.api):
+        with patch("meshq.kube.client.KubernetesClient", return_value=self.api):
             await super()._start()
 
     def put_route(self, name: str, *rules: str) -> None:

@@ -8,11 +8,11 @@ from typing import Any, NamedTuple, TypeVar
 import pytest
 import uvloop
 
-from meshq.adapters.http.connection import Http2Factory
-from meshq.adapters.http.http1 import Http1Connection
-from meshq.adapters.http.server import Limits, Server
 from meshq.core.http import HttpResponse, get_header
 from meshq.core.traffic.memory_budget import MemoryBudget, ResponseBufferBudget
+from meshq.http.connection import Http2Factory
+from meshq.http.http1 import Http1Connection
+from meshq.http.server import Limits, Server
 from meshq.interfaces import HttpExchange, HttpHandler
 
 LOOPS = [pytest.param(uvloop.run, id="uvloop"), pytest.param(asyncio.run, id="asyncio", marks=pytest.mark.long)]

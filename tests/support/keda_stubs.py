@@ -6,7 +6,7 @@ from pathlib import Path
 
 from tests.support import ROOT
 
-PROTO_FILE = ROOT / "meshq" / "adapters" / "keda_proto" / "externalscaler.proto"
+PROTO_FILE = ROOT / "meshq" / "scaling" / "keda_proto" / "externalscaler.proto"
 
 
 def generate_stubs(proto: str, folder: Path) -> Path:

@@ -3,9 +3,9 @@
 from typing import Any
 
 from meshq.core.registry.route_policy import Policy
-from meshq.formats.access_policy import AccessPolicy, parse_access_policy
-from meshq.formats.route_policy import RoutePolicy
-from meshq.formats.yaml_file import YamlDocument
+from meshq.policies.access_policy import AccessPolicy, parse_access_policy
+from meshq.policies.route_policy import RoutePolicy
+from meshq.policies.yaml_file import YamlDocument
 
 
 def parse_policy(service: str, data: object, *, now_ms: int = 0, previous: Policy | None = None) -> Policy:

@@ -5,10 +5,10 @@ from collections.abc import Callable, Coroutine
 from inspect import iscoroutinefunction
 from typing import Any, TypeVar
 
-from meshq.adapters.embedded.registry import EmbeddedRegistry
-from meshq.adapters.redis.registry import RedisRegistry
 from meshq.core.registry.route_policy import Policy
 from meshq.interfaces import RegistryUnavailableError
+from meshq.registry.embedded.registry import EmbeddedRegistry
+from meshq.registry.redis.registry import RedisRegistry
 from tests.support.servers.processes import wait_for
 
 T = TypeVar("T")

@@ -4,10 +4,10 @@ from collections.abc import Iterable
 from dataclasses import replace
 from typing import Any
 
-from meshq.core.scaling import explain
-from meshq.core.scaling.history import EMPTY_HISTORY, ScalingHistory
 from meshq.core.scaling.model import SAMPLE_INTERVAL_SECONDS, Decision, Sample, ScalingPolicy
-from meshq.core.scaling.recommender import recommend
+from meshq.scaling.algorithm import explain
+from meshq.scaling.algorithm.history import EMPTY_HISTORY, ScalingHistory
+from meshq.scaling.algorithm.recommender import recommend
 
 START_TIME = 1000.0
 IDLE_SAMPLE = Sample(

@@ -6,7 +6,7 @@ from functools import partial
 from pathlib import Path
 from typing import TypeVar
 
-from meshq.adapters.spool.disk import DiskSpool
+from meshq.broker.spool.disk import DiskSpool
 from meshq.core.protocol.topology import CALLS_EXCHANGE
 from meshq.interfaces import Publication, SpoolOutcome, SpoolRecord
 from tests.contract.broker.backends import Recorder

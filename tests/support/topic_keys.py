@@ -2,7 +2,7 @@
 
 from collections.abc import Iterable
 
-from meshq.adapters.embedded.exchange import compile_topic_pattern
+from meshq.broker.embedded.exchange import compile_topic_pattern
 
 
 def topic_matches(pattern: str, words: Iterable[str]) -> bool:

@@ -9,7 +9,7 @@ import selectors
 from collections.abc import Callable, Coroutine
 from typing import Any, TypeVar
 
-from meshq.adapters.clock import ManualClock
+from meshq.runtime.clock import ManualClock
 from tests.support.watchdog import Watchdog
 
 T = TypeVar("T")

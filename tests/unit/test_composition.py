@@ -9,11 +9,11 @@ from urllib.request import Request
 
 import pytest
 
-from meshq.adapters import factory
-from meshq.adapters.tls import ServerTlsFiles
+from meshq import backends
 from meshq.control import app as control
 from meshq.control.tokens import RegistrationTokens
 from meshq.core.protocol.declarations import shared_topology
+from meshq.runtime.tls import ServerTlsFiles
 from meshq.scaling import app as signals
 from meshq.settings import InvalidSettingsError, Settings, load_settings, with_instance_defaults
 from meshq.settings.control import load_control_settings
@@ -41,18 +41,18 @@ def adapters(harness: Harness, monkeypatch: pytest.MonkeyPatch, tmp_path: Path) 
     mock.spans.return_value, mock.keda.return_value, mock.http.return_value = AsyncMock(), AsyncMock(), AsyncMock()
     mock.http.return_value.listen.side_effect = lambda host, port, *_: port
     for target, replacement in {
-        "meshq.adapters.amqp.broker.AmqpBroker": mock.broker,
-        "meshq.adapters.redis.registry.RedisRegistry": mock.registry,
-        "meshq.adapters.redis.store.RedisStore": mock.store,
-        "meshq.adapters.amqp.management.ManagementQueueStats": mock.management,
-        "meshq.adapters.factory.ReloadingTlsContext": lambda files: files,
-        "meshq.adapters.factory.create_tracer": mock.spans,
+        "meshq.broker.rabbitmq.broker.AmqpBroker": mock.broker,
+        "meshq.registry.redis.registry.RedisRegistry": mock.registry,
+        "meshq.registry.redis.store.RedisStore": mock.store,
+        "meshq.broker.rabbitmq.management.ManagementQueueStats": mock.management,
+        "meshq.backends.ReloadingTlsContext": lambda files: files,
+        "meshq.backends.create_tracer": mock.spans,
         "meshq.scaling.app.ManagementQueueStats": mock.management,
         "meshq.scaling.app.PrometheusQueueStats": mock.prometheus,
         "meshq.scaling.app.KedaServer": mock.keda,
         "meshq.scaling.app.AsgiServer": mock.http,
         "meshq.scaling.app.load_server_files": mock.server_files,
-        "meshq.startup.logs.configure_logging": mock.logs,
+        "meshq.runtime.logs.configure_logging": mock.logs,
         "meshq_sidecar.runner._freeze_and_tune_gc": mock.tune,
         "meshq_sidecar.runner._trim_heap_periodically": mock.tune,
     }.items():
@@ -103,9 +103,9 @@ async def test_sidecar_connects_with_the_current_passwords_of_its_config_file(
 
 def test_tls_files_are_used_only_for_urls_with_a_tls_scheme(harness: Harness, adapters: Mock) -> None:
     adapters.broker.side_effect = adapters.registry.side_effect = adapters.store.side_effect = None
-    factory.create_broker("amqp://rabbit", "name", "orders", harness.clock, adapters.files)
-    factory.create_registry("redis+sentinel://redis/main", "shop", harness.clock, adapters.files)
-    factory.create_store("rediss+sentinel://redis/main", "shop", harness.clock, adapters.files)
+    backends.create_broker("amqp://rabbit", "name", "orders", harness.clock, adapters.files)
+    backends.create_registry("redis+sentinel://redis/main", "shop", harness.clock, adapters.files)
+    backends.create_store("rediss+sentinel://redis/main", "shop", harness.clock, adapters.files)
     chosen = [adapter.call_args.kwargs["tls"] for adapter in (adapters.broker, adapters.registry, adapters.store)]
     assert chosen == [None, None, adapters.files]
 

@@ -125,7 +125,7 @@ def _check_mesh(control: str | None) -> "tuple[dict[str, list[Finding]], MeshSiz
 def _check_blob_store(url: str, mesh: str) -> Finding:
     import asyncio
 
-    from meshq.adapters.factory import create_blob_store
+    from meshq.backends import create_blob_store
     from meshq.core.names import OPERATOR_NAME
     from meshq.core.streams import BodyStream
     from meshq.interfaces import BlobError

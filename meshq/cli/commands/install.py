@@ -17,7 +17,7 @@ import typer
 
 from meshq.cli.exit_codes import EXIT_FAILURE, EXIT_INVALID_SETTINGS, exit_on_invalid_settings, exit_with_error
 from meshq.cli.options import listen_option, port_option, read_file
-from meshq.startup.extras import describe_missing_package
+from meshq.runtime.extras import describe_missing_package
 
 if TYPE_CHECKING:
     from meshq.kube.inject import InjectionResult

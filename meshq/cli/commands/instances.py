@@ -4,7 +4,6 @@ from typing import TYPE_CHECKING, Annotated, Any
 
 import typer
 
-from meshq.adapters.clock import SystemClock
 from meshq.cli import client, tables
 from meshq.cli.connect import build_request, open_client, quote_segment, request_json
 from meshq.cli.exit_codes import EXIT_FAILURE, exit_with_error
@@ -26,6 +25,7 @@ from meshq.cli.targets import (
 from meshq.core.diagnostics.findings import suggest_name
 from meshq.core.names import format_service, format_topic, parse_major_or_release, split_namespace
 from meshq.core.units import parse_duration_ms, pluralize
+from meshq.runtime.clock import SystemClock
 
 if TYPE_CHECKING:
     from meshq.interfaces import Clock

@@ -6,13 +6,13 @@ from urllib.parse import quote
 
 import typer
 
-from meshq.adapters.clock import SystemClock
 from meshq.cli.commands.check import print_findings
 from meshq.cli.connect import build_request, open_client, request_json
 from meshq.cli.exit_codes import EXIT_FAILURE, EXIT_INVALID_SETTINGS, EXIT_UNREACHABLE, exit_with_error
 from meshq.cli.output import POLL_INTERVAL_SECONDS, ControlOption, FormatOption, OutputFormat, as_yaml, poll, show
 from meshq.cli.tables import Columns, Table, build_table, format_estimate, format_rate
 from meshq.core.diagnostics.findings import CheckStatus, suggest_name
+from meshq.runtime.clock import SystemClock
 
 app = typer.Typer(no_args_is_help=True, help="Migrate an existing RabbitMQ consumer to a sidecar.")
 RATES_QUERY = "msg_rates_age=10&msg_rates_incr=5"
@@ -77,8 +77,8 @@ def watch(queue: QueueArgument, output: FormatOption = OutputFormat.TABLE, contr
 
 def _fetch_queue_details(queue: str) -> tuple[dict[str, Any], list[dict[str, Any]], list[dict[str, Any]]]:
     """Fetch the queue's details, and all queues and channels of its virtual host, from the management API."""
-    from meshq.adapters.amqp import url as amqp_url
-    from meshq.adapters.amqp.administration import BrokerAdmin
+    from meshq.broker.rabbitmq import url as amqp_url
+    from meshq.broker.rabbitmq.administration import BrokerAdmin
     from meshq.settings.servers import tls_files
 
     url = os.environ.get("MESHQ_BROKER_URL", "")

@@ -22,8 +22,8 @@ from meshq.cli.tables import Table, build_table
 
 if TYPE_CHECKING:
     from meshq.cli.admin import AccessChanges
-    from meshq.formats.access_policy import AccessPolicy
     from meshq.kube.access_policy import PasswordDeriver
+    from meshq.policies.access_policy import AccessPolicy
 
 SECRET_VARIABLE = "MESHQ_CONTROL_SECRET"
 EXAMPLE_URLS = {"broker": "amqp://rabbitmq.infra", "registry": "redis://redis.infra"}
@@ -69,8 +69,8 @@ def render(
     control API, and NetworkPolicies that isolate pods from each other. If the servers use TLS, the services' Secrets
     include the CA certificates in MESHQ_TLS_CA.
     """
-    from meshq.adapters.tls import read_ca_certificates
     from meshq.kube import access_policy, topology_operator
+    from meshq.runtime.tls import read_ca_certificates
     from meshq.settings.servers import tls_files
 
     policy, password_deriver = _load_policy(file)
@@ -169,8 +169,8 @@ def _plan_changes(file: str) -> "Iterator[AccessChanges]":
 
 
 def _load_policy(file: str) -> "tuple[AccessPolicy, PasswordDeriver]":
-    from meshq.formats.access_policy import parse_access_policy
     from meshq.kube.access_policy import PasswordDeriver
+    from meshq.policies.access_policy import parse_access_policy
     from meshq.settings.control import parse_secrets
 
     document = read_document(file, "FILE", "services: {orders: {calls: [billing]}}")

@@ -265,7 +265,7 @@ def clear(
 
 def _read_policy(file: str) -> dict[str, Any]:
     """Read a policy file, and validate it locally: the control API receives JSON and cannot report line numbers."""
-    from meshq.formats.route_policy import RoutePolicy
+    from meshq.policies.route_policy import RoutePolicy
     from meshq.settings import InvalidSettingsError
 
     document = read_document(file, "--file", "weights: {1: 90, 2: 10}")

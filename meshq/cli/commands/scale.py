@@ -272,7 +272,7 @@ def _simulation_results_table(body: list[dict[str, Any]]) -> Table:
 
 
 def _read_traces(files: list[Path], policy: str | None) -> "list[Trace]":
-    from meshq.formats.scaling_policy import parse_text_settings
+    from meshq.policies.scaling_policy import parse_text_settings
     from meshq.scaling.simulate.traces import InvalidTraceError, read_trace
 
     overrides: dict[str, Any] = {}

@@ -24,13 +24,13 @@ from meshq.core.names import GATEWAY_NAME
 from meshq.core.scaling.deployment import KubernetesApiError
 from meshq.core.units import parse_duration_ms
 from meshq.kube.controller import HEALTH_PORT
+from meshq.runtime.extras import describe_missing_package, require_cli_extra
 from meshq.scaling import GRPC_PORT, HTTP_PORT, HTTPS_PORT
-from meshq.startup.extras import describe_missing_package, require_cli_extra
 
 if TYPE_CHECKING:
-    from meshq.adapters.kubernetes import ServiceAccount
     from meshq.dev.plan import Plan
     from meshq.gateway.config.model import LoadedConfig
+    from meshq.kube.client import ServiceAccount
 
 READY_WITHIN = "60s"
 RESTART_TIMEOUT_SECONDS = 3600.0
@@ -210,7 +210,7 @@ def controller(
     import uvloop
 
     with require_cli_extra("meshq controller"):
-        from meshq.adapters.kubernetes import SERVICE_ACCOUNT_DIR, load_service_account
+        from meshq.kube.client import SERVICE_ACCOUNT_DIR, load_service_account
         from meshq.kube.controller.app import run
         from meshq.kube.controller.provisioner import ControllerOptions
 
@@ -277,7 +277,7 @@ def _load_gateway_config(file: Path) -> "LoadedConfig":
 def _load_service_account() -> "ServiceAccount":
     """Load the pod's Kubernetes service account. Raise `KubernetesApiError` if that fails."""
     try:
-        from meshq.adapters.kubernetes import load_service_account
+        from meshq.kube.client import load_service_account
     except ImportError as error:
         raise KubernetesApiError(describe_missing_package(error)) from error
     return load_service_account(os.environ)

@@ -38,8 +38,7 @@ from meshq.control.tokens import RegistrationTokens
 from meshq.core.errors import Code, Problem, ProblemError, problem_error
 from meshq.core.http import RAW_REQUEST_KEY, HttpRequest, HttpResponse, conflict_response, problem_response
 from meshq.core.scaling.model import SAMPLE_INTERVAL_SECONDS
-from meshq.interfaces import RegistryUnavailableError, StoreUnavailableError
-from meshq.web.apis import (
+from meshq.http.apis import (
     allow_anonymous,
     create_app,
     deny_by_default,
@@ -47,6 +46,7 @@ from meshq.web.apis import (
     handle_http_error,
     to_response,
 )
+from meshq.interfaces import RegistryUnavailableError, StoreUnavailableError
 
 logger = logging.getLogger(__name__)
 

@@ -26,10 +26,10 @@ from meshq.core import names
 from meshq.core.errors import Code, problem_error
 from meshq.core.http import problem_response
 from meshq.core.protocol.call import parse_call_address
-from meshq.formats.model import StrictModel
-from meshq.formats.types import integer
-from meshq.interop.dead_letters import is_external_queue
-from meshq.web.apis import to_response
+from meshq.http.apis import to_response
+from meshq.messaging.interop.dead_letters import is_external_queue
+from meshq.policies.model import StrictModel
+from meshq.policies.types import integer
 
 MAX_SELECTED_IDS = 1000
 MAX_LIMIT_PARAMETER = 10**8 - 1

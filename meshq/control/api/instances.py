@@ -32,7 +32,7 @@ from meshq.core.names import format_service
 from meshq.core.registry import views
 from meshq.core.registry.instance_updates import MAX_REASON_LENGTH
 from meshq.core.registry.instances import Instance, InstanceState, ServicePause, ServiceRecord, select_pauses
-from meshq.formats.model import StrictModel
+from meshq.policies.model import StrictModel
 
 MAX_REPORT_AGE_SECONDS = 1.0
 """The maximum age of the cached instance reports from which the not-ready and admission reasons are read.

@@ -22,7 +22,7 @@ from meshq.control.jobs import describe_job
 from meshq.core.errors import Code, as_problem_error
 from meshq.core.jobs import MAX_JOBS_PER_PAGE, JobQuery, JobState
 from meshq.core.labels import parse_label_filter
-from meshq.formats.model import StrictModel
+from meshq.policies.model import StrictModel
 
 
 class JobFilters(StrictModel):

@@ -25,7 +25,7 @@ from meshq.control.api.parameters import (
 from meshq.control.api.routers import error_responses, operator_router
 from meshq.core.names import NAMESPACE_PATTERN
 from meshq.core.protocol.call import split_path
-from meshq.web.apis import to_response, wait_for_disconnect
+from meshq.http.apis import to_response, wait_for_disconnect
 
 
 def _path_parameter(name: str, pattern: str, example: str) -> dict[str, Any]:

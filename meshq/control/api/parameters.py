@@ -15,8 +15,8 @@ from meshq.core.errors import Code, as_problem_error
 from meshq.core.names import parse_major
 from meshq.core.registry.instance_updates import coerce_duration_ms
 from meshq.core.selectors import MAX_COMPARATORS
-from meshq.formats.types import duration_pattern, number_range_pattern
 from meshq.interfaces import Clock
+from meshq.policies.types import duration_pattern, number_range_pattern
 
 MAX_PAGE_SIZE = 10_000
 YEAR_MS = 366 * 86_400_000

@@ -14,7 +14,7 @@ from meshq.core.names import format_service, split_namespace
 from meshq.core.registry.instances import ServiceRecord
 from meshq.core.registry.route_policy import Policy
 from meshq.core.registry.route_policy_codec import policy_as_json
-from meshq.formats.route_policy import RoutePolicy, find_policy_warnings
+from meshq.policies.route_policy import RoutePolicy, find_policy_warnings
 
 POLICY_PATH = "/v1/routes/{service}"
 # The normalised form is a valid RoutePolicy. It is not a `response_model`, which would convert its values again.

@@ -32,8 +32,8 @@ from meshq.core.errors import Code, as_problem_error, problem_error
 from meshq.core.http import problem_response
 from meshq.core.names import format_service, format_topic, namespace_as_field, parse_event, service_as_fields
 from meshq.core.protocol.call import parse_call_address
-from meshq.formats.model import StrictModel
-from meshq.web.apis import to_response
+from meshq.http.apis import to_response
+from meshq.policies.model import StrictModel
 
 SUBSCRIPTION_PATH = "/v1/subscriptions/{service}/{subscription}"
 

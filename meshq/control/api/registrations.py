@@ -27,8 +27,8 @@ from meshq.core.registry.instances import (
     InstanceState,
     last_ending_pause,
 )
-from meshq.formats.model import StrictModel
-from meshq.formats.types import integer, number_range_pattern
+from meshq.policies.model import StrictModel
+from meshq.policies.types import integer, number_range_pattern
 
 INSTANCE_PATH = "/v1/services/{service}/instances/{instance}"
 HEARTBEATS_PER_TTL = 3

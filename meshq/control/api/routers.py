@@ -10,7 +10,7 @@ from fastapi.routing import APIRoute
 from meshq.control import bodies
 from meshq.control.api import auth
 from meshq.control.api.context import get_raw_request
-from meshq.web.apis import allow_anonymous, deny_by_default, get_auth_dependency
+from meshq.http.apis import allow_anonymous, deny_by_default, get_auth_dependency
 
 YAML_BODY: dict[str, Any] = {"requestBody": {"content": {"application/yaml": {}}}}
 """The `openapi_extra` of a route that also accepts YAML."""

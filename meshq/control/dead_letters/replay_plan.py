@@ -27,7 +27,7 @@ from meshq.core.protocol.message_codec import encode_error_reply, encode_request
 from meshq.core.protocol.topology import parse_partition, parse_queue_name, parse_results_service
 from meshq.core.registry.views import format_unix_ms
 from meshq.core.traffic.routing import Route
-from meshq.interop.dead_letters import encode_return
+from meshq.messaging.interop.dead_letters import encode_return
 
 KIND_REPLAY, KIND_RESULT, KIND_RETURN = "replay", "result", "return"
 

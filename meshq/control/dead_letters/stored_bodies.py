@@ -2,7 +2,6 @@
 
 from dataclasses import dataclass
 
-from meshq.aio.streams import StreamAbortedError
 from meshq.control.dead_letters.replay_plan import KIND_REPLAY, ReplayMessage, ReplaySkipped
 from meshq.core.delivery.claim_check import BlobKey, BlobKind
 from meshq.core.names import OPERATOR_NAME
@@ -12,6 +11,7 @@ from meshq.core.protocol.message import Request
 from meshq.core.protocol.message_codec import decode, encode_request
 from meshq.interfaces import BlobError
 from meshq.messaging.durable.claim_check import ClaimCheck
+from meshq.runtime.streams import StreamAbortedError
 
 
 @dataclass(frozen=True, slots=True)

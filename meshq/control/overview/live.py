@@ -16,7 +16,6 @@ from typing import Any
 
 from fastapi.sse import format_sse_event
 
-from meshq.aio.tasks import BackgroundTasks, wait_for_event
 from meshq.control.errors import UnavailableError
 from meshq.control.mesh import ControlledMesh
 from meshq.control.overview import problems, state
@@ -28,6 +27,7 @@ from meshq.core import names
 from meshq.core.errors import Code, problem_error
 from meshq.core.registry.load_reports import InstanceReport
 from meshq.core.registry.views import format_unix_ms
+from meshq.runtime.tasks import BackgroundTasks, wait_for_event
 
 logger = logging.getLogger(__name__)
 RETENTION_SECONDS = 600.0

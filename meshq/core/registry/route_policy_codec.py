@@ -1,6 +1,6 @@
 """The normalised form of a route policy: the JSON that the registry stores and the control API returns.
 
-`meshq.formats.route_policy` validates what users write. The decoder here reads only the normalised form, so that the
+`meshq.policies.route_policy` validates what users write. The decoder here reads only the normalised form, so that the
 sidecar needs no pydantic. It checks just enough that a corrupt or newer record cannot break routing.
 """
 

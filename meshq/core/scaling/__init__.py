@@ -1,1 +1,1 @@
-"""The autoscaling algorithm: computes replica counts from queue and load samples, without I/O."""
+"""The inputs and outputs of autoscaling, which the sidecar, the CLI and `meshq.scaling` share."""

@@ -26,7 +26,7 @@ DEFAULT_STARTUP_SECONDS = 12.0
 class ScalingPolicy:
     """The scaling targets of one version of a service.
 
-    Durations are in seconds. None selects a default that is derived from measurements. `meshq.formats.scaling_policy`
+    Durations are in seconds. None selects a default that is derived from measurements. `meshq.policies.scaling_policy`
     defines the user-facing format.
 
     Attributes:

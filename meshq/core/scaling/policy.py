@@ -1,4 +1,4 @@
-"""Serializes scaling policies to normalized JSON. `meshq.formats.scaling_policy` validates user input."""
+"""Serializes scaling policies to normalized JSON. `meshq.policies.scaling_policy` validates user input."""
 
 from dataclasses import fields
 from typing import Any

@@ -5,9 +5,9 @@ from typing import Annotated, Literal, Self
 
 from pydantic import Field, model_validator
 
-from meshq.formats.model import StrictModel
-from meshq.formats.types import Text, duration, integer, matching_pattern
 from meshq.gateway.config.fields import BackendName, FilePath, HeaderName, Network, UrlPath, string_shorthand
+from meshq.policies.model import StrictModel
+from meshq.policies.types import Text, duration, integer, matching_pattern
 
 
 class RateLimit(StrictModel):

@@ -9,9 +9,9 @@ from pydantic import AfterValidator, BeforeValidator, WrapValidator
 
 from meshq.core.http import has_control_chars, is_valid_path, split_headers
 from meshq.core.selectors import Address
-from meshq.formats.model import StrictModel
-from meshq.formats.types import ADDRESS_ANNOTATION, Text, duration, matching_pattern, parsed_by
 from meshq.gateway.matching import normalize_path
+from meshq.policies.model import StrictModel
+from meshq.policies.types import ADDRESS_ANNOTATION, Text, duration, matching_pattern, parsed_by
 
 _HOSTNAME = re.compile(r"(\*\.)?[a-z0-9]([a-z0-9-]*[a-z0-9])?(\.[a-z0-9]([a-z0-9-]*[a-z0-9])?)*", re.ASCII)
 

@@ -3,11 +3,11 @@
 from collections.abc import Iterator
 from pathlib import Path
 
-from meshq.formats import yaml_file
-from meshq.formats.yaml_file import YamlDocument
 from meshq.gateway.config.access import AccessRules
 from meshq.gateway.config.model import GatewayFile, LoadedConfig
 from meshq.gateway.config.routes import ResponseMode, Rule
+from meshq.policies import yaml_file
+from meshq.policies.yaml_file import YamlDocument
 from meshq.settings import InvalidSettingsError
 
 MINIMAL_EXAMPLE = """\

@@ -7,11 +7,11 @@ from typing import Annotated
 from pydantic import Field
 
 from meshq.core.selectors import Address
-from meshq.formats.model import StrictModel
-from meshq.formats.types import Port, Size, Text, duration, integer, matching_pattern
 from meshq.gateway.config.access import AccessRules
 from meshq.gateway.config.fields import FilePath, Hostname, Network, ServicePort, UrlPath
 from meshq.gateway.config.routes import HttpRoute
+from meshq.policies.model import StrictModel
+from meshq.policies.types import Port, Size, Text, duration, integer, matching_pattern
 
 DEFAULT_STATUS_PATH = "/.meshq/requests/"
 

@@ -4,10 +4,10 @@ from typing import Annotated, Literal
 
 from pydantic import Field
 
-from meshq.formats.model import StrictModel
-from meshq.formats.types import Port, Size, Text
 from meshq.gateway.config.access import AccessSettings, ExternalAuthSettings
 from meshq.gateway.config.routes import ResponseMode
+from meshq.policies.model import StrictModel
+from meshq.policies.types import Port, Size, Text
 
 
 class TargetRef(StrictModel):

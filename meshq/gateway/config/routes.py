@@ -9,8 +9,6 @@ from pydantic import AfterValidator, BeforeValidator, Field, model_validator
 
 from meshq.core.protocol.call import MAX_TIMEOUT_MS
 from meshq.core.selectors import Address
-from meshq.formats.model import StrictModel
-from meshq.formats.types import ADDRESS_ANNOTATION, Port, Size, Text, integer, matching_pattern
 from meshq.gateway.config.access import AccessRules
 from meshq.gateway.config.fields import (
     ALLOW_SERVICE_PORT,
@@ -27,6 +25,8 @@ from meshq.gateway.config.fields import (
     string_shorthand,
 )
 from meshq.gateway.matching import MatchConditions
+from meshq.policies.model import StrictModel
+from meshq.policies.types import ADDRESS_ANNOTATION, Port, Size, Text, integer, matching_pattern
 
 
 def _reject_regex_type(value: Any) -> Any:

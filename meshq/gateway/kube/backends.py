@@ -17,9 +17,9 @@ from meshq.gateway.config.model import KubernetesSettings
 from meshq.gateway.kube.annotations import review_annotations
 from meshq.gateway.kube.objects import GATEWAY_API_GROUP, MESH_API_GROUP, Kind, ObjectSnapshot, get_annotations
 from meshq.gateway.kube.sidecars import Injection, find_sidecar_evidence, list_selected
+from meshq.http.client_pool import Endpoint
 from meshq.kube.gateway_api import Condition, unresolved_condition
 from meshq.kube.watch import KubeObject, get_namespaced_name
-from meshq.web.client_pool import Endpoint
 
 _SERVICE_NAME_LABEL = "kubernetes.io/service-name"
 _UNSUPPORTED_APP_PROTOCOLS = frozenset({"https", "tls", "grpc", "h2c", "kubernetes.io/h2c", "kubernetes.io/wss"})

@@ -17,7 +17,6 @@ from pathlib import Path
 from tempfile import TemporaryDirectory
 from typing import NamedTuple, Protocol
 
-from meshq.aio.tasks import BackgroundTasks, wait_for_event
 from meshq.core.scaling.deployment import KubernetesApiError
 from meshq.gateway.backend_client import EndpointTable
 from meshq.gateway.config.model import Certificate, LoadedConfig
@@ -35,6 +34,7 @@ from meshq.kube.watch import (
     RejectedObject,
     get_namespaced_name,
 )
+from meshq.runtime.tasks import BackgroundTasks, wait_for_event
 from meshq.settings import InvalidSettingsError
 
 logger = logging.getLogger(__name__)

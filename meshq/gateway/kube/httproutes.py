@@ -11,7 +11,6 @@ from typing import Literal
 
 from pydantic import ValidationError
 
-from meshq.formats.yaml_file import YamlDocument
 from meshq.gateway.config.fields import ServicePort
 from meshq.gateway.config.routes import Filter, HttpRoute, RejectingRule, Rule
 from meshq.gateway.kube.annotations import review_annotations
@@ -38,6 +37,7 @@ from meshq.kube.gateway_api import (
     unresolved_condition,
 )
 from meshq.kube.watch import KubeObject, NamespacedName, get_namespaced_name
+from meshq.policies.yaml_file import YamlDocument
 
 REGEX_MATCH_TYPE = "RegularExpression"
 UNRESOLVED_BACKEND_PLACEHOLDER = "nowhere"

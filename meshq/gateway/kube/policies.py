@@ -11,7 +11,6 @@ from typing import Any
 
 from pydantic import ValidationError
 
-from meshq.formats.yaml_file import YamlDocument
 from meshq.gateway.access import AccessGuardFactory
 from meshq.gateway.config.access import AttachedAccess, ExternalAuth, to_identity_headers
 from meshq.gateway.config.fields import BackendName, ServicePort
@@ -36,6 +35,7 @@ from meshq.kube.gateway_api import (
     serialize_conditions,
 )
 from meshq.kube.watch import KubeObject, get_namespaced_name
+from meshq.policies.yaml_file import YamlDocument
 
 JWKS_SECRET_KEY = "jwks.json"
 

@@ -7,9 +7,9 @@ from collections.abc import Sequence
 
 from meshq.core.acl.permissions import UserPermissions, build_namespace_regex
 from meshq.core.names import get_namespace
-from meshq.formats.mesh_service import MAX_SHARED_EVENTS, MeshServiceAccess, MeshServiceSpec
 from meshq.kube.controller.cluster import Cluster, Condition, get_service_id
 from meshq.kube.watch import KubeObject
+from meshq.policies.mesh_service import MAX_SHARED_EVENTS, MeshServiceAccess, MeshServiceSpec
 
 ALLOW_ALL = MeshServiceAccess.model_validate(dict.fromkeys(("calls", "publishes", "subscribes"), "*"))
 DENY_ALL = MeshServiceAccess.model_validate({})

@@ -9,15 +9,11 @@ from contextlib import AsyncExitStack
 from secrets import token_hex
 from typing import Any
 
-from meshq.adapters import factory
-from meshq.adapters.amqp.administration import BrokerAdmin
-from meshq.adapters.clock import SystemClock
-from meshq.adapters.http.asgi import READ_ONLY_LIMITS, AsgiServer
-from meshq.adapters.kubernetes import KubernetesClient, ServiceAccount
-from meshq.adapters.redis.administration import RedisUserAdmin
-from meshq.adapters.tls import ReloadingTlsContext
-from meshq.aio.tasks import BackgroundTasks, create_shutdown_event, wait_for_event
+from meshq import backends
+from meshq.broker.rabbitmq.administration import BrokerAdmin
+from meshq.http.asgi import READ_ONLY_LIMITS, AsgiServer
 from meshq.kube.access_policy import PasswordDeriver
+from meshq.kube.client import KubernetesClient, ServiceAccount
 from meshq.kube.controller.capture import CaptureReconciler
 from meshq.kube.controller.cluster import Cluster, ErrorLog
 from meshq.kube.controller.election import LeaderElection
@@ -26,9 +22,13 @@ from meshq.kube.controller.provisioner import ControllerOptions, Provisioner
 from meshq.kube.controller.services import ServiceReconciler
 from meshq.kube.controller.splits import RouteSplits
 from meshq.kube.controller.users import ServerUsers
+from meshq.registry.redis.administration import RedisUserAdmin
+from meshq.runtime import logs
+from meshq.runtime.clock import SystemClock
+from meshq.runtime.tasks import BackgroundTasks, create_shutdown_event, wait_for_event
+from meshq.runtime.tls import ReloadingTlsContext
 from meshq.settings import InvalidSettingsError, SettingError, collect_errors, servers
 from meshq.settings.control import load_control_settings
-from meshq.startup import logs
 
 logger = logging.getLogger(__name__)
 
@@ -58,7 +58,7 @@ class Controller:
         with collect_errors(errors, "MESHQ_REGISTRY_URL"):
             tls = ReloadingTlsContext(tls_files) if settings.registry_url.startswith("rediss") else None
             redis = RedisUserAdmin(settings.registry_url, tls)
-            self._registry = factory.create_registry(settings.registry_url, settings.mesh, self._clock, tls_files)
+            self._registry = backends.create_registry(settings.registry_url, settings.mesh, self._clock, tls_files)
         if errors:
             raise InvalidSettingsError(errors)
         passwords = PasswordDeriver(control_settings.secrets) if control_settings.secrets else None

@@ -8,8 +8,6 @@ from meshq.core.names import format_service
 from meshq.core.registry.instances import EMPTY_SNAPSHOT
 from meshq.core.registry.route_policy import Policy
 from meshq.core.registry.route_policy_codec import policy_as_json
-from meshq.formats.mesh_service import MeshServiceSpec
-from meshq.formats.route_policy import RoutePolicy
 from meshq.interfaces import Clock, Registry, RegistryUnavailableError
 from meshq.kube.controller.access import get_accepted_access
 from meshq.kube.controller.cluster import (
@@ -22,6 +20,8 @@ from meshq.kube.controller.cluster import (
 from meshq.kube.controller.provisioner import EXTERNAL_CREDENTIALS_REASONS
 from meshq.kube.controller.splits import RouteSplits
 from meshq.kube.watch import KubeObject, get_namespaced_name
+from meshq.policies.mesh_service import MeshServiceSpec
+from meshq.policies.route_policy import RoutePolicy
 
 logger = logging.getLogger(__name__)
 

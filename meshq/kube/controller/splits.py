@@ -13,7 +13,6 @@ from meshq.core.names import format_service
 from meshq.core.registry.instances import Snapshot
 from meshq.core.registry.route_policy import Policy, Subset
 from meshq.core.registry.route_policy_codec import policy_as_json
-from meshq.formats.route_policy import RoutePolicy
 from meshq.kube.controller.cluster import Cluster, ErrorLog, describe_disabled_namespace, format_now, join_service
 from meshq.kube.gateway_api import (
     ACCEPTED_CONDITION,
@@ -26,6 +25,7 @@ from meshq.kube.gateway_api import (
     unresolved_condition,
 )
 from meshq.kube.watch import KubeObject, ObjectCache, get_namespaced_name
+from meshq.policies.route_policy import RoutePolicy
 
 CONTROLLER_NAME = "meshq.io/controller"
 API_PATH = "/apis/gateway.networking.k8s.io/v1"

@@ -12,18 +12,15 @@ from functools import partial
 from pathlib import Path
 from urllib.parse import quote
 
-from meshq.adapters.amqp.administration import BrokerAdmin
-from meshq.adapters.amqp.http_endpoint import run_in_daemon_thread
-from meshq.adapters.amqp.url import parse_amqp_url
-from meshq.adapters.redis.administration import RedisUserAdmin
-from meshq.adapters.tls import read_ca_certificates
+from meshq.broker.rabbitmq.administration import BrokerAdmin
+from meshq.broker.rabbitmq.http_endpoint import run_in_daemon_thread
+from meshq.broker.rabbitmq.url import parse_amqp_url
 from meshq.core.acl import definitions
 from meshq.core.acl.definitions import CONTROLLER_MARKER_PREFIX, MESHQ_USER_TAG, Definitions, get_tags
 from meshq.core.acl.permissions import UserPermissions, service_acl_rules
 from meshq.core.names import OPERATOR_NAME, format_service, get_namespace, qualify_event
 from meshq.core.protocol.declarations import shared_topology
 from meshq.core.protocol.topology import EVENTS_EXCHANGE, NAME_PREFIX, RETURN_EXCHANGE, log_queue
-from meshq.formats.access_policy import AccessPolicy
 from meshq.kube.access_policy import (
     PasswordDeriver,
     build_redis_user_rules,
@@ -31,6 +28,9 @@ from meshq.kube.access_policy import (
     build_sidecar_settings,
     redis_user,
 )
+from meshq.policies.access_policy import AccessPolicy
+from meshq.registry.redis.administration import RedisUserAdmin
+from meshq.runtime.tls import read_ca_certificates
 from meshq.settings.servers import ServerSettings
 
 logger = logging.getLogger(__name__)

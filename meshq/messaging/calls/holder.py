@@ -8,7 +8,6 @@ from http import HTTPStatus
 from itertools import islice
 from typing import NamedTuple
 
-from meshq.aio.tasks import BackgroundTasks, noop, resolve_future
 from meshq.core.delivery.appointments import AppointmentKey, GrantDecision, Ledger, Status, decide_grant
 from meshq.core.delivery.decisions import ReleaseReason
 from meshq.core.protocol.message import ErrorReply, FrameType, Request, Response, StreamAddress, StreamFrame
@@ -22,6 +21,7 @@ from meshq.messaging.calls.peers import PeerSender
 from meshq.messaging.calls.streams import Stream, StreamEndpoint
 from meshq.messaging.publisher import RetryWindow
 from meshq.messaging.sender import Sender
+from meshq.runtime.tasks import BackgroundTasks, noop, resolve_future
 
 CLAIM_TIMEOUT_SECONDS = 0.5
 """How long an instance waits for a caller's grant or reset, before it treats that caller as silent."""

@@ -6,7 +6,6 @@ from dataclasses import dataclass, field
 from enum import Enum, auto
 from typing import Any, NamedTuple
 
-from meshq.aio.tasks import resolve_future
 from meshq.core.delivery.appointments import Grant
 from meshq.core.errors import Problem
 from meshq.core.http import HttpResponse
@@ -17,6 +16,7 @@ from meshq.core.protocol.topology import Destination
 from meshq.core.traffic.routing import Route
 from meshq.interfaces import Delivery
 from meshq.messaging.calls.balancer import UNRESTRICTED, Restriction, Target
+from meshq.runtime.tasks import resolve_future
 
 
 class Signal(Enum):

@@ -12,7 +12,6 @@ from collections import Counter, deque
 from collections.abc import Callable
 from enum import Enum, auto
 
-from meshq.aio.tasks import call_logging_errors, noop
 from meshq.core.delivery.timeouts import DEFAULT_IDLE_TIMEOUT_SECONDS
 from meshq.core.errors import Problem
 from meshq.core.grpc import find_status
@@ -23,6 +22,7 @@ from meshq.core.streams import CLIENT_DISCONNECTED, BodyStream, StreamOutcome, S
 from meshq.core.traffic.memory_budget import MemoryBudget, MemoryReservation
 from meshq.interfaces import Broker, BrokerState, Clock, Metrics, Publication
 from meshq.messaging.batcher import Batcher
+from meshq.runtime.tasks import call_logging_errors, noop
 
 logger = logging.getLogger(__name__)
 

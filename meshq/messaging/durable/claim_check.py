@@ -7,14 +7,14 @@ from collections.abc import AsyncGenerator, AsyncIterable, Coroutine
 from contextlib import aclosing
 from typing import Any
 
-from meshq.aio.streams import StreamAbortedError, fill_stream, iterate_stream
-from meshq.aio.tasks import BackgroundTasks, TimerGroup
 from meshq.core.blobs import BlobRef
 from meshq.core.delivery.claim_check import BlobKey, BlobKind
 from meshq.core.delivery.idempotency import RetentionLimits
 from meshq.core.errors import Code, Problem, ProblemError, problem_error
 from meshq.core.streams import BodyStream
 from meshq.interfaces import BlobError, BlobStore, BlobUnavailableError
+from meshq.runtime.streams import StreamAbortedError, fill_stream, iterate_stream
+from meshq.runtime.tasks import BackgroundTasks, TimerGroup
 
 logger = logging.getLogger(__name__)
 

@@ -13,7 +13,6 @@ from functools import lru_cache
 from typing import Any, NamedTuple
 from urllib.parse import unquote
 
-from meshq.aio.tasks import BackgroundTasks
 from meshq.core.errors import Code, Problem, ProblemError, problem_error
 from meshq.core.http import (
     Headers,
@@ -42,6 +41,7 @@ from meshq.interfaces import HttpExchange
 from meshq.messaging.durable.claim_check import WEBSOCKET_PROBLEM
 from meshq.messaging.message import Acceptance, DurableMessage, SendDurable, accepted_response
 from meshq.messaging.sender import Sender
+from meshq.runtime.tasks import BackgroundTasks
 
 PATH_PREFIX = b"/v1/publish/"
 

@@ -6,13 +6,13 @@ from dataclasses import replace
 from functools import partial
 from typing import Protocol
 
-from meshq.aio.tasks import SharedTimeLimit, noop, resolve_future
 from meshq.core.errors import Code, Problem, ProblemError, problem_error
 from meshq.core.traffic.limits import fits_broker_limit, request_too_large
 from meshq.interfaces import Publication, PublishOutcome, SpoolOutcome
 from meshq.messaging.message import Acceptance
 from meshq.messaging.ordering import KeyLocks
 from meshq.messaging.publisher import MAX_OUTAGE_WAIT_SECONDS, Publisher, RetryWindow
+from meshq.runtime.tasks import SharedTimeLimit, noop, resolve_future
 
 MAX_PENDING_MESSAGES = 10_000
 MAX_PENDING_BYTES = 128 * 2**20

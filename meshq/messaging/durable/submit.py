@@ -8,7 +8,6 @@ import asyncio
 from collections.abc import Awaitable
 from contextlib import suppress
 
-from meshq.aio.tasks import BackgroundTasks
 from meshq.core.delivery.results import as_result_response, get_result_blob
 from meshq.core.errors import Code, Problem, ProblemError, problem_error
 from meshq.core.http import HttpResponse
@@ -30,6 +29,7 @@ from meshq.messaging.message import (
     build_request,
 )
 from meshq.messaging.sender import Sender
+from meshq.runtime.tasks import BackgroundTasks
 
 REQUESTS_PATH = "/v1/requests/"
 ASYNC_APPLIED_HEADER = (b"Preference-Applied", b"respond-async")

@@ -9,9 +9,9 @@ from collections.abc import Sequence
 from random import Random
 from typing import Any, NamedTuple
 
-from meshq.core.scaling import recommender
-from meshq.core.scaling.history import EMPTY_HISTORY
 from meshq.core.scaling.model import SAMPLE_INTERVAL_SECONDS, Sample
+from meshq.scaling.algorithm import recommender
+from meshq.scaling.algorithm.history import EMPTY_HISTORY
 from meshq.scaling.simulate.cluster import SimulatedCluster
 from meshq.scaling.simulate.traces import Trace
 

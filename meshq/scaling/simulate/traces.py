@@ -13,7 +13,7 @@ from typing import Any, NamedTuple
 
 from meshq.core.scaling import policy as scaling_policy
 from meshq.core.scaling.model import MAX_REPLICAS, ScalingPolicy
-from meshq.formats.scaling_policy import parse_text_settings
+from meshq.policies.scaling_policy import parse_text_settings
 
 COLUMNS = ("at", "service")
 CSV_HEADER = ",".join(COLUMNS)

@@ -9,11 +9,11 @@ from contextlib import suppress
 from functools import partial
 from typing import cast
 
-from meshq.aio.tasks import TimeLimit
 from meshq.core.errors import Code
 from meshq.core.http import FailureKind, HttpRequest, HttpResponse, RequestFailure
 from meshq.link.connection import Link, LinkExchange
 from meshq.link.frames import PATH, PROTOCOL
+from meshq.runtime.tasks import TimeLimit
 from meshq.sdk.errors import MeshError, mesh_error
 from meshq.sdk.transport.manager import RequestNotSentError, SidecarAddress, without_context
 from meshq.sdk.transport.upload import Upload

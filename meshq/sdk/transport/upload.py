@@ -9,10 +9,10 @@ from dataclasses import is_dataclass
 from functools import cached_property, partial
 from typing import Any
 
-from meshq.aio.streams import fill_stream
-from meshq.aio.tasks import TimeLimit
 from meshq.core.http import HttpRequest, HttpResponse
 from meshq.core.streams import BodyStream
+from meshq.runtime.streams import fill_stream
+from meshq.runtime.tasks import TimeLimit
 
 CHUNK_BYTES = 256 * 1024
 """How much is read from a file at a time. It is large enough that handing each read to a thread costs little."""

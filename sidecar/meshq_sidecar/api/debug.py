@@ -12,7 +12,6 @@ from functools import partial
 from typing import Any
 from urllib.parse import parse_qsl
 
-from meshq.aio.tasks import BackgroundTasks
 from meshq.core.diagnostics.journal import (
     AttemptEntry,
     Journal,
@@ -40,6 +39,7 @@ from meshq.interfaces import (
     RegistryUnavailableError,
 )
 from meshq.messaging.calls.caller import RequestReplyClient
+from meshq.runtime.tasks import BackgroundTasks
 from meshq_sidecar.inbound.identity import InstanceIdentity
 from meshq_sidecar.inbound.receiver import Receiver
 

@@ -14,8 +14,6 @@ from contextlib import suppress
 from itertools import islice, takewhile
 from typing import Any
 
-from meshq.aio.streams import wait_writable
-from meshq.aio.tasks import BackgroundTasks
 from meshq.core.blobs import BlobRef
 from meshq.core.delivery.claim_check import make_call_key
 from meshq.core.delivery.completion import is_completed
@@ -48,6 +46,8 @@ from meshq.interfaces import (
 from meshq.messaging.durable.claim_check import ClaimCheck
 from meshq.messaging.flush_loop import FlushLoop
 from meshq.messaging.jobs import CancelOutcome, JobWriter, cancel_job
+from meshq.runtime.streams import wait_writable
+from meshq.runtime.tasks import BackgroundTasks
 
 logger = logging.getLogger(__name__)
 

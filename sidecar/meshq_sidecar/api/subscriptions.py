@@ -9,7 +9,6 @@ from dataclasses import dataclass
 from typing import Any
 from urllib.parse import unquote
 
-from meshq.aio.tasks import BackgroundTasks
 from meshq.core.delivery.timeouts import DEFAULT_APP_TIMEOUT_SECONDS
 from meshq.core.errors import Code, ProblemError, as_problem_error, problem_error
 from meshq.core.http import (
@@ -24,6 +23,7 @@ from meshq.core.http import (
 from meshq.core.subscriptions.model import Subscription
 from meshq.core.subscriptions.parser import parse_subscription, validate_subscription_name
 from meshq.interfaces import HttpExchange, RegistryUnavailableError
+from meshq.runtime.tasks import BackgroundTasks
 from meshq_sidecar.subscriptions.manager import SubscriptionConflictError, SubscriptionManager
 from meshq_sidecar.subscriptions.orphans import OrphanCleaner
 

@@ -7,17 +7,17 @@ from contextlib import ExitStack, contextmanager, suppress
 from functools import partial
 from typing import Any, cast
 
-from meshq.adapters.http.connection import ClientContext, Diversion
-from meshq.adapters.http.pipe import Pipe, relay
-from meshq.adapters.http.request import RequestHead
-from meshq.adapters.http.server import Server
-from meshq.adapters.http.verbatim import forward_requests, is_http_response, needs_own_connection, starts_with_http
-from meshq.aio.tasks import BackgroundTasks, run_with_timeout
 from meshq.core.errors import Code, problem_error
 from meshq.core.registry.capture import CAPTURE_PORT, REASONS, Endpoint
 from meshq.core.registry.instances import InstanceState, Snapshot
+from meshq.http.connection import ClientContext, Diversion
+from meshq.http.pipe import Pipe, relay
+from meshq.http.request import RequestHead
+from meshq.http.server import Server
+from meshq.http.verbatim import forward_requests, is_http_response, needs_own_connection, starts_with_http
 from meshq.interfaces import HttpExchange
 from meshq.messaging.outbound import Caller
+from meshq.runtime.tasks import BackgroundTasks, run_with_timeout
 from meshq.settings import Settings
 from meshq_sidecar.api.listeners import has_ipv6_loopback
 from meshq_sidecar.capture import rules

@@ -6,8 +6,6 @@ from collections.abc import Callable
 from functools import partial
 from typing import Any
 
-from meshq.adapters.http.client import CONNECT_TIMEOUT_SECONDS
-from meshq.aio.tasks import BackgroundTasks
 from meshq.core.errors import Code, Problem, ProblemError, problem_error
 from meshq.core.http import (
     FailureKind,
@@ -26,9 +24,11 @@ from meshq.core.selectors import Address
 from meshq.core.traffic.capture import Decision, Destination, Path, choose_path, find_reach, should_wait_for_pod
 from meshq.core.traffic.memory_budget import MemoryBudget
 from meshq.core.traffic.routing import NoInstanceProblem, Route, resolve_route
+from meshq.http.client import CONNECT_TIMEOUT_SECONDS
 from meshq.interfaces import HttpExchange
 from meshq.messaging.calls.caller import CallWithdrawnError
 from meshq.messaging.outbound import Caller
+from meshq.runtime.tasks import BackgroundTasks
 from meshq.settings import Settings
 from meshq_sidecar.capture import rules
 from meshq_sidecar.capture.redirects import Redirects

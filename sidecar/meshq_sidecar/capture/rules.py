@@ -10,9 +10,9 @@ from pathlib import Path
 from struct import pack
 from typing import Any, NamedTuple
 
-from meshq.adapters.http.sockets import get_original_destination as get_original_destination  # noqa: PLC0414
-from meshq.aio.tasks import run_with_timeout
 from meshq.core.registry.capture import CAPTURE_PORT, Endpoint
+from meshq.http.sockets import get_original_destination as get_original_destination  # noqa: PLC0414
+from meshq.runtime.tasks import run_with_timeout
 
 ADD = b"meshq:+\n"
 REMOVE = b"meshq:-\n"

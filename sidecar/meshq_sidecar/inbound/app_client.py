@@ -5,7 +5,6 @@ from collections.abc import Callable
 from dataclasses import dataclass
 from functools import lru_cache, partial
 
-from meshq.aio.tasks import noop, resolve_future
 from meshq.core.delivery.timeouts import MAX_APP_TIMEOUT_SECONDS
 from meshq.core.http import FailureKind, Headers, HttpRequest, HttpResponse, RequestFailure, get_header, split_headers
 from meshq.core.names import format_service, get_namespace, split_namespace
@@ -14,6 +13,7 @@ from meshq.core.streams import BodyStream
 from meshq.core.subscriptions.records import EVENTS_PATH
 from meshq.core.url_rewriting import PathMount, add_mount_prefix, has_rewritable_headers
 from meshq.interfaces import Clock, HttpClient
+from meshq.runtime.tasks import noop, resolve_future
 from meshq.settings import Settings
 from meshq_sidecar.inbound.admission.controller import Admission
 from meshq_sidecar.inbound.identity import SenderIdentity

@@ -6,7 +6,6 @@ from contextlib import suppress
 from dataclasses import dataclass
 from http import HTTPStatus
 
-from meshq.aio.tasks import BackgroundTasks
 from meshq.core.errors import Code, as_problem_error, problem_error
 from meshq.core.http import HttpResponse
 from meshq.core.jobs import JobState, derive_child_submission, is_same_run
@@ -15,6 +14,7 @@ from meshq.core.protocol.message import Lineage
 from meshq.interfaces import Store, StoreUnavailableError
 from meshq.messaging.jobs import CANCELLATION_CHECK_SECONDS
 from meshq.messaging.message import OutboundCall, SendCall
+from meshq.runtime.tasks import BackgroundTasks
 from meshq_sidecar.inbound.layers.jobs import HeldJob
 from meshq_sidecar.inbound.receiver import Receiver
 

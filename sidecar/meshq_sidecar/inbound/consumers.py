@@ -3,14 +3,14 @@
 import asyncio
 from collections.abc import Awaitable, Callable
 
-from meshq.aio.tasks import BackgroundTasks, run_with_timeout
 from meshq.core.protocol.declarations import subscription_topology
 from meshq.core.protocol.message import ErrorReply, Request, Response
 from meshq.core.protocol.topology import DEAD_LETTER_EXCHANGE
 from meshq.core.selectors import Selector
 from meshq.interfaces import BrokerState, ConsumerHandle, Delivery
-from meshq.interop.deliveries import get_stable_message_id
+from meshq.messaging.interop.deliveries import get_stable_message_id
 from meshq.messaging.ordering import KeyLocks
+from meshq.runtime.tasks import BackgroundTasks, run_with_timeout
 from meshq_sidecar.inbound.admission.controller import Prefetch
 from meshq_sidecar.inbound.admission.limits import MAX_UNSTARTED_SECONDS
 from meshq_sidecar.inbound.admission.memory import BODY_COPIES_IN_MEMORY, RESULT_COPIES_IN_MEMORY

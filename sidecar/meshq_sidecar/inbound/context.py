@@ -3,7 +3,6 @@
 from collections.abc import Awaitable, Callable
 from dataclasses import dataclass
 
-from meshq.aio.tasks import BackgroundTasks
 from meshq.core.delivery.decisions import get_remaining_ms
 from meshq.core.diagnostics.journal import Journal
 from meshq.core.protocol.message import Request
@@ -11,6 +10,7 @@ from meshq.core.protocol.topology import REPLIES_EXCHANGE
 from meshq.interfaces import Broker, Clock, Delivery, Metrics, Store, Tracer
 from meshq.messaging.denial_cache import UNVERIFIED_CALLER_KEY
 from meshq.messaging.publisher import Publisher
+from meshq.runtime.tasks import BackgroundTasks
 from meshq_sidecar.inbound.admission.controller import Admission
 from meshq_sidecar.inbound.app_client import AppClient
 from meshq_sidecar.inbound.idempotency import IdempotencyGuard

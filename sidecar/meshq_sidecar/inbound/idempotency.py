@@ -23,7 +23,6 @@ from itertools import count
 from typing import NamedTuple
 from uuid import uuid4
 
-from meshq.aio.tasks import BackgroundTasks, resolve_future, run_with_timeout
 from meshq.core.delivery.decisions import get_retry_state
 from meshq.core.delivery.idempotency import (
     KEY_TTL_SECONDS,
@@ -40,6 +39,7 @@ from meshq.core.http import HttpResponse, RequestFailure
 from meshq.core.protocol.message import Request
 from meshq.core.protocol.message_codec import DecodeError
 from meshq.interfaces import ClaimState, Clock, Delivery, IdempotencyClaim, Metrics, Store, StoreUnavailableError
+from meshq.runtime.tasks import BackgroundTasks, resolve_future, run_with_timeout
 
 logger = logging.getLogger(__name__)
 

@@ -3,10 +3,10 @@
 import asyncio
 from collections.abc import Callable
 
-from meshq.aio.tasks import noop
 from meshq.core.protocol.message import AttemptKey
 from meshq.interfaces import Delivery
-from meshq.interop.deliveries import hash_content
+from meshq.messaging.interop.deliveries import hash_content
+from meshq.runtime.tasks import noop
 
 REMEMBERED_MESSAGES = 20_000
 """The minimum number of settled messages whose copies are recognized. Twice as many take about 5 MB."""

@@ -10,13 +10,13 @@ import asyncio
 from collections.abc import Awaitable, Callable
 from functools import partial
 
-from meshq.aio.tasks import noop
 from meshq.core.errors import Code, problem_error
 from meshq.core.http import FailureKind, HttpRequest, HttpResponse, RequestFailure, get_header, problem_response
 from meshq.core.traffic.memory_budget import ResponseBufferBudget
 from meshq.interfaces import HttpClient, HttpExchange
 from meshq.link import frames
 from meshq.link.connection import Link, LinkExchange, ResponseCallback
+from meshq.runtime.tasks import noop
 from meshq_sidecar.membership.health import HealthCheckResult
 
 UPGRADE_REQUIRED = 426

@@ -5,7 +5,7 @@ from meshq.core.protocol.message import Message, Request
 from meshq.core.protocol.message_codec import CONTENT_TYPE, DecodeError, decode
 from meshq.core.selectors import Selector, parse_selector
 from meshq.interfaces import Delivery
-from meshq.interop.deliveries import to_request
+from meshq.messaging.interop.deliveries import to_request
 from meshq_sidecar.inbound.queue_source import QueueSource
 
 

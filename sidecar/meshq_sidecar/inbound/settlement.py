@@ -13,7 +13,6 @@ from collections.abc import Awaitable
 from functools import partial
 from math import inf
 
-from meshq.aio.tasks import BackgroundTasks, resolve_future
 from meshq.core.backoff import backoff_seconds
 from meshq.core.delivery import results
 from meshq.core.delivery.decisions import SendToDeadLetters, get_retry_state
@@ -25,12 +24,13 @@ from meshq.core.protocol.message import DeadLetter, Request, is_valid_message_id
 from meshq.core.protocol.message_codec import CONTENT_TYPE, DecodeError, encode_dead_letter, encode_request
 from meshq.core.traffic.limits import MAX_BATCH_REPLIES, shrink_to_fit
 from meshq.interfaces import Delivery, Publication, PublishOutcome, SpoolOutcome
-from meshq.interop.deliveries import to_request
-from meshq.interop.publications import DIRECT_REPLY_TO_PREFIX, describe_destination
 from meshq.messaging.batcher import BatchedOperation
 from meshq.messaging.durable.send import StoreAndForward
+from meshq.messaging.interop.deliveries import to_request
+from meshq.messaging.interop.publications import DIRECT_REPLY_TO_PREFIX, describe_destination
 from meshq.messaging.publisher import RetryWindow
 from meshq.messaging.sender import Sender
+from meshq.runtime.tasks import BackgroundTasks, resolve_future
 from meshq_sidecar.inbound.batch_delivery import is_unbatched
 from meshq_sidecar.inbound.message import Attempt, Message
 from meshq_sidecar.inbound.queue_source import QueueSource

@@ -13,7 +13,6 @@ from collections.abc import Iterator, Sequence
 from contextlib import AsyncExitStack, suppress
 from enum import Enum
 
-from meshq.aio.tasks import wait_for_event
 from meshq.core.delivery.decisions import get_remaining_ms, is_expired, is_safe_to_retry
 from meshq.core.errors import ProblemError
 from meshq.core.names import format_topic, topic_name
@@ -29,6 +28,7 @@ from meshq.interfaces.broker import SMALL_BROWSE_SIZE
 from meshq.messaging.durable.send import DurableSender
 from meshq.messaging.message import Acceptance
 from meshq.messaging.publisher import Publisher
+from meshq.runtime.tasks import wait_for_event
 from meshq_sidecar.inbound.batch_delivery import share_delivery
 from meshq_sidecar.inbound.identity import InstanceIdentity, identify_sender
 from meshq_sidecar.inbound.message_parser import decode_delivery, parse_request

@@ -8,7 +8,7 @@ import asyncio
 from collections.abc import Awaitable, Callable
 from typing import NamedTuple
 
-from meshq.aio.tasks import wait_for_event
+from meshq.runtime.tasks import wait_for_event
 from meshq.settings import Settings
 
 

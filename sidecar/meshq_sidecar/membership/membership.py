@@ -14,7 +14,6 @@ from collections.abc import Awaitable, Callable
 from pathlib import Path
 from typing import Any
 
-from meshq.aio.tasks import BackgroundTasks, wait_for_event
 from meshq.core.names import format_host_port, service_as_fields
 from meshq.core.registry.instances import (
     ADMIN_ENDPOINT,
@@ -35,6 +34,7 @@ from meshq.core.traffic.admission import AdmissionReason, describe_reasons
 from meshq.core.traffic.routing import find_unready_addresses, get_awaited_topics
 from meshq.interfaces import Clock, Registry
 from meshq.messaging.topic_usage import TopicUsage
+from meshq.runtime.tasks import BackgroundTasks, wait_for_event
 from meshq.settings import Settings
 from meshq_sidecar.membership.current_version import CurrentVersionWriter
 from meshq_sidecar.membership.labels import LabelFile

@@ -11,7 +11,6 @@ import random
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass, replace
 
-from meshq.aio.tasks import wait_for_event
 from meshq.core.registry.instances import (
     HEARTBEAT_INTERVAL_SECONDS,
     Instance,
@@ -23,6 +22,7 @@ from meshq.core.registry.instances import (
 from meshq.core.registry.load_reports import LoadReport
 from meshq.interfaces import Clock, FencedError, Registry
 from meshq.messaging.topic_usage import TopicUsage
+from meshq.runtime.tasks import wait_for_event
 from meshq_sidecar.membership.current_version import CurrentVersionWriter
 from meshq_sidecar.membership.pause import ActivePause
 from meshq_sidecar.membership.registry_errors import describe_registry_error

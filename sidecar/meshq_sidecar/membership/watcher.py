@@ -11,12 +11,12 @@ from collections.abc import Callable
 from dataclasses import replace
 from typing import Protocol
 
-from meshq.aio.tasks import call_logging_errors, wait_for_event
 from meshq.core.registry.instances import EMPTY_SNAPSHOT, Snapshot
 from meshq.core.registry.recovery import REREGISTRATION_WINDOW_SECONDS, SnapshotRecovery
 from meshq.core.registry.snapshot_codec import CachedSnapshot
 from meshq.interfaces import Clock, Registry
 from meshq.registry.restorer import RegistryRestorer
+from meshq.runtime.tasks import call_logging_errors, wait_for_event
 from meshq_sidecar.membership.registry_errors import describe_registry_error
 from meshq_sidecar.membership.throttle import TokenBucket
 

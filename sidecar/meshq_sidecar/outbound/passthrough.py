@@ -8,7 +8,6 @@ import asyncio
 import socket
 from collections.abc import Callable
 
-from meshq.aio.tasks import BackgroundTasks
 from meshq.core.errors import Code, Problem
 from meshq.core.http import (
     FailureKind,
@@ -18,8 +17,9 @@ from meshq.core.http import (
     split_headers,
 )
 from meshq.core.ip import is_forbidden_address
+from meshq.http.client_pool import ClientPool
 from meshq.interfaces import HttpClient, HttpExchange
-from meshq.web.client_pool import ClientPool
+from meshq.runtime.tasks import BackgroundTasks
 
 REQUEST_TIMEOUT_SECONDS = 60.0
 MAX_CLIENTS = 64

@@ -29,7 +29,6 @@ from dataclasses import dataclass, field
 from functools import partial
 from typing import NamedTuple
 
-from meshq.aio.tasks import BackgroundTasks, TimeLimit, wait_for_event
 from meshq.core.backoff import backoff_seconds
 from meshq.core.names import parse_topic
 from meshq.core.protocol import dead_letters, topology
@@ -37,10 +36,11 @@ from meshq.core.protocol.message import DeadLetter, is_valid_message_id
 from meshq.core.protocol.message_codec import encode_dead_letter
 from meshq.core.traffic.limits import shrink_to_fit
 from meshq.interfaces import Clock, Metrics, Publication, PublishOutcome, Spool, SpoolOutcome, SpoolRecord
-from meshq.interop.dead_letters import to_replayable_body
-from meshq.interop.publications import OrderingScope, get_ordering_scopes, may_be_unroutable
 from meshq.messaging.durable.send import DEADLINE_PASSED_DETAIL
+from meshq.messaging.interop.dead_letters import to_replayable_body
+from meshq.messaging.interop.publications import OrderingScope, get_ordering_scopes, may_be_unroutable
 from meshq.messaging.publisher import Publisher, RetryWindow
+from meshq.runtime.tasks import BackgroundTasks, TimeLimit, wait_for_event
 from meshq_sidecar.outbound.spool_counts import SpoolCounts
 
 logger = logging.getLogger(__name__)

@@ -5,7 +5,6 @@ from collections.abc import Callable, Iterable, Sequence
 from contextlib import AsyncExitStack
 from dataclasses import dataclass
 
-from meshq.aio.tasks import BackgroundTasks, run_with_timeout
 from meshq.core.names import topic_name
 from meshq.core.protocol.declarations import Topology, subscription_topology
 from meshq.core.protocol.topology import parse_subscription_queue, split_queue, subscription_queue, version_queue
@@ -22,7 +21,8 @@ from meshq.core.subscriptions.model import (
 from meshq.core.subscriptions.records import SubscriptionRecord
 from meshq.core.subscriptions.routing import EventRoutes, EventSplitter
 from meshq.interfaces import Broker
-from meshq.interop.formats import create_format
+from meshq.messaging.interop.formats import create_format
+from meshq.runtime.tasks import BackgroundTasks, run_with_timeout
 from meshq_sidecar.inbound.consumers import DurableConsumers
 from meshq_sidecar.inbound.identity import InstanceIdentity
 from meshq_sidecar.inbound.queue_source import QueueSource

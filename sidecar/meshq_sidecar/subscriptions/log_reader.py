@@ -7,15 +7,15 @@ from dataclasses import dataclass
 from functools import partial
 from zlib import crc32
 
-from meshq.aio.tasks import BackgroundTasks
 from meshq.core.protocol import topology
 from meshq.core.protocol.job_ids import is_valid_external_id
 from meshq.core.protocol.message import Request
 from meshq.core.protocol.message_codec import CONTENT_TYPE, DecodeError, decode, encode_request
 from meshq.core.subscriptions.model import ReplayStart
 from meshq.interfaces import Broker, Clock, Delivery, Publication, PublishOutcome
-from meshq.interop.deliveries import to_request
+from meshq.messaging.interop.deliveries import to_request
 from meshq.messaging.publisher import Publisher
+from meshq.runtime.tasks import BackgroundTasks
 from meshq_sidecar.inbound.version_skew import wrap_delivery
 from meshq_sidecar.subscriptions.replay_spec import ReplaySpec
 

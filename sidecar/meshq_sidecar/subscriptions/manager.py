@@ -15,7 +15,6 @@ from dataclasses import dataclass
 from functools import partial
 from typing import Any
 
-from meshq.aio.tasks import run_with_timeout, wait_for_event
 from meshq.core import names
 from meshq.core.errors import Code, problem_error
 from meshq.core.protocol.declarations import Topology, dead_letter_topology
@@ -29,6 +28,7 @@ from meshq.core.subscriptions.records import SubscriptionRecord
 from meshq.interfaces import Broker, BrokerState, Clock, Registry, RegistryUnavailableError, Store
 from meshq.messaging.publisher import Publisher
 from meshq.messaging.sender import SnapshotSource
+from meshq.runtime.tasks import run_with_timeout, wait_for_event
 from meshq_sidecar.inbound.consumers import DurableConsumers
 from meshq_sidecar.inbound.identity import InstanceIdentity
 from meshq_sidecar.subscriptions import views

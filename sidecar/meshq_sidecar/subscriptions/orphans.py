@@ -17,13 +17,13 @@ from collections.abc import Callable, Mapping
 from contextlib import suppress
 from dataclasses import dataclass
 
-from meshq.aio.tasks import wait_for_event
 from meshq.core.names import format_topic
 from meshq.core.protocol.declarations import Topology
 from meshq.core.subscriptions.declarations import get_queues, is_declared_by_other_version
 from meshq.core.subscriptions.model import build_subscription_topology
 from meshq.core.subscriptions.records import ORPHANED_AFTER_MS, REPORT_INTERVAL_SECONDS, SubscriptionRecord
 from meshq.interfaces import Broker, BrokerUnavailableError, Clock, Registry, RegistryUnavailableError
+from meshq.runtime.tasks import wait_for_event
 from meshq_sidecar.subscriptions.manager import SubscriptionManager
 
 logger = logging.getLogger(__name__)

@@ -8,12 +8,12 @@ from functools import partial
 from pathlib import Path
 from typing import Any, Generic, TypeVar
 
-from meshq.adapters.amqp.broker import AmqpBroker
-from meshq.adapters.clock import SystemClock
-from meshq.adapters.embedded.broker import EmbeddedBroker, EmbeddedHub
+from meshq.broker.embedded.broker import EmbeddedBroker, EmbeddedHub
+from meshq.broker.rabbitmq.broker import AmqpBroker
 from meshq.core.protocol.declarations import Binding, QueueSpec, Topology
 from meshq.core.protocol.topology import CALLS_EXCHANGE
 from meshq.interfaces import Broker, Delivery, Publication, PublishOutcome, QueueStats
+from meshq.runtime.clock import SystemClock
 
 WAIT_TIMEOUT_SECONDS = 60
 """Timeout for expected events, which take milliseconds on a healthy broker."""

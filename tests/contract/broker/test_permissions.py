@@ -13,8 +13,7 @@ import pika.exceptions
 import pytest
 from pika.adapters.blocking_connection import BlockingChannel, BlockingConnection
 
-from meshq.adapters.amqp.broker import AmqpBroker
-from meshq.adapters.clock import SystemClock
+from meshq.broker.rabbitmq.broker import AmqpBroker
 from meshq.core.protocol import declarations, topology
 from meshq.core.protocol.declarations import (
     Topology,
@@ -37,6 +36,7 @@ from meshq.core.protocol.topology import (
 )
 from meshq.core.subscriptions.model import SubscriptionMode
 from meshq.interfaces import BrokerState, Delivery, Publication, PublishOutcome
+from meshq.runtime.clock import SystemClock
 from tests.contract.broker.backends import BrokerBackend, Recorder, eventually, publish_all
 from tests.support.policies import parse_access
 from tests.support.servers.rabbitmq import Cluster

@@ -7,14 +7,14 @@ from functools import partial
 
 import pytest
 
-from meshq.adapters.amqp import url as amqp_url
-from meshq.adapters.amqp.management import ManagementQueueStats
-from meshq.adapters.amqp.prometheus import PrometheusQueueStats
-from meshq.adapters.clock import SystemClock
-from meshq.adapters.embedded.broker import EmbeddedHub
+from meshq.broker.embedded.broker import EmbeddedHub
+from meshq.broker.rabbitmq import url as amqp_url
+from meshq.broker.rabbitmq.management import ManagementQueueStats
+from meshq.broker.rabbitmq.prometheus import PrometheusQueueStats
 from meshq.core.protocol.declarations import Binding, QueueSpec, Topology
 from meshq.core.protocol.topology import CALLS_EXCHANGE
 from meshq.interfaces import Broker, Delivery, PublishOutcome, QueueStats
+from meshq.runtime.clock import SystemClock
 from tests.contract.broker.backends import (
     BrokerBackend,
     EmbeddedBackend,

@@ -7,9 +7,8 @@ from typing import Any
 
 import pytest
 
-from meshq.adapters.amqp import broker, browser, channel
-from meshq.adapters.amqp.broker import AmqpBroker
-from meshq.adapters.clock import SystemClock
+from meshq.broker.rabbitmq import broker, browser, channel
+from meshq.broker.rabbitmq.broker import AmqpBroker
 from meshq.control.app import build_mesh
 from meshq.core.protocol import topology
 from meshq.core.protocol.declarations import (
@@ -29,6 +28,7 @@ from meshq.interfaces import (
     PublishOutcome,
     QueueStats,
 )
+from meshq.runtime.clock import SystemClock
 from scripts import gen_definitions as definitions
 from tests.contract.broker.backends import RabbitBackend, Recorder, eventually, message, publish_all, queue
 from tests.support.servers.rabbitmq import Cluster

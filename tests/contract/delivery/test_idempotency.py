@@ -6,7 +6,7 @@ from contextlib import asynccontextmanager
 
 import pytest
 
-from meshq.adapters.redis.store import RedisStore
+from meshq.registry.redis.store import RedisStore
 from tests.contract.delivery.brokers import rabbitmq_only, rabbitmq_only_extended
 from tests.support.harness import Harness
 from tests.support.servers.redis import RedisServer

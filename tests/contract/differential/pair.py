@@ -13,9 +13,9 @@ from typing import Any
 
 import redis
 
-from meshq.adapters.clock import ManualClock
-from meshq.adapters.redis.scripts import build_library
 from meshq.interfaces import FencedError, StoreFullError
+from meshq.registry.redis.scripts import build_library
+from meshq.runtime.clock import ManualClock
 
 START_MS = 6_000_000_000_000
 """In the year 2160, so that Redis never expires a key by its own clock."""

@@ -5,7 +5,6 @@ from dataclasses import replace
 from random import Random
 from typing import Any
 
-from meshq.adapters.embedded.registry import CALLER_TTL_MS
 from meshq.core.names import parse_version
 from meshq.core.registry.instances import (
     DOWN_RETENTION_MS,
@@ -31,6 +30,7 @@ from meshq.core.registry.route_policy import Policy
 from meshq.core.subscriptions.parser import parse_short_form
 from meshq.core.subscriptions.records import SubscriptionRecord
 from meshq.interfaces import Registry
+from meshq.registry.embedded.registry import CALLER_TTL_MS
 from tests.contract.differential.pair import Pair, Timeline
 
 VERSIONS = [parse_version(text) for text in ("1.9.0", "1.10.0", "1.10.0-rc.2", "1.10.0-rc.10", "2.0.0")]

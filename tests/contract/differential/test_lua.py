@@ -14,13 +14,13 @@ from unittest import TestCase
 import pytest
 import redis
 
-from meshq.adapters.embedded.leases import Lease
-from meshq.adapters.embedded.registry import EmbeddedRegistry
-from meshq.adapters.embedded.store import EmbeddedStore
-from meshq.adapters.redis import scripts
-from meshq.adapters.redis.registry import RedisRegistry
-from meshq.adapters.redis.store import RedisStore
 from meshq.core.delivery.idempotency import RetentionLimits
+from meshq.registry.embedded.leases import Lease
+from meshq.registry.embedded.registry import EmbeddedRegistry
+from meshq.registry.embedded.store import EmbeddedStore
+from meshq.registry.redis import scripts
+from meshq.registry.redis.registry import RedisRegistry
+from meshq.registry.redis.store import RedisStore
 from tests.contract.differential import jobs, registry, store
 from tests.contract.differential.pair import Pair, Timeline, load_library_with_virtual_time
 from tests.contract.store.backends import TIMEOUT_SECONDS
@@ -114,9 +114,9 @@ async def run_workload(workload: Workload, pair: Pair, timeline: Timeline, seed:
 async def test_stores_agree(
     workload: Workload, seed: int, timeline: Timeline, redis_url: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("meshq.adapters.redis.jobs.time", timeline.clock)
-    monkeypatch.setattr("meshq.adapters.redis.jobs.SCAN_PAGE_SIZE", 5)
-    monkeypatch.setattr("meshq.adapters.embedded.store.SWEEP_INTERVAL_MS", 1)
+    monkeypatch.setattr("meshq.registry.redis.jobs.time", timeline.clock)
+    monkeypatch.setattr("meshq.registry.redis.jobs.SCAN_PAGE_SIZE", 5)
+    monkeypatch.setattr("meshq.registry.embedded.store.SWEEP_INTERVAL_MS", 1)
     path = tmp_path / "store.db" if seed % 4 == 1 else None
     embedded = EmbeddedStore(timeline.clock, path, retention=workload.retention)
     on_redis = RedisStore(redis_url, mesh="test", retention=workload.retention, timeout=TIMEOUT_SECONDS)
@@ -144,9 +144,9 @@ class EvictionOrder(Random):
 async def test_registries_agree(
     workload: Workload, seed: int, timeline: Timeline, redis_url: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("meshq.adapters.redis.leases.random", EvictionOrder())
+    monkeypatch.setattr("meshq.registry.redis.leases.random", EvictionOrder())
     for module in ("scripts", "registry"):
-        monkeypatch.setattr(f"meshq.adapters.redis.{module}.CALL_TIMEOUT_SECONDS", TIMEOUT_SECONDS)
+        monkeypatch.setattr(f"meshq.registry.redis.{module}.CALL_TIMEOUT_SECONDS", TIMEOUT_SECONDS)
     shared = EmbeddedRegistry(timeline.clock, rng=EvictionOrder())
     embedded = registry.RegistryClients(operator=shared, watcher=shared, processes=[shared, shared])
     clients = [RedisRegistry(redis_url, mesh="test") for _ in range(4)]

@@ -7,11 +7,11 @@ from typing import Any
 
 import redis.asyncio
 
-from meshq.adapters.clock import ManualClock
-from meshq.adapters.redis.registry import RedisRegistry
 from meshq.core.names import parse_version
 from meshq.core.registry.instances import Instance, InstanceState, Snapshot
 from meshq.interfaces import Registry
+from meshq.registry.redis.registry import RedisRegistry
+from meshq.runtime.clock import ManualClock
 from tests.support.registries import EmbeddedRegistryHub
 
 TTL_MS = 1000

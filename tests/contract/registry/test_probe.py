@@ -3,11 +3,11 @@
 import pytest
 import redis
 
-from meshq.adapters.redis.probe import probe_redis
-from meshq.adapters.redis.scripts import build_library
-from meshq.adapters.redis.url import parse_redis_url
 from meshq.core.acl.permissions import REDIS_COMMANDS
 from meshq.core.diagnostics.findings import CheckStatus, Finding
+from meshq.registry.redis.probe import probe_redis
+from meshq.registry.redis.scripts import build_library
+from meshq.registry.redis.url import parse_redis_url
 from tests.support.servers.find import dedicated_redis
 from tests.support.servers.redis import RedisServer
 from tests.support.servers.redis_sets import RedisCluster, SentinelDeployment

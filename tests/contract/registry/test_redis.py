@@ -8,9 +8,6 @@ from typing import Any
 import msgpack
 import pytest
 
-from meshq.adapters.redis.keys import RegistryKeys
-from meshq.adapters.redis.registry import RedisRegistry
-from meshq.adapters.redis.scripts import function_name
 from meshq.core.registry.instances import (
     DOWN_RETENTION_MS,
     EVICTION_GRACE_MS,
@@ -25,6 +22,9 @@ from meshq.core.registry.instances import (
 from meshq.core.registry.instances import LEASE_TTL_MS as USUAL_TTL_MS
 from meshq.core.registry.route_policy import Policy
 from meshq.interfaces import FencedError, Registry, RegistryUnavailableError
+from meshq.registry.redis.keys import RegistryKeys
+from meshq.registry.redis.registry import RedisRegistry
+from meshq.registry.redis.scripts import function_name
 from tests.contract.registry.backends import (
     DOWN_AFTER_TTLS,
     LONG_TTL_MS,
@@ -366,7 +366,7 @@ async def test_wait_for_change_works_when_change_log_is_newer_than_stored_revisi
 @pytest.fixture
 def incremental_reads(monkeypatch: pytest.MonkeyPatch) -> None:
     """Make watchers read incrementally, however small the mesh is."""
-    monkeypatch.setattr("meshq.adapters.redis.snapshot.MAX_INSTANCE_READS_PER_SECOND", 1e-6)
+    monkeypatch.setattr("meshq.registry.redis.snapshot.MAX_INSTANCE_READS_PER_SECOND", 1e-6)
 
 
 async def count_full_reads(client: Any) -> int:
@@ -469,7 +469,7 @@ async def test_watcher_notifications_are_rate_limited_under_rapid_changes(backen
 async def test_large_mesh_is_watched_by_polling_instead_of_blocking_read(
     backend: RedisServersRegistryBackend, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("meshq.adapters.redis.snapshot.POLLING_THRESHOLD_INSTANCES", 0)
+    monkeypatch.setattr("meshq.registry.redis.snapshot.POLLING_THRESHOLD_INSTANCES", 0)
     owner, reader = await backend.connect(), await backend.connect()
     await owner.register(make_instance("a", ttl_ms=60_000))
     before = await reader.snapshot()

@@ -14,10 +14,6 @@ import msgpack
 import pytest
 import redis
 
-from meshq.adapters.redis.keys import RegistryKeys
-from meshq.adapters.redis.registry import RedisRegistry
-from meshq.adapters.redis.scripts import function_name
-from meshq.adapters.redis.store import RedisStore
 from meshq.core.acl import permissions
 from meshq.core.delivery.idempotency import IdempotencyKey
 from meshq.core.job_limits import AllowanceAction, JobLimit, find_allowances
@@ -39,6 +35,10 @@ from meshq.interfaces import (
     RequestRecord,
     StoreUnavailableError,
 )
+from meshq.registry.redis.keys import RegistryKeys
+from meshq.registry.redis.registry import RedisRegistry
+from meshq.registry.redis.scripts import function_name
+from meshq.registry.redis.store import RedisStore
 from meshq_sidecar.subscriptions.replay_spec import build_replay_spec
 from tests.contract.registry.backends import (
     DOWN_AFTER_TTLS,

@@ -11,13 +11,7 @@ from contextlib import asynccontextmanager, suppress
 import pytest
 import redis
 
-from meshq.adapters import factory
-from meshq.adapters.clock import SystemClock
-from meshq.adapters.redis.connection import SentinelClient
-from meshq.adapters.redis.registry import RedisRegistry
-from meshq.adapters.redis.store import RedisStore
-from meshq.adapters.redis.url import parse_redis_url
-from meshq.adapters.tls import ReloadingTlsContext
+from meshq import backends
 from meshq.core.delivery.idempotency import IdempotencyKey
 from meshq.core.names import OPERATOR_NAME
 from meshq.core.registry.instances import InstanceLoad, InstanceState
@@ -34,6 +28,12 @@ from meshq.interfaces import (
     Store,
     StoreUnavailableError,
 )
+from meshq.registry.redis.connection import SentinelClient
+from meshq.registry.redis.registry import RedisRegistry
+from meshq.registry.redis.store import RedisStore
+from meshq.registry.redis.url import parse_redis_url
+from meshq.runtime.clock import SystemClock
+from meshq.runtime.tls import ReloadingTlsContext
 from tests.contract.broker.backends import eventually
 from tests.contract.registry.backends import WATCH_TIMEOUT_SECONDS, get_only_instance, make_instance, start_watch
 from tests.contract.store.backends import LONG_TTL_SECONDS, TIMEOUT_SECONDS
@@ -287,8 +287,8 @@ async def test_sentinel_login_falls_back_to_master_password(redis_sentinel: Sent
 
 async def test_tls_connections_survive_certificate_rotation(tls_server: TlsRedis) -> None:
     files = (tls_server.ca, tls_server.cert, tls_server.key)
-    registry = factory.create_registry(tls_server.url, MESH, SystemClock(), files)
-    store = factory.create_store(tls_server.url, MESH, SystemClock(), files)
+    registry = backends.create_registry(tls_server.url, MESH, SystemClock(), files)
+    store = backends.create_store(tls_server.url, MESH, SystemClock(), files)
     try:
         await store.open()
         await registry.register(make_instance())

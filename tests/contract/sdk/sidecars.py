@@ -13,10 +13,8 @@ from typing import Any, NamedTuple, TypeVar
 import uvloop
 
 from meshq import Mesh, ServiceView, SyncJob, SyncMesh
-from meshq.adapters import factory
-from meshq.adapters.clock import SystemClock
-from meshq.adapters.embedded.broker import EmbeddedHub
-from meshq.adapters.embedded.store import EmbeddedStore
+from meshq import backends
+from meshq.broker.embedded.broker import EmbeddedHub
 from meshq.control.dead_letters.manager import DeadLetterManager
 from meshq.control.dead_letters.views import DeadLetterFilter
 from meshq.core.protocol.declarations import dead_letter_topology, shared_topology
@@ -24,6 +22,8 @@ from meshq.core.registry.instances import Snapshot
 from meshq.interfaces import Broker, Clock, QueueStats, Registry, Store
 from meshq.messaging.durable.send import DurableSender
 from meshq.messaging.publisher import Publisher
+from meshq.registry.embedded.store import EmbeddedStore
+from meshq.runtime.clock import SystemClock
 from meshq.settings import load_settings, with_instance_defaults
 from meshq_sidecar.app import Sidecar
 from tests.contract.sdk.app import HandlerGates, Observations, build_orders_service
@@ -58,9 +58,9 @@ def external_adapters(broker_url: str, registry_url: str, clock: Clock) -> Adapt
         """Do nothing: the adapters stay open."""
 
     return AdapterFactories(
-        lambda service: factory.create_broker(broker_url, f"sdk {service}", service, clock, (None, None, None)),
-        lambda: factory.create_registry(registry_url, "sdk", clock),
-        lambda: factory.create_store(registry_url, "sdk", clock),
+        lambda service: backends.create_broker(broker_url, f"sdk {service}", service, clock, (None, None, None)),
+        lambda: backends.create_registry(registry_url, "sdk", clock),
+        lambda: backends.create_store(registry_url, "sdk", clock),
         close,
         500_000,
     )

@@ -6,11 +6,11 @@ from typing import Any
 
 import redis.asyncio
 
-from meshq.adapters.clock import ManualClock
-from meshq.adapters.embedded.store import EmbeddedStore
-from meshq.adapters.redis.store import RedisStore
 from meshq.core.delivery.idempotency import RetentionLimits
 from meshq.interfaces import Store
+from meshq.registry.embedded.store import EmbeddedStore
+from meshq.registry.redis.store import RedisStore
+from meshq.runtime.clock import ManualClock
 
 SHORT_TTL_SECONDS = 0.3
 """TTL of entries that a test expects to expire. Redis uses real time, so no test assumes that they still exist."""

@@ -12,14 +12,14 @@ from pathlib import Path
 import pytest
 from typer.testing import CliRunner
 
-from meshq.adapters.blobs import FIRST_READ_BYTES, MAX_S3_UPLOADS, PART_BYTES, READ_BYTES
-from meshq.adapters.factory import create_blob_store
-from meshq.aio.streams import StreamAbortedError, iterate_stream, wait_writable
+from meshq.backends import create_blob_store
+from meshq.broker.blobs import FIRST_READ_BYTES, MAX_S3_UPLOADS, PART_BYTES, READ_BYTES
 from meshq.cli.main import app
 from meshq.core.blobs import BlobRef
 from meshq.core.diagnostics.findings import CheckStatus
 from meshq.core.streams import BodyStream, StreamOutcome
 from meshq.interfaces import BlobCorruptError, BlobMissingError, BlobStore, BlobUnavailableError
+from meshq.runtime.streams import StreamAbortedError, iterate_stream, wait_writable
 from tests.support.fakes.doubles import until
 from tests.support.servers.processes import free_port
 from tests.support.servers.seaweedfs import BUCKET, S3Server
@@ -109,7 +109,7 @@ async def test_interrupted_upload_leaves_nothing(
 async def test_slow_upload_fails_only_if_it_delays_another(
     blobs: BlobStore, url: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("meshq.adapters.blobs.MAX_LAG_SECONDS", 0)
+    monkeypatch.setattr("meshq.broker.blobs.MAX_LAG_SECONDS", 0)
     streams = [BodyStream() for _ in range(MAX_S3_UPLOADS)]
     uploads = [asyncio.create_task(blobs.put(f"{KEY}{n}", stream, 1e12)) for n, stream in enumerate(streams)]
     for stream in streams:

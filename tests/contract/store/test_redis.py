@@ -8,12 +8,12 @@ from typing import Any
 
 import pytest
 
-from meshq.adapters.redis.batching import MAX_ITEMS_PER_CALL, MAX_PENDING_BYTES
-from meshq.adapters.redis.registry import RedisRegistry
-from meshq.adapters.redis.store import RedisStore
 from meshq.core.delivery.idempotency import LARGE_RESPONSE_BYTES, IdempotencyKey, RetentionLimits
 from meshq.core.jobs import JobQuery, JobState, JobUpdate
 from meshq.interfaces import ClaimState, IdempotencyClaim, RequestRecord, Store, StoreFullError, StoreUnavailableError
+from meshq.registry.redis.batching import MAX_ITEMS_PER_CALL, MAX_PENDING_BYTES
+from meshq.registry.redis.registry import RedisRegistry
+from meshq.registry.redis.store import RedisStore
 from tests.contract.broker.backends import eventually
 from tests.contract.store.backends import LONG_TTL_SECONDS, SHORT_TTL_SECONDS, TIMEOUT_SECONDS, RedisStoreBackend
 from tests.contract.store.test_job_limits import HOUR_MS, allowances_of, take

@@ -9,7 +9,7 @@ from typing import Any
 import pytest
 import yaml
 
-from meshq.formats.mesh_service import MeshServiceSpec
+from meshq.policies.mesh_service import MeshServiceSpec
 from tests.support.kube_schema import schema_errors
 from tests.support.processes.dev_mesh import run_meshq
 from tests.support.processes.example_mesh import EXAMPLES

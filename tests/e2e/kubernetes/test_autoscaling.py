@@ -18,8 +18,8 @@ import trustme
 import yaml
 from typer.testing import CliRunner
 
-from meshq.adapters.kubernetes import KubernetesClient, ServiceAccount
 from meshq.cli.main import app
+from meshq.kube.client import KubernetesClient, ServiceAccount
 from meshq.scaling.api_service import API_SERVICE
 from meshq.scaling.app import SignalsPorts
 from tests.support import ROOT

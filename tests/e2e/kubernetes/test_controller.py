@@ -17,8 +17,8 @@ import yaml
 from pika.exceptions import AMQPError, ChannelClosedByBroker, ConnectionClosedByBroker
 from typer.testing import CliRunner, Result
 
-from meshq.adapters.kubernetes import KubernetesClient, ServiceAccount
 from meshq.cli.main import app
+from meshq.kube.client import KubernetesClient, ServiceAccount
 from meshq.kube.controller import election, provisioner
 from meshq.kube.controller.app import Controller
 from meshq.kube.controller.provisioner import ControllerOptions
@@ -211,7 +211,7 @@ def world(kube: KubernetesCluster, tmp_path_factory: pytest.TempPathFactory) -> 
     with find.any_rabbitmq(1) as rabbitmq, find.dedicated_redis() as registry, pytest.MonkeyPatch.context() as patch:
         patch.setattr(provisioner, "RESYNC_INTERVAL_SECONDS", 1.0)
         patch.setattr(provisioner, "RECHECK_AFTER_SECONDS", 2.0)
-        patch.setattr("meshq.adapters.kubernetes.LIST_PAGE_SIZE", 10)
+        patch.setattr("meshq.kube.client.LIST_PAGE_SIZE", 10)
         world = World(kube, rabbitmq, registry, token_file)
         with closing(world.redis), world.running:
             world.start()
@@ -557,7 +557,7 @@ def test_route_and_scale_are_managed_until_their_resource_is_deleted(world: Worl
 def test_oversized_service_is_rejected(world: World, monkeypatch: pytest.MonkeyPatch) -> None:
     world.kube.make_namespaces(namespace := "controller-crowded")
     world.kube.kubectl("label", "namespace", namespace, "meshq.io/inject=enabled")
-    monkeypatch.setattr("meshq.adapters.kubernetes.MAX_PAGE_BYTES", 20_000)
+    monkeypatch.setattr("meshq.kube.client.MAX_PAGE_BYTES", 20_000)
     world.put_service(namespace, "crowd-a", route={"timeout": "3s"})
     world.ready(namespace, "crowd-a", reason="Applied")
     with world.stopped():  # so that the controller must list the oversized object

@@ -21,19 +21,19 @@ from cryptography import x509
 from typer.testing import CliRunner
 
 from meshq import __version__
-from meshq.adapters.clock import ManualClock, SystemClock
-from meshq.adapters.kubernetes import KubernetesClient, ServiceAccount
 from meshq.cli.cluster_checks import run_post_install_checks
 from meshq.cli.kubectl import Kubectl, get_current_context
 from meshq.cli.main import app
 from meshq.core.scaling.deployment import KubernetesApiError
 from meshq.interfaces import Clock
+from meshq.kube.client import KubernetesClient, ServiceAccount
 from meshq.kube.generated_secrets import GENERATORS, create_missing_secrets
 from meshq.kube.inject import inject
 from meshq.kube.pod import SidecarDefaults
 from meshq.kube.ports import DATA_STORE_PORTS
 from meshq.kube.serving_certificate import SelfManagedCertificate
 from meshq.kube.webhook import WEBHOOK_NAME, Webhook
+from meshq.runtime.clock import ManualClock, SystemClock
 from tests.support import ROOT
 from tests.support.chart import parse_manifests, render_manifests
 from tests.support.servers.kubernetes import KubernetesCluster, require_executable

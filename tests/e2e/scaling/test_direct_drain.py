@@ -9,11 +9,11 @@ from pathlib import Path
 
 import pytest
 
-from meshq.adapters import factory
-from meshq.adapters.clock import SystemClock
-from meshq.adapters.kubernetes import KubernetesClient, ServiceAccount
+from meshq import backends
 from meshq.core.registry.instances import EMPTY_SNAPSHOT, Instance, InstanceState, Snapshot
 from meshq.core.scaling.deployment import ScaleTarget
+from meshq.kube.client import KubernetesClient, ServiceAccount
+from meshq.runtime.clock import SystemClock
 from meshq.scaling.app import get_topic_instances
 from meshq.scaling.direct import DirectScaler
 from meshq.scaling.drain_tracker import DrainTracker
@@ -42,7 +42,7 @@ class ScalerDriver:
         clock = SystemClock()
         self.signals = FakeSignals()
         self.signals.is_leader = True
-        self.registry = factory.create_registry(process_mesh.registry_url, "default", clock)
+        self.registry = backends.create_registry(process_mesh.registry_url, "default", clock)
         self._snapshot: Snapshot = EMPTY_SNAPSHOT
         drains = DrainTracker(
             lambda topic: get_topic_instances(self._snapshot, topic), self.registry.request_drain, clock

@@ -342,7 +342,7 @@ def test_signals_server_exits_with_1_when_reading_queue_statistics_raises_unexpe
 
 
 CRASH_SAMPLER_SCRIPT = """
-from meshq.adapters.amqp.management import ManagementQueueStats
+from meshq.broker.rabbitmq.management import ManagementQueueStats
 async def queues(self):
     raise RuntimeError("nobody expected this")
 ManagementQueueStats.queues = queues

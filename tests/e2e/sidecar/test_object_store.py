@@ -6,7 +6,7 @@ from pathlib import Path
 
 import pytest
 
-from meshq.adapters.factory import create_blob_store
+from meshq.backends import create_blob_store
 from tests.support.processes.pods import http_request, running_process_mesh
 from tests.support.servers.rabbitmq import Cluster
 from tests.support.servers.redis import RedisDatabases

@@ -25,6 +25,6 @@ def with_unknown_fields(encode: Callable[..., bytes]) -> Callable[..., bytes]:
 message_codec._pack = with_unknown_fields(message_codec._pack)
 load_reports.encode_report = with_unknown_fields(load_reports.encode_report)  # before other modules import it
 
-from meshq.adapters.redis import records
+from meshq.registry.redis import records
 
 records.encode_instance = with_unknown_fields(records.encode_instance)

@@ -11,11 +11,11 @@ from dns.message import Message
 from hypothesis import example, given, settings
 from hypothesis import strategies as st
 
-from meshq.adapters.clock import ManualClock
 from meshq.dns.forwarder import Forwarder, Question, ResponseCallback
 from meshq.dns.resolv import Zone, parse_nameservers
 from meshq.dns.responder import HEADER_BYTES, MAX_UDP_BYTES, Responder
 from meshq.dns.server import RESULT_LABELS
+from meshq.runtime.clock import ManualClock
 from tests.support.dns_servers import make_instance, make_snapshot
 
 SNAPSHOT = make_snapshot(

@@ -10,12 +10,12 @@ import pytest
 from hypothesis import HealthCheck, example, given, settings
 from hypothesis import strategies as st
 
-from meshq.adapters.clock import ManualClock
 from meshq.core.http import FailureKind, HttpRequest, HttpResponse, RequestFailure
 from meshq.core.protocol.message_codec import DecodeError
 from meshq.link import frames as link_frames
 from meshq.link.connection import Link, LinkExchange
 from meshq.link.frames import FrameReader, Hello, Pong
+from meshq.runtime.clock import ManualClock
 from tests.data.vectors.write_link_v1 import INVALID, LENIENT, REJECTED, UNKNOWN, VALID, frame
 from tests.support.fakes.doubles import run_loop_once
 from tests.support.link_peers import HIGH_WATER_BYTES, RawLinkPeer, RecordingLinkHandler, TransportPair

@@ -14,9 +14,6 @@ from typing import TYPE_CHECKING, Any, Literal, Self
 
 import pytest
 
-from meshq.adapters import sqlite
-from meshq.adapters.embedded.registry import EmbeddedRegistry
-from meshq.adapters.embedded.store import EmbeddedStore
 from meshq.interfaces import (
     BrokerState,
     Delivery,
@@ -26,6 +23,9 @@ from meshq.interfaces import (
     ReplyHandler,
     StoreUnavailableError,
 )
+from meshq.registry.embedded.registry import EmbeddedRegistry
+from meshq.registry.embedded.store import EmbeddedStore
+from meshq.runtime import sqlite
 
 if TYPE_CHECKING:
     from tests.support.harness.mesh import Harness

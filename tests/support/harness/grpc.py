@@ -4,14 +4,14 @@ import asyncio
 from collections.abc import Awaitable, Callable
 from functools import lru_cache
 
-from meshq.adapters.http.http2_client import Http2Client
-from meshq.adapters.http.lazy_http2 import accept_http2
-from meshq.adapters.http.server import Limits, Server
-from meshq.aio.streams import iterate_stream
 from meshq.core.grpc import CONTENT_TYPE, MESSAGE_PREFIX_BYTES, Status
 from meshq.core.http import HttpRequest, HttpResponse
 from meshq.core.streams import BodyStream
+from meshq.http.http2_client import Http2Client
+from meshq.http.lazy_http2 import accept_http2
+from meshq.http.server import Limits, Server
 from meshq.interfaces import HttpExchange
+from meshq.runtime.streams import iterate_stream
 from tests.support.harness.mesh import Harness
 from tests.support.harness.pod import Pod
 

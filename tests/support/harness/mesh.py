@@ -16,19 +16,19 @@ from typing import Any, NamedTuple, TypeVar
 import pytest
 
 import meshq_sidecar.app
-from meshq.adapters import factory
-from meshq.adapters.amqp import frames
-from meshq.adapters.amqp.delivery import AmqpDelivery
-from meshq.adapters.clock import ManualClock, SystemClock
-from meshq.adapters.embedded.broker import EmbeddedHub
-from meshq.adapters.embedded.delivery import ConsumerState, EmbeddedDelivery, QueuedMessage
-from meshq.adapters.embedded.registry import EmbeddedRegistry
-from meshq.adapters.embedded.store import EmbeddedStore
-from meshq.adapters.tls import SYSTEM_TLS_FILES
+from meshq import backends
+from meshq.broker.embedded.broker import EmbeddedHub
+from meshq.broker.embedded.delivery import ConsumerState, EmbeddedDelivery, QueuedMessage
+from meshq.broker.rabbitmq import frames
+from meshq.broker.rabbitmq.delivery import AmqpDelivery
 from meshq.control import SERVICE as CONTROL_USER
 from meshq.control.app import ControlServer, build_mesh, build_queue_lister
 from meshq.core.names import qualify
 from meshq.interfaces import Broker, Publication, PublishOutcome, QueueStats
+from meshq.registry.embedded.registry import EmbeddedRegistry
+from meshq.registry.embedded.store import EmbeddedStore
+from meshq.runtime.clock import ManualClock, SystemClock
+from meshq.runtime.tls import SYSTEM_TLS_FILES
 from meshq.scaling.sampler import Sampler
 from meshq_sidecar.capture import direct_traffic, rules
 from tests.support.harness import cli
@@ -218,7 +218,7 @@ class Harness:
     async def control_port(self) -> int:
         """Return the port of the control API, which starts when it is first used."""
         if self._control_port is None:
-            broker, blob_store = self.connect_broker(CONTROL_USER), factory.create_blob_store(self.blob_url, "default")
+            broker, blob_store = self.connect_broker(CONTROL_USER), backends.create_blob_store(self.blob_url, "default")
             store: Any = ServerProxy("store", self.store, self.faults, None)
             mesh = build_mesh(
                 broker, self.connect_registry(), self.list_queues, self.clock, blob_store=blob_store, store=store
@@ -301,7 +301,7 @@ class Harness:
         url = self.rabbitmq.url(self.vhost, *self.logins.get(user, ()))
         if self.broker_address:
             url = re.sub("@[^/]*", f"@{self.broker_address}", url)
-        return factory.create_broker(url, f"harness {user}", user, self.clock, SYSTEM_TLS_FILES)
+        return backends.create_broker(url, f"harness {user}", user, self.clock, SYSTEM_TLS_FILES)
 
     async def broker_client(self, user: str = "operator") -> Broker:
         """Return an open broker connection without a sidecar: an external AMQP client, or an attacker."""
@@ -340,7 +340,7 @@ class Harness:
             if isinstance(clock := self.clock, ManualClock):
                 disk = Disk(patch, self.faults)
                 make_loop = lambda: VirtualLoop(clock, disk.commit)
-                patch.setattr("meshq.adapters.embedded.delivery.EmbeddedDelivery", NativeDelivery)
+                patch.setattr("meshq.broker.embedded.delivery.EmbeddedDelivery", NativeDelivery)
                 random.seed(seed)
                 patch.setattr(os, "urandom", random.Random(seed).randbytes)
                 patch.setattr(random, "_urandom", os.urandom)  # the source of the module `secrets`

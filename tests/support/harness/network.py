@@ -10,8 +10,8 @@ from typing import Any
 
 import pytest
 
-from meshq.adapters.http import sockets
 from meshq.dns import server as dns_server
+from meshq.http import sockets
 from meshq.testing.memory_transport import InMemoryTransport
 
 FIRST_PORT = 10_000

@@ -8,13 +8,13 @@ from collections.abc import Mapping
 
 import uvloop
 
-from meshq.adapters.clock import SystemClock
-from meshq.adapters.embedded.broker import EmbeddedHub
-from meshq.adapters.embedded.store import EmbeddedStore
+from meshq.broker.embedded.broker import EmbeddedHub
 from meshq.core.registry.capture import TABLE_PREFIX, CaptureTable, decode_table, encode_table
 from meshq.core.registry.route_policy import Policy
+from meshq.registry.embedded.store import EmbeddedStore
+from meshq.runtime import logs
+from meshq.runtime.clock import SystemClock
 from meshq.settings import load_settings, with_instance_defaults
-from meshq.startup import logs
 from meshq_sidecar.app import Sidecar
 from tests.support.registries import EmbeddedRegistryHub
 

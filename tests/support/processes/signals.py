@@ -18,8 +18,8 @@ import grpc
 import uvloop
 from prometheus_client.parser import text_string_to_metric_families
 
-from meshq.adapters.clock import SystemClock
-from meshq.adapters.kubernetes import KubernetesClient, ServiceAccount
+from meshq.kube.client import KubernetesClient, ServiceAccount
+from meshq.runtime.clock import SystemClock
 from meshq.scaling.app import SignalsPorts, SignalsServer, read_settings
 from meshq.settings import InvalidSettingsError
 from tests.support.keda_stubs import PROTO_FILE, generate_stubs

@@ -14,7 +14,6 @@ from typing import Any
 import pytest
 import typer
 
-from meshq.adapters.clock import ManualClock
 from meshq.cli import client, connect
 from meshq.cli.commands import instances
 from meshq.cli.connect import build_request, request_json
@@ -22,6 +21,7 @@ from meshq.cli.dashboard_proxy import DashboardProxy
 from meshq.cli.direct_client import DirectClient
 from meshq.core.http import HttpRequest, HttpResponse
 from meshq.dev.state import RUN_INFO_FILE, STATE_DIR_NAME
+from meshq.runtime.clock import ManualClock
 from tests.support.fakes.control_api import FakeControlApi, running_fake_control_api
 
 

@@ -7,9 +7,7 @@ from typing import Any
 import pytest
 from textual.pilot import Pilot
 
-from meshq.adapters.clock import SystemClock
-from meshq.adapters.embedded.broker import EmbeddedHub
-from meshq.adapters.embedded.registry import EmbeddedRegistry
+from meshq.broker.embedded.broker import EmbeddedHub
 from meshq.cli.client import ControlApiClient
 from meshq.cli.output import render_table
 from meshq.cli.top import views
@@ -22,6 +20,8 @@ from meshq.core.protocol import topology
 from meshq.core.protocol.declarations import service_topology, shared_topology
 from meshq.core.registry.instances import Instance, InstanceState
 from meshq.interfaces import Publication, QueueStats
+from meshq.registry.embedded.registry import EmbeddedRegistry
+from meshq.runtime.clock import SystemClock
 
 TIMEOUT_SECONDS = 120.0
 POLL_INTERVAL_SECONDS = 0.5

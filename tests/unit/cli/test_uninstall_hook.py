@@ -5,13 +5,13 @@ import asyncio
 import pytest
 from typer.testing import CliRunner
 
-from meshq.adapters import factory
-from meshq.adapters.clock import SystemClock
+from meshq import backends
 from meshq.cli.main import app
 from meshq.core.names import Version
 from meshq.core.registry.capture import TABLE_PREFIX, CaptureCaller, CaptureTable, ServicePort
 from meshq.core.registry.instances import Instance, InstanceState
 from meshq.core.registry.route_policy import Policy
+from meshq.runtime.clock import SystemClock
 
 pytestmark = pytest.mark.redis
 
@@ -22,7 +22,7 @@ DATABASE = ServicePort("database", port=5432, reason="not-http", is_strict=True)
 
 async def store_table(redis_url: str, table: CaptureTable) -> None:
     name = f"{TABLE_PREFIX}abc_shop"
-    registry = factory.create_registry(redis_url, mesh="default", clock=SystemClock())
+    registry = backends.create_registry(redis_url, mesh="default", clock=SystemClock())
     await registry.put_policy(name, Policy(name, capture=table))
     await registry.close()
 
@@ -55,7 +55,7 @@ def test_hook_does_not_warn_if_all_calls_pass_through(redis_url: str) -> None:
 
 def test_hook_names_a_pod_whose_scale_down_it_has_interrupted(redis_url: str) -> None:
     async def drain() -> None:
-        registry = factory.create_registry(redis_url, mesh="default", clock=SystemClock())
+        registry = backends.create_registry(redis_url, mesh="default", clock=SystemClock())
         await registry.register(Instance("web_shop", "web-1", Version(1, 0, 0), (1,), InstanceState.DRAINING))
         await registry.request_drain("web_shop", "web-1")
         await registry.close()

@@ -7,9 +7,7 @@ from typing import Any, NamedTuple
 
 import pytest
 
-from meshq.adapters.clock import SystemClock
-from meshq.adapters.embedded.broker import EmbeddedHub
-from meshq.adapters.metrics import PrometheusMetrics
+from meshq.broker.embedded.broker import EmbeddedHub
 from meshq.cli import tables
 from meshq.control import SERVICE
 from meshq.control.app import ControlServer, send_admin_request
@@ -21,6 +19,8 @@ from meshq.core.protocol.topology import QueueName, parse_queue_name
 from meshq.core.registry.instances import Instance, InstanceState
 from meshq.core.registry.load_reports import InboundStats, InstanceReport, LoadReport
 from meshq.interfaces import QueueStats, RegistryUnavailableError
+from meshq.runtime.clock import SystemClock
+from meshq.runtime.metrics import PrometheusMetrics
 from tests.support.http_tools import connected
 from tests.support.registries import EmbeddedRegistryHub
 

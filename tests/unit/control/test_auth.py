@@ -10,8 +10,8 @@ from meshq.control.api import application
 from meshq.control.authorization import ApiAccessRules
 from meshq.control.tokens import RegistrationTokens
 from meshq.core.http import HttpRequest
+from meshq.http.apis import get_auth_dependency
 from meshq.settings.control import parse_secrets
-from meshq.web.apis import get_auth_dependency
 from tests.support.control import (
     SECRET,
     register,

@@ -5,11 +5,11 @@ from typing import Any
 
 import pytest
 
-from meshq.adapters.embedded.store import EmbeddedStore
 from meshq.core.delivery.idempotency import RetentionLimits
 from meshq.core.jobs import JobState, JobUpdate
 from meshq.core.protocol.message import Response
 from meshq.core.protocol.message_codec import encode_response
+from meshq.registry.embedded.store import EmbeddedStore
 from tests.support.harness import Harness
 
 RUNNING: dict[str, Any] = {"state": JobState.RUNNING, "instance": "ocr-1", "version": "1.2.0", "attempt": 1}

@@ -6,7 +6,6 @@ from typing import cast
 
 import pytest
 
-from meshq.adapters.clock import SystemClock
 from meshq.control import retire
 from meshq.control.registry_cache import RegistryCache
 from meshq.control.retire import (
@@ -28,6 +27,7 @@ from meshq.core.protocol.declarations import (
 from meshq.core.registry.instances import InstanceLoad, InstanceState
 from meshq.core.subscriptions.parser import parse_short_form
 from meshq.interfaces import Broker, BrokerState, QueueStats
+from meshq.runtime.clock import SystemClock
 from tests.support.control import (
     declare,
     existing_queues,

@@ -8,7 +8,6 @@ from typing import Any
 
 import pytest
 
-from meshq.adapters.clock import ManualClock
 from meshq.control.dead_letters.manager import DeadLetterManager
 from meshq.control.errors import UnavailableError
 from meshq.control.trace import TraceCollector
@@ -26,7 +25,8 @@ from meshq.core.names import parse_version
 from meshq.core.protocol.message import Request
 from meshq.core.registry.instances import ADMIN_ENDPOINT, Instance, InstanceState, ServiceRecord, Snapshot
 from meshq.interfaces import StoreUnavailableError
-from meshq.startup.logs import JsonLinesFormatter
+from meshq.runtime.clock import ManualClock
+from meshq.runtime.logs import JsonLinesFormatter
 from meshq_sidecar.api import access_log
 from tests.support.harness import Harness
 

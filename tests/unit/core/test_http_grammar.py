@@ -5,7 +5,6 @@ import tracemalloc
 import httptools
 import pytest
 
-from meshq.adapters.http.response import encode_response
 from meshq.core.http import (
     MAX_HEADER_NAME_BYTES,
     MAX_METHOD_LENGTH,
@@ -17,6 +16,7 @@ from meshq.core.http import (
     is_valid_target,
     split_headers,
 )
+from meshq.http.response import encode_response
 
 
 class HeaderCollector:

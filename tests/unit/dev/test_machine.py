@@ -15,11 +15,11 @@ from typing import Any
 
 import pytest
 
-from meshq.adapters.clock import SystemClock
 from meshq.dev import checks, meshfile, state
 from meshq.dev.output import RUNNER_LABEL, TerminalLogHandler, TerminalOutput, current_label
 from meshq.dev.plan import Plan, make_plan
 from meshq.dev.process import ProcessReaper, RestartPolicy, SupervisedProcess, next_restart_delay
+from meshq.runtime.clock import SystemClock
 from meshq.settings import Settings, load_settings
 
 

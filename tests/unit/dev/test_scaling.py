@@ -13,7 +13,6 @@ from socket import create_server
 from types import SimpleNamespace
 from typing import Any
 
-from meshq.adapters.clock import SystemClock
 from meshq.core.http import HttpRequest
 from meshq.core.selectors import parse_address
 from meshq.dev import checks, meshfile, servers
@@ -22,6 +21,7 @@ from meshq.dev.plan import Plan, PlannedReplica, make_plan
 from meshq.dev.process import ProcessReaper
 from meshq.dev.replica import Replica, ReplicaPool
 from meshq.dev.scaling import ReplicaScaler, select_replicas_to_remove
+from meshq.runtime.clock import SystemClock
 from tests.support.fakes.signals import FakeSignals, make_signal
 from tests.support.processes.dev_mesh import free_port_block, wait_for_exit
 

@@ -7,11 +7,11 @@ import pytest
 from dns.message import Message
 from dns.rdatatype import A
 
-from meshq.adapters.clock import ManualClock
 from meshq.core.registry.instances import EMPTY_SNAPSHOT
 from meshq.dns.forwarder import ENTRY_OVERHEAD_BYTES, MAX_TTL_SECONDS, Forwarder, Question, ResponseCache, get_cache_ttl
 from meshq.dns.responder import Responder
 from meshq.dns.server import RESULT_LABELS
+from meshq.runtime.clock import ManualClock
 from tests.support.dns_servers import ZONE
 
 SOA = "ns.example. admin.example. 1 2 3 4 30"

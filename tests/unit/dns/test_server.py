@@ -13,12 +13,12 @@ import dns.opcode
 import dns.rcode
 import pytest
 
-from meshq.adapters.clock import SystemClock
 from meshq.core.registry.instances import EMPTY_SNAPSHOT, InstanceState
 from meshq.dns import responder
 from meshq.dns import server as dns_server
 from meshq.dns.resolv import Zone
 from meshq.dns.server import DnsServer, read_nameservers
+from meshq.runtime.clock import SystemClock
 from tests.support.dns_servers import (
     LOOPBACK,
     ZONE,

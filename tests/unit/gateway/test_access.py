@@ -15,8 +15,6 @@ import pytest
 import trustme
 from cryptography.hazmat.primitives.asymmetric import ec, rsa
 
-from meshq.adapters.clock import ManualClock
-from meshq.adapters.embedded.store import EmbeddedStore
 from meshq.core.http import Headers, HttpResponse, get_header
 from meshq.gateway import rate_limit
 from meshq.gateway.access import AccessGuard, AccessGuardFactory
@@ -30,6 +28,8 @@ from meshq.gateway.matching import RequestAttributes
 from meshq.gateway.rate_limit import RateLimiter, SharedRateLimits
 from meshq.gateway.rules import compile_config
 from meshq.interfaces import StoreUnavailableError
+from meshq.registry.embedded.store import EmbeddedStore
+from meshq.runtime.clock import ManualClock
 from tests.support.fakes.doubles import until
 from tests.support.gateway import RunningGateway, poll_until, run
 from tests.support.gateway_cluster import RecordingApp

@@ -14,13 +14,13 @@ import httpx
 import pytest
 import trustme
 
-from meshq.adapters.http.server import Limits
 from meshq.core.http import HttpResponse, get_header
 from meshq.core.registry.instances import InstanceState
 from meshq.gateway.config.loader import parse_config
 from meshq.gateway.config.model import LoadedConfig
 from meshq.gateway.forwarded_headers import Peer
 from meshq.gateway.listeners import GatewayListeners, PortSpec
+from meshq.http.server import Limits
 from meshq.interfaces import HttpExchange, HttpHandler, RejectionFilter, StreamFilter
 from tests.support.fakes.doubles import until
 from tests.support.gateway import RunningGateway, poll_until, run

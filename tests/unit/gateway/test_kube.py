@@ -10,8 +10,6 @@ from typing import Any
 import pytest
 import yaml
 
-from meshq.adapters.clock import ManualClock, SystemClock
-from meshq.aio.tasks import noop
 from meshq.core.scaling.deployment import KubernetesApiError
 from meshq.gateway.access import AccessGuardFactory
 from meshq.gateway.config.loader import parse_config
@@ -24,6 +22,8 @@ from meshq.gateway.matching import RequestAttributes
 from meshq.gateway.rules import compile_config
 from meshq.kube.label_selector import matches_selector
 from meshq.kube.watch import get_namespaced_name
+from meshq.runtime.clock import ManualClock, SystemClock
+from meshq.runtime.tasks import noop
 from tests.support.http_tools import WAIT_TIMEOUT_SECONDS, with_timeout
 from tests.support.virtual_time import pass_time, run
 

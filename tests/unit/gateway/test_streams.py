@@ -8,9 +8,9 @@ from pathlib import Path
 
 import pytest
 
-from meshq.adapters.http.server import Limits
 from meshq.core.http import HttpResponse, get_header
 from meshq.core.streams import BodyStream, StreamOutcome
+from meshq.http.server import Limits
 from meshq.interfaces import HttpExchange
 from meshq.settings import InvalidSettingsError
 from tests.support.fakes.doubles import until

@@ -15,7 +15,6 @@ from meshq.cli.main import app
 from meshq.core.acl.definitions import diff_definitions, user_definition
 from meshq.core.acl.permissions import mesh_acl_rules, service_acl_rules
 from meshq.core.protocol.topology import REPLIES_EXCHANGE
-from meshq.formats.access_policy import AccessPolicy
 from meshq.kube.access_policy import (
     PasswordDeriver,
     build_broker_definitions,
@@ -23,6 +22,7 @@ from meshq.kube.access_policy import (
     build_redis_acls,
 )
 from meshq.kube.topology_operator import build_topology_operator_resources
+from meshq.policies.access_policy import AccessPolicy
 from meshq.settings import InvalidSettingsError
 from meshq.settings.control import load_control_settings
 from tests.support.kube_schema import schema_errors

@@ -6,8 +6,8 @@ from pathlib import Path
 
 import pytest
 
-from meshq.adapters.tls import ReloadingTlsContext, ServerTlsFiles, load_server_files
 from meshq.kube.generated_secrets import GENERATORS
+from meshq.runtime.tls import ReloadingTlsContext, ServerTlsFiles, load_server_files
 
 
 def shake_hands(client_context: ssl.SSLContext, secret: Path, host: str) -> None:

@@ -6,9 +6,9 @@ from typing import Any
 
 import pytest
 
-from meshq.adapters.clock import ManualClock
 from meshq.kube import quota, watch
 from meshq.kube.watch import ObjectCache
+from meshq.runtime.clock import ManualClock
 from tests.support.virtual_time import pass_time, run
 
 

@@ -4,8 +4,6 @@ from typing import Any
 
 import pytest
 
-from meshq.adapters.clock import SystemClock
-from meshq.adapters.embedded.registry import EmbeddedRegistry
 from meshq.core.names import parse_version
 from meshq.core.registry.instances import Instance, InstanceState
 from meshq.core.registry.route_policy import Policy, Subset
@@ -14,6 +12,8 @@ from meshq.kube.controller.cluster import Cluster
 from meshq.kube.controller.provisioner import PROVISIONED
 from meshq.kube.controller.services import ServiceReconciler
 from meshq.kube.controller.splits import RouteSplits
+from meshq.registry.embedded.registry import EmbeddedRegistry
+from meshq.runtime.clock import SystemClock
 from tests.support.fakes.kube_objects import KubeObjects
 from tests.support.registries import run_sync
 

@@ -16,7 +16,6 @@ import pytest
 import trustme
 from fastapi.testclient import TestClient
 
-from meshq.adapters.clock import ManualClock
 from meshq.core.scaling.deployment import KubernetesApiError
 from meshq.kube.admission import AdmissionRequest, admit, build_json_patch, get_workload
 from meshq.kube.certificates import PemPair
@@ -24,6 +23,7 @@ from meshq.kube.detect import Workload
 from meshq.kube.pod import SidecarDefaults
 from meshq.kube.serving_certificate import CertificateFiles
 from meshq.kube.webhook import Webhook, create_app
+from meshq.runtime.clock import ManualClock
 from tests.support.servers.processes import LOOPBACK
 from tests.support.virtual_time import pass_time, run
 

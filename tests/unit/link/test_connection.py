@@ -7,7 +7,6 @@ from typing import Any
 
 import pytest
 
-from meshq.adapters.clock import ManualClock
 from meshq.core.http import FailureKind, HttpRequest, HttpResponse, RequestFailure
 from meshq.core.traffic.memory_budget import ResponseBufferBudget
 from meshq.link import frames as link_frames
@@ -19,6 +18,7 @@ from meshq.link.connection import (
     Link,
 )
 from meshq.link.frames import MAX_BODY_BYTES, FrameKind, Hello, Pong
+from meshq.runtime.clock import ManualClock
 from tests.support.fakes.doubles import run_loop_once
 from tests.support.link_peers import (
     GET,

@@ -7,12 +7,12 @@ from typing import Any
 
 import pytest
 
-from meshq.adapters.clock import ManualClock
 from meshq.core.http import FailureKind, HttpRequest, HttpResponse, RequestFailure
 from meshq.core.streams import BodyStream, StreamOutcome
 from meshq.link import frames
 from meshq.link.connection import Link, LinkExchange
 from meshq.link.streams import WINDOW_BYTES
+from meshq.runtime.clock import ManualClock
 from tests.support.link_peers import GET, OutcomeRecorder, RawLinkPeer, RecordingLinkHandler, TransportPair, ok, post
 from tests.support.virtual_time import run
 

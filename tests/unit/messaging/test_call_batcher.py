@@ -7,11 +7,11 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from meshq.aio.tasks import BackgroundTasks
 from meshq.core.protocol.message import DeadLetter, ErrorReply, Request, Response
 from meshq.core.protocol.message_codec import decode, encode
 from meshq.core.traffic.limits import MAX_BATCH_BYTES, shrink_to_fit, split_into_batches
 from meshq.messaging.batcher import BatchedOperation
+from meshq.runtime.tasks import BackgroundTasks
 from tests.support.harness import Harness, Pod
 
 

@@ -1,6 +1,5 @@
 """The denial cache. A denied destination is not retried for a while, because each denial closes a shared channel."""
 
-from meshq.adapters.clock import ManualClock
 from meshq.core.protocol.topology import CALLS_EXCHANGE, REPLIES_EXCHANGE, delay_routing_key
 from meshq.messaging.denial_cache import (
     DENIAL_TTL_SECONDS,
@@ -9,6 +8,7 @@ from meshq.messaging.denial_cache import (
     UNVERIFIED_CALLER_KEY,
     DenialCache,
 )
+from meshq.runtime.clock import ManualClock
 
 
 def test_broker_denial_of_one_reply_applies_to_all_reply_addresses_of_that_service() -> None:

@@ -8,12 +8,12 @@ from typing import Any
 
 import pytest
 
-from meshq.adapters.clock import ManualClock
-from meshq.adapters.spool.storage import SpoolFile
+from meshq.broker.spool.storage import SpoolFile
 from meshq.core.protocol.topology import get_partition
 from meshq.interfaces import Publication, PublishOutcome
 from meshq.messaging.durable import send
 from meshq.messaging.publisher import with_expiration
+from meshq.runtime.clock import ManualClock
 from tests.support.harness import Harness, Pod
 
 SINK = json.dumps([{"event": "orders.placed", "to": {"exchange": "shop", "key": "placed"}}])

@@ -13,9 +13,6 @@ from pathlib import Path
 
 import pytest
 
-from meshq.adapters.clock import ManualClock
-from meshq.adapters.kubernetes import KubernetesClient, ServiceAccount, load_service_account
-from meshq.aio.tasks import BackgroundTasks
 from meshq.core.names import Version, make_instance_id
 from meshq.core.registry.instances import Instance, InstanceLoad, InstanceState, OperatorCommands
 from meshq.core.scaling.deployment import (
@@ -29,6 +26,9 @@ from meshq.core.scaling.deployment import (
 )
 from meshq.core.scaling.model import Decision, Sample, ScalingPolicy
 from meshq.interfaces import RegistryUnavailableError
+from meshq.kube.client import KubernetesClient, ServiceAccount, load_service_account
+from meshq.runtime.clock import ManualClock
+from meshq.runtime.tasks import BackgroundTasks
 from meshq.scaling.direct import DirectScaler, parse_target, parse_targets
 from meshq.scaling.drain_tracker import DRAIN_TIMEOUT_SECONDS, DrainTracker
 from meshq.scaling.signals import ScalingSignal

@@ -21,9 +21,9 @@ from cryptography.hazmat.primitives.serialization import (
 from fastapi.testclient import TestClient
 from kubernetes import client as kubernetes
 
-from meshq.adapters.clock import ManualClock
-from meshq.adapters.http.asgi import AsgiServer
-from meshq.adapters.tls import ServerTlsFiles, load_server_files
+from meshq.http.asgi import AsgiServer
+from meshq.runtime.clock import ManualClock
+from meshq.runtime.tls import ServerTlsFiles, load_server_files
 from meshq.scaling import external_metrics
 from meshq.scaling.external_metrics import format_quantity
 from meshq.scaling.http import create_app

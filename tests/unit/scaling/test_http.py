@@ -8,8 +8,8 @@ import pytest
 from fastapi.testclient import TestClient
 from prometheus_client.parser import text_string_to_metric_families
 
-from meshq.adapters.clock import ManualClock
-from meshq.adapters.metrics import CONTENT_TYPE, SignalMetrics
+from meshq.runtime.clock import ManualClock
+from meshq.runtime.metrics import CONTENT_TYPE, SignalMetrics
 from meshq.scaling.http import create_app
 from meshq.scaling.signals import GAUGES, LABELS, iter_gauge_rows
 from tests.support.fakes.signals import (

@@ -16,9 +16,9 @@ import pytest
 import trustme
 import uvloop
 
-from meshq.adapters.keda_grpc import KedaServer
-from meshq.adapters.tls import ServerTlsConfig, ServerTlsFiles, load_server_files
+from meshq.runtime.tls import ServerTlsConfig, ServerTlsFiles, load_server_files
 from meshq.scaling.keda import KedaScaler
+from meshq.scaling.keda_grpc import KedaServer
 from tests.support.fakes.signals import NO_STATISTICS_REASON, FakeSignals, make_signal, make_stale_signal
 from tests.support.http_tools import with_timeout
 from tests.support.keda_stubs import PROTO_FILE, generate_stubs
@@ -300,7 +300,7 @@ def test_streams_end_without_an_error_when_the_server_stops(stubs: tuple[Any, An
 def test_stream_over_the_concurrency_limit_is_rejected_until_another_is_cancelled(
     stubs: tuple[Any, Any], signals: FakeSignals, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("meshq.adapters.keda_grpc.MAX_STREAMS", 2)
+    monkeypatch.setattr("meshq.scaling.keda_grpc.MAX_STREAMS", 2)
 
     async def scenario() -> None:
         async with serving(signals) as (_, port), connect(stubs, port) as client:

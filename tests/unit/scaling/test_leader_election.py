@@ -5,10 +5,10 @@ from collections.abc import Awaitable, Callable
 
 import pytest
 
-from meshq.adapters.clock import ManualClock
-from meshq.adapters.embedded.store import EmbeddedStore
-from meshq.aio.tasks import BackgroundTasks
 from meshq.interfaces import Store, StoreUnavailableError
+from meshq.registry.embedded.store import EmbeddedStore
+from meshq.runtime.clock import ManualClock
+from meshq.runtime.tasks import BackgroundTasks
 from meshq.scaling.leader_election import LEASE_RENEW_INTERVAL_SECONDS, LEASE_SECONDS, LeaderElection
 from tests.support.virtual_time import pass_time, run
 

@@ -9,11 +9,11 @@ from meshq.core.names import parse_version
 from meshq.core.protocol import topology
 from meshq.core.registry.instances import Instance, InstanceLoad, InstanceState, ServiceRecord, Snapshot
 from meshq.core.registry.load_reports import InboundStats, InstanceReport, LoadReport, OutboundStats
-from meshq.core.scaling.arrivals import update_arrivals
 from meshq.core.scaling.counters import MAX_MISSED_READINGS, CounterSum
-from meshq.core.scaling.history import ArrivalHistory
 from meshq.core.scaling.model import SAMPLE_INTERVAL_SECONDS, Sample
 from meshq.interfaces import QueueStats
+from meshq.scaling.algorithm.arrivals import update_arrivals
+from meshq.scaling.algorithm.history import ArrivalHistory
 from meshq.scaling.sample_builder import Observation, SampleBuilder
 from meshq.scaling.workloads import list_workloads
 

@@ -17,11 +17,11 @@ from wsproto.connection import Connection, ConnectionType
 from wsproto.events import CloseConnection, Ping, Pong, TextMessage
 
 from meshq import Context, Service
-from meshq.aio.streams import StreamAbortedError, iterate_stream
 from meshq.core.http import Headers, HttpRequest, HttpResponse
 from meshq.core.streams import BodyStream
 from meshq.link import frames
 from meshq.link.connection import Link
+from meshq.runtime.streams import StreamAbortedError, iterate_stream
 from meshq.sdk.server import LinkServer
 from tests.support.link_peers import RecordingLinkHandler, TransportPair
 

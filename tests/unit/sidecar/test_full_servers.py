@@ -3,9 +3,9 @@
 import asyncio
 from pathlib import Path
 
-from meshq.adapters.embedded.store import EmbeddedStore
 from meshq.core.delivery.idempotency import RetentionLimits
 from meshq.interfaces import StoreFullError
+from meshq.registry.embedded.store import EmbeddedStore
 from tests.support.harness import Harness
 
 

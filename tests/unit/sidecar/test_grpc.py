@@ -8,13 +8,13 @@ import pytest
 from opentelemetry.sdk.trace.export import SimpleSpanProcessor
 from opentelemetry.sdk.trace.export.in_memory_span_exporter import InMemorySpanExporter
 
-from meshq.adapters import factory
-from meshq.adapters.http.grpc_response import to_grpc_response
-from meshq.aio.streams import iterate_stream
+from meshq import backends
 from meshq.core.grpc import CONTENT_TYPE, Status, parse_timeout_ms
 from meshq.core.http import HttpResponse, get_header
 from meshq.core.streams import BodyStream
 from meshq.core.traffic.memory_budget import MemoryBudget
+from meshq.http.grpc_response import to_grpc_response
+from meshq.runtime.streams import iterate_stream
 from meshq_sidecar.app import Sidecar
 from tests.support.harness import Harness, Pod
 from tests.support.harness.grpc import GrpcApp, call, finish, frame, respond
@@ -222,11 +222,11 @@ async def test_status_decides_success_in_statistics_metrics_and_traces(
     harness: Harness, monkeypatch: pytest.MonkeyPatch, fail_with: Any
 ) -> None:
     exporter = InMemorySpanExporter()
-    monkeypatch.setattr("meshq.adapters.tracing.OTLPSpanExporter", lambda: exporter)
-    monkeypatch.setattr("meshq.adapters.tracing.BatchSpanProcessor", SimpleSpanProcessor)
+    monkeypatch.setattr("meshq.runtime.tracing.OTLPSpanExporter", lambda: exporter)
+    monkeypatch.setattr("meshq.runtime.tracing.BatchSpanProcessor", SimpleSpanProcessor)
 
     def create_sidecar(*arguments: Any, **options: Any) -> Sidecar:
-        tracer = factory.create_tracer({"OTEL_EXPORTER_OTLP_ENDPOINT": "http://127.0.0.1:1"}, {}, harness.clock)
+        tracer = backends.create_tracer({"OTEL_EXPORTER_OTLP_ENDPOINT": "http://127.0.0.1:1"}, {}, harness.clock)
         return Sidecar(*arguments, tracer=tracer, **options)
 
     monkeypatch.setattr("tests.support.harness.pod.Sidecar", create_sidecar)

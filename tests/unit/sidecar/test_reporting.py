@@ -5,8 +5,8 @@ from pathlib import Path
 
 import pytest
 
-from meshq.adapters.http.client import Client
 from meshq.core.registry.load_reports import LoadReport
+from meshq.http.client import Client
 from tests.support.harness import Harness, Pod
 
 HEARTBEAT_SECONDS = 5

@@ -12,7 +12,6 @@ import pytest
 from opentelemetry.sdk.trace.export import SimpleSpanProcessor
 from opentelemetry.sdk.trace.export.in_memory_span_exporter import InMemorySpanExporter
 
-from meshq.adapters.tracing import OtelTracer
 from meshq.core.errors import Code
 from meshq.core.protocol.message import ErrorReply, FrameType, Request, StreamedBody, StreamFrame
 from meshq.core.protocol.message_codec import decode, encode
@@ -31,6 +30,7 @@ from meshq.messaging.calls.streams import (
     MAX_WINDOW_BYTES,
     RETRANSMIT_BUDGET_BYTES,
 )
+from meshq.runtime.tracing import OtelTracer
 from meshq.testing.memory_transport import InMemoryTransport
 from meshq_sidecar.app import Sidecar
 from tests.support.harness import AppRequest, Harness, Pod
@@ -487,8 +487,8 @@ async def test_third_service_cannot_inject_into_redirect_or_cancel_a_stream(harn
 def spans(harness: Harness, monkeypatch: pytest.MonkeyPatch) -> InMemorySpanExporter:
     """The spans of all sidecars that start afterwards."""
     exporter = InMemorySpanExporter()
-    monkeypatch.setattr("meshq.adapters.tracing.OTLPSpanExporter", lambda: exporter)
-    monkeypatch.setattr("meshq.adapters.tracing.BatchSpanProcessor", SimpleSpanProcessor)
+    monkeypatch.setattr("meshq.runtime.tracing.OTLPSpanExporter", lambda: exporter)
+    monkeypatch.setattr("meshq.runtime.tracing.BatchSpanProcessor", SimpleSpanProcessor)
     tracer = OtelTracer({}, harness.clock, "")
     monkeypatch.setattr("tests.support.harness.pod.Sidecar", partial(Sidecar, tracer=tracer))
     return exporter

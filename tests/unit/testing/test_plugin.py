@@ -147,7 +147,7 @@ def test_pytest_does_not_collect_test_mesh_classes(project: pytest.Pytester) -> 
 def test_importing_the_plugin_does_not_import_the_sdk_or_the_sidecar() -> None:
     script = (
         f"import sys, {PLUGIN}\n"
-        "heavy = [m for m in sys.modules if m.startswith(('meshq_sidecar', 'meshq.sdk', 'meshq.adapters', 'pydantic'))]\n"
+        "heavy = [m for m in sys.modules if m.startswith(('meshq_sidecar', 'meshq.sdk', 'meshq.broker', 'pydantic'))]\n"
         "assert not heavy, heavy\n"
     )
     subprocess.run([sys.executable, "-c", script], check=True, timeout=60)

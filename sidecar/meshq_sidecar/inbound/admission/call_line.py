@@ -5,7 +5,7 @@ from collections import OrderedDict
 from collections.abc import Awaitable
 from typing import Self, TypeVar
 
-from meshq.aio.tasks import resolve_future
+from meshq.runtime.tasks import resolve_future
 from meshq_sidecar.inbound.admission.slots import ConcurrencyLimiter
 
 T = TypeVar("T")

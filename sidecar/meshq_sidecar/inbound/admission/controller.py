@@ -7,7 +7,6 @@ from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from typing import NamedTuple, Self
 
-from meshq.aio.tasks import TimerGroup, resolve_future
 from meshq.core.delivery.circuit_breaker import CircuitBreaker, CircuitState, is_breaker_failure
 from meshq.core.delivery.decisions import is_deferral
 from meshq.core.delivery.timeouts import DEFAULT_APP_TIMEOUT_SECONDS, AppTimeouts
@@ -18,6 +17,7 @@ from meshq.core.traffic.adaptive_concurrency import INITIAL_LIMIT, AdaptiveConcu
 from meshq.core.traffic.admission import AdmissionReason, AdmissionStatus
 from meshq.core.traffic.memory_budget import SMALL_BODY_BYTES
 from meshq.interfaces import Broker, BrokerState, Clock, Metrics
+from meshq.runtime.tasks import TimerGroup, resolve_future
 from meshq.settings import Settings
 from meshq_sidecar.inbound.admission.call_line import CallLine
 from meshq_sidecar.inbound.admission.consumer_timeout import ConsumerTimeoutCheck

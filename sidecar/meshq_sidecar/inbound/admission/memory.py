@@ -4,10 +4,10 @@ import asyncio
 from collections.abc import Callable
 from functools import partial
 
-from meshq.aio.tasks import call_soon_if_open
 from meshq.core.http import HttpResponse, RequestFailure
 from meshq.core.traffic.memory_budget import SMALL_BODY_BYTES, MemoryBudget, MemoryReservation
 from meshq.interfaces import Delivery
+from meshq.runtime.tasks import call_soon_if_open
 
 BODY_COPIES_IN_MEMORY = 2
 """Number of copies of a message or response body that are held in memory: one as received, and one as sent."""

@@ -2,12 +2,12 @@
 
 from collections.abc import Awaitable, Callable
 
-from meshq.aio.tasks import noop
 from meshq.core.delivery.idempotency import completes_key, should_deduplicate
 from meshq.core.errors import Problem, ProblemError
 from meshq.core.http import HttpResponse, RequestFailure, get_header
 from meshq.core.streams import BodyStream
 from meshq.core.traffic.memory_budget import MemoryBudget
+from meshq.runtime.tasks import noop
 from meshq_sidecar.inbound.calls.call import wait_until_done
 from meshq_sidecar.inbound.calls.hashed_body import HashedBody
 from meshq_sidecar.inbound.calls.layers import explain_broken_upload

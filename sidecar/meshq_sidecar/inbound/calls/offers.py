@@ -3,8 +3,8 @@
 import asyncio
 from dataclasses import dataclass, field
 
-from meshq.aio.tasks import BackgroundTasks, wait_for_event
 from meshq.messaging.calls.holder import Holder
+from meshq.runtime.tasks import BackgroundTasks, wait_for_event
 from meshq_sidecar.inbound.admission.call_line import MAX_CALL_PREFETCH, MAX_UNUSED_SECONDS, CallLine, Place
 
 MAX_WAITING_CALLERS = 10_000

@@ -4,8 +4,8 @@ import asyncio
 from collections import deque
 from collections.abc import Callable
 
-from meshq.aio.tasks import BackgroundTasks
 from meshq.interfaces import Broker, ConsumerHandle, Delivery
+from meshq.runtime.tasks import BackgroundTasks
 from meshq_sidecar.inbound.admission.call_line import LOOKAHEAD_SECONDS, CallLine, Place
 from meshq_sidecar.inbound.admission.limits import MAX_UNSTARTED_SECONDS
 

@@ -6,7 +6,6 @@ from functools import partial
 from types import SimpleNamespace
 from typing import cast
 
-from meshq.aio.tasks import BackgroundTasks
 from meshq.core.delivery.decisions import (
     NOT_READY,
     CallDecision,
@@ -37,6 +36,7 @@ from meshq.core.streams import BodyStream
 from meshq.core.traffic.limits import MESSAGE_GROWTH_MARGIN_BYTES
 from meshq.interfaces import Delivery, Publication
 from meshq.messaging.calls.holder import ClaimFailedError, Hold, Holder, Origin
+from meshq.runtime.tasks import BackgroundTasks
 from meshq_sidecar.inbound.admission.call_line import LOOKAHEAD_SECONDS, Place
 from meshq_sidecar.inbound.calls.call import InboundCall, wait_until_done
 from meshq_sidecar.inbound.calls.hashed_body import HashedBody

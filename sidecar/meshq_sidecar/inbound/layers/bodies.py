@@ -4,7 +4,6 @@ import logging
 from collections.abc import AsyncIterator, Awaitable
 from contextlib import aclosing, suppress
 
-from meshq.aio.streams import StreamAbortedError
 from meshq.core.blobs import BlobRef
 from meshq.core.delivery.claim_check import MIRRORED_SUFFIX, BlobKey, BlobKind
 from meshq.core.delivery.completion import is_completed
@@ -24,6 +23,7 @@ from meshq.core.protocol.message import Request
 from meshq.core.streams import BodyStream
 from meshq.interfaces import BlobError, BlobUnavailableError, StoreUnavailableError
 from meshq.messaging.durable.claim_check import BlobDeniedError, ClaimCheck, read_paced
+from meshq.runtime.streams import StreamAbortedError
 from meshq_sidecar.inbound.context import InboundContext
 from meshq_sidecar.inbound.message import Attempt, Message, Serve
 

@@ -11,7 +11,6 @@ from dataclasses import dataclass
 from secrets import token_hex
 from typing import Any
 
-from meshq.aio.tasks import BackgroundTasks
 from meshq.core.delivery.decisions import (
     DEFERRAL_SECONDS,
     CancelRequest,
@@ -39,6 +38,7 @@ from meshq.core.protocol.message import Request
 from meshq.interfaces import StoreUnavailableError
 from meshq.messaging.batcher import BatchedOperation
 from meshq.messaging.jobs import CANCELLATION_CHECK_SECONDS, MAX_UPDATES_PER_WRITE, JobWriter, cancel_children
+from meshq.runtime.tasks import BackgroundTasks
 from meshq_sidecar.inbound.context import InboundContext
 from meshq_sidecar.inbound.lease import Lease
 from meshq_sidecar.inbound.message import Attempt, Message, Serve

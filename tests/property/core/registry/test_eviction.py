@@ -5,7 +5,6 @@ from random import Random
 from hypothesis import given
 from hypothesis import strategies as st
 
-from meshq.adapters.clock import ManualClock
 from meshq.core.registry.instances import (
     EVICTION_GRACE_MS,
     GRACE_PERIOD_SPACING_FACTOR,
@@ -21,6 +20,7 @@ from meshq.core.registry.instances import (
     eviction_time_ms,
     should_self_preserve,
 )
+from meshq.runtime.clock import ManualClock
 from tests.contract.registry.backends import make_instance
 from tests.support.registries import EmbeddedRegistryHub
 

@@ -15,7 +15,7 @@ from meshq.core.names import RESERVED_NAMES
 from meshq.core.registry.route_policy import Deprecation, Mirror, Policy, RetryPolicy, WhenAbsent
 from meshq.core.registry.route_policy_codec import POLICY_KEYS, decode_policy, policy_as_json
 from meshq.core.traffic.routing import RANDOM_DRAW_RANGE, WeightedPicker
-from meshq.formats.route_policy import RoutePolicy
+from meshq.policies.route_policy import RoutePolicy
 from tests.support.policies import parse_policy
 
 majors = st.integers(0, 2**31 - 1)

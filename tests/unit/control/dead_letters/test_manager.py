@@ -7,8 +7,7 @@ from typing import Any
 
 import pytest
 
-from meshq.adapters.clock import SystemClock
-from meshq.adapters.embedded.broker import EmbeddedBroker, EmbeddedHub
+from meshq.broker.embedded.broker import EmbeddedBroker, EmbeddedHub
 from meshq.control.dead_letters import manager as control
 from meshq.control.dead_letters import replayer
 from meshq.control.dead_letters.manager import DeadLetterManager
@@ -22,6 +21,7 @@ from meshq.core.protocol.message_codec import encode_dead_letter, encode_request
 from meshq.core.registry.instances import EMPTY_SNAPSHOT, Snapshot
 from meshq.interfaces import BrokerUnavailableError, BrowseResult, Publication, QueueStats
 from meshq.messaging.message import Acceptance
+from meshq.runtime.clock import SystemClock
 from tests.support.fakes.doubles import until
 
 ORDERS = "orders.v2"

@@ -6,8 +6,6 @@ from typing import Any
 
 import pytest
 
-from meshq.adapters.clock import SystemClock
-from meshq.adapters.embedded.registry import EmbeddedRegistry
 from meshq.control.registry_cache import RegistryCache
 from meshq.control.tap import TapCollector
 from meshq.core.delivery.decisions import Requeue
@@ -31,6 +29,8 @@ from meshq.core.http import HttpRequest, HttpResponse, json_response
 from meshq.core.names import Version
 from meshq.core.protocol.message import Request
 from meshq.core.registry.instances import ADMIN_ENDPOINT, Instance, InstanceState
+from meshq.registry.embedded.registry import EmbeddedRegistry
+from meshq.runtime.clock import SystemClock
 
 JSON = [(b"Content-Type", b"application/json")]
 CALL = Request("a", "POST", b"/pay?token=1&b=2", JSON, b'{"password": "x", "n": 1}', "shop")

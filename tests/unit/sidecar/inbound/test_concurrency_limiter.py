@@ -5,8 +5,8 @@ from unittest.mock import Mock
 
 import pytest
 
-from meshq.adapters.clock import ManualClock
 from meshq.core.traffic.admission import AdmissionReason
+from meshq.runtime.clock import ManualClock
 from meshq.settings import load_settings
 from meshq_sidecar.inbound.admission.controller import Admission
 from meshq_sidecar.inbound.admission.slots import ConcurrencyLimiter

@@ -8,8 +8,8 @@ from typing import Any
 import pytest
 
 from meshq import Context, MeshError, Problem, Retry, Service
-from meshq.adapters.embedded.store import EmbeddedStore
 from meshq.core.delivery.idempotency import RetentionLimits
+from meshq.registry.embedded.store import EmbeddedStore
 from tests.support.harness import Harness, Pod, Response
 
 REPROCESSED = "meshq_idempotency_reprocessed_total"

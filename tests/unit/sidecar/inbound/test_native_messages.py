@@ -7,15 +7,15 @@ from typing import Any, NamedTuple
 
 import pytest
 
-from meshq.adapters.amqp.delivery import AmqpDelivery
+from meshq.broker.rabbitmq.delivery import AmqpDelivery
 from meshq.core.protocol.declarations import Binding, ExchangeSpec, QueueSpec, Topology
 from meshq.core.protocol.message import NativeMessage, Request
 from meshq.core.protocol.message_codec import CONTENT_TYPE, encode
 from meshq.core.protocol.topology import subscription_queue
 from meshq.core.registry.request_stats import decode_window
 from meshq.interfaces import Publication, PublishOutcome
-from meshq.interop.amqp_mapping import MAX_HEADERS, MAX_TOTAL_HEADER_BYTES
-from meshq.interop.deliveries import get_stable_message_id, to_request
+from meshq.messaging.interop.amqp_mapping import MAX_HEADERS, MAX_TOTAL_HEADER_BYTES
+from meshq.messaging.interop.deliveries import get_stable_message_id, to_request
 from tests.support.amqp_fields import FIELD_CASES, encode_header_properties, nested_arrays
 from tests.support.harness import Harness, Pod
 from tests.support.harness.mesh import NativeDelivery

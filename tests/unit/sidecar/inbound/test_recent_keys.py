@@ -1,6 +1,6 @@
 """The sidecar remembers a bounded number of the idempotency keys that it has sent to the app."""
 
-from meshq.adapters.clock import ManualClock
+from meshq.runtime.clock import ManualClock
 from meshq_sidecar.inbound.recent_keys import RecentKeys
 
 

@@ -8,7 +8,7 @@ from typing import Any
 
 import pytest
 
-from meshq.adapters.spool.disk import DiskSpool
+from meshq.broker.spool.disk import DiskSpool
 from meshq.core.protocol import topology
 from meshq.core.protocol.message import DeadLetter, Request
 from meshq.core.protocol.message_codec import decode

@@ -1,1 +1,0 @@
-"""Adapters for external systems: one module or package per third-party library."""

@@ -1,1 +1,0 @@
-"""asyncio primitives: task ownership, timeouts, and reading and writing streamed bodies."""

@@ -1,0 +1,164 @@
+"""Creates adapters from the URLs in the settings.
+
+Adapters are imported on demand, so that a sidecar loads no unused code.
+"""
+
+import logging
+from collections.abc import Callable, Mapping
+from pathlib import Path
+
+from meshq.core.blobs import parse_blob_url
+from meshq.interfaces import BlobStore, Broker, Clock, Registry, Spool, Store, Tracer
+from meshq.runtime.extras import describe_missing_package
+from meshq.runtime.tls import SYSTEM_TLS_FILES, ClientTlsFiles, ReloadingTlsContext
+
+logger = logging.getLogger(__name__)
+
+PasswordProvider = Callable[[], str]
+"""Returns the password for the next connection. If no provider is given, the password in the URL is used."""
+
+
+def create_broker(
+    url: str,
+    name: str,
+    service: str,
+    clock: Clock,
+    tls_files: ClientTlsFiles,
+    get_password: PasswordProvider | None = None,
+) -> Broker:
+    """Create a broker client, which is not open yet.
+
+    Args:
+        url: An AMQP URL, or `embedded:` for an in-process broker.
+        name: The client name shown in the broker's management tools.
+        service: The user name on the embedded broker.
+        clock: The clock for timeouts and timestamps.
+        tls_files: The certificate files for an amqps URL.
+        get_password: Overrides the password in the URL.
+
+    Raises:
+        ValueError: The URL is invalid.
+        OSError: A certificate file cannot be loaded.
+    """
+    if url == "embedded:":
+        from meshq.broker.embedded.broker import EmbeddedHub
+
+        return EmbeddedHub(None, clock).connect(service)
+    from meshq.broker.rabbitmq.broker import AmqpBroker
+
+    tls_context = ReloadingTlsContext(tls_files) if url.startswith("amqps:") else None
+    return AmqpBroker(url, name=name, clock=clock, tls=tls_context, password=get_password)
+
+
+def create_registry(
+    url: str,
+    mesh: str,
+    clock: Clock,
+    tls_files: ClientTlsFiles = SYSTEM_TLS_FILES,
+    get_password: PasswordProvider | None = None,
+) -> Registry:
+    """Create a registry client for a Redis URL, or an in-process registry for `embedded:`.
+
+    Raises:
+        ValueError: The URL is not supported.
+        OSError: A certificate file cannot be loaded.
+    """
+    if url == "embedded:":
+        from meshq.registry.embedded.registry import EmbeddedRegistry
+
+        return EmbeddedRegistry(clock)
+    from meshq.registry.redis.registry import RedisRegistry
+
+    return RedisRegistry(url, mesh, tls=_create_redis_tls(url, tls_files), password=get_password)
+
+
+def create_store(
+    url: str,
+    mesh: str,
+    clock: Clock,
+    tls_files: ClientTlsFiles = SYSTEM_TLS_FILES,
+    get_password: PasswordProvider | None = None,
+) -> Store:
+    """Create a store client, which uses a separate connection to the registry's server.
+
+    It takes the same arguments and raises the same errors as `create_registry`.
+    """
+    if url == "embedded:":
+        from meshq.registry.embedded.store import EmbeddedStore
+
+        return EmbeddedStore(clock)
+    from meshq.registry.redis.store import RedisStore
+
+    return RedisStore(url, mesh, tls=_create_redis_tls(url, tls_files), password=get_password)
+
+
+def create_spool(directory: Path | None, max_bytes: int) -> Spool | None:
+    """Open the spool in `directory`, limited to `max_bytes` bytes. Return None if `directory` is None.
+
+    Raises:
+        StorageUnavailableError: The directory is locked by another process or cannot be used.
+    """
+    if directory is None:
+        return None
+    from meshq.broker.spool.disk import DiskSpool
+
+    return DiskSpool(directory, max_bytes)
+
+
+def create_blob_store(url: str, mesh: str) -> BlobStore | None:
+    """Create the object store of `mesh`, which connects on first use. Return None if `url` is empty.
+
+    Raises:
+        ValueError: The URL is invalid.
+    """
+    if not url:
+        return None
+    from meshq.broker.blobs import ObjectStore
+
+    return ObjectStore(parse_blob_url(url), mesh)
+
+
+def create_tracer(
+    environment: Mapping[str, str], resource_attributes: Mapping[str, str], clock: Clock, messaging_system: str = ""
+) -> Tracer | None:
+    """Create a tracer from OpenTelemetry's environment variables.
+
+    Args:
+        environment: The variables that determine whether tracing is enabled. The SDK reads the others itself.
+        resource_attributes: Resource attributes. They override OTEL_SERVICE_NAME, which may be meant for the app: a
+            sidecar reports under its service's name.
+        clock: The source of span timestamps.
+        messaging_system: The value of the `messaging.system` attribute.
+
+    Returns:
+        None if no OTLP endpoint is set, tracing is disabled, or OpenTelemetry is not installed.
+    """
+    if not any(environment.get(f"OTEL_EXPORTER_OTLP_{infix}ENDPOINT") for infix in ("", "TRACES_")):
+        return None
+    disabled = environment.get("OTEL_SDK_DISABLED", "").strip().lower() == "true"
+    exporters = {name.strip() for name in (environment.get("OTEL_TRACES_EXPORTER") or "otlp").lower().split(",")}
+    if disabled or "none" in exporters:
+        return None
+    if unsupported_exporters := exporters - {"otlp"}:
+        logger.warning(
+            "OTEL_TRACES_EXPORTER: meshq ignores %s; it supports only otlp", ", ".join(sorted(unsupported_exporters))
+        )
+    if "otlp" not in exporters:
+        return None
+    protocols = (environment.get(f"OTEL_EXPORTER_OTLP_{infix}PROTOCOL") for infix in ("TRACES_", ""))
+    if (protocol := next(filter(None, protocols), "http/protobuf")) != "http/protobuf":
+        logger.warning(
+            "meshq ignores the OTLP protocol %s and exports spans as http/protobuf: "
+            "set OTEL_EXPORTER_OTLP_TRACES_ENDPOINT to the collector's HTTP endpoint (usually port 4318)",
+            protocol,
+        )
+    try:
+        from meshq.runtime.tracing import OtelTracer
+    except ModuleNotFoundError as error:
+        logger.warning("no traces are sent, because %s", describe_missing_package(error))
+        return None
+    return OtelTracer(resource_attributes, clock, messaging_system)
+
+
+def _create_redis_tls(url: str, tls_files: ClientTlsFiles) -> ReloadingTlsContext | None:
+    return ReloadingTlsContext(tls_files) if url.startswith("rediss") else None

@@ -1,0 +1,379 @@
+"""The object store, in a directory or in an S3 bucket.
+
+S3 is accessed through obstore, which is imported on first use. Directories use the standard library, because obstore
+does not sync files to disk.
+"""
+
+import asyncio
+import errno
+import hashlib
+import os
+import re
+import secrets
+import time
+from collections.abc import AsyncGenerator, AsyncIterator, Iterator
+from contextlib import aclosing, contextmanager, suppress
+from datetime import timedelta
+from itertools import islice
+from pathlib import Path
+from typing import TYPE_CHECKING
+
+from meshq.core.blobs import BlobLocation, BlobRef, is_valid_blob_key
+from meshq.core.streams import BodyStream
+from meshq.interfaces.blobs import BlobCorruptError, BlobError, BlobInfo, BlobMissingError, BlobUnavailableError
+from meshq.runtime.streams import StreamAbortedError, fill_stream, iterate_stream
+from meshq.runtime.tasks import BackgroundTasks
+
+if TYPE_CHECKING:
+    from obstore.store import S3Store
+
+READ_BYTES = 2**20
+"""Objects are read in ranges of up to this size, so a slow reader holds neither a connection nor more memory."""
+FIRST_READ_BYTES = 16 * 2**10
+"""The ranges double from this size, so a client cannot occupy much memory with downloads that it does not read."""
+WRITE_BYTES = 256 * 2**10
+"""Smaller chunks are joined, because each one costs a thread switch, and obstore keeps each one as an object."""
+PART_BYTES = 5 * 2**20
+"""The smallest part of a multipart upload that S3 accepts."""
+MAX_PARTS = 10_000
+"""S3's limit for one upload."""
+MAX_S3_UPLOADS = 4
+"""Each upload holds up to two parts in memory, so further uploads wait before they start their streams."""
+MAX_LAG_SECONDS = 5.0
+"""How far an upload may fall behind its minimum rate. It is the grace period of the HTTP server's own minimum."""
+ABORT_SECONDS = 5.0
+"""How long a cancelled upload waits for the store to discard its data."""
+ABANDONED_FILE_SECONDS = 24 * 3600
+"""A temporary file that has not been written for this long was left by a crash."""
+
+
+class ObjectStore:
+    """A `BlobStore` that keeps the objects of `mesh` below `<location>/<mesh>/`. Creating it performs no I/O."""
+
+    def __init__(self, location: BlobLocation, mesh: str) -> None:
+        self._backend = _Bucket(location, mesh) if location.bucket else _Directory(Path(location.path, mesh))
+        self._tasks = BackgroundTasks()
+
+    @property
+    def error(self) -> str:
+        return self._backend.error
+
+    async def put(self, key: str, stream: BodyStream, min_rate: float = 0) -> BlobRef:
+        digest = hashlib.sha256()
+
+        async def read_chunks() -> AsyncGenerator[bytes, None]:
+            buffer, chunks = bytearray(), iterate_stream(stream)
+            try:
+                async for chunk in self._enforce_rate(chunks, min_rate) if min_rate else chunks:
+                    digest.update(chunk)
+                    buffer += chunk
+                    if len(buffer) >= WRITE_BYTES:
+                        yield bytes(buffer)
+                        buffer.clear()
+            except StreamAbortedError:
+                yield b""  # obstore then waits for the part in flight, which S3 would keep if it arrived after the abort
+                raise
+            yield bytes(buffer)
+
+        async def write() -> Exception | None:
+            try:
+                await self._backend.write(_validate_key(key), read_chunks(), stream.length)
+            except (BlobError, StreamAbortedError, ValueError) as error:
+                return StreamAbortedError(stream.error) if stream.error else error
+            finally:
+                stream.cancel()
+            return None
+
+        # A cancelled write could not clean up: obstore would leave the uploaded parts, and a thread would keep running.
+        # Cancelling its stream makes it fail instead.
+        writing = self._tasks.start(write(), "object upload")
+        try:
+            error = await asyncio.shield(writing)
+        except asyncio.CancelledError:
+            stream.cancel()
+            await asyncio.wait([writing], timeout=ABORT_SECONDS)
+            raise
+        if error is not None:
+            raise error
+        return BlobRef(key, stream.read_bytes, digest.digest())
+
+    async def _enforce_rate(self, chunks: AsyncIterator[bytes], min_rate: float) -> AsyncIterator[bytes]:
+        """Yield `chunks`, but fail if they lag while other uploads are waiting. The store's own time does not count."""
+        get_time = asyncio.get_running_loop().time
+        lag_seconds, requested_at = 0.0, get_time()
+        async for chunk in chunks:
+            lag_seconds = max(0.0, lag_seconds + get_time() - requested_at - len(chunk) / min_rate)
+            if lag_seconds > MAX_LAG_SECONDS and self._backend.waiting_count:
+                raise StreamAbortedError(f"it arrived slower than {min_rate:.0f} bytes/s while other uploads waited")
+            lag_seconds = min(lag_seconds, MAX_LAG_SECONDS)
+            yield chunk
+            requested_at = get_time()
+
+    async def open(self, ref: BlobRef) -> BodyStream:
+        chunks = self._read_verified(ref, *await self._backend.read(_validate_key(ref.key), 0))
+        stream = BodyStream(ref.size)
+
+        async def fill() -> None:
+            with suppress(BlobError):  # the reader gets it as `stream.error`
+                async with aclosing(chunks):
+                    await fill_stream(stream, chunks)
+
+        # The callback covers a task that is cancelled before it has started.
+        self._tasks.start(fill(), "object download").add_done_callback(lambda _: stream.abort("the store was closed"))
+        return stream
+
+    async def verify(self, ref: BlobRef) -> None:
+        async for _ in self._read_verified(ref, *await self._backend.read(_validate_key(ref.key), 0)):
+            pass
+
+    async def delete(self, key: str) -> None:
+        with suppress(BlobMissingError):
+            await self._backend.delete(_validate_key(key))
+
+    def list(self, prefix: str) -> AsyncIterator[BlobInfo]:
+        return self._backend.list(prefix and _validate_key(prefix.removesuffix("/")))
+
+    async def close(self) -> None:
+        await self._tasks.close()
+
+    async def _read_verified(self, ref: BlobRef, chunk: bytes, size: int) -> AsyncGenerator[bytes, None]:
+        """Yield an object of `size` bytes that starts with `chunk`. The last range follows the checksum test."""
+        digest, offset = hashlib.sha256(chunk), len(chunk)
+        while size == ref.size and chunk and offset < size:
+            yield chunk
+            chunk, size = await self._backend.read(ref.key, offset)
+            digest.update(chunk)
+            offset += len(chunk)
+        if size != ref.size or digest.digest() != ref.sha256:
+            difference = f"has {size} bytes instead of {ref.size}" if size != ref.size else "has the wrong checksum"
+            raise BlobCorruptError(f"object {ref.key} {difference}: it was changed after it was stored")
+        yield chunk
+
+
+def _get_range_bytes(offset: int) -> int:
+    return min(FIRST_READ_BYTES + offset, READ_BYTES)
+
+
+def _validate_key(key: str) -> str:
+    if not is_valid_blob_key(key):
+        raise ValueError(f"{key[:80]!r} is not a valid object key")
+    return key
+
+
+def _missing_error(key: str, store: object) -> BlobMissingError:
+    return BlobMissingError(
+        f"object {key} does not exist in {store}: it was deleted, or its sender has a different MESHQ_BLOB_URL"
+    )
+
+
+class _Directory:
+    """Stores each object as a file. All I/O runs in threads, because the directory is usually on a network volume."""
+
+    waiting_count = 0
+
+    def __init__(self, root: Path) -> None:
+        self._root = root
+        self.error = ""
+
+    async def write(self, key: str, chunks: AsyncIterator[bytes], length: int | None) -> None:
+        path = self._root / key
+        temporary = path.with_name(f".{path.name}.{secrets.token_hex(4)}")  # no valid key starts with a dot
+
+        def commit() -> None:
+            file.flush()
+            os.fsync(file.fileno())
+            temporary.replace(path)
+            for parent in Path(key).parents:  # any of them may be new
+                _sync_directory(self._root / parent)
+            _sync_directory(self._root.parent)
+
+        def clean_up() -> None:
+            with suppress(OSError):  # closing flushes, which fails again on a full disk
+                file.close()
+            temporary.unlink(missing_ok=True)
+
+        with self._translate_errors():
+            await asyncio.to_thread(path.parent.mkdir, parents=True, exist_ok=True)
+            file = await asyncio.to_thread(lambda: temporary.open("xb"))
+            try:
+                async for chunk in chunks:
+                    await asyncio.to_thread(file.write, chunk)
+                await asyncio.to_thread(commit)
+            finally:
+                await asyncio.to_thread(clean_up)
+
+    async def read(self, key: str, offset: int) -> tuple[bytes, int]:
+        """Return one range of the object, and the object's size."""
+
+        def read_range() -> tuple[bytes, int]:
+            try:
+                with (self._root / key).open("rb", buffering=0) as file:
+                    return os.pread(file.fileno(), _get_range_bytes(offset), offset), os.fstat(file.fileno()).st_size
+            except (FileNotFoundError, IsADirectoryError, NotADirectoryError):
+                raise _missing_error(key, self._root) from None
+
+        with self._translate_errors():
+            return await asyncio.to_thread(read_range)
+
+    async def delete(self, key: str) -> None:
+        with self._translate_errors(), suppress(FileNotFoundError, IsADirectoryError, NotADirectoryError):
+            await asyncio.to_thread((self._root / key).unlink)
+
+    async def list(self, prefix: str) -> AsyncIterator[BlobInfo]:
+        objects = self._scan(self._root / prefix)
+        with self._translate_errors():
+            while batch := await asyncio.to_thread(lambda: [*islice(objects, 1000)]):
+                for info in batch:
+                    yield info
+
+    def _scan(self, directory: Path) -> Iterator[BlobInfo]:
+        """Yield the objects below `directory`, and delete the temporary files that crashes have left there."""
+        with suppress(FileNotFoundError, NotADirectoryError), os.scandir(directory) as entries:
+            for entry in entries:
+                path = Path(entry.path)
+                with suppress(FileNotFoundError):  # another process has just deleted it
+                    status, key = entry.stat(follow_symlinks=False), str(path.relative_to(self._root))
+                    if entry.is_dir(follow_symlinks=False):
+                        yield from self._scan(path)
+                    elif is_valid_blob_key(key):
+                        yield BlobInfo(key, status.st_size, status.st_mtime)
+                    elif re.fullmatch(r"\..+\.[0-9a-f]{8}", entry.name) and (
+                        status.st_mtime < time.time() - ABANDONED_FILE_SECONDS
+                    ):
+                        path.unlink()
+
+    @contextmanager
+    def _translate_errors(self) -> Iterator[None]:
+        try:
+            yield
+        except StreamAbortedError:
+            raise
+        except OSError as error:
+            if error.errno in (errno.ENOSPC, errno.EDQUOT, errno.EFBIG):
+                fix = "free up space, or enlarge the volume"
+            else:
+                fix = f"set MESHQ_BLOB_URL to a directory that user {os.getuid()} can read and write"
+            self.error = f"cannot use the directory {self._root} ({error.strerror}): {fix}"
+            raise BlobUnavailableError(self.error) from error
+        self.error = ""
+
+
+def _sync_directory(path: Path) -> None:
+    descriptor = os.open(path, os.O_RDONLY)
+    try:
+        os.fsync(descriptor)
+    finally:
+        os.close(descriptor)
+
+
+_CREDENTIALS_FIX = "set AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY, or give the pod a workload identity"
+_S3_FAILURES = {
+    "NoSuchBucket": "the bucket does not exist: create it, or correct MESHQ_BLOB_URL",
+    "InvalidAccessKeyId|SignatureDoesNotMatch|ExpiredToken|InvalidToken": (
+        f"the credentials were rejected: {_CREDENTIALS_FIX}"
+    ),
+    r"/latest/api/token|/latest/meta-data|AssumeRoleWithWebIdentity|[Mm]issing (SecretAccessKey|AccessKeyId)": (
+        f"no credentials were found: {_CREDENTIALS_FIX}"
+    ),
+    "AuthorizationHeaderMalformed|PermanentRedirect|without LOCATION": (
+        "the bucket is in another region: add ?region=NAME to MESHQ_BLOB_URL"
+    ),
+    "AccessDenied|403 Forbidden|401 Unauthorized": "access was denied: check the credentials and the bucket's policy",
+    "QuotaExceeded|StorageFull|507 Insufficient": "the store is full: free up space, or raise its quota",
+    "[Cc]ertificate": "the server's certificate is not trusted: set SSL_CERT_FILE to the file of its CA",
+    "error sending request|timed out": "the server is unreachable: check it, and AWS_ENDPOINT_URL or ?endpoint=",
+}
+"""Maps a pattern in obstore's error text to the cause and the fix.
+
+The text itself is never shown, because it can include a web identity token or a server's echo of the signed request.
+"""
+
+
+class _Bucket:
+    """Stores objects in S3. obstore reads the credentials from the AWS_* environment variables."""
+
+    def __init__(self, location: BlobLocation, mesh: str) -> None:
+        self._location = location
+        self.error = ""
+        self._prefix = f"{location.path}/{mesh}".lstrip("/")
+        self._name = f"s3://{location.bucket}/{self._prefix}"
+        self._client: S3Store | None = None
+        self._upload_slots = asyncio.Semaphore(MAX_S3_UPLOADS)
+        self._upload_count = 0
+
+    @property
+    def waiting_count(self) -> int:
+        return max(0, self._upload_count - MAX_S3_UPLOADS)
+
+    async def write(self, key: str, chunks: AsyncIterator[bytes], length: int | None) -> None:
+        part_bytes = max(PART_BYTES, (length or 0) // MAX_PARTS + 1)
+        self._upload_count += 1
+        try:
+            async with self._upload_slots:
+                with self._translate_errors():
+                    await (await self._get_client()).put_async(key, chunks, chunk_size=part_bytes, max_concurrency=1)
+        finally:
+            self._upload_count -= 1
+
+    async def read(self, key: str, offset: int) -> tuple[bytes, int]:
+        """Return one range of the object, and the object's size."""
+        with self._translate_errors(key):
+            client = await self._get_client()
+            try:
+                result = await client.get_async(key, options={"range": (offset, offset + _get_range_bytes(offset))})
+            except Exception as error:
+                if "416 Range Not Satisfiable" not in str(error):
+                    raise
+                return b"", (await client.head_async(key))["size"]
+            size = result.meta["size"]
+            return bytes(await result.bytes_async()), size
+
+    async def delete(self, key: str) -> None:
+        with self._translate_errors(key):
+            await (await self._get_client()).delete_async(key)
+
+    async def list(self, prefix: str) -> AsyncIterator[BlobInfo]:
+        with self._translate_errors():
+            async for batch in (await self._get_client()).list(prefix or None):
+                for item in batch:
+                    if is_valid_blob_key(item["path"]):
+                        yield BlobInfo(item["path"], item["size"], item["last_modified"].timestamp())
+
+    async def _get_client(self) -> "S3Store":
+        if self._client is None:
+            self._client = await asyncio.to_thread(self._create_client)  # this loads a library and CA certificates
+        return self._client
+
+    def _create_client(self) -> "S3Store":
+        from obstore.store import S3Store
+
+        bucket, _, endpoint, region = self._location
+        options = {"aws_endpoint_url_s3": endpoint, "region": region}
+        return S3Store(
+            bucket,
+            prefix=self._prefix,
+            # Not every S3-compatible server has the bulk API.
+            config={"disable_bulk_delete": True, **{name: value for name, value in options.items() if value}},  # type: ignore[arg-type]
+            # Plain HTTP is used only if the endpoint asks for it. The timeout allows for one part at 45 KB/s.
+            client_options={"allow_http": True, "timeout": timedelta(minutes=2)},
+            # By default, a caller would wait three minutes for its error. Messages have their own retries.
+            retry_config={"max_retries": 4, "retry_timeout": timedelta(seconds=10)},
+        )
+
+    @contextmanager
+    def _translate_errors(self, key: str = "") -> Iterator[None]:
+        try:
+            yield
+        except StreamAbortedError:
+            raise
+        except Exception as error:  # noqa: BLE001  obstore raises built-in exceptions as well as its own
+            text = str(error)
+            if key and isinstance(error, FileNotFoundError) and "NoSuchBucket" not in text:
+                raise _missing_error(key, self._name) from None
+            cause = next((cause for pattern, cause in _S3_FAILURES.items() if re.search(pattern, text)), None)
+            if cause is None:
+                details = dict.fromkeys(re.findall(r"(?<=status code: )\d{3}|(?<=<Code>)\w+", text))
+                cause = f"the request failed ({' '.join(details) or type(error).__name__}): see the server's log"
+            self.error = f"cannot use {self._name}, because {cause}"
+            raise BlobUnavailableError(self.error) from None
+        self.error = ""

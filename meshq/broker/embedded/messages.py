@@ -1,0 +1,308 @@
+"""The embedded broker's message life cycle: admission, persistence, dead-lettering and removal.
+
+A durable message enters its queues after one transaction has written it for all of them. A dead letter is moved in one
+transaction, so it is never in both queues or in neither. An unroutable dead letter is retained until a matching queue
+is declared.
+"""
+
+import logging
+from collections.abc import Callable, Sequence
+from functools import partial
+
+from meshq.broker.embedded.delivery import (
+    MESSAGE_OVERHEAD_BYTES,
+    REASON_EXPIRED,
+    BaseQueue,
+    DeathHistory,
+    DeathRecord,
+    DiskBody,
+    QueuedMessage,
+    record_death,
+)
+from meshq.broker.embedded.exchange import MessageRouter
+from meshq.broker.embedded.log import EmbeddedStream
+from meshq.broker.embedded.queue import EmbeddedQueue
+from meshq.broker.embedded.scheduler import QueueScheduler
+from meshq.broker.embedded.storage import INSERT_BODY, MessageStore, Statement, build_inserts
+from meshq.interfaces import Clock, Publication, PublishOutcome
+from meshq.runtime.tasks import noop
+
+log = logging.getLogger(__name__)
+
+MAX_MESSAGES = 200_000
+"""Maximum number of messages across all queues of a hub. A message in three queues counts three times."""
+MAX_TOTAL_BYTES = 256 * 1024 * 1024
+"""Maximum total size of all queues, excluding streams. Each message counts as its body plus 512 bytes."""
+MAX_MESSAGE_BYTES = 16 * 1024 * 1024
+"""Maximum size of one message body. It equals RabbitMQ's default `max_message_size` since 4.0."""
+BODY_CACHE_BYTES = 32 * 1024 * 1024
+"""Maximum total size of the persisted bodies that are also cached in memory. Others are read from disk on delivery."""
+
+
+class MessageManager:
+    """Accepts, stores and dead-letters messages. It also implements `QueueHooks`.
+
+    Args:
+        clock: The clock for expiry and timestamps.
+        router: The topology.
+        scheduler: Schedules dispatch and expiry.
+        store: The disk storage; None keeps all messages in memory.
+        on_capacity: Called when capacity is freed after a message was rejected as FULL.
+        max_messages: Maximum number of messages across all queues.
+        max_bytes: Maximum total size of all queues.
+        max_message_bytes: Maximum size of one message body, in bytes.
+        max_cached_bytes: Maximum total size of the persisted bodies that are also cached in memory.
+    """
+
+    def __init__(
+        self,
+        clock: Clock,
+        router: MessageRouter,
+        scheduler: QueueScheduler,
+        store: MessageStore | None,
+        on_capacity: Callable[[], None],
+        *,
+        max_messages: int = MAX_MESSAGES,
+        max_bytes: int = MAX_TOTAL_BYTES,
+        max_message_bytes: int = MAX_MESSAGE_BYTES,
+        max_cached_bytes: int = BODY_CACHE_BYTES,
+    ) -> None:
+        self.now = clock.monotonic
+        self.mesh_ms = clock.mesh_ms
+        self.schedule_dispatch = scheduler.schedule_dispatch
+        self.schedule_expiry = scheduler.schedule_expiry
+        self._router = router
+        self._store = store
+        self._on_capacity = on_capacity
+        self._was_full = False
+        """Whether a message was rejected as FULL and no capacity has been freed since."""
+        self.max_message_bytes = max_message_bytes
+        self._max_messages = max_messages
+        self._max_bytes = max_bytes
+        self._max_cached_bytes = max_cached_bytes
+        self._last_seq = 0
+        self._message_count = 0
+        self._total_bytes = 0
+        self._cached_bytes = 0
+        self._unroutable_dead_letters: list[tuple[QueuedMessage, str]] = []
+        """Unroutable dead letters, each with its dead-letter reason."""
+
+    def send(self, publication: Publication, user: str) -> PublishOutcome:
+        """Enqueue a transient message. It is persisted only if it is routed to a stream."""
+        queues = self._admit(publication)
+        if isinstance(queues, PublishOutcome):
+            return queues
+        now = self.now()
+        if any(queue.is_stream for queue in queues):
+            self._persist_and_enqueue(self._create_entries(queues, publication, user, now, None), [], noop)
+            return PublishOutcome.CONFIRMED
+        for queue in queues:
+            entry = QueuedMessage(self._next_seq(), queue, publication, user, now)
+            self._add_usage(entry)
+            queue.put(entry, now)
+        return PublishOutcome.CONFIRMED
+
+    def publish(self, publication: Publication, user: str, on_done: Callable[[PublishOutcome], None]) -> None:
+        queues = self._admit(publication)
+        if isinstance(queues, PublishOutcome):
+            on_done(queues)
+            return
+        body = self._new_body(queues, publication)
+        body_inserts: list[Statement] = [] if body is None else [(INSERT_BODY, (body.body_id, publication.body))]
+        self._persist_and_enqueue(
+            self._create_entries(queues, publication, user, self.now(), body), body_inserts, on_done
+        )
+
+    def _admit(self, publication: Publication) -> Sequence[BaseQueue] | PublishOutcome:
+        """Return the queues and streams that receive the message, or the reason for rejecting it."""
+        if len(publication.body) > self.max_message_bytes:
+            return PublishOutcome.TOO_LARGE
+        if not self._router.can_publish_to(publication.exchange):
+            return PublishOutcome.REJECTED
+        queues = self._router.route(publication.exchange, publication.routing_key)
+        if not queues:
+            return PublishOutcome.UNROUTABLE
+        return queues if self._check_capacity(len(queues), publication) else PublishOutcome.FULL
+
+    def _check_capacity(self, copies: int, publication: Publication) -> bool:
+        size = copies * (MESSAGE_OVERHEAD_BYTES + len(publication.body))
+        if self._message_count + copies <= self._max_messages and self._total_bytes + size <= self._max_bytes:
+            return True
+        now = self.now()
+        for queue in self._router.queues.values():
+            queue.expire(now)
+        self._was_full = not (
+            self._message_count + copies <= self._max_messages and self._total_bytes + size <= self._max_bytes
+        )
+        return not self._was_full
+
+    def _new_body(self, queues: Sequence[BaseQueue], publication: Publication) -> DiskBody | None:
+        if self._store is None or not any(queue.is_persistent and not queue.is_stream for queue in queues):
+            return None
+        size = len(publication.body)
+        cached = self._cached_bytes + size <= self._max_cached_bytes
+        self._cached_bytes += size if cached else 0
+        return DiskBody(self._last_seq + 1, size, cached)
+
+    def _create_entries(
+        self,
+        queues: Sequence[BaseQueue],
+        publication: Publication,
+        user: str,
+        now: float,
+        body: DiskBody | None,
+        deaths: DeathHistory = (),
+    ) -> list[QueuedMessage]:
+        """Create one entry per queue or stream. Only persistent queues use the on-disk `body`."""
+        stored_publication = publication._replace(body=b"") if body is not None and not body.cached else publication
+        entries = []
+        for queue in queues:
+            queue.pending_writes += 1
+            if isinstance(queue, EmbeddedStream):
+                entry = QueuedMessage(queue.reserve_offset(), queue, publication, user, now)
+            elif body is not None and queue.is_persistent:
+                body.ref_count += 1
+                entry = QueuedMessage(self._next_seq(), queue, stored_publication, user, now, body, deaths)
+            else:
+                entry = QueuedMessage(self._next_seq(), queue, publication, user, now, None, deaths)
+            self._add_usage(entry)
+            entries.append(entry)
+        return entries
+
+    def _next_seq(self) -> int:
+        self._last_seq += 1
+        return self._last_seq
+
+    def _persist_and_enqueue(
+        self, entries: list[QueuedMessage], body_inserts: list[Statement], on_done: Callable[[PublishOutcome], None]
+    ) -> None:
+        if self._store is None or not (statements := body_inserts + build_inserts(entries, self.now(), self.mesh_ms())):
+            self._enqueue(entries, on_done, True)
+        else:
+            self._store.append(statements, partial(self._enqueue, entries, on_done))
+
+    def _enqueue(self, entries: list[QueuedMessage], on_done: Callable[[PublishOutcome], None], written: bool) -> None:
+        now = self.now()
+        for entry in entries:
+            entry.queue.pending_writes -= 1
+            if written and not entry.queue.closed:
+                entry.queue.put(entry, now)
+            else:
+                self._release_usage(entry)
+                self._release_body(entry.disk_body)
+        on_done(PublishOutcome.CONFIRMED if written else PublishOutcome.REJECTED)
+
+    def dead_letter(self, entry: QueuedMessage, reason: str) -> None:
+        target = entry.queue.dead_letter_target
+        if target is None:
+            self.on_removed(entry)
+            return
+        original_publication = entry.publication
+        key = original_publication.routing_key if target.key is None else target.key
+        queues = self._router.route(target.exchange, key)
+        # Streams and non-persistent queues need the body in memory.
+        body = (
+            self.read_body(entry)
+            if any(target_queue.is_stream or not target_queue.is_persistent for target_queue in queues)
+            else original_publication.body
+        )
+        if queues and body is not None:
+            moved_publication = original_publication._replace(
+                exchange=target.exchange, routing_key=key, body=body, expiration_ms=None
+            )
+            self._move_dead_letter(entry, reason, moved_publication, queues)
+        elif target.at_least_once:
+            if not self._unroutable_dead_letters:
+                name = entry.queue.spec.name
+                log.warning(
+                    "dead letters from queue %s are unroutable (routing_key=%r, exchange=%r); retaining them",
+                    name,
+                    key,
+                    target.exchange,
+                )
+            entry.queue.pending_dead_letters += 1
+            self._unroutable_dead_letters.append((entry, reason))
+        else:
+            self.on_removed(entry)
+
+    def _move_dead_letter(
+        self, entry: QueuedMessage, reason: str, moved_publication: Publication, queues: Sequence[BaseQueue]
+    ) -> None:
+        source, original_publication, body = entry.queue, entry.publication, entry.disk_body
+        death = DeathRecord(
+            source.spec.name,
+            reason,
+            original_publication.exchange,
+            original_publication.routing_key,
+            self.mesh_ms(),
+            original_publication.expiration_ms,
+        )
+        # The next TTL starts at the scheduled expiry, not when the timer fired, so that chained delays do not drift.
+        wait_started_at = entry.expires_at if reason == REASON_EXPIRED and entry.expires_at is not None else self.now()
+        entries = self._create_entries(
+            queues, moved_publication, entry.user, wait_started_at, body, record_death(entry.deaths, death)
+        )
+        source.pending_dead_letters += 1
+        on_done = partial(self._on_dead_letter_moved, entry, entries)
+        statements = [] if self._store is None else build_inserts(entries, self.now(), self.mesh_ms())
+        if self._store is not None and (statements or body is not None):
+            self._store.move(statements, None if body is None else entry.seq, self._release_body(body), on_done)
+        else:
+            on_done()
+
+    def _on_dead_letter_moved(self, entry: QueuedMessage, entries: list[QueuedMessage]) -> None:
+        entry.queue.pending_dead_letters -= 1
+        self._release_usage(entry)
+        self._enqueue(entries, noop, True)
+
+    def retry_dead_letters(self) -> None:
+        """Retry the unroutable dead letters, because a declaration may have created a queue for them."""
+        pending_dead_letters, self._unroutable_dead_letters = self._unroutable_dead_letters, []
+        for entry, reason in pending_dead_letters:
+            entry.queue.pending_dead_letters -= 1
+            self.dead_letter(entry, reason)
+
+    def on_removed(self, entry: QueuedMessage) -> None:
+        self._release_usage(entry)
+        unreferenced_body_id = self._release_body(entry.disk_body)
+        if self._store is not None and entry.disk_body is not None:
+            self._store.delete(entry.seq, unreferenced_body_id)
+
+    def on_delivered(self, entry: QueuedMessage) -> None:
+        if self._store is not None:
+            self._store.mark_delivered(entry.seq)
+
+    def read_body(self, entry: QueuedMessage) -> bytes | None:
+        body = entry.disk_body
+        if body is None or body.cached or self._store is None:
+            return entry.publication.body
+        return self._store.read_body(body.body_id)
+
+    def _add_usage(self, entry: QueuedMessage) -> None:
+        self._message_count += 1
+        self._total_bytes += entry.size
+
+    def _release_usage(self, entry: QueuedMessage) -> None:
+        self._message_count -= 1
+        self._total_bytes -= entry.size
+        if self._was_full:
+            self._was_full = False
+            self._on_capacity()
+
+    def _release_body(self, body: DiskBody | None) -> int | None:
+        """Drop one reference to the body. Return its ID if that was the last reference, or else None."""
+        if body is None:
+            return None
+        body.ref_count -= 1
+        if body.ref_count:
+            return None
+        self._cached_bytes -= body.size if body.cached else 0
+        return body.body_id
+
+    def restore(self, store: MessageStore) -> None:
+        """Load all confirmed but unacknowledged messages from `store`, in order."""
+        self._last_seq = store.last_seq()  # a message that is dead-lettered while loading needs a new number
+        queues = {name: queue for name, queue in self._router.queues.items() if isinstance(queue, EmbeddedQueue)}
+        for entry in store.load_messages(queues, self.now(), self.mesh_ms()):
+            self._add_usage(entry)
+            queues[entry.queue.spec.name].restore(entry)

@@ -1,0 +1,202 @@
+"""The embedded broker's queue: ordering, dispatch to consumers, and expiry."""
+
+import heapq
+from collections import deque
+from typing import Any
+
+from meshq.broker.embedded.delivery import (
+    REASON_DELIVERY_LIMIT,
+    REASON_EXPIRED,
+    BaseQueue,
+    ConsumerState,
+    EmbeddedDelivery,
+    QueuedMessage,
+    QueueHooks,
+    build_x_death_header,
+    parse_dead_letter_target,
+)
+from meshq.core.protocol.declarations import QueueSpec
+from meshq.interfaces import QueueStats
+
+DEFAULT_PRIORITY = 4
+"""The priority of a message that sets none, as in RabbitMQ's quorum queues."""
+
+
+class EmbeddedQueue(BaseQueue):
+    """A queue that orders messages by priority and then by arrival.
+
+    A requeued message returns to its original position. As in RabbitMQ, a message expires only at the head of the
+    queue. A queue with a message TTL ignores priorities, so its messages expire in arrival order.
+    """
+
+    def __init__(self, spec: QueueSpec, hooks: QueueHooks, now: float) -> None:
+        super().__init__(spec, hooks, now)
+        arguments = dict(spec.arguments)
+        ttl, delivery_limit = arguments.get("x-message-ttl"), arguments.get("x-delivery-limit")
+        self.ttl_ms = None if ttl is None else int(ttl)
+        self.dead_letter_target = parse_dead_letter_target(arguments)
+        self._delivery_limit = None if delivery_limit is None else int(delivery_limit)
+        self._single_active_consumer = arguments.get("x-single-active-consumer") is True
+        self._counts_deliveries = arguments.get("x-queue-type") == "quorum"
+        self._ready_heap: list[tuple[int, int, QueuedMessage]] = []
+        self._in_flight_messages: dict[int, QueuedMessage] = {}
+        self._consumers: deque[ConsumerState] = deque()
+        self._dequeued_total = 0
+        """The number of messages acknowledged since this process started.
+
+        As in RabbitMQ, expired messages are not counted. The autoscaler learns of expired calls from their callers
+        instead.
+        """
+
+    def put(self, entry: QueuedMessage, now: float) -> None:
+        self._arrival_rate.count(now)
+        self._push(entry)
+
+    def requeue(self, entry: QueuedMessage) -> None:
+        if not self.closed:
+            self._in_flight_messages.pop(entry.seq, None)
+            entry.delivery_count += 1
+            self.restore(entry)
+
+    def ack(self, entry: QueuedMessage) -> None:
+        if not self.closed:
+            self._in_flight_messages.pop(entry.seq, None)
+            self._dequeued_total += 1
+            self._departure_rate.count(self._hooks.now())
+            self._hooks.on_removed(entry)
+            self._schedule_dispatch()
+
+    def restore(self, entry: QueuedMessage) -> None:
+        """Reinsert a message that was requeued or loaded from disk. Dead-letter it if it is over the delivery limit."""
+        if self._delivery_limit is not None and entry.delivery_count > self._delivery_limit:
+            self._dead_letter(entry, REASON_DELIVERY_LIMIT)
+        else:
+            self._push(entry)
+
+    def expire(self, now: float) -> None:
+        ready_heap = self._ready_heap
+        while ready_heap and (expires_at := ready_heap[0][2].expires_at) is not None and expires_at <= now:
+            self._dead_letter(heapq.heappop(ready_heap)[2], REASON_EXPIRED)
+        self._schedule_expiry()
+
+    def close(self) -> None:
+        self.closed = True
+        for entry in [*(heap_item[2] for heap_item in self._ready_heap), *self._in_flight_messages.values()]:
+            self._hooks.on_removed(entry)
+        self._ready_heap.clear()
+        self._in_flight_messages.clear()
+
+    def headers(self, delivery: EmbeddedDelivery) -> dict[str, Any]:
+        headers: dict[str, Any] = {"x-delivery-count": delivery.delivery_count} if self._counts_deliveries else {}
+        if delivery.entry.deaths:
+            headers["x-death"] = build_x_death_header(delivery.entry.deaths)
+        return headers
+
+    def attach(self, consumer: ConsumerState) -> None:
+        consumer.queue = self
+        self._consumers.append(consumer)
+        self._schedule_dispatch()
+
+    def detach(self, consumer: ConsumerState) -> None:
+        """Cancel the consumer.
+
+        With a single active consumer, the next consumer is activated only after this one has settled all of its
+        messages. Otherwise later messages could overtake requeued ones.
+        """
+        consumer.queue = None
+        if self._single_active_consumer and consumer.unsettled_deliveries:
+            consumer.draining_from = self
+        else:
+            self.remove_consumer(consumer)
+
+    def remove_consumer(self, consumer: ConsumerState) -> None:
+        self._consumers.remove(consumer)
+        self._schedule_dispatch()
+
+    def deliver(self, now: float, max_messages: int) -> bool:
+        """Deliver up to `max_messages` messages round-robin. Expired messages count towards the limit."""
+        ready_heap = self._ready_heap
+        while ready_heap:
+            expires_at = ready_heap[0][2].expires_at
+            if expires_at is not None and expires_at <= now:
+                if max_messages == 0:
+                    return True
+                self._dead_letter(heapq.heappop(ready_heap)[2], REASON_EXPIRED)
+            else:
+                consumer = self._next_available_consumer()
+                if consumer is None:
+                    break
+                if max_messages == 0:
+                    return True
+                if not self._deliver_head(consumer):
+                    break
+            max_messages -= 1
+        self._schedule_expiry()
+        return False
+
+    def browse(self, consumer: ConsumerState, max_messages: int, now: float) -> None:
+        """Deliver the first `max_messages` messages to `consumer` without attaching it to the queue."""
+        self.expire(now)
+        while max_messages > 0 and self._ready_heap and self._deliver_head(consumer):
+            max_messages -= 1
+            self.expire(now)
+
+    def _deliver_head(self, consumer: ConsumerState) -> bool:
+        """Deliver the first message to `consumer`. Return False if its body cannot be read now."""
+        entry = self._ready_heap[0][2]
+        body = self._hooks.read_body(entry)
+        if body is None:
+            return False
+        heapq.heappop(self._ready_heap)
+        self._in_flight_messages[entry.seq] = entry
+        if entry.disk_body is not None:
+            self._hooks.on_delivered(entry)
+        consumer.deliver(entry, body)
+        return True
+
+    def _next_available_consumer(self) -> ConsumerState | None:
+        consumers = self._consumers
+        if self._single_active_consumer:
+            return consumers[0] if consumers and consumers[0].free_slots > 0 else None
+        for _ in range(len(consumers)):
+            consumer = consumers[0]
+            consumers.rotate(-1)
+            if consumer.free_slots > 0:
+                return consumer
+        return None
+
+    def _push(self, entry: QueuedMessage) -> None:
+        priority = entry.publication.priority
+        if priority is None or self.ttl_ms is not None:
+            priority = DEFAULT_PRIORITY
+        heapq.heappush(self._ready_heap, (-priority, entry.seq, entry))
+        self._schedule_expiry()
+        self._schedule_dispatch()
+
+    def _dead_letter(self, entry: QueuedMessage, reason: str) -> None:
+        self._hooks.dead_letter(entry, reason)
+
+    def _schedule_expiry(self) -> None:
+        """Schedule an expiry check for the first message, unless an earlier check is already scheduled."""
+        expires_at = self._ready_heap[0][2].expires_at if self._ready_heap else None
+        if expires_at is not None and (self.next_expiry_at is None or expires_at < self.next_expiry_at):
+            self._hooks.schedule_expiry(self, expires_at)
+
+    def _schedule_dispatch(self) -> None:
+        if self._consumers and self._ready_heap:
+            self._hooks.schedule_dispatch(self)
+
+    def stats(self, now: float) -> QueueStats:
+        self.expire(now)
+        oldest_arrived_at = min((entry.arrived_at for _, _, entry in self._ready_heap), default=None)
+        return QueueStats(
+            self.spec.name,
+            ready=len(self._ready_heap),
+            in_flight=len(self._in_flight_messages),
+            consumers=len(self._consumers),
+            oldest_age_seconds=None if oldest_arrived_at is None else max(0.0, now - oldest_arrived_at),
+            in_rate=self._arrival_rate.per_second(now),
+            out_rate=self._departure_rate.per_second(now),
+            dequeued_total=float(self._dequeued_total),
+            single_active_consumer=self._single_active_consumer,
+        )

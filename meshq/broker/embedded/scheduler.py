@@ -1,0 +1,73 @@
+"""Schedules message dispatch and expiry for the embedded broker's queues."""
+
+import asyncio
+import heapq
+from itertools import count
+
+from meshq.broker.embedded.delivery import BaseQueue
+from meshq.interfaces import Clock
+
+MAX_MESSAGES_PER_DISPATCH = 256
+"""Maximum number of messages per queue and event loop iteration, so that a long queue cannot starve the others."""
+MIN_TIMER_SECONDS = 0.001
+"""Minimum timer delay. A timer may fire slightly early and is then set again; this minimum prevents a busy loop."""
+
+
+class QueueScheduler:
+    """Schedules queue work: message delivery in the next event loop iteration, and expiry checks on a shared timer."""
+
+    def __init__(self, clock: Clock) -> None:
+        self._clock = clock
+        self._loop: asyncio.AbstractEventLoop | None = None
+        self._timer: asyncio.TimerHandle | None = None
+        self._queues_to_dispatch: list[BaseQueue] = []
+        self._expiry_heap: list[tuple[float, int, BaseQueue]] = []
+        """A heap of (time, tiebreaker, queue). An entry is stale if its queue has since been rescheduled."""
+        self._tiebreaker = count()
+
+    def start(self, loop: asyncio.AbstractEventLoop) -> None:
+        """Start scheduling on `loop`. Before this call, deadlines are recorded but no timer runs."""
+        self._loop = loop
+        self._set_timer()
+
+    def stop(self) -> None:
+        self._loop = None
+        self._set_timer()
+
+    def schedule_dispatch(self, queue: BaseQueue) -> None:
+        if not queue.dispatch_scheduled and self._loop is not None:
+            queue.dispatch_scheduled = True
+            if not self._queues_to_dispatch:
+                self._loop.call_soon(self._dispatch)
+            self._queues_to_dispatch.append(queue)
+
+    def schedule_expiry(self, queue: BaseQueue, when: float) -> None:
+        queue.next_expiry_at = when
+        heapq.heappush(self._expiry_heap, (when, next(self._tiebreaker), queue))
+        if self._expiry_heap[0][2] is queue:
+            self._set_timer()
+
+    def tick(self) -> None:
+        """Handle expired messages now. The timer calls this, and so may tests that control the clock."""
+        now = self._clock.monotonic()
+        while self._expiry_heap and self._expiry_heap[0][0] <= now:
+            when, _, queue = heapq.heappop(self._expiry_heap)
+            if queue.next_expiry_at == when:
+                queue.next_expiry_at = None
+                self.schedule_dispatch(queue)
+        self._set_timer()
+
+    def _set_timer(self) -> None:
+        if self._timer is not None:
+            self._timer.cancel()
+        if self._loop is not None and self._expiry_heap:
+            remaining_seconds = self._expiry_heap[0][0] - self._clock.monotonic()
+            self._timer = self._loop.call_later(max(MIN_TIMER_SECONDS, remaining_seconds), self.tick)
+
+    def _dispatch(self) -> None:
+        queues_to_dispatch, self._queues_to_dispatch = self._queues_to_dispatch, []
+        now = self._clock.monotonic()
+        for queue in queues_to_dispatch:
+            queue.dispatch_scheduled = False
+            if queue.deliver(now, MAX_MESSAGES_PER_DISPATCH):
+                self.schedule_dispatch(queue)

@@ -1,0 +1,156 @@
+"""Manages RabbitMQ users, permissions and the mesh's shared topology.
+
+It uses the management API, because managed brokers do not offer `rabbitmqctl`.
+"""
+
+import json
+import time
+from collections.abc import Callable, Iterable, Sequence
+from typing import Any
+from urllib.parse import quote
+
+from meshq.broker.rabbitmq.http_endpoint import create_management_endpoint
+from meshq.core.acl.definitions import (
+    IDENTITY_KEYS,
+    DefinitionChange,
+    Definitions,
+    as_object,
+    diff_definitions,
+    get_tags,
+)
+from meshq.interfaces import Clock
+from meshq.runtime.tls import SYSTEM_TLS_FILES, ClientTlsFiles
+
+WRITE_REQUEST_TIMEOUT_SECONDS = 60.0
+"""Timeout of one write request to the management API. A cluster needs several seconds to create a mesh's queues."""
+POLL_INTERVAL_SECONDS = 0.2
+
+
+class BrokerAdmin:
+    """A blocking client for administrative operations on RabbitMQ's management API.
+
+    Methods raise `OSError` with a message that states the fix.
+
+    Args:
+        broker_url: The AMQP URL of the broker.
+        management_url: The URL of the management API; "" derives it from `broker_url`. The user in these URLs must be
+            an administrator.
+        clock: The clock for timeouts.
+        tls_files: The certificate files for an https URL.
+
+    Raises:
+        ValueError: A URL is invalid.
+    """
+
+    def __init__(
+        self, broker_url: str, management_url: str, clock: Clock, tls_files: ClientTlsFiles = SYSTEM_TLS_FILES
+    ) -> None:
+        self._clock = clock
+        self._endpoint = create_management_endpoint(broker_url, management_url, clock, tls_files)
+
+    def get_json(self, path: str, timeout: float | None = None) -> Any:
+        """Fetch `/api/<path>` and return the decoded JSON. `timeout` is in seconds."""
+        try:
+            return json.loads(self._endpoint.request(f"/api/{path}", timeout=timeout))
+        except (ValueError, RecursionError) as error:
+            raise self._endpoint.wrong_server_error() from error
+
+    def diff(self, desired_definitions: Definitions) -> list[DefinitionChange]:
+        """Return the differences between the broker's definitions and `desired_definitions`.
+
+        The user that this client logs in as is excluded, because changing its password or tags could lock the
+        administrator out.
+        """
+        actual_definitions = self.get_json("definitions", timeout=WRITE_REQUEST_TIMEOUT_SECONDS)
+        if not isinstance(actual_definitions, dict):
+            raise self._endpoint.wrong_server_error()
+        current_user = self.get_json("whoami")["name"]
+        return [
+            difference
+            for difference in diff_definitions(desired_definitions, actual_definitions)
+            if difference.kind != "users" or difference.item["name"] != current_user
+        ]
+
+    def list_users(self, vhost: str) -> Definitions:
+        """Return all users, and their permissions in `vhost`. The key `vhosts` is empty if that does not exist.
+
+        Raises:
+            PermissionError: This client's user is not an administrator.
+        """
+        current_user = as_object(self.get_json("whoami"))
+        if "administrator" not in get_tags(current_user):
+            raise PermissionError(f"the RabbitMQ user {current_user.get('name')} is not an administrator")
+        vhosts = [item for item in self.get_json("vhosts?columns=name") if item["name"] == vhost]
+        path = f"vhosts/{quote(vhost, safe='')}"
+        return {
+            "vhosts": vhosts,
+            "users": self.get_json("users"),
+            "permissions": self.get_json(f"{path}/permissions") if vhosts else [],
+            "topic_permissions": self.get_json(f"{path}/topic-permissions") if vhosts else [],
+        }
+
+    def update_user(self, user: str, changes: Sequence[DefinitionChange]) -> None:
+        """Add or change one user and its permissions.
+
+        Topic permissions are written before the others, because an exchange without them is unrestricted.
+        """
+        for kind in ("users", "topic_permissions", "permissions"):
+            for item in (change.item for change in changes if change.kind == kind):
+                scope = "users" if kind == "users" else f"{kind.replace('_', '-')}/{quote(item['vhost'], safe='')}"
+                body = item | {"tags": ",".join(item["tags"])} if kind == "users" else item
+                self._endpoint.request(f"/api/{scope}/{quote(user, safe='')}", "PUT", json.dumps(body).encode())
+
+    def remove_bindings(self, vhost: str, exchange: str, is_denied: Callable[[str, str], bool]) -> set[str]:
+        """Remove an exchange's bindings for which `is_denied(destination, key)` is true. Return their destinations."""
+        vhost, destinations = quote(vhost, safe=""), set()
+        for binding in self.get_json(f"exchanges/{vhost}/{exchange}/bindings/source"):
+            if is_denied(destination := binding["destination"], binding["routing_key"]):
+                parts = (binding["destination_type"][0], destination, binding["properties_key"])
+                path = "/".join(quote(part, safe="") for part in parts)
+                self._send_change(f"bindings/{vhost}/e/{exchange}/{path}", "DELETE")
+                destinations.add(destination)
+        return destinations
+
+    def close_connections(self, user: str) -> None:
+        self._endpoint.request(f"/api/connections/username/{quote(user, safe='')}", "DELETE")
+
+    def delete_user(self, user: str) -> None:
+        """Delete a user and its permissions. The broker closes its connections."""
+        self._endpoint.request(f"/api/users/{quote(user, safe='')}", "DELETE")
+
+    def apply(self, changes: Iterable[DefinitionChange]) -> None:
+        """Apply all additions and changes in one definitions import.
+
+        New virtual hosts are created first, because each must be running on every node before it can have queues.
+        """
+        definitions: Definitions = {kind: [] for kind in IDENTITY_KEYS}
+        for difference in changes:
+            definitions[difference.kind].append(difference.item)
+        for vhost in definitions.pop("vhosts"):
+            self._send_change(f"vhosts/{quote(vhost['name'], safe='')}", "PUT", {})
+            self._wait_until_running(vhost["name"])
+        self._send_change("definitions", "POST", definitions)
+
+    def _wait_until_running(self, vhost: str) -> None:
+        deadline = self._clock.monotonic() + WRITE_REQUEST_TIMEOUT_SECONDS
+        while True:
+            node_states = as_object(self.get_json(f"vhosts/{quote(vhost, safe='')}").get("cluster_state"))
+            if all(state == "running" for state in node_states.values()):
+                return
+            if self._clock.monotonic() > deadline:
+                raise OSError(
+                    f"the broker did not start the virtual host {vhost} on all nodes in {WRITE_REQUEST_TIMEOUT_SECONDS:g} s"
+                )
+            time.sleep(POLL_INTERVAL_SECONDS)
+
+    def _send_change(self, path: str, method: str, body: object = None) -> None:
+        data = None if body is None else json.dumps(body).encode()
+        self._endpoint.request(f"/api/{path}", method, data, WRITE_REQUEST_TIMEOUT_SECONDS)
+
+    def remove(self, changes: Iterable[DefinitionChange]) -> None:
+        """Delete the given permissions, and each user that is left without permissions in any virtual host."""
+        for difference in changes:
+            vhost, user = (quote(difference.item[name], safe="") for name in ("vhost", "user"))
+            self._send_change(f"permissions/{vhost}/{user}", "DELETE")
+            if not self.get_json(f"users/{user}/permissions"):
+                self._send_change(f"users/{user}", "DELETE")

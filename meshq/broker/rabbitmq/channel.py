@@ -1,0 +1,218 @@
+"""Awaitable wrappers for pika channels, with and without publisher confirms.
+
+Each operation completes with the broker's response, or fails when the channel closes or the operation times out.
+"""
+
+import asyncio
+from collections.abc import Callable
+from functools import partial
+from itertools import takewhile
+from typing import Any, NamedTuple, TypeVar
+
+import pika.exceptions
+from pika.channel import Channel as PikaChannel
+
+from meshq.broker.rabbitmq import frames
+from meshq.broker.rabbitmq.confirm_timeout import MAX_CONFIRM_TIMEOUT_SECONDS
+from meshq.broker.rabbitmq.connection import FastConnection, forget_consumers
+from meshq.interfaces import Publication, PublishOutcome
+from meshq.runtime.tasks import TimeLimit, call_logging_errors, noop, resolve_future
+
+T = TypeVar("T")
+
+OPERATION_TIMEOUT_SECONDS = 15.0
+"""Timeout of a channel operation, in seconds. Declaring a quorum queue can be slow: a majority of its members must
+start, and may have to elect a leader.
+"""
+
+
+class ChannelClosedError(Exception):
+    """The broker closed the channel with an AMQP reply code (403 to 406), or the connection ended (code 0)."""
+
+    def __init__(self, code: int, text: str) -> None:
+        super().__init__(f"{code} {text}" if code else text)
+        self.code = code
+        self.text = text
+
+
+class Channel:
+    """A pika channel with awaitable operations.
+
+    Operations raise `ChannelClosedError` if the channel closes, and `TimeoutError` after `OPERATION_TIMEOUT_SECONDS`.
+    """
+
+    def __init__(self, pika_channel: PikaChannel) -> None:
+        self.pika_channel = pika_channel
+        self.number: int = pika_channel.channel_number
+        self.closed: asyncio.Future[ChannelClosedError] = asyncio.get_running_loop().create_future()
+        self.on_closed_by_broker: Callable[[], None] = lambda: None
+        """Called synchronously when the broker closes the channel. Writing to a closed channel is a connection error.
+        """
+        pika_channel.add_on_close_callback(self._on_close)
+
+    @classmethod
+    async def open(cls, connection: FastConnection) -> "Channel":
+        """Open a new channel on `connection`."""
+        open_future: asyncio.Future[PikaChannel] = asyncio.get_running_loop().create_future()
+        try:
+            pika_channel = connection.channel(on_open_callback=partial(resolve_future, open_future))
+        except pika.exceptions.AMQPError as error:
+            raise ChannelClosedError(0, str(error) or "the connection is closed") from error
+        channel = cls(pika_channel)
+        await channel._wait(open_future)
+        return channel
+
+    async def call(self, operation: Callable[..., Any], **arguments: Any) -> Any:
+        """Call a method of the pika channel `pika_channel`, and return the broker's response."""
+        future: asyncio.Future[Any] = asyncio.get_running_loop().create_future()
+        try:
+            operation(callback=partial(resolve_future, future), **arguments)
+        except pika.exceptions.AMQPError as error:
+            raise ChannelClosedError(0, str(error) or "the channel is closed") from error
+        return await self._wait(future)
+
+    async def consume(self, queue: str, **arguments: Any) -> None:
+        """Start a consumer. Its deliveries are passed to `FastConnection.deliver_callbacks`."""
+        await self.call(self.pika_channel.basic_consume, queue=queue, on_message_callback=noop, **arguments)
+
+    async def get_queue_counts(self, queue: str) -> tuple[int, int]:
+        """Return the queue's (ready messages, consumers) counts.
+
+        Raises:
+            ChannelClosedError: The channel closed; the code is 404 if the queue does not exist.
+        """
+        declare_ok = await self.call(self.pika_channel.queue_declare, queue=queue, passive=True)
+        return declare_ok.method.message_count, declare_ok.method.consumer_count
+
+    def close(self) -> None:
+        if self.pika_channel.is_open:
+            forget_consumers(self.pika_channel)
+            self.pika_channel.close()
+
+    async def _wait(self, future: "asyncio.Future[T]") -> T:
+        async with TimeLimit(OPERATION_TIMEOUT_SECONDS):
+            await asyncio.wait((future, self.closed), return_when=asyncio.FIRST_COMPLETED)
+        if future.done():
+            return future.result()
+        raise self.closed.result()
+
+    def _on_close(self, _: PikaChannel, error: Any) -> None:
+        closed_by_broker = isinstance(error, pika.exceptions.ChannelClosedByBroker)
+        resolve_future(
+            self.closed,
+            ChannelClosedError(error.reply_code, error.reply_text)
+            if closed_by_broker
+            else ChannelClosedError(0, str(error)),
+        )
+        if closed_by_broker:
+            self.on_closed_by_broker()
+
+
+class UnconfirmedMessage(NamedTuple):
+    """A published message that awaits its publisher confirm."""
+
+    publication: Publication
+    on_done: Callable[[PublishOutcome], None]
+    sent_at: float
+    returned: bool = False
+    """Whether the broker returned the message as unroutable. It still confirms such a message."""
+
+
+ConfirmBatchCallback = Callable[["ConfirmedChannel", list[UnconfirmedMessage], bool], None]
+
+
+class ConfirmedChannel:
+    """A channel with publisher confirms that tracks its unconfirmed messages.
+
+    Args:
+        connection: The channel's connection.
+        channel: A channel in confirm mode.
+        on_confirm: Called for each confirm frame with this channel, the messages that the frame covers (at least one,
+            oldest first), and True for an ack or False for a nack.
+    """
+
+    def __init__(self, connection: FastConnection, channel: Channel, on_confirm: ConfirmBatchCallback) -> None:
+        self.number = channel.number
+        self.closed = channel.closed
+        self.close = channel.close
+        self.unconfirmed_messages: dict[int, UnconfirmedMessage] = {}
+        """Unconfirmed messages by delivery tag, oldest first."""
+        self._overdue_messages: dict[int, UnconfirmedMessage] = {}
+        """Timed-out messages whose late confirm is still reported."""
+        self._last_delivery_tag = 0
+        self._last_returned_tag = 0
+        self._on_confirm = on_confirm
+        connection.return_callbacks[channel.number] = self._on_return
+        connection.confirm_callbacks[channel.number] = self._on_confirm_frame
+
+    @classmethod
+    async def open(
+        cls, connection: FastConnection, on_confirm: ConfirmBatchCallback, on_closed_by_broker: Callable[[], None]
+    ) -> "ConfirmedChannel":
+        """Open a channel and enable publisher confirms. May raise `ChannelClosedError` or `TimeoutError`."""
+        channel = await Channel.open(connection)
+        channel.on_closed_by_broker = on_closed_by_broker
+        await channel.call(channel.pika_channel.confirm_delivery, ack_nack_callback=lambda _: None)
+        return cls(connection, channel, on_confirm)
+
+    @property
+    def expects_confirms(self) -> bool:
+        return bool(self.unconfirmed_messages or self._overdue_messages)
+
+    def track(self, message: UnconfirmedMessage) -> None:
+        """Track a published message. Must be called for every message on this channel, in publishing order."""
+        self._last_delivery_tag += 1
+        self.unconfirmed_messages[self._last_delivery_tag] = message
+
+    def pop_overdue(self, sent_before: float) -> list[UnconfirmedMessage]:
+        """Stop tracking the messages that were sent before the monotonic time `sent_before`, and return them."""
+        overdue_entries = list(
+            takewhile(lambda entry: entry[1].sent_at < sent_before, self.unconfirmed_messages.items())
+        )
+        for tag, _ in overdue_entries:
+            del self.unconfirmed_messages[tag]
+        self._overdue_messages = {
+            tag: message
+            for tag, message in [*self._overdue_messages.items(), *overdue_entries]
+            if message.publication.reports_late_confirm
+            and not message.returned
+            and message.sent_at > sent_before - MAX_CONFIRM_TIMEOUT_SECONDS
+        }
+        return [message for _, message in overdue_entries]
+
+    def _on_return(self, method: bytes, header: bytes) -> None:
+        """Mark the message of a Basic.Return as unroutable.
+
+        Messages are returned in publishing order, so the search resumes after the previous match. The destination is
+        compared too, because a message, its dead letter and its result have the same ID.
+        """
+        self._overdue_messages.clear()  # it may be one of these, whose confirm then means nothing
+        message_id, destination = frames.parse_header(header).message_id, frames.parse_return(method)
+        for tag in range(
+            max(self._last_returned_tag + 1, next(iter(self.unconfirmed_messages), 1)), self._last_delivery_tag + 1
+        ):
+            message = self.unconfirmed_messages.get(tag)
+            if message is None or message.publication[:2] != destination:
+                continue
+            if message.publication.encoded_properties is not None:
+                # A republished native AMQP message may have no id. Marking too many risks a duplicate, never a loss.
+                self.unconfirmed_messages[tag] = message._replace(returned=True)
+            elif message.publication.message_id == message_id:
+                self.unconfirmed_messages[tag] = message._replace(returned=True)
+                self._last_returned_tag = tag
+                return
+
+    def _on_confirm_frame(self, tag: int, multiple: bool, is_ack: bool) -> None:
+        if self._overdue_messages:
+            for late_tag in [sent for sent in self._overdue_messages if sent == tag or (multiple and sent < tag)]:
+                on_done = self._overdue_messages.pop(late_tag).on_done
+                if is_ack:
+                    call_logging_errors(on_done, PublishOutcome.CONFIRMED)
+        tags = list(takewhile(lambda sent_tag: sent_tag <= tag, self.unconfirmed_messages)) if multiple else [tag]
+        settled_messages = [
+            self.unconfirmed_messages.pop(settled_tag)
+            for settled_tag in tags
+            if settled_tag in self.unconfirmed_messages
+        ]
+        if settled_messages:
+            self._on_confirm(self, settled_messages, is_ack)

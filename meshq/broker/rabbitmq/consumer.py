@@ -1,0 +1,165 @@
+"""Consumes one queue on a dedicated channel, and stops without disturbing message order."""
+
+import asyncio
+from collections import deque
+from collections.abc import Callable
+
+from meshq.broker.rabbitmq.ack_batcher import ACK_LINGER_SECONDS, AckBatcher
+from meshq.broker.rabbitmq.channel import Channel
+from meshq.broker.rabbitmq.connection import FastConnection
+from meshq.broker.rabbitmq.delivery import (
+    AmqpDelivery,
+)
+from meshq.core.protocol.topology import CONSUMER_TAG, is_call_queue
+from meshq.core.subscriptions.model import Offset
+from meshq.interfaces import Delivery
+from meshq.runtime.tasks import resolve_future
+
+MIN_UNSETTLED_FOR_ACK_BATCHING = 64
+"""Minimum number of unsettled messages at which a consumer delays its acknowledgements to batch them.
+
+At least half of the prefetch count must be unsettled, too. Batching helps because a quorum queue writes each
+acknowledgement frame to disk on all of its members, which costs as much as delivering 50 messages.
+
+Request-reply calls have no minimum. A redelivered call cannot start without another grant from its caller.
+"""
+
+
+class ChannelConsumer:
+    """A consumer on a dedicated channel.
+
+    It ends when `channel.closed` resolves, or when the broker cancels it, which resolves `cancelled`. Two kinds of
+    queue need special handling:
+
+    - Single-active-consumer queues (`in_order`). On a cancellation, RabbitMQ 3.10 and 4.0 activate the next consumer
+      even if messages are unsettled. So this consumer is never cancelled. Once its deliveries are settled it closes the
+      channel, which requeues the remaining messages in order before the next consumer receives any.
+    - Streams. Before RabbitMQ 3.11, a stream delivers a whole chunk even with a prefetch count of 1. So this consumer
+      buffers the deliveries that exceed the prefetch count.
+    """
+
+    def __init__(
+        self,
+        connection: FastConnection,
+        channel: Channel,
+        queue: str,
+        on_delivery: Callable[[Delivery], None],
+        in_order: bool,
+    ) -> None:
+        self.channel = channel
+        self._queue = queue
+        self._holds_calls = is_call_queue(queue)
+        self._on_delivery = on_delivery
+        self._in_order = in_order
+        self._loop = asyncio.get_running_loop()
+        self._prefetch = 0
+        self._is_stream = False
+        self._buffered_deliveries: deque[AmqpDelivery] = deque()
+        """Stream deliveries that exceed the prefetch count."""
+        self._consuming = False
+        self._ack_batcher = AckBatcher(connection, channel)
+        self._unsettled_count = 0
+        self._stopped = False
+        self._ended = False
+        """Whether no further deliveries can arrive."""
+        self._closing = False
+        self.cancelled: asyncio.Future[None] = self._loop.create_future()
+        channel.pika_channel.add_on_cancel_callback(lambda _: self.on_queue_deleted())
+        connection.deliver_callbacks[channel.number] = self._on_content
+
+    async def start(self, prefetch: int, offset: Offset | None) -> None:
+        """Start consuming. `stop` may be called while this method is running.
+
+        Args:
+            prefetch: Maximum number of unsettled messages.
+            offset: The start position in a stream; None for a queue.
+
+        Raises:
+            ChannelClosedError: The broker rejected the consumer, or the connection closed.
+            TimeoutError: The broker did not respond.
+        """
+        await self.channel.call(self.channel.pika_channel.basic_qos, prefetch_count=prefetch)
+        if self._stopped:
+            return
+        self._prefetch = prefetch
+        self._is_stream = offset is not None
+        self._consuming = True
+        arguments = {"x-stream-offset": offset} if self._is_stream else {}
+        await self.channel.consume(self._queue, consumer_tag=CONSUMER_TAG, arguments=arguments)
+
+    @property
+    def is_open(self) -> bool:
+        return not self.channel.closed.done()
+
+    def stop(self) -> None:
+        """Stop consuming, and close the channel once all deliveries are settled.
+
+        Messages already in transit are still passed to the delivery callback.
+        """
+        if self._stopped or not self.is_open:
+            return
+        self._stopped = True
+        self._ack_batcher.flush()
+        if self.channel.pika_channel.is_open and self._consuming and not self._in_order:
+            self.channel.pika_channel.basic_cancel(CONSUMER_TAG, callback=lambda _: self._finish_consuming())
+        else:
+            self._finish_consuming()
+
+    async def wait_stopped(self) -> None:
+        """Wait, after `stop`, until the queue has received all settlements."""
+        if self.is_open:
+            self._ack_batcher.flush()
+            await asyncio.sleep(self._ack_batcher.close_delay)
+
+    def _finish_consuming(self) -> None:
+        self._stopped = self._ended = True
+        self._close_when_settled()
+
+    def settle(self, tag: int, requeue: bool) -> None:
+        self._unsettled_count -= 1
+        if not self.is_open:
+            return
+        if not requeue:
+            # In an ordered queue the next message of a key must not start long before this one is acknowledged.
+            can_batch = not (self._stopped or self._in_order) and (
+                self._holds_calls or self._unsettled_count >= max(MIN_UNSETTLED_FOR_ACK_BATCHING, self._prefetch // 2)
+            )
+            self._ack_batcher.ack(tag, self._prefetch // 4 if can_batch else 1)
+        elif not (self._stopped and self._in_order):  # a nacked message would be requeued out of order
+            self._ack_batcher.requeue(tag)
+        if self._buffered_deliveries:
+            self._loop.call_soon(self._deliver_buffered)
+        if self._ended:
+            self._close_when_settled()
+
+    def _on_content(self, tag: int, redelivered: bool, header: bytes, body: bytes, exchange: bytes, key: bytes) -> None:
+        if self._stopped and (self._in_order or self._is_stream):
+            return  # it is requeued when the channel closes
+        delivery = AmqpDelivery(self, self._queue, tag, redelivered, header, body, exchange, key)
+        if not self._is_stream:
+            self._unsettled_count += 1
+            self._on_delivery(delivery)
+        else:
+            self._buffered_deliveries.append(delivery)
+            self._deliver_buffered()
+
+    def _deliver_buffered(self) -> None:
+        while self._buffered_deliveries and self._unsettled_count < self._prefetch and not self._stopped:
+            self._unsettled_count += 1
+            self._on_delivery(self._buffered_deliveries.popleft())
+
+    def on_queue_deleted(self) -> None:
+        """End the consumer because its queue was deleted. Settling its deliveries has no effect."""
+        resolve_future(self.cancelled, None)
+        self._finish_consuming()
+
+    def _close_when_settled(self) -> None:
+        if self._unsettled_count > 0 or not self.is_open or self._closing:
+            return
+        self._closing = True
+        self._ack_batcher.flush()
+        # The next consumer of an `in_order` queue waits for this channel, so it closes as early as possible.
+        if delay := self._ack_batcher.close_delay if self._in_order else ACK_LINGER_SECONDS:
+            self._loop.call_later(delay, self.channel.close)
+        else:
+            self.channel.close()

@@ -1,0 +1,210 @@
+"""The `Delivery` implementation for AMQP, including the check of whether a message's `user_id` can be trusted."""
+
+from datetime import UTC, datetime, timedelta
+from typing import Any, Protocol
+
+from pika.spec import BasicProperties
+
+from meshq.broker.rabbitmq import frames
+from meshq.core.protocol.declarations import shared_topology
+from meshq.core.protocol.message_codec import DecodeError
+from meshq.core.protocol.topology import DELAY_EXCHANGE
+
+
+class DeliverySettler(Protocol):
+    """The consumer through which a delivery is acknowledged or requeued."""
+
+    @property
+    def is_open(self) -> bool: ...
+    def settle(self, tag: int, requeue: bool) -> None: ...
+
+
+class _NoOpSettler:
+    is_open = False
+
+    def settle(self, tag: int, requeue: bool) -> None:
+        pass
+
+
+_NO_OP_SETTLER = _NoOpSettler()
+
+
+class AmqpDelivery:
+    """A `Delivery` received over AMQP.
+
+    Args:
+        settler: The consumer that received the message; None if the message needs no acknowledgement.
+        queue: The source queue.
+        tag: The delivery tag.
+        redelivered: The AMQP redelivered flag.
+        header: The payload of the content header frame.
+        body: The message body.
+        exchange: The exchange to which the message was published.
+        key: The routing key with which it was published.
+    """
+
+    __slots__ = (
+        "_exchange",
+        "_header",
+        "_routing_key",
+        "_settler",
+        "_tag",
+        "attachment",
+        "body",
+        "content_type",
+        "correlation_id",
+        "message_id",
+        "priority",
+        "queue",
+        "redelivered",
+        "reply_to",
+        "user_id",
+    )
+
+    def __init__(
+        self,
+        settler: DeliverySettler | None,
+        queue: str,
+        tag: int,
+        redelivered: bool,
+        header: bytes,
+        body: bytes,
+        exchange: bytes,
+        key: bytes,
+    ) -> None:
+        properties = frames.parse_header(header)
+        self.content_type, self.correlation_id, self.reply_to, self.message_id, user_id, self.priority = properties
+        self._settler = settler
+        self._tag = tag
+        self._header = header
+        self._exchange = exchange
+        self._routing_key = key
+        self.attachment: object = None
+        self.queue = queue
+        self.redelivered = redelivered
+        self.body = body
+        self.user_id = user_id if is_user_id_trusted(queue, exchange, header) else ""
+
+    @property
+    def published_to(self) -> tuple[str, str]:
+        return self._exchange.decode("latin-1"), self._routing_key.decode("latin-1")
+
+    @property
+    def can_settle(self) -> bool:
+        return self._settler is None or self._settler.is_open
+
+    @property
+    def delivery_count(self) -> int | None:
+        try:
+            headers = decode_properties(self._header).headers or {}
+        except DecodeError:
+            return None
+        # Since RabbitMQ 4.3, only x-acquired-count includes nacks, consumer timeouts and network partitions.
+        counts = [headers.get(name, 0) for name in ("x-delivery-count", "x-acquired-count")]
+        return max(counts) if all(isinstance(count, int) for count in counts) else None
+
+    @property
+    def encoded_properties(self) -> bytes:
+        return self._header[12:]
+
+    def properties(self) -> dict[str, Any]:
+        routing_properties = {
+            name: value for name, value in (("exchange", self._exchange), ("routing_key", self._routing_key)) if value
+        }
+        decoded_properties = vars(decode_properties(self._header))
+        if decoded_properties["timestamp"] is not None and decoded_properties["timestamp"] >= 2**63:
+            decoded_properties["timestamp"] -= 2**64
+        return routing_properties | {
+            name: _fix_negative_timestamps(value) for name, value in decoded_properties.items() if value is not None
+        }
+
+    def ack(self) -> None:
+        if self._settler is not None:
+            settler, self._settler = self._settler, _NO_OP_SETTLER
+            settler.settle(self._tag, requeue=False)
+
+    def requeue(self) -> None:
+        if self._settler is not None:
+            settler, self._settler = self._settler, _NO_OP_SETTLER
+            settler.settle(self._tag, requeue=True)
+
+
+_TRUSTED_EXCHANGES = frozenset(["", *(exchange.name for exchange in shared_topology().exchanges)])
+_TRUSTED_EXCHANGES_ENCODED = frozenset(name.encode() for name in _TRUSTED_EXCHANGES)
+
+
+def is_user_id_trusted(queue: str, exchange: bytes, header: bytes) -> bool:
+    """Return whether a message's `user_id` proves that this user may send to the queue.
+
+    RabbitMQ verifies that `user_id` is the publisher, but it checks topic permissions only on the exchange to which the
+    message is first published. Every service may declare its own queues and exchanges, and publish anything to its own
+    exchanges. A service can therefore bypass topic permissions through a queue that dead-letters to a shared exchange,
+    or through an exchange that is bound to a shared exchange or uses it as its alternate exchange. No RabbitMQ
+    permission prevents this (tested on 3.10 and 4.0). The bypass is detectable, however: the message was published to a
+    foreign exchange, or has passed through a foreign queue. The delay queues do not count as foreign.
+
+    RabbitMQ 3 lets clients forge the `x-death` header, which lists the queues that a message has passed through. On
+    that version, a service can hide its own exchange if the exchange routes to the delay queues. RabbitMQ 4 does not
+    accept a forged header.
+
+    Args:
+        queue: The queue from which the message was delivered.
+        exchange: The exchange named in the delivery.
+        header: The payload of the content header frame.
+    """
+    return exchange in _TRUSTED_EXCHANGES_ENCODED and not (
+        b"x-death" in header and frames.has_headers(header) and _has_foreign_hop(queue, header)
+    )
+
+
+def _has_foreign_hop(queue: str, header: bytes) -> bool:
+    """Return whether the `x-death` header shows that the message passed through another service's queue or exchange."""
+    try:
+        death_records = (decode_properties(header).headers or {}).get("x-death")
+    except DecodeError:  # an undecodable header cannot be verified
+        return True
+    service_prefix = ".".join(queue.split(".")[:2]) + "."
+    return not isinstance(death_records, list) or not all(
+        isinstance(death, dict) and _is_trusted_hop(death, service_prefix) for death in death_records
+    )
+
+
+def _is_trusted_hop(death: dict[str, object], service_prefix: str) -> bool:
+    queue, exchange = death.get("queue"), death.get("exchange")
+    return (
+        isinstance(queue, str)
+        and queue.startswith((f"{DELAY_EXCHANGE}.", service_prefix))
+        and exchange in _TRUSTED_EXCHANGES
+    )
+
+
+def decode_properties(header: bytes) -> BasicProperties:
+    """Decode all properties from the payload of a content header frame.
+
+    Raises:
+        DecodeError: The properties are undecodable. The broker forwards tables that pika cannot decode, such as one
+            that is nested more than 32 levels deep.
+    """
+    try:
+        return BasicProperties().decode(header[12:])
+    except Exception as error:
+        raise DecodeError(f"cannot decode the AMQP properties: {type(error).__name__}: {str(error)[:200]}") from error
+
+
+def _fix_negative_timestamps(value: Any) -> Any:
+    """Convert pre-1970 timestamps in a header value to datetimes, recursively.
+
+    Clients write such timestamps as negative integers, which pika returns as unsigned integers of at least 2**63. No
+    other AMQP field type can produce so large a value.
+    """
+    match value:
+        case dict():
+            return {name: _fix_negative_timestamps(item) for name, item in value.items()}
+        case list():
+            return [_fix_negative_timestamps(item) for item in value]
+        case int() if value >= 2**63:
+            try:
+                return datetime.fromtimestamp(0, UTC) + timedelta(seconds=value - 2**64)
+            except OverflowError:
+                return value - 2**64
+    return value

@@ -1,0 +1,152 @@
+"""Reads queue statistics from RabbitMQ's management API.
+
+One request fetches the required columns for all queues of the virtual host. The values are up to 5 s old, and even the
+values of one queue may have been sampled at different times.
+
+A value that the API omits is treated as unknown, not as 0 (KEDA issue 7180): the queue has no leader, its node is down,
+or its statistics were lost. For a few seconds after a leader change, a queue has no `state` and reports 0 messages
+regardless of its contents.
+
+A missing value does mean 0 in two cases: the acknowledgement count of a queue that never had a consumer, and all
+statistics of an empty queue that has not been used since the broker started. If those statistics were in fact lost, the
+counter drops and later recovers, which `meshq.core.scaling.counters` detects.
+
+With `management.rates_mode = none`, the broker records no message statistics. So if no queue has any, this adapter
+queries the mode. If statistics are disabled altogether, the listing fails, so that callers report it and fall back to
+AMQP.
+"""
+
+import json
+from collections.abc import Iterable
+from math import isfinite
+from typing import Any
+from urllib.parse import quote
+
+from meshq.broker.rabbitmq import url as amqp_url
+from meshq.broker.rabbitmq.http_endpoint import create_management_endpoint, run_in_daemon_thread
+from meshq.core.acl.definitions import as_object, has_message_stats
+from meshq.interfaces import Clock, QueueStats
+from meshq.runtime.tls import SYSTEM_TLS_FILES, ClientTlsFiles
+
+QUEUE_COLUMNS = (
+    "name",
+    "state",
+    "leader",
+    "arguments.x-single-active-consumer",
+    "messages_ready",
+    "messages_unacknowledged",
+    "consumers",
+    "head_message_timestamp",
+    "message_stats.publish_details.rate",
+    "message_stats.deliver_get_details.rate",
+    "message_stats.publish",
+    "message_stats.ack",
+    "message_stats.deliver_no_ack",
+    "message_stats.get_no_ack",
+)
+OVERVIEW_PATH = "/api/overview?columns=rates_mode,disable_stats"
+STATISTICS_DISABLED_MESSAGE = (
+    "the broker's queue statistics are disabled: remove management_agent.disable_metrics_collector and "
+    "management.disable_stats from rabbitmq.conf"
+)
+DEQUEUE_COUNTERS = ("ack", "deliver_no_ack", "get_no_ack")
+"""The `message_stats` counters whose sum is the number of messages that consumers have removed from a queue."""
+UNRELIABLE_QUEUE_STATES = frozenset({None, "down", "minority", "crashed", "stopped", "terminated"})
+"""Queue states in which the statistics are missing or stale."""
+
+
+class ManagementQueueStats:
+    """Reads queue statistics from the management API. See `create_management_endpoint` for the arguments."""
+
+    def __init__(
+        self, broker_url: str, management_url: str, clock: Clock, tls_files: ClientTlsFiles = SYSTEM_TLS_FILES
+    ) -> None:
+        self._clock = clock
+        self._endpoint = create_management_endpoint(broker_url, management_url, clock, tls_files)
+        self._queues_path = (
+            f"/api/queues/{quote(amqp_url.parse_amqp_url(broker_url).vhost, safe='')}?columns={','.join(QUEUE_COLUMNS)}"
+        )
+
+    async def queues(self) -> list[QueueStats]:
+        """Return the statistics of every queue in the virtual host.
+
+        Raises:
+            OSError: The statistics are unavailable; the message states the cause.
+        """
+        return await run_in_daemon_thread(self._fetch_queues)
+
+    def _fetch_queues(self) -> list[QueueStats]:
+        queues = self._get_json(self._queues_path)
+        if not isinstance(queues, list) or not all(isinstance(queue, dict) for queue in queues):
+            raise self._endpoint.wrong_server_error()
+        if not queues or any("message_stats" in queue for queue in queues):
+            has_counters = True
+        else:
+            overview = self._fetch_overview()
+            # With management.enable_queue_totals, a broker without statistics still reports depths.
+            if overview.get("disable_stats") and not any("messages_ready" in queue for queue in queues):
+                raise OSError(STATISTICS_DISABLED_MESSAGE)
+            has_counters = has_message_stats(overview)
+        return list(_parse_queue_stats(queues, self._clock.mesh_ms() / 1000, has_counters))
+
+    def _fetch_overview(self) -> dict[str, Any]:
+        try:
+            return as_object(self._get_json(OVERVIEW_PATH))
+        except OSError:
+            return {}
+
+    def _get_json(self, target: str) -> Any:
+        body = self._endpoint.request(target)
+        try:
+            return json.loads(body)
+        except (ValueError, RecursionError) as error:
+            raise self._endpoint.no_response_error(error) from error
+
+
+def _parse_queue_stats(queues: Iterable[dict[str, Any]], now: float, has_counters: bool) -> Iterable[QueueStats]:
+    """Convert the management API's queue objects to `QueueStats`.
+
+    `has_counters` is False if the broker does not count dequeued messages.
+    """
+    for queue in queues:
+        name = str(queue.get("name", ""))
+        single_active_consumer = (
+            as_object(queue.get("arguments")).get("x-single-active-consumer") is True if "arguments" in queue else None
+        )
+        if queue.get("state") in UNRELIABLE_QUEUE_STATES or not queue.get("leader", True):
+            yield QueueStats(name, single_active_consumer=single_active_consumer)
+            continue
+        head_timestamp = _to_float(queue.get("head_message_timestamp"))
+        stats = as_object(queue.get("message_stats"))
+        yield QueueStats(
+            name,
+            ready=to_count(queue.get("messages_ready")),
+            in_flight=to_count(queue.get("messages_unacknowledged")),
+            consumers=to_count(queue.get("consumers")),
+            oldest_age_seconds=None if head_timestamp is None else max(0.0, now - head_timestamp),
+            in_rate=_to_float(as_object(stats.get("publish_details")).get("rate")),
+            out_rate=_to_float(as_object(stats.get("deliver_get_details")).get("rate")),
+            dequeued_total=_count_dequeued(queue) if has_counters else None,
+            single_active_consumer=single_active_consumer,
+        )
+
+
+def _count_dequeued(queue: dict[str, Any]) -> float | None:
+    if "message_stats" not in queue:
+        is_empty = queue.get("messages_ready") == 0 and queue.get("messages_unacknowledged") == 0
+        return 0.0 if is_empty else None
+    stats = as_object(queue.get("message_stats"))
+    if "ack" not in stats:
+        return 0.0 if _to_float(stats.get("publish")) is not None else None
+    counts = [_to_float(stats.get(item, 0)) for item in DEQUEUE_COUNTERS]
+    valid_counts = [item for item in counts if item is not None]
+    return sum(valid_counts) if len(valid_counts) == len(counts) else None
+
+
+def _to_float(value: Any) -> float | None:
+    return float(value) if isinstance(value, int | float) and not isinstance(value, bool) and isfinite(value) else None
+
+
+def to_count(value: Any) -> int | None:
+    number = _to_float(value)
+    return None if number is None else int(number)

@@ -1,0 +1,190 @@
+"""The reconnect loop, which maintains one connection to the broker.
+
+Hosts are tried round-robin from a random starting point, with jittered exponential backoff. Each connection runs a
+session, which opens channels, declares the topology, and publishes or consumes. Every attempt creates a new connection
+object, because pika's connections cannot be reused.
+"""
+
+import asyncio
+import logging
+import random
+import ssl
+from collections.abc import Awaitable, Callable
+from dataclasses import dataclass
+
+import pika
+
+from meshq.broker.rabbitmq.channel import ChannelClosedError
+from meshq.broker.rabbitmq.connection import FastConnection
+from meshq.broker.rabbitmq.url import AmqpUrl, describe_connection_error
+from meshq.core.backoff import backoff_seconds
+from meshq.runtime.tasks import wait_for_event
+
+logger = logging.getLogger(__name__)
+
+CLOSE_TIMEOUT_SECONDS = 3.0
+HEARTBEAT_TIMEOUT_SECONDS = 4
+"""The negotiated heartbeat timeout. RabbitMQ closes a connection after two to three such periods without data, so it
+redelivers the messages of a sidecar on a dead node after 8 to 12 s. This client has its own limits for the broker
+(`FROZEN_BROKER_SECONDS`).
+"""
+INITIAL_BACKOFF_SECONDS, MAX_BACKOFF_SECONDS = 0.1, 5.0
+
+SessionCallback = Callable[[FastConnection], Awaitable[None]]
+
+_REJECTION_ERRORS = (
+    pika.exceptions.AuthenticationError,
+    pika.exceptions.ProbableAuthenticationError,
+    pika.exceptions.ProbableAccessDeniedError,
+    ssl.SSLCertVerificationError,
+)
+
+
+@dataclass(eq=False, repr=False)  # a repr would show the password of `url`
+class ReconnectingConnection:
+    """A connection that is reopened whenever it fails.
+
+    Attributes:
+        url: The broker's hosts, user and virtual host.
+        name: The connection name shown by the broker and in log messages.
+        get_password: Returns the password for each attempt.
+        tls: Returns the TLS context for each attempt; None disables TLS.
+        session: Runs on each new connection. It must call `mark_ready` once it is set up.
+        on_change: Called when `error` may have changed.
+    """
+
+    url: AmqpUrl
+    name: str
+    get_password: Callable[[], str]
+    get_tls_context: Callable[[], ssl.SSLContext] | None
+    session: SessionCallback
+    on_change: Callable[[], None]
+
+    def __post_init__(self) -> None:
+        self.error = "no connection to the broker yet"
+        self.is_rejected = False
+        """Whether `error` is caused by the configuration, as opposed to an outage."""
+        self.connection: FastConnection | None = None
+        """The open connection, or None while disconnected."""
+        self._next_host_index = random.randrange(len(self.url.hosts))
+        self.first_attempt_done = asyncio.Event()
+        """Set after the first successful connection, or after every host has failed once."""
+        self._stop_event = asyncio.Event()
+
+    async def run(self) -> None:
+        """Connect, run the session and reconnect, until `close` is called."""
+        failure_count = 0
+        while not self._stop_event.is_set():
+            host, port = self.url.hosts[self._next_host_index % len(self.url.hosts)]
+            self._next_host_index += 1
+            error = await self._connect_and_run(host, port)
+            if self._stop_event.is_set():
+                return
+            # `mark_ready` clears the error, so an empty error means that this is the first consecutive failure.
+            failure_count = failure_count + 1 if self.error else 1
+            self.is_rejected = isinstance(error, _REJECTION_ERRORS)
+            self._set_error(describe_connection_error(error, self.url, host, port))
+            # The next host may be up, so it is tried quickly. The backoff grows after each pass over all hosts.
+            rounds, remainder = divmod(failure_count, len(self.url.hosts))
+            if rounds:
+                self.first_attempt_done.set()
+            backoff = backoff_seconds(0 if remainder else rounds, INITIAL_BACKOFF_SECONDS, MAX_BACKOFF_SECONDS)
+            await wait_for_event(self._stop_event, backoff * random.uniform(0.5, 1.5))
+
+    async def close(self, timeout: float) -> None:
+        """Close the connection gracefully, waiting up to `timeout` seconds.
+
+        The caller must then cancel `run`, to end any connection attempt in progress.
+        """
+        self._stop_event.set()
+        self.error = "closed"
+        if self.connection is not None and not await close_gracefully(self.connection, timeout):
+            logger.warning("%s: the broker did not confirm the connection close within %.0f s", self.name, timeout)
+
+    def abort(self) -> None:
+        """Drop the connection as if the network had failed."""
+        if self.connection is not None:
+            self.connection.abort()
+
+    async def _connect_and_run(self, host: str, port: int) -> BaseException:
+        try:
+            connection = self.connection = await FastConnection.open(self._build_parameters(host, port))
+        except Exception as error:  # noqa: BLE001 - `run` logs the error and retries
+            return error
+        try:
+            reason = await self._run_session(connection)
+            await close_gracefully(connection, CLOSE_TIMEOUT_SECONDS)
+            return reason
+        finally:
+            connection.abort()  # never keep two connections open
+            self.connection = None
+
+    async def _run_session(self, connection: FastConnection) -> BaseException:
+        if self._stop_event.is_set():
+            return ConnectionError("closed")
+        closed_future = connection.closed
+        session_task = asyncio.ensure_future(self.session(connection))
+        try:
+            await asyncio.wait((session_task, closed_future), return_when=asyncio.FIRST_COMPLETED)
+            if not closed_future.done():
+                error = session_task.exception() or ConnectionError(
+                    "the task that uses the connection ended unexpectedly"
+                )
+                if not isinstance(error, ChannelClosedError | TimeoutError | ConnectionError):
+                    logger.error(
+                        "%s: unexpected error on the broker connection; reconnecting", self.name, exc_info=error
+                    )
+                return error
+            return closed_future.result()
+        finally:
+            session_task.cancel()
+            await asyncio.gather(session_task, return_exceptions=True)
+
+    def mark_ready(self) -> None:
+        """Report that the connection's channels and topology are set up, and clear `error`."""
+        self.first_attempt_done.set()
+        if self._stop_event.is_set():
+            return
+        if self.error:
+            logger.info("%s: connected to the broker", self.name)
+        self.error, self.is_rejected = "", False
+        self.on_change()
+
+    def report_rejection(self, error: str) -> None:
+        """Report that the broker is reachable but rejects an operation that is needed to set up the connection."""
+        self.is_rejected = True
+        self._set_error(error)
+        self.first_attempt_done.set()
+
+    def _set_error(self, error: str) -> None:
+        if error != self.error:
+            logger.warning("%s: %s; retrying", self.name, error)
+        self.error = error
+        self.on_change()
+
+    def _build_parameters(self, host: str, port: int) -> pika.ConnectionParameters:
+        tls = None if self.get_tls_context is None else self.get_tls_context()
+        return build_connection_parameters(self.url, host, port, self.name, self.get_password(), tls)
+
+
+def build_connection_parameters(
+    url: AmqpUrl, host: str, port: int, name: str, password: str, tls: ssl.SSLContext | None
+) -> pika.ConnectionParameters:
+    return pika.ConnectionParameters(
+        host=host,
+        port=port,
+        virtual_host=url.vhost,
+        credentials=pika.PlainCredentials(url.user, password),
+        heartbeat=HEARTBEAT_TIMEOUT_SECONDS,
+        blocked_connection_timeout=None,  # the publisher reports a blocked connection, and waits
+        client_properties={"connection_name": name, "product": "meshq"},
+        ssl_options=None if tls is None else pika.SSLOptions(tls, host),
+    )
+
+
+async def close_gracefully(connection: FastConnection, timeout: float) -> bool:
+    """Close the connection. Return whether the broker confirmed the close within `timeout` seconds."""
+    if connection.is_open:
+        connection.close()
+    await asyncio.wait((connection.closed,), timeout=timeout)
+    return connection.closed.done()

@@ -1,0 +1,147 @@
+"""Discovers the broker's maximum message size.
+
+RabbitMQ's `max_message_size` defaults to 16 MiB since 4.0, and some providers set it to 512 KiB. An oversized message
+makes the broker close the channel, which loses all other messages on it. So before the first large message on a
+connection, this module sends a size probe: an unroutable test message of that size, on a separate channel. If the
+broker rejects the test message, the error contains the limit, and no real message is lost.
+"""
+
+import logging
+import re
+from collections.abc import Callable
+
+from meshq.broker.rabbitmq import frames
+from meshq.broker.rabbitmq.channel import Channel, ChannelClosedError
+from meshq.broker.rabbitmq.connection import FastConnection
+from meshq.broker.rabbitmq.publisher import MAX_UNCONFIRMED_BYTES, MAX_UNCONFIRMED_MESSAGES, Publisher
+from meshq.core.protocol import topology
+from meshq.interfaces import Publication, PublishOutcome
+from meshq.runtime.tasks import BackgroundTasks
+
+logger = logging.getLogger(__name__)
+
+ASSUMED_SAFE_MESSAGE_BYTES = 256 * 1024
+"""Messages up to this size are sent without first testing the broker's size limit.
+
+It is half of the smallest limit in common use.
+"""
+TEST_MESSAGE_SIZE_STEP_BYTES = 2**20
+"""Test message sizes are rounded up to a multiple of this, so that a slightly larger message needs no new test."""
+PRECONDITION_FAILED = 406
+
+_SIZE_LIMIT_PATTERN = re.compile(r"message size \d+ is larger than .*max size (\d+)")
+"""Matches the error text with which RabbitMQ 3.8 and later reject an oversized message (`check_msg_size`)."""
+
+
+class MessageSizeProbe:
+    """Wraps a publisher, and defers large messages until a test message has shown that the broker accepts their size.
+
+    Args:
+        publisher: The publisher to wrap.
+        user: The broker user, from which the test message's routing key is derived.
+        tasks: The task group that runs the size tests.
+        on_probe_done: Called after each size test, when `send` may succeed again.
+    """
+
+    def __init__(
+        self, publisher: Publisher, user: str, tasks: BackgroundTasks, on_probe_done: Callable[[], None]
+    ) -> None:
+        self.max_message_bytes: int | None = None
+        """The broker's message size limit; None until a message on the current connection has exceeded it."""
+        self._publisher = publisher
+        self._user = user
+        self._tasks = tasks
+        self._on_probe_done = on_probe_done
+        self._connection: FastConnection | None = None
+        self._max_accepted_bytes = ASSUMED_SAFE_MESSAGE_BYTES
+        """The largest message size that the broker is known or assumed to accept."""
+        self._probing = False
+        self._pending_messages: list[tuple[Publication, Callable[[PublishOutcome], None]]] = []
+        """Large messages that are deferred until the current size test finishes, in publishing order."""
+        self._pending_bytes = 0
+
+    def on_connected(self, connection: FastConnection) -> None:
+        """Forget the broker's message size limit, which may have changed or may differ on the new node."""
+        self._connection, self._max_accepted_bytes, self.max_message_bytes = (
+            connection,
+            ASSUMED_SAFE_MESSAGE_BYTES,
+            None,
+        )
+
+    def accepts_size(self, size: int) -> bool:
+        if size > self._max_accepted_bytes and self._publisher.can_publish:
+            self._start_probe(size)
+        return size <= self._max_accepted_bytes
+
+    def send(self, publication: Publication) -> bool:
+        return self.accepts_size(len(publication.body)) and self._publisher.send(publication)
+
+    def publish(self, publication: Publication, on_done: Callable[[PublishOutcome], None]) -> None:
+        size = len(publication.body)
+        if size <= self._max_accepted_bytes or not self._publisher.can_publish:
+            self._publisher.publish(publication, on_done)
+        elif self.max_message_bytes is not None:
+            on_done(PublishOutcome.TOO_LARGE)
+        elif (
+            len(self._pending_messages) >= MAX_UNCONFIRMED_MESSAGES
+            or self._pending_bytes + size > MAX_UNCONFIRMED_BYTES
+        ):
+            on_done(PublishOutcome.FULL)
+        else:
+            self._pending_messages.append((publication, on_done))
+            self._pending_bytes += size
+            self._start_probe(size)
+
+    def update_limit_from_error(self, error: ChannelClosedError) -> bool:
+        """Extract the size limit from a channel error. Return whether the error contained one."""
+        limit_match = _SIZE_LIMIT_PATTERN.search(error.text) if error.code == PRECONDITION_FAILED else None
+        if limit_match is not None:
+            self._max_accepted_bytes = self.max_message_bytes = int(limit_match[1])
+            logger.warning(
+                "the broker accepts messages of at most %d bytes (its max_message_size)", self.max_message_bytes
+            )
+        return limit_match is not None
+
+    def _start_probe(self, size: int) -> None:
+        if self.max_message_bytes is None and not self._probing and self._connection is not None:
+            self._probing = True
+            self._tasks.start(
+                self._run_probe(
+                    self._connection, -(-size // TEST_MESSAGE_SIZE_STEP_BYTES) * TEST_MESSAGE_SIZE_STEP_BYTES
+                ),
+                "message size probe",
+            )
+
+    async def _run_probe(self, connection: FastConnection, size: int) -> None:
+        try:
+            accepted = await self._is_size_accepted(connection, size)
+            if accepted and connection is self._connection:
+                self._max_accepted_bytes = size
+        except TimeoutError:
+            logger.warning("timed out testing whether the broker accepts a message of %d bytes", size)
+        finally:
+            self._probing = False
+            pending_messages, self._pending_messages, self._pending_bytes = self._pending_messages, [], 0
+            for publication, on_done in pending_messages:
+                self.publish(publication, on_done)
+            self._on_probe_done()
+
+    async def _is_size_accepted(self, connection: FastConnection, size: int) -> bool:
+        """Publish a test message of `size` bytes. Return whether the broker accepted it, or raise `TimeoutError`."""
+        try:
+            channel = await Channel.open(connection)
+            unbound_key = topology.reply_routing_key(self._user, "size", "tried")
+            message = frames.encode_content(channel.number, 0, b"", bytes(size), connection.params.frame_max)
+            connection.write(
+                frames.encode_publish(channel.number, topology.REPLIES_EXCHANGE, unbound_key, mandatory=False) + message
+            )
+            # Round trip: the broker responds to this only after it has processed the probe.
+            await channel.call(channel.pika_channel.confirm_delivery, ack_nack_callback=lambda _: None)
+            channel.close()
+        except ChannelClosedError as error:
+            if error.code == PRECONDITION_FAILED and not self.update_limit_from_error(error):
+                # The error does not state the limit, so use the largest size that is known to work.
+                self.max_message_bytes = self._max_accepted_bytes
+            # The broker checks the size first, so any other rejection means that the size is accepted.
+            return error.code not in (0, PRECONDITION_FAILED)
+        return True

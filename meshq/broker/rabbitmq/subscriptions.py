@@ -1,0 +1,135 @@
+"""Tracks the queues to consume, and restarts their consumers after a reconnect or a cancellation by the broker."""
+
+import asyncio
+import logging
+from collections.abc import Callable
+from dataclasses import dataclass
+
+from meshq.broker.rabbitmq.channel import Channel, ChannelClosedError
+from meshq.broker.rabbitmq.connection import FastConnection
+from meshq.broker.rabbitmq.consumer import ChannelConsumer
+from meshq.broker.rabbitmq.topology import TopologyDeclarer, describe_channel_error
+from meshq.core.protocol.declarations import SINGLE_ACTIVE_CONSUMER, DesiredTopology
+from meshq.core.subscriptions.model import Offset
+from meshq.interfaces import Delivery
+
+logger = logging.getLogger(__name__)
+
+
+@dataclass(slots=True, eq=False)
+class QueueSubscription:
+    """A subscription that outlives connections. `consumer` is its consumer on the current connection."""
+
+    queue: str
+    prefetch: int
+    on_delivery: Callable[[Delivery], None]
+    offset: Offset | None
+    in_order: bool
+    changed_event: asyncio.Event
+    consumer: ChannelConsumer | None = None
+    cancelled: bool = False
+
+    @property
+    def is_running(self) -> bool:
+        consumer = self.consumer
+        return consumer is not None and consumer.is_open and not consumer.cancelled.done()
+
+    @property
+    def is_cancelled_by_broker(self) -> bool:
+        """Whether the broker has cancelled the consumer, as it does when the queue is deleted."""
+        return self.consumer is not None and self.consumer.cancelled.done() and not self.cancelled
+
+    @property
+    def is_finished(self) -> bool:
+        """Whether the subscription is cancelled and its channel is closed."""
+        return self.cancelled and (self.consumer is None or not self.consumer.is_open)
+
+    def cancel(self) -> None:
+        self.cancelled = True
+        if self.consumer is not None:
+            self.consumer.stop()
+        self.changed_event.set()
+
+
+class ConsumerManager:
+    """Maintains a consumer for each subscription.
+
+    Args:
+        name: The client name, for log messages.
+        user: The broker user, for error messages.
+        desired_topology: The desired topology, which shows whether a queue has a single active consumer.
+        changed_event: An event that this class sets when `consume_all` needs to run.
+    """
+
+    def __init__(self, name: str, user: str, desired_topology: DesiredTopology, changed_event: asyncio.Event) -> None:
+        self._name = name
+        self._user = user
+        self._desired_topology = desired_topology
+        self._changed_event = changed_event
+        self._subscriptions: list[QueueSubscription] = []
+
+    def add(self, subscription: QueueSubscription) -> None:
+        self._subscriptions.append(subscription)
+        self._changed_event.set()
+
+    @property
+    def has_broker_cancellations(self) -> bool:
+        return any(subscription.is_cancelled_by_broker for subscription in self._subscriptions)
+
+    async def consume_all(self, connection: FastConnection) -> list[str]:
+        """Start every missing consumer. Return an error message for each one that the broker rejected."""
+        self._subscriptions = [s for s in self._subscriptions if not s.is_finished]
+        errors = []
+        for subscription in self._subscriptions:
+            if not (subscription.is_running or subscription.cancelled):
+                errors += await self._consume(connection, subscription)
+        return errors
+
+    async def check_queues_exist(self, declarer: TopologyDeclarer) -> None:
+        """End each consumer whose queue was deleted without a cancellation from the broker."""
+        for subscription in self._subscriptions:
+            consumer = subscription.consumer
+            if subscription.is_running and await declarer.stats(subscription.queue) is None and consumer is not None:
+                logger.error(
+                    "%s: queue %s was deleted, but the broker did not cancel its consumer",
+                    self._name,
+                    subscription.queue,
+                )
+                consumer.on_queue_deleted()
+
+    async def wait_stopped(self) -> None:
+        """Wait until the broker has processed all cancellations, after which the connection may close."""
+        stop_waiters = (
+            s.consumer.wait_stopped() for s in self._subscriptions if s.cancelled and s.consumer is not None
+        )
+        await asyncio.gather(*stop_waiters)
+
+    def on_connection_lost(self) -> None:
+        """Discard the consumers of the lost connection."""
+        for subscription in self._subscriptions:
+            subscription.consumer = None
+
+    async def _consume(self, connection: FastConnection, subscription: QueueSubscription) -> list[str]:
+        channel = await Channel.open(connection)
+        if subscription.cancelled:
+            channel.close()
+            return []
+        queue = subscription.queue
+        single_active_consumer = any(
+            spec.name == queue and SINGLE_ACTIVE_CONSUMER in spec.arguments
+            for spec in self._desired_topology.combined_topology.queues
+        )
+        in_order = subscription.in_order or single_active_consumer
+        consumer = ChannelConsumer(connection, channel, queue, subscription.on_delivery, in_order)
+        subscription.consumer = consumer  # set first: deliveries or a cancellation may arrive before `start` returns
+        try:
+            await consumer.start(subscription.prefetch, subscription.offset)
+        except ChannelClosedError as error:
+            if subscription.cancelled and connection.is_open:
+                return []
+            if error.code == 0:
+                raise
+            return [describe_channel_error(f"queue {queue}", error, self._user, {queue: "read"})]
+        for future in (channel.closed, consumer.cancelled):
+            future.add_done_callback(lambda _: self._changed_event.set())
+        return []

@@ -1,0 +1,402 @@
+"""Declares the desired topology, and deletes queues that are no longer needed.
+
+The broker rejects a declaration by closing the channel. The declarer then opens a new channel and continues with the
+remaining declarations.
+
+The shared topology (`shared_topology`) belongs to the mesh and is usually loaded from broker-config/definitions.json,
+so a service's user needs no permission to declare or bind it. Its exchanges and queues are first checked with passive
+declarations. Bindings cannot be checked over AMQP, so they are assumed to exist if all shared exchanges and queues do.
+If any of those is missing, it is declared, followed by all bindings. The events exchange is declared last, after the
+bindings, so that an interrupted declaration is detected as incomplete. The service's own queues are always declared,
+because only a declaration reveals mismatched arguments.
+
+Since RabbitMQ 4.2.6, a passive declaration needs a permission on its resource: configure in 4.2.6 and 4.3.0, and any
+permission in later releases (rabbitmq-server pull requests 16085 and 16272). A denial says nothing about the resource,
+so it is assumed to exist.
+
+A queue that holds messages is deleted only at an operator's request (`delete_queue_with_messages`). Quorum queues do
+not support the if-empty and if-unused flags, which close the whole connection with NOT_IMPLEMENTED (rabbitmq-server
+issue 10543). So this module checks the ready message and consumer counts instead. A client with unacknowledged messages
+from a quorum queue counts as a consumer, even after a cancellation (tested on 3.10 and 4.0). During a leader election,
+the broker reports both counts as 0 regardless of the queue's contents. To rule that out, this module briefly consumes
+the queue: the broker must then report one consumer, and none afterwards.
+"""
+
+import asyncio
+import re
+from collections.abc import Awaitable, Callable, Mapping, Sequence
+from typing import Any, TypeVar
+
+from meshq.broker.rabbitmq.channel import Channel, ChannelClosedError
+from meshq.broker.rabbitmq.connection import FastConnection
+from meshq.core.protocol.declarations import (
+    Binding,
+    ExchangeSpec,
+    QueueSpec,
+    Topology,
+    shared_topology,
+    subtract_topology,
+)
+from meshq.core.protocol.topology import EVENTS_EXCHANGE, NAME_PREFIX
+from meshq.interfaces import BrokerUnavailableError, QueueStats
+
+T = TypeVar("T")
+
+NOT_FOUND, ACCESS_REFUSED = 404, 403
+
+_SHARED_TOPOLOGY = shared_topology()
+
+RequiredPermissions = Mapping[str, str]
+"""The permission (configure, write or read) that an operation requires, by queue or exchange name."""
+
+_PUBLISH_DENIED_PATTERN = re.compile(r"access to (?:topic '([^']+)' in )?exchange '([^']+)'")
+_ACCESS_DENIED_PATTERN = re.compile(r"access to (\w+ '([^']+)')")
+_UNUSABLE_EXCHANGE_PATTERN = re.compile(r"(?:no|publish to internal) exchange '([^']+)'")
+_INEQUIVALENT_ARG_PATTERN = re.compile(r"inequivalent arg '([^']+)' for \w+ '([^']+)' in vhost '[^']*': (.*)")
+
+
+class TopologyDeclarer:
+    """Declares topology on a dedicated channel, which it reopens after each rejection.
+
+    Methods raise `ChannelClosedError` with code 0 if the connection closes, and `TimeoutError` if the broker does not
+    respond.
+    """
+
+    def __init__(self, connection: FastConnection, user: str) -> None:
+        self._connection = connection
+        self.user = user
+        self._channel: Channel | None = None
+        self.is_restricted = False
+        """Whether the broker has denied a passive declaration."""
+
+    async def declare_all(self, desired_topology: Topology) -> list[str]:
+        """Declare the topology. Return an error message for each declaration that the broker rejected."""
+        service_part = subtract_topology(desired_topology, _SHARED_TOPOLOGY)
+        return await self._declare_shared(
+            subtract_topology(desired_topology, service_part)
+        ) + await self._declare_service_part(service_part)
+
+    async def _declare_shared(self, shared_part: Topology) -> list[str]:
+        """Declare the missing parts of the topology that all services share.
+
+        The events exchange is declared last, so that its absence reveals an interrupted declaration.
+        """
+        marker_exchanges = tuple(exchange for exchange in shared_part.exchanges if exchange.name == EVENTS_EXCHANGE)
+        is_complete = not await self.find_missing_exchange(marker_exchanges)
+        errors = []
+        for exchange in shared_part.exchanges:
+            if self.is_restricted:  # this user could not declare the rest either, and the broker logs each denial
+                break
+            if exchange not in marker_exchanges and await self.find_missing_exchange((exchange,)):
+                is_complete = False
+                errors += await self._declare_exchange(exchange)
+        for queue in shared_part.queues:
+            if not self.is_restricted and await self.stats(queue.name) is None:
+                is_complete = False
+                errors += await self._declare_queue(queue)
+        if is_complete or errors:
+            return errors
+        for binding in shared_part.bindings:
+            errors += await self._bind(binding)
+        for exchange in () if errors else marker_exchanges:
+            errors += await self._declare_exchange(exchange)
+        return errors
+
+    async def _declare_service_part(self, service_part: Topology) -> list[str]:
+        errors = []
+        for exchange in service_part.exchanges:
+            if await self.find_missing_exchange((exchange,)):
+                errors += await self._declare_exchange(exchange)
+        for queue in service_part.queues:
+            errors += await self._declare_queue(queue)
+        for binding in service_part.bindings:
+            errors += await self._bind(binding)
+        return errors
+
+    async def find_missing_exchange(self, exchanges: Sequence[ExchangeSpec]) -> str:
+        """Return the name of the first of these exchanges that does not exist, or "" if all exist."""
+        for exchange in exchanges:
+            if await self._query(_declare_exchange_passively, exchange.name, if_denied=True) is None:
+                return exchange.name
+        return ""
+
+    async def unbind_all(self, obsolete_topology: Topology) -> list[str]:
+        """Remove the bindings, and return an error message for each failure. A missing binding is not an error."""
+        errors = []
+        for binding in obsolete_topology.bindings:
+            errors += await self._bind(binding, "unbind")
+        return errors
+
+    async def stats(self, queue: str) -> QueueStats | None:
+        """Return the queue's ready message and consumer counts (unknown if denied), or None if it does not exist."""
+        counts: tuple[int | None, int | None] | None
+        counts = await self._query(Channel.get_queue_counts, queue, if_denied=(None, None))
+        return None if counts is None else QueueStats(queue, ready=counts[0], consumers=counts[1])
+
+    def close(self) -> None:
+        if self._channel is not None:
+            self._channel.close()
+
+    async def _declare_exchange(self, exchange: ExchangeSpec) -> list[str]:
+        return await self._try_operation(
+            f"exchange {exchange.name}",
+            {exchange.name: "configure"},
+            "exchange_declare",
+            exchange=exchange.name,
+            exchange_type=exchange.kind,
+            durable=True,
+            internal=exchange.internal,
+            arguments=dict(exchange.arguments),
+        )
+
+    async def _declare_queue(self, queue: QueueSpec) -> list[str]:
+        arguments = dict(queue.arguments)
+        if "x-queue-type" not in arguments and parse_rabbitmq_version(self._connection.server_properties) >= (4, 3):
+            # Classic queues no longer have a consumer timeout, and reject the argument since 4.3.2.
+            arguments.pop("x-consumer-timeout", None)
+        return await self._try_operation(
+            f"queue {queue.name}",
+            {queue.name: "configure"},
+            "queue_declare",
+            queue=queue.name,
+            durable=queue.durable,
+            exclusive=queue.exclusive,
+            arguments=arguments,
+        )
+
+    async def _bind(self, binding: Binding, verb: str = "bind") -> list[str]:
+        """Create the binding, or remove it if `verb` is "unbind"."""
+        source, destination = binding.source, binding.destination
+        subject, permissions = f"binding of {destination} to {source}", {destination: "write", source: "read"}
+        if binding.to_exchange:
+            operation, endpoints = f"exchange_{verb}", {"source": source, "destination": destination}
+        else:
+            operation, endpoints = f"queue_{verb}", {"exchange": source, "queue": destination}
+        return await self._try_operation(subject, permissions, operation, routing_key=binding.key, **endpoints)
+
+    async def _query(self, operation: Callable[[Channel, str], Awaitable[T]], name: str, if_denied: T) -> T | None:
+        """Run a query on the named queue or exchange. Return None if it does not exist."""
+        try:
+            return await operation(await self._get_channel(), name)
+        except ChannelClosedError as error:
+            if error.code == 0:
+                raise
+            if error.code != ACCESS_REFUSED:
+                return None
+            self.is_restricted = True
+            return if_denied
+        except TimeoutError:
+            self.close()  # the channel is unusable until the overdue response arrives
+            self._channel = None
+            raise
+
+    async def _get_channel(self) -> Channel:
+        if self._channel is None or self._channel.closed.done():
+            self._channel = await Channel.open(self._connection)
+        return self._channel
+
+    async def _try_operation(
+        self, subject: str, permissions: RequiredPermissions, operation: str, **arguments: Any
+    ) -> list[str]:
+        """Run the named channel operation. Return a list with one error message if the broker rejected it."""
+        channel = await self._get_channel()
+        try:
+            await channel.call(getattr(channel.pika_channel, operation), **arguments)
+        except ChannelClosedError as error:
+            if error.code == 0:
+                raise
+            return [describe_channel_error(subject, error, self.user, permissions)]
+        return []
+
+
+def parse_rabbitmq_version(server_properties: Mapping[str, object] | None) -> tuple[int, int]:
+    """Return the broker's major and minor version, or (0, 0) for an unknown version or product."""
+    product, version = (_to_text((server_properties or {}).get(name)) for name in ("product", "version"))
+    version_match = re.match(r"(\d+)\.(\d+)", version)
+    return (int(version_match[1]), int(version_match[2])) if version_match and product == "RabbitMQ" else (0, 0)
+
+
+def _to_text(value: object) -> str:
+    return value.decode(errors="replace") if isinstance(value, bytes) else value if isinstance(value, str) else ""
+
+
+async def _declare_exchange_passively(channel: Channel, name: str) -> bool:
+    await channel.call(channel.pika_channel.exchange_declare, exchange=name, passive=True)
+    return True
+
+
+def describe_channel_error(subject: str, error: ChannelClosedError, user: str, permissions: RequiredPermissions) -> str:
+    """Return an error message that explains a channel error and its fix.
+
+    Args:
+        subject: The object of the failed operation, such as `queue meshq.orders.v1`.
+        error: The error with which the broker closed the channel.
+        user: The broker user.
+        permissions: The permissions that the operation requires.
+    """
+    match error.code:
+        case 406 if error_match := _INEQUIVALENT_ARG_PATTERN.search(error.text):
+            argument, name, difference = error_match.groups()
+            return (
+                f"{subject} exists with a different {argument} ({difference}). Arguments cannot be changed: once it is "
+                f"empty, delete it (rabbitmqctl delete_queue {name}), and meshq will recreate it"
+            )
+        case 403 if "publish to internal" in error.text:
+            return f"{subject} is internal and accepts messages only from other exchanges ({error.text})"
+        case 403 if "in exclusive use" in error.text:
+            return f"{subject} has an exclusive consumer: stop that consumer ({error.text})"
+        case 403:
+            return f"{subject}: {describe_access_error(error.text, user, permissions)}"
+        case 404 if f"'{NAME_PREFIX}" not in error.text:
+            return f"{subject}: {error.text}; its owner must declare it in the virtual host of MESHQ_BROKER_URL"
+        case 405:
+            return f"{subject} belongs to another connection ({error.text})"
+    return f"{subject}: the broker returned {error}"
+
+
+def describe_access_error(text: str, user: str, permissions: RequiredPermissions) -> str:
+    """Return an error message that names the permission that `user` lacks.
+
+    Args:
+        text: The broker's ACCESS_REFUSED text. Before RabbitMQ 3.11, it names only the queue or exchange.
+        user: The broker user.
+        permissions: The permissions that the operation requires, from which the missing one is looked up.
+    """
+    error_match = _ACCESS_DENIED_PATTERN.search(text)
+    missing_permission = (
+        f"the {permissions[error_match[2]]} permission on {error_match[1]}"
+        if error_match and error_match[2] in permissions
+        else "a permission"
+    )
+    return (
+        f"the broker user {user!r} lacks {missing_permission} ({text}): load broker-config/definitions.json for the shared "
+        "topology, and grant the user its service's permissions (rabbitmqctl set_permissions)"
+    )
+
+
+def parse_denied_destination(text: str) -> tuple[str, str] | None:
+    """Extract the destination from the ACCESS_REFUSED error text with which the broker rejected a published message.
+
+    Returns:
+        (exchange, routing key), or None for any other error. The key is "" if the user may not publish to the exchange
+        at all. The default exchange, which the text calls amq.default, is returned as "".
+    """
+    error_match = _PUBLISH_DENIED_PATTERN.search(text)
+    return None if error_match is None else (error_match[2].replace("amq.default", ""), error_match[1] or "")
+
+
+def parse_unusable_exchange(text: str) -> str:
+    """Return the non-meshq exchange that the error text reports as missing or internal, or "" if there is none."""
+    error_match = _UNUSABLE_EXCHANGE_PATTERN.search(text)
+    return "" if error_match is None or error_match[1].startswith(NAME_PREFIX) else error_match[1]
+
+
+IDLE_POLL_INTERVAL_SECONDS = 0.1
+MIN_IDLE_POLLS = 5
+"""The number of consecutive polls that must find a queue empty and unused before it is deleted.
+
+Messages that were routed before the queue was unbound may still be in transit from another node.
+"""
+MAX_IDLE_POLLS = 30
+MAX_QUEUE_COUNTS_LATENCY_SECONDS = 0.25
+"""A queue's message and consumer counts are ignored if the broker takes longer than this to report them.
+
+For a queue without a leader, the broker waits at least this long and then reports both counts as 0.
+"""
+MAX_EMPTY_CHECKS = 5
+"""The number of attempts to verify that a queue is empty. A busy broker may respond too slowly in one attempt."""
+
+
+async def find_idle_queues(declarer: TopologyDeclarer, queues: Sequence[str]) -> list[str]:
+    """Poll the queues for up to a few seconds, and return the ones that stay empty and unused for 0.5 s.
+
+    Raises:
+        ChannelClosedError: The connection closed (code 0).
+        TimeoutError: The broker did not respond.
+    """
+    idle_polls = dict.fromkeys(queues, 0)
+    idle_queues = []
+    for _ in range(MAX_IDLE_POLLS):
+        for queue in list(idle_polls):
+            stats = await declarer.stats(queue)
+            if stats is None or stats.ready != 0:
+                del idle_polls[queue]
+                continue
+            idle_polls[queue] = 0 if stats.consumers else idle_polls[queue] + 1
+            if idle_polls[queue] >= MIN_IDLE_POLLS:
+                del idle_polls[queue]
+                idle_queues.append(queue)
+        if not idle_polls:
+            break
+        await asyncio.sleep(IDLE_POLL_INTERVAL_SECONDS)
+    return idle_queues
+
+
+async def delete_queue_if_empty(connection: FastConnection, queue: str, user: str) -> list[str]:
+    """Delete the queue if it is empty and has no consumers.
+
+    Returns:
+        A list with one error message if the broker rejected the deletion; otherwise an empty list.
+
+    Raises:
+        ChannelClosedError: The connection closed (code 0).
+        TimeoutError: The broker did not respond.
+    """
+    channel = await Channel.open(connection)
+    try:
+        for _ in range(MAX_EMPTY_CHECKS):
+            if await _is_empty_and_unused(connection, channel, queue):
+                await channel.call(channel.pika_channel.queue_delete, queue=queue)
+                break
+    except ChannelClosedError as error:
+        if error.code == 0:
+            raise
+        return (
+            []
+            if error.code == NOT_FOUND
+            else [describe_channel_error(f"queue {queue}", error, user, {queue: "configure"})]
+        )
+    finally:
+        channel.close()
+    return []
+
+
+async def delete_queue_with_messages(connection: FastConnection, queue: str, user: str) -> int | None:
+    """Delete a queue and its messages, as described in `Broker.delete_queue`."""
+    try:
+        channel = await Channel.open(connection)
+        _, consumer_count = await channel.get_queue_counts(queue)
+        delete_ok = None if consumer_count else await channel.call(channel.pika_channel.queue_delete, queue=queue)
+        channel.close()
+    except ChannelClosedError as error:
+        if error.code == NOT_FOUND:
+            return None
+        raise BrokerUnavailableError(
+            describe_channel_error(f"queue {queue}", error, user, {queue: "configure"})
+        ) from error
+    except TimeoutError as timeout_error:
+        raise BrokerUnavailableError(f"timed out deleting queue {queue}: retry the operation") from timeout_error
+    return None if delete_ok is None else int(delete_ok.method.message_count)
+
+
+async def _is_empty_and_unused(connection: FastConnection, channel: Channel, queue: str) -> bool:
+    """Return whether the queue is verifiably empty and has no other consumer."""
+    deliveries: list[None] = []
+    connection.deliver_callbacks[channel.number] = lambda *_: deliveries.append(None)
+    pika_channel = channel.pika_channel
+    counts = []
+    await channel.call(pika_channel.basic_qos, prefetch_count=1)
+    for tag in ("meshq-first", "meshq-second"):
+        await channel.consume(queue, consumer_tag=tag)
+        counts.append(await _get_counts_unless_slow(channel, queue))
+        await channel.call(pika_channel.basic_cancel, consumer_tag=tag)
+        counts.append(await _get_counts_unless_slow(channel, queue))
+    return not deliveries and counts == [(0, 1), (0, 0)] * 2
+
+
+async def _get_counts_unless_slow(channel: Channel, queue: str) -> tuple[int, int] | None:
+    """Return (ready messages, consumers), or None if the response was too slow to be trusted."""
+    loop = asyncio.get_running_loop()
+    started_at = loop.time()
+    counts = await channel.get_queue_counts(queue)
+    return counts if loop.time() - started_at < MAX_QUEUE_COUNTS_LATENCY_SECONDS else None

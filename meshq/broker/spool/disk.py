@@ -1,0 +1,342 @@
+"""The `Spool` implementation, which stores messages in `spool.db` in a dedicated directory.
+
+Messages that are committed together share one row. Writing one large row takes half the time of many small ones,
+because the sqlite3 module releases and reacquires the GIL for every row. Each message is prefixed with its length and a
+checksum, because SQLite does not detect corrupted data.
+
+A row is deleted when all of its messages are removed. Until then, the table `rest` lists the positions of the remaining
+ones. Removals are written within `REMOVAL_FLUSH_DELAY_SECONDS`, so after a crash the most recently removed messages
+reappear and may be sent twice. No message is skipped.
+
+On a full disk, even deletions fail. So when the file has no remaining messages, the file itself is deleted and
+recreated. That also frees the disk space after a long backlog.
+"""
+
+import asyncio
+import logging
+import os
+import sqlite3
+import struct
+from collections import deque
+from collections.abc import Callable, Iterator
+from dataclasses import dataclass, field
+from functools import partial
+from pathlib import Path
+from zlib import crc32
+
+import msgpack
+
+from meshq.broker.spool.storage import SpoolChanges, SpoolFile, SpoolRow, connect, read_next_row
+from meshq.core.protocol.message import is_valid_message_id
+from meshq.interfaces import Publication, SpoolOutcome, SpoolRecord
+from meshq.runtime import lock
+from meshq.runtime.sqlite import CommitCallback, GroupCommitter
+from meshq.runtime.tasks import call_logging_errors
+
+log = logging.getLogger(__name__)
+
+MAX_ROW_BYTES = 2**20
+"""Size at which a database row is full, so that further messages are written to a new row."""
+MAX_UNSYNCED_BYTES = 64 * 2**20
+"""Maximum total size of the messages that are waiting to be written."""
+REMOVAL_FLUSH_DELAY_SECONDS = 0.1
+POSITIONS_PER_ROW = 2**20
+"""A message's sequence number is its row number times this constant, plus its position in the row."""
+_RECORD_HEADER = struct.Struct(">II")
+"""The prefix of each message: its length and its CRC-32 checksum."""
+_EMPTY_POSITION_SET = set[int]()
+"""An empty set of positions, shared by all rows whose messages have all been removed.
+
+Sharing it saves memory, because such rows accumulate while the disk is full.
+"""
+
+
+@dataclass(slots=True)
+class _CommitGroup:
+    """Messages that are committed together."""
+
+    chunks: list[bytes] = field(default_factory=list)
+    callbacks: list[Callable[[SpoolOutcome], None]] = field(default_factory=list)
+    size: int = 0
+
+
+class DiskSpool:
+    """A `Spool` in an SQLite file, for use from one event loop.
+
+    Args:
+        directory: The spool's directory, which is locked until `close`.
+        max_bytes: Maximum disk usage, in bytes.
+
+    Raises:
+        StorageUnavailableError: The directory is locked by another process or cannot be used.
+    """
+
+    def __init__(self, directory: Path, max_bytes: int) -> None:
+        self._lock_fd = lock.acquire_file_lock(directory / "lock", directory)
+        self._directory = directory
+        self._file = SpoolFile(directory / "spool.db", max_bytes)
+        try:
+            self.message_count, self._last_written_row = self._file.scan()
+        except BaseException:
+            os.close(self._lock_fd)
+            raise
+        self._committer = GroupCommitter(self._file.path, SpoolChanges, self._file.write, self._on_write_error)
+        self.error = ""
+        self.lost_count = self._file.repair_count
+        self._closed = False
+        # For writing:
+        self._pending_groups = deque[_CommitGroup]()
+        self._unsynced_bytes = 0
+        """The total size of the appended messages that are not on disk yet."""
+        self._writing = False
+        """Whether a group is being written. Meanwhile, new messages accumulate in `_pending_groups`."""
+        self._last_submitted_row = self._last_written_row
+        """The row number of the last row that was submitted to the writer thread."""
+        # For reading. `_last_written_row` is the number of the last row on the disk.
+        self._read_db: sqlite3.Connection | None = None
+        self._last_read_row = 0
+        """The row number of the last row that was read."""
+        self._unread_count = self.message_count
+        """The number of messages in the rows after `_last_read_row`."""
+        self._row_records: Iterator[SpoolRecord] = iter(())
+        """The unread messages of the most recently loaded row."""
+        self._remaining_positions: dict[int, set[int]] = {}
+        """For each row that has been read, the positions of the messages that have not been removed yet."""
+        self._dirty_rows = set[int]()
+        """The rows from which messages were removed in memory, but not yet on disk."""
+
+    def append(self, publication: Publication, on_done: Callable[[SpoolOutcome], None]) -> None:
+        if self._closed:
+            on_done(SpoolOutcome.FAILED)
+            return
+        content = pack_publication(publication)
+        size = _RECORD_HEADER.size + len(content)
+        if self._unsynced_bytes + size > MAX_UNSYNCED_BYTES or not self._file.has_capacity(self._unsynced_bytes + size):
+            on_done(SpoolOutcome.FULL)
+            return
+        if not self._pending_groups or self._pending_groups[-1].size >= MAX_ROW_BYTES:
+            self._pending_groups.append(_CommitGroup())
+            if not self._writing:
+                asyncio.get_running_loop().call_soon(self._submit_next_group)
+        group = self._pending_groups[-1]
+        group.chunks += (_RECORD_HEADER.pack(len(content), crc32(content)), content)
+        group.callbacks.append(on_done)
+        group.size += size
+        self._unsynced_bytes += size
+
+    def _submit_next_group(self) -> None:
+        """Submit the next group of appended messages to the writer thread, unless a write is in progress.
+
+        `_on_written` calls this method again when that write finishes.
+        """
+        if self._pending_groups and not self._writing:
+            self._writing = True
+            group = self._pending_groups.popleft()
+            self._last_submitted_row += 1
+            with self._committer.start() as changes:
+                changes.added_rows.append((self._last_submitted_row, len(group.callbacks), b"".join(group.chunks)))
+                changes.callbacks.append(
+                    CommitCallback(partial(self._on_written, self._last_submitted_row, group), retry=False)
+                )
+
+    def _on_written(self, row_number: int, group: _CommitGroup, written: bool) -> None:
+        self._unsynced_bytes -= group.size
+        if written:
+            self._last_written_row = row_number
+            self.message_count += len(group.callbacks)
+            self._unread_count += len(group.callbacks)
+        outcome = SpoolOutcome.WRITTEN if written else SpoolOutcome.FAILED
+        for on_done in group.callbacks:
+            call_logging_errors(on_done, outcome)
+        self._writing = False
+        self._submit_next_group()
+
+    def read_next(self) -> SpoolRecord | None:
+        """Return the oldest unread message, loading one row at a time from disk."""
+        while True:
+            record = next(self._row_records, None)
+            if record is not None or not self._read_row():
+                return record
+
+    def remove(self, record: SpoolRecord) -> None:
+        row, position = divmod(record.sequence, POSITIONS_PER_ROW)
+        if position in self._remaining_positions.get(row, ()):
+            self._remove(row, {position})
+
+    def rewind(self) -> None:
+        self._row_records = iter(())
+        self._last_read_row, self._unread_count = 0, self.message_count
+
+    def _remove(self, row: int, positions: set[int]) -> None:
+        remaining_positions = self._remaining_positions[row]
+        remaining_positions -= positions
+        if not remaining_positions:
+            self._remaining_positions[row] = _EMPTY_POSITION_SET
+        self.message_count -= len(positions)
+        if row > self._last_read_row:  # the message was read before a `rewind`
+            self._unread_count -= len(positions)
+        if not self._dirty_rows and not self._closed:
+            asyncio.get_running_loop().call_later(REMOVAL_FLUSH_DELAY_SECONDS, self._flush_removals)
+        self._dirty_rows.add(row)
+
+    def _flush_removals(self) -> None:
+        if not self.message_count:
+            self._close_reader()  # an open file keeps its disk space even after it is deleted
+        if self._dirty_rows:
+            rows, self._dirty_rows = self._dirty_rows, set()
+            finished_rows = [row for row in rows if not self._remaining_positions[row]]
+            with self._committer.start() as changes:
+                changes.remaining_positions |= {
+                    row: self._remaining_positions[row] and set(self._remaining_positions[row]) for row in rows
+                }
+                changes.callbacks.append(CommitCallback(partial(self._on_removals_written, finished_rows), retry=True))
+
+    def _on_removals_written(self, finished_rows: list[int], _: bool) -> None:
+        for row in finished_rows:
+            self._remaining_positions.pop(row, None)
+
+    def _read_row(self) -> bool:
+        """Load the next row. Return False if no further row can be read now."""
+        while self._last_read_row < self._last_written_row and not self._closed:
+            is_new_connection = self._read_db is None
+            try:
+                self._read_db = self._read_db or connect(self._file.path)
+                row = read_next_row(self._read_db, self._last_read_row)
+            except sqlite3.Error as error:
+                log.error(
+                    "%s cannot be read (%s); its messages are delayed until it is readable", self._file.path, error
+                )
+                self._close_reader()
+                return False
+            if row is not None and row.number <= self._last_written_row:
+                self._load_row(row)
+                return True
+            if is_new_connection or not self._unread_count:
+                self._last_read_row = self._last_written_row
+            self._close_reader()  # the file may have been replaced
+        if self._unread_count:
+            self._report_lost(self._unread_count, "unreadable database rows")
+            self.message_count -= self._unread_count
+            self._unread_count = 0
+            with self._committer.start() as changes:
+                changes.damaged = True
+        return False
+
+    def _load_row(self, row: SpoolRow) -> None:
+        self._last_read_row = row.number
+        records = _split_row(row.content)
+        if row.number not in self._remaining_positions:
+            self._remaining_positions[row.number] = row.get_remaining_positions(len(records))
+            missing_count = (row.message_count if row.remaining_count is None else row.remaining_count) - len(
+                self._remaining_positions[row.number]
+            )
+            if missing_count:
+                self._unread_count -= missing_count
+                self.message_count -= missing_count
+                self._report_lost(max(missing_count, 1), "invalid length prefix")
+                self._remove(row.number, set())
+        remaining_positions = self._remaining_positions[row.number]
+        self._unread_count -= len(remaining_positions)
+        self._row_records = self._iter_records(row.number, remaining_positions, records)
+
+    def _iter_records(
+        self, row_number: int, remaining_positions: set[int], records: list[tuple[bytes, int]]
+    ) -> Iterator[SpoolRecord]:
+        """Yield the remaining messages of a row. Damaged ones are counted as lost and removed."""
+        damaged_positions, damaged_ids = set[int](), list[str]()
+        for position, (content, checksum) in enumerate(records):
+            if position in remaining_positions:
+                publication = unpack_publication(content)
+                if publication is not None and crc32(content) == checksum:
+                    yield SpoolRecord(row_number * POSITIONS_PER_ROW + position, publication)
+                else:
+                    damaged_positions.add(position)
+                    damaged_ids += (
+                        [publication.message_id] if publication and is_valid_message_id(publication.message_id) else []
+                    )
+        if damaged_positions:
+            self._report_lost(
+                len(damaged_positions),
+                f"checksum mismatch; recoverable message IDs: {', '.join(damaged_ids) or 'none'}",
+            )
+            self._remove(row_number, damaged_positions)
+
+    def _report_lost(self, count: int, reason: str) -> None:
+        self.lost_count += count
+        log.error(
+            "%d messages in the spool are lost: the data in %s is corrupt (%s)",
+            count, self._directory, reason,
+        )  # fmt: skip
+
+    def _close_reader(self) -> None:
+        if self._read_db is not None:
+            self._read_db.close()
+            self._read_db = None
+
+    @property
+    def size_bytes(self) -> int:
+        return self._file.size_bytes
+
+    async def close(self) -> None:
+        """Write all changes and release the directory lock."""
+        if self._closed:
+            return
+        self._closed = True
+        while self._pending_groups:
+            self._writing = False
+            self._submit_next_group()
+        self._flush_removals()
+        await self._committer.close()
+        self._close_reader()
+        self._file.close()
+        os.close(self._lock_fd)
+
+    def _on_write_error(self, error: str) -> None:
+        if error:
+            self.error = (
+                f"the spool in {self._directory} cannot be written ({error}): free some disk space and check the "
+                "directory's permissions; until then, messages that need the spool are rejected; no restart is needed"
+            )
+            log.error("%s", self.error)
+        else:
+            self.error = ""
+            log.info("the spool in %s can be written again", self._directory)
+
+
+def _split_row(content: bytes) -> list[tuple[bytes, int]]:
+    """Split a row into (message, checksum) pairs, stopping at the first invalid length prefix."""
+    records, offset = list[tuple[bytes, int]](), 0
+    while offset + _RECORD_HEADER.size <= len(content):
+        length, checksum = _RECORD_HEADER.unpack_from(content, offset)
+        offset += _RECORD_HEADER.size + length
+        if not length or offset > len(content):
+            break
+        records.append((content[offset - length : offset], checksum))
+    return records
+
+
+_packer = msgpack.Packer()
+MAX_SHARED_PACKER_BYTES = 64 * 1024
+
+
+def pack_publication(publication: Publication) -> bytes:
+    """Serialise a publication with MessagePack. Not thread-safe, because the packer is shared."""
+    # A new packer is a third slower, but the shared one would retain a buffer as large as the largest message.
+    packer = _packer if len(publication.body) <= MAX_SHARED_PACKER_BYTES else msgpack.Packer()
+    try:
+        packed: bytes = packer.pack(publication)
+    except UnicodeEncodeError:  # a lone surrogate; always allowing for one would be slow
+        packed = msgpack.packb(publication, unicode_errors="surrogatepass")
+    return packed
+
+
+def unpack_publication(content: bytes) -> Publication | None:
+    """Deserialise a publication, or return None if it is invalid. Fields from newer versions are ignored."""
+    try:
+        try:
+            fields = msgpack.unpackb(content)
+        except UnicodeDecodeError:
+            fields = msgpack.unpackb(content, unicode_errors="surrogatepass")
+        return Publication(*fields[: len(Publication._fields)])
+    except (ValueError, TypeError, msgpack.UnpackException, RecursionError, OverflowError):
+        return None

@@ -1,0 +1,153 @@
+"""Accepts connections that start with a TLS handshake or a PROXY protocol header.
+
+The event loop's own servers do not limit concurrent handshakes, and each handshake holds a file descriptor and memory
+for as long as its client stays silent. This module limits them: at the limit, a new connection evicts a pending one.
+"""
+
+import asyncio
+import logging
+import socket
+import ssl
+from collections.abc import Callable
+from typing import cast
+
+from meshq.core.ip import get_client_id
+from meshq.http.client_index import ClientIndex
+from meshq.http.proxy_protocol import parse_client_address, read_header
+from meshq.runtime.tasks import BackgroundTasks, TimerGroup
+
+log = logging.getLogger(__name__)
+
+LISTEN_BACKLOG = 1024
+ACCEPT_RETRY_SECONDS = 0.1
+"""Delay before the next `accept` call after one has failed, usually because no file descriptors are left."""
+
+ProtocolFactory = Callable[[str | None], asyncio.Protocol]
+"""Creates a connection's asyncio protocol. Its argument is the client address from the PROXY header, or None."""
+
+
+class PendingHandshakes:
+    """Limits the number of concurrent handshakes across one or more acceptors.
+
+    At the limit, the oldest handshake of the client address with the most handshakes is cancelled.
+    """
+
+    def __init__(self, max_handshakes: int) -> None:
+        self._max_handshakes = max_handshakes
+        self._tasks = ClientIndex[asyncio.Task[None]]()
+
+    def add(self, task: asyncio.Task[None], address: str) -> None:
+        if len(self._tasks) >= self._max_handshakes:
+            oldest_task = next(iter(self._tasks.get_largest_group()))
+            self._tasks.remove(oldest_task)
+            oldest_task.cancel()
+        self._tasks.add(task, get_client_id(address))
+        task.add_done_callback(self._tasks.remove)
+
+    def set_client_address(self, task: asyncio.Task[None], address: str) -> None:
+        """Attribute the handshake to the client's real address instead of the load balancer's."""
+        self._tasks.remove(task)
+        self._tasks.add(task, get_client_id(address))
+
+
+class Acceptor:
+    """A listening socket that completes the PROXY and TLS handshakes before passing a connection to its protocol.
+
+    Args:
+        host: The address to bind.
+        port: The port to bind; 0 selects a free port.
+        protocol_factory: Creates the protocol for each connection.
+        handshakes: The limit on concurrent handshakes.
+        get_timeout: Returns the seconds allowed for the PROXY header and, separately, for the TLS handshake.
+        tls: Returns the TLS context, or is None for plaintext. It is called for each connection, so that certificates
+            can be rotated without a new listener.
+        proxy_protocol: Whether each connection starts with a PROXY header.
+
+    Raises:
+        OSError: The address cannot be bound.
+    """
+
+    def __init__(
+        self,
+        host: str,
+        port: int,
+        protocol_factory: ProtocolFactory,
+        handshakes: PendingHandshakes,
+        get_timeout: Callable[[], float],
+        *,
+        tls: Callable[[], ssl.SSLContext] | None,
+        proxy_protocol: bool,
+    ) -> None:
+        self._protocol_factory = protocol_factory
+        self._pending_handshakes = handshakes
+        self._get_timeout = get_timeout
+        self._get_tls_context = tls
+        self._expects_proxy_header = proxy_protocol
+        self._tasks = BackgroundTasks()
+        self._timers = TimerGroup()
+        family = socket.AF_INET6 if ":" in host else socket.AF_INET
+        self._socket = socket.create_server((host, port), family=family, backlog=LISTEN_BACKLOG)
+        self._socket.setblocking(False)
+        self.port = int(self._socket.getsockname()[1])
+        self._loop = asyncio.get_running_loop()
+        self._loop.add_reader(self._socket, self._accept)
+
+    def _accept(self) -> None:
+        try:
+            client_socket, (address, *_) = self._socket.accept()
+        except (BlockingIOError, InterruptedError, ConnectionAbortedError):
+            return
+        except OSError as error:
+            log.warning("failed to accept a connection on port %d: %s; retrying shortly", self.port, error)
+            self._loop.remove_reader(self._socket)
+            self._timers.call_later(ACCEPT_RETRY_SECONDS, self._loop.add_reader, self._socket, self._accept)
+            return
+        client_socket.setblocking(False)
+        task = self._tasks.start(self._perform_handshakes(client_socket), f"complete a handshake on port {self.port}")
+        # The task can be cancelled before it starts, and then could not close the socket itself.
+        task.add_done_callback(lambda task: client_socket.close() if task.cancelled() else None)
+        self._pending_handshakes.add(task, address)
+
+    async def _perform_handshakes(self, client_socket: socket.socket) -> None:
+        """Read the PROXY header and perform the TLS handshake. A failure closes only this connection."""
+        try:
+            async with asyncio.timeout(self._get_timeout()):
+                source_address = (
+                    parse_client_address(await read_header(client_socket)) if self._expects_proxy_header else None
+                )
+            if source_address is not None:
+                self._pending_handshakes.set_client_address(
+                    cast("asyncio.Task[None]", asyncio.current_task()), source_address
+                )
+        except (OSError, ValueError) as error:
+            log.debug("failed to read the PROXY header on port %d: %s", self.port, error)
+            client_socket.close()
+            return
+        tls_context = None if self._get_tls_context is None else self._get_tls_context()
+        handshake_timeout = None if tls_context is None else self._get_timeout()
+        # Transfer ownership of the file descriptor to the event loop. Otherwise, closing `client_socket` after a cancellation
+        # would close a descriptor that the loop is still using.
+        detached_socket = socket.socket(fileno=client_socket.detach())
+        detached_socket.setblocking(False)
+        try:
+            await self._loop.connect_accepted_socket(
+                lambda: self._protocol_factory(source_address),
+                detached_socket,
+                ssl=tls_context,
+                ssl_handshake_timeout=handshake_timeout,
+            )
+        except OSError as error:
+            log.debug("TLS handshake failed on port %d: %s", self.port, error)
+
+    def stop(self) -> None:
+        """Stop accepting connections, leaving existing ones open. Idempotent."""
+        if self._socket.fileno() < 0:
+            return
+        self._timers.close()
+        self._loop.remove_reader(self._socket)
+        self._socket.close()
+
+    async def close(self) -> None:
+        """Stop accepting connections, and cancel the pending handshakes."""
+        self.stop()
+        await self._tasks.close()

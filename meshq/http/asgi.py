@@ -1,0 +1,358 @@
+"""Serves an ASGI application with uvicorn, inside a running event loop.
+
+uvicorn parses requests and runs the application. It has no timeout for reading a request or writing a response, and no
+limit on bodies or TLS handshakes, so its connections are accepted and supervised by the same `Server` as the sidecar's.
+`uvicorn.Server` is not used: it installs signal handlers and exits the process if the port is in use.
+"""
+
+import asyncio
+import logging
+import ssl
+from collections.abc import AsyncIterator
+from contextlib import suppress
+from typing import Any
+
+import h11
+from starlette.requests import ClientDisconnect
+from starlette.types import ASGIApp, Message, Receive, Scope, Send
+from uvicorn import Config
+from uvicorn.protocols.http.h11_impl import STATUS_PHRASES, H11Protocol
+from uvicorn.server import ServerState
+
+from meshq.core.errors import Code, Problem
+from meshq.core.http import RAW_REQUEST_KEY, HttpRequest, HttpResponse
+from meshq.core.streams import BodyStream
+from meshq.core.traffic.memory_budget import MemoryReservation
+from meshq.http.connection import (
+    LARGE_BODY_BYTES,
+    LINGERING_CLOSE_IDLE_SECONDS,
+    MAX_LINGERING_CLOSE_SECONDS,
+    HttpConnection,
+)
+from meshq.http.request import CHUNKED, Limits, MalformedRequestError, parse_head
+from meshq.http.response import encode_response, rejection_response
+from meshq.http.server import Server
+from meshq.http.sockets import is_peer_closed
+from meshq.runtime.streams import StreamAbortedError, fill_stream
+
+__all__ = ["CLIENT_NAME_KEY", "READ_ONLY_LIMITS", "AsgiServer", "Limits"]
+
+logger = logging.getLogger(__name__)
+
+CLIENT_NAME_KEY = "meshq.client_name"
+"""The ASGI scope key of the common name in the client's verified TLS certificate. The name is empty without one."""
+READ_ONLY_LIMITS = Limits(max_body=4096, max_connections=256)
+"""For a server that needs no request bodies and that any pod can reach. Together, they bound its memory."""
+
+# The control API relays the responses of apps, which may use any three-digit status. uvicorn's table ends at 599.
+STATUS_PHRASES.update(dict.fromkeys(range(600, 1000), b""))
+
+
+class AsgiServer:
+    """An HTTP/1.1 server for ASGI applications.
+
+    The application is called once the whole request has arrived, and `scope[RAW_REQUEST_KEY]` holds it as sent. A
+    request that is malformed or exceeds `limits` gets a problem+json response. There are no lifespan events.
+
+    If `limits.max_stream_body` is set, a body above `limits.max_body` is the raw request's `stream` instead, and
+    `receive` returns no body. An application that raises `StreamAbortedError` truncates its response.
+    """
+
+    def __init__(self, limits: Limits | None = None) -> None:
+        self._server = Server(limits)
+        self._state = ServerState()
+
+    async def listen(self, host: str, port: int, app: ASGIApp, tls: ssl.SSLContext | None = None) -> int:
+        """Start serving `app` on an address, in addition to any earlier ones, and return the bound port.
+
+        Args:
+            host: The address to bind.
+            port: The port to bind; 0 selects a free port.
+            app: The application.
+            tls: Enables HTTPS. A certificate loaded into the context later applies to new connections.
+
+        Raises:
+            OSError: The address cannot be bound.
+        """
+        config = Config(
+            app,
+            http=H11Protocol,  # the httptools protocol rejects unknown methods and has no limit on headers
+            ws="none",
+            lifespan="off",
+            interface="asgi3",
+            workers=1,
+            proxy_headers=False,
+            log_config=None,
+            log_level="error",  # its warnings are about malformed requests, so any client could flood the log
+            access_log=False,
+            timeout_keep_alive=int(self._server.limits.idle_timeout) + 1,  # the sweep enforces the exact limit
+        )
+        config.load()
+        return await self._server.listen_with_protocol(
+            host,
+            port,
+            lambda _: _AsgiConnection(self._server, config, self._state),
+            None if tls is None else lambda: tls,
+        )
+
+    async def close(self, timeout: float) -> None:
+        """Stop listening, wait up to `timeout` seconds for running requests, and cancel the rest. Idempotent."""
+        await self._server.close(timeout)
+        for task in self._state.tasks:
+            task.cancel()
+        await asyncio.gather(*self._state.tasks, return_exceptions=True)
+
+
+class _RequestParser(h11.Connection):
+    """An h11 parser that retains what uvicorn discards: the raw request head and the reason for a parse error."""
+
+    raw_head = b""
+    error_response = rejection_response(400, "the request is malformed")
+
+    def next_event(self) -> Any:
+        try:
+            event = super().next_event()
+        except h11.RemoteProtocolError as error:
+            self.error_response = rejection_response(
+                error.error_status_hint, f"the request is malformed: {str(error)[:200]}"
+            )
+            raise
+        if isinstance(event, h11.Request):
+            request_line = b"%b %b HTTP/%b" % (event.method, event.target, event.http_version)
+            self.raw_head = b"\r\n".join([request_line, *map(b": ".join, event.headers.raw_items()), b"\r\n"])
+        return event
+
+
+class _AsgiConnection(H11Protocol, HttpConnection):
+    """A uvicorn connection that enforces the server's `Limits`."""
+
+    conn: _RequestParser
+
+    def __init__(self, server: Server, config: Config, state: ServerState) -> None:
+        super().__init__(config, state, {})
+        self._server = server
+        self._limits = server.limits
+        self.conn = _RequestParser(h11.SERVER, 2 * self._limits.max_header_bytes)  # the request line plus the headers
+        self.app = self._run_app
+        self._last_progress_marker: object = None
+        self._last_progress_at = server.now()
+        self._write_buffer_reservation: MemoryReservation | None = None
+        self._memory_available_event = asyncio.Event()
+        """Set to resume a request that is waiting for the body memory budget."""
+        self._disconnected_event = asyncio.Event()
+        self._is_half_closed = False
+        self._awaits_disconnect = False
+        self._client_name = ""
+
+    def connection_made(self, transport: Any) -> None:
+        super().connection_made(transport)
+        subject = (transport.get_extra_info("peercert") or {}).get("subject", ())
+        self._client_name = dict(attribute for part in subject for attribute in part).get("commonName", "")
+        self._server.on_connection_made(self, "")
+
+    def connection_lost(self, exc: Exception | None) -> None:
+        super().connection_lost(exc)
+        self._unset_keepalive_if_required()  # after a reset, uvicorn leaves this timer running
+        self._write_buffer_reservation = None
+        self._memory_available_event.set()
+        self._disconnected_event.set()
+        self._server.on_connection_lost(self)
+
+    def eof_received(self) -> bool:  # type: ignore[override]
+        """Keep the connection open for a client that half-closes after its request, as `nc -N` does.
+
+        A half-close cannot be distinguished from a disconnect. If the application is waiting for an `http.disconnect`
+        message, the connection is therefore closed.
+        """
+        is_handling_request = not (self.is_evictable or self.cycle.more_body or self._awaits_disconnect)
+        self._is_half_closed = is_handling_request and self.scheme == "http"  # TLS has no half-close
+        return self._is_half_closed
+
+    def on_response_complete(self) -> None:
+        self._awaits_disconnect = False
+        super().on_response_complete()
+        if self._is_half_closed and self.is_evictable:
+            self.transport.close()
+
+    def send_400_response(self, msg: str) -> None:
+        self._reject(self.conn.error_response)
+
+    def _reject(self, response: HttpResponse) -> None:
+        if self.conn.our_state in (h11.IDLE, h11.SEND_RESPONSE):
+            self.transport.write(b"".join(encode_response(response, b"", 1, close=True)))
+        self.transport.close()
+
+    async def _run_app(self, scope: Scope, receive: Receive, send: Send) -> None:
+        upload_task = None
+        try:
+            try:
+                request, _reservation, upload_task = await self._read_request(receive)
+            except MalformedRequestError as error:
+                await self._reject_and_linger(rejection_response(error.status, error.detail), receive, send)
+                return
+            messages: list[Message] = [{"type": "http.request", "body": request.body or b""}]
+
+            async def receive_buffered_request() -> Message:
+                if messages:
+                    return messages.pop()
+                self._awaits_disconnect = True
+                if self._is_half_closed:
+                    self.transport.close()
+                if upload_task is None:
+                    return await receive()
+                await self._disconnected_event.wait()  # only the upload task may call `receive`
+                return {"type": "http.disconnect"}
+
+            scope = {**scope, RAW_REQUEST_KEY: request, CLIENT_NAME_KEY: self._client_name}
+            await self.config.loaded_app(scope, receive_buffered_request, send)
+        except (ClientDisconnect, asyncio.CancelledError):
+            pass  # the connection is closed, and uvicorn would log either as a failure of the application
+        except StreamAbortedError:
+            self.cycle.disconnected = True  # otherwise uvicorn logs the incomplete response as an error
+            self.transport.close()
+        except Exception:
+            logger.exception(
+                "unhandled error in the ASGI application (method=%s, path=%s)",
+                scope["method"],
+                scope["raw_path"].decode("latin-1"),
+            )
+        finally:
+            if upload_task is not None:
+                upload_task.cancel()
+
+    async def _read_request(
+        self, receive: Receive
+    ) -> tuple[HttpRequest, MemoryReservation | None, "asyncio.Task[None] | None"]:
+        """Read the request, unless its body must be streamed.
+
+        Returns:
+            The request, its body's memory reservation (None if the body is small), and the task that fills its stream.
+        """
+        limits, loop = self._limits, self.loop
+        # Parse the head again with meshq's stricter parser, because these requests may be forwarded into the mesh.
+        head = parse_head(self.conn.raw_head, limits)
+        body, reservation, more_body = bytearray(), None, head.body_length is not None
+        if not more_body:
+            await receive()
+        deadline = loop.time() + limits.body_grace_period
+        length = None if head.body_length == CHUNKED else head.body_length
+        while more_body and (length or len(body)) <= limits.max_body:
+            try:
+                async with asyncio.timeout_at(deadline):
+                    message = await receive()
+            except TimeoutError:
+                raise MalformedRequestError(
+                    408,
+                    f"the request body arrived slower than the minimum rate of {limits.min_body_bytes_per_second} bytes/s",
+                ) from None
+            if message["type"] == "http.disconnect":
+                raise ClientDisconnect
+            body += message["body"]
+            more_body = message["more_body"]
+            if len(body) > limits.max_body and not limits.max_stream_body:
+                raise MalformedRequestError(413, f"the request body is larger than {limits.max_body} bytes")
+            if reservation is None and len(body) >= LARGE_BODY_BYTES:
+                reservation = await self._reserve_body_memory(
+                    limits.max_body if head.body_length == CHUNKED else head.body_length or 0
+                )
+                deadline = loop.time() + limits.body_grace_period
+            # Each received byte extends the deadline, but never to more than one grace period from now.
+            deadline = min(
+                deadline + len(message["body"]) / limits.min_body_bytes_per_second,
+                loop.time() + limits.body_grace_period,
+            )
+        if (length or len(body)) <= limits.max_body:
+            content = None if head.body_length is None else bytes(body)
+            return HttpRequest(head.method, head.target, head.headers, content), reservation, None
+        stream = BodyStream(length, expects_continue=head.expects_continue and not body)
+        task = loop.create_task(self._fill_request_stream(stream, bytes(body), more_body, receive))
+        return HttpRequest(head.method, head.target, head.headers, None, stream), reservation, task
+
+    async def _fill_request_stream(self, stream: BodyStream, start: bytes, more_body: bool, receive: Receive) -> None:
+        """Write `start` and the rest of the body. The first `receive` sends 100 Continue, if the client expects it."""
+
+        async def read_chunks(more_body: bool) -> AsyncIterator[bytes]:
+            yield start
+            while more_body:
+                async with asyncio.timeout(self._limits.idle_timeout):
+                    message = await receive()
+                if message["type"] == "http.disconnect":
+                    raise StreamAbortedError("the client has disconnected")
+                if stream.written_bytes + len(message["body"]) > self._limits.max_stream_body:
+                    raise StreamAbortedError(f"it is larger than {self._limits.max_stream_body} bytes")
+                more_body = message["more_body"]
+                yield message["body"]
+
+        with suppress(StreamAbortedError, TimeoutError):  # the stream's reader gets the error
+            await fill_stream(stream, read_chunks(more_body))
+        self.flow.resume_reading()  # a paused transport would not notice a disconnect
+
+    async def _reject_and_linger(self, response: HttpResponse, receive: Receive, send: Send) -> None:
+        """Send `response`, then discard the rest of the request before the connection closes.
+
+        Closing a socket with unread data resets it, and a client that is still sending would lose the response.
+        """
+        headers = [*response.headers, (b"Content-Length", b"%d" % len(response.body)), (b"Connection", b"close")]
+        await send({"type": "http.response.start", "status": response.status, "headers": headers})
+        await send({"type": "http.response.body", "body": response.body, "more_body": True})
+        with suppress(TimeoutError):
+            async with asyncio.timeout(MAX_LINGERING_CLOSE_SECONDS):
+                while self.cycle.more_body and not self.cycle.disconnected:
+                    await asyncio.wait_for(receive(), LINGERING_CLOSE_IDLE_SECONDS)
+        await send({"type": "http.response.body"})
+
+    async def _reserve_body_memory(self, size: int) -> MemoryReservation:
+        body_budget = self._server.body_budget
+        while not body_budget.has_capacity(size):
+            if self.transport.is_closing():  # otherwise closed connections could leave any number of bodies behind
+                raise ClientDisconnect
+            self._memory_available_event.clear()
+            body_budget.call_when_available(size, self._memory_available_event.set)
+            await self._memory_available_event.wait()
+        return MemoryReservation(body_budget, size, "")
+
+    def check_timeouts(self, now: float) -> None:
+        """Close the connection if the client is idle, or too slow to send a request head or to read a response."""
+        unsent_bytes = self.transport.get_write_buffer_size()
+        is_reading_head = self.is_evictable and bool(self.conn.trailing_data[0])
+        progress_marker = self.cycle, self.is_evictable, is_reading_head, unsent_bytes
+        if progress_marker != self._last_progress_marker:
+            self._last_progress_marker, self._last_progress_at = progress_marker, now
+        stalled_seconds, response_budget = now - self._last_progress_at, self._server.response_budget
+        self._write_buffer_reservation = MemoryReservation(response_budget, unsent_bytes, "") if unsent_bytes else None
+        if self.flow.read_paused and is_peer_closed(self.transport.get_extra_info("socket"), False):
+            self.abort()  # a paused transport does not notice a disconnect
+        elif unsent_bytes:
+            if stalled_seconds >= self._limits.idle_timeout or (
+                stalled_seconds and response_budget.reserved_bytes > response_budget.max_bytes
+            ):
+                self._write_buffer_reservation = None
+                self.abort()
+        elif is_reading_head and stalled_seconds >= self._limits.header_timeout:
+            self._reject(
+                rejection_response(
+                    408, f"the request line and headers were still incomplete after {self._limits.header_timeout:g} s"
+                )
+            )
+        elif self.is_evictable and stalled_seconds >= self._limits.idle_timeout:
+            self.transport.close()
+
+    @property
+    def is_evictable(self) -> bool:
+        return self.cycle is None or self.cycle.response_complete
+
+    def count_slow_request_bytes(self, now: float) -> int:
+        return 0
+
+    def reject_slow_requests(self) -> None:
+        self.abort()
+
+    def reject_over_limit(self, limit: int) -> None:
+        self._reject(Problem(Code.UNAVAILABLE, f"all {limit} connections are in use").as_response())
+
+    def drain(self) -> None:
+        if not self.transport.is_closing():
+            self.shutdown()
+
+    def abort(self) -> None:
+        self.transport.abort()

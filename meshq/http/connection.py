@@ -1,0 +1,160 @@
+"""The base class, interfaces and limits that the server's HTTP/1, HTTP/2 and ASGI connections share."""
+
+import asyncio
+from abc import ABC, abstractmethod
+from collections.abc import Callable
+from typing import NamedTuple, Protocol
+
+from meshq.core.errors import Code, Problem, ProblemError
+from meshq.core.http import HttpRequest, HttpResponse
+from meshq.core.streams import BodyStream
+from meshq.core.traffic.memory_budget import MemoryBudget, ResponseBufferBudget
+from meshq.http.request import CHUNKED, Limits, RequestHead
+from meshq.interfaces import HttpHandler, RejectionFilter, StreamFilter, UpgradedConnection
+from meshq.runtime.tasks import noop
+
+LARGE_BODY_BYTES = 256 * 1024
+"""A body of this size or more needs a reservation in the server's memory budget before it is read."""
+MIN_UPLOAD_RATE_UNDER_MEMORY_PRESSURE = 64 * 1024
+"""Minimum upload rate for a large body while other requests are waiting for the memory that it has reserved.
+
+A body can be slower if it still completes within `Limits.idle_timeout`. The rate applies only to untrusted clients: a
+sidecar's own app delays only its own requests.
+"""
+TLS_WRITE_CHUNK_BYTES = 64 * 1024
+"""Chunk size for writing large responses over TLS, and the high-water mark of the TLS transport."""
+HTTP2_PREFACE = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n"
+"""The HTTP/2 connection preface (RFC 9113 section 3.4). No HTTP/1 request starts like this."""
+MAX_LINGERING_CLOSE_SECONDS = 30.0
+LINGERING_CLOSE_IDLE_SECONDS = 5.0
+"""A lingering close, which discards input after the last response, ends when the client is idle for this long.
+
+It also ends after `MAX_LINGERING_CLOSE_SECONDS` in total. The two correspond to nginx's `lingering_timeout` and `lingering_time`.
+"""
+SHUTDOWN_LINGER_SECONDS = 1.0
+"""Maximum time to discard a client's input after its last response while the server is shutting down."""
+SLOW_REQUESTS_PROBLEM = Problem(Code.UNAVAILABLE, "too many slow requests are in progress: retry later")
+
+
+class HttpConnection(asyncio.Protocol, ABC):
+    """Base class of the server's client connections, for any HTTP version."""
+
+    __slots__ = ()
+
+    @property
+    @abstractmethod
+    def is_evictable(self) -> bool:
+        """Whether the connection can be closed to admit a new one: no request is being handled or uploaded."""
+
+    @abstractmethod
+    def count_slow_request_bytes(self, now: float) -> int:
+        """Return the bytes buffered for slowly arriving requests (see `Limits.max_slow_request_bytes`)."""
+
+    @abstractmethod
+    def reject_slow_requests(self) -> None:
+        """Reject this connection's slowly arriving requests. Requests already at the handler still get responses."""
+
+    def count_unread_stream_bytes(self) -> int:
+        """Return the bytes buffered for streamed responses (see `Limits.max_unread_stream_bytes`)."""
+        return 0
+
+    def abort_unread_streams(self, excess_bytes: int) -> None:
+        """Free `excess_bytes` of `count_unread_stream_bytes`, or all of them."""
+        self.abort()
+
+    @abstractmethod
+    def abort(self) -> None: ...
+
+
+class ManagedConnection(Protocol):
+    """A connection whose limits the server enforces."""
+
+    def reject_over_limit(self, limit: int) -> None:
+        """Respond with 503, because the server has reached its limit of `limit` connections."""
+
+    def check_timeouts(self, now: float) -> None: ...
+    def drain(self) -> None: ...
+    def abort(self) -> None: ...
+
+
+class ConnectionOwner(Protocol):
+    """The interface that a connection uses to access its server."""
+
+    limits: Limits
+    closing: bool
+    """Whether the server is shutting down, so that connections close after their next response."""
+
+    body_budget: MemoryBudget
+    """The memory budget for the large bodies of requests in flight."""
+    response_budget: ResponseBufferBudget
+    """The memory budget for responses that clients have not read yet."""
+    http2_factory: "Http2Factory | None"
+    """Creates HTTP/2 connections. None if HTTP/2 is disabled."""
+
+    def now(self) -> float: ...
+    def call_soon(self, callback: Callable[[], None]) -> None: ...
+    def call_later(self, delay: float, callback: Callable[[], None]) -> None: ...
+    def on_connection_made(self, connection: ManagedConnection, client: str) -> None: ...
+    def on_connection_lost(self, connection: ManagedConnection | UpgradedConnection) -> None: ...
+    def on_connection_upgraded(
+        self, connection: ManagedConnection, upgraded_connection: UpgradedConnection
+    ) -> None: ...
+
+
+class Diversion(NamedTuple):
+    """Lets another protocol take over an HTTP/1 connection at the start of a request."""
+
+    should_divert: Callable[[RequestHead | None], bool]
+    """Receives each request's head, or None if the server would reject it."""
+    create_protocol: Callable[[], UpgradedConnection]
+
+
+class ClientContext(NamedTuple):
+    """The request handler and identity assigned to a new connection."""
+
+    handler: HttpHandler
+    client_id: str = ""
+    """Identifies the client across all its connections, so that the memory budget can limit each client's share."""
+    idle_timeout: float | None = None
+    """How long the connection stays open between requests, in seconds. None selects `Limits.idle_timeout`."""
+    rejection_filter: RejectionFilter | None = None
+    stream_filter: StreamFilter | None = None
+    diversion: Diversion | None = None
+    is_lenient: bool = False
+    """The value of `RequestReader.is_lenient`."""
+    on_http1_close: Callable[[], None] = noop
+
+    def offer_stream(self, head: RequestHead) -> BodyStream | None:
+        """Return a stream for a body that arrives slowly, or None if the handler needs the complete body."""
+        stream = BodyStream(None if head.body_length == CHUNKED else head.body_length)
+        request = HttpRequest(head.method, head.target, head.headers, None, stream)
+        try:
+            return stream if self.stream_filter is not None and self.stream_filter(request) else None
+        except ProblemError:
+            return None
+
+    def filter_rejection(self, head: RequestHead | None, response: HttpResponse) -> HttpResponse:
+        """Apply `rejection_filter`, unless the request was rejected before it had a valid head."""
+        if head is None or self.rejection_filter is None:
+            return response
+        return self.rejection_filter(HttpRequest(head.method, head.target, head.headers, None), response)
+
+
+Http2Factory = Callable[[ConnectionOwner, ClientContext], UpgradedConnection]
+"""Creates the protocol that takes over a connection when the client starts HTTP/2 (`http2.Http2Connection`)."""
+
+
+def get_min_body_rate(server: ConnectionOwner, reserved_bytes: int) -> float:
+    """Return the minimum upload rate for a request body, in bytes per second.
+
+    Args:
+        server: The server that owns the connection.
+        reserved_bytes: The size of the body's reservation in `server.body_budget`.
+    """
+    limits = server.limits
+    if limits.max_slow_request_bytes is None or not server.body_budget.has_waiters:
+        return limits.min_body_bytes_per_second
+    return max(
+        limits.min_body_bytes_per_second,
+        min(MIN_UPLOAD_RATE_UNDER_MEMORY_PRESSURE, reserved_bytes / limits.idle_timeout),
+    )

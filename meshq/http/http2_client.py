@@ -1,0 +1,422 @@
+"""A full-duplex HTTP/2 client without TLS. It implements `interfaces.HttpClient`.
+
+A response that fits one flow-control window, and ends within `UNARY_SECONDS` of its headers, is returned whole with its
+trailers. Any other is streamed. A request that the server has not processed (RFC 9113 section 8.7) is sent again.
+"""
+
+import asyncio
+import time
+from collections.abc import Callable
+from contextlib import aclosing
+from typing import Any, cast
+
+from h2 import events
+from h2.errors import ErrorCodes
+from h2.exceptions import ProtocolError
+
+from meshq.core.grpc import CONTENT_TYPE, UNARY_SECONDS, Status, has_grpc_content_type, parse_timeout_ms
+from meshq.core.http import (
+    FailureKind,
+    Headers,
+    HttpRequest,
+    HttpResponse,
+    RequestFailure,
+    are_valid_headers,
+    get_header,
+)
+from meshq.core.protocol.message_codec import MAX_HTTP_HEADERS
+from meshq.core.streams import BodyStream
+from meshq.http.address import Connect, HttpAddress
+from meshq.http.http2_session import STREAM_WINDOW_BYTES, ClientSession
+from meshq.runtime.streams import StreamAbortedError, iterate_stream
+from meshq.runtime.tasks import BackgroundTasks, wait_for_event
+
+Outcome = HttpResponse | RequestFailure
+
+MAX_SENDS = 3
+"""How often a request is offered to the server. One that is shutting down refuses the second connection."""
+HANDSHAKE_TIMEOUT_SECONDS = 10.0
+
+_STATUS_BY_RESET = {
+    ErrorCodes.CANCEL: Status.CANCELLED,
+    ErrorCodes.ENHANCE_YOUR_CALM: Status.RESOURCE_EXHAUSTED,
+    ErrorCodes.INADEQUATE_SECURITY: Status.PERMISSION_DENIED,
+}
+"""From the section "Errors" of "gRPC over HTTP2". Any other error code means INTERNAL."""
+_UNPROCESSED = RequestFailure(FailureKind.CONNECTION_BROKEN, "the app refused the HTTP/2 stream")
+
+
+class Http2Client:
+    """Sends requests over one connection, and opens more if the server limits its concurrent streams.
+
+    Args:
+        host: The server's address, or `LOCALHOST`.
+        port: The server's port.
+        max_response: The size limit of a response that may not be streamed, in bytes.
+        max_header: The size limit of a response's headers and, separately, of its trailers, in bytes.
+        idle_timeout: The seconds after which a connection without streams is closed. None keeps it open.
+        connect: Opens the connections, if they are not ordinary ones to `host`.
+    """
+
+    def __init__(
+        self,
+        host: str,
+        port: int,
+        *,
+        max_response: int,
+        max_header: int,
+        idle_timeout: float | None = None,
+        connect: Connect | None = None,
+    ) -> None:
+        self._port = port
+        self._open_connection = connect or HttpAddress(host, port).connect
+        self._max_response = max_response
+        self._max_header = max_header
+        self._idle_timeout = idle_timeout
+        self._connect_error: OSError | None = None
+        self._connections: list[_Connection] = []
+        self._connecting = asyncio.Lock()
+        self._tasks = BackgroundTasks()
+        self.has_connected = False
+        """Whether the server is known to speak HTTP/2."""
+
+    def request(self, request: HttpRequest, timeout: float, on_done: Callable[[Outcome], None]) -> Callable[[], None]:
+        async def run() -> None:
+            try:
+                outcome = await self.send(request, timeout)
+            except asyncio.CancelledError:
+                outcome = RequestFailure(FailureKind.CANCELLED, "the request was cancelled")
+            on_done(outcome)
+
+        task = self._tasks.start(run(), "send an HTTP/2 request")
+
+        def cancel() -> None:  # a task that is cancelled before its first step could not report that
+            task.get_loop().call_soon(task.cancel)
+
+        return cancel
+
+    async def send(self, request: HttpRequest, timeout: float) -> Outcome:
+        """Send a request as `request` does. Cancelling the coroutine resets its stream."""
+        outcome: Outcome = _UNPROCESSED
+        for _ in range(MAX_SENDS):
+            try:
+                connection = self._find_connection() or await self._connect(timeout)
+            except OSError as error:
+                detail = f"cannot connect to port {self._port}: {error.strerror or error}"
+                return RequestFailure(FailureKind.CONNECTION_REFUSED, detail)
+            if connection is None:
+                detail = f"port {self._port} does not speak HTTP/2 without TLS: see MESHQ_APP_GRPC_PORT"
+                outcome = RequestFailure(FailureKind.CONNECTION_BROKEN, detail)
+                continue
+            stream = _Stream(connection, request)
+            try:
+                outcome = await self._receive(stream, request, timeout)
+            except BaseException:
+                stream.close()
+                raise
+            if outcome is not _UNPROCESSED or request.stream is not None:
+                break
+        return outcome
+
+    async def close(self) -> None:
+        await self._tasks.close()
+        for connection in self._connections:
+            connection.abort()
+
+    def _find_connection(self) -> "_Connection | None":
+        return next((connection for connection in self._connections if connection.has_room), None)
+
+    async def _connect(self, timeout: float) -> "_Connection | None":
+        """Return a connection with room, or None if the server rejects the handshake. Raises `OSError`."""
+        earlier_error = self._connect_error
+        async with self._connecting:
+            if (connection := self._find_connection()) is not None:
+                return connection
+            # The requests that have waited for an attempt share its failure, or their timeouts would add up.
+            if self._connect_error is not None and self._connect_error is not earlier_error:
+                raise OSError(*self._connect_error.args)
+            try:
+                _, connection = await self._open_connection(lambda: _Connection(self._max_header, self._idle_timeout))
+            except OSError as error:
+                self._connect_error = error
+                raise
+            try:
+                # A gRPC server can listen long before it starts to serve.
+                if not await wait_for_event(connection.has_handshake_ended, min(timeout, HANDSHAKE_TIMEOUT_SECONDS)):
+                    raise TimeoutError("the server has not answered the HTTP/2 handshake")
+            finally:
+                if not (is_usable := connection.has_room):
+                    connection.abort()
+            if not is_usable:
+                return None
+            self._connections = [*(other for other in self._connections if not other.is_closed), connection]
+            self.has_connected = True
+            return cast(_Connection, connection)
+
+    async def _receive(self, stream: "_Stream", request: HttpRequest, timeout: float) -> Outcome:
+        upload, download, sent_bytes = stream.upload, stream.download, stream.upload.read_bytes
+        while not await wait_for_event(stream.has_started, timeout):
+            if request.stream is None or (not upload.is_starved and upload.read_bytes == sent_bytes):
+                stream.fail(RequestFailure(FailureKind.TIMEOUT, f"the app did not respond within {timeout:g} s"))
+            sent_bytes = upload.read_bytes
+        if request.stream is None and not download.is_closed:
+            await wait_for_event(stream.has_paused, UNARY_SECONDS)
+        if stream.failure is not None and not (stream.headers and request.accepts_stream):
+            return stream.failure
+        if download.is_closed and not download.error:
+            return HttpResponse(stream.status, stream.headers, download.read(), None, download.trailers)
+        if request.accepts_stream:
+            return HttpResponse(stream.status, stream.headers, b"", download)
+        return await self._read_whole(stream, timeout)
+
+    async def _read_whole(self, stream: "_Stream", timeout: float) -> Outcome:
+        body = bytearray()
+        try:
+            async with asyncio.timeout(timeout), aclosing(iterate_stream(stream.download)) as chunks:
+                async for chunk in chunks:
+                    body += chunk
+                    if len(body) > self._max_response:
+                        return RequestFailure(FailureKind.TOO_LARGE, "the response exceeds MESHQ_MAX_BODY")
+        except TimeoutError:
+            return RequestFailure(FailureKind.TIMEOUT, f"the app did not end its response within {timeout:g} s")
+        except StreamAbortedError as error:
+            return RequestFailure(FailureKind.CONNECTION_BROKEN, str(error))
+        return HttpResponse(stream.status, stream.headers, bytes(body), None, stream.download.trailers)
+
+
+class _Stream:
+    """One request and its response. Creating it sends the request's headers.
+
+    Attributes:
+        has_started: Set when the response's headers have arrived, or the stream has ended.
+        has_paused: Set when the response has filled its window, or the stream has ended.
+    """
+
+    def __init__(self, connection: "_Connection", request: HttpRequest) -> None:
+        self._connection, self._session = connection, connection.session
+        self.id = self._session.get_next_available_stream_id()
+        self.status, self.headers = 200, Headers()
+        self.failure: RequestFailure | None = None
+        self.has_started, self.has_paused = asyncio.Event(), asyncio.Event()
+        self._timeout_ms, self._started_at = parse_timeout_ms(request.headers), time.monotonic()
+        self.upload = request.stream or BodyStream.from_bytes(request.body or b"")
+        self.download = BodyStream()
+        self.download.on_writable, self.download.on_cancel = self._open_window, self.close
+        connection.streams[self.id] = self
+        self._is_grpc = has_grpc_content_type(request.headers)
+        self._is_head_request = request.method == b"HEAD"
+        has_body = self._is_grpc or request.stream is not None or bool(request.body)
+        self._session.send_headers(self.id, _build_headers(request, self._is_grpc), end_stream=not has_body)
+        if has_body:
+            self.upload.start(lambda: connection.schedule_sending(self))
+        else:
+            connection.schedule_sending()
+
+    def send(self) -> bool:
+        """Send as much of the request as flow control allows, and return whether that is all that has arrived."""
+        upload, session = self.upload, self._session
+        while self._is_open and not upload.has_outcome:
+            size = min(session.local_flow_control_window(self.id), session.max_outbound_frame_size)
+            if size < 0:  # the server has reduced its initial window
+                return False
+            data = upload.read(size)
+            if upload.error:
+                self.fail(RequestFailure(FailureKind.CANCELLED, upload.error))
+            elif data or upload.has_outcome:
+                session.send_data(self.id, data, end_stream=upload.has_outcome)
+            else:
+                return not upload.buffered_bytes
+        return True
+
+    def on_event(self, event: events.Event) -> None:
+        if isinstance(event, events.DataReceived):
+            self.download.write(event.data)
+            self._open_window()
+        elif isinstance(event, events.ResponseReceived | events.TrailersReceived):
+            self._on_headers(event.headers, isinstance(event, events.TrailersReceived))
+        elif isinstance(event, events.StreamEnded):
+            self._end([])
+        elif isinstance(event, events.StreamReset):
+            self._on_reset(event.error_code)
+
+    def _on_headers(self, fields: Headers, are_trailers: bool) -> None:
+        status = b"200" if are_trailers else fields.pop(0)[1] if fields and fields[0][0] == b":status" else b""
+        size = sum([len(name) + len(value) for name, value in fields])
+        if size > self._connection.max_header or len(fields) > MAX_HTTP_HEADERS:
+            self.fail(RequestFailure(FailureKind.TOO_LARGE, "the response's metadata exceeds MESHQ_MAX_HEADER"))
+        elif not (len(status) == 3 and status.isdigit() and status >= b"200" and are_valid_headers(fields)):
+            self.fail(RequestFailure(FailureKind.CONNECTION_BROKEN, "the app's response has an invalid header"))
+        elif are_trailers:
+            self._end(fields)
+        else:
+            self.status, self.headers = int(status), fields
+            if not (self._is_grpc or self._is_head_request or self.status in (204, 304)):
+                self.download.length = _parse_content_length(fields)
+            self.has_started.set()
+
+    def _on_reset(self, code: Any) -> None:
+        """Fail the request, or end a gRPC response with the status that its client would derive from the reset."""
+        if code == ErrorCodes.REFUSED_STREAM:
+            self.fail(_UNPROCESSED)
+            return
+        detail = f"the app reset the stream with error code {int(code)}"
+        if not self._is_grpc:
+            self.fail(RequestFailure(FailureKind.CONNECTION_BROKEN, detail))
+            return
+        is_late = self._timeout_ms is not None and time.monotonic() - self._started_at >= self._timeout_ms / 1000
+        status = Status.DEADLINE_EXCEEDED if is_late else _STATUS_BY_RESET.get(code, Status.INTERNAL)
+        trailers = status.as_trailers(detail)
+        if not self.has_started.is_set():
+            self.headers, trailers = [CONTENT_TYPE, *trailers], []
+        self._end(trailers)
+
+    def _open_window(self) -> None:
+        if self._is_open:
+            window = self._session.get_receive_window(self.id)
+            if (increment := STREAM_WINDOW_BYTES - window - self.download.buffered_bytes) >= STREAM_WINDOW_BYTES // 4:
+                self._session.increment_flow_control_window(increment, self.id)
+                self._connection.schedule_sending()
+            elif not window:
+                self.has_paused.set()
+
+    @property
+    def _is_open(self) -> bool:
+        return self.id in self._connection.streams and self._connection.is_open(self.id)
+
+    def _end(self, trailers: Headers) -> None:
+        self.close()
+        self.download.end(trailers)
+
+    def fail(self, failure: RequestFailure) -> None:
+        self.failure = failure
+        self.close()
+        self.download.abort(failure.detail)
+
+    def close(self) -> None:
+        if self._is_open:
+            self._session.reset_stream(self.id, ErrorCodes.CANCEL)
+        self._connection.streams.pop(self.id, None)
+        self._connection.schedule_sending()
+        self.has_started.set()
+        self.has_paused.set()
+
+
+def _parse_content_length(headers: Headers) -> int | None:
+    value = get_header(headers, b"content-length") or b""
+    return int(value) if value.isdigit() and len(value) <= 18 else None
+
+
+def _build_framing_headers(request: HttpRequest, is_grpc: bool) -> Headers:
+    if is_grpc:
+        return [(b"te", b"trailers")]
+    length = None if request.body is None else len(request.body)
+    if request.stream is not None:
+        length = request.stream.length
+    return [] if length is None else [(b"content-length", b"%d" % length)]
+
+
+def _build_headers(request: HttpRequest, is_grpc: bool) -> Headers:
+    authority = next((value for name, value in request.headers if name.lower() == b"host"), b"localhost")
+    return [
+        (b":method", request.method),
+        (b":scheme", b"http"),
+        (b":path", request.target),
+        (b":authority", authority),
+        *_build_framing_headers(request, is_grpc),
+        *(header for header in request.headers if header[0].lower() != b"host"),
+    ]
+
+
+class _Connection(asyncio.Protocol):
+    """One connection. It writes once per event-loop iteration."""
+
+    def __init__(self, max_header: int, idle_timeout: float | None) -> None:
+        self._idle_timeout = idle_timeout
+        self._idle_timer: asyncio.TimerHandle | None = None
+        self.session, self.max_header = ClientSession(), max_header
+        self.streams: dict[int, _Stream] = {}
+        self.has_handshake_ended = asyncio.Event()
+        self.is_closed = self._accepts_streams = self._is_write_paused = self._is_scheduled = False
+        self._sending_streams: dict[_Stream, None] = {}
+        self._loop = asyncio.get_running_loop()
+
+    @property
+    def has_room(self) -> bool:
+        return self._accepts_streams and len(self.streams) < self.session.remote_settings.max_concurrent_streams
+
+    def is_open(self, stream_id: int) -> bool:
+        stream = self.session.streams.get(stream_id)
+        return stream is not None and stream.open and not self.is_closed
+
+    def connection_made(self, transport: asyncio.BaseTransport) -> None:
+        self._transport = cast(asyncio.Transport, transport)
+        self.schedule_sending()
+
+    def data_received(self, data: bytes) -> None:
+        try:
+            received = self.session.receive_data(data)
+        except ProtocolError:
+            self.abort()
+            return
+        for event in received:
+            if (stream := self.streams.get(getattr(event, "stream_id", 0))) is not None:
+                stream.on_event(event)
+            elif isinstance(event, events.RemoteSettingsChanged) and not self.has_handshake_ended.is_set():
+                self._accepts_streams = True
+                self.has_handshake_ended.set()
+            elif isinstance(event, events.ConnectionTerminated):
+                self._accepts_streams = False
+                for stream in [stream for stream in self.streams.values() if stream.id > (event.last_stream_id or 0)]:
+                    stream.fail(_UNPROCESSED)
+        if not self.has_handshake_ended.is_set() and data.startswith((b"HTTP/", b"<")):
+            self.abort()
+            return
+        self.session.replenish_connection_window()
+        self.schedule_sending()
+
+    def schedule_sending(self, stream: _Stream | None = None) -> None:
+        if stream is not None:
+            self._sending_streams[stream] = None
+        if not self._is_scheduled:
+            self._is_scheduled = True
+            self._loop.call_soon(self._send)
+
+    def _send(self) -> None:
+        self._is_scheduled = False
+        if self._is_write_paused or self.is_closed:
+            return
+        streams, self._sending_streams = self._sending_streams, {}
+        blocked_streams = [stream for stream in streams if not stream.send()]
+        self._sending_streams.update(dict.fromkeys(reversed(blocked_streams)))  # so that they take turns
+        if output := self.session.data_to_send():
+            self._transport.write(output)
+        if self.session.highest_outbound_stream_id > self.session.HIGHEST_ALLOWED_STREAM_ID // 2:
+            self._accepts_streams = False  # stream IDs cannot be reused
+        if self.has_handshake_ended.is_set() and not (self._accepts_streams or self.streams):
+            self.abort()
+        elif self._idle_timeout is not None and self._accepts_streams and not self.streams:
+            if self._idle_timer is not None:
+                self._idle_timer.cancel()
+            self._idle_timer = self._loop.call_later(self._idle_timeout, self._close_if_idle)
+
+    def _close_if_idle(self) -> None:
+        if not self.streams:
+            self.abort()
+
+    def pause_writing(self) -> None:
+        self._is_write_paused = True
+
+    def resume_writing(self) -> None:
+        self._is_write_paused = False
+        self.schedule_sending()
+
+    def abort(self) -> None:
+        self.is_closed, self._accepts_streams = True, False
+        self._transport.abort()
+
+    def connection_lost(self, exc: Exception | None) -> None:
+        self.is_closed, self._accepts_streams = True, False
+        self.has_handshake_ended.set()
+        for stream in list(self.streams.values()):
+            stream.fail(RequestFailure(FailureKind.CONNECTION_BROKEN, "the app closed the connection"))
+        self._sending_streams.clear()

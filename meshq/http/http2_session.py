@@ -1,0 +1,369 @@
+"""Adapts the h2 library: `ServerSession` hardens it against untrusted clients, and `ClientSession` calls an app.
+
+h2 parses frames and tracks stream states and flow-control windows. However, it has no flood protection, buffers a frame
+before checking its size, and closes the connection on some errors that affect only one stream. The server therefore
+inspects each frame header and passes frames to h2 one at a time.
+
+Flood protection: some frames cost work without advancing any request. These are pings, settings, priorities, empty
+DATA, tiny window updates, and requests that the client resets immediately or provokes the server to reset
+(CVE-2019-9511 to 9518, CVE-2023-44487, CVE-2025-8671). Each connection has a flood budget for such frames, which
+refills over time and with each response.
+"""
+
+import logging
+import re
+from collections.abc import Iterator
+from struct import Struct
+from typing import Any
+
+from h2.config import H2Configuration
+from h2.connection import H2Connection
+from h2.errors import ErrorCodes
+from h2.events import (
+    ConnectionTerminated,
+    DataReceived,
+    Event,
+    RemoteSettingsChanged,
+    RequestReceived,
+    StreamReset,
+    TrailersReceived,
+)
+from h2.exceptions import DenialOfServiceError, FrameTooLargeError, ProtocolError
+from h2.frame_buffer import FrameBuffer
+from h2.settings import SettingCodes, Settings
+from hpack import Decoder, Encoder, HeaderTuple, HPACKDecodingError, OversizedHeaderListError
+from hyperframe.frame import GoAwayFrame, RstStreamFrame
+
+from meshq.http.connection import HTTP2_PREFACE
+
+# At the debug level, hpack logs every header, including credentials.
+logging.getLogger("hpack").setLevel(logging.INFO)
+
+MAX_STREAMS = 100
+"""Concurrent requests per connection. RFC 9113 section 6.5.2 recommends no fewer."""
+STREAM_WINDOW_BYTES = 64 * 1024 - 1
+"""HTTP/2's initial window size, in bytes."""
+CONNECTION_WINDOW_BYTES = 1024 * 1024
+"""The connection-level receive window. It is replenished unconditionally, so no upload blocks another."""
+MAX_FRAMES_PER_ITERATION = 100
+"""Maximum number of frames that a connection reads, and of DATA frames that it writes, per event-loop iteration."""
+FLOOD_BUDGET = 1000
+"""Maximum burst of useless frames, such as pings and empty DATA, before the connection is closed.
+
+nghttp2 allows the same burst of resets.
+"""
+
+_FRAME_HEADER = Struct(">IBI")  # length and type, flags, stream ID
+_DATA, _HEADERS, _RST_STREAM, _SETTINGS, _PING, _GOAWAY, _WINDOW_UPDATE, _CONTINUATION = 0, 1, 3, 4, 6, 7, 8, 9
+_END_STREAM, _END_HEADERS = 0x1, 0x4
+_KNOWN_SETTINGS = frozenset(SettingCodes)
+# A header block needs at most two table size updates (RFC 7541 section 4.2). hpack would process any number.
+_TABLE_SIZE_UPDATE_FLOOD_PATTERN = re.compile(rb"(?:[\x20-\x3e]|\x3f[\x80-\xff]*[\x00-\x7f]){16}")
+# h2's validation is off: `parse_http2_headers` applies the HTTP/1.1 rules too, and an error there fails only one
+# stream.
+_H2_OPTIONS: dict[str, Any] = dict.fromkeys(
+    ("validate_inbound_headers", "normalize_inbound_headers", "validate_outbound_headers"), False
+)
+
+
+class _CompressionError(ProtocolError):
+    error_code = ErrorCodes.COMPRESSION_ERROR
+
+
+class _RequestDecoder(Decoder):
+    """An HPACK decoder that stores the decoded headers in `headers` instead of returning them to h2.
+
+    Even with validation off, h2 would close the whole connection on an invalid Content-Length.
+    """
+
+    headers: list[HeaderTuple]
+
+    def decode(self, data: bytes, raw: bool = False) -> list[HeaderTuple]:
+        if _TABLE_SIZE_UPDATE_FLOOD_PATTERN.match(data):
+            raise DenialOfServiceError("too many HPACK table size updates")
+        try:
+            self.headers = list(super().decode(data, raw))
+        except OversizedHeaderListError:
+            raise
+        except HPACKDecodingError:
+            raise _CompressionError("invalid HPACK data") from None  # hpack's message may contain credentials
+        return []
+
+
+class _PlainEncoder(Encoder):
+    """An HPACK encoder that uses neither the dynamic table nor Huffman coding.
+
+    The peer controls the size of the dynamic table, and hpack's Huffman coding takes quadratic time.
+    """
+
+    header_table_size = 0  # replaces the property, through which h2 applies the peer's setting
+
+    def __init__(self) -> None:
+        super().__init__()
+        self.header_table.maxsize = 0
+        self.table_size_changes = [0]
+
+    def encode(self, headers: Any, huffman: bool = False) -> bytes:
+        return super().encode(headers, huffman=False)
+
+
+class _Session(H2Connection):
+    """What the two ends of a connection have in common. The owner enforces the limit on concurrent streams."""
+
+    MAX_CLOSED_STREAMS = 256  # the default takes megabytes per connection
+
+    def __init__(self, *, client_side: bool) -> None:
+        super().__init__(H2Configuration(client_side=client_side, **_H2_OPTIONS))
+        self.encoder = _PlainEncoder()
+        self._prune_at_count = 0
+
+    def _open_streams(self, remainder: int) -> int:
+        """Drop the closed streams from time to time. h2 would visit all streams whenever one is opened."""
+        if len(self.streams) >= self._prune_at_count:
+            self._prune_at_count = 2 * super()._open_streams(remainder)
+        return 0
+
+    def replenish_connection_window(self) -> None:
+        consumed_window_bytes = CONNECTION_WINDOW_BYTES - self.inbound_flow_control_window
+        if consumed_window_bytes >= CONNECTION_WINDOW_BYTES // 4:
+            self.increment_flow_control_window(consumed_window_bytes)
+
+    def get_receive_window(self, stream_id: int) -> int:
+        """Return how many bytes the peer may still send on the stream, regardless of the connection's window."""
+        return self.streams[stream_id].inbound_flow_control_window
+
+
+class ClientSession(_Session):
+    """The protocol state of one connection to a trusted server, without I/O."""
+
+    def __init__(self) -> None:
+        super().__init__(client_side=True)
+        self.local_settings = Settings(client=True, initial_values={SettingCodes.ENABLE_PUSH: 0})
+        self.decoder.max_header_list_size = CONNECTION_WINDOW_BYTES  # the owner's lower limit fails only one stream
+        self.initiate_connection()
+
+    def _stream_is_closed_by_reset(self, stream_id: int) -> bool:
+        """Ignore a late response to any cancelled request. h2 would close the connection if it has forgotten it."""
+        return stream_id <= self.highest_outbound_stream_id
+
+    def _receive_goaway_frame(self, frame: GoAwayFrame) -> tuple[list[Any], list[Event]]:
+        """Let the open streams finish. h2 would reject every frame that follows."""
+        event = ConnectionTerminated()
+        event.last_stream_id = frame.last_stream_id
+        return [], [event]
+
+
+class ServerSession(_Session):
+    """The protocol state of one server connection, without I/O.
+
+    Use `feed`, `read_events` and `take_output` instead of `receive_data` and `data_to_send`.
+
+    Args:
+        max_header_bytes: The advertised size limit for a request's headers, in bytes. Twice that size closes the connection.
+        max_streams: The advertised limit on concurrent requests.
+        flood_budget: The maximum burst of useless frames.
+    """
+
+    decoder: _RequestDecoder
+
+    def __init__(self, max_header_bytes: int, max_streams: int, flood_budget: float) -> None:
+        super().__init__(client_side=False)
+        self.decoder = _RequestDecoder(2 * max_header_bytes)
+        limits = {SettingCodes.MAX_CONCURRENT_STREAMS: max_streams, SettingCodes.MAX_HEADER_LIST_SIZE: max_header_bytes}
+        self.local_settings = Settings(client=False, initial_values=limits)
+        self.initiate_connection()
+        self.replenish_connection_window()
+        self.has_unprocessed_input = False
+        """Whether the input buffer may still contain complete frames that have not been processed."""
+        self.partial_frame_started_at = 0.0
+        """When the first byte of the incomplete frame or header block arrived."""
+        self._input = bytearray()
+        self._output = b""
+        self._awaits_preface = True
+        self._partial_header_block_bytes = 0  # size of the incomplete header block, which h2 buffers
+        self._flood_budget = self._remaining_flood_budget = flood_budget
+        self._flood_exempt_frame_count = (
+            0  # WINDOW_UPDATE or PING frames exempt from the flood budget, earned by receiving data
+        )
+        self._last_stream_id = self.HIGHEST_ALLOWED_STREAM_ID  # as announced in GOAWAY
+
+    def feed(self, data: bytes, now: float) -> None:
+        if not self.buffered_bytes:
+            self.partial_frame_started_at = now
+        self._input += data
+        self.has_unprocessed_input = True
+
+    def read_events(self, now: float) -> Iterator[Event]:
+        """Process up to `MAX_FRAMES_PER_ITERATION` buffered frames, and yield their events.
+
+        Raises:
+            ProtocolError: The client violated the protocol or a limit, and the connection must be closed.
+        """
+        processing_cost = 0
+        while processing_cost < MAX_FRAMES_PER_ITERATION:
+            if self._remaining_flood_budget < 0:
+                raise DenialOfServiceError("the client sent too many frames that do not advance a request")
+            frame_header = self._peek_frame_header() if self._read_preface() else None
+            if frame_header is not None and frame_header[0] > self.max_inbound_frame_size:
+                raise FrameTooLargeError(f"a frame is larger than {self.max_inbound_frame_size} bytes")
+            if frame_header is None or len(self._input) < (size := _FRAME_HEADER.size + frame_header[0]):
+                self.has_unprocessed_input = False
+                return
+            _, frame_type, flags, stream_id = frame_header
+            frame = self._input[:size]
+            del self._input[:size]
+            yield from self._read_frame(frame, frame_type, flags, stream_id)
+            if not self._partial_header_block_bytes:
+                self.partial_frame_started_at = now
+            processing_cost += (
+                1 + size // 128 if frame_type in (_HEADERS, _CONTINUATION) else 1
+            )  # HPACK decoding is slow
+
+    def _read_preface(self) -> bool:
+        """Return whether the connection preface is complete (RFC 9113 section 3.4)."""
+        if self._awaits_preface:
+            if not HTTP2_PREFACE.startswith(self._input[: len(HTTP2_PREFACE)]):
+                raise ProtocolError("invalid connection preface")
+            if len(self._input) < len(HTTP2_PREFACE) + _FRAME_HEADER.size:
+                return False
+            if self._input[len(HTTP2_PREFACE) + 3] != _SETTINGS:
+                raise ProtocolError("the first frame is not SETTINGS")
+            self.receive_data(HTTP2_PREFACE)
+            del self._input[: len(HTTP2_PREFACE)]
+            self._awaits_preface = False
+        return True
+
+    def _peek_frame_header(self) -> tuple[int, int, int, int] | None:
+        """Return the payload length, type, flags and stream ID of the next frame, if its header has arrived."""
+        if self._awaits_preface or len(self._input) < _FRAME_HEADER.size:
+            return None
+        length_and_type, flags, stream_id = _FRAME_HEADER.unpack_from(self._input)
+        return length_and_type >> 8, length_and_type & 0xFF, flags, stream_id & self.HIGHEST_ALLOWED_STREAM_ID
+
+    def _read_frame(self, frame: bytearray, frame_type: int, flags: int, stream_id: int) -> Iterator[Event]:
+        size = self._partial_header_block_bytes + len(frame)
+        if (frame_type == _CONTINUATION) != bool(self._partial_header_block_bytes):
+            raise ProtocolError("a CONTINUATION frame is missing or unexpected")
+        if frame_type == _RST_STREAM and stream_id > self.highest_inbound_stream_id:
+            raise ProtocolError("RST_STREAM for an idle stream")
+        if frame_type in (_HEADERS, _CONTINUATION):
+            if size > max(self.decoder.max_header_list_size, self.max_inbound_frame_size):
+                raise DenialOfServiceError("a header block is too large")
+            self._partial_header_block_bytes = 0 if flags & _END_HEADERS else size
+        if (
+            frame_type == _HEADERS
+            and not flags & _END_STREAM
+            and stream_id in self.streams
+            and self.streams[stream_id].open
+        ):
+            # Trailers without END_STREAM are a stream error (RFC 9113 section 8.1), but h2 would close the connection.
+            self.send_stream_error(stream_id)
+            yield StreamReset(stream_id=stream_id, error_code=ErrorCodes.PROTOCOL_ERROR, remote_reset=False)
+        # After a client's GOAWAY, h2 would send no more responses. It raises KeyError for some extension frames, such
+        # as the PRIORITY_UPDATE of browsers.
+        is_ignored = frame_type > _CONTINUATION or (frame_type == _GOAWAY and not stream_id)
+        events = [] if is_ignored else self._pass_to_h2(frame)
+        if frame_type in (_WINDOW_UPDATE, _PING) and self._flood_exempt_frame_count:
+            self._flood_exempt_frame_count -= 1
+        elif frame_type == _DATA and size > 1024:
+            pass  # even for a closed stream: after an early response, a whole window of an upload may be in transit
+        elif not self._partial_header_block_bytes and not (events and _is_request_event(events[0])):
+            self.charge_flood_budget(1 if frame_type == _DATA else 1 + size // 64)
+        if frame_type == _DATA:
+            self.replenish_connection_window()
+        yield from events
+
+    def _pass_to_h2(self, frame: bytearray) -> list[Event]:
+        self._output += self.data_to_send()
+        try:
+            events = self.receive_data(frame)
+        except ProtocolError:
+            self.clear_outbound_data_buffer()  # h2's GOAWAY could carry a higher stream ID than an earlier one
+            raise
+        for event in events:
+            if isinstance(event, RequestReceived | TrailersReceived):
+                event.headers = list(self.decoder.headers)
+                self.charge_flood_budget(len(event.headers) // 128)  # a header may cost the client only one byte
+            elif isinstance(event, RemoteSettingsChanged):
+                for code in event.changed_settings.keys() - _KNOWN_SETTINGS:  # h2 would store up to 65,000 of them
+                    del self.remote_settings[code]
+        self.decoder.headers = []
+        return events
+
+    @property
+    def buffered_bytes(self) -> int:
+        """Received bytes that have not produced an event yet."""
+        return len(self._input) + self._partial_header_block_bytes
+
+    @property
+    def has_partial_non_data_frame(self) -> bool:
+        """Whether a header block or a non-DATA frame is only partly received, which blocks all further frames."""
+        frame_header = self._peek_frame_header()
+        return bool(self._partial_header_block_bytes) or (
+            bool(self._input) if frame_header is None else frame_header[1] != _DATA
+        )
+
+    def count_partial_data_bytes(self, stream_id: int) -> int:
+        """Return how many bytes of the stream's incomplete DATA frame have arrived, or 0 if there is none."""
+        frame_header = self._peek_frame_header()
+        return (
+            len(self._input)
+            if frame_header is not None and (frame_header[1], frame_header[3]) == (_DATA, stream_id)
+            else 0
+        )
+
+    def discard_input(self) -> None:
+        self._input, self._partial_header_block_bytes, self.incoming_buffer = bytearray(), 0, FrameBuffer()
+
+    def charge_flood_budget(self, frame_count: int = 1) -> None:
+        """Deduct useless frames from the connection's `FLOOD_BUDGET`. When it is exhausted, `read_events` raises."""
+        self._remaining_flood_budget -= frame_count
+
+    def refill_flood_budget(self, frame_count: int) -> None:
+        self._remaining_flood_budget = min(self._flood_budget, self._remaining_flood_budget + frame_count)
+
+    def send_body(self, stream_id: int, data: bytes | memoryview, *, end_stream: bool) -> None:
+        """Send one DATA frame.
+
+        For each KiB sent, and for each smaller piece of a streamed response, the client may send two WINDOW_UPDATE
+        frames (stream and connection) that do not count against its `FLOOD_BUDGET`.
+        """
+        self.send_data(stream_id, data, end_stream)
+        # Per KiB rather than per frame, because clients such as Go's send an update whenever the application reads a
+        # few KiB.
+        kibibytes = len(data) // 1024
+        # A frame that is small because of the client's window earns nothing (CVE-2019-9511).
+        if not (kibibytes or end_stream) and self.local_flow_control_window(stream_id):
+            kibibytes = 1
+        self._flood_exempt_frame_count += 2 * kibibytes
+
+    def send_stream_error(self, stream_id: int) -> None:
+        """Reset the stream with PROTOCOL_ERROR, even if a complete response has already closed it.
+
+        After a complete response, clients ignore the reset (RFC 7540 section 5.1) and use the response. They would
+        discard a partial one.
+        """
+        if self.streams[stream_id].open:
+            self.reset_stream(stream_id, ErrorCodes.PROTOCOL_ERROR)
+        else:
+            self._output += self.data_to_send() + RstStreamFrame(stream_id, ErrorCodes.PROTOCOL_ERROR).serialize()
+
+    def send_goaway(self, code: int) -> None:
+        """Send GOAWAY. Unlike `close_connection`, this lets open streams finish."""
+        self._last_stream_id = min(self._last_stream_id, self.highest_inbound_stream_id)
+        frame = GoAwayFrame(last_stream_id=self._last_stream_id, error_code=code)
+        self._output += self.data_to_send() + frame.serialize()
+
+    def take_output(self) -> bytes:
+        output, self._output = self._output + self.data_to_send(), b""
+        return output
+
+
+def _is_request_event(event: Event) -> bool:
+    """Return whether the event advances or ends a request, so that its frame does not count as useless.
+
+    `Http2Connection` decides separately, from the stream's age, whether a reset counts.
+    """
+    if isinstance(event, DataReceived):
+        return bool(event.data or event.stream_ended)
+    return isinstance(event, RequestReceived | TrailersReceived | StreamReset)

@@ -1,0 +1,32 @@
+"""Creates a sidecar's HTTP/2 server connections and clients. It imports h2 on first use, which takes megabytes."""
+
+from typing import TYPE_CHECKING
+
+from meshq.http.address import Connect
+from meshq.http.connection import ClientContext, ConnectionOwner
+from meshq.interfaces import UpgradedConnection
+
+if TYPE_CHECKING:
+    from meshq.http.http2_client import Http2Client
+
+
+def accept_http2(server: ConnectionOwner, context: ClientContext) -> UpgradedConnection:
+    from meshq.http.http2 import Http2Connection
+
+    return Http2Connection(server, context, is_local=True)
+
+
+def create_http2_client(
+    host: str,
+    port: int,
+    *,
+    max_response: int,
+    max_header: int,
+    idle_timeout: float | None = None,
+    connect: Connect | None = None,
+) -> "Http2Client":
+    from meshq.http.http2_client import Http2Client
+
+    return Http2Client(
+        host, port, max_response=max_response, max_header=max_header, idle_timeout=idle_timeout, connect=connect
+    )

@@ -1,0 +1,173 @@
+"""A TCP connection for coroutines. Unlike asyncio's streams, it can be passed to and from the HTTP server."""
+
+import asyncio
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
+from typing import Any, cast
+
+from meshq.http.sockets import half_close, is_reset, set_reset_on_close
+from meshq.runtime.tasks import noop
+
+READ_BYTES = 64 * 1024
+"""The size of one read. Reading pauses when this much is unread, which bounds the memory of a stalled connection."""
+
+_read_buffer = memoryview(bytearray(READ_BYTES))
+"""Shared by all pipes, which run on one event loop. Its data is copied immediately after each read."""
+
+
+class Pipe(asyncio.BufferedProtocol):
+    """A connection with backpressure in both directions. It implements `interfaces.UpgradedConnection`.
+
+    Args:
+        on_open: Called with the pipe once it has its transport.
+
+    Attributes:
+        buffer: The bytes that have arrived, and have not been read.
+    """
+
+    def __init__(self, on_open: "Callable[[Pipe], None]" = noop) -> None:
+        self.buffer = b""
+        self.has_ended = False
+        """Whether nothing more will arrive."""
+        self._on_open = on_open
+        self._on_close: Callable[[Any], None] = noop
+        self._is_reset = False
+        self._is_detached = False
+        self._has_input = asyncio.Event()
+        self._is_writable = asyncio.Event()
+        self._is_writable.set()
+
+    @property
+    def is_open(self) -> bool:
+        return not (self._is_detached or self.transport.is_closing())
+
+    async def wait_readable(self, size: int = 1) -> None:
+        """Wait until `buffer` has `size` bytes, or the input has ended."""
+        while len(self.buffer) < size and not self.has_ended:
+            self._has_input.clear()
+            if self.is_open:
+                self.transport.resume_reading()
+            await self._has_input.wait()
+
+    async def read(self, max_bytes: int = READ_BYTES) -> bytes:
+        """Return the next bytes, or b"" at the end of the input. Raise ConnectionResetError if that was a reset."""
+        await self.wait_readable()
+        if self._is_reset and not self.buffer:
+            raise ConnectionResetError
+        data = self.buffer[:max_bytes]
+        self.buffer = self.buffer[max_bytes:]
+        return data
+
+    async def write(self, data: bytes) -> None:
+        """Send the data, and wait while the peer is behind. A closed connection discards it: see `is_open`."""
+        if self.is_open:
+            self.transport.write(data)
+            await self._is_writable.wait()
+
+    def close(self) -> None:
+        if self.is_open:
+            self.transport.close()
+
+    def abort(self) -> None:
+        """Reset the connection, so that the peer cannot mistake what it has received for a complete message."""
+        if not self._is_detached:
+            self.buffer = b""
+            set_reset_on_close(self.transport, is_enabled=True)
+            self.transport.abort()
+
+    @contextmanager
+    def abort_on_error(self) -> Iterator[None]:
+        """Pass a network error in the block on to the peer, as a reset."""
+        try:
+            yield
+        except OSError:
+            self.abort()
+
+    def hand_over(self, protocol: asyncio.Protocol) -> None:
+        """Transfer the open connection, with its unread bytes, to another protocol."""
+        self._is_detached = True
+        self._on_close(self)
+        self.transport.set_protocol(protocol)
+        if not self.has_ended:
+            self._restart_reading()
+        protocol.connection_made(self.transport)
+        if not self._is_writable.is_set():
+            protocol.pause_writing()
+        if self.buffer:
+            protocol.data_received(self.buffer)
+        # The data may have made the protocol pass the connection on.
+        if self.has_ended and not cast(asyncio.Protocol, self.transport.get_protocol()).eof_received():
+            self.transport.close()
+
+    def _restart_reading(self) -> None:
+        """Uvloop checks whether a protocol has its own buffer only when it starts to read."""
+        self.transport.pause_reading()
+        self.transport.resume_reading()
+
+    # --- for the event loop -------------------------------------------------------------------------------------------
+
+    def connection_made(self, transport: asyncio.BaseTransport) -> None:
+        self.transport = cast(asyncio.Transport, transport)
+        if self.is_open:
+            self._restart_reading()
+        self._on_open(self)
+
+    def get_buffer(self, sizehint: int) -> memoryview:
+        return _read_buffer
+
+    def buffer_updated(self, nbytes: int) -> None:
+        self.data_received(_read_buffer[:nbytes].tobytes())
+
+    def data_received(self, data: bytes) -> None:
+        self.buffer += data
+        self._has_input.set()
+        if len(self.buffer) >= READ_BYTES and self.is_open:
+            self.transport.pause_reading()
+
+    def eof_received(self) -> bool:
+        self._is_reset = is_reset(self.transport)
+        self.has_ended = True
+        self._has_input.set()
+        return True
+
+    def connection_lost(self, exc: Exception | None) -> None:
+        self._is_reset |= not self.has_ended
+        self.has_ended = True
+        self._has_input.set()
+        self._is_writable.set()
+        self._on_close(self)
+
+    def pause_writing(self) -> None:
+        self._is_writable.clear()
+
+    def resume_writing(self) -> None:
+        self._is_writable.set()
+
+    # --- for the HTTP server, which counts the connection and closes it at shutdown -------------------------------------
+
+    def on_close(self, callback: Callable[[Any], None]) -> None:
+        self._on_close = callback
+
+    def drain(self) -> None:
+        if self.has_ended:
+            self.close()
+
+    def check_timeouts(self, now: float) -> None:
+        """Do nothing, because only the two apps know what a silence means."""
+
+    def reject_over_limit(self, limit: int) -> None:
+        self.abort()
+
+
+async def copy(source: Pipe, sink: Pipe, on_data: Callable[[bytes], None] = noop) -> None:
+    """Forward all that `source` receives, including its half-close or its reset."""
+    with sink.abort_on_error():
+        while sink.is_open and (data := await source.read()):
+            on_data(data)
+            await sink.write(data)
+        half_close(sink.transport)
+
+
+async def relay(client: Pipe, upstream: Pipe) -> None:
+    """Forward both directions until both have ended."""
+    await asyncio.gather(copy(client, upstream), copy(upstream, client))

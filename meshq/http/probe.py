@@ -1,0 +1,122 @@
+"""The app's health probe, and one-off requests over a dedicated connection."""
+
+import asyncio
+from collections.abc import Sequence
+from functools import partial
+from typing import NamedTuple
+
+from meshq.core.grpc import CONTENT_TYPE, HEALTH_PATH, MESSAGE_PREFIX_BYTES, Status
+from meshq.core.http import HttpRequest, HttpResponse, RequestFailure
+from meshq.http.address import LOCALHOST, Connect, HttpAddress
+from meshq.http.client import Client
+from meshq.interfaces import HttpClient
+from meshq.runtime.tasks import resolve_future
+
+MAX_RESPONSE_BYTES = 1024 * 1024
+
+
+class ProbeResult(NamedTuple):
+    """The result of one health probe."""
+
+    healthy: bool
+    status: int | None
+    """The HTTP status, or None for a TCP probe or if there was no response."""
+    detail: str
+    """The reason for the failure, or "" if the app is healthy."""
+
+
+async def probe(
+    port: int,
+    path: str,
+    timeout: float,
+    host: str = "",
+    token: str = "",
+    sibling: Client | None = None,
+    extra_headers: Sequence[tuple[str, str]] = (),
+    connect: Connect | None = None,
+) -> ProbeResult:
+    """Check the health of the app.
+
+    Args:
+        port: The app's port.
+        path: Path for a GET request, which must return 2xx or 3xx. If empty, the app only has to accept a TCP
+            connection.
+        timeout: Timeout for the probe, in seconds.
+        host: Value of the Host header; `localhost:<port>` by default.
+        token: Value of the `Meshq-App-Token` header, which identifies the sidecar to the app.
+        sibling: The app's main client. Its idle connections are closed if they block the probe's connection.
+        extra_headers: Names and values of more headers. They replace the default headers of the same names.
+        connect: Opens the connection, if the app is not on localhost.
+    """
+    if not path:
+        return await _probe_tcp(port, timeout, connect or HttpAddress(LOCALHOST, port).connect)
+    headers = [
+        (b"Host", (host or f"{LOCALHOST}:{port}").encode()),
+        (b"User-Agent", b"meshq"),
+        (b"Connection", b"close"),
+    ]
+    if token:
+        headers.append((b"Meshq-App-Token", token.encode()))
+    replaced_names = {name.lower().encode() for name, _ in extra_headers}
+    headers = [header for header in headers if header[0].lower() not in replaced_names]
+    headers += [(name.encode(), value.encode()) for name, value in extra_headers]
+    outcome = await send_request(
+        port, HttpRequest(b"GET", path.encode(), headers, None), timeout, sibling, connect=connect
+    )
+    if isinstance(outcome, RequestFailure):
+        return ProbeResult(False, None, f"GET {path}: {outcome.detail}")
+    if 200 <= outcome.status < 400:
+        return ProbeResult(True, outcome.status, "")
+    return ProbeResult(False, outcome.status, f"GET {path} returned {outcome.status}")
+
+
+async def probe_grpc(client: HttpClient, service: str, timeout: float, token: str = "") -> ProbeResult:
+    """Check that the app reports `service` as SERVING, as the kubelet does. "" means the whole server.
+
+    The two messages of grpc/health/v1/health.proto have one field each, so they need no protobuf library.
+    """
+    name, future = service.encode(), asyncio.get_running_loop().create_future()
+    length = bytes([len(name)] if len(name) < 128 else [len(name) % 128 + 128, len(name) // 128])  # a varint
+    message = b"\x0a" + length + name
+    headers = [CONTENT_TYPE, *([(b"meshq-app-token", token.encode())] if token else [])]
+    request = HttpRequest(b"POST", HEALTH_PATH.encode(), headers, len(message).to_bytes(MESSAGE_PREFIX_BYTES) + message)
+    client.request(request, timeout, partial(resolve_future, future))
+    outcome: HttpResponse | RequestFailure = await future
+    if isinstance(outcome, RequestFailure):
+        return ProbeResult(False, None, f"gRPC health check: {outcome.detail}")
+    if (status := outcome.grpc_status) is not Status.OK:
+        return ProbeResult(
+            False, None, f"the gRPC health check returned {outcome.status if status is None else status.name}"
+        )
+    is_serving = outcome.body[MESSAGE_PREFIX_BYTES:].startswith(b"\x08\x01")
+    return ProbeResult(is_serving, None, "" if is_serving else "the gRPC health check did not report SERVING")
+
+
+async def send_request(
+    port: int,
+    request: HttpRequest,
+    timeout: float,
+    sibling: Client | None = None,
+    host: str = LOCALHOST,
+    connect: Connect | None = None,
+) -> HttpResponse | RequestFailure:
+    """Send one request over a new connection, and return the response or the failure."""
+    future: asyncio.Future[HttpResponse | RequestFailure] = asyncio.get_running_loop().create_future()
+    client = Client(host, port, max_response=MAX_RESPONSE_BYTES, sibling=sibling, connect=connect)
+    client.request(request, timeout, partial(resolve_future, future))
+    try:
+        return await future
+    finally:
+        await client.close()
+
+
+async def _probe_tcp(port: int, timeout: float, connect: Connect) -> ProbeResult:
+    try:
+        async with asyncio.timeout(timeout):
+            transport, _ = await connect(asyncio.Protocol)
+    except TimeoutError:
+        return ProbeResult(False, None, f"port {port} did not accept a connection within {timeout:g} s")
+    except OSError as error:
+        return ProbeResult(False, None, f"cannot connect to port {port}: {error.strerror or error}")
+    transport.close()
+    return ProbeResult(True, None, "")

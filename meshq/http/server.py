@@ -1,0 +1,330 @@
+"""The HTTP server of the sidecar and the gateway.
+
+The server is callback-based: ordinary requests have no tasks or timers. Instead, a sweep checks the timeouts of all connections
+once a second.
+
+Related modules: acceptor.py (TLS and PROXY handshakes), http1.py and http2.py (client connections),
+request_reader.py (incremental parsing), request.py (the strict grammar) and response.py (serialising).
+"""
+
+import asyncio
+import logging
+import resource
+import ssl
+import sys
+from collections import Counter
+from collections.abc import Callable, Iterable
+from functools import cached_property, partial
+from itertools import islice
+
+from meshq.core.traffic.memory_budget import MemoryBudget, ResponseBufferBudget
+from meshq.http.acceptor import LISTEN_BACKLOG, Acceptor, PendingHandshakes, ProtocolFactory
+from meshq.http.client_index import ClientIndex
+from meshq.http.connection import ClientContext, Http2Factory, HttpConnection, ManagedConnection
+from meshq.http.http1 import Http1Connection
+from meshq.http.pipe import Pipe
+from meshq.http.request import Limits
+from meshq.interfaces import HttpHandler, StreamFilter, UpgradedConnection
+from meshq.runtime.tasks import noop, wait_for_event
+
+__all__ = ["ClientContext", "ConnectionTracker", "Limits", "Server"]
+
+log = logging.getLogger(__name__)
+
+MAX_OVERFLOW_CONNECTIONS = 256
+"""How many connections over the limit are accepted in order to send a 503. Further ones are closed immediately."""
+MAX_PENDING_HANDSHAKES = 512
+"""Maximum number of concurrent TLS and PROXY handshakes. Legitimate clients complete theirs quickly."""
+GUARANTEED_CONNECTIONS_PER_CLIENT = 100
+"""The server never evicts a busy connection of a client that has at most this many connections."""
+
+ClientIdentifier = Callable[[asyncio.Transport, str | None], ClientContext]
+"""Identifies a new connection's client from its transport and its PROXY header address (None if absent)."""
+
+
+class ConnectionTracker:
+    """The open connections and pending handshakes of one or more servers that share their limits."""
+
+    def __init__(self) -> None:
+        self.connections = ClientIndex[ManagedConnection | UpgradedConnection]()
+        self.handshakes = PendingHandshakes(min(MAX_PENDING_HANDSHAKES, _get_open_file_limit() // 8))
+
+
+class Server:
+    """Implementation of `interfaces.HttpServer`.
+
+    One server can listen on several addresses, each with its own handler. Handlers run on the event loop and must not
+    block.
+
+    Args:
+        limits: Size limits and timeouts. None selects the defaults.
+        response_budget: Memory budget for unread responses, if it is shared with other protocols.
+        tracker: Servers with the same tracker share one connection limit.
+        http2_factory: Enables HTTP/2.
+    """
+
+    def __init__(
+        self,
+        limits: Limits | None = None,
+        response_budget: ResponseBufferBudget | None = None,
+        tracker: ConnectionTracker | None = None,
+        http2_factory: Http2Factory | None = None,
+    ) -> None:
+        self.limits = limits or Limits()
+        self.body_budget = MemoryBudget(self.limits.max_buffered_bytes)
+        self.response_budget = response_budget or ResponseBufferBudget(self.limits.max_buffered_bytes)
+        self.http2_factory = http2_factory
+        self.closing = False
+        self._listeners: list[asyncio.Server] = []
+        self._acceptors: list[Acceptor] = []
+        self._max_connections = min(self.limits.max_connections, _get_open_file_limit() // 2)
+        self._connections: dict[ManagedConnection | UpgradedConnection, None] = {}
+        tracker = tracker or ConnectionTracker()
+        self._shared_connections, self._pending_handshakes = tracker.connections, tracker.handshakes
+        self._sweep_timer: asyncio.TimerHandle | None = None
+        self._all_closed_event = asyncio.Event()
+
+    async def listen(
+        self,
+        host: str,
+        port: int,
+        handler: HttpHandler,
+        tls: ssl.SSLContext | None = None,
+        *,
+        stream_filter: StreamFilter | None = None,
+    ) -> int:
+        """Start serving `handler` on an address, over HTTPS if `tls` is given, and return the bound port."""
+        context = ClientContext(handler, stream_filter=stream_filter)
+        return await self.listen_with_context(host, port, lambda *_: context, None if tls is None else lambda: tls)
+
+    async def listen_with_context(
+        self,
+        host: str,
+        port: int,
+        identify_client: ClientIdentifier,
+        tls: Callable[[], ssl.SSLContext] | None = None,
+        *,
+        proxy_protocol: bool = False,
+    ) -> int:
+        """Listen like `listen`, but choose the handler and the TLS context for each connection.
+
+        If `proxy_protocol` is set, each connection must start with a PROXY header.
+        """
+
+        def protocol_factory(source_address: str | None) -> Http1Connection:
+            return Http1Connection(self, noop, lambda transport: identify_client(transport, source_address))
+
+        return await self.listen_with_protocol(host, port, protocol_factory, tls, proxy_protocol=proxy_protocol)
+
+    async def listen_with_protocol(
+        self,
+        host: str,
+        port: int,
+        protocol_factory: ProtocolFactory,
+        tls: Callable[[], ssl.SSLContext] | None,
+        *,
+        proxy_protocol: bool = False,
+    ) -> int:
+        """Listen like `listen_with_context`, but create each connection's protocol with `protocol_factory`.
+
+        The protocol must call `on_connection_made` and `on_connection_lost`.
+        """
+        if tls is not None or proxy_protocol:
+            acceptor = Acceptor(
+                host,
+                port,
+                protocol_factory,
+                self._pending_handshakes,
+                lambda: self.limits.header_timeout,
+                tls=tls,
+                proxy_protocol=proxy_protocol,
+            )
+            self._acceptors.append(acceptor)
+            return acceptor.port
+        loop = asyncio.get_running_loop()
+        listener = await loop.create_server(partial(protocol_factory, None), host, port, backlog=LISTEN_BACKLOG)
+        self._listeners.append(listener)
+        return int(listener.sockets[0].getsockname()[1])
+
+    async def listen_with_pipes(self, host: str, port: int, on_open: Callable[[Pipe], None]) -> None:
+        """Accept connections that need not carry HTTP. They count toward the server's limit, and close with it."""
+
+        def accept(pipe: Pipe) -> None:
+            pipe.on_close(self.on_connection_lost)
+            self.on_connection_made(pipe, client="")
+            if pipe.is_open:
+                on_open(pipe)
+
+        self._listeners.append(
+            await self._loop.create_server(partial(Pipe, accept), host, port, backlog=LISTEN_BACKLOG)
+        )
+
+    def adopt(self, pipe: Pipe, context: ClientContext) -> None:
+        """Serve HTTP on a connection whose unread bytes start with a request."""
+        if pipe.is_open:
+            pipe.hand_over(Http1Connection(self, noop, lambda _: context))
+
+    def stop_listening(self) -> None:
+        """Close the listening sockets, so that another server can bind the ports. Existing connections stay open."""
+        for listener in self._listeners:
+            listener.close()
+        for acceptor in self._acceptors:
+            acceptor.stop()
+
+    async def close(self, timeout: float, idle_grace: float = 0.0) -> None:
+        """Shut down gracefully. Idempotent.
+
+        Args:
+            timeout: Seconds to wait for connections to drain before aborting them.
+            idle_grace: Seconds for which idle HTTP/1 connections stay open. A request that arrives in this time gets a
+                response with `Connection: close`; one that is still in transit afterwards is lost.
+        """
+        self.closing = True
+        self.stop_listening()
+        await asyncio.gather(*(acceptor.close() for acceptor in self._acceptors))
+        deadline = self.now() + timeout
+        if idle_grace:
+            for connection in list(self._connections):
+                if not isinstance(connection, Http1Connection):  # other protocols can announce the shutdown
+                    connection.drain()
+            await self._wait_all_closed(min(idle_grace, timeout))
+        for connection in list(self._connections):
+            connection.drain()
+        if not await self._wait_all_closed(deadline - self.now()):
+            for connection in list(self._connections):
+                connection.abort()
+            await self._wait_all_closed(1.0)
+        if self._sweep_timer is not None:
+            self._sweep_timer.cancel()
+            self._sweep_timer = None
+
+    async def _wait_all_closed(self, timeout: float) -> bool:
+        self._all_closed_event.clear()
+        return not self._connections or await wait_for_event(self._all_closed_event, timeout)
+
+    @cached_property
+    def _loop(self) -> asyncio.AbstractEventLoop:
+        """The event loop, cached because `asyncio.get_running_loop` makes a system call on Python 3.11."""
+        return asyncio.get_running_loop()
+
+    def now(self) -> float:
+        return self._loop.time()
+
+    def call_soon(self, callback: Callable[[], None]) -> None:
+        self._loop.call_soon(callback)
+
+    def call_later(self, delay: float, callback: Callable[[], None]) -> None:
+        self._loop.call_later(delay, callback)
+
+    def on_connection_made(self, connection: ManagedConnection, client: str) -> None:
+        is_full = len(self._shared_connections) >= self._max_connections and not self._evict_connections(client)
+        if is_full and len(self._shared_connections) >= self._max_connections + MAX_OVERFLOW_CONNECTIONS:
+            connection.abort()
+            return
+        self._connections[connection] = None
+        self._shared_connections.add(connection, client)
+        if self._sweep_timer is None:
+            self._sweep_timer = asyncio.get_running_loop().call_later(self.limits.sweep_interval, self._sweep)
+        if is_full:
+            connection.reject_over_limit(self._max_connections)
+
+    def _evict_connections(self, client_id: str) -> bool:
+        """Close old connections to admit a new one for `client`, and return whether that succeeded.
+
+        The candidates are, in order:
+
+        1. Idle connections of the client with the most connections.
+        2. Any idle connections, unless `client` has more than `GUARANTEED_CONNECTIONS_PER_CLIENT`.
+        3. Busy connections of the client with the most connections, if it has more than
+        `GUARANTEED_CONNECTIONS_PER_CLIENT` and more than twice as many as `client`.
+
+        No client can therefore lock others out by opening many connections or keeping them busy.
+        """
+        excess_count = len(self._shared_connections) - self._max_connections + 1
+        client_connections, top_client_connections = (
+            self._shared_connections.get_items(client_id),
+            self._shared_connections.get_largest_group(),
+        )
+        connections_to_evict = list(islice(_filter_evictable(top_client_connections), excess_count))
+        if len(connections_to_evict) < excess_count and len(client_connections) <= GUARANTEED_CONNECTIONS_PER_CLIENT:
+            connections_to_evict = list(islice(_filter_evictable(self._shared_connections), excess_count))
+        if len(connections_to_evict) < excess_count and len(top_client_connections) > max(
+            GUARANTEED_CONNECTIONS_PER_CLIENT, 2 * len(client_connections)
+        ):
+            connections_to_evict = list(islice(top_client_connections, excess_count))
+        if len(connections_to_evict) < excess_count:
+            return False
+        for connection in connections_to_evict:
+            self._shared_connections.remove(connection)
+            connection.abort()
+        return True
+
+    def on_connection_upgraded(self, connection: ManagedConnection, upgraded_connection: UpgradedConnection) -> None:
+        self._connections.pop(connection, None)
+        self._connections[upgraded_connection] = None
+        self._shared_connections.add(upgraded_connection, self._shared_connections.remove(connection))
+        upgraded_connection.on_close(self.on_connection_lost)
+
+    def on_connection_lost(self, connection: ManagedConnection | UpgradedConnection) -> None:
+        self._connections.pop(connection, None)
+        self._shared_connections.remove(connection)
+        if not self._connections:
+            self._all_closed_event.set()
+
+    def _sweep(self) -> None:
+        now = self.now()
+        for connection in list(self._connections):
+            connection.check_timeouts(now)
+        if self.limits.max_slow_request_bytes is not None:
+            self._reject_slow_requests(now, self.limits.max_slow_request_bytes)
+        if self.limits.max_unread_stream_bytes is not None:
+            self._abort_slow_stream_readers(self.limits.max_unread_stream_bytes)
+        # Without connections there is nothing to check.
+        loop = asyncio.get_running_loop()
+        self._sweep_timer = loop.call_later(self.limits.sweep_interval, self._sweep) if self._connections else None
+
+    def _reject_slow_requests(self, now: float, max_bytes: int) -> None:
+        """Reject slow requests, largest first, until they buffer at most `max_bytes` in total."""
+        slow_bytes_by_connection: dict[HttpConnection, int] = {}
+        for candidate in self._shared_connections:
+            if isinstance(candidate, HttpConnection) and (size := candidate.count_slow_request_bytes(now)):
+                slow_bytes_by_connection[candidate] = size
+        excess_bytes = sum(slow_bytes_by_connection.values()) - max_bytes
+        for connection in sorted(slow_bytes_by_connection, key=slow_bytes_by_connection.__getitem__, reverse=True):
+            if excess_bytes <= 0:
+                return
+            excess_bytes -= slow_bytes_by_connection[connection]
+            connection.reject_slow_requests()
+
+    def _abort_slow_stream_readers(self, max_bytes: int) -> None:
+        """Abort streams until streamed responses buffer at most `max_bytes`, the largest client's first."""
+        sizes, clients = dict[HttpConnection, int](), dict[HttpConnection, str]()
+        bytes_by_client, get_client = Counter[str](), self._shared_connections.get_client
+        for candidate in self._shared_connections:
+            client = get_client(candidate)
+            if isinstance(candidate, HttpConnection) and (size := candidate.count_unread_stream_bytes()):
+                sizes[candidate], clients[candidate] = size, client
+                bytes_by_client[client] += size
+        excess_bytes = bytes_by_client.total() - max_bytes
+        if excess_bytes <= 0:
+            return
+        log.warning("unread streams exceed %d bytes (MESHQ_MAX_MEMORY); aborting those of slow clients", max_bytes)
+        ranks = {connection: (bytes_by_client[clients[connection]], size) for connection, size in sizes.items()}
+        for connection in sorted(ranks, key=ranks.__getitem__, reverse=True):
+            if excess_bytes > 0:
+                connection.abort_unread_streams(excess_bytes)
+                excess_bytes -= sizes[connection]
+
+
+def _filter_evictable(
+    connections: Iterable[ManagedConnection | UpgradedConnection],
+) -> Iterable[ManagedConnection | UpgradedConnection]:
+    return (
+        connection for connection in connections if isinstance(connection, HttpConnection) and connection.is_evictable
+    )
+
+
+def _get_open_file_limit() -> int:
+    """Return the process's file descriptor limit, which also limits its connections."""
+    soft_limit, _ = resource.getrlimit(resource.RLIMIT_NOFILE)
+    return sys.maxsize if soft_limit == resource.RLIM_INFINITY else soft_limit

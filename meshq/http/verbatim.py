@@ -1,0 +1,227 @@
+"""Recognises HTTP/1 on a captured connection, and forwards the requests that the mesh cannot carry.
+
+Such a request is forwarded with its own request line and headers, and its response byte for byte. Both are parsed only
+to find where they end, so that no later request on the connection can keep a forged `Meshq-*` header.
+"""
+
+import asyncio
+import re
+import sys
+from collections.abc import Callable
+from http import HTTPMethod
+from typing import NamedTuple
+
+from meshq.core.http import TOKEN_PATTERN, FailureKind, Headers, RequestFailure, get_header
+from meshq.http.client import uses_connection_auth
+from meshq.http.pipe import READ_BYTES, Pipe, copy
+from meshq.http.request import CHUNKED, MalformedRequestError, RequestHead
+from meshq.http.request_reader import ChunkedBodyDecoder
+from meshq.http.response import encode_response, rejection_response
+from meshq.http.response_reader import ResponseReader
+from meshq.runtime.tasks import run_with_timeout
+
+FIRST_LINE_SECONDS = 0.25
+"""How long to wait for more of a first line that is not clearly HTTP. Another protocol may now await a reply."""
+HTTP2_SETTINGS_FRAME = b"\x04\x00\x00\x00\x00\x00"
+"""The type, flags and stream with which a server's first frame continues after its length (RFC 9113 section 3.4)."""
+
+_IGNORED_UPGRADES = (b"h2c", b"tls/")
+"""Java's and Apache's clients offer these with ordinary requests, and a server is free to ignore them."""
+_METHODS = tuple(f"{method} ".encode() for method in (*HTTPMethod, "PRI"))
+_SPACES = re.compile(rb"[\s\x1c-\x1f\x85\xa0]+")
+"""What some server accepts between the parts of a request line. Python's splits at any Unicode whitespace."""
+_POSSIBLE_START = re.compile(rb"(?:%b)?(?: |\Z)" % TOKEN_PATTERN)
+_CERTAIN_START = re.compile(rb"%b (?:/|https?:)" % TOKEN_PATTERN, re.IGNORECASE)
+_HEAD_END = re.compile(rb"\n\r?\n")
+_FOLD = re.compile(rb"\n[ \t]+")
+_NAME_WORD = re.compile(rb"[a-z0-9]+")
+_FRAMING_NAMES = (b"content-length", b"transfer-encoding")
+
+
+async def starts_with_http(client: Pipe) -> bool:
+    """Return whether a connection's first bytes are HTTP, without consuming them.
+
+    Anything that a lenient server might take for a request counts, because a relayed request keeps its headers.
+    """
+    while True:
+        line, line_break, _ = client.buffer.lstrip().partition(b"\n")
+        line = _SPACES.sub(b" ", line).lstrip()
+        if not _POSSIBLE_START.match(line):
+            return False
+        has_path = _CERTAIN_START.match(line) is not None
+        has_known_method = any(method.startswith(line[: len(method)]) for method in _METHODS)
+        if line_break or (line and client.has_ended):
+            return b"HTTP/" in line.upper() or (has_known_method and has_path)
+        if has_path or client.has_ended or len(client.buffer) >= READ_BYTES:
+            return True
+        timeout = None if has_known_method else FIRST_LINE_SECONDS
+        if not await run_with_timeout(client.wait_readable(len(client.buffer) + 1), timeout):
+            return False
+
+
+def is_http_response(data: bytes) -> bool:
+    """Return whether a server's unsolicited first bytes are HTTP, such as a 408 or its HTTP/2 settings."""
+    return data.startswith(b"HTTP/") or data[3:].startswith(HTTP2_SETTINGS_FRAME)
+
+
+def needs_own_connection(head: RequestHead) -> bool:
+    """Return whether a request is for a forward proxy, or applies to its connection as a whole."""
+    if not head.target.startswith((b"/", b"*")):
+        return True
+    upgrade = get_header(head.headers, b"upgrade")
+    if upgrade and not head.is_websocket and not upgrade.lower().startswith(_IGNORED_UPGRADES):
+        return True
+    return uses_connection_auth(head.headers) or get_header(head.headers, b"proxy-authorization") is not None
+
+
+class _Head(NamedTuple):
+    method: bytes
+    headers: Headers
+    encoded: bytes
+    body_length: int
+    """A number of bytes, or `CHUNKED`."""
+
+
+class _Responses:
+    """Follows the responses on a connection, to find where each ends."""
+
+    def __init__(self, max_header: int) -> None:
+        self._reader = ResponseReader(max_body=0, max_header=max_header)
+        self._method = b""
+        self.has_ended = asyncio.Event()
+        self.has_ended.set()
+        self.is_tunnel = False
+
+    def expect(self, head: _Head) -> None:
+        self._method = head.method
+        self._reader.take_outcome()
+        self._reader.start_response(head.method, is_upgrade=get_header(head.headers, b"upgrade") is not None)
+        self.has_ended.clear()
+
+    @property
+    def is_malformed(self) -> bool:
+        outcome = self._reader.outcome
+        return isinstance(outcome, RequestFailure) and outcome.kind is not FailureKind.TOO_LARGE
+
+    def feed(self, data: bytes) -> None:
+        if self.has_ended.is_set():
+            return
+        self._reader.feed(data)
+        status = self._reader.status
+        self.is_tunnel = status == 101 or (self._method == b"CONNECT" and 200 <= status < 300)
+        if self.is_tunnel or self._reader.outcome is not None:
+            self.has_ended.set()
+
+
+async def forward_requests(client: Pipe, upstream: Pipe, max_header: int, may_continue: Callable[[], bool]) -> bool:
+    """Forward the client's next request, and all later ones if it opens a tunnel or authenticates the connection.
+
+    Args:
+        client: A connection whose unread bytes start with a request.
+        upstream: A new connection to the server.
+        max_header: MESHQ_MAX_HEADER, in bytes.
+        may_continue: Returns whether another request may be forwarded.
+
+    Returns:
+        Whether the client has begun another request, which the caller must serve.
+
+    Raises:
+        ConnectionError: The client has disconnected in the middle of a request.
+    """
+    responses = _Responses(max_header)
+    download = asyncio.create_task(copy(upstream, client, responses.feed))
+    download.add_done_callback(lambda _: responses.has_ended.set())
+    is_authenticated = False
+    try:
+        while True:
+            head = await _read_head(client, 2 * max_header)
+            is_authenticated |= uses_connection_auth(head.headers)
+            is_authenticated |= uses_connection_auth(head.headers, b"proxy-authorization")
+            responses.expect(head)
+            await upstream.write(head.encoded)
+            await _copy_body(client, upstream, head.body_length, max_header)
+            await client.wait_readable()
+            if client.buffer and not download.done():
+                await responses.has_ended.wait()
+            if responses.is_tunnel or not client.buffer:
+                await copy(client, upstream)
+                await download
+                return False
+            if download.done():
+                return False
+            if not (is_authenticated and may_continue()) or responses.is_malformed:
+                return True
+    except MalformedRequestError as error:
+        download.cancel()
+        response = rejection_response(error.status, error.detail)
+        await client.write(b"".join(encode_response(response, b"", minor_version=1, close=True)))
+        return False
+    finally:
+        download.cancel()
+
+
+async def _read_head(client: Pipe, max_bytes: int) -> _Head:
+    while True:
+        client.buffer = client.buffer.lstrip(b"\r\n")
+        if end := _HEAD_END.search(client.buffer, 0, max_bytes):
+            return _parse_head(await client.read(end.end()))
+        if len(client.buffer) >= max_bytes:
+            raise MalformedRequestError(431, f"the request line and the headers exceed {max_bytes} bytes")
+        await _wait_for_more(client)
+
+
+async def _wait_for_more(client: Pipe) -> None:
+    if client.has_ended:
+        raise ConnectionResetError
+    await client.wait_readable(len(client.buffer) + 1)
+
+
+def _parse_head(raw_head: bytes) -> _Head:
+    """Remove the `Meshq-*` headers, and raise `MalformedRequestError` if servers could disagree about the framing."""
+    request_line, _, rest = raw_head.replace(b"\r\n", b"\n").rstrip(b"\n").partition(b"\n")
+    if b"\r" in request_line + rest or b"\0" in raw_head or rest.startswith((b" ", b"\t")):
+        raise MalformedRequestError(400, "the request head contains a stray CR, a NUL or an indented first header")
+    lines = [request_line]
+    headers: Headers = []
+    for line in _FOLD.sub(b" ", rest).splitlines():
+        name, colon, value = line.partition(b":")
+        # Lenient servers ignore stray characters around a name, and treat "_" like "-".
+        plain_name = b"-".join(_NAME_WORD.findall(name.lower()))
+        if not colon or (plain_name in _FRAMING_NAMES and plain_name != name.lower()):
+            raise MalformedRequestError(400, f"the header {name[:64].decode('latin-1')!r} is malformed")
+        if not plain_name.startswith(b"meshq-"):
+            lines.append(line)
+            headers.append((name.lower(), value.strip(b" \t")))
+    length = _get_body_length(headers, is_http11=request_line.endswith(b"HTTP/1.1"))
+    return _Head(request_line.partition(b" ")[0], headers, b"\r\n".join([*lines, b"", b""]), length)
+
+
+def _get_body_length(headers: Headers, *, is_http11: bool) -> int:
+    lengths = {value for name, value in headers if name == b"content-length"}
+    codings = {value.lower() for name, value in headers if name == b"transfer-encoding"}
+    if codings == {b"chunked"} and is_http11 and not lengths:
+        return CHUNKED
+    if not codings and len(lengths) <= 1 and all(value.isdigit() and len(value) <= 18 for value in lengths):
+        return int(next(iter(lengths), 0))
+    raise MalformedRequestError(400, "Content-Length and Transfer-Encoding leave the end of the request ambiguous")
+
+
+async def _copy_body(client: Pipe, upstream: Pipe, length: int, max_trailer_bytes: int) -> None:
+    if length != CHUNKED:
+        while length:
+            if not client.buffer:
+                await _wait_for_more(client)
+            data = await client.read(length)
+            length -= len(data)
+            await upstream.write(data)
+        return
+    decoder = ChunkedBodyDecoder(sys.maxsize, max_trailer_bytes, allows_padding=True)
+    while not decoder.done:
+        consumed = decoder.feed(client.buffer, 0)
+        client.buffer = client.buffer[consumed:]
+        if decoder.body:
+            await upstream.write(b"%x\r\n%b\r\n" % (len(decoder.body), bytes(decoder.body)))
+            decoder.body.clear()
+        elif not consumed:
+            await _wait_for_more(client)
+    await upstream.write(b"0\r\n\r\n")  # without trailers, which would bypass the header filter

@@ -1,0 +1,120 @@
+"""Converts native AMQP messages to dead letters, and restores them for destinations outside the mesh."""
+
+from hashlib import sha256
+
+from meshq.core.http import get_header
+from meshq.core.protocol import topology
+from meshq.core.protocol.dead_letters import DeadLetterEntry
+from meshq.core.protocol.message import Request
+from meshq.core.protocol.message_codec import encode_request
+from meshq.core.subscriptions.model import ExternalSource
+from meshq.interfaces import Publication
+from meshq.messaging.interop.amqp_mapping import (
+    as_text,
+    decode_value,
+    to_http_headers,
+)
+from meshq.messaging.interop.amqp_properties import DELIVERY_HEADERS, ROUTING_HEADERS, AmqpProperties
+
+MAX_DETAIL_LENGTH = 1000
+
+
+def to_replayable_body(publication: Publication, message_id: str, service: str, now_ms: int) -> bytes:
+    """Return the message as an encoded request, which operators can read and replay to a service."""
+    if publication.native_properties is None:
+        return publication.body
+    address = {"exchange": publication.exchange, "routing_key": publication.routing_key}
+    headers = to_http_headers({**publication.native_properties, **address})
+    return encode_request(Request(message_id, "POST", b"/", headers, publication.body, service, accepted_ms=now_ms))
+
+
+def to_native_dead_letter(
+    request: Request, destination: ExternalSource, reason: str, detail: str, status: int | None, attempts: int
+) -> tuple[str, bytes, bytes] | None:
+    """Restore the native AMQP message of `request` for an external dead-letter exchange or queue.
+
+    Args:
+        request: The request to dead-letter.
+        destination: The exchange or queue.
+        reason: A reason from core/protocol/dead_letters.py. It goes into a header, like the remaining arguments.
+        detail: A human-readable explanation.
+        status: The status of the app's last response, if any.
+        attempts: The number of attempts made.
+
+    Returns:
+        The routing key, the encoded properties and the body. None if the mesh must keep the dead letter, because its
+        properties are undecodable or do not fit a frame.
+    """
+    names = (b"amqp-exchange", b"amqp-routing-key")
+    original_exchange_and_key = [decode_value(get_header(request.headers, name) or b"") for name in names]
+    if request.native is None or request.native.error or max(map(len, original_exchange_and_key)) > 255:
+        return None
+    exchange, key = map(as_text, original_exchange_and_key)
+    added_headers: dict[bytes, str | int] = {
+        b"meshq-reason": reason,
+        b"meshq-detail": detail[:MAX_DETAIL_LENGTH],
+        b"meshq-attempts": attempts,
+        b"meshq-exchange": exchange,
+        b"meshq-routing-key": key,
+    }
+    if status is not None:
+        added_headers[b"meshq-status"] = status
+    try:
+        edited_properties = AmqpProperties(request.native.properties)
+        edited_properties.remove("user_id", "expiration")
+        edited_properties.make_persistent()
+        edited_properties.edit_headers({*DELIVERY_HEADERS, *ROUTING_HEADERS, b"meshq-status"}, added_headers)
+        return (
+            destination.queue or destination.key or key,
+            edited_properties.encode(),
+            request.with_native_body().body or b"",
+        )
+    except ValueError:
+        return None
+
+
+def encode_return(dead_letter: DeadLetterEntry, queue: str) -> tuple[str, str, bytes, bytes]:
+    """Restore a dead letter's native AMQP message for `queue`, or for its original queue if `queue` is empty.
+
+    Returns:
+        The exchange, the queue, the encoded properties and the body.
+
+    Raises:
+        ValueError: The message cannot be returned. The text is meant for the operator.
+    """
+    native_message = dead_letter.native
+    if dead_letter.truncated:
+        raise ValueError("cannot return: the message was too large for the broker and was truncated")
+    if native_message is None:
+        raise ValueError("the message is not from an external AMQP client: use `meshq dead replay`")
+    queue = queue or native_message.queue
+    if not queue:
+        raise ValueError(
+            "it came from an exchange, a stream or a mesh queue, not from an external queue: name one with --queue"
+        )
+    # The queue name may come from the service that wrote the dead letter. That service must not reach other services'
+    # queues through the operator's permissions.
+    if not is_external_queue(queue):
+        raise ValueError(f"it names {queue}, which is not an external queue: name one with --queue")
+    try:
+        properties = AmqpProperties(native_message.properties)
+        properties.remove("user_id")  # the broker rejects a user_id other than the publisher's
+        properties.edit_headers(DELIVERY_HEADERS)
+        encoded_properties = properties.encode()
+    except ValueError as error:
+        raise ValueError(f"cannot return: {error}") from error
+    # The default exchange would also deliver it to every queue that CC names. A fanout exchange ignores routing keys.
+    exchange = _fanout_exchange(queue) if properties.header_names() & ROUTING_HEADERS else ""
+    return exchange, queue, encoded_properties, native_message.body or b""
+
+
+def is_external_queue(name: str) -> bool:
+    return (
+        0 < len(name.encode("utf-8", "replace")) <= 255
+        and name.isprintable()
+        and not name.startswith(topology.NAME_PREFIX)
+    )
+
+
+def _fanout_exchange(queue: str) -> str:
+    return f"{topology.RETURN_EXCHANGE}.{sha256(queue.encode()).hexdigest()[:16]}"

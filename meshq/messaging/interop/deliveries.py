@@ -1,0 +1,86 @@
+"""Converts native AMQP messages, which can arrive in any queue, to requests."""
+
+from contextlib import suppress
+from hashlib import sha256
+from itertools import chain, count
+from secrets import token_hex
+from typing import Any
+
+from meshq.core.http import Headers
+from meshq.core.protocol.job_ids import is_valid_external_id
+from meshq.core.protocol.message import NativeMessage, Request
+from meshq.core.protocol.message_codec import CONTENT_TYPE, DecodeError
+from meshq.interfaces import Delivery
+from meshq.messaging.interop.amqp_mapping import to_http_headers
+from meshq.messaging.interop.amqp_properties import AmqpProperties
+
+
+def to_request(delivery: Delivery, external_queue: str = "", error: str = "") -> Request:
+    """Convert a native AMQP message to a `POST /` request with the same body, and its properties as headers.
+
+    The request keeps the message id if it is valid. A subscription's path template is applied later.
+
+    Args:
+        delivery: The message. Its body is never decoded as meshq's wire format.
+        external_queue: The queue to which an operator can return the message, if any.
+        error: Why the properties cannot be decoded, if that is already known.
+    """
+    encoded_properties = delivery.encoded_properties
+    properties: dict[str, Any] = {}
+    if not error:
+        try:
+            properties = delivery.properties()
+        except DecodeError as decode_error:
+            error = str(decode_error)
+    if error:
+        with suppress(ValueError):  # a waiting client still needs its correlation id
+            properties = AmqpProperties(encoded_properties).short_strings()
+    headers = [(b"Host", b"localhost"), *to_http_headers(properties, rename_request_headers=True)]
+    message_id = (
+        delivery.message_id
+        if is_valid_external_id(delivery.message_id)
+        else f"{NATIVE_ID_PREFIX}{_PROCESS_NONCE}{next(_id_counter)}"
+    )
+    return Request(
+        message_id,
+        "POST",
+        b"/",
+        headers,
+        delivery.body,
+        "",
+        native=NativeMessage(external_queue, encoded_properties, error),
+    )
+
+
+NATIVE_ID_PREFIX = "foreign-"
+_PROCESS_NONCE, _id_counter = token_hex(12), count(1)
+_DELIVERY_COUNT_HEADERS = frozenset({b"x-delivery-count", b"x-acquired-count"})
+"""Headers that the broker changes with each delivery."""
+
+
+def get_stable_message_id(request: Request) -> str:
+    """Return an id for a native AMQP message that stays the same across redeliveries.
+
+    A message without its own id gets a hash of its content. Two identical messages then share an id, which is harmless.
+    """
+    if not request.id.startswith(NATIVE_ID_PREFIX):
+        return request.id
+    # The first header is always Host, which marks the end of the body.
+    parts = [request.body or b"", *chain.from_iterable(_get_stable_headers(request))]
+    return NATIVE_ID_PREFIX + sha256(b"\0".join(parts)).hexdigest()[:32]
+
+
+def hash_content(delivery: Delivery) -> int:
+    """Return a hash that is equal for all deliveries of one message.
+
+    The headers of a native AMQP message are included, because external AMQP clients may give two messages the same id
+    and body.
+    """
+    if delivery.content_type != CONTENT_TYPE:
+        return hash((delivery.body, *_get_stable_headers(to_request(delivery))))
+    return hash(delivery.body)
+
+
+def _get_stable_headers(request: Request) -> Headers:
+    """Return the headers that do not change between deliveries."""
+    return [header for header in request.headers if header[0].lower() not in _DELIVERY_COUNT_HEADERS]

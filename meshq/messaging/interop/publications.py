@@ -1,0 +1,177 @@
+"""Events and calls that leave the mesh as native AMQP messages for external AMQP clients.
+
+See docs/reference/amqp-mapping.md, "From HTTP to AMQP".
+"""
+
+from typing import Any, NamedTuple
+from urllib.parse import unquote_to_bytes
+
+from meshq.core.errors import Code, Problem, ProblemError, problem_error
+from meshq.core.http import Headers, get_header
+from meshq.core.protocol import topology
+from meshq.core.protocol.cloudevents import EncodedEvent
+from meshq.core.protocol.message import Request
+from meshq.core.protocol.message_codec import DecodeError, decode
+from meshq.core.traffic.sinks import EventSink, ExternalWorker
+from meshq.interfaces import Publication
+from meshq.messaging.interop.amqp_mapping import (
+    MAX_TOTAL_HEADER_BYTES,
+    MissingFieldError,
+    as_text,
+    is_within_header_limit,
+    render_key,
+    to_amqp_properties,
+)
+
+ORDERING_KEY_HEADER = "meshq-key"
+"""The AMQP header that carries the ordering key in a native AMQP message."""
+DISCARD_REPLY_TO = f"{topology.NAME_PREFIX}nobody"
+"""The `reply_to` of a durable call to an external worker. No queue has this name, so replies are discarded.
+
+The property cannot be omitted, because many workers fail on a message without it.
+"""
+MAX_TYPE_BYTES = 255
+_EXCLUDED_HEADERS = frozenset(
+    b"accept accept-encoding accept-language authorization cookie prefer user-agent x-api-key "
+    b"amqp-header-authorization amqp-header-cookie".split()
+)
+"""The HTTP headers that are not copied to a native AMQP message.
+
+They are either meant for the sidecar, or are credentials, which any consumer of the exchange could read.
+"""
+DIRECT_REPLY_TO_PREFIX = "amq.rabbitmq.reply-to."
+"""Prefix of RabbitMQ's direct reply-to addresses. The broker reports such replies as unroutable even if delivered."""
+
+OrderingScope = tuple[str, str, str]
+"""Exchange, routing key and ordering key. Messages that share all three are sent one at a time."""
+
+
+class NativeEvent(NamedTuple):
+    """An event converted to a native AMQP message."""
+
+    key: str
+    """The routing key."""
+    properties: dict[str, Any]
+    """The AMQP properties by name, including the `headers` table."""
+    body: bytes
+
+
+def to_native_event(event: EncodedEvent, sink: EventSink, service: str, now_ms: int) -> NativeEvent:
+    """Convert an event published by `service` to a native AMQP message.
+
+    Raises:
+        ProblemError: The headers are too large, or the routing key template cannot be filled (`bad-header`).
+    """
+    attributes: dict[bytes, bytes] = {}
+    http_headers: Headers = []
+    for name, value in event.headers:
+        if name[:3].lower() == b"ce-":
+            attributes[name[3:].lower()] = unquote_to_bytes(value.strip().strip(b'"'))
+        else:
+            http_headers.append((name, value))
+    _check_header_size(event.headers)
+    defaults = {b"Amqp-Message-Id": attributes[b"id"], b"Amqp-Type": attributes[b"type"]}
+    http_headers = _with_default_properties(http_headers, defaults, service, now_ms)
+    try:
+        key = render_key(sink.key, http_headers)
+    except MissingFieldError as error:
+        raise _template_error(sink, error) from error
+    properties = to_amqp_properties(http_headers)
+    if sink.cloudevents:
+        properties["headers"] |= {f"cloudEvents:{name.decode()}": as_text(value) for name, value in attributes.items()}
+    return NativeEvent(key, properties, event.body or b"")
+
+
+def to_native_request(
+    headers: Headers, target: bytes, worker: ExternalWorker, service: str, now_ms: int
+) -> tuple[str, dict[str, Any]]:
+    """Return the routing key and AMQP properties for a call from `service` to an external worker.
+
+    The request path becomes the message's `type`. The body is sent unchanged.
+
+    Raises:
+        ProblemError: The path or the headers are too large, or the routing key template cannot be filled.
+    """
+    message_type = target[1:]
+    if len(message_type) > MAX_TYPE_BYTES:
+        detail = f"{worker.service} receives the path as the AMQP type, which is limited to {MAX_TYPE_BYTES} bytes"
+        raise problem_error(Code.BAD_REQUEST, detail)
+    _check_header_size(headers)
+    http_headers = _with_default_properties(
+        headers, {b"Amqp-Type": message_type} if message_type else {}, service, now_ms
+    )
+    try:
+        return render_key(worker.key, http_headers), to_amqp_properties(http_headers)
+    except MissingFieldError as error:
+        raise _template_error(worker, error) from error
+
+
+def explain_unroutable_worker_call(service: str, exchange: str, key: str) -> Problem:
+    """Return the error for a call to an external worker that the broker returned as unroutable."""
+    cause = (
+        f"the exchange {exchange} has no queue bound for routing key {key}" if exchange else f"there is no queue {key}"
+    )
+    return Problem(Code.UNKNOWN_SERVICE, f"calls to {service} go to an external worker (MESHQ_CALL), but {cause}")
+
+
+def _check_header_size(headers: Headers) -> None:
+    if not is_within_header_limit(headers):
+        raise problem_error(
+            Code.BAD_HEADER, f"a native AMQP message may have at most {MAX_TOTAL_HEADER_BYTES} bytes of headers"
+        )
+
+
+def _with_default_properties(headers: Headers, defaults: dict[bytes, bytes], service: str, now_ms: int) -> Headers:
+    """Return the headers without `_EXCLUDED_HEADERS`, plus default values for the AMQP properties that they lack.
+
+    The defaults are the entries of `defaults`, the app id, the timestamp and persistent delivery mode.
+    """
+    http_headers = [pair for pair in headers if pair[0].lower() not in _EXCLUDED_HEADERS]
+    defaults |= {
+        b"Amqp-App-Id": service.encode(),
+        b"Amqp-Timestamp": b"%d" % (now_ms // 1000),
+        b"Amqp-Delivery-Mode": b"2",
+    }
+    return http_headers + [
+        (name, value) for name, value in defaults.items() if get_header(http_headers, name.lower()) is None
+    ]
+
+
+def _template_error(target: EventSink | ExternalWorker, error: MissingFieldError) -> ProblemError:
+    return problem_error(Code.BAD_HEADER, f"cannot send {target[0]} to {describe_target(target)}: {error}")
+
+
+def describe_target(target: EventSink | ExternalWorker) -> str:
+    return describe_destination(target.exchange, target.key)
+
+
+def describe_destination(exchange: str, key: str) -> str:
+    """Describe the destination of a native AMQP message, for error messages."""
+    return f"the exchange {exchange}" if exchange else f"the queue {key}"
+
+
+# --- differences from publications in meshq's format ------------------------------------------------------------------
+
+
+def may_be_unroutable(publication: Publication) -> bool:
+    """Return whether the message is an event, which may have no subscribers, or a result, whose caller may be gone."""
+    if publication.native_properties is None:
+        return publication.exchange in (topology.EVENTS_EXCHANGE, topology.REPLIES_EXCHANGE)
+    return publication.kind == "event" and bool(publication.exchange)
+
+
+def get_ordering_scopes(publication: Publication) -> frozenset[OrderingScope]:
+    """Return the (exchange, routing key, ordering key) tuples of a publication; none if it has no ordering key."""
+    exchange, routing_key = publication.exchange, publication.routing_key
+    if publication.native_properties is not None:
+        ordering_key = publication.native_properties.get("headers", {}).get(ORDERING_KEY_HEADER)
+        return frozenset() if ordering_key is None else frozenset([(exchange, routing_key, ordering_key)])
+    if exchange != topology.EVENTS_EXCHANGE and not (exchange == topology.CALLS_EXCHANGE and ".key." in routing_key):
+        return frozenset()
+    try:
+        messages = decode(publication.body)
+    except DecodeError:
+        return frozenset()
+    return frozenset(
+        (exchange, routing_key, message.key) for message in messages if isinstance(message, Request) and message.key
+    )

@@ -1,0 +1,177 @@
+"""Sends calls, jobs and events to external AMQP clients (MESHQ_CALL and MESHQ_PUBLISH)."""
+
+from collections.abc import Awaitable, Iterable
+from functools import partial
+from typing import Any
+
+from meshq.core.errors import Code, Problem, ProblemError, problem_error
+from meshq.core.http import HttpResponse
+from meshq.core.protocol.call import DurableOptions, without_headers_and_body
+from meshq.core.protocol.cloudevents import EncodedEvent
+from meshq.core.protocol.message_codec import DecodeError
+from meshq.core.protocol.topology import Destination
+from meshq.core.traffic.sinks import EventSink, ExternalWorker
+from meshq.interfaces import Delivery, Publication
+from meshq.messaging.calls.caller import STREAMED_BODY_UNSUPPORTED_PROBLEM, RequestReplyClient
+from meshq.messaging.calls.pending import ExternalCall, PendingCall
+from meshq.messaging.durable.send import DurableSender
+from meshq.messaging.durable.submit import ASYNC_APPLIED_HEADER
+from meshq.messaging.interop.amqp_mapping import MissingFieldError, to_http_response
+from meshq.messaging.interop.celery import decode_task_result, wrap_task
+from meshq.messaging.interop.publications import (
+    DISCARD_REPLY_TO,
+    ORDERING_KEY_HEADER,
+    describe_target,
+    explain_unroutable_worker_call,
+    to_native_event,
+    to_native_request,
+)
+from meshq.messaging.message import (
+    Acceptance,
+    DurableMessage,
+    OutboundCall,
+    SendCall,
+    SendDurable,
+    accepted_response,
+    get_timeout_ms,
+)
+from meshq.messaging.sender import Sender
+
+BODY_TOO_LARGE_PROBLEM = Problem(
+    Code.TOO_LARGE,
+    "the body exceeds MESHQ_MAX_BODY, and its destination is an external AMQP client, which cannot read the object "
+    "store: send a smaller body",
+)
+RESULT_UNSUPPORTED_PROBLEM = Problem(
+    Code.BAD_HEADER,
+    "this service is an external AMQP client (MESHQ_CALL), so a job for it has no result: omit wait and Meshq-Callback",
+)
+DELAY_UNSUPPORTED_PROBLEM = Problem(
+    Code.BAD_HEADER,
+    "Meshq-Delay: the called service is an external AMQP client (MESHQ_CALL), which does not support delays: "
+    "omit the header",
+)
+
+
+class DivertToWorkers:
+    """A layer that handles the calls and jobs for external workers, whose replies may have `max_reply_bytes`."""
+
+    def __init__(
+        self, sender: Sender, client: RequestReplyClient, durable_sender: DurableSender, max_reply_bytes: int
+    ) -> None:
+        self._sender = sender
+        self._client = client
+        self._durable_sender = durable_sender
+        self._max_reply_bytes = max_reply_bytes
+
+    def __call__(self, inner: SendCall, message: OutboundCall) -> Awaitable[HttpResponse]:
+        call, worker = message.call, message.route.worker
+        if worker is None:
+            return inner(message)
+        if call.stream is not None:
+            raise ProblemError(STREAMED_BODY_UNSUPPORTED_PROBLEM if call.durable is None else BODY_TOO_LARGE_PROBLEM)
+        if call.method != "POST":
+            detail = f"{worker.service} is an external AMQP client (MESHQ_CALL), and AMQP has no HTTP methods: use POST"
+            raise problem_error(Code.BAD_REQUEST, detail)
+        return self._call(message, worker) if call.durable is None else self._submit(message, worker, call.durable)
+
+    def _call(self, message: OutboundCall, worker: ExternalWorker) -> Awaitable[HttpResponse]:
+        now_ms = self._sender.clock.mesh_ms()
+        timeout_ms = get_timeout_ms(message, now_ms)
+        destination, properties, body = self._encode(message, worker, now_ms + timeout_ms)
+        properties["correlation_id"] = message.id
+        unroutable = explain_unroutable_worker_call(worker.service, destination.exchange, destination.key)
+        external = ExternalCall(properties, partial(self._decode_reply, worker), unroutable)
+        pending_call = PendingCall(
+            message.id, without_headers_and_body(message.call), message.route, destination, body, now_ms + timeout_ms,
+            timeout_ms, message.started_at, external,
+        )  # fmt: skip
+        return self._client.send(pending_call)
+
+    def _decode_reply(self, worker: ExternalWorker, delivery: Delivery) -> HttpResponse | None:
+        reason = f"the reply has {len(delivery.body)} bytes, and the limit is {self._max_reply_bytes} (MESHQ_MAX_BODY)"
+        if len(delivery.body) <= self._max_reply_bytes:
+            try:
+                if worker.celery:
+                    return decode_task_result(delivery.body)
+                return to_http_response(delivery.properties(), delivery.body)
+            except (DecodeError, MissingFieldError) as error:
+                reason = str(error)
+        return Problem(Code.BAD_GATEWAY, f"{worker.service} replied, but {reason}", retryable=False).as_response()
+
+    async def _submit(self, message: OutboundCall, worker: ExternalWorker, options: DurableOptions) -> HttpResponse:
+        """Send a job. The worker's reply is discarded, so the job has no result."""
+        call, topic, sender = message.call, message.route.topic, self._sender
+        if options.wait_seconds or options.callback:
+            raise ProblemError(RESULT_UNSUPPORTED_PROBLEM)
+        if options.delay_seconds and not worker.celery:
+            raise ProblemError(DELAY_UNSUPPORTED_PROBLEM)
+        (exchange, routing_key, _), properties, body = self._encode(message, worker, call.deadline_ms)
+        message_id, reply_to = properties.pop("message_id", message.id), "" if worker.celery else DISCARD_REPLY_TO
+        properties.setdefault("correlation_id", message.id)
+        publication = Publication(
+            exchange, routing_key, body, message_id, "call", reply_to, None, call.priority, properties, call.deadline_ms
+        )
+        acceptance = await _send(self._durable_sender, publication, call.key)
+        if acceptance is Acceptance.UNROUTABLE:
+            raise ProblemError(explain_unroutable_worker_call(worker.service, exchange, routing_key))
+        sender.journal.record_event(message.id, sender.clock.monotonic(), "left", topic, describe_target(worker))
+        if acceptance is Acceptance.SPOOLED:
+            sender.record_spooled(message.id, topic)
+        return accepted_response(message.id, topic, ASYNC_APPLIED_HEADER)
+
+    def _encode(
+        self, message: OutboundCall, worker: ExternalWorker, deadline_ms: int | None
+    ) -> tuple[Destination, dict[str, Any], bytes]:
+        call, job, now_ms, body = message.call, message.call.durable, self._sender.clock.mesh_ms(), message.call.body
+        routing_key, properties = to_native_request(call.headers, call.target, worker, self._sender.service, now_ms)
+        if worker.celery:
+            due_ms = now_ms + 1000 * job.delay_seconds if job is not None and job.delay_seconds else None
+            body = wrap_task(properties, body, message.id, due_ms, deadline_ms, awaits_result=job is None)
+        if call.key:
+            properties["headers"][ORDERING_KEY_HEADER] = call.key
+        destination = Destination(worker.exchange, routing_key, "" if worker.exchange else routing_key)
+        if problem := self._sender.check_destination(worker.service, destination):
+            raise ProblemError(problem)
+        return destination, properties, body or b""
+
+
+class DivertToSinks:
+    """A layer that sends the events that have an event sink only there, and not to subscribers in the mesh."""
+
+    def __init__(self, durable_sender: DurableSender, sinks: Iterable[EventSink]) -> None:
+        self._durable_sender = durable_sender
+        self._sinks_by_topic = {sink.event.topic: sink for sink in sinks}
+
+    def __call__(self, inner: SendDurable, message: DurableMessage) -> Awaitable[Acceptance]:
+        request, sink = message.request, self._sinks_by_topic.get(message.topic)
+        if sink is None:
+            return inner(message)
+        if message.stream is not None:
+            raise ProblemError(BODY_TOO_LARGE_PROBLEM)
+        if request.delay_seconds and not sink.celery:
+            raise problem_error(
+                Code.BAD_HEADER,
+                f"Meshq-Delay: {sink.event} goes to {describe_target(sink)}, "
+                "which does not support delays: omit the header",
+            )
+        event, now_ms = EncodedEvent(request.headers, request.body, request.key), request.accepted_ms or 0
+        routing_key, properties, body = to_native_event(event, sink, request.caller, now_ms)
+        message_id, deadline_ms = properties.pop("message_id", request.id), request.deadline_ms
+        if sink.celery:
+            due_ms = now_ms + 1000 * request.delay_seconds if request.delay_seconds else None
+            body = wrap_task(properties, body, message_id, due_ms, deadline_ms, awaits_result=False)
+        if request.key:
+            properties["headers"][ORDERING_KEY_HEADER] = request.key
+        publication = Publication(
+            sink.exchange, routing_key, body, message_id, "event", "", None, message.priority, properties, deadline_ms
+        )
+        return _send(self._durable_sender, publication, request.key)
+
+
+async def _send(durable_sender: DurableSender, publication: Publication, key: str) -> Acceptance:
+    acceptance = await durable_sender.send(publication, key)
+    # An exchange may have no subscribers, but a named queue must exist.
+    if acceptance is Acceptance.UNROUTABLE and not publication.exchange:
+        raise problem_error(Code.UNKNOWN_SERVICE, f"there is no queue {publication.routing_key!r} in the virtual host")
+    return acceptance

@@ -1,0 +1,470 @@
+"""The user-facing route policy: the body of `PUT /v1/routes/<service>`, and the file of `meshq route set`.
+
+`RoutePolicy.to_policy` returns the `Policy` that the mesh applies. `route_policy_codec.policy_as_json` returns its
+normalised form, which the registry stores and the API returns.
+"""
+
+import re
+from collections.abc import Collection
+from datetime import UTC, date, datetime
+from types import MappingProxyType
+from typing import Annotated, Any, Self
+
+from pydantic import (
+    AfterValidator,
+    BeforeValidator,
+    ConfigDict,
+    Field,
+    ValidationInfo,
+    WithJsonSchema,
+    field_validator,
+    model_validator,
+)
+
+from meshq.core.http import HOP_BY_HOP_HEADERS
+from meshq.core.job_limits import MAX_CONCURRENCY, MAX_LIMITS, RATE_PATTERN, JobLimit
+from meshq.core.labels import LABEL_NAME_PATTERN
+from meshq.core.names import SEMVER_PATTERN, format_service, get_namespace, parse_version, qualify_name
+from meshq.core.registry import route_policy as core
+from meshq.core.registry.instances import Instance, InstanceState
+from meshq.core.registry.route_policy import (
+    CLIENT_AFFINITY,
+    MAX_BACKLOG_LIMIT,
+    MAX_RETRY_DELAYS,
+    MAX_TRAFFIC_WEIGHT,
+    Policy,
+    WhenAbsent,
+    default_when_absent,
+)
+from meshq.core.registry.route_policy_codec import LINK_PATTERN, parse_date_or_time_ms
+from meshq.policies.model import StrictModel
+from meshq.policies.scaling_policy import ServiceScaling
+from meshq.policies.types import (
+    MAX_VERSIONS,
+    Major,
+    MapByMajorVersion,
+    ServiceReference,
+    check_unique_majors,
+    duration,
+    duration_pattern,
+    integer,
+    matching_pattern,
+    with_schema,
+)
+
+MAX_ALLOWED_CALLERS = 1000
+MAX_LINK_LENGTH = 2000
+MAX_MATCH_LABELS = 16
+
+_UNFORWARDED_HEADERS_PATTERN = re.sub(
+    "[a-z]",
+    lambda match: f"[{match[0].upper()}{match[0]}]",  # JSON Schema has no flag to ignore case
+    f"meshq-.*|{'|'.join(sorted(name.decode() for name in HOP_BY_HOP_HEADERS))}",
+)
+
+
+def _parse_sticky_header(text: str) -> str:
+    name = text.removeprefix("header:").strip().lower()
+    if name == "meshq-key":
+        raise ValueError("calls with the same Meshq-Key go to the same version anyway: use an application header")
+    if re.fullmatch(_UNFORWARDED_HEADERS_PATTERN, name):
+        raise ValueError(f"{name} is not forwarded by the mesh: use an application header, such as X-User")
+    return name
+
+
+def _parse_affinity(text: str) -> str:
+    return text if text == CLIENT_AFFINITY else f"header:{_parse_sticky_header(text)}"
+
+
+def _check_weights(weights: dict[int, int]) -> dict[int, int]:
+    if weights and not any(weights.values()):
+        raise ValueError("the weights add up to 0, so unversioned calls have no destination: set a positive weight")
+    return weights
+
+
+def _check_fallback(majors: list[int]) -> list[int]:
+    check_unique_majors(majors)
+    return majors
+
+
+def _parse_timestamp_ms(value: Any) -> int:
+    if isinstance(value, datetime) and value.tzinfo is None:
+        value = value.replace(tzinfo=UTC)  # as YAML 1.1 specifies
+    return parse_date_or_time_ms(value.isoformat() if isinstance(value, date) else str(value))
+
+
+def _expand_retry_shorthand(value: Any) -> Any:
+    """Expand the short forms `5` and `5:1s,5s` to a map."""
+    if isinstance(value, str):
+        match = re.fullmatch(r"([1-9][0-9]{0,8})(?::(.*))?", value)
+        if match is None:
+            raise ValueError(f"{value[:40]!r} is neither 5:1s,5s,30s nor {{attempts: 5, delays: [1s, 5s, 30s]}}")
+        return {"attempts": int(match[1]), "delays": [] if match[2] is None else re.split(", ?", match[2])}
+    return {"attempts": value} if isinstance(value, int | float) else value
+
+
+_DATE_PATTERN = "^(?:19[7-9][0-9]|[2-9][0-9]{3})-[0-9]{2}-[0-9]{2}"
+_TIME_PATTERN = r"[Tt ][0-9]{2}:[0-9]{2}:[0-5][0-9](?:\.[0-9]{1,9})?"
+TimestampMs = Annotated[
+    int,
+    BeforeValidator(_parse_timestamp_ms),
+    WithJsonSchema(
+        {
+            "anyOf": [
+                {"type": "string", "format": "date", "pattern": f"{_DATE_PATTERN}$"},
+                {"type": "string", "format": "date-time", "pattern": f"{_DATE_PATTERN}{_TIME_PATTERN}[Zz+-]"},
+            ]
+        }
+    ),
+]
+Weights = Annotated[
+    MapByMajorVersion[Annotated[int, integer(0, MAX_TRAFFIC_WEIGHT)]],
+    AfterValidator(_check_weights),
+    with_schema(**{"not": {"type": "object", "minProperties": 1, "additionalProperties": {"const": 0}}}),
+]
+_HEADER_PATTERN = r"header: ?[!#$%&'*+.^_`|~0-9A-Za-z-]{1,100}"
+_FORWARDED_HEADER_SCHEMA = with_schema(
+    **{"not": {"type": "string", "pattern": f"^header: ?(?:{_UNFORWARDED_HEADERS_PATTERN})$"}}
+)
+StickyHeader = Annotated[
+    str,
+    matching_pattern(_HEADER_PATTERN, "of the form header:X-User"),
+    AfterValidator(_parse_sticky_header),
+    _FORWARDED_HEADER_SCHEMA,
+]
+Affinity = Annotated[
+    str,
+    matching_pattern(f"(?:{CLIENT_AFFINITY}|{_HEADER_PATTERN})", "client, or of the form header:X-Session"),
+    AfterValidator(_parse_affinity),
+    _FORWARDED_HEADER_SCHEMA,
+]
+VersionText = Annotated[
+    str,
+    Field(max_length=128),
+    matching_pattern(SEMVER_PATTERN, "a SemVer version such as 1.4.3"),
+    AfterValidator(lambda text: str(parse_version(text))),
+]
+FallbackVersions = Annotated[
+    list[Major], Field(max_length=MAX_VERSIONS), AfterValidator(_check_fallback), with_schema(uniqueItems=True)
+]
+AttemptCount = Annotated[int, integer(1, MAX_RETRY_DELAYS + 1)]
+_DELAY_PATTERN = duration_pattern("12d")
+RetryShorthand = Annotated[str, Field(pattern=f"^[1-9][0-9]?(?::{_DELAY_PATTERN}(?:, ?{_DELAY_PATTERN})*)?$")]
+
+
+class Match(StrictModel):
+    """The instances of a subset. They must meet all conditions, and there must be at least one."""
+
+    version: VersionText | None = None
+    """The full version, including any build metadata: `1.4.3` or `1.0.0+3f2a9c1`."""
+    labels: (
+        Annotated[
+            dict[Annotated[str, Field(min_length=1, max_length=317)], Annotated[str, Field(max_length=63)]],
+            Field(max_length=MAX_MATCH_LABELS),
+        ]
+        | None
+    ) = None
+    """Entries of the instance's metadata, which in Kubernetes holds its pod's labels: `{track: stable}`."""
+
+
+class Subset(StrictModel):
+    """One side of a traffic split between releases."""
+
+    match: Match
+    """The instances in this subset."""
+    weight: Annotated[int, integer(0, MAX_TRAFFIC_WEIGHT)]
+    """The subset's share of the messages, relative to the other subset's weight."""
+
+    def to_subset(self) -> core.Subset:
+        version, labels = self.match.version, tuple(sorted((self.match.labels or {}).items()))
+        return core.Subset(None if version is None else parse_version(version), labels, self.weight)
+
+
+def _check_split(subsets: list[Subset]) -> list[Subset]:
+    first, second = (subset.to_subset() for subset in subsets)
+    if not (str(first) and str(second)):
+        raise ValueError("each match needs a version or labels")
+    if not (first.weight or second.weight):
+        raise ValueError("the weights add up to 0, so messages have no destination: set a positive weight")
+    if first.version and second.version and first.version.major != second.version.major:
+        raise ValueError('both releases must have the same major version: use weights such as {"1": 90, "2": 10}')
+    return subsets
+
+
+class Mirror(StrictModel):
+    """Traffic mirroring. Responses to mirrored requests are discarded."""
+
+    to: Major
+    """The major version that receives the mirrored requests."""
+    percent: Annotated[float, Field(strict=True, ge=0, le=100)]
+    """The percentage of calls that are mirrored."""
+
+
+class Deprecation(StrictModel):
+    """A deprecation notice, sent to callers in the Deprecation, Sunset and Link headers (RFC 9745, RFC 8594)."""
+
+    since: TimestampMs | None = None
+    """When the version was deprecated. Default: the time at which a route policy first marked it as deprecated."""
+    sunset: TimestampMs | None = None
+    """When the version will be removed: `2027-01-31` or `2027-01-31T12:00:00Z`. It must not be before `since`."""
+    link: (
+        Annotated[
+            str,
+            Field(max_length=MAX_LINK_LENGTH),
+            matching_pattern(LINK_PATTERN, "a link such as https://example.com/migrate"),
+        ]
+        | None
+    ) = None
+    """The URL of a migration guide."""
+
+    @field_validator("sunset")
+    @classmethod
+    def _check_sunset(cls, sunset: int | None, info: ValidationInfo) -> int | None:
+        if sunset is not None and sunset < (info.data.get("since") or 0):
+            raise ValueError("must not be earlier than since (RFC 9745)")
+        return sunset
+
+    def to_deprecation(self, default_since_ms: int) -> core.Deprecation:
+        if self.sunset is not None:
+            default_since_ms = min(default_since_ms, self.sunset)
+        return core.Deprecation(default_since_ms if self.since is None else self.since, self.sunset, self.link or "")
+
+
+class Retry(StrictModel):
+    """The retry policy for jobs and events."""
+
+    attempts: AttemptCount = core.RetryPolicy().attempts
+    """The total number of attempts."""
+    delays: list[Annotated[int, duration("12d")]] = Field(default_factory=list, max_length=MAX_RETRY_DELAYS)
+    """The delay before each retry, each at most 12d.
+
+    The last delay is used for all further retries. Default: `[1s, 5s, 30s, 2m]`.
+    """
+
+    def to_retry_policy(self) -> core.RetryPolicy:
+        return core.RetryPolicy(self.attempts, tuple(ms / 1000 for ms in self.delays) or core.RetryPolicy().delays)
+
+
+class Limit(StrictModel):
+    """A limit on how jobs start, across all instances. It needs a `rate`, a `concurrency` or both."""
+
+    model_config = ConfigDict(
+        json_schema_extra={
+            "anyOf": [
+                {"properties": {"rate": {"type": "string"}}, "required": ["rate"]},
+                {"properties": {"concurrency": {"type": "integer"}}, "required": ["concurrency"]},
+            ]
+        }
+    )
+
+    path: (
+        Annotated[str, Field(max_length=200), matching_pattern('/[!"$->@-~]*', "a path such as /translate")] | None
+    ) = None
+    """Only jobs whose path starts with these segments. Default: all jobs."""
+    label: (
+        Annotated[str, Field(max_length=63), matching_pattern(LABEL_NAME_PATTERN, "a label name such as tenant")] | None
+    ) = None
+    """Gives each value of this label its own allowance. Jobs without the label share one."""
+    rate: Annotated[str, matching_pattern(RATE_PATTERN, "a rate such as 10/s, 100/m or 500/h")] | None = None
+    """How many jobs may start per second, minute or hour: `100/m`. The starts are spread evenly."""
+    concurrency: Annotated[int, integer(1, MAX_CONCURRENCY)] | None = None
+    """How many jobs may run at the same time. A job with unfinished children does not count."""
+
+    @model_validator(mode="after")
+    def _check_not_empty(self) -> Self:
+        if self.rate is None and self.concurrency is None:
+            raise ValueError("a limit needs a rate or a concurrency, as in {label: tenant, rate: 2/s}")
+        return self
+
+    def to_limit(self) -> JobLimit:
+        return JobLimit(self.path or "", self.label or "", self.rate or "", self.concurrency or 0)
+
+
+class RoutePolicy(StrictModel):
+    """The route policy of a service: which version gets which calls, and who may call. A null value counts as unset."""
+
+    model_config = ConfigDict(
+        json_schema_extra={
+            "if": {"properties": {"whenAbsent": {"const": "fallback"}}, "required": ["whenAbsent"]},
+            "then": {"properties": {"fallback": {"type": "array", "minItems": 1}}, "required": ["fallback"]},
+        }
+    )
+
+    service: ServiceReference | None = None
+    """The name of the service. If given, it must be the service that the policy is set for."""
+    current: Major | None = None
+    """The major version that gets unversioned calls if there are no `weights`. Default: chosen by the registry."""
+    weights: Weights | None = None
+    """The traffic split for unversioned calls and events, by major version: `{"1": 90, "2": 10}`."""
+    split: Annotated[list[Subset], Field(min_length=2, max_length=2), AfterValidator(_check_split)] | None = None
+    """The traffic split for calls, jobs and events between two subsets of one major version's instances.
+
+    Instances that match both subsets or neither count toward the one with the larger weight.
+    """
+    sticky: StickyHeader | None = None
+    """Sticky routing: `header:X-User` sends all requests with the same value of that header to the same version."""
+    affinity: Affinity | None = None
+    """Session affinity for request-reply calls, which keeps each session on one instance.
+
+    With `client`, a session is a calling instance or, at the gateway, a client address. With `header:X-Session`, it is a
+    value of that header.
+    """
+    outlier_detection: Annotated[bool, Field(strict=True)] | None = None
+    """Whether callers temporarily eject an instance that fails much more often than its peers. Default: true."""
+    mirror: Mirror | None = None
+    """Sends a copy of some calls to another major version: `{to: "3", percent: 5}`.
+
+    That version must not already receive all calls through `weights`.
+    """
+    fallback: FallbackVersions | None = None
+    """The major versions to use, in order of preference, when the selected version has no ready instance."""
+    when_absent: WhenAbsent | None = None
+    """What to do when no instance is ready: queue the call (`wait`), use `fallback`, or `fail`.
+
+    Default: `fallback` if that list is set, otherwise `wait`.
+    """
+    deprecated: MapByMajorVersion[Deprecation | None] | None = None
+    """The deprecated major versions: `{"1": {sunset: 2027-01-31}}`."""
+    timeout: Annotated[int, duration("24h", allow_zero=False)] | None = None
+    """The default timeout for calls that do not specify one. At most 24h."""
+    retry: (
+        Annotated[
+            Retry,
+            BeforeValidator(_expand_retry_shorthand, json_schema_input_type=Retry | RetryShorthand | AttemptCount),
+        ]
+        | None
+    ) = None
+    """Retries of jobs: `{attempts: 5, delays: [1s, 5s]}`, or the short form `5:1s,5s`."""
+    backlog_limit: Annotated[int, integer(0, MAX_BACKLOG_LIMIT)] | None = None
+    """The maximum number of queued messages. Further calls are rejected with `overloaded`."""
+    limits: Annotated[list[Limit], Field(max_length=MAX_LIMITS)] | None = None
+    """Rate and concurrency limits for jobs: `[{label: tenant, rate: 2/s}]`. Every entry that matches a job applies."""
+    fast_path: Annotated[bool, Field(strict=True)] | None = None
+    """Send request-reply calls to a ready instance's own queue, and to the shared queue only if they must wait."""
+    allow: Annotated[list[ServiceReference], Field(max_length=MAX_ALLOWED_CALLERS)] | None = None
+    """The services that may call this one: `checkout` in its own namespace, or `gateway.meshq`.
+
+    Default: all, in every namespace. An empty list allows none.
+    """
+    scale: ServiceScaling | None = None
+    """The autoscaling targets: `{min: 0, max: 20, wait: 10s}`."""
+    managed_by: str | None = Field(default=None, json_schema_extra={"readOnly": True})
+    """Read-only: the MeshService that defines this policy. Such a policy can be changed only through that resource."""
+
+    # Unlike model validators, field validators also run when another key is invalid. Invalid keys are missing from
+    # `info.data`.
+
+    @field_validator("mirror")
+    @classmethod
+    def _check_mirror(cls, mirror: Mirror | None, info: ValidationInfo) -> Mirror | None:
+        weighted_majors = [major for major, weight in (info.data.get("weights") or {}).items() if weight]
+        if mirror is not None and weighted_majors == [mirror.to]:
+            raise ValueError(
+                f"the weights send every call to version {mirror.to} already, so there is nothing to mirror"
+            )
+        return mirror
+
+    @field_validator("when_absent")
+    @classmethod
+    def _check_when_absent(cls, when_absent: WhenAbsent | None, info: ValidationInfo) -> WhenAbsent | None:
+        if when_absent is WhenAbsent.FALLBACK and "fallback" in info.data and not info.data["fallback"]:
+            raise ValueError('fallback needs a list of versions, as in fallback: ["1"]')
+        return when_absent
+
+    @field_validator("allow")
+    @classmethod
+    def _check_allow(cls, allow: list[str] | None) -> list[str]:
+        """Reject null, which removing a YAML list's last item leaves, so that it does not allow every caller.
+
+        The schema stays nullable, because Kubernetes would otherwise remove the key silently.
+        """
+        if allow is None:
+            raise ValueError("has no value: write [] to allow no caller, or remove the key to allow all")
+        return allow
+
+    def to_policy(self, service: str, *, now_ms: int = 0, previous_policy: Policy | None = None) -> Policy:
+        """Build the policy that the mesh applies.
+
+        Args:
+            service: The service that the policy is set for.
+            now_ms: The current time in Unix milliseconds: the start of a new deprecation without `since`.
+            previous_policy: The policy that this one replaces. Its deprecations keep their start.
+
+        Raises:
+            ValueError: The `service` key names another service, the read-only key `managedBy` is set, or a service
+                without a namespace allows one with a namespace.
+        """
+        if self.managed_by is not None:
+            raise ValueError("managedBy: remove this key, which only `meshq controller` sets")
+        namespace = get_namespace(service)
+        if self.service is not None and qualify_name(self.service, namespace) != service:
+            raise ValueError(
+                f"service: {self.service!r} does not match {format_service(service)!r}, the service that the policy is for"
+            )
+        deprecated_since_ms = (
+            {}
+            if previous_policy is None
+            else {major: notice.since_ms for major, notice in previous_policy.deprecated.items()}
+        )
+        deprecations = {
+            major: (notice or Deprecation()).to_deprecation(deprecated_since_ms.get(major, now_ms))
+            for major, notice in sorted((self.deprecated or {}).items())
+        }
+        return Policy(
+            service,
+            current=self.current,
+            weights=MappingProxyType(dict(sorted((self.weights or {}).items()))),
+            split=tuple(subset.to_subset() for subset in self.split or ()),
+            sticky=self.sticky or "",
+            affinity=self.affinity or "",
+            outlier_detection=self.outlier_detection is not False,
+            mirror=None if self.mirror is None else core.Mirror(self.mirror.to, self.mirror.percent),
+            fallback=tuple(self.fallback or ()),
+            when_absent=self.when_absent or default_when_absent(self.fallback or ()),
+            deprecated=MappingProxyType(deprecations),
+            timeout_ms=self.timeout,
+            retry=None if self.retry is None else self.retry.to_retry_policy(),
+            backlog_limit=self.backlog_limit,
+            limits=tuple(limit.to_limit() for limit in self.limits or ()),
+            fast_path=self.fast_path is not False,
+            allow=None if self.allow is None else frozenset(qualify_name(name, namespace) for name in self.allow),
+            scale=None if self.scale is None else self.scale.to_scaling_policies(),
+        )
+
+
+def find_policy_warnings(policy: Policy, majors: Collection[int], instances: Collection[Instance] = ()) -> list[str]:
+    """Return warnings about likely mistakes in a valid policy: unknown versions, and keys that have no effect.
+
+    Args:
+        policy: The policy to check.
+        majors: The major versions that the registry has for the service.
+        instances: The service's registered instances.
+    """
+    references = [
+        ("current", [] if policy.current is None else [policy.current]),
+        ("weights", [major for major, weight in policy.weights.items() if weight]),
+        ("mirror.to", [policy.mirror.to] if policy.mirror is not None else []),
+        ("fallback", policy.fallback),
+        ("deprecated", policy.deprecated),
+    ]
+    known_versions = ", ".join(f"v{major}" for major in sorted(majors)) or "no version yet"
+    warnings = [
+        f"{key}: no instance of {format_service(policy.service)} ever served v{major} (it has {known_versions})"
+        for key, referenced_majors in references
+        for major in referenced_majors
+        if major not in majors
+    ]
+    running = [instance for instance in instances if instance.state is not InstanceState.DOWN]
+    releases = ", ".join(sorted({str(instance.version) for instance in running})) or "none"
+    warnings += [
+        f"split: {str(subset)!a} matches no running instance (running releases: {releases})"
+        for subset in policy.split
+        if subset.weight and not any(subset.matches(instance.version, instance.metadata) for instance in running)
+    ]
+    if policy.fallback and policy.when_absent and policy.when_absent is not WhenAbsent.FALLBACK:
+        warnings.append(f"whenAbsent: {policy.when_absent.value} turns fallback off")
+    if policy.sticky and not (policy.weights or policy.split):
+        warnings.append("sticky has no effect without weights or a split")
+    if policy.current is not None and policy.weights:
+        warnings.append("weights override current (--unset weights removes them)")
+    return warnings

@@ -1,0 +1,1 @@
+"""The registry and the store of `meshq dev` and `TestMesh`."""

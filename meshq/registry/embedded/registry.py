@@ -1,0 +1,460 @@
+"""An in-process registry for `meshq dev` and tests, which behaves like the Redis registry.
+
+An optional JSON file persists major versions (even without instances), route policies, subscriptions and service
+pauses: `{"majors": {service: {major: version}}, "policies": {service: policy}, "policyMs": {service: update time},
+"subscriptions": {service: [subscription]}, "pauses": {service: [ServicePause]}}`. Instances are not persisted, because
+they register again.
+"""
+
+import asyncio
+import json
+import logging
+from collections import deque
+from collections.abc import Mapping, Sequence
+from contextlib import suppress
+from dataclasses import replace
+from pathlib import Path
+from random import Random
+from types import MappingProxyType
+from typing import Any, NamedTuple
+
+from meshq.core.names import Version, parse_major, parse_topic, parse_version, validate_service_id
+from meshq.core.registry.instances import (
+    LEASE_TTL_MS,
+    CurrentVersionRecord,
+    HeartbeatAck,
+    Instance,
+    InstanceLoad,
+    InstanceState,
+    OperatorCommands,
+    Pause,
+    ServicePause,
+    ServiceRecord,
+    Snapshot,
+    lowest_ready_version,
+)
+from meshq.core.registry.load_reports import InstanceReport, LoadReport
+from meshq.core.registry.recovery import LostServiceData
+from meshq.core.registry.route_policy import Policy
+from meshq.core.registry.route_policy_codec import decode_policy, policy_as_json
+from meshq.core.registry.snapshot_codec import decode_service_pauses
+from meshq.core.subscriptions.records import SubscriptionRecord, parse_record, record_as_json
+from meshq.interfaces import MAX_RETAINED_BROADCASTS, BroadcastChannel, Clock, FencedError
+from meshq.registry.embedded.leases import NEVER_MS, Lease, LeaseTable
+from meshq.runtime.tasks import wait_for_event
+
+log = logging.getLogger(__name__)
+CALLER_TTL_MS = 24 * 3_600_000
+"""Time for which the registry remembers who called a version. A version without calls for this long can be retired."""
+
+
+class _Broadcast(NamedTuple):
+    position: int
+    messages: tuple[str, ...]
+
+
+class EmbeddedRegistry:
+    """A `Registry` shared by all clients in this process.
+
+    Args:
+        clock: The registry's clock.
+        path: The file that persists the registry; None keeps it in memory only.
+        ttl_ms: The lease TTL for instances that do not set one.
+        rng: Generates the registry epoch, and selects the instances to evict first.
+    """
+
+    def __init__(
+        self, clock: Clock, path: Path | None = None, *, ttl_ms: int = LEASE_TTL_MS, rng: Random | None = None
+    ) -> None:
+        self._clock = clock
+        rng = rng or Random()
+        self._epoch = f"{rng.getrandbits(64):016x}"
+        self._leases = LeaseTable(ttl_ms, rng)
+        self._callers: dict[str, dict[tuple[int, str], int]] = {}
+        self._current_versions: dict[str, CurrentVersionRecord] = {}
+        self._queue_depths: dict[str, tuple[float, Mapping[str, int | None] | None]] = {}
+        self._replay_progress: dict[tuple[str, str], InstanceReport] = {}
+        self._majors: dict[str, dict[int, Version]] = {}
+        """The known major versions by service. A service that has had an instance may have an empty entry."""
+        self._policies: dict[str, Policy] = {}
+        self._policy_updated_ms: dict[str, int] = {}
+        self._pauses: dict[str, tuple[ServicePause, ...]] = {}
+        self._subscriptions: dict[str, dict[str, tuple[SubscriptionRecord, int]]] = {}
+        """Subscription records with the time of their latest report, by service and then by record key."""
+        self._path = path
+        self._saved_content: dict[str, Any] = {}
+        self._load()
+        self._revision = clock.mesh_ms() if self._majors or self._policies else 0
+        self._generation = 0
+        self._changed = asyncio.Event()
+        """An event that is set and replaced on every change and every broadcast."""
+        self._broadcasts = {
+            channel: deque[_Broadcast](maxlen=max_retained) for channel, max_retained in MAX_RETAINED_BROADCASTS.items()
+        }
+        self._broadcast_count = 0
+
+    async def close(self) -> None:
+        """Do nothing, because there is no connection to close."""
+
+    async def register(self, instance: Instance) -> int:
+        now = self._apply_due_changes()
+        self._generation += 1
+        commands = OperatorCommands(pause=self._get_operator_pause(instance, now))
+        record = replace(instance, generation=self._generation, last_seen_ms=now, commands=commands)
+        self._leases.put(record, now)
+        self._record_majors(record)
+        self._note_change(instance.service)
+        return self._generation
+
+    async def heartbeat(
+        self, service: str, instance: str, generation: int, load: InstanceLoad, report: LoadReport | None = None
+    ) -> HeartbeatAck | None:
+        now = self._apply_due_changes()
+        lease = self._get_lease(service, instance, generation)
+        if lease is None:
+            return None
+        if self._leases.renew(lease, load, now):
+            self._record_majors(lease.record)
+            self._note_change(service)
+        if report is not None:
+            lease.report, lease.reported_ms = report, now
+        return HeartbeatAck(now, self._revision)
+
+    async def set_state(self, service: str, instance: str, generation: int, state: InstanceState) -> None:
+        if (lease := self._get_lease(service, instance, generation)) is not None:
+            self._update_record(lease, replace(lease.record, state=state))
+
+    async def set_metadata(self, service: str, instance: str, generation: int, metadata: Mapping[str, str]) -> None:
+        if (lease := self._get_lease(service, instance, generation)) is not None:
+            self._update_record(lease, replace(lease.record, metadata=MappingProxyType(dict(metadata))))
+
+    async def deregister(self, service: str, instance: str, generation: int) -> None:
+        if (lease := self._get_lease(service, instance, generation)) is not None:
+            self._leases.remove(lease.record, self._apply_due_changes())
+            self._note_change(service)
+
+    async def pause(
+        self, service: str, instance: str, reason: str, duration_ms: int | None, generation: int | None
+    ) -> bool:
+        until_ms = None if duration_ms is None else self._apply_due_changes() + duration_ms
+        return self._set_pause(service, instance, Pause(reason, until_ms), generation)
+
+    async def resume(self, service: str, instance: str, generation: int | None) -> bool:
+        return self._set_pause(service, instance, None, generation)
+
+    async def pause_service(self, service: str, selector: str, reason: str, duration_ms: int | None) -> None:
+        until_ms = None if duration_ms is None else self._apply_due_changes() + duration_ms
+        self._set_service_pause(service, selector, Pause(reason, until_ms))
+
+    async def resume_service(self, service: str, selector: str) -> None:
+        self._set_service_pause(service, selector, None)
+
+    async def get_service_pauses(self, service: str) -> Sequence[ServicePause]:
+        self._apply_due_changes()
+        return self._pauses.get(service, ())
+
+    def _set_service_pause(self, service: str, selector: str, pause: Pause | None, updated_ms: int = 0) -> None:
+        """Store a pause record. `updated_ms` is the original time of a restored record, or 0 for a new one."""
+        now = self._apply_due_changes()
+        records = {record.selector: record for record in self._pauses.get(service, ())}
+        stored_ms = records[selector].updated_ms if selector in records else 0
+        if (updated_ms := updated_ms or max(now, stored_ms + 1)) > stored_ms:
+            self._pauses[service] = tuple({**records, selector: ServicePause(selector, pause, updated_ms)}.values())
+            self._note_change()
+
+    @property
+    def _next_pause_end_ms(self) -> float:
+        ends = (record.pause.end_ms for records in self._pauses.values() for record in records if record.pause)
+        return min(ends, default=NEVER_MS)
+
+    async def request_drain(self, service: str, instance: str) -> bool:
+        lease = self._get_lease(service, instance, None)
+        if lease is not None:
+            self._update_record(lease, replace(lease.record, commands=lease.record.commands._replace(drain=True)))
+        return lease is not None
+
+    async def snapshot(self) -> Snapshot:
+        self._apply_due_changes()
+        services = {name: self._build_service_record(name, majors) for name, majors in sorted(self._majors.items())}
+        return Snapshot(
+            self._revision,
+            MappingProxyType(
+                {
+                    name: s.with_pauses(self._pauses.get(name, ()))
+                    for name, s in services.items()
+                    if s.majors or s.instances
+                }
+            ),
+            policies=MappingProxyType(dict(sorted(self._policies.items()))),
+            policy_updated_ms=MappingProxyType(dict(self._policy_updated_ms)),
+            epoch=self._epoch,
+            self_preservation=self._leases.self_preservation,
+            pauses=MappingProxyType(dict(self._pauses)),
+        )
+
+    async def wait_for_change(self, revision: int, timeout: float) -> int:
+        with suppress(TimeoutError):
+            async with asyncio.timeout(timeout):
+                while self._apply_due_changes() and self._revision == revision:
+                    next_change_ms = min(self._leases.next_change_ms, self._next_pause_end_ms)
+                    await wait_for_event(
+                        self._changed,
+                        None if next_change_ms == NEVER_MS else max(1, next_change_ms - self._clock.mesh_ms()) / 1000,
+                    )
+        return self._revision
+
+    def tick(self) -> None:
+        """Make `wait_for_change` and `read_broadcasts` check again. Tests call this after advancing the clock."""
+        self._changed.set()
+        self._changed = asyncio.Event()
+
+    async def put_policy(self, service: str, policy: Policy | None) -> None:
+        self._store_policy(service, policy, max(self._apply_due_changes(), self._policy_updated_ms.get(service, 0) + 1))
+        self._note_change()
+
+    async def restore(self, service: str, lost_data: LostServiceData) -> None:
+        self._apply_due_changes()
+        if lost_data.policy_updated_ms > self._policy_updated_ms.get(service, 0):
+            self._store_policy(service, lost_data.policy, lost_data.policy_updated_ms)
+        for record in lost_data.pauses:
+            self._set_service_pause(service, *record)
+        if lost_data.majors:
+            self._majors[service] = {**lost_data.majors, **self._majors.get(service, {})}
+        self._note_change()
+
+    def _store_policy(self, service: str, policy: Policy | None, at_ms: int) -> None:
+        self._policy_updated_ms[service] = at_ms
+        if policy is None:
+            self._policies.pop(service, None)
+        else:
+            self._policies[service] = policy
+
+    async def put_current_version(self, service: str, current: CurrentVersionRecord) -> None:
+        self._apply_due_changes()
+        if service not in self._current_versions or self._current_versions[service].revision < current.revision:
+            self._current_versions[service] = current
+            self._note_change()
+
+    async def record_calls(self, caller: str, topics: Sequence[str]) -> None:
+        for service, major in map(parse_topic, topics):
+            self._callers[service] = {**await self.get_callers(service), (major, caller): self._apply_due_changes()}
+
+    async def get_callers(self, service: str) -> Mapping[tuple[int, str], int]:
+        now = self._apply_due_changes()
+        return {
+            caller_key: at_ms
+            for caller_key, at_ms in self._callers.get(service, {}).items()
+            if now < at_ms + CALLER_TTL_MS
+        }
+
+    async def sync_subscriptions(
+        self, service: str, reported: Sequence[SubscriptionRecord] = ()
+    ) -> Sequence[SubscriptionRecord]:
+        now = self._apply_due_changes()
+        if reported:
+            records = self._subscriptions.setdefault(service, {})
+            is_new = any(record.record_key not in records for record in reported)
+            records.update({record.record_key: (record, now) for record in reported})
+            if is_new:
+                self._note_change()
+            self._save()
+        entries = self._subscriptions.get(service, {}).values()
+        return [record._replace(idle_ms=max(0, now - at_ms)) for record, at_ms in entries]
+
+    async def list_subscriptions(self, services: Sequence[str]) -> Sequence[Sequence[SubscriptionRecord]]:
+        return [await self.sync_subscriptions(service) for service in services]
+
+    async def remove_subscription(self, service: str, record: SubscriptionRecord) -> bool:
+        removed_entry = self._subscriptions.get(service, {}).pop(record.record_key, None)
+        if removed_entry is not None:
+            self._note_change()
+        return removed_entry is not None
+
+    async def retire(self, service: str, major: int) -> bool:
+        self._apply_due_changes()
+        live_leases = [
+            lease
+            for lease in self._leases.for_service(service).values()
+            if lease.published_state is not InstanceState.DOWN
+        ]
+        if any(major in lease.record.majors for lease in live_leases):
+            return False
+        if self._majors.get(service, {}).pop(major, None) is not None:
+            if service in self._current_versions and self._current_versions[service].major == major:
+                del self._current_versions[service]
+            if not (self._majors[service] or live_leases):
+                self._leases.forget_service(service)
+                self._replay_progress = {
+                    key: report for key, report in self._replay_progress.items() if report.service != service
+                }
+                del self._majors[service]
+            self._note_change(service)
+        return True
+
+    async def get_reports(self) -> Sequence[InstanceReport]:
+        self._apply_due_changes()
+        return [*self._leases.reports(), *self._replay_progress.values()]
+
+    async def put_replay_progress(self, service: str, queue: str, progress: Mapping[str, int] | None) -> None:
+        self._replay_progress.pop((service, queue), None)
+        if progress is not None:
+            self._replay_progress[service, queue] = InstanceReport(
+                service, f":{queue}", self._apply_due_changes(), LoadReport(replay_progress=progress)
+            )
+
+    async def put_queue_depths(self, scope: str, depths: Mapping[str, int | None], ttl_seconds: float) -> None:
+        self._queue_depths[scope] = self._clock.monotonic() + ttl_seconds, depths
+
+    async def get_queue_depths(self, scope: str) -> Mapping[str, int | None] | None:
+        expires_at, depths = self._queue_depths.get(scope, (0.0, None))
+        return depths if self._clock.monotonic() < expires_at else None
+
+    async def broadcast(self, channel: BroadcastChannel, messages: Sequence[str]) -> None:
+        self._broadcast_count += 1
+        self._broadcasts[channel].append(_Broadcast(self._broadcast_count, tuple(messages)))
+        self.tick()
+
+    async def read_broadcasts(self, channel: BroadcastChannel, after: str, timeout: float) -> tuple[str, Sequence[str]]:
+        retained_broadcasts, position = self._broadcasts[channel], int(after) if after else self._broadcast_count
+        with suppress(TimeoutError):
+            async with asyncio.timeout(timeout):
+                while not retained_broadcasts or retained_broadcasts[-1].position <= position:
+                    await self._changed.wait()
+        messages = dict.fromkeys(
+            message for entry in retained_broadcasts if entry.position > position for message in entry.messages
+        )
+        return str(self._broadcast_count), tuple(messages)
+
+    def _apply_due_changes(self) -> int:
+        """Apply the lease and pause expirations that are due, and return the current mesh time in milliseconds."""
+        now = self._clock.mesh_ms()
+        was_self_preserving = self._leases.self_preservation
+        changed_services = self._leases.advance(now)
+        if changed_services or was_self_preserving is not self._leases.self_preservation:
+            self._note_change(*changed_services)
+        if self._pauses and now >= self._next_pause_end_ms:
+            self._pauses = {
+                name: tuple(record.without_expired(now) for record in records) for name, records in self._pauses.items()
+            }
+            self._note_change()
+        return now
+
+    def _get_lease(self, service: str, instance: str, generation: int | None) -> Lease | None:
+        """Return the instance's lease, or None if the instance is unknown.
+
+        Raises:
+            FencedError: `generation` is stale. Operators pass None, which skips this check.
+        """
+        self._apply_due_changes()
+        lease = self._leases.get(service, instance)
+        if lease is not None and generation not in (None, lease.record.generation):
+            raise FencedError(f"instance {instance!r} of {service!r} was registered again by another process")
+        return lease
+
+    def _update_record(self, lease: Lease, record: Instance) -> None:
+        if record != lease.record:
+            lease.record = record
+            self._leases.touch(lease, self._apply_due_changes())
+            self._note_change(record.service)
+
+    def _set_pause(self, service: str, instance: str, pause: Pause | None, generation: int | None) -> bool:
+        lease = self._get_lease(service, instance, generation)
+        if lease is None:
+            return False
+        record = lease.record
+        if generation is None:
+            self._update_record(lease, replace(record, commands=record.commands._replace(pause=pause)))
+        else:
+            self._update_record(lease, replace(record, pause=pause))
+        return True
+
+    def _get_operator_pause(self, instance: Instance, now_ms: int) -> Pause | None:
+        """Return the pause, if any, that an operator has set on this instance ID. It survives re-registration."""
+        lease = self._leases.get(instance.service, instance.id)
+        if lease is not None:
+            return lease.record.commands.pause
+        return self._leases.pop_retained_pause(instance.service, instance.id, now_ms) or instance.commands.pause
+
+    def _record_majors(self, record: Instance) -> None:
+        majors = self._majors.setdefault(record.service, {})
+        for major in record.majors:
+            majors.setdefault(major, record.version)
+
+    def _build_service_record(self, name: str, majors: Mapping[int, Version]) -> ServiceRecord:
+        leases = sorted(self._leases.for_service(name).items())
+        instances = (lease.published_record for _, lease in leases)
+        declarations = tuple(record.declaration for _, (record, _) in sorted(self._subscriptions.get(name, {}).items()))
+        return ServiceRecord(
+            name, MappingProxyType(dict(majors)), tuple(instances), self._current_versions.get(name), declarations
+        )
+
+    def _note_change(self, *services: str) -> None:
+        for name in services:
+            majors = self._majors.get(name, {})
+            ready_instances = [
+                lease.record
+                for lease in self._leases.for_service(name).values()
+                if lease.published_state is InstanceState.READY
+            ]
+            for major in majors:
+                majors[major] = lowest_ready_version(ready_instances, major) or majors[major]
+        # As in Redis, the revision is a time, so revisions do not repeat after a restart.
+        self._revision = max(self._revision + 1, self._clock.mesh_ms())
+        self.tick()
+        self._save()
+
+    def _load(self) -> None:
+        """Load the persisted state from the registry file. An invalid file is logged and ignored."""
+        if self._path is None or not self._path.exists():
+            return
+        now = self._clock.mesh_ms()
+        try:
+            content = json.loads(self._path.read_text("utf-8"))
+            majors = {
+                validate_service_id(name): {
+                    parse_major(major): parse_version(version) for major, version in entries.items()
+                }
+                for name, entries in content["majors"].items()
+            }
+            policies = {
+                validate_service_id(name): decode_policy(name, policy)[0]
+                for name, policy in content["policies"].items()
+            }
+            policy_updated_ms = {validate_service_id(name): int(at_ms) for name, at_ms in content["policyMs"].items()}
+            subscriptions = {
+                name: {record.record_key: (record, now) for record in map(parse_record, entries)}
+                for name, entries in content["subscriptions"].items()
+            }
+            pauses = dict(decode_service_pauses(content["pauses"]))
+        except (OSError, ValueError, AttributeError, KeyError, TypeError) as error:
+            log.warning("ignoring the registry file %s: %s", self._path, error)
+            return
+        self._saved_content, self._majors, self._policies = content, majors, policies
+        self._policy_updated_ms, self._subscriptions, self._pauses = policy_updated_ms, subscriptions, pauses
+
+    def _save(self) -> None:
+        """Write the registry file. A failure is only logged, because the file is not needed until the next start."""
+        if self._path is None:
+            return
+        subscriptions = {
+            name: [record_as_json(record) for record, _ in entries.values()]
+            for name, entries in self._subscriptions.items()
+        }
+        content = {
+            "majors": {name: {str(m): str(v) for m, v in majors.items()} for name, majors in self._majors.items()},
+            "policies": {name: policy_as_json(policy) for name, policy in self._policies.items()},
+            "policyMs": self._policy_updated_ms.copy(),
+            "subscriptions": {name: records for name, records in subscriptions.items() if records},
+            "pauses": self._pauses.copy(),
+        }
+        if content == self._saved_content:
+            return
+        temp_path = self._path.with_name(self._path.name + ".new")
+        try:
+            self._path.parent.mkdir(parents=True, exist_ok=True)
+            temp_path.write_text(json.dumps(content, indent=1), "utf-8")
+            temp_path.replace(self._path)
+        except OSError as error:
+            log.warning("versions and routes could not be saved for the next start: %s", error)
+            return
+        self._saved_content = content

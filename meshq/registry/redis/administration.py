@@ -1,0 +1,206 @@
+"""Manages Redis users and their ACL rules. Redis does not replicate users, so every change goes to every server."""
+
+from collections.abc import AsyncIterator, Mapping
+from contextlib import asynccontextmanager
+from dataclasses import replace
+from typing import Any, Literal, NamedTuple
+
+from redis.asyncio import Redis
+from redis.exceptions import AuthenticationError, NoPermissionError, ResponseError
+
+from meshq.core.acl.definitions import CONTROLLER_MARKER_PREFIX
+from meshq.core.names import format_host_port
+from meshq.registry.redis.connection import SentinelClient, ServerConnection, TlsContextFactory, create_pool
+from meshq.registry.redis.errors import REDIS_ERRORS, describe_error
+from meshq.registry.redis.url import Address, RedisKind, parse_redis_url
+from meshq.runtime.tasks import TimeLimit
+
+OPERATION_TIMEOUT_SECONDS = 10.0
+"""Timeout for a whole operation, across all servers."""
+
+TEMPORARY_USER_PREFIX = "meshq-draft:"
+
+
+class UserDifference(NamedTuple):
+    """A user that must be added, changed or removed on one server."""
+
+    change: Literal["add", "change", "remove"]
+    server: str
+    user: str
+
+
+class RedisUserAdmin:
+    """Reads and updates Redis users on all servers.
+
+    The methods raise `OSError`, with a message that suggests a fix, if Redis is unavailable or rejects a command.
+
+    Args:
+        url: Redis URL. Its user must be an administrator.
+        tls: Returns the TLS context for a `rediss` URL. By default, the system's CAs are trusted.
+
+    Raises:
+        ValueError: The URL is invalid.
+    """
+
+    def __init__(self, url: str, tls: TlsContextFactory | None = None) -> None:
+        self._url = parse_redis_url(url)
+        self._get_tls_context = tls
+
+    @property
+    def is_cluster(self) -> bool:
+        return self._url.kind is RedisKind.CLUSTER
+
+    async def diff_users(self, desired_users: Mapping[str, tuple[str, ...]], prefix: str) -> list[UserDifference]:
+        """Compare the users on every server with the desired users.
+
+        Args:
+            desired_users: User name to its rules, in the format of ACL SETUSER.
+            prefix: Only users whose names start with this prefix are reported for removal, except for those of
+                `meshq controller`.
+        """
+        differences: list[UserDifference] = []
+        async with self._operation_timeout():
+            for address in await self._discover_servers():
+                async with self._create_client(address) as client:
+                    differences += await _diff_server_users(client, format_host_port(*address), desired_users, prefix)
+        return differences
+
+    async def list_users(self) -> dict[str, list[str]]:
+        """Return the ACL rules of each user on each server, with "" for a server that lacks the user.
+
+        Raises:
+            PermissionError: This client's user may not manage users.
+        """
+        users_by_server = []
+        async with self._operation_timeout():
+            for address in await self._discover_servers():
+                async with self._create_client(address) as client:
+                    users_by_server.append(await _list_server_users(client))
+        names = {name for users in users_by_server for name in users}
+        return {name: [users.get(name, "") for users in users_by_server] for name in names}
+
+    async def get_info(self) -> tuple[dict[str, Any], bool]:
+        """Return the master's INFO fields, and whether it accepts clients without a password."""
+        async with self._operation_timeout():
+            master = (await self._discover_servers())[0]
+            async with self._create_client(master) as client:
+                server_info: dict[str, Any] = await client.info()
+            anonymous_url = replace(self._url, user="", password="", db=0)
+            async with Redis.from_pool(
+                create_pool(master, anonymous_url, OPERATION_TIMEOUT_SECONDS, self._get_tls_context)
+            ) as anonymous_client:
+                try:
+                    await anonymous_client.ping()
+                except (AuthenticationError, ResponseError):
+                    return server_info, False
+            return server_info, True
+
+    async def put_users(self, desired_users: Mapping[str, tuple[str, ...]]) -> bool:
+        """Create or update users on every server.
+
+        Returns:
+            Whether every server saved its ACL file, so that the change survives a restart.
+        """
+        return await self._apply_acl_commands([("SETUSER", user, *rules) for user, rules in desired_users.items()])
+
+    async def remove_users(self, users: list[str]) -> bool:
+        """Delete users from every server, and return whether the change survives a restart."""
+        return await self._apply_acl_commands([("DELUSER", *users)])
+
+    async def _apply_acl_commands(self, commands: list[tuple[str, ...]]) -> bool:
+        save_results = []
+        async with self._operation_timeout():
+            for address in await self._discover_servers():
+                async with self._create_client(address) as client:
+                    for args in commands:
+                        await _execute(client, "ACL", *args)
+                    save_results.append(await _save_acl_file(client))
+        return all(save_results)
+
+    @asynccontextmanager
+    async def _operation_timeout(self) -> AsyncIterator[None]:
+        try:
+            async with TimeLimit(OPERATION_TIMEOUT_SECONDS):
+                yield
+        except REDIS_ERRORS as error:
+            # Managed servers hide the ACL command altogether.
+            is_denied = isinstance(error, NoPermissionError) or "unknown command" in str(error).lower()
+            raise (PermissionError if is_denied else OSError)(
+                describe_error(error, self._url, OPERATION_TIMEOUT_SECONDS)
+            ) from error
+
+    def _create_client(self, address: Address) -> Redis:
+        return Redis.from_pool(create_pool(address, self._url, OPERATION_TIMEOUT_SECONDS, self._get_tls_context))
+
+    async def _discover_servers(self) -> list[Address]:
+        """Return the addresses of all servers. Outside a cluster, the master comes first."""
+        if self.is_cluster:
+            return await self._discover_cluster_nodes()
+        master = self._url.hosts[0]
+        if self._url.kind is RedisKind.SENTINEL:
+            master = await SentinelClient(self._url, OPERATION_TIMEOUT_SECONDS, self._get_tls_context).discover_master(
+                self._url.master
+            )
+        async with self._create_client(master) as client:
+            replication_info = (await _execute(client, "INFO", "replication")).items()
+        replicas = [value for name, value in replication_info if name.startswith("slave") and isinstance(value, dict)]
+        return [master, *((replica["ip"], int(replica["port"])) for replica in replicas)]
+
+    async def _discover_cluster_nodes(self) -> list[Address]:
+        """Return the addresses of all cluster nodes, as listed by the first host in the URL."""
+        connection = ServerConnection(
+            create_pool(self._url.hosts[0], self._url, OPERATION_TIMEOUT_SECONDS, self._get_tls_context)
+        )
+        try:
+            slot_ranges = await connection.get_slot_ranges()
+        finally:
+            await connection.close()
+        return list(
+            dict.fromkeys((server[0].decode(), int(server[1])) for _, _, *servers in slot_ranges for server in servers)
+        )
+
+
+async def _diff_server_users(
+    client: Redis, server: str, desired_users: Mapping[str, tuple[str, ...]], prefix: str
+) -> list[UserDifference]:
+    """Compare the users on one server with the desired users.
+
+    Redis normalises ACL rules, and each version does so differently. This function therefore creates temporary,
+    disabled users with the desired rules and compares the ACL LIST output for both.
+    """
+    temporary_users = {f"{TEMPORARY_USER_PREFIX}{user}": rules for user, rules in desired_users.items()}
+    try:
+        for temporary_user, rules in temporary_users.items():
+            await _execute(client, "ACL", "SETUSER", temporary_user, *rules, "off")
+        actual_users = await _list_server_users(client)
+    finally:
+        await _execute(client, "ACL", "DELUSER", *temporary_users)
+    changes = [
+        UserDifference("change" if user in actual_users else "add", server, user)
+        for user in desired_users
+        if actual_users.get(user) != actual_users[f"{TEMPORARY_USER_PREFIX}{user}"].replace("off", "on", 1)
+    ]
+    obsolete_users = (
+        user
+        for user, rules in actual_users.items()
+        if user.startswith(prefix) and user not in desired_users and CONTROLLER_MARKER_PREFIX not in rules
+    )
+    return [*changes, *(UserDifference("remove", server, user) for user in obsolete_users)]
+
+
+async def _list_server_users(client: Redis) -> dict[str, str]:
+    acl_lines = await _execute(client, "ACL", "LIST")
+    return {name: rules for _, name, rules in (line.decode().split(" ", 2) for line in acl_lines)}
+
+
+async def _save_acl_file(client: Redis) -> bool:
+    """Save the users to the server's ACL file. Return False on failure, such as when no file is configured."""
+    try:
+        await _execute(client, "ACL", "SAVE")
+    except ResponseError:
+        return False
+    return True
+
+
+async def _execute(client: Redis, *args: str) -> Any:
+    return await client.execute_command(*args)  # type: ignore[no-untyped-call]

@@ -1,0 +1,211 @@
+"""Mesh-wide registry state: the revision, the epoch, the change log and the time of the next lease sweep.
+
+In a Redis cluster, a service's keys and the mesh-wide keys can be on different servers, so a change takes three steps:
+
+1. A function on the service's keys updates the record and marks the change as unreported.
+2. `append_change` adds the change to the mesh's log.
+3. lua/service/mark_reported.lua removes the mark.
+
+If the append fails, this process retries it before its next query. Any other process that finds the mark also appends
+the change. Neither a lost reply nor a crashed process can therefore leave readers with a stale snapshot. A registration
+needs no mark, because the instance retries it until it succeeds.
+"""
+
+import random
+import re
+from collections.abc import Iterable, Sequence
+from typing import Any, NamedTuple
+
+from meshq.registry.redis.connection import RedisCommand
+from meshq.registry.redis.keys import RegistryKeys
+from meshq.registry.redis.scripts import ScriptRunner
+
+SWEEP_TIMEOUT_MS = 1000
+"""Time that a process has to finish its sweep for expired leases before another process can take over."""
+MAX_INSTANCES_PER_ENTRY = 20
+"""Maximum number of instances listed in one change-log entry. Above it, readers reread the whole service."""
+_CHANGE_ID_PATTERN = re.compile(rb"[0-9]{1,16}-[0-9]{1,20}")
+
+
+class MeshState(NamedTuple):
+    """The mesh-wide registry state at one point in time."""
+
+    change_id: str
+    """ID of the latest change, as `<revision>-<random>`."""
+    epoch: str
+    self_preservation: bool
+    now_ms: int
+    next_sweep_in_ms: int | None
+    """Milliseconds until the next sweep for expired leases.
+
+    It is 0 if this process must sweep now, and None if no sweep is scheduled or this process cannot run the one that is
+    due.
+    """
+    lists_all_services: bool
+    """Whether `subjects` lists all services rather than only the changed ones."""
+    subjects: tuple[str, ...]
+    """The services to read, or the changed records: `<service>`, `<service>/<instance ID>` or `<service>/`.
+
+    `<service>/` means that only service-level data, such as the route policy, has changed.
+    """
+    can_evict_instances: bool
+    """Whether this Redis user may write all services' leases, and can therefore evict expired instances."""
+    is_service_list_truncated: bool
+    """Whether `subjects` omits services because the mesh has more than one reply can list."""
+
+    @property
+    def revision(self) -> int:
+        return parse_revision(self.change_id)
+
+
+def format_subjects(service: str, instances: Sequence[str]) -> list[str]:
+    """Return the names under which changes to `instances` appear in the change log.
+
+    An instance ID of "" means the whole service.
+    """
+    return (
+        [service]
+        if len(instances) > MAX_INSTANCES_PER_ENTRY or "" in instances
+        else [format_subject(service, instance_id) for instance_id in instances]
+    )
+
+
+def format_subject(service: str, instance: str) -> str:
+    return service if any(character.isspace() for character in instance) else f"{service}/{instance}"
+
+
+def parse_revision(change_id: str) -> int:
+    return int(change_id.partition("-")[0])
+
+
+def get_earliest_ms(times_ms: Iterable[int]) -> int:
+    """Return the earliest time. As in the Lua scripts, -1 means "never"."""
+    return min((time_ms for time_ms in times_ms if time_ms >= 0), default=-1)
+
+
+class LogCursor(NamedTuple):
+    """The change-log position of a reader's last snapshot, which allows an incremental read."""
+
+    change_id: str = ""
+    """ID of the latest change in the snapshot, or "" if there is no snapshot yet."""
+    epoch: str = ""
+    full_read: bool = True
+    """Whether to list all services, regardless of what has changed."""
+
+
+class ChangeLog:
+    """Reads and appends to the mesh-wide change log, using the scripts in lua/mesh/."""
+
+    def __init__(self, scripts: ScriptRunner, keys: RegistryKeys) -> None:
+        self._script_runner = scripts
+        self._keys = keys
+        self._unlogged_changes: dict[str, int] = {}
+        """Maps each changed record that is not in the log yet to its next lease or pause expiry time (-1 for none)."""
+
+    async def read_changes(self, service: str = "", since: LogCursor | None = None) -> MeshState:
+        """Return the mesh-wide state and, if `since` is given, the services and instances changed since then.
+
+        Args:
+            service: The service that has just sent a heartbeat, or "". It is added to the service list if missing.
+            since: Position after which changes are listed. If None, no subjects are returned.
+        """
+        if self._unlogged_changes:
+            await self.append_change("again")
+        cursor_args = ("-", "", 1) if since is None else (since.change_id, since.epoch, int(since.full_read))
+        args = (SWEEP_TIMEOUT_MS, service, cursor_args[0], self._keys.acl_test_lease_key, *cursor_args[1:])
+        (
+            now,
+            change_id,
+            epoch,
+            self_preservation,
+            next_sweep_in_ms,
+            listing_mode,
+            subjects,
+            can_sweep,
+        ) = await self._run_script("read_changes", *args)
+        return MeshState(
+            change_id.decode(),
+            epoch.decode(errors="replace"),
+            bool(self_preservation),
+            now,
+            None if next_sweep_in_ms < 0 else next_sweep_in_ms,
+            bool(listing_mode),
+            tuple(self._script_runner.filter_valid_subjects(subjects, self._keys.service_list_key)),
+            bool(can_sweep),
+            listing_mode == 2,
+        )
+
+    async def poll_revision(self, previous_state: MeshState) -> MeshState:
+        """Return `previous_state` with the current change ID and registry epoch: the cheapest check for a change."""
+        if self._unlogged_changes:
+            await self.append_change("again")
+        state_key = self._keys.mesh_keys[0]
+        change_id, epoch = await self._script_runner.execute(
+            RedisCommand(state_key, ("HMGET", state_key, "rev", "epoch"))
+        )
+        is_valid = change_id is not None and _CHANGE_ID_PATTERN.fullmatch(change_id) is not None
+        return previous_state._replace(
+            change_id=change_id.decode() if is_valid else "0-0", epoch=(epoch or b"").decode(errors="replace")
+        )
+
+    async def append_change(self, op: str, subject: str = "", due_ms: int = -1, *, removed_service: str = "") -> int:
+        """Append a change to the log, together with earlier changes that could not be appended.
+
+        Args:
+            op: Name of the operation, stored in the log entry.
+            subject: The changed service or instance (see `format_subjects`).
+            due_ms: Time of the subject's next lease or pause expiry, or -1 for none.
+            removed_service: A service to remove from the list of services, or "".
+
+        Returns:
+            The new registry revision.
+        """
+        if subject:
+            self._unlogged_changes[subject] = get_earliest_ms((due_ms, self._unlogged_changes.get(subject, -1)))
+        unlogged_changes = dict(self._unlogged_changes)
+        change_id = await self._run_script(
+            "append_change", op, " ".join(unlogged_changes), get_earliest_ms(unlogged_changes.values()), removed_service
+        )
+        self._mark_logged(unlogged_changes)
+        return parse_revision(change_id.decode())
+
+    async def finish_sweep(
+        self, changed_subjects: Sequence[str], due_ms: int, self_preservation: bool, empty_services: Sequence[str]
+    ) -> None:
+        """Append the changes found by a lease sweep to the change log, and schedule the next sweep.
+
+        Args:
+            changed_subjects: The changed services and instances (see `format_subjects`).
+            due_ms: Time at which the next sweep is needed, or -1 for none.
+            self_preservation: Whether evictions are suspended.
+            empty_services: Services without any data, which are removed from the list of services.
+        """
+        for subject in changed_subjects:
+            self._unlogged_changes.setdefault(subject, -1)
+        unlogged_changes = dict(self._unlogged_changes)
+        await self._run_script(
+            "finish_sweep", " ".join(unlogged_changes), due_ms, int(self_preservation), *empty_services
+        )
+        self._mark_logged(unlogged_changes)
+
+    async def new_epoch(self, epoch: str) -> None:
+        """Start a new registry epoch, which signals data loss to readers, if `epoch` is still the current one."""
+        await self._run_script("new_epoch", epoch)
+
+    async def reserve_evictions(self, count: int, max_per_second: int) -> int:
+        """Reserve up to `count` evictions under the mesh-wide rate limit, and return the number granted."""
+        granted_count: int = await self._script_runner.run(
+            "mesh/reserve_evictions", self._keys.mesh_keys, (count, max_per_second)
+        )
+        return granted_count
+
+    def _mark_logged(self, unlogged_changes: dict[str, int]) -> None:
+        for subject, due_ms in unlogged_changes.items():
+            if self._unlogged_changes.get(subject) == due_ms:
+                del self._unlogged_changes[subject]
+
+    async def _run_script(self, name: str, *args: object) -> Any:
+        epoch = f"{random.getrandbits(64):016x}"  # used if Redis has no registry epoch yet, or to start a new one
+        return await self._script_runner.run(
+            f"mesh/{name}", self._keys.mesh_keys, (epoch, random.getrandbits(31), *args)
+        )

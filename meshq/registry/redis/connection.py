@@ -1,0 +1,499 @@
+"""Connections to a standalone Redis server, a Sentinel-managed master, or a Redis cluster.
+
+Connections are opened on demand, and one that broke while idle is replaced before its next use. Timeouts and retries
+are left to the caller, because blocking reads need longer timeouts than other commands.
+
+Sentinel: the master is looked up for every new connection. This also follows failovers, because a demoted master closes
+its connections. All Sentinels are queried concurrently, so unreachable ones cause no delay.
+
+Cluster: the slot map is fetched from the servers, updated by MOVED redirects, and fetched again after a failure.
+"""
+
+import asyncio
+import ssl
+from collections.abc import Awaitable, Callable, Iterable, Mapping, Sequence
+from contextlib import suppress
+from dataclasses import dataclass, replace
+from typing import Any, NamedTuple, Protocol, TypeVar
+
+from redis._parsers import _AsyncRESP2Parser
+from redis.asyncio import Redis
+from redis.asyncio.connection import Connection, ConnectionPool
+from redis.asyncio.retry import Retry
+from redis.asyncio.sentinel import MasterNotFoundError, SentinelConnectionPool, SentinelManagedConnection
+from redis.backoff import NoBackoff
+from redis.crc import key_slot
+from redis.credentials import CredentialProvider
+from redis.exceptions import (
+    AskError,
+    AuthenticationError,
+    ClusterDownError,
+    ConnectionError,
+    MovedError,
+    NoPermissionError,
+    ReadOnlyError,
+    RedisError,
+    ResponseError,
+    TryAgainError,
+)
+
+from meshq.registry.redis.errors import CONNECTION_ERRORS, REDIS_ERRORS, NotAClusterError, is_generic_error
+from meshq.registry.redis.url import Address, Password, RedisKind, RedisUrl
+from meshq.runtime import tcp
+
+TlsContextFactory = Callable[[], ssl.SSLContext]
+"""Returns the TLS context for a new connection, so that certificates can be rotated at any time."""
+MAX_CONNECTIONS = 100
+"""Maximum number of connections to each server."""
+MAX_REPLY_BYTES = 16 * 1024 * 1024
+MAX_REPLY_ELEMENTS = 100_000
+"""Maximum number of lines and strings in one Redis reply. Valid replies have several times fewer."""
+
+
+class RedisCommand(NamedTuple):
+    """A Redis command, with the key that is used to route it."""
+
+    key: str
+    """One of the command's keys. In a cluster, it selects the server."""
+    args: Sequence[Any]
+
+
+class RedisConnection(Protocol):
+    """A connection to Redis that hides whether it is standalone, Sentinel-managed or a cluster."""
+
+    async def execute(self, commands: Sequence[RedisCommand]) -> list[Any]:
+        """Send the commands as a pipeline, and return their replies in order.
+
+        The reply to a rejected command is a `ResponseError` instance. If a server is unavailable, this method raises
+        one of `errors.CONNECTION_ERRORS`. If the server is a replica, it raises `ReadOnlyError`.
+        """
+
+    async def execute_on_masters(self, args: Sequence[Any]) -> None:
+        """Send one command to every master, ignoring the replies. Later commands reveal whether it succeeded."""
+
+    async def check_health(self) -> None:
+        """Check that all required servers respond. Raise the same errors as `execute` if one does not."""
+
+    async def close_idle(self) -> None:
+        """Close idle connections."""
+
+    async def close(self) -> None: ...
+
+
+def connect(
+    url: RedisUrl, timeout: float, tls: TlsContextFactory | None = None, *, single_connection: bool = False
+) -> RedisConnection:
+    """Create a connection of the kind that the URL specifies. No network I/O happens until the first command.
+
+    Args:
+        url: The parsed Redis URL.
+        timeout: Timeout for one connection attempt, in seconds.
+        tls: Returns the TLS context for a `rediss` URL. By default, the system's CAs are trusted.
+        single_connection: Open at most one connection to each server, so that calls run one after another.
+    """
+    match url.kind:
+        case RedisKind.SENTINEL:
+            options = _build_pool_options(url, timeout, tls) | {"connection_class": _MasterConnection}
+            pool = SentinelConnectionPool(url.master, SentinelClient(url, timeout, tls), **options)  # type: ignore[no-untyped-call]
+            return ServerConnection(pool, single_connection)
+        case RedisKind.CLUSTER:
+            return ClusterConnection(url, timeout, tls, single_connection)
+        case RedisKind.SERVER:
+            return ServerConnection(create_pool(url.hosts[0], url, timeout, tls), single_connection)
+
+
+class ServerConnection:
+    """A `RedisConnection` to a single server."""
+
+    def __init__(self, pool: ConnectionPool, single_connection: bool = False) -> None:
+        self._redis = Redis.from_pool(pool)
+        self._semaphore = asyncio.Semaphore(1 if single_connection else MAX_CONNECTIONS)
+        self._is_demoted = False
+        """Whether the server has replied READONLY and has not been confirmed as a master since."""
+
+    async def execute(self, commands: Sequence[RedisCommand]) -> list[Any]:
+        async with self._semaphore:
+            pipeline = self._redis.pipeline(transaction=False)
+            for command in commands:
+                pipeline.execute_command(*command.args)
+            replies: list[Any] = await pipeline.execute(raise_on_error=False)
+        for reply in replies:
+            if isinstance(reply, ReadOnlyError):  # failover: the host name may now resolve to the new master
+                self._is_demoted = True
+                await self.close_idle()
+                raise reply
+        return replies
+
+    async def execute_on_masters(self, args: Sequence[Any]) -> None:
+        await self.execute([RedisCommand("", args)])
+
+    async def check_health(self) -> None:
+        (reply,) = await self.execute([RedisCommand("", ("ROLE" if self._is_demoted else "PING",))])
+        if isinstance(reply, ResponseError):
+            raise reply
+        if self._is_demoted and reply[0] != b"master":
+            await self.close_idle()
+            raise ReadOnlyError("the Redis server is a replica")
+        self._is_demoted = False
+
+    async def get_slot_ranges(self) -> Any:
+        """Return the reply to CLUSTER SLOTS. Raise `NotAClusterError` if the server is not in cluster mode."""
+        (slot_ranges,) = await self.execute([RedisCommand("", ("CLUSTER", "SLOTS"))])
+        if isinstance(slot_ranges, Exception):
+            raise NotAClusterError(str(slot_ranges)) if is_generic_error(slot_ranges) else slot_ranges
+        return slot_ranges
+
+    async def close_idle(self) -> None:
+        await self._redis.connection_pool.disconnect(inuse_connections=False)
+
+    async def close(self) -> None:
+        await self._redis.aclose()
+
+
+class _DynamicTlsConnection(Connection):
+    """A connection that fetches a fresh TLS context each time it connects, and does not wait for unresponsive DNS.
+
+    It is unencrypted if `tls` is None.
+    """
+
+    def __init__(self, *, tls: TlsContextFactory | None, **kwargs: Any) -> None:
+        self._tls = tls
+        self._ip = ""
+        super().__init__(**kwargs)
+
+    async def _connect(self) -> None:
+        async with asyncio.timeout(self.socket_connect_timeout):
+            *other_ips, last_ip = await tcp.resolve(self.host)
+            for ip in other_ips:
+                with suppress(OSError):
+                    return await self._connect_to(ip)
+            return await self._connect_to(last_ip)
+
+    async def _connect_to(self, ip: str) -> None:
+        self._ip = ip
+        await super()._connect()  # type: ignore[no-untyped-call]
+
+    def _connection_arguments(self) -> Mapping[str, Any]:
+        tls_arguments = {"ssl": self._tls(), "server_hostname": self.host} if self._tls else {}
+        return {"host": self._ip, "port": self.port, **tls_arguments}
+
+    async def send_packed_command(self, command: bytes | str | Iterable[bytes], check_health: bool = True) -> None:
+        try:
+            await super().send_packed_command(command, check_health)
+        except RuntimeError as error:
+            # uvloop raises RuntimeError rather than OSError if the server has just closed the connection.
+            raise ConnectionError("the connection is closed") from error
+
+
+class ReplyTooLargeError(RedisError):
+    """A Redis reply is larger than any data that meshq writes, so another application must have written it.
+
+    The connection is closed, because the rest of the reply is not read.
+    """
+
+
+class BoundedParser(_AsyncRESP2Parser):
+    """redis-py's RESP2 parser, with a limit on the reply size."""
+
+    async def _read(self, length: int) -> bytes:
+        if self._pos + length > MAX_REPLY_BYTES or len(self._chunks) > MAX_REPLY_ELEMENTS:
+            raise ReplyTooLargeError(f"a Redis reply exceeds {MAX_REPLY_BYTES} bytes or {MAX_REPLY_ELEMENTS} parts")
+        data: bytes = await super()._read(length)
+        return data
+
+
+def create_pool(address: Address, url: RedisUrl, timeout: float, tls: TlsContextFactory | None) -> ConnectionPool:
+    """Create a connection pool for `address`, with the credentials and database of `url`."""
+    host, port = address
+    return ConnectionPool(
+        connection_class=_DynamicTlsConnection, host=host, port=port, **_build_pool_options(url, timeout, tls)
+    )
+
+
+class RotatingCredentialProvider(CredentialProvider):
+    """Fetches the current password for each new connection, so that it can be rotated."""
+
+    def __init__(self, user: str, password: Callable[[], str]) -> None:
+        self._user = user
+        self._get_password = password
+
+    def get_credentials(self) -> tuple[str] | tuple[str, str]:
+        return (self._user, self._get_password()) if self._user else (self._get_password(),)
+
+    async def get_credentials_async(self) -> tuple[str] | tuple[str, str]:
+        return self.get_credentials()
+
+
+def _build_pool_options(url: RedisUrl, timeout: float, tls: TlsContextFactory | None) -> dict[str, Any]:
+    static_credentials = {"username": url.user or None, "password": url.password or None}
+    return {
+        **(
+            {"credential_provider": RotatingCredentialProvider(url.user, url.password)}
+            if callable(url.password)
+            else static_credentials
+        ),
+        "tls": (tls or ssl.create_default_context) if url.tls else None,
+        "db": url.db,
+        "protocol": 2,
+        "parser_class": BoundedParser,
+        "socket_timeout": None,
+        "socket_connect_timeout": timeout,
+        "retry": Retry(NoBackoff(), 0),
+        "driver_info": None,  # avoids an extra command per connection that reports the library name
+    }
+
+
+T = TypeVar("T")
+
+
+async def gather_fastest_results(requests: Iterable[Awaitable[T]], grace_seconds: float) -> list[T]:
+    """Run the requests concurrently, and return the results of those that succeed promptly.
+
+    After the first success, waiting stops as soon as no further request completes within `grace_seconds`. If all
+    requests fail, the last error is raised.
+    """
+    tasks = [asyncio.ensure_future(task) for task in requests]
+    replies: list[T] = []
+    last_error: Exception = ConnectionError("no server address is known")
+    try:
+        with suppress(TimeoutError):
+            async with asyncio.timeout(None) as timeout:
+                for next_result in asyncio.as_completed(tasks):
+                    try:
+                        replies.append(await next_result)
+                    except REDIS_ERRORS as error:
+                        last_error = error
+                    if replies:
+                        timeout.reschedule(asyncio.get_running_loop().time() + grace_seconds)
+    finally:
+        for task in tasks:
+            task.cancel()
+        await asyncio.gather(*tasks, return_exceptions=True)
+    if not replies:
+        raise last_error
+    return replies
+
+
+CLUSTER_SLOTS = 16384
+MAX_REDIRECTS = 5
+"""Maximum number of attempts for a command that Redis Cluster redirects. Keys migrate rarely, a slot at a time."""
+CONNECT_TIMEOUT_FRACTION = 0.5
+"""Fraction of the call timeout allowed for connecting to a cluster node, so that a dead host is detected early."""
+SLOT_MIGRATION_DELAY_SECONDS = 0.05
+"""Delay before retrying after TRYAGAIN. During a slot migration, Redis rejects multi-key calls with missing keys."""
+
+
+@dataclass(slots=True)
+class _RoutedCommand:
+    """A command, the cluster node that it is routed to, and its latest reply."""
+
+    command: RedisCommand
+    server: Address
+    needs_asking_command: bool = False
+    """Whether to send ASKING before the command, because Redis redirected it with ASK rather than MOVED."""
+    reply: Any = None
+
+
+_ASKING_COMMAND = RedisCommand("", ("ASKING",))
+
+
+class ClusterConnection:
+    """A `RedisConnection` that routes each command to the cluster node that owns its key."""
+
+    def __init__(self, url: RedisUrl, timeout: float, tls: TlsContextFactory | None, single_connection: bool) -> None:
+        self._url = url
+        self._timeout = timeout
+        self._get_tls_context = tls
+        self._single_connection = single_connection
+        self._servers: dict[Address, ServerConnection] = {}
+        self._slot_owners: list[Address | None] = []
+        """The owner of each hash slot. Empty if the slot map must be fetched."""
+        self._slot_map_lock = asyncio.Lock()
+
+    async def execute(self, commands: Sequence[RedisCommand]) -> list[Any]:
+        try:
+            return await self._execute_with_redirects(commands)
+        except BaseException:  # including cancellation: an unresponsive node may have been replaced
+            self._slot_owners = []
+            raise
+
+    async def _execute_with_redirects(self, commands: Sequence[RedisCommand]) -> list[Any]:
+        slot_owners = await self._get_slot_map()
+        pending_commands = routed_commands = [
+            _RoutedCommand(command, _find_server(slot_owners, command)) for command in commands
+        ]
+        for _ in range(MAX_REDIRECTS):
+            batches: dict[Address, list[_RoutedCommand]] = {}
+            for item in pending_commands:
+                batches.setdefault(item.server, []).append(item)
+            await _gather_then_raise(self._execute_on_server(address, batch) for address, batch in batches.items())
+            pending_commands = [item for item in pending_commands if isinstance(item.reply, AskError | TryAgainError)]
+            if not pending_commands:
+                break
+            if any(isinstance(item.reply, TryAgainError) for item in pending_commands):
+                await asyncio.sleep(SLOT_MIGRATION_DELAY_SECONDS)
+            for item in pending_commands:
+                self._redirect(item)
+        return [item.reply for item in routed_commands]
+
+    async def _execute_on_server(self, address: Address, batch: list[_RoutedCommand]) -> None:
+        commands = [
+            command
+            for item in batch
+            for command in ((_ASKING_COMMAND, item.command) if item.needs_asking_command else (item.command,))
+        ]
+        replies = iter(await self._get_server(address).execute(commands))
+        for item in batch:
+            if item.needs_asking_command:
+                next(replies)
+            item.reply = next(replies)
+            if isinstance(item.reply, CONNECTION_ERRORS):
+                raise item.reply
+
+    def _redirect(self, routed_command: _RoutedCommand) -> None:
+        """Apply an ASK or MOVED redirect. After TRYAGAIN, the command is retried on the same node."""
+        error = routed_command.reply
+        if isinstance(error, AskError):  # MovedError is an AskError
+            routed_command.server, routed_command.needs_asking_command = (
+                (error.host, error.port),
+                not isinstance(error, MovedError),
+            )
+        if isinstance(error, MovedError) and self._slot_owners:
+            self._slot_owners[error.slot_id] = routed_command.server
+
+    async def execute_on_masters(self, args: Sequence[Any]) -> None:
+        masters = await self._get_masters()
+        await asyncio.gather(*(master.execute_on_masters(args) for master in masters), return_exceptions=True)
+
+    async def check_health(self) -> None:
+        self._slot_owners = []
+        await _gather_then_raise(master.check_health() for master in await self._get_masters())
+
+    async def close_idle(self) -> None:
+        for server in self._servers.values():
+            await server.close_idle()
+
+    async def close(self) -> None:
+        for server in self._servers.values():
+            await server.close()
+
+    async def _get_slot_map(self) -> list[Address | None]:
+        async with self._slot_map_lock:
+            if not self._slot_owners:
+                addresses = dict.fromkeys((*self._url.hosts, *self._servers))
+                self._slot_owners = (await gather_fastest_results(map(self._fetch_slot_map, addresses), 0))[0]
+                for address in self._servers.keys() - {*self._url.hosts, *self._slot_owners}:
+                    await self._servers.pop(address).close()
+            return self._slot_owners
+
+    async def _fetch_slot_map(self, address: Address) -> list[Address | None]:
+        slot_ranges = await self._get_server(address).get_slot_ranges()
+        slot_owners: list[Address | None] = [None] * CLUSTER_SLOTS
+        for first_slot, last_slot, (host, port, *_), *_ in slot_ranges:
+            hostname = host.decode() if host else ""
+            owner = (hostname if hostname not in ("", "?") else address[0], int(port))
+            slot_owners[first_slot : last_slot + 1] = [owner] * (last_slot + 1 - first_slot)
+        return slot_owners
+
+    async def _get_masters(self) -> list[ServerConnection]:
+        return [self._get_server(address) for address in set(await self._get_slot_map()) if address is not None]
+
+    def _get_server(self, address: Address) -> ServerConnection:
+        if address not in self._servers:
+            pool = create_pool(address, self._url, CONNECT_TIMEOUT_FRACTION * self._timeout, self._get_tls_context)
+            self._servers[address] = ServerConnection(pool, self._single_connection)
+        return self._servers[address]
+
+
+def _find_server(slot_owners: list[Address | None], command: RedisCommand) -> Address:
+    address = slot_owners[key_slot(command.key.encode())]
+    if address is None:
+        raise ClusterDownError("the hash slot of a key is not served by any cluster node")
+    return address
+
+
+async def _gather_then_raise(awaitables: Iterable[Awaitable[None]]) -> None:
+    """Wait for all awaitables, even if some fail, and then raise the first error."""
+    for error in await asyncio.gather(*awaitables, return_exceptions=True):
+        if error is not None:
+            raise error
+
+
+SENTINEL_EXTRA_WAIT_SECONDS = 0.1
+"""How long to wait for more Sentinels after the first reply. The reply with the highest config epoch is used."""
+
+
+class _MasterConnection(SentinelManagedConnection, _DynamicTlsConnection):
+    async def on_connect_check_health(self, check_health: bool = True) -> None:
+        """Run the connection handshake, and verify that the server is a master.
+
+        A partitioned Sentinel can report a former master.
+        """
+        await super().on_connect_check_health(check_health)
+        await self.send_command("ROLE", check_health=False)
+        try:
+            role = await self.read_response()
+        except NoPermissionError:
+            return
+        if role[0] != b"master":
+            raise ConnectionError("the master reported by the Sentinels has become a replica")
+
+
+class SentinelClient:
+    """Looks up the master through the Sentinels, with the interface that redis-py's pool expects."""
+
+    def __init__(self, url: RedisUrl, timeout: float, tls: TlsContextFactory | None) -> None:
+        self._url = url
+        self._timeout = timeout
+        self._get_tls_context = tls
+
+    async def discover_master(self, name: str) -> Address:
+        """Return the address of the master called `name`.
+
+        If no Sentinel responds, the last connection error is raised.
+
+        Raises:
+            MasterNotFoundError: No Sentinel reports a running master of that name.
+        """
+        requests = [self._query_sentinel(host, name) for host in self._url.hosts]
+        states = [
+            reply for reply in await gather_fastest_results(requests, SENTINEL_EXTRA_WAIT_SECONDS) if reply is not None
+        ]
+        if not states:
+            raise MasterNotFoundError(
+                f"the Sentinels report no running master {name!r}: check the master name in the URL's path"
+            )
+        latest_state = max(states, key=lambda state: int(state[b"config-epoch"]))
+        return latest_state[b"ip"].decode(), int(latest_state[b"port"])
+
+    async def _query_sentinel(self, host: Address, name: str) -> dict[bytes, bytes] | None:
+        """Return one Sentinel's information about the master, or None if the master is unknown or down."""
+        url = self._url
+        try:
+            return await self._fetch_master_state(host, name, url.sentinel_user, url.sentinel_password)
+        except AuthenticationError:
+            if url.sentinel_password or not url.password:
+                raise
+            return await self._fetch_master_state(host, name, url.user, url.password)
+
+    async def _fetch_master_state(
+        self, host: Address, name: str, user: str, password: Password
+    ) -> dict[bytes, bytes] | None:
+        sentinel_url = replace(self._url, user=user, password=password, db=0)
+        # Avoid `async with Redis`: a cancellation at the end of that block leaks its connection.
+        connection = create_pool(host, sentinel_url, self._timeout, self._get_tls_context).make_connection()  # type: ignore[no-untyped-call]
+        try:
+            await connection.send_command("SENTINEL", "MASTER", name)
+            reply: list[Any] = await connection.read_response()
+        except ResponseError as error:
+            if is_generic_error(error):
+                # Tell an unknown master from a server that is not a Sentinel: only a Sentinel replies nil.
+                await connection.send_command("SENTINEL", "GET-MASTER-ADDR-BY-NAME", name)
+                if await connection.read_response() is None:
+                    return None
+            raise
+        finally:
+            await connection.disconnect()
+        state = dict(zip(reply[::2], reply[1::2], strict=True))
+        flags = state[b"flags"].split(b",")
+        return None if b"s_down" in flags or b"o_down" in flags else state

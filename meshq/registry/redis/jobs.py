@@ -1,0 +1,197 @@
+"""The job history of the Redis store.
+
+Each pair of a service and a caller has its own history, in one hash slot. A Redis ACL can therefore give both services
+access to their common jobs, and to no others. Keys, all prefixed with `meshq:<mesh>:`:
+
+    job:{<service>/<caller>}:<id>           a `JobRecord`, as a msgpack array (update_jobs.lua)
+    jobs:{<service>/<caller>}:unfinished    the index of the unfinished jobs
+    jobs:{<service>/<caller>}:finished      the index of the finished jobs
+    jobs:{<service>/<caller>}:gaps          the times up to which jobs are missing
+    {quota}:jobs                            the size of every history (report_history.lua)
+
+There is no index by state or label. A listing scans in short pages instead, which keeps the writes cheap. The limit on
+the number of jobs bounds the cost of a scan.
+"""
+
+import time
+from collections.abc import AsyncIterator, Awaitable, Callable, Iterator, Mapping, Sequence
+from contextlib import suppress
+from typing import Any
+
+import msgpack
+
+from meshq.core.delivery.idempotency import RetentionLimits, job_history_share
+from meshq.core.jobs import (
+    FINISHED_STATES,
+    HistoryGaps,
+    Job,
+    JobListing,
+    JobQuery,
+    JobRecord,
+    JobState,
+    JobUpdate,
+    build_listing,
+)
+from meshq.interfaces import StoreUnavailableError
+from meshq.registry.redis.batching import RedisBatcher
+
+QUOTA_HASH_TAG = "quota"
+SCAN_PAGE_SIZE = 1000
+"""The number of jobs that one function call examines. It blocks Redis for about 5 ms."""
+REPORT_INTERVAL_SECONDS = 5.0
+"""How often a writer reports the size of a history and learns its share of the mesh-wide limit."""
+MAX_REMEMBERED_SHARES = 1000
+
+_EMPTY_RECORD = JobRecord()
+
+FunctionCaller = Callable[[str, str, list[str], Sequence[Any]], Awaitable[list[Any]]]
+"""Calls a function as `RedisBatcher.call` does."""
+
+
+class RedisJobHistory:
+    """Implements the job methods of `interfaces.Store`.
+
+    Args:
+        batcher: Sends the updates.
+        call_for_scan: Sends the scans, over a connection on which they do not delay messages.
+        key_prefix: `meshq:<mesh>`.
+        retention: The limits of the history.
+    """
+
+    def __init__(
+        self, batcher: RedisBatcher, call_for_scan: FunctionCaller, key_prefix: str, retention: RetentionLimits
+    ) -> None:
+        self._batcher = batcher
+        self._call_for_scan = call_for_scan
+        self._key_prefix = key_prefix
+        self._retention = retention
+        self._sizes_key = f"{key_prefix}:{{{QUOTA_HASH_TAG}}}:jobs"
+        self._ttls_ms = [
+            round(seconds * 1000)
+            for seconds in (retention.unfinished_job_ttl, retention.finished_job_ttl, retention.evicted_job_ttl)
+        ]
+        self._shares: dict[str, tuple[int, float]] = {}
+        """Maps the name of a history to its limit, and to the monotonic time at which its next report is due."""
+
+    async def update(
+        self, service: str, caller: str, updates: Mapping[str, JobUpdate], lost_until_ms: int
+    ) -> dict[str, JobRecord]:
+        name = f"{service}/{caller}"
+        limit, report_due_at = self._shares.get(name) or (job_history_share(self._retention, 0), 0.0)
+        keys = [self._index_key(name, kind) for kind in ("unfinished", "finished", "gaps")]
+        args = (self._record_prefix(name), updates, _EMPTY_RECORD, limit, lost_until_ms, *self._ttls_ms)
+        ((size, noteworthy),) = await self._batcher.call("update_jobs", name, keys, args)
+        # A history that is no larger than this update may be new, because Redis has lost its data.
+        if time.monotonic() >= report_due_at or size <= len(updates):
+            with suppress(StoreUnavailableError):  # the records matter more, and the next update tries again
+                await self._report_size(name, size)
+        return dict(_decode_records(noteworthy))
+
+    async def _report_size(self, name: str, size: int) -> None:
+        # The entry must outlive the records that are written until the next report.
+        args = (name, size, max(self._ttls_ms) + round(REPORT_INTERVAL_SECONDS * 1000))
+        (other_jobs,) = await self._batcher.call("report_history", QUOTA_HASH_TAG, [self._sizes_key], args)
+        if len(self._shares) >= MAX_REMEMBERED_SHARES:
+            self._shares.clear()
+        self._shares[name] = job_history_share(self._retention, other_jobs), time.monotonic() + REPORT_INTERVAL_SECONDS
+
+    async def get(self, service: str, caller: str, job_id: str) -> JobRecord | None:
+        name = f"{service}/{caller}"
+        (value,) = await self._batcher.call("get", name, [self._record_prefix(name) + job_id])
+        return _decode_record(value) if value else None
+
+    async def search(self, query: JobQuery, now_ms: int) -> JobListing:
+        names = await self._list_histories()
+        states = query.states or frozenset(JobState)
+        index_states = {"unfinished": states - FINISHED_STATES, "finished": states & FINISHED_STATES}
+        jobs: dict[str, Job] = {}  # by ID: a job that finishes during the search is found in both indexes
+        gaps, remaining_query = [], query
+        for name in names:
+            if query.matches_history(*name.partition("/")[::2]):
+                for kind in filter(index_states.__getitem__, index_states):
+                    try:
+                        found, history_gaps = await self._scan(name, kind, remaining_query, now_ms)
+                    except (StoreUnavailableError, ValueError):
+                        await self._list_histories()  # raises if Redis has failed, and not just this history
+                        found, history_gaps = [], HistoryGaps(missed_ms=now_ms)
+                    jobs.update((job.id, job) for job in found)
+                    gaps.append(history_gaps)
+                    if found and len(jobs) >= query.limit:  # only newer jobs can still enter the page
+                        page = build_listing(query, jobs.values(), ()).jobs
+                        jobs = {job.id: job for job in page}
+                        remaining_query = query._replace(since_ms=page[-1].record.created_ms)
+        return build_listing(query, jobs.values(), gaps)
+
+    async def count(self, query: JobQuery, now_ms: int) -> dict[JobState, int]:
+        counts = dict.fromkeys(JobState, 0)
+        for name in await self._list_histories():
+            if query.matches_history(*name.partition("/")[::2]):
+                for kind in ("unfinished", "finished"):
+                    async for pairs, _ in self._scan_pages(name, kind, query._replace(limit=0), now_ms):
+                        page_counts = dict(zip(pairs[::2], pairs[1::2], strict=True))
+                        for state in counts:
+                            counts[state] += page_counts.get(state.encode(), 0)
+        return counts
+
+    async def _list_histories(self) -> list[str]:
+        (names,) = await self._call_for_scan("list_histories", QUOTA_HASH_TAG, [self._sizes_key], ())
+        return [name.decode(errors="replace") for name in names]
+
+    async def _scan(self, name: str, kind: str, query: JobQuery, now_ms: int) -> tuple[list[Job], HistoryGaps]:
+        """Return at least `query.limit` of the newest matching jobs in one index, if it has that many."""
+        service, _, caller = name.partition("/")
+        jobs: list[Job] = []
+        async for matches, gap_times in self._scan_pages(name, kind, query, now_ms):
+            candidates = (Job(job_id, service, caller, record) for job_id, record in _decode_records(matches))
+            jobs += (job for job in candidates if query.matches(job, now_ms))
+            gaps = HistoryGaps(*map(int, gap_times))
+            if len(jobs) >= query.limit:
+                break
+        return jobs, gaps
+
+    async def _scan_pages(self, name: str, kind: str, query: JobQuery, now_ms: int) -> AsyncIterator[tuple[Any, Any]]:
+        """Yield the matches and the gap times that scan_jobs.lua returns for each page of one index."""
+        keys = [self._index_key(name, kind), self._index_key(name, "gaps")]
+        substrings = [*query.label_patterns, *filter(None, (query.parent, query.root))]
+        generation = "" if query.is_child is None else "child" if query.is_child else "top"
+        filters = (query.id_prefix, dict.fromkeys(query.states or JobState, True), now_ms, substrings, generation)
+        before = query.before
+        while True:
+            bounds = (f"({before}" if before else "+", f"[{query.since_ms:013d}")
+            args = (self._record_prefix(name), *bounds, SCAN_PAGE_SIZE, query.limit, *filters)
+            ((last_cursor, matches, gap_times),) = await self._call_for_scan("scan_jobs", name, keys, args)
+            yield matches, gap_times
+            if not last_cursor:
+                return
+            before = last_cursor.decode()
+
+    def _record_prefix(self, name: str) -> str:
+        return f"{self._key_prefix}:job:{{{name}}}:"
+
+    def _index_key(self, name: str, kind: str) -> str:
+        return f"{self._key_prefix}:jobs:{{{name}}}:{kind}"
+
+
+def _decode_records(ids_and_values: list[bytes]) -> Iterator[tuple[str, JobRecord]]:
+    for job_id, value in zip(ids_and_values[::2], ids_and_values[1::2], strict=True):
+        if (record := _decode_record(value)) is not None:
+            yield job_id.decode(errors="replace"), record
+
+
+_FIELD_TYPES = [str if isinstance(default, str) else bool if default is False else int for default in _EMPTY_RECORD]
+_PROGRESS_INDEX = JobRecord._fields.index("progress")
+
+
+def _decode_record(value: bytes) -> JobRecord | None:
+    """Decode a record, or return None if it is invalid, so that one service cannot break every listing."""
+    try:
+        fields = msgpack.unpackb(value)[: len(_FIELD_TYPES)]  # a later version may append fields
+        record, types = JobRecord(*fields), list(map(type, fields))
+        JobState(record.state)
+        progress = record.describe_progress() or {}
+        if not (progress.get("percent", 0) <= 100 and isinstance(progress.get("message", ""), str)):
+            return None
+        types[_PROGRESS_INDEX] = int
+    except (ValueError, TypeError, LookupError, msgpack.UnpackException):
+        return None
+    return record if types == _FIELD_TYPES else None

@@ -1,0 +1,160 @@
+"""Tests each Redis operation that a mesh depends on, for `meshq check`.
+
+The probe uses randomly named keys under the mesh's prefixes, so the same ACL rules apply and a running mesh is not
+affected. Each key is deleted in the round trip that writes it. If meshq's function library is not loaded yet, the probe
+loads and deletes a copy under another name, because a sidecar could start using the real one at any time.
+"""
+
+import secrets
+from collections.abc import Sequence
+from contextlib import suppress
+from typing import Any
+
+import msgpack
+from redis.exceptions import NoPermissionError, RedisError, ResponseError
+
+from meshq.core.diagnostics.findings import CheckStatus, Finding, abbreviate_list, ok_finding
+from meshq.registry.redis.connection import RedisCommand, RedisConnection, TlsContextFactory, connect
+from meshq.registry.redis.errors import REDIS_ERRORS, describe_error, is_generic_error
+from meshq.registry.redis.scripts import build_library, function_name, library_name
+from meshq.registry.redis.url import RedisUrl
+from meshq.runtime.tasks import TimeLimit
+
+TIMEOUT_SECONDS = 10.0
+LARGE_VALUE_BYTES = 4 * 2**20
+"""Size of the test value that is sent to Redis. It equals the default of MESHQ_MAX_BODY."""
+KEY_PLACEHOLDER = "<key>"
+TEST_COMMANDS = (
+    "PING",
+    "TIME",
+    "SET <key> 1 PX 60000; GET <key>; MGET <key>; GETRANGE <key> 0 1; EXISTS <key>; PEXPIRE <key> 60000",
+    "HSET <key> a 1; HSETNX <key> b 1; HINCRBY <key> a 1; HDEL <key> a",
+    "HGET <key> a; HMGET <key> a; HGETALL <key>; HKEYS <key>; HLEN <key>; HEXISTS <key> a",
+    "SADD <key> a; SISMEMBER <key> a; SRANDMEMBER <key> 1; SREM <key> a",
+    "ZADD <key> 1 a; ZSCORE <key> a; ZCARD <key>; ZREM <key> a",
+    "ZRANGE <key> 0 1; ZRANGEBYSCORE <key> 0 1; ZRANGEBYLEX <key> - +",
+    "XADD <key> MAXLEN ~ 1 * a 1; XRANGE <key> - +; XREVRANGE <key> + -; XREAD BLOCK 1 STREAMS <key> 0",
+)
+"""Sample uses of the commands that meshq's ACL rules allow. The test key is deleted after each line."""
+_SERVER_HINT = "meshq needs Redis 7 or later, or Valkey, with these commands enabled (see rename-command in redis.conf)"
+
+
+async def probe_redis(url: RedisUrl, tls: TlsContextFactory | None, mesh: str) -> list[Finding]:
+    """Test the Redis commands, Lua functions and value size that meshq needs, and return the findings.
+
+    Raises:
+        OSError: Redis is unavailable, is a replica, or rejects the login.
+    """
+    connection = connect(url, TIMEOUT_SECONDS, tls, single_connection=True)
+    checker = _RedisChecker(connection, url, mesh)
+    try:
+        findings = [await checker.check_commands()]
+        if findings[0].status is CheckStatus.OK:
+            findings += [*await checker.check_functions(), await checker.check_large_value()]
+        return findings
+    except REDIS_ERRORS as error:
+        raise OSError(describe_error(error, url, TIMEOUT_SECONDS)) from error
+    finally:
+        await connection.close()
+
+
+class _RedisChecker:
+    def __init__(self, connection: RedisConnection, url: RedisUrl, mesh: str) -> None:
+        self._connection = connection
+        self._url = url
+        self._random_name = f"check_{secrets.token_hex(4)}"
+        self._test_keys = (
+            f"mq:{{{mesh}}}:{self._random_name}",
+            f"mq:{{{mesh}:{self._random_name}}}:key",
+            f"meshq:{mesh}:offset:{{{self._random_name}}}",
+        )
+        """One test key for each of meshq's key prefixes: mesh-wide records, a service's records, and the store."""
+
+    async def check_commands(self) -> Finding:
+        # Check that the keys can be deleted before writing to them.
+        errors = await self._collect_errors([RedisCommand(key, ("DEL", key)) for key in self._test_keys])
+        lines = [line.split() for group in TEST_COMMANDS for line in f"{group}; DEL {KEY_PLACEHOLDER}".split(";")]
+        errors = errors or await self._collect_errors(
+            [
+                RedisCommand(key, [key if arg == KEY_PLACEHOLDER else arg for arg in line])
+                for key in self._test_keys
+                for line in lines
+            ]
+        )
+        return self._build_finding("run every command on the mesh's keys", errors)
+
+    async def check_functions(self) -> list[Finding]:
+        errors = await self._call_functions(library_name())
+        # Both commands fail with ERR if the user may run them: the library is empty, and the name is unknown.
+        load_reply, delete_reply = await self._execute(
+            [self._function_command("LOAD", ""), self._function_command("DELETE", self._random_name)]
+        )
+        denial_findings = []
+        if isinstance(load_reply, NoPermissionError):
+            denial_findings.append(self._build_finding("load meshq's functions", {"FUNCTION LOAD": load_reply}))
+        # No ERR means that the functions are loaded (see lua/errors.lua), so FUNCTION LOAD is needed only to upgrade.
+        if not any(map(is_generic_error, errors.values())):
+            warnings = [finding._replace(status=CheckStatus.WARNING) for finding in denial_findings]
+            return [self._build_finding("run meshq's functions", errors), *warnings]
+        if denial_findings:
+            return denial_findings
+        if isinstance(delete_reply, NoPermissionError):
+            hint = "the functions are not loaded, and this user cannot delete a test copy: run as a Redis administrator"
+            return [Finding(CheckStatus.WARNING, "meshq's functions were not tested", hint)]
+        try:
+            errors = await self._collect_errors(
+                [self._function_command("LOAD", build_library().replace(library_name(), self._random_name))]
+            )
+            return [
+                self._build_finding(
+                    "load and run meshq's functions", errors or await self._call_functions(self._random_name)
+                )
+            ]
+        finally:
+            await self._execute([self._function_command("DELETE", self._random_name)])
+
+    async def check_large_value(self) -> Finding:
+        """Check that Redis accepts a value as large as a stored response. If not, Redis closes the connection."""
+        operation = f"transfer a value of {LARGE_VALUE_BYTES // 2**20} MiB"
+        with suppress(*REDIS_ERRORS):
+            if not await self._collect_errors([RedisCommand(self._test_keys[-1], ("PING", bytes(LARGE_VALUE_BYTES)))]):
+                return ok_finding(f"can {operation}")
+        hint = "raise proto-max-bulk-len and client-query-buffer-limit in redis.conf, or lower MESHQ_MAX_BODY"
+        return Finding(CheckStatus.WARNING, f"cannot {operation}", hint)
+
+    def _function_command(self, subcommand: str, argument: str) -> RedisCommand:
+        """Build a FUNCTION command that is routed to the same server as `_call_functions`."""
+        return RedisCommand(self._test_keys[-1], ("FUNCTION", subcommand, argument))
+
+    async def _call_functions(self, prefix: str) -> dict[str, RedisError]:
+        key = self._test_keys[-1]
+        write_function, get_function = (
+            function_name(f"store/{name}").replace(library_name(), prefix) for name in ("add_usage", "get")
+        )
+        return await self._collect_errors(
+            [
+                RedisCommand(key, ("FCALL", write_function, 1, key, msgpack.packb([60_000]))),
+                RedisCommand(key, ("FCALL_RO", get_function, 1, key, msgpack.packb([]))),
+                RedisCommand(key, ("DEL", key)),
+            ]
+        )
+
+    async def _collect_errors(self, commands: Sequence[RedisCommand]) -> dict[str, RedisError]:
+        """Run the commands in one round trip, and return the errors by command name."""
+        replies = zip(commands, await self._execute(commands), strict=True)
+        return {command.args[0]: reply for command, reply in replies if isinstance(reply, ResponseError)}
+
+    async def _execute(self, commands: Sequence[RedisCommand]) -> list[Any]:
+        async with TimeLimit(TIMEOUT_SECONDS):
+            return await self._connection.execute(commands)
+
+    def _build_finding(self, operation: str, errors: dict[str, RedisError]) -> Finding:
+        if not errors:
+            return ok_finding(f"can {operation}")
+        first_error = next(iter(errors.values()))
+        hint = describe_error(first_error, self._url, TIMEOUT_SECONDS)
+        if is_generic_error(first_error):
+            hint = f"{hint.rstrip()}; {_SERVER_HINT}"
+        elif isinstance(first_error, NoPermissionError):
+            hint += "; `meshq check` needs the permissions of an administrator or of meshq-control"
+        return Finding(CheckStatus.FAILED, f"cannot {operation}: {abbreviate_list(errors, 10)} failed", hint)

@@ -1,0 +1,431 @@
+"""The service registry on Redis.
+
+Each update is a small Lua function on the keys of one service. All timestamps come from the Redis server's clock.
+"""
+
+import asyncio
+import logging
+import random
+from collections.abc import Iterator, Mapping, Sequence
+from contextlib import suppress
+from typing import Any
+
+import msgpack
+
+from meshq.core.names import parse_major, parse_topic, validate_service_id
+from meshq.core.registry.instances import (
+    LEASE_TTL_MS,
+    PAUSE_RETENTION_MS,
+    CurrentVersionRecord,
+    HeartbeatAck,
+    Instance,
+    InstanceLoad,
+    InstanceState,
+    Pause,
+    ServicePause,
+    Snapshot,
+)
+from meshq.core.registry.load_reports import InstanceReport, LoadReport, decode_report, encode_report
+from meshq.core.registry.recovery import LostServiceData
+from meshq.core.registry.route_policy import Policy
+from meshq.core.subscriptions.records import SubscriptionRecord
+from meshq.interfaces import (
+    BROADCAST_START,
+    MAX_RETAINED_BROADCASTS,
+    BroadcastChannel,
+    FencedError,
+    RegistryUnavailableError,
+)
+from meshq.registry.redis import records
+from meshq.registry.redis.change_log import ChangeLog, format_subject
+from meshq.registry.redis.connection import RedisCommand, TlsContextFactory, connect
+from meshq.registry.redis.keys import RegistryKeys
+from meshq.registry.redis.leases import LeaseSweeper
+from meshq.registry.redis.quota import read_within_quota
+from meshq.registry.redis.scripts import (
+    CALL_TIMEOUT_SECONDS,
+    FunctionCall,
+    LogDeduplicator,
+    ScriptRunner,
+    UnreadableReplyError,
+    build_mark_logged_call,
+)
+from meshq.registry.redis.snapshot import SnapshotReader
+from meshq.registry.redis.url import Password, parse_redis_url
+
+log = logging.getLogger(__name__)
+CALLERS_TTL_MS = 24 * 3_600_000
+MAX_TRACKED_INSTANCES = 10_000
+"""Maximum number of instances whose write counts are tracked. The least recently updated one is dropped first."""
+MAX_SERVICES = 10_000
+"""Maximum number of services whose load reports are read. Snapshots have the same limit (read_changes.lua)."""
+MAX_ENTRIES_PER_STREAM_READ = 1000
+NEW_ENTRIES_STREAM_ID = "$"
+"""The stream id that makes XREAD return only new entries."""
+_CHANGE_LOG_OP_BY_SCRIPT = {
+    "set_metadata": "describe",
+    "request_drain": "order_drain",
+    "put_current_version": "keep_current",
+}
+"""Maps a Lua script's name to the `op` value that it stores in the change log, if the two differ."""
+MAX_BROADCAST_BYTES = 2**20
+"""The part of one stream read that is decoded. Every service can write to the stream of activations."""
+MAX_QUEUE_DEPTHS_BYTES = 2**20
+"""The size up to which a report of queue depths is read. Another service may have written anything."""
+
+
+class RedisRegistry:
+    """Redis implementation of `interfaces.Registry`.
+
+    Args:
+        url: Redis URL (see `parse_redis_url`).
+        mesh: The mesh name, which is part of every key.
+        tls: Returns the TLS context for a `rediss` URL. By default, the system's CAs are trusted.
+        password: Overrides the password in the URL.
+        ttl_ms: Lease TTL for instances that do not set their own.
+
+    Raises:
+        ValueError: The URL is invalid.
+    """
+
+    def __init__(
+        self,
+        url: str,
+        mesh: str,
+        *,
+        tls: TlsContextFactory | None = None,
+        password: Password | None = None,
+        ttl_ms: int = LEASE_TTL_MS,
+    ) -> None:
+        redis_url = parse_redis_url(url, password)
+        self._default_lease_ttl_ms = ttl_ms
+        self._keys = RegistryKeys(mesh)
+        self._script_runner = ScriptRunner(
+            redis_url, connect(redis_url, CALL_TIMEOUT_SECONDS, tls, single_connection=True)
+        )
+        self._blocking_runner = ScriptRunner(redis_url, connect(redis_url, CALL_TIMEOUT_SECONDS, tls))
+        """Runs blocking reads on separate connections, so that they do not delay other calls."""
+        self._change_log = ChangeLog(self._script_runner, self._keys)
+        self._sweeper = LeaseSweeper(self._script_runner, self._keys, self._change_log, ttl_ms)
+        self._snapshot_reader = SnapshotReader(self._script_runner, self._blocking_runner, self._keys, self._sweeper)
+        self._report_error_deduplicator = LogDeduplicator()
+        self._write_counts: dict[tuple[str, str, int], int] = {}
+        """Write counts of this process's instances, keyed by (service, instance ID, registration generation).
+
+        A lower count in Redis means that writes were lost in a failover or crash.
+        """
+        self._process_id = f"{random.getrandbits(64):016x}"
+        """Identifies this process in its registrations."""
+
+    async def close(self) -> None:
+        await self._script_runner.connection.close()
+        await self._blocking_runner.connection.close()
+
+    async def register(self, instance: Instance) -> int:
+        args = (
+            instance.id,
+            records.encode_instance(instance, self._process_id),
+            records.encode_metadata(instance.metadata),
+            instance.state.value,
+            records.encode_load(instance.load),
+            instance.ttl_ms or self._default_lease_ttl_ms,
+            records.encode_pause(instance.pause),
+            records.encode_pause(instance.commands.pause),
+            self._sweeper.eviction_grace_ms,
+        )
+        keys = self._keys.service_keys(instance.service)
+        generation: int
+        generation, next_expiry_ms = await self._script_runner.run("service/register", keys, args)
+        self._clear_write_counts(instance.service, instance.id)
+        await self._change_log.append_change("register", format_subject(instance.service, instance.id), next_expiry_ms)
+        return generation
+
+    async def heartbeat(
+        self, service: str, instance: str, generation: int, load: InstanceLoad, report: LoadReport | None = None
+    ) -> HeartbeatAck | None:
+        registration_key = (service, instance, generation)
+        args = (
+            instance,
+            self._owner_token(generation),
+            records.encode_load(load),
+            self._write_counts.get(registration_key, 0),
+            self._sweeper.eviction_grace_ms,
+            b"" if report is None else encode_report(report),
+        )
+        keys = self._keys.service_keys(service)
+        ownership_status, now, has_unlogged_change, write_count, next_expiry_ms = await self._script_runner.run(
+            "service/heartbeat", keys, args
+        )
+        if ownership_status != b"ok":
+            self._write_counts.pop(registration_key, None)
+            self._raise_if_fenced(ownership_status, service, instance)
+            return None
+        self._record_write_count(registration_key, write_count)
+        if has_unlogged_change:
+            revision = await self._change_log.append_change("renew", format_subject(service, instance), next_expiry_ms)
+            await self._mark_change_logged(service, now, instance)
+            return HeartbeatAck(now, revision)
+        return HeartbeatAck(now, (await self._sweeper.read_changes(service)).revision)
+
+    async def set_state(self, service: str, instance: str, generation: int, state: InstanceState) -> None:
+        await self._update_instance("set_state", service, instance, generation, state.value)
+
+    async def set_metadata(self, service: str, instance: str, generation: int, metadata: Mapping[str, str]) -> None:
+        await self._update_instance("set_metadata", service, instance, generation, records.encode_metadata(metadata))
+
+    async def deregister(self, service: str, instance: str, generation: int) -> None:
+        await self._update_instance("deregister", service, instance, generation, PAUSE_RETENTION_MS)
+        self._clear_write_counts(service, instance)
+
+    async def pause(
+        self, service: str, instance: str, reason: str, duration_ms: int | None, generation: int | None
+    ) -> bool:
+        return await self._update_instance(
+            "pause", service, instance, generation, reason, "" if duration_ms is None else duration_ms
+        )
+
+    async def resume(self, service: str, instance: str, generation: int | None) -> bool:
+        return await self._update_instance("resume", service, instance, generation)
+
+    async def pause_service(self, service: str, selector: str, reason: str, duration_ms: int | None) -> None:
+        await self._put_pause(service, selector, Pause(reason), duration_ms=duration_ms)
+
+    async def resume_service(self, service: str, selector: str) -> None:
+        await self._put_pause(service, selector, None)
+
+    async def get_service_pauses(self, service: str) -> Sequence[ServicePause]:
+        return await self._snapshot_reader.read_pauses(service)
+
+    async def _put_pause(
+        self, service: str, selector: str, pause: Pause | None, updated_ms: int = 0, duration_ms: int | None = None
+    ) -> None:
+        scope = selector or records.WHOLE_SERVICE
+        args = (scope, records.encode_pause(pause), "" if duration_ms is None else duration_ms, updated_ms or "")
+        await self._update_service("put_pause", service, self._keys.service_and_policy_keys(service), *args)
+
+    async def request_drain(self, service: str, instance: str) -> bool:
+        return await self._update_instance("request_drain", service, instance, None)
+
+    async def _update_instance(
+        self, script: str, service: str, instance: str, generation: int | None, *args: object
+    ) -> bool:
+        """Run a script that updates one instance, and return whether the instance is registered.
+
+        Raises:
+            FencedError: Another process has registered the same instance ID.
+        """
+        script_args = (instance, self._owner_token(generation), *args)
+        keys = self._keys.service_keys(service)
+        ownership_status, now, has_unlogged_change, write_count, next_expiry_ms = await self._script_runner.run(
+            f"service/{script}", keys, script_args
+        )
+        self._raise_if_fenced(ownership_status, service, instance)
+        if generation is not None and ownership_status == b"ok":
+            self._record_write_count((service, instance, generation), write_count)
+        if has_unlogged_change:
+            await self._change_log.append_change(
+                _CHANGE_LOG_OP_BY_SCRIPT.get(script, script), format_subject(service, instance), next_expiry_ms
+            )
+            await self._mark_change_logged(service, now, instance)
+        return bool(ownership_status == b"ok")
+
+    def _owner_token(self, generation: int | None) -> str:
+        return "" if generation is None else f"{generation} {self._process_id}"
+
+    async def _mark_change_logged(self, service: str, now_ms: int, instance: str = "") -> None:
+        with suppress(RegistryUnavailableError):  # on failure, the next sweep retries
+            await self._script_runner.run_all([build_mark_logged_call(self._keys, service, now_ms, [instance])])
+
+    def _raise_if_fenced(self, ownership_status: bytes, service: str, instance: str) -> None:
+        if ownership_status == b"fenced":
+            raise FencedError(f"instance {instance!r} of {service!r} was registered again by another process")
+
+    def _record_write_count(self, registration_key: tuple[str, str, int], write_count: int) -> None:
+        self._write_counts[registration_key] = max(write_count, self._write_counts.pop(registration_key, 0))
+        if len(self._write_counts) > MAX_TRACKED_INSTANCES:
+            del self._write_counts[next(iter(self._write_counts))]
+
+    def _clear_write_counts(self, service: str, instance: str) -> None:
+        for registration_key in [
+            registration_key for registration_key in self._write_counts if registration_key[:2] == (service, instance)
+        ]:
+            del self._write_counts[registration_key]
+
+    async def snapshot(self) -> Snapshot:
+        return await self._snapshot_reader.read_snapshot()
+
+    async def wait_for_change(self, revision: int, timeout: float) -> int:
+        return await self._snapshot_reader.wait_for_change(revision, timeout)
+
+    async def put_policy(self, service: str, policy: Policy | None) -> None:
+        await self._update_service(
+            "put_policy", service, self._keys.service_and_policy_keys(service), records.encode_route_policy(policy), ""
+        )
+
+    async def restore(self, service: str, lost_data: LostServiceData) -> None:
+        for record in lost_data.pauses:
+            await self._put_pause(service, *record)
+        version_args = (arg for major, version in lost_data.majors.items() for arg in (major, str(version)))
+        keys = self._keys.service_and_policy_keys(service)
+        await self._update_service(
+            "put_policy",
+            service,
+            keys,
+            records.encode_route_policy(lost_data.policy),
+            lost_data.policy_updated_ms,
+            *version_args,
+        )
+
+    async def put_current_version(self, service: str, current: CurrentVersionRecord) -> None:
+        await self._update_service(
+            "put_current_version", service, self._keys.service_keys(service), records.encode_current_version(current)
+        )
+
+    async def _update_service(self, script: str, service: str, keys: list[str], *args: object) -> None:
+        """Run a script that updates service-level data, and log the change and any expiry time that it returns."""
+        now, has_unlogged_change, *due_ms = await self._script_runner.run(f"service/{script}", keys, args)
+        if has_unlogged_change:
+            await self._change_log.append_change(_CHANGE_LOG_OP_BY_SCRIPT.get(script, script), f"{service}/", *due_ms)
+            await self._mark_change_logged(service, now)
+
+    async def record_calls(self, caller: str, topics: Sequence[str]) -> None:
+        majors_by_service: dict[str, list[int]] = {}
+        for service, major in map(parse_topic, topics):
+            majors_by_service.setdefault(service, []).append(major)
+        await self._script_runner.run_all(
+            [
+                FunctionCall("service/callers", self._keys.caller_keys(name), (CALLERS_TTL_MS, caller, *called_majors))
+                for name, called_majors in majors_by_service.items()
+            ]
+        )
+
+    async def get_callers(self, service: str) -> Mapping[tuple[int, str], int]:
+        call = FunctionCall("service/callers", self._keys.caller_keys(service), (CALLERS_TTL_MS,))
+        (fields_and_values,) = await self._script_runner.run_skipping_corrupt_data([call])
+        callers: dict[tuple[int, str], int] = {}
+        for field, called_at in records.pairs_to_dict(fields_and_values or ()).items():
+            with suppress(ValueError):  # skip invalid entries: every service can write to this hash
+                major, _, caller = field.decode().partition(" ")
+                callers[parse_major(major), validate_service_id(caller)] = int(called_at)
+        return callers
+
+    async def sync_subscriptions(
+        self, service: str, reported: Sequence[SubscriptionRecord] = ()
+    ) -> Sequence[SubscriptionRecord]:
+        args = [part for record in reported for part in (record.record_key, records.encode_subscription(record))]
+        now, _, stored_subscriptions = await self._update_subscriptions(service, "", *args)
+        return list(records.decode_subscriptions(stored_subscriptions, now))
+
+    async def list_subscriptions(self, services: Sequence[str]) -> Sequence[Sequence[SubscriptionRecord]]:
+        calls = {
+            name: FunctionCall("service/read_subscriptions", self._keys.subscription_keys(name), ())
+            for name in services
+        }
+        replies = await read_within_quota(self._script_runner, calls)
+        contents = (msgpack.unpackb(replies[name], raw=True) if name in replies else (0, ()) for name in services)
+        return [list(records.decode_subscriptions(stored_subscriptions, now)) for now, stored_subscriptions in contents]
+
+    async def remove_subscription(self, service: str, record: SubscriptionRecord) -> bool:
+        _, removed, _ = await self._update_subscriptions(service, record.record_key)
+        return bool(removed)
+
+    async def _update_subscriptions(self, service: str, *args: str) -> Any:
+        keys = self._keys.subscription_keys(service)
+        now, removed, stored_subscriptions, has_unlogged_change = await self._script_runner.run(
+            "service/subscriptions", keys, args
+        )
+        if has_unlogged_change:
+            await self._change_log.append_change("subscriptions", f"{service}/")
+            await self._mark_change_logged(service, now)
+        return now, removed, stored_subscriptions
+
+    async def retire(self, service: str, major: int) -> bool:
+        keys = self._keys.service_and_policy_keys(service)
+        is_retired, has_unlogged_change, removed, now = await self._script_runner.run("service/retire", keys, (major,))
+        if has_unlogged_change:
+            await self._change_log.append_change("retire", service, removed_service=service if removed else "")
+            await self._mark_change_logged(service, now)
+        return bool(is_retired)
+
+    async def get_reports(self) -> Sequence[InstanceReport]:
+        key = self._keys.service_list_key
+        names = await self._script_runner.execute(RedisCommand(key, ("SRANDMEMBER", key, MAX_SERVICES)))
+        services = sorted(self._script_runner.filter_valid_subjects(names, key))
+        calls = {name: FunctionCall("service/reports", self._keys.service_keys(name), ()) for name in services}
+        replies = await read_within_quota(self._script_runner, calls)
+        return [report for name, reply in replies.items() for report in self._decode_reports(name, reply)]
+
+    def _decode_reports(self, service: str, reply: bytes) -> Iterator[InstanceReport]:
+        for raw_id, text in records.pairs_to_dict(msgpack.unpackb(reply, raw=True)).items():
+            instance = raw_id.decode(errors="replace")
+            reported_at, _, content = text.partition(b" ")
+            try:
+                yield InstanceReport(service, instance, records.parse_int(reported_at), decode_report(content))
+            except ValueError as error:  # a newer version of meshq may have written the report
+                if self._report_error_deduplicator.is_new(service, instance):
+                    log.warning(
+                        "skipping an unreadable load report in Redis (service=%s, instance=%s): %s",
+                        service,
+                        instance,
+                        error,
+                    )
+
+    async def put_replay_progress(self, service: str, queue: str, progress: Mapping[str, int] | None) -> None:
+        args = (queue, b"" if progress is None else encode_report(LoadReport(replay_progress=progress)))
+        await self._script_runner.run("service/put_replay_progress", self._keys.service_keys(service), args)
+
+    async def put_queue_depths(self, scope: str, depths: Mapping[str, int | None], ttl_seconds: float) -> None:
+        key = self._keys.queue_depths_key(scope)
+        command = ("SET", key, msgpack.packb(depths), "PX", round(ttl_seconds * 1000))
+        await self._script_runner.execute(RedisCommand(key, command))
+
+    async def get_queue_depths(self, scope: str) -> Mapping[str, int | None] | None:
+        key = self._keys.queue_depths_key(scope)
+        report = await self._script_runner.execute(RedisCommand(key, ("GETRANGE", key, 0, MAX_QUEUE_DEPTHS_BYTES)))
+        try:
+            return {
+                queue: depth if type(depth) is int else None
+                for queue, depth in msgpack.unpackb(report, max_array_len=0).items()
+            }
+        except (ValueError, AttributeError):  # not a msgpack map
+            return None
+
+    async def broadcast(self, channel: BroadcastChannel, messages: Sequence[str]) -> None:
+        """Append the messages to the channel's stream as one entry.
+
+        The entry ID, assigned by Redis, serves as the read position. Long streams are trimmed approximately, so they
+        can exceed their limit by a few entries.
+        """
+        key, max_entries = self._keys.broadcast_keys[channel], MAX_RETAINED_BROADCASTS[channel]
+        trim_args = ("MAXLEN", "=" if max_entries < 100 else "~", max_entries)
+        await self._script_runner.execute(
+            RedisCommand(key, ("XADD", key, *trim_args, "*", "topics", " ".join(messages)))
+        )
+
+    async def read_broadcasts(self, channel: BroadcastChannel, after: str, timeout: float) -> tuple[str, Sequence[str]]:
+        key, clock = self._keys.broadcast_keys[channel], asyncio.get_running_loop().time
+        deadline = clock() + timeout
+        after = after or await self._get_last_entry_id(key)
+        while True:
+            try:
+                entries = await self._blocking_runner.read_stream(
+                    key, after, MAX_ENTRIES_PER_STREAM_READ, deadline - clock()
+                )
+            except UnreadableReplyError:
+                return NEW_ENTRIES_STREAM_ID, ()
+            if entries:
+                return entries[-1][0].decode(), _extract_messages(entries)
+            if clock() >= deadline:
+                return after, ()
+
+    async def _get_last_entry_id(self, key: str) -> str:
+        try:
+            entries = await self._script_runner.execute(RedisCommand(key, ("XREVRANGE", key, "+", "-", "COUNT", 1)))
+        except UnreadableReplyError:
+            return NEW_ENTRIES_STREAM_ID
+        return entries[0][0].decode() if entries else BROADCAST_START
+
+
+def _extract_messages(entries: Sequence[tuple[bytes, Mapping[bytes, bytes]]]) -> tuple[str, ...]:
+    joined_messages = b" ".join(fields.get(b"topics", b"") for _, fields in entries)[:MAX_BROADCAST_BYTES]
+    return tuple(dict.fromkeys(joined_messages.decode(errors="replace").split()))

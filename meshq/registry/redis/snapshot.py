@@ -1,0 +1,498 @@
+"""Reads the registry snapshot from Redis and watches it for changes.
+
+A watcher (a reader that waits for changes between snapshots) reads incrementally: only the services and instances that
+the change log lists since its last snapshot. It falls back to a full read if the log no longer reaches back that far,
+after trimming or data loss. Heartbeats are not logged as changes, so load values and heartbeat times can be as old as
+the last full read (see `MAX_FULL_READ_INTERVAL_SECONDS`). All other readers always do a full read.
+
+In a mesh of up to a few thousand instances, each watcher blocks on the change log over a dedicated connection. In a
+larger mesh, watchers poll the registry revision about once a second, because Redis accepts 10,000 connections by
+default and could not notify all watchers within a second.
+"""
+
+import asyncio
+import hashlib
+import logging
+import random
+from collections.abc import Iterator, Mapping, Sequence
+from contextlib import suppress
+from functools import partial
+from types import MappingProxyType
+from typing import NamedTuple, TypeVar
+
+import msgpack
+
+from meshq.core.names import Version, parse_major, parse_version
+from meshq.core.registry.instances import (
+    EMPTY_SNAPSHOT,
+    CurrentVersionRecord,
+    ServicePause,
+    ServiceRecord,
+    Snapshot,
+    should_self_preserve,
+)
+from meshq.core.registry.route_policy import Policy
+from meshq.core.subscriptions.model import SubscriptionDeclaration
+from meshq.registry.redis import records
+from meshq.registry.redis.change_log import LogCursor, MeshState, parse_revision
+from meshq.registry.redis.keys import RegistryKeys
+from meshq.registry.redis.leases import LeaseSweeper
+from meshq.registry.redis.quota import read_within_quota
+from meshq.registry.redis.scripts import FunctionCall, LogDeduplicator, ScriptRunner, UnreadableReplyError
+
+log = logging.getLogger(__name__)
+T = TypeVar("T")
+
+MAX_LOGGED_NAME_CHARS = 100
+"""Maximum length of an instance ID in a log message."""
+INSTANCE_STATUS_BYTES = 100
+"""The approximate size of an instance's status and lease."""
+
+
+class ServiceSnapshot(NamedTuple):
+    """One service's part of the registry snapshot. Its lease counts are updated only when all its data is read."""
+
+    service: ServiceRecord
+    policy: Policy | None
+    policy_updated_ms: int
+    """When the policy was set or removed."""
+    lease_count: int
+    """The number of instances that have not been evicted."""
+    expired_lease_count: int
+    has_unlogged_expiry: bool
+    """Whether a lease or pause has expired, and the expiry is not in the change log yet."""
+    has_evictable_instance: bool
+    created_at: bytes
+    """When the first instance registered. A changed value means that the service's data was lost."""
+    lease_recovered_at_ms: int
+    """When an expired lease was last renewed, or 0 if never."""
+    cache: records.RecordCache
+    pauses: tuple[ServicePause, ...]
+    size_bytes: int
+    """The approximate size of the data in Redis, for the namespace's quota."""
+    is_current: bool = True
+    """False if only the policy and the pauses could be read the last time."""
+
+    @property
+    def has_data(self) -> bool:
+        """Whether the service has major versions, instances, a route policy or pauses, rather than just a listed name."""
+        return bool(self.service.majors or self.service.instances or self.policy_updated_ms or self.pauses)
+
+
+class ServiceDecoder:
+    """Decodes one service's data from Redis, logging and skipping unreadable records."""
+
+    def __init__(self) -> None:
+        self._log_deduplicator = LogDeduplicator()
+
+    def decode(
+        self,
+        name: str,
+        packed_reply: bytes,
+        previous_snapshot: ServiceSnapshot | None,
+        instance_ids: Sequence[str] | None,
+    ) -> ServiceSnapshot:
+        """Decode the reply of snapshot.lua or read_instances.lua.
+
+        Args:
+            name: The service name.
+            packed_reply: The script's msgpack reply.
+            previous_snapshot: The service's previous snapshot, if any.
+            instance_ids: For an incremental read, the instances that were requested; the others are copied from
+                `previous`. None for a full read.
+        """
+        now, fields, leases, evicted_entries, service_fields, raw_policy, raw_pauses = msgpack.unpackb(
+            packed_reply, raw=True
+        )
+        instance_data, lease_expiries = records.pairs_to_dict(fields), records.pairs_to_dict(leases)
+        cache = records.RecordCache(None if previous_snapshot is None else previous_snapshot.cache, instance_ids)
+        entries: list[records.InstanceEntry] = []
+        for instance_id in (*lease_expiries, *evicted_entries[::2]):
+            try:
+                entries.append(records.decode_instance(name, instance_id, instance_data, lease_expiries, now, cache))
+            except Exception as error:  # noqa: BLE001 - an invalid record must not hide the others
+                self._warn_unreadable(
+                    name, instance_id.decode(errors="replace"), instance_data.get(instance_id, b""), error
+                )
+        service_data = records.pairs_to_dict(service_fields)
+        policy_updated_ms, policy = self._decode_policy(name, raw_policy or b"", cache)
+        majors, current_version = self._decode_majors(name, service_data)
+        pauses = tuple(self._decode_pauses(name, records.pairs_to_dict(raw_pauses), now))
+        instances = [entry.instance for entry in entries]
+        if previous_snapshot is not None and instance_ids is not None:
+            updated_ids = set(instance_ids)
+            instances += [
+                instance for instance in previous_snapshot.service.instances if instance.id not in updated_ids
+            ]
+        instances.sort(key=lambda instance: instance.id)
+        declarations = tuple(self._decode_declarations(name, service_data))
+        service = ServiceRecord(name, MappingProxyType(majors), tuple(instances), current_version, declarations)
+        size_bytes = cache.count_bytes() + INSTANCE_STATUS_BYTES * len(instances) + sum(map(len, service_fields))
+        if previous_snapshot is not None and instance_ids is not None:
+            created_at = service_data.get(b"created", b"")
+            return previous_snapshot._replace(
+                service=service,
+                policy=policy,
+                policy_updated_ms=policy_updated_ms,
+                created_at=created_at,
+                cache=cache,
+                pauses=pauses,
+                size_bytes=size_bytes,
+            )
+        return ServiceSnapshot(
+            service,
+            policy,
+            policy_updated_ms,
+            len(lease_expiries),
+            sum(entry.is_expired for entry in entries),
+            any(entry.has_unlogged_expiry for entry in entries),
+            any(entry.is_evictable for entry in entries),
+            service_data.get(b"created", b""),
+            _parse_lease_recovery_time(service_data.get(b"returned", b""), now),
+            cache,
+            pauses,
+            size_bytes,
+        )
+
+    def _decode_policy(self, name: str, raw_policy: bytes, cache: records.RecordCache) -> tuple[int, Policy | None]:
+        """Return the time at which the policy was set or removed (0 if unreadable), and the policy."""
+        raw_time, _, text = raw_policy.partition(b" ")
+        policy: Policy | None = None
+        reason = ""
+        try:
+            updated_at_ms = int(raw_time or b"0")
+            if text:
+                policy, reason = cache.get_or_parse(b":policy", text, partial(records.decode_route_policy, name))
+        except Exception as error:  # noqa: BLE001 - as above
+            updated_at_ms, policy, reason = 0, records.operators_only_policy(name), repr(error)
+        if reason and self._log_deduplicator.is_new(name, "route policy", hashlib.sha256(raw_policy).digest()):
+            log.warning(
+                "only operators may call %s, because this release of meshq cannot parse its list of allowed callers "
+                "(%s). Upgrade meshq on this instance, or set the list again: meshq route set %s --allow SERVICE",
+                *(name, reason, name),
+            )
+        return updated_at_ms, policy
+
+    def _decode_pauses(self, name: str, fields: dict[bytes, bytes], now_ms: int) -> Iterator[ServicePause]:
+        for field, packed in sorted(fields.items()):
+            try:
+                yield records.decode_service_pause(field, packed, now_ms)
+            except Exception as error:  # noqa: BLE001 - as above
+                self._warn_unreadable(name, "pause", packed, error)
+
+    def _decode_majors(
+        self, name: str, fields: dict[bytes, bytes]
+    ) -> tuple[dict[int, Version], CurrentVersionRecord | None]:
+        majors: dict[int, Version] = {}
+        current_version: CurrentVersionRecord | None = None
+        for field, text in fields.items():
+            try:
+                if field == b"current":
+                    current_version = records.decode_current_version(text)
+                elif field.isdigit():
+                    majors[parse_major(field.decode())] = parse_version(text.decode())
+            except Exception as error:  # noqa: BLE001 - as above
+                record_name = "current version" if field == b"current" else f"major version {field.decode()}"
+                self._warn_unreadable(name, record_name, text, error)
+        return dict(sorted(majors.items())), current_version
+
+    def _decode_declarations(self, name: str, fields: dict[bytes, bytes]) -> Iterator[SubscriptionDeclaration]:
+        for field in sorted(field for field in fields if field.startswith(b"on ")):
+            try:
+                yield SubscriptionDeclaration.parse(field[3:].decode())
+            except ValueError as error:
+                self._warn_unreadable(name, "subscription", field, error)
+
+    def _warn_unreadable(self, service: str, record_name: str, content: bytes, error: Exception) -> None:
+        """Log an unreadable record once.
+
+        The record is not deleted, because a newer version of meshq or another application may have written it.
+        """
+        record_name = record_name[:MAX_LOGGED_NAME_CHARS]
+        if self._log_deduplicator.is_new(service, record_name, hashlib.sha256(content).digest()):
+            log.warning(
+                "skipping an unreadable registry record (service=%s, record=%s): %r", service, record_name, error
+            )
+
+
+def _parse_lease_recovery_time(text: bytes, now_ms: int) -> int:
+    """Parse the time at which an expired lease was last renewed, or return 0 if it is invalid or in the future.
+
+    A future time would block all evictions.
+    """
+    is_valid = text.isdigit() and len(text) < MAX_LOGGED_NAME_CHARS
+    return recovered_at_ms if is_valid and (recovered_at_ms := int(text)) <= now_ms else 0
+
+
+MAX_INSTANCE_READS_PER_SECOND = 40_000
+"""Target load on Redis from full snapshot reads, in instance records per second across all watchers.
+
+Each record costs Redis about 7 us. With 100 services, a watcher may do a full read every 3 s in a mesh of 100 instances,
+and every 50 s with 1,000 instances.
+"""
+RECORDS_PER_SERVICE = 10
+"""The number of instance records that cost Redis as much as the function call that reads a service."""
+MAX_FULL_READ_INTERVAL_SECONDS = 600.0
+"""Maximum interval between a watcher's full snapshot reads, which refresh load values and heartbeat times.
+
+With 5,000 instances of 100 services, full reads take a third of Redis's time, and more in a larger mesh. The limit is
+doubled for a read that follows a change, because all watchers are notified together and would do their full reads
+simultaneously.
+"""
+POLLING_THRESHOLD_INSTANCES = 3000
+"""Above this number of instances, watchers poll the registry revision instead of blocking on the change log."""
+POLL_INTERVAL_RANGE_SECONDS = (0.5, 1.1)
+"""The range from which each polling interval is drawn at random."""
+MAX_INSTANCES_FOR_SWEEP_TIMER = 500
+"""In a mesh of up to this many instances, every watcher sets a timer for the next sweep for expired leases.
+
+In a larger mesh, heartbeats are frequent enough to trigger the sweep on time.
+"""
+MIN_NOTIFY_INTERVAL_SECONDS = 0.1
+"""Minimum interval between two change notifications to a watcher."""
+NOTIFY_DELAY_FACTOR = 10
+"""Change notifications are spaced by this multiple of the last snapshot's read time, to spare a busy Redis."""
+MAX_NOTIFY_DELAY_SECONDS = 0.5
+"""Upper bound of the delay between change notifications when snapshot reads are slow."""
+
+
+class SnapshotReader:
+    """Reads registry snapshots, incrementally where possible, and waits for changes.
+
+    Args:
+        scripts: Runs the calls that do not block.
+        blocking_scripts: Runs blocking reads of the change log, on separate connections.
+        keys: The mesh's key names.
+        sweeper: Reads the change log and runs sweeps that are due.
+    """
+
+    def __init__(
+        self, scripts: ScriptRunner, blocking_scripts: ScriptRunner, keys: RegistryKeys, sweeper: LeaseSweeper
+    ) -> None:
+        self._script_runner = scripts
+        self._blocking_runner = blocking_scripts
+        self._keys = keys
+        self._sweeper = sweeper
+        self._decoder = ServiceDecoder()
+        self._services: Mapping[str, ServiceSnapshot] = {}
+        self._snapshot = EMPTY_SNAPSHOT
+        self._last_state: MeshState | None = None
+        """The mesh-wide state at the last snapshot."""
+        self._last_state_fresh_until = 0.0
+        """Until this time, `wait_for_change` starts from `_last_state`, which saves a call per watcher and change."""
+        self._last_full_read_at = 0.0
+        self._is_watching = False
+        """Whether `wait_for_change` has been called since the last snapshot."""
+        self._has_seen_change = False
+        """Whether `wait_for_change` has reported a change since the last snapshot."""
+        self._next_notify_at = 0.0
+        self._read_duration = 0.0
+        """How long the last snapshot took to read, in seconds."""
+
+    async def wait_for_change(self, revision: int, timeout: float) -> int:
+        clock = asyncio.get_running_loop().time
+        deadline = clock() + timeout
+        state, is_state_fresh = self._last_state, timeout > 0 and clock() < self._last_state_fresh_until
+        self._is_watching, self._last_state_fresh_until = True, 0.0
+        if state is None or not is_state_fresh or state.revision != revision:
+            state = await self._sweeper.read_changes()
+        while state.revision == revision and (self._last_state is None or self._last_state.epoch == state.epoch):
+            remaining_seconds = deadline - clock()
+            if remaining_seconds <= 0:
+                return revision
+            state = await self._wait_for_next_state(state, remaining_seconds)
+        await asyncio.sleep(max(0.0, min(self._next_notify_at, deadline) - clock()))
+        self._has_seen_change = True
+        self._next_notify_at = clock() + max(
+            MIN_NOTIFY_INTERVAL_SECONDS, min(NOTIFY_DELAY_FACTOR * self._read_duration, MAX_NOTIFY_DELAY_SECONDS)
+        )
+        return state.revision
+
+    async def _wait_for_next_state(self, state: MeshState, remaining_seconds: float) -> MeshState:
+        """Wait for the next change, for at most `remaining_seconds`, and return a state with its change ID."""
+        if self._snapshot.instance_count > POLLING_THRESHOLD_INSTANCES:
+            await self._blocking_runner.connection.close_idle()
+            await asyncio.sleep(min(remaining_seconds, random.uniform(*POLL_INTERVAL_RANGE_SECONDS)))
+            return await self._sweeper.change_log.poll_revision(state)
+        if state.next_sweep_in_ms is not None and self._snapshot.instance_count <= MAX_INSTANCES_FOR_SWEEP_TIMER:
+            remaining_seconds = min(remaining_seconds, state.next_sweep_in_ms / 1000)
+        with suppress(UnreadableReplyError):  # an oversized log entry also signals a change
+            key = self._keys.change_log_key
+            entries = await self._blocking_runner.read_stream(key, state.change_id, 2, remaining_seconds)
+            # Usually there is exactly one new change. Its ID then saves every watcher a call.
+            if len(entries) == 1 and parse_revision(change_id := entries[0][0].decode()) == state.revision + 1:
+                return state._replace(change_id=change_id)
+        return await self._sweeper.read_changes()
+
+    async def read_snapshot(self) -> Snapshot:
+        clock = asyncio.get_running_loop().time
+        started_at = clock()
+        full_read_interval = (
+            2 * MAX_FULL_READ_INTERVAL_SECONDS if self._has_seen_change else get_full_read_interval(self._snapshot)
+        )
+        can_read_incrementally = self._is_watching and started_at - self._last_full_read_at < full_read_interval
+        previous_services, previous_snapshot = self._services, self._snapshot  # a concurrent read may replace them
+        state, services = await self._read_services(full_read=not can_read_incrementally)
+        if state.can_evict_instances and _is_sweep_needed(state, services, self._sweeper.eviction_grace_ms):
+            await self._sweeper.sweep(state.now_ms)
+            state, services = await self._read_services(full_read=True)
+        if (
+            self._last_state is not None
+            and self._last_state.epoch == state.epoch
+            and _has_lost_data(self._services, services, is_full_read=state.lists_all_services)
+        ):
+            await self._sweeper.change_log.new_epoch(state.epoch)
+            state, services = await self._read_services(full_read=True)
+        if state.lists_all_services:
+            self._last_full_read_at = started_at
+        self._is_watching = self._has_seen_change = False
+        if state.lists_all_services:
+            previous_services, previous_snapshot = {}, EMPTY_SNAPSHOT
+        self._last_state, self._snapshot = state, _update_snapshot(previous_snapshot, state, services)
+        self._services = _merge(
+            previous_services, {name: entry if entry.has_data else None for name, entry in services.items()}
+        )
+        self._read_duration = clock() - started_at
+        self._last_state_fresh_until = started_at + MIN_NOTIFY_INTERVAL_SECONDS
+        return self._snapshot
+
+    async def read_pauses(self, service: str) -> Sequence[ServicePause]:
+        (reply,) = await self._script_runner.run_skipping_corrupt_data([self._build_policy_call(service)])
+        return () if reply is None else self._decoder.decode(service, reply, None, []).pauses
+
+    async def _read_services(self, *, full_read: bool) -> tuple[MeshState, Mapping[str, ServiceSnapshot]]:
+        """Return the mesh-wide state and the services that have changed, or all services if the state lists all."""
+        # Read the registry revision first. A change during the read is then seen twice, but never missed.
+        previous_services, last_state = self._services, self._last_state
+        log_cursor = LogCursor() if last_state is None else LogCursor(last_state.change_id, last_state.epoch, full_read)
+        state = await self._sweeper.read_changes(since=log_cursor)
+        ids_by_service = _group_by_service(state.subjects, {} if state.lists_all_services else previous_services)
+        if state.is_service_list_truncated:  # previously known services may be missing from the list but still exist
+            ids_by_service |= dict.fromkeys(previous_services)
+        replies = await read_within_quota(
+            self._script_runner,
+            {name: self._build_read_call(name, instance_ids) for name, instance_ids in ids_by_service.items()},
+            held_bytes={name: entry.size_bytes for name, entry in previous_services.items()},
+            incremental={name for name, instance_ids in ids_by_service.items() if instance_ids is not None},
+        )
+        services = {
+            name: self._decoder.decode(name, reply, previous_services.get(name), ids_by_service[name])
+            for name, reply in replies.items()
+        }
+        # A service must not be able to lift its own route policy, or another's, by making the data unreadable.
+        unread = [name for name in ids_by_service if name not in replies]
+        policy_replies = await self._script_runner.run_skipping_corrupt_data(list(map(self._build_policy_call, unread)))
+        for name, reply in zip(unread, policy_replies, strict=True):
+            entry = previous_services.get(name)
+            if reply is not None:
+                new = self._decoder.decode(name, reply, None, None)
+                entry = (entry or new)._replace(
+                    policy=new.policy, policy_updated_ms=new.policy_updated_ms, pauses=new.pauses
+                )
+            if entry is not None:
+                services[name] = entry._replace(is_current=False)
+        return state, services
+
+    def _build_policy_call(self, name: str) -> FunctionCall:
+        return FunctionCall("service/read_policy", self._keys.service_and_policy_keys(name), ())
+
+    def _build_read_call(self, name: str, instance_ids: list[str] | None) -> FunctionCall:
+        function = "service/snapshot" if instance_ids is None else "service/read_instances"
+        return FunctionCall(function, self._keys.service_and_policy_keys(name), instance_ids or ())
+
+
+def get_full_read_interval(snapshot: Snapshot) -> float:
+    """Return the seconds between a watcher's full reads while nothing changes. Every instance is a watcher."""
+    records_per_read = snapshot.instance_count + RECORDS_PER_SERVICE * len(snapshot.services)
+    seconds = snapshot.instance_count * records_per_read / MAX_INSTANCE_READS_PER_SECOND
+    return min(seconds, MAX_FULL_READ_INTERVAL_SECONDS)
+
+
+def _group_by_service(
+    subjects: tuple[str, ...], known_services: Mapping[str, ServiceSnapshot]
+) -> dict[str, list[str] | None]:
+    """Map each service to its changed instance IDs (possibly none), or to None if it must be read in full."""
+    ids_by_service: dict[str, list[str] | None] = {}
+    for subject in subjects:
+        name, separator, instance_id = subject.partition("/")
+        if not separator or name not in known_services or not known_services[name].is_current:
+            ids_by_service[name] = None
+        elif (instance_ids := ids_by_service.setdefault(name, [])) is not None and instance_id:
+            instance_ids.append(instance_id)
+    return ids_by_service
+
+
+def _is_sweep_needed(state: MeshState, services: Mapping[str, ServiceSnapshot], grace_period_ms: int) -> bool:
+    """Return whether the registry data shows that a sweep for expired leases is overdue.
+
+    The signs are expiries missing from the change log, overdue evictions, and a stale self-preservation flag. They
+    occur while another process is sweeping, after a process crashed during its sweep, or when many instances recover at
+    the same time. The result is False after an incremental read.
+    """
+    if not state.lists_all_services:
+        return False
+    self_preservation = should_self_preserve(
+        sum(entry.lease_count for entry in services.values()),
+        sum(entry.expired_lease_count for entry in services.values()),
+    )
+    has_evictable_instance = any(entry.has_evictable_instance for entry in services.values())
+    is_in_grace_period = any(
+        entry.lease_recovered_at_ms + grace_period_ms > state.now_ms
+        for entry in services.values()
+        if entry.lease_recovered_at_ms
+    )
+    self_preservation = self_preservation or (is_in_grace_period and has_evictable_instance)
+    return (
+        self_preservation is not state.self_preservation
+        or any(entry.has_unlogged_expiry for entry in services.values())
+        or (has_evictable_instance and not self_preservation)
+    )
+
+
+def _has_lost_data(
+    previous_services: Mapping[str, ServiceSnapshot],
+    current_services: Mapping[str, ServiceSnapshot],
+    *,
+    is_full_read: bool,
+) -> bool:
+    """Return whether any service's creation time has changed, which indicates data loss.
+
+    In an incremental read, a missing creation time is attributed to retirement instead.
+    """
+    creation_times = (
+        (previous_services[name].created_at, entry.created_at)
+        for name, entry in current_services.items()
+        if name in previous_services
+    )
+    return any(old and new != old and (new or is_full_read) for old, new in creation_times)
+
+
+def _update_snapshot(previous: Snapshot, state: MeshState, services: Mapping[str, ServiceSnapshot]) -> Snapshot:
+    """Return `previous` with the given services replaced. The others are not examined, because a mesh has many."""
+    entries = services.items()
+    service_records = {
+        name: entry.service.with_pauses(entry.pauses) if entry.service.majors or entry.service.instances else None
+        for name, entry in entries
+    }
+    return Snapshot(
+        state.revision,
+        _merge(previous.services, service_records),
+        policies=_merge(previous.policies, {name: entry.policy for name, entry in entries}),
+        policy_updated_ms=_merge(
+            previous.policy_updated_ms, {name: entry.policy_updated_ms or None for name, entry in entries}
+        ),
+        epoch=state.epoch,
+        self_preservation=state.self_preservation,
+        pauses=_merge(previous.pauses, {name: entry.pauses or None for name, entry in entries}),
+    )
+
+
+def _merge(previous: Mapping[str, T], changes: Mapping[str, T | None]) -> Mapping[str, T]:
+    """Return a read-only copy of `previous` with the changes applied, sorted by key. None removes a key."""
+    updates = {key: value for key, value in changes.items() if value is not None}
+    merged = previous | updates  # type: ignore[operator]  # copies a MappingProxyType ten times faster than `dict`
+    if len(merged) > len(previous):
+        merged = dict(sorted(merged.items()))
+    for key in changes.keys() - updates.keys():
+        merged.pop(key, None)
+    return MappingProxyType(merged)

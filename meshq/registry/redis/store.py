@@ -1,0 +1,353 @@
+"""Redis implementation of `interfaces.Store`. It uses the registry's server, over separate connections.
+
+Keys, all prefixed with `meshq:<mesh>:`, and the scripts in lua/store/ that describe them:
+
+    dedup:{<callee>}:<scope>                 an idempotency key (`find_claim` in common.lua)
+    dedup:{<callee>}:<scope>:<digest>:retry  retry state for the next attempt (release_key.lua)
+    dedup:{<callee>}:<scope>:<id>:response   a large response, referenced from the key as `@<status>:<id>`
+    req:{<caller>}:<id>                      the record of a durable call (record_accepted.lua)
+    result:{<caller>}:<id>                   its result (put_result.lua)
+    leader:{<name>}                          a leader lease (acquire_lease.lua)
+    offset:{<name>}                          a stream offset
+    rate:{<service>}:<name>                  a rate-limit bucket: the time at which it is empty (add_usage.lua)
+    rate:{<service>}:jobs:buckets, :idle     the buckets of the service's job limits (use_allowances.lua)
+    {quota}:bytes, {quota}:bytes:<service>   quota counters for stored bytes (reserve_quota.lua)
+    {quota}:tombstones                       quota counter for tombstones
+    {quota}:pending                          quota counter for the records of calls without a result
+
+The keys of the job history are described in jobs.py.
+
+In a cluster, the quota counters and the data can be on different servers, so quota is reserved first and the data is
+written afterwards. If the write fails, the reservation remains until it expires. Data also counts against the quota for
+up to 10 minutes after it expires. The limit is therefore never exceeded, but some capacity can go unused.
+
+Large responses and results are transferred one at a time, over a second connection that is opened on first use. In a
+shared round trip they would delay all other operations, and concurrent reads would exceed the reply size limit.
+
+All expiry times are based on the Redis server's clock.
+"""
+
+import asyncio
+import logging
+from collections.abc import Mapping, Sequence
+from typing import Any
+from uuid import uuid4
+
+from meshq.core.delivery.completion import is_completed
+from meshq.core.delivery.idempotency import (
+    KEY_TTL_SECONDS,
+    LARGE_RESPONSE_BYTES,
+    IdempotencyKey,
+    RetentionLimits,
+    is_storable,
+    response_quota,
+)
+from meshq.core.job_limits import Allowance, AllowanceAction
+from meshq.core.jobs import JobListing, JobQuery, JobRecord, JobState, JobUpdate
+from meshq.core.protocol.message import Turn
+from meshq.interfaces import ClaimState, IdempotencyClaim, RequestRecord, StoreFullError, StoreUnavailableError
+from meshq.registry.redis.batching import RedisBatcher
+from meshq.registry.redis.connection import TlsContextFactory
+from meshq.registry.redis.jobs import QUOTA_HASH_TAG, RedisJobHistory
+from meshq.registry.redis.url import Password, parse_redis_url
+
+logger = logging.getLogger(__name__)
+
+CALL_TIMEOUT_SECONDS = 1.0
+"""Timeout for one operation. `complete_key` and `put_result` can take twice as long.
+
+While Redis is marked unavailable, operations fail immediately.
+"""
+LARGE_VALUE_TIMEOUT_FACTOR = 10
+"""Multiplier applied to the timeout for the transfer of a large response."""
+LARGE_RESPONSE_REF_PREFIX = b"@"
+"""Marks a stored value as a reference to a large response. Inline responses start with a hex digit instead."""
+BYTES_QUOTA_KIND = "bytes"
+FULL_MESSAGE = "Redis is full and rejects writes: raise its maxmemory"
+QUOTA_MESSAGE = "the storage quota in Redis is used up: raise its maxmemory"
+KEYS_EVICTED_MESSAGE = (
+    "Redis was full and evicted keys, so meshq cannot determine whether this call is a duplicate: set the server's "
+    "maxmemory-policy to noeviction"
+)
+
+
+class RedisStore:
+    """Redis implementation of `interfaces.Store`.
+
+    Args:
+        url: Redis URL (see `parse_redis_url`).
+        mesh: The mesh name, which is part of every key.
+        tls: Returns the TLS context for a `rediss` URL. By default, the system's CAs are trusted.
+        password: Overrides the password in the URL.
+        retention: TTLs and quotas for stored data. None selects the defaults.
+        timeout: Timeout for one operation, in seconds.
+
+    Raises:
+        ValueError: The URL is invalid.
+    """
+
+    def __init__(
+        self,
+        url: str,
+        mesh: str,
+        *,
+        tls: TlsContextFactory | None = None,
+        password: Password | None = None,
+        retention: RetentionLimits | None = None,
+        timeout: float = CALL_TIMEOUT_SECONDS,
+    ) -> None:
+        self._batcher = RedisBatcher(parse_redis_url(url, password), timeout, tls)
+        self._large_value_batcher = RedisBatcher(
+            parse_redis_url(url, password), timeout * LARGE_VALUE_TIMEOUT_FACTOR, tls
+        )
+        self._large_value_lock = asyncio.Lock()
+        self._key_prefix = f"meshq:{mesh}"
+        self._retention_limits = retention or RetentionLimits()
+        self._jobs = RedisJobHistory(
+            self._batcher, self._call_for_large_value, self._key_prefix, self._retention_limits
+        )
+
+    async def open(self) -> None:
+        """Check that Redis is available. If it is not, keep checking in the background."""
+        await self._batcher.open()
+
+    async def close(self) -> None:
+        await self._batcher.close()
+        await self._large_value_batcher.close()
+
+    async def claim_key(
+        self, key: IdempotencyKey, owner: str, lease_seconds: float, lost_claim_expiry_ms: int = 0
+    ) -> IdempotencyClaim:
+        args = (key.digest, key.is_scoped_by_digest, owner, _to_ms(lease_seconds), lost_claim_expiry_ms)
+        keys = self._idempotency_keys(key)
+        try:
+            ((state, *details),) = await self._batcher.call("claim_key", key.service, keys, (*args, False))
+        except StoreFullError:
+            ((state, *details),) = await self._batcher.call("claim_key_when_full", key.service, keys, (*args, True))
+        if state == b"evicted":
+            raise StoreUnavailableError(KEYS_EVICTED_MESSAGE)
+        if state == b"full":
+            raise StoreFullError(FULL_MESSAGE)
+        match ClaimState(state.decode()):
+            case ClaimState.DONE if details[0].startswith(LARGE_RESPONSE_REF_PREFIX):
+                status, _, response_id = details[0].removeprefix(LARGE_RESPONSE_REF_PREFIX).decode().partition(":")
+                (response,) = await self._call_for_large_value(
+                    "get", key.service, [self._response_key(key, response_id)], ()
+                )
+                return (
+                    IdempotencyClaim(ClaimState.DONE, response)
+                    if response
+                    else IdempotencyClaim(ClaimState.NOT_STORED, status=int(status))
+                )
+            case ClaimState.DONE:
+                return IdempotencyClaim(ClaimState.DONE, response=details[0])
+            case ClaimState.NOT_STORED:
+                return IdempotencyClaim(ClaimState.NOT_STORED, status=details[0])
+            case ClaimState.RUNNING:
+                return IdempotencyClaim(ClaimState.RUNNING, expires_at_ms=details[0])
+            case ClaimState.NEW:
+                return IdempotencyClaim(ClaimState.NEW, retry_state=details[0].decode())
+            case other_state:
+                return IdempotencyClaim(other_state)
+
+    async def complete_key(
+        self, key: IdempotencyKey, owner: str, response: bytes, status: int, ttl_seconds: float
+    ) -> None:
+        quota = response_quota(len(response), self._retention_limits.max_bytes)
+        quota_requests = [(BYTES_QUOTA_KIND, len(response), ttl_seconds, quota)] if is_storable(response) else []
+        quota_grants = await self._reserve_quota(quota_requests, key.service)
+        payload, response_id = response if quota_grants == [True] else b"", ""
+        if len(payload) > LARGE_RESPONSE_BYTES:
+            response_id = uuid4().hex
+            try:
+                (is_written,) = await self._call_for_large_value(
+                    "put", key.service, [self._response_key(key, response_id)], (payload, _to_ms(ttl_seconds))
+                )
+                payload = b"%b%d:%b" % (LARGE_RESPONSE_REF_PREFIX, status, response_id.encode()) if is_written else b""
+            except StoreUnavailableError as error:
+                # Complete the key anyway; otherwise a duplicate request would be processed again.
+                logger.warning(
+                    "failed to store a response of %d bytes: %s; storing only its status", len(payload), error
+                )
+                payload = b""
+        args = (key.digest, key.is_scoped_by_digest, owner, status, payload, _to_ms(ttl_seconds))
+        (is_stored,) = await self._batcher.call("complete_key", key.service, self._idempotency_keys(key), args)
+        if not (is_stored and payload):
+            self._release_quota(quota_requests, quota_grants, key.service)
+            if response_id:  # the large response is unreferenced, so expire it immediately
+                self._batcher.call_nowait("put", key.service, [self._response_key(key, response_id)], (b"", 1))
+
+    async def _call_for_large_value(
+        self, script: str, hash_tag: str, keys: Sequence[str], args: Sequence[Any]
+    ) -> list[Any]:
+        async with self._large_value_lock:
+            return await self._large_value_batcher.call(script, hash_tag, keys, args)
+
+    def _response_key(self, key: IdempotencyKey, response_id: str) -> str:
+        return f"{self._idempotency_keys(key)[0]}:{response_id}:response"
+
+    async def release_key(self, key: IdempotencyKey, owner: str, retry_state: str = "") -> None:
+        args = (key.digest, key.is_scoped_by_digest, owner, retry_state, _to_ms(KEY_TTL_SECONDS))
+        await self._batcher.call("release_key", key.service, self._idempotency_keys(key), args)
+
+    async def record_accepted(self, caller: str, callee: str, message_ids: Sequence[str], ttl_seconds: float) -> None:
+        if not (count := len(message_ids)):
+            return
+        limit = self._retention_limits.max_pending_calls
+        if await self._reserve_quota([("pending", count, ttl_seconds, limit)], caller) != [True]:
+            raise StoreFullError(QUOTA_MESSAGE)
+        keys = [f"{self._key_prefix}:req:{{{caller}}}:{message_id}" for message_id in message_ids]
+        args, new_count = [callee, _to_ms(ttl_seconds)] * count, 0
+        try:
+            new_count = sum(await self._batcher.call("record_accepted", caller, keys, args, count))
+        finally:
+            self._release_quota([("pending", count - new_count, ttl_seconds, 0)], [new_count < count], caller)
+
+    async def put_result(
+        self,
+        caller: str,
+        message_id: str,
+        callee: str,
+        result: bytes,
+        status: int,
+        ttl_seconds: float | None = None,
+        quota_factor: float | None = None,
+    ) -> None:
+        retention = self._retention_limits
+        result_ttl = ttl_seconds or retention.result_ttl
+        tombstone_ttl = result_ttl + retention.tombstone_ttl
+        quota_requests = [("tombstones", 1, tombstone_ttl, retention.max_tombstones)]
+        if is_storable(result):
+            quota_requests.append(
+                (BYTES_QUOTA_KIND, len(result), result_ttl, int(retention.max_bytes * (quota_factor or 1)))
+            )
+        quota_grants = await self._reserve_quota(quota_requests, caller)
+        payload = result if quota_grants[1:] == [True] else b""
+        if quota_factor and not payload:
+            self._release_quota(quota_requests, quota_grants, caller)
+            raise StoreFullError(QUOTA_MESSAGE)
+        args = (
+            callee,
+            status,
+            payload,
+            _to_ms(result_ttl),
+            _to_ms(tombstone_ttl if quota_grants[0] else result_ttl),
+            int(is_completed(status)),
+        )
+        call = self._call_for_large_value if len(payload) > LARGE_RESPONSE_BYTES else self._batcher.call
+        ((outcome, pending_ms),) = await call("put_result", caller, self._request_keys(caller, message_id), args)
+        if pending_ms > 0:
+            self._release_quota([("pending", 1, pending_ms / 1000, 0)], [True], caller)
+        if outcome != b"stored":
+            self._release_quota(quota_requests, quota_grants, caller)
+        if outcome == b"full":
+            raise StoreFullError(FULL_MESSAGE)
+
+    async def get_request(self, caller: str, message_id: str) -> RequestRecord | None:
+        keys = self._request_keys(caller, message_id)
+        (record,) = await self._batcher.call("get_request", caller, keys, (LARGE_RESPONSE_BYTES,))
+        if record is True:  # the result is too large for a shared round trip
+            (record,) = await self._call_for_large_value("get_request", caller, keys, (0,))
+        if not record:
+            return None
+        callee, status, is_expired, result = record
+        if is_expired or result or status is False:
+            return RequestRecord(result or None, callee.decode(), expired=is_expired)
+        return RequestRecord(None, callee.decode(), status=status)
+
+    async def update_jobs(
+        self, service: str, caller: str, updates: Mapping[str, JobUpdate], lost_until_ms: int = 0
+    ) -> dict[str, JobRecord]:
+        return await self._jobs.update(service, caller, updates, lost_until_ms)
+
+    async def get_job(self, service: str, caller: str, job_id: str) -> JobRecord | None:
+        return await self._jobs.get(service, caller, job_id)
+
+    async def list_jobs(self, query: JobQuery, now_ms: int) -> JobListing:
+        return await self._jobs.search(query, now_ms)
+
+    async def count_jobs(self, query: JobQuery, now_ms: int) -> dict[JobState, int]:
+        return await self._jobs.count(query, now_ms)
+
+    async def acquire_lease(self, name: str, owner: str, ttl_seconds: float) -> bool:
+        (is_acquired,) = await self._batcher.call(
+            "acquire_lease", name, [f"{self._key_prefix}:leader:{{{name}}}"], (owner, _to_ms(ttl_seconds))
+        )
+        return bool(is_acquired)
+
+    async def put_offset(self, name: str, offset: int, ttl_seconds: float | None = None) -> None:
+        args = (str(offset), 0 if ttl_seconds is None else _to_ms(ttl_seconds))
+        if await self._batcher.call("put", name, [f"{self._key_prefix}:offset:{{{name}}}"], args) != [True]:
+            raise StoreFullError(FULL_MESSAGE)
+
+    async def get_offset(self, name: str) -> int | None:
+        (raw_offset,) = await self._batcher.call("get", name, [f"{self._key_prefix}:offset:{{{name}}}"])
+        return int(raw_offset) if raw_offset else None
+
+    async def add_usage(self, service: str, usage_seconds: Mapping[str, float]) -> Mapping[str, float]:
+        if not usage_seconds:
+            return {}
+        keys = [f"{self._key_prefix}:rate:{{{service}}}:{name}" for name in usage_seconds]
+        bucket_levels_ms = await self._batcher.call(
+            "add_usage", service, keys, [usage * 1000 for usage in usage_seconds.values()], len(keys)
+        )
+        return {name: ms / 1000 for name, ms in zip(usage_seconds, bucket_levels_ms, strict=True)}
+
+    async def use_allowances(
+        self,
+        service: str,
+        action: AllowanceAction,
+        allowances: Sequence[Allowance],
+        permit: str,
+        turn: Turn | None = None,
+    ) -> Turn | None:
+        keys = [f"{self._key_prefix}:rate:{{{service}}}:jobs:{name}" for name in ("buckets", "idle")]
+        limit = self._retention_limits.max_limit_buckets
+        args = (action.value, [allowance[:3] for allowance in allowances], permit, *(turn or ("", 0)), limit)
+        (next_turn,) = await self._batcher.call("use_allowances", service, keys, args)
+        return Turn(next_turn[0].decode(), next_turn[1]) if next_turn else None
+
+    async def _reserve_quota(self, quota_requests: list[tuple[str, int, float, int]], service: str) -> list[Any]:
+        """Reserve storage quota, and return whether each request was granted.
+
+        Args:
+            quota_requests: Tuples of (kind, amount, TTL in seconds, limit).
+            service: The service whose share is charged.
+        """
+        if not quota_requests:
+            return []
+        args = [arg for _, amount, ttl_seconds, limit in quota_requests for arg in (amount, _to_ms(ttl_seconds), limit)]
+        keys = [key for kind, *_ in quota_requests for key in self._quota_keys(kind, service)]
+        return await self._batcher.call("reserve_quota", QUOTA_HASH_TAG, keys, args, len(quota_requests))
+
+    def _release_quota(
+        self, quota_requests: list[tuple[str, int, float, int]], quota_grants: list[Any], service: str
+    ) -> None:
+        for (kind, amount, ttl_seconds, limit), is_granted in zip(quota_requests, quota_grants, strict=True):
+            if is_granted:
+                self._batcher.call_nowait(
+                    "reserve_quota",
+                    QUOTA_HASH_TAG,
+                    self._quota_keys(kind, service),
+                    (-amount, _to_ms(ttl_seconds), limit),
+                )
+
+    def _quota_keys(self, kind: str, service: str) -> list[str]:
+        """Return the keys of the mesh-wide and per-service quota counters.
+
+        Only the byte quota is tracked per service. For any other kind, both keys are the mesh-wide key.
+        """
+        mesh_key = f"{self._key_prefix}:{{{QUOTA_HASH_TAG}}}:{kind}"
+        return [mesh_key, f"{mesh_key}:{service}" if kind == BYTES_QUOTA_KIND else mesh_key]
+
+    def _idempotency_keys(self, key: IdempotencyKey) -> list[str]:
+        """Return the three Redis keys of an idempotency key: without and with the request digest, and retry state."""
+        name = f"{self._key_prefix}:dedup:{{{key.service}}}:{key.scope}"
+        return [name, f"{name}:{key.digest}", f"{name}:{key.digest}:retry"]
+
+    def _request_keys(self, caller: str, message_id: str) -> list[str]:
+        return [f"{self._key_prefix}:{kind}:{{{caller}}}:{message_id}" for kind in ("req", "result")]
+
+
+def _to_ms(seconds: float) -> int:
+    return max(1, round(seconds * 1000))

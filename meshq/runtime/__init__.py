@@ -1,0 +1,1 @@
+"""What every process needs: tasks, clocks, sockets, TLS, logs, metrics and traces."""

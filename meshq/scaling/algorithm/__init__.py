@@ -1,0 +1,1 @@
+"""Computes the desired number of replicas. It does no I/O."""

@@ -1,0 +1,179 @@
+"""Builds scaling decisions, with the explanations and input values that `meshq scale explain` shows."""
+
+import math
+from collections.abc import Mapping
+from dataclasses import replace
+from types import MappingProxyType
+
+from meshq.core.scaling.model import Decision, Sample, ScalingPolicy
+from meshq.core.traffic.admission import ORDINARY_REASONS, describe_reasons
+from meshq.scaling.algorithm.queueing_model import ConsumerGroupLoad, ReplicaEstimates
+
+INITIAL_DECISION = Decision(None, "no statistics have been collected yet", stale=True)
+
+
+def build_unknown_decision(sample: Sample) -> Decision:
+    return Decision(
+        None,
+        f"{_describe_missing_data(sample)}, and there is no earlier decision",
+        "stale",
+        True,
+        _sample_terms(sample),
+    )
+
+
+def build_stale_decision(replicas: int, sample: Sample) -> Decision:
+    return Decision(
+        replicas,
+        f"{_describe_missing_data(sample)}: keeping the current replica count",
+        "stale",
+        True,
+        _sample_terms(sample),
+    )
+
+
+def build_paused_decision(replicas: int, sample: Sample) -> Decision:
+    reason = "paused by an operator: keeping the current replica count"
+    return Decision(replicas, reason, "paused", terms=_sample_terms(sample))
+
+
+def build_activation_decision(replicas: int) -> Decision:
+    return Decision(replicas, "a message arrived while scaled to zero")
+
+
+def build_adopted_decision(decision: Decision, replicas: int) -> Decision:
+    """Return `decision` with the replica count chosen by another replica of `meshq signals`."""
+    reason = "adopted from another replica of `meshq signals`, which has a longer history"
+    return replace(decision, desired=replicas, reason=reason, limited_by="", stale=False)
+
+
+def _describe_missing_data(sample: Sample) -> str:
+    if sample.counted_at is None or sample.waiting is None or sample.in_flight is None:
+        return "the broker's message counts are unavailable"
+    if sample.replicas is None:
+        return "the registry's instance count is unavailable"
+    return f"the broker's counts are {sample.at - sample.counted_at:.0f} s old"
+
+
+def build_decision(
+    replicas: int,
+    limited_by: str,
+    sample: Sample,
+    policy: ScalingPolicy,
+    load: ConsumerGroupLoad | None,
+    estimates: ReplicaEstimates,
+    failure_ratio: float,
+    stale: bool,
+) -> Decision:
+    limited_by = limited_by or _find_limiting_rule(replicas, estimates.required_replicas, sample, policy)
+    terms = {
+        **_sample_terms(sample),
+        "replicasForArrivals": float(estimates.for_arrivals),
+        "replicasForBacklog": float(estimates.for_backlog),
+        "replicasForInFlight": float(estimates.for_in_flight),
+        "failing": failure_ratio if sample.handled or failure_ratio else None,
+    }
+    if load is not None:
+        terms |= {
+            "arrivalRate": load.arrival_rate,
+            "serviceSeconds": load.service_seconds,
+            "variation": load.variation,
+            "oldestAgeSeconds": load.oldest_age if math.isfinite(load.oldest_age) else None,
+            "leadSeconds": load.startup_seconds,
+            "ratePerReplica": load.rate_per_replica,
+        }
+    reason = _describe_demand(estimates, load, sample)
+    if limited_by:
+        reason = f"{reason}; {_LIMIT_DESCRIPTIONS[limited_by]}"
+    if sample.waiting and (admission_reasons := sample.admission_reasons - ORDINARY_REASONS):
+        reason = f"{reason}; {describe_reasons(admission_reasons)}"
+    return Decision(replicas, reason, limited_by, stale, MappingProxyType(terms))
+
+
+def _find_limiting_rule(replicas: int, required_replicas: int, sample: Sample, policy: ScalingPolicy) -> str:
+    if required_replicas > replicas:
+        return "single" if sample.serial_queues and replicas < policy.max else "max"
+    return "min" if required_replicas < replicas == policy.min else ""
+
+
+def _sample_terms(sample: Sample) -> Mapping[str, float | None]:
+    return {
+        "waiting": sample.waiting,
+        "inFlight": sample.in_flight,
+        "openStreams": sample.open_streams,
+        "spooled": sample.spooled,
+        "replicas": sample.replicas,
+        "ready": sample.ready,
+        "slots": sample.slots,
+        "maxOpen": sample.max_open,
+        "arrivalRate": None,
+        "serviceSeconds": None,
+        "oldestAgeSeconds": None,
+    }
+
+
+_LIMIT_DESCRIPTIONS = {
+    "stale": "statistics are missing or stale, so no replica is removed",
+    "failing": "too many messages fail for more replicas to help",
+    "saturated": "the last scale-up did not raise throughput, so no more replicas are added",
+    "stabilization": "stabilizing: a change must be sustained and large enough",
+    "burst-memory": "keeping capacity for bursts like the recent ones",
+    "not-idle": "not idle for long enough to scale to zero",
+    "max": "limited by the policy's maximum",
+    "min": "raised to the policy's minimum",
+    "single": "the waiting messages can be consumed by only one replica at a time",
+}
+
+
+def _describe_demand(estimates: ReplicaEstimates, load: ConsumerGroupLoad | None, sample: Sample) -> str:
+    depth = (sample.waiting or 0) + (sample.in_flight or 0) + sample.spooled
+    if sample.other_work and not depth and estimates.required_replicas <= 1:
+        return sample.other_work
+    if (load is None or load.includes_streams) and sample.replicas_for_open_streams >= max(1, *estimates):
+        subject = "1 open stream keeps" if sample.open_streams == 1 else f"{sample.open_streams} open streams keep"
+        return f"{subject} {_format_replicas(sample.replicas_for_open_streams)} busy"
+    if load is None:
+        if not depth:
+            return "there is nothing to do"
+        subject = "1 message is" if depth == 1 else f"{depth} messages are"
+        return f"{subject} pending, and the service time is not known yet"
+    if estimates.required_replicas == 0:
+        return "there is nothing to do"
+    if estimates.for_backlog >= max(estimates.for_arrivals, estimates.for_in_flight):
+        return (
+            f"{_format_waiting_messages(load)}, the oldest for {_format_age(load)}, "
+            f"and about {_format_arrival_rate(load.arrival_rate)}: "
+            f"{_format_replicas(estimates.for_backlog)} should clear the backlog in time"
+        )
+    if estimates.for_in_flight > estimates.for_arrivals:
+        busy_replicas_text = f"{_format_replicas(estimates.for_in_flight)} busy"
+        if round(load.in_flight) == 1:
+            return f"1 message of about {load.service_seconds:.3g} s keeps {busy_replicas_text}"
+        return f"{load.in_flight:.0f} messages of about {load.service_seconds:.3g} s each keep {busy_replicas_text}"
+    return (
+        f"about {_format_messages(load.arrival_rate)} per second of {load.service_seconds:.3g} s each, "
+        f"concurrency {load.slots:g} per replica: "
+        f"{_format_replicas(estimates.for_arrivals)} should keep up"
+    )
+
+
+def _format_waiting_messages(load: ConsumerGroupLoad) -> str:
+    return "1 message is waiting" if round(load.waiting) == 1 else f"{load.waiting:.0f} messages are waiting"
+
+
+def _format_age(load: ConsumerGroupLoad) -> str:
+    # An age of 0 means that the messages are prefetched or spooled, where their age is not measured.
+    age = f"about {max(1.0, load.oldest_age):.0f} s" if 0 < load.oldest_age < math.inf else "an unknown time"
+    return f"{age} (target {load.target_wait:g} s)"
+
+
+def _format_replicas(replicas: int) -> str:
+    return "1 replica" if replicas == 1 else f"{replicas} replicas"
+
+
+def _format_messages(count: float) -> str:
+    return f"{count:.3g} {'message' if f'{count:.3g}' == '1' else 'messages'}"
+
+
+def _format_arrival_rate(rate: float) -> str:
+    return f"{rate:.3g} {'arrives' if f'{rate:.3g}' == '1' else 'arrive'} per second"

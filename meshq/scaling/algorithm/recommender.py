@@ -1,0 +1,483 @@
+"""Computes the desired replica count of a service version, as a pure function of samples and its policy.
+
+`recommend` adds a sample to the history, estimates the replicas that the load requires, and then applies stabilization
+and safety rules. For example, if a scale-up does not raise throughput, the bottleneck is downstream and no more
+replicas are added.
+
+See queueing_model.py for the replica estimates, service_time.py and arrivals.py for their inputs, saturation.py for
+that rule, history.py for the state kept between samples, and explain.py for the reasons.
+
+The stabilization window and the tolerance match the defaults of the Kubernetes HPA. The other constants are heuristics;
+benchmarks/scaling evaluates them on simulated traces.
+"""
+
+import math
+from dataclasses import replace
+
+from meshq.core.scaling.model import (
+    DEFAULT_STARTUP_SECONDS,
+    SAMPLE_INTERVAL_SECONDS,
+    STALE_AFTER_SECONDS,
+    Decision,
+    Sample,
+    ScalingPolicy,
+)
+from meshq.scaling.algorithm import explain, queueing_model
+from meshq.scaling.algorithm.arrivals import estimate_oldest_age, forecast_rate, forecast_rising_rate, update_arrivals
+from meshq.scaling.algorithm.history import ARRIVAL_HISTORY_SECONDS, ScalingHistory
+from meshq.scaling.algorithm.queueing_model import ConsumerGroupLoad, ReplicaEstimates
+from meshq.scaling.algorithm.saturation import update_scale_up_trial
+from meshq.scaling.algorithm.service_time import (
+    compute_failure_ratio,
+    estimate_service_seconds,
+    estimate_stream_seconds,
+    estimate_variation,
+    record_throughput,
+    update_service_times,
+)
+
+STABILIZATION_SECONDS = 300.0
+"""Default scale-down stabilization window. It is extended to twice the startup time if that is longer."""
+BACKLOG_STABILIZATION_SECONDS = 60.0
+"""The scale-down stabilization window for replicas that were needed only to clear a backlog."""
+FLAP_WINDOW_SECONDS = 600.0
+"""A scale-up within this time after a scale-down counts as flapping."""
+MAX_STABILIZATION_FACTOR = 3.0
+"""Flapping extends the stabilization window by up to this factor."""
+FLAP_RESET_SECONDS = 1800.0
+"""The stabilization factor is reset after this long without flapping."""
+MAX_SCALE_DOWN_FRACTION = 0.5
+SCALE_DOWN_INTERVAL_SECONDS = 15.0
+"""Minimum time between scale-downs. Each removes up to `MAX_SCALE_DOWN_FRACTION` of the replicas, or one."""
+SCALING_TOLERANCE = 0.10
+"""Changes smaller than this fraction of the current replica count are skipped."""
+MAX_TREND_AGE_SECONDS = 120.0
+"""How long a rising trend is extrapolated while the broker's counts are unavailable."""
+FAILURE_RATIO_THRESHOLD = 0.20
+"""Above this failure ratio, more replicas would only produce more failures."""
+MAX_SCALE_FACTOR_WHILE_FAILING = 1.5
+"""While many messages fail, a backlog can raise the replica count to at most this many times what arrivals need.
+
+The factor exceeds 1 because retries need capacity too.
+"""
+LONG_SERVICE_SECONDS = 5.0
+"""At or above this service time, replicas that have messages in flight are not removed."""
+IDLE_TIMEOUT_SECONDS = 180.0
+"""Default time without work before scaling to zero, or `IDLE_SERVICE_TIME_FACTOR` service times if longer.
+
+For comparison, KEDA's cooldownPeriod is 300 s, but it restarts only when one of its polls, 30 s apart, happens to find
+a message.
+"""
+IDLE_SERVICE_TIME_FACTOR = 10.0
+
+
+def activate(history: ScalingHistory, now: float, policy: ScalingPolicy) -> tuple[ScalingHistory, Decision]:
+    """Scale from zero because a message was sent to a service that has no replicas.
+
+    One replica is requested immediately. Later samples determine whether more are needed.
+    """
+    replicas = _clamp_replicas(max(history.desired_replicas or 0, 1), policy)
+    history = replace(history, desired_replicas=replicas, last_busy_at=max(now, history.last_busy_at or now))
+    return history, explain.build_activation_decision(replicas)
+
+
+def recommend(history: ScalingHistory, sample: Sample, policy: ScalingPolicy) -> tuple[ScalingHistory, Decision]:
+    """Add a sample and decide on the replica count.
+
+    Never raises: missing or implausible statistics are ignored.
+
+    Returns:
+        The history to pass to the next call, and the decision.
+    """
+    if not _has_fresh_counts(sample):
+        return _decide_without_counts(history, sample, policy)
+    if sample.slots is None and history.last_sample is not None:
+        # Assume that new replicas are like the last ones.
+        sample = replace(sample, slots=history.last_sample.slots, max_open=history.last_sample.max_open)
+    return _decide(_add_sample(history, sample), sample, policy)
+
+
+def hold(history: ScalingHistory, sample: Sample, policy: ScalingPolicy) -> tuple[ScalingHistory, Decision]:
+    """Keep the replica count of a paused workload, whose backlog no number of replicas would reduce.
+
+    The sample is not added and a scale-up trial is abandoned, because the pause would look like lost throughput.
+    """
+    current_replicas = _get_current_replicas(history, sample)
+    if current_replicas is None:
+        return history, explain.build_unknown_decision(sample)
+    replicas = _clamp_replicas(current_replicas, policy)
+    history = replace(history, desired_replicas=replicas, scale_up_trial=None)
+    return history, explain.build_paused_decision(replicas, sample)
+
+
+def _has_fresh_counts(sample: Sample) -> bool:
+    return (
+        sample.counted_at is not None
+        and sample.at - sample.counted_at <= STALE_AFTER_SECONDS
+        and sample.waiting is not None
+        and sample.in_flight is not None
+    )
+
+
+def _has_fresh_reports(sample: Sample) -> bool:
+    """Return whether all instances have sent a load report recently. True if no instance is ready."""
+    if sample.replicas is None or sample.ready is None:
+        return False
+    if sample.ready == 0:
+        return True
+    if sample.reported_at is None or sample.at - sample.reported_at > STALE_AFTER_SECONDS:
+        return False
+    return sample.busy_seconds is not None and sample.handled is not None
+
+
+def _replicas_for_trend(history: ScalingHistory, sample: Sample, policy: ScalingPolicy) -> int:
+    """Return the replicas needed if the arrival rate keeps rising, or 0 if it was not rising.
+
+    This is used while the broker's message counts are unavailable.
+    """
+    if history.last_sample is None or sample.at - history.last_sample.at > MAX_TREND_AGE_SECONDS:
+        return 0
+    rate = forecast_rising_rate(history.arrivals, sample.at, get_startup_seconds(sample, policy))
+    load = None if rate is None else _estimate_load(history, replace(history.last_sample, at=sample.at), policy)
+    return (
+        0
+        if load is None or rate is None
+        else queueing_model.replicas_for_arrival_rate(load._replace(arrival_rate=rate))
+    )
+
+
+def _get_current_replicas(history: ScalingHistory, sample: Sample) -> int | None:
+    """Return the replica count of the last decision or, before the first one, the observed count; None if unknown.
+
+    The observed count is not used after that, because it includes a rollout's surge replicas. Adopting it would raise
+    the desired count with every decision.
+    """
+    return sample.replicas if history.desired_replicas is None else history.desired_replicas
+
+
+def _add_sample(history: ScalingHistory, sample: Sample) -> ScalingHistory:
+    last_busy_at = (
+        sample.at if history.last_busy_at is None or _was_busy(history.last_sample, sample) else history.last_busy_at
+    )
+    return replace(
+        update_scale_up_trial(history, sample),
+        arrivals=update_arrivals(history.arrivals, sample),
+        service_times=record_throughput(
+            update_service_times(history.service_times, history.last_sample, sample), sample
+        ),
+        last_sample=sample,
+        last_busy_at=last_busy_at,
+        last_empty_at=history.last_empty_at if sample.waiting else sample.at,
+        first_sample_at=sample.at if history.first_sample_at is None else history.first_sample_at,
+    )
+
+
+def _was_busy(previous_sample: Sample | None, sample: Sample) -> bool:
+    """Return whether there is work now, or has been since the previous sample.
+
+    Work that starts and ends between two samples is visible only in `dequeued`.
+    """
+    if sample.waiting or sample.in_flight or sample.open_streams or sample.spooled or sample.other_work != "":
+        return True
+    if sample.starting or (previous_sample is not None and previous_sample.starting):
+        return True  # an app subscribes just after it becomes ready, so the idle timeout must not start earlier
+    return sample.dequeued is None or (previous_sample is not None and sample.dequeued != previous_sample.dequeued)
+
+
+def get_startup_seconds(sample: Sample, policy: ScalingPolicy) -> float:
+    """Return the time from requesting a replica to its first message.
+
+    This is the policy's `lead` if set, otherwise the measured or default startup time plus one sample interval.
+    """
+    if policy.lead is not None:
+        return policy.lead
+    return SAMPLE_INTERVAL_SECONDS + (
+        DEFAULT_STARTUP_SECONDS if sample.startup_seconds is None else sample.startup_seconds
+    )
+
+
+def _estimate_load(history: ScalingHistory, sample: Sample, policy: ScalingPolicy) -> ConsumerGroupLoad | None:
+    """Return the inputs of the queueing formulas, or None if the service time or arrival rate is unknown."""
+    startup_seconds = get_startup_seconds(sample, policy)
+    rate = forecast_rate(history.arrivals, startup_seconds, policy.wait)
+    service_seconds = estimate_service_seconds(history.service_times, sample.at)
+    if rate is None or service_seconds is None:
+        return None
+    slots = max(1.0, sample.slots or 1.0)
+    ready_replicas = float(sample.ready or 0)
+    current_replicas = _get_current_replicas(history, sample) or 0
+    in_flight = min(float(sample.in_flight_without_streams), slots * max(1.0, ready_replicas))
+    waiting_count = float(sample.waiting or 0) + sample.in_flight_without_streams - in_flight + sample.spooled
+    age = _estimate_age(history, sample)
+    return ConsumerGroupLoad(
+        rate,
+        service_seconds,
+        estimate_variation(history.service_times),
+        slots,
+        waiting_count,
+        in_flight,
+        math.inf if age is None else age,
+        ready_replicas,
+        max(0.0, current_replicas - ready_replicas),
+        max(SAMPLE_INTERVAL_SECONDS, startup_seconds),
+        policy.wait,
+        policy.quantile,
+    )
+
+
+def _estimate_age(history: ScalingHistory, sample: Sample) -> float | None:
+    """Estimate the age of the oldest waiting message in seconds. Return None if it predates the history.
+
+    The arrival history misses a message if a counter was unavailable, reset or late when the message arrived. The FIFO
+    estimate is then the age of an earlier message, however long ago that was handled, so it is only an upper bound.
+    """
+    upper_bounds = [estimate_oldest_age(history.arrivals, sample.waiting or 0, sample.at), sample.oldest_call_seconds]
+    if history.last_empty_at is not None and sample.at - history.last_empty_at <= ARRIVAL_HISTORY_SECONDS:
+        upper_bounds.append(sample.at - history.last_empty_at)
+    return min((bound for bound in upper_bounds if bound is not None), default=None)
+
+
+def _initial_estimates(sample: Sample, current_replicas: int) -> ReplicaEstimates:
+    """Return the replica estimates to use until the arrival rate and service time have been measured.
+
+    If messages are pending, the existing replicas are kept, with a minimum of one to measure the service time.
+    """
+    if sample.waiting or sample.in_flight or sample.spooled:
+        return ReplicaEstimates(0, max(1, current_replicas), sample.replicas_for_open_streams)
+    return ReplicaEstimates(1 if sample.other_work else 0, 0, sample.replicas_for_open_streams)
+
+
+def _estimate_replicas(
+    load: ConsumerGroupLoad, history: ScalingHistory, sample: Sample, policy: ScalingPolicy
+) -> ReplicaEstimates:
+    replicas_for_arrivals = queueing_model.replicas_for_arrival_rate(load)
+    replicas_for_backlog = queueing_model.replicas_for_backlog(load)
+    if _is_failing(history):
+        replicas_for_backlog = min(
+            replicas_for_backlog,
+            max(replicas_for_arrivals + 1, math.ceil(MAX_SCALE_FACTOR_WHILE_FAILING * replicas_for_arrivals)),
+        )
+    replicas_for_in_flight = (
+        math.ceil(load.in_flight / load.slots) if load.service_seconds >= LONG_SERVICE_SECONDS else 0
+    )
+    if load.waiting > 0 or load.in_flight > 0 or sample.other_work:
+        replicas_for_arrivals = max(1, replicas_for_arrivals)
+    elif _is_idle(history, sample, policy, load.service_seconds):
+        replicas_for_arrivals = 0
+    return ReplicaEstimates(replicas_for_arrivals, replicas_for_backlog, replicas_for_in_flight)
+
+
+def _add_streams(
+    load: ConsumerGroupLoad, estimates: ReplicaEstimates, history: ScalingHistory, sample: Sample, policy: ScalingPolicy
+) -> tuple[ConsumerGroupLoad, ReplicaEstimates]:
+    """Raise the estimates to what the limit of open requests requires, and return them with the load that needs more.
+
+    A call occupies one of `slots` until its response head, and one of `max_open` until its stream ends. The second
+    resource is sized with the same formulas as the first.
+    """
+    stream_seconds = estimate_stream_seconds(history.service_times)
+    max_open = sample.max_open or sample.open_streams
+    if not (max_open and (stream_seconds or sample.open_streams)):
+        return load, estimates
+    demand = load.waiting + load.in_flight + sample.open_streams
+    open_count = max(sample.open_streams, min(load.in_flight + sample.open_streams, max_open * max(1.0, load.ready)))
+    open_load = load._replace(
+        service_seconds=load.service_seconds + stream_seconds,
+        variation=1.0,
+        slots=max_open,
+        waiting=demand - open_count,
+        in_flight=open_count,
+        includes_streams=True,
+    )
+    # A stream can last for hours, so rate x duration can be far more than a burst of arrivals will ever occupy.
+    max_replicas = math.ceil(demand / max_open - 1e-9)
+    uncapped = _estimate_replicas(open_load, history, sample, policy)
+    open_estimates = ReplicaEstimates(
+        min(uncapped.for_arrivals, max_replicas),
+        min(uncapped.for_backlog, max_replicas),
+        sample.replicas_for_open_streams,
+    )
+    is_binding = sample.open_streams and open_estimates.required_replicas >= estimates.required_replicas
+    return open_load if is_binding else load, ReplicaEstimates(*map(max, estimates, open_estimates))
+
+
+def _is_failing(history: ScalingHistory) -> bool:
+    return compute_failure_ratio(history.service_times) > FAILURE_RATIO_THRESHOLD
+
+
+def _is_idle(history: ScalingHistory, sample: Sample, policy: ScalingPolicy, service_seconds: float) -> bool:
+    if history.last_busy_at is None or history.last_busy_at >= sample.at:
+        return False
+    idle_timeout = (
+        max(IDLE_TIMEOUT_SECONDS, IDLE_SERVICE_TIME_FACTOR * service_seconds) if policy.idle is None else policy.idle
+    )
+    return sample.at - history.last_busy_at >= idle_timeout
+
+
+def _decide_without_counts(
+    history: ScalingHistory, sample: Sample, policy: ScalingPolicy
+) -> tuple[ScalingHistory, Decision]:
+    current_replicas = _get_current_replicas(history, sample)
+    if current_replicas is None:
+        return history, explain.build_unknown_decision(sample)
+    replicas = _clamp_replicas(max(current_replicas, _replicas_for_trend(history, sample, policy)), policy)
+    return replace(history, desired_replicas=replicas), explain.build_stale_decision(replicas, sample)
+
+
+def _clamp_replicas(replicas: int, policy: ScalingPolicy) -> int:
+    return min(policy.max, max(policy.min, replicas))
+
+
+def _cap_for_serial_queues(replicas: int, sample: Sample) -> int:
+    usable_replicas = math.ceil(sample.parallel_share * replicas) + sample.serial_queues
+    return min(replicas, max(usable_replicas, sample.replicas_for_open_streams))
+
+
+def _decide(history: ScalingHistory, sample: Sample, policy: ScalingPolicy) -> tuple[ScalingHistory, Decision]:
+    current_replicas = _get_current_replicas(history, sample)
+    if current_replicas is None:
+        return history, explain.build_unknown_decision(sample)
+    has_reports = _has_fresh_reports(sample)
+    load = limiting_load = _estimate_load(history, sample, policy)
+    if load is None:
+        estimates = _initial_estimates(sample, current_replicas)
+    else:
+        estimates = _estimate_replicas(load, history, sample, policy)
+        limiting_load, estimates = _add_streams(load, estimates, history, sample, policy)
+    required_replicas = _clamp_replicas(_cap_for_serial_queues(estimates.required_replicas, sample), policy)
+    history = _expire_flap_penalty(history, sample)
+    default_window = max(STABILIZATION_SECONDS, 2 * get_startup_seconds(sample, policy))
+    window = history.stabilization_factor * (default_window if policy.stabilization is None else policy.stabilization)
+    history = _record_recommendations(history, sample, policy, estimates, window)
+    clamped_replicas = _clamp_replicas(current_replicas, policy)
+    if required_replicas > current_replicas:
+        replicas, limited_by = _scale_up(history, sample, current_replicas, required_replicas, estimates)
+        replicas = max(replicas, clamped_replicas)
+    elif not has_reports or sample.dequeued is None:
+        replicas, limited_by = clamped_replicas, "stale" if required_replicas < current_replicas else ""
+    elif clamped_replicas < current_replicas or required_replicas == current_replicas:
+        replicas, limited_by = clamped_replicas, ""
+    else:
+        replicas, limited_by = _scale_down(history, sample, policy, load, current_replicas, required_replicas, window)
+    if (
+        not limited_by
+        and load is not None
+        and estimates.required_replicas <= replicas < queueing_model.replicas_for_backlog(load)
+        and _is_failing(history)
+    ):
+        limited_by = "failing"
+    history = _record_decision(history, sample, current_replicas, replicas)
+    return history, explain.build_decision(
+        replicas,
+        limited_by,
+        sample,
+        policy,
+        limiting_load,
+        estimates,
+        compute_failure_ratio(history.service_times),
+        not has_reports,
+    )
+
+
+def _record_recommendations(
+    history: ScalingHistory, sample: Sample, policy: ScalingPolicy, estimates: ReplicaEstimates, window: float
+) -> ScalingHistory:
+    """Add the replica estimates to the scale-down stabilization windows. Backlog estimates use a shorter window."""
+    backlog_window = min(window, max(BACKLOG_STABILIZATION_SECONDS, 2 * get_startup_seconds(sample, policy)))
+    replicas_for_rate = _clamp_replicas(
+        _cap_for_serial_queues(max(estimates.for_arrivals, estimates.for_in_flight), sample), policy
+    )
+    replicas_for_backlog = _clamp_replicas(_cap_for_serial_queues(estimates.for_backlog, sample), policy)
+    return replace(
+        history,
+        rate_recommendations=_append_recommendation(history.rate_recommendations, sample.at, replicas_for_rate, window),
+        backlog_recommendations=_append_recommendation(
+            history.backlog_recommendations, sample.at, replicas_for_backlog, backlog_window
+        ),
+    )
+
+
+def _append_recommendation(
+    recommendations: tuple[tuple[float, int], ...], now: float, required_replicas: int, window: float
+) -> tuple[tuple[float, int], ...]:
+    """Append a replica count, dropping entries that are older than `window` seconds or not larger than the new one.
+
+    The first entry is therefore the window's maximum.
+    """
+    return (
+        *(entry for entry in recommendations if entry[0] > now - window and entry[1] > required_replicas),
+        (now, required_replicas),
+    )
+
+
+def _record_decision(history: ScalingHistory, sample: Sample, current_replicas: int, replicas: int) -> ScalingHistory:
+    if replicas < current_replicas and replicas != history.desired_replicas:
+        return replace(history, desired_replicas=replicas, scaled_down_at=sample.at)
+    within_flap_window = (
+        history.scaled_down_at is not None and sample.at - history.scaled_down_at <= FLAP_WINDOW_SECONDS
+    )
+    if replicas <= current_replicas or not within_flap_window or history.flapped_at == history.scaled_down_at:
+        return replace(history, desired_replicas=replicas)
+    factor = min(MAX_STABILIZATION_FACTOR, history.stabilization_factor + 1.0)
+    return replace(history, desired_replicas=replicas, flapped_at=history.scaled_down_at, stabilization_factor=factor)
+
+
+def _expire_flap_penalty(history: ScalingHistory, sample: Sample) -> ScalingHistory:
+    if history.flapped_at is None or sample.at - history.flapped_at <= FLAP_RESET_SECONDS:
+        return history
+    return replace(history, flapped_at=None, stabilization_factor=1.0)
+
+
+def _scale_up(
+    history: ScalingHistory, sample: Sample, current_replicas: int, required_replicas: int, estimates: ReplicaEstimates
+) -> tuple[int, str]:
+    if sample.at < history.saturated_until:
+        return current_replicas, "saturated"
+    if (
+        current_replicas == 0
+        or max(estimates.for_backlog, estimates.for_in_flight) > current_replicas
+        or required_replicas - current_replicas >= SCALING_TOLERANCE * current_replicas
+    ):
+        return required_replicas, ""
+    return current_replicas, "stabilization"
+
+
+def _scale_down(
+    history: ScalingHistory,
+    sample: Sample,
+    policy: ScalingPolicy,
+    load: ConsumerGroupLoad | None,
+    current_replicas: int,
+    required_replicas: int,
+    window: float,
+) -> tuple[int, str]:
+    if _is_idle(history, sample, policy, 0.0 if load is None else load.service_seconds):
+        return required_replicas, ""
+    if (
+        history.arrivals.smoothed_rate is None
+        or history.first_sample_at is None
+        or history.first_sample_at > sample.at - window
+    ):
+        return current_replicas, "stabilization"  # the history is still too short
+    min_replicas, limited_by = (required_replicas, "") if required_replicas else (1, "not-idle")
+    max_recent_replicas = max(history.rate_recommendations[0][1], history.backlog_recommendations[0][1])
+    if max_recent_replicas > min_replicas:
+        min_replicas, limited_by = max_recent_replicas, "stabilization"
+    if load is not None and min_replicas < current_replicas:
+        replicas_for_bursts = _cap_for_serial_queues(
+            min(policy.max, queueing_model.replicas_for_past_bursts(history.arrivals, load, policy.max)), sample
+        )
+        if replicas_for_bursts > min_replicas:
+            min_replicas, limited_by = replicas_for_bursts, "burst-memory"
+    if current_replicas - min_replicas < max(1.0, SCALING_TOLERANCE * current_replicas):
+        return current_replicas, limited_by or ("stabilization" if min_replicas < current_replicas else "")
+    if sample.replicas is not None and sample.replicas > current_replicas:
+        return current_replicas, "stabilization"  # removed replicas still exist, or a rollout is in progress
+    if history.scaled_down_at is not None and sample.at - history.scaled_down_at < SCALE_DOWN_INTERVAL_SECONDS:
+        return current_replicas, "stabilization"
+    min_replicas_this_step = current_replicas - max(1, math.floor(MAX_SCALE_DOWN_FRACTION * current_replicas))
+    return (
+        (min_replicas_this_step, "stabilization")
+        if min_replicas_this_step > min_replicas
+        else (min_replicas, limited_by)
+    )

@@ -1,0 +1,74 @@
+"""Detects saturation: a scale-up that does not raise throughput, because the bottleneck is downstream."""
+
+import math
+from dataclasses import replace
+
+from meshq.core.scaling.model import SAMPLE_INTERVAL_SECONDS, Sample
+from meshq.scaling.algorithm.history import ScaleUpTrial, ScalingHistory
+from meshq.scaling.algorithm.service_time import estimate_service_seconds
+
+THROUGHPUT_SMOOTHING_SECONDS = 2 * SAMPLE_INTERVAL_SECONDS
+SCALE_UP_TRIAL_SECONDS = 4 * SAMPLE_INTERVAL_SECONDS
+"""The time from a scale-up until its effect on throughput is measured. At least two service times are used."""
+MIN_THROUGHPUT_GAIN_FRACTION = 0.25
+"""A scale-up counts as effective if throughput rises by at least this fraction of the added capacity."""
+MIN_TRIAL_MESSAGES = 10.0
+"""A scale-up's effect is not evaluated if the added replicas should process fewer messages than this."""
+SATURATION_HOLD_SECONDS = 300.0
+"""After an ineffective scale-up, no replicas are added for this long, or until the queue is empty."""
+
+
+def update_scale_up_trial(history: ScalingHistory, sample: Sample) -> ScalingHistory:
+    """Update the measured throughput, and start or finish checking whether a scale-up has raised it."""
+    previous_sample = history.last_sample
+    if (
+        previous_sample is None
+        or sample.dequeued is None
+        or previous_sample.dequeued is None
+        or sample.at <= previous_sample.at
+    ):
+        return history
+    seconds = sample.at - previous_sample.at
+    rate = max(0.0, sample.dequeued - previous_sample.dequeued) / seconds
+    weight = 1 - math.exp(-seconds / THROUGHPUT_SMOOTHING_SECONDS)
+    throughput = rate if history.throughput is None else history.throughput + weight * (rate - history.throughput)
+    history = replace(history, throughput=throughput)
+    if not sample.waiting or _is_limited_by_streams(sample):
+        return replace(history, scale_up_trial=None, saturated_until=0.0)
+    ready_replicas, ready_replicas_before = sample.ready or 0, previous_sample.ready or 0
+    if history.scale_up_trial is None:
+        return (
+            replace(history, scale_up_trial=ScaleUpTrial(sample.at, ready_replicas_before, throughput))
+            if ready_replicas > ready_replicas_before > 0
+            else history
+        )
+    trial = (
+        replace(history.scale_up_trial, ready_at=sample.at)
+        if ready_replicas > ready_replicas_before
+        else history.scale_up_trial
+    )
+    return _evaluate_scale_up_trial(replace(history, scale_up_trial=trial), trial, sample, throughput, ready_replicas)
+
+
+def _is_limited_by_streams(sample: Sample) -> bool:
+    """Return whether streams occupy slots. Throughput then depends on when they end, and shows no bottleneck."""
+    spare_per_replica = (sample.max_open or math.inf) - (sample.slots or 1.0)
+    return sample.open_streams > max(0.0, spare_per_replica) * (sample.ready or 1)
+
+
+def _evaluate_scale_up_trial(
+    history: ScalingHistory, trial: ScaleUpTrial, sample: Sample, throughput: float, ready_replicas: int
+) -> ScalingHistory:
+    service_seconds = estimate_service_seconds(history.service_times, sample.at)
+    if service_seconds is None or ready_replicas <= trial.ready_replicas_before:
+        return replace(history, scale_up_trial=None)
+    trial_seconds = max(SCALE_UP_TRIAL_SECONDS, 2 * service_seconds)
+    if sample.at - trial.ready_at < trial_seconds:
+        return history
+    expected_gain = (ready_replicas - trial.ready_replicas_before) * max(1.0, sample.slots or 1.0) / service_seconds
+    if expected_gain * trial_seconds < MIN_TRIAL_MESSAGES:
+        return replace(history, scale_up_trial=None)
+    is_effective = throughput - trial.throughput_before >= MIN_THROUGHPUT_GAIN_FRACTION * expected_gain
+    return replace(
+        history, scale_up_trial=None, saturated_until=0.0 if is_effective else sample.at + SATURATION_HOLD_SECONDS
+    )

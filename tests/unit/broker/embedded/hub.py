@@ -1,0 +1,78 @@
+"""A test harness for an embedded hub with a manual clock."""
+
+import asyncio
+from collections.abc import Awaitable, Callable
+from pathlib import Path
+
+import uvloop
+
+from meshq.broker.embedded.broker import EmbeddedBroker, EmbeddedHub
+from meshq.core.protocol.declarations import Topology
+from meshq.interfaces import Delivery, Publication, PublishOutcome
+from meshq.runtime.clock import ManualClock
+from tests.contract.broker.backends import Recorder, publish_all
+from tests.support.fakes.doubles import settle
+
+TIMEOUT_SECONDS = 60
+
+
+class HubHarness:
+    """A hub, an open client of it, and the clock of both."""
+
+    def __init__(self, hub: EmbeddedHub, broker: EmbeddedBroker, clock: ManualClock) -> None:
+        self.hub = hub
+        self.broker = broker
+        self.clock = clock
+
+    async def advance_time(self, seconds: float) -> None:
+        """Advance the clock, and process everything that becomes due."""
+        self.clock.advance(seconds)
+        for _ in range(30):  # one expiry can make another one due
+            self.hub.scheduler.tick()
+            await settle()
+            await self.hub.flush()
+
+    async def publish_confirmed(self, *publications: Publication) -> None:
+        assert await publish_all(self.broker, *publications) == [PublishOutcome.CONFIRMED] * len(publications)
+
+    async def get_ready_counts(self, *queues: str) -> list[int | None]:
+        return [stats.ready for stats in await self.broker.stats(queues)]
+
+    def consume_with_ack(self, queue: str, prefetch: int = 100, offset: int | str | None = None) -> Recorder[Delivery]:
+        """Consume the queue, and record and immediately acknowledge each delivery."""
+        inbox = Recorder[Delivery]()
+
+        def take(delivery: Delivery) -> None:
+            delivery.ack()
+            inbox(delivery)
+
+        self.broker.subscribe(queue, prefetch, take, offset=offset)
+        return inbox
+
+
+def run_with_hub(
+    scenario: Callable[[HubHarness], Awaitable[None]],
+    path: Path | None = None,
+    *topologies: Topology,
+    clock: ManualClock | None = None,
+    **limits: int,
+) -> None:
+    """Open a hub, run the scenario and close the hub."""
+    hub_clock = clock or ManualClock()
+
+    async def run() -> None:
+        hub = EmbeddedHub(path, hub_clock, **limits)
+        try:
+            broker = hub.connect("orders")
+            await broker.open()
+            await broker.declare(sum(topologies, Topology()))
+            assert broker.state.error == ""
+            await asyncio.wait_for(scenario(HubHarness(hub, broker, hub_clock)), TIMEOUT_SECONDS)
+        finally:
+            await hub.close()
+
+    uvloop.run(run())
+
+
+def bodies(deliveries: list[Delivery]) -> list[bytes]:
+    return [delivery.body for delivery in deliveries]

@@ -1,0 +1,476 @@
+"""Tests that the spool preserves acknowledged messages in order across restarts, within its size limit."""
+
+import os
+import random
+import shutil
+import sqlite3
+import stat
+from collections.abc import Callable
+from contextlib import suppress
+from pathlib import Path
+
+import pytest
+
+from meshq.broker.spool import disk
+from meshq.broker.spool.disk import MAX_ROW_BYTES, DiskSpool
+from meshq.interfaces import Publication, Spool, SpoolOutcome
+from meshq.runtime.lock import StorageUnavailableError
+from tests.contract.broker.backends import Recorder, eventually
+from tests.support.spools import (
+    append_all,
+    fill,
+    make_publication,
+    read_remaining,
+    record_numbers,
+    run_with_spool,
+    take_all,
+)
+
+
+def test_spool_returns_publications_unchanged_and_in_order(tmp_path: Path) -> None:
+    full = Publication("x", "k\ud800", b"\0\xff" * 40_000, "m1", "call", "shop.results", 5000, 7)
+    bare = Publication("", "", b"", "", "")
+
+    async def scenario(spool: DiskSpool) -> None:
+        port: Spool = spool
+        assert await append_all(spool, full, bare) == [SpoolOutcome.WRITTEN] * 2
+        assert port.message_count == 2
+        assert port.size_bytes == sum(os.stat(tmp_path / name).st_size for name in ("spool.db", "spool.db-wal"))
+        records = take_all(spool)
+        assert [record.publication for record in records] == [full, bare]
+        assert records[0].sequence < records[1].sequence
+        assert port.read_next() is None
+
+    run_with_spool(tmp_path, scenario)
+
+
+def test_spool_survives_restart_and_appends_after_existing_messages(tmp_path: Path) -> None:
+    run_with_spool(tmp_path, lambda spool: fill(spool, 1, 2, 3))
+    run_with_spool(tmp_path, lambda spool: fill(spool, 4, 5))
+    assert read_remaining(tmp_path) == [1, 2, 3, 4, 5]
+    assert read_remaining(tmp_path) == [1, 2, 3, 4, 5], "taking is not removing"
+
+
+def test_removed_messages_are_not_read_again_after_rewind_or_restart(tmp_path: Path) -> None:
+    async def scenario(spool: DiskSpool) -> None:
+        await fill(spool, *range(6))
+        records = take_all(spool)
+        for number in (0, 1, 3):
+            spool.remove(records[number])
+        spool.remove(records[3])
+        assert spool.message_count == 3
+        spool.rewind()
+        assert record_numbers(take_all(spool)) == [2, 4, 5]
+
+    run_with_spool(tmp_path, scenario)
+    assert read_remaining(tmp_path) == [2, 4, 5]
+    assert read_remaining(tmp_path) == [2, 4, 5], "a start changes nothing"
+
+
+def test_removals_are_persisted_without_clean_shutdown(tmp_path: Path) -> None:
+    async def scenario(spool: DiskSpool) -> None:
+        await fill(spool, *range(100))
+        for record in take_all(spool)[:60]:
+            spool.remove(record)
+        await eventually(lambda: _restart_would_find(tmp_path, list(range(60, 100))))
+
+    run_with_spool(tmp_path, scenario)
+
+
+async def _restart_would_find(directory: Path, numbers: list[int]) -> bool:
+    """Return whether a process that started on the current files would find these messages."""
+    copy = directory / "copy"
+    copy.mkdir()
+    for name in ("spool.db", "spool.db-wal"):  # in this order, so that a checkpoint cannot hide data
+        shutil.copy(directory / name, copy)
+    spool = DiskSpool(copy, 2**20)
+    found = record_numbers(take_all(spool))
+    await spool.close()
+    shutil.rmtree(copy)
+    return found == numbers
+
+
+def test_removals_persist_across_several_restarts(tmp_path: Path) -> None:
+    async def remove(spool: DiskSpool, *which: int) -> None:
+        for record in take_all(spool):
+            if record_numbers([record])[0] in which:
+                spool.remove(record)
+
+    run_with_spool(tmp_path, lambda spool: fill(spool, *range(100)))
+    run_with_spool(tmp_path, lambda spool: remove(spool, *(n for n in range(100) if n not in (5, 50))))
+    run_with_spool(tmp_path, lambda spool: remove(spool, 5))
+    assert read_remaining(tmp_path) == [50]
+
+
+def test_sequence_numbers_keep_increasing_after_restart(tmp_path: Path) -> None:
+    async def numbers(spool: DiskSpool) -> list[int]:
+        await fill(spool, 1, 2)
+        return [record.sequence for record in take_all(spool)]
+
+    first, second = run_with_spool(tmp_path, numbers), run_with_spool(tmp_path, numbers)
+    assert second[:2] == first
+    assert second == sorted(set(second))
+
+
+# --- disk usage -------------------------------------------------------------------------------------------------------
+
+
+@pytest.mark.needs_linux
+def test_emptied_spool_releases_disk_space(tmp_path: Path) -> None:
+    async def scenario(spool: DiskSpool) -> None:
+        large = [make_publication(n, bytes(100_000)) for n in range(60)]
+        assert await append_all(spool, *large) == [SpoolOutcome.WRITTEN] * 60
+        assert spool.size_bytes > 6_000_000
+        for record in take_all(spool):
+            spool.remove(record)
+
+        async def small() -> bool:
+            return spool.size_bytes < 100_000
+
+        await eventually(small)
+        deleted = [name for name in _open_files() if name.startswith(str(tmp_path)) and name.endswith("(deleted)")]
+        assert not deleted, "they would take room until this process ends"
+        await fill(spool, 81)
+        assert record_numbers(take_all(spool)) == [81]
+
+    run_with_spool(tmp_path, scenario)
+    assert read_remaining(tmp_path) == [81]
+
+
+def _open_files() -> list[str]:
+    found = []
+    for fd in os.listdir("/proc/self/fd"):
+        with suppress(FileNotFoundError):  # the descriptor of the listing itself
+            found.append(os.readlink(f"/proc/self/fd/{fd}"))
+    return found
+
+
+def test_small_spool_file_is_reused_when_empty(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(disk, "REMOVAL_FLUSH_DELAY_SECONDS", 0)
+
+    async def scenario(spool: DiskSpool) -> None:
+        files = set()
+        for number in range(20):
+            await fill(spool, number)
+            (record,) = take_all(spool)
+            spool.remove(record)
+            files.add((tmp_path / "spool.db").stat().st_ino)
+        assert len(files) == 1, "a file for every message would be slow"
+
+    run_with_spool(tmp_path, scenario)
+
+
+def test_recreating_spool_file_loses_no_messages(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(disk, "REMOVAL_FLUSH_DELAY_SECONDS", 0)
+
+    async def scenario(spool: DiskSpool) -> None:
+        made, make = 0, spool._file._open
+
+        def counted() -> sqlite3.Connection:
+            nonlocal made
+            made += 1
+            return make()
+
+        spool._file._open = counted  # type: ignore[method-assign]
+        for number in range(0, 60, 3):
+            outcomes = Recorder[SpoolOutcome]()
+            await fill(spool, number)
+            spool.append(make_publication(number + 1, bytes(500)), outcomes)
+            spool.append(make_publication(number + 2, bytes(500)), outcomes)
+            record = spool.read_next()
+            assert record is not None
+            spool.remove(record)  # the only message on disk; more are still being written
+            await outcomes.wait_for_count(2)
+            rest = take_all(spool)
+            assert record_numbers(rest) == [number + 1, number + 2]
+            for record in rest:
+                spool.remove(record)
+        assert made > 1
+
+    run_with_spool(tmp_path, scenario, limit=64 * 1024)
+
+
+def test_full_spool_rejects_appends_until_messages_are_removed(tmp_path: Path) -> None:
+    limit, body = 2**20, bytes(20_000)
+
+    async def scenario(spool: DiskSpool) -> None:
+        written = 0
+        while (outcome := (await append_all(spool, make_publication(written, body)))[0]) is SpoolOutcome.WRITTEN:
+            written += 1
+            assert spool.size_bytes <= limit
+        assert outcome is SpoolOutcome.FULL
+        assert spool.size_bytes > limit * 3 // 4
+        assert spool.error == "", "full is not broken"
+        for record in take_all(spool)[1:10]:  # the oldest message remains
+            spool.remove(record)
+
+        async def takes_more() -> bool:
+            return await append_all(spool, make_publication(written, body)) == [SpoolOutcome.WRITTEN]
+
+        await eventually(takes_more)
+        assert record_numbers(take_all(spool)) == [written]
+        assert spool.size_bytes <= limit
+
+    run_with_spool(tmp_path, scenario, limit)
+
+
+def test_large_message_is_rejected_only_if_it_exceeds_spool_limit(tmp_path: Path) -> None:
+    async def scenario(spool: DiskSpool) -> None:
+        large, larger = make_publication(1, bytes(2 * MAX_ROW_BYTES)), make_publication(2, bytes(9 * MAX_ROW_BYTES))
+        assert await append_all(spool, make_publication(0), large, larger) == [SpoolOutcome.WRITTEN] * 2 + [
+            SpoolOutcome.FULL
+        ]
+        assert [len(record.publication.body) for record in take_all(spool)] == [6, 2 * MAX_ROW_BYTES]
+
+    run_with_spool(tmp_path, scenario, limit=8 * MAX_ROW_BYTES)
+
+
+# --- callbacks --------------------------------------------------------------------------------------------------------------
+
+
+def test_append_callbacks_run_in_order_and_only_after_the_disk_write(tmp_path: Path) -> None:
+    async def scenario(spool: DiskSpool) -> None:
+        completed: list[int] = []
+        last = Recorder[SpoolOutcome]()
+        for number in range(500):
+            spool.append(make_publication(number), lambda _, number=number: completed.append(number))  # type: ignore[misc]
+        spool.append(make_publication(500), last)
+        assert not completed, "never before the sync"
+        await last.wait_for_count(1)
+        assert completed == list(range(500))
+
+    run_with_spool(tmp_path, scenario)
+
+
+def test_close_waits_for_pending_appends(tmp_path: Path) -> None:
+    outcomes: list[SpoolOutcome] = []
+
+    async def scenario(spool: DiskSpool) -> None:
+        for number in range(50):
+            spool.append(make_publication(number, bytes(MAX_ROW_BYTES // 10)), outcomes.append)
+
+    run_with_spool(tmp_path, scenario)
+    assert outcomes == [SpoolOutcome.WRITTEN] * 50
+    assert read_remaining(tmp_path) == list(range(50))
+
+
+def test_append_after_close_fails(tmp_path: Path) -> None:
+    async def scenario(spool: DiskSpool) -> None:
+        await fill(spool, 1)
+        (record,) = take_all(spool)
+        await spool.close()
+        assert await append_all(spool, make_publication(2)) == [SpoolOutcome.FAILED]
+        spool.remove(record)  # a confirm that came late
+        assert spool.read_next() is None
+
+    run_with_spool(tmp_path, scenario)
+
+
+def test_failing_append_callback_does_not_affect_others(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
+    async def scenario(spool: DiskSpool) -> None:
+        def bad(_: SpoolOutcome) -> None:
+            raise RuntimeError("from the test")
+
+        outcomes = Recorder[SpoolOutcome]()
+        spool.append(make_publication(1), bad)
+        spool.append(make_publication(2), outcomes)
+        assert await outcomes.wait_for_count(1) == [SpoolOutcome.WRITTEN]
+        assert record_numbers(take_all(spool)) == [1, 2]
+
+    run_with_spool(tmp_path, scenario)
+    assert "unhandled exception in a callback" in caplog.text
+
+
+# --- the directory ----------------------------------------------------------------------------------------------------------
+
+
+def test_spool_files_are_accessible_only_to_owner(tmp_path: Path) -> None:
+    directory = tmp_path / "deep" / "spool"
+
+    async def scenario(spool: DiskSpool) -> None:
+        await fill(spool, 1)
+        assert stat.S_IMODE(directory.stat().st_mode) == 0o700
+        assert {file.name: stat.S_IMODE(file.stat().st_mode) for file in directory.iterdir()} == {
+            "lock": 0o600, "spool.db": 0o600, "spool.db-wal": 0o600,
+        }  # fmt: skip
+
+    run_with_spool(directory, scenario)
+
+
+def test_symlinked_spool_file_is_rejected(tmp_path: Path) -> None:
+    directory = tmp_path / "spool"
+    run_with_spool(directory, lambda spool: fill(spool, 1))
+    (directory / "spool.db").rename(tmp_path / "elsewhere")
+    (directory / "spool.db").symlink_to(tmp_path / "elsewhere")
+    with pytest.raises(StorageUnavailableError, match=r"spool\.db is a symbolic link"):
+        read_remaining(directory)
+
+
+def test_second_process_cannot_open_spool(tmp_path: Path) -> None:
+    async def scenario(spool: DiskSpool) -> None:
+        # A second descriptor is as good as a second process here: the lock is on the open file.
+        with pytest.raises(
+            StorageUnavailableError, match=f"{tmp_path} is in use by process {os.getpid()}: stop that process"
+        ):
+            DiskSpool(tmp_path, 2**20)
+
+    run_with_spool(tmp_path, scenario)
+    run_with_spool(tmp_path, lambda spool: fill(spool, 1))
+
+
+def test_uncreatable_directory_raises_error_naming_path(tmp_path: Path) -> None:
+    (tmp_path / "file").write_bytes(b"")
+    with pytest.raises(StorageUnavailableError, match=r"file/spool cannot be opened: .*Not a directory"):
+        DiskSpool(tmp_path / "file" / "spool", 2**20)
+
+
+# --- corruption -------------------------------------------------------------------------------------------------------
+
+
+async def _fill_ten_rows(spool: DiskSpool) -> None:
+    """Write ten rows of ten messages each."""
+    for begin in range(0, 100, 10):
+        assert set(await append_all(spool, *(make_publication(n, _body(n)) for n in range(begin, begin + 10)))) == {
+            SpoolOutcome.WRITTEN
+        }
+
+
+def _body(number: int) -> bytes:
+    return b"<%d>" % number + random.Random(number).randbytes(1000)
+
+
+def _corrupt_byte(file: Path, at: int) -> None:
+    data = bytearray(file.read_bytes())
+    data[at] ^= 0x55
+    file.write_bytes(data)
+
+
+def test_corrupted_message_is_skipped_and_logged_once(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
+    run_with_spool(tmp_path, _fill_ten_rows)
+    file = tmp_path / "spool.db"
+    _corrupt_byte(file, file.read_bytes().index(b"<42>") + 100)
+
+    async def scenario(spool: DiskSpool) -> None:
+        assert record_numbers(take_all(spool)) == [n for n in range(100) if n != 42]
+        assert (spool.message_count, spool.lost_count) == (99, 1)
+
+    run_with_spool(tmp_path, scenario)
+    assert f"1 messages in the spool are lost: the data in {tmp_path} is corrupt" in caplog.text
+    assert "recoverable message IDs: m42" in caplog.text
+    caplog.clear()
+    assert read_remaining(tmp_path) == [n for n in range(100) if n != 42]
+    assert not caplog.text
+
+
+def test_corruption_of_removed_message_is_not_reported_as_loss(
+    tmp_path: Path, caplog: pytest.LogCaptureFixture
+) -> None:
+    async def scenario(spool: DiskSpool) -> None:
+        await _fill_ten_rows(spool)
+        spool.remove(take_all(spool)[42])
+
+    run_with_spool(tmp_path, scenario)
+    file = tmp_path / "spool.db"
+    _corrupt_byte(file, file.read_bytes().index(b"<42>") + 100)
+    assert len(read_remaining(tmp_path)) == 99
+    assert not caplog.text
+
+
+Corruption = Callable[[Path], None]
+
+
+def _truncate(file: Path) -> None:
+    os.truncate(file, file.stat().st_size // 2)
+
+
+def _corrupt_pages(file: Path) -> None:
+    """Corrupt the first pages that hold only message data."""
+    data = file.read_bytes()
+    begin = data.index(b"<25>") // 4096 * 4096
+    file.write_bytes(data[:begin] + bytes([0xFF]) * 8192 + data[begin + 8192 :])
+
+
+@pytest.mark.parametrize("corrupt", [_truncate, _corrupt_pages])
+def test_readable_messages_are_recovered_from_corrupted_file(
+    tmp_path: Path, corrupt: Corruption, caplog: pytest.LogCaptureFixture
+) -> None:
+    run_with_spool(tmp_path, _fill_ten_rows)
+    corrupt(tmp_path / "spool.db")
+
+    async def scenario(spool: DiskSpool) -> list[int]:
+        await fill(spool, 200)
+        records = take_all(spool)
+        assert all(r.publication.body == _body(n) for r, n in zip(records[:-1], record_numbers(records), strict=False))
+        assert spool.message_count == len(records)
+        assert spool.lost_count
+        return record_numbers(records)
+
+    found = run_with_spool(tmp_path, scenario)
+    assert found == sorted(found)
+    assert 40 <= len(found) < 101
+    assert found[-1] == 200
+    assert " is corrupt (" in caplog.text or " was corrupt; " in caplog.text
+    caplog.clear()
+    assert read_remaining(tmp_path) == found
+    assert not caplog.text
+
+
+def test_unreadable_spool_file_is_renamed_and_replaced(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
+    run_with_spool(tmp_path, _fill_ten_rows)
+    file = tmp_path / "spool.db"
+    damaged = b"no database".ljust(4096) + file.read_bytes()[4096:]
+    file.write_bytes(damaged)
+    run_with_spool(tmp_path, lambda spool: fill(spool, 7))
+    assert read_remaining(tmp_path) == [7]
+    assert (tmp_path / "spool.damaged").read_bytes() == damaged
+    assert "`sqlite3" in caplog.text
+
+
+def test_spool_recovers_from_corruption_while_open(tmp_path: Path) -> None:
+    """Cached pages are not reread, so the test uses a failure to make the spool reopen the file."""
+    run_with_spool(tmp_path, _fill_ten_rows)
+
+    async def scenario(spool: DiskSpool) -> None:
+        _corrupt_pages(tmp_path / "spool.db")
+        records = take_all(spool)
+        assert 70 <= len(records) < 100
+        assert spool.message_count == len(records)
+        assert spool.lost_count == 100 - len(records)
+        for record in records:
+            spool.remove(record)
+
+        async def is_writable() -> bool:
+            return await append_all(spool, make_publication(200)) == [SpoolOutcome.WRITTEN]
+
+        await eventually(is_writable)
+        assert set(record_numbers(take_all(spool))) == {200}
+
+    run_with_spool(tmp_path, scenario)
+
+
+def test_spool_with_truncated_wal_recovers_to_last_complete_commit(tmp_path: Path) -> None:
+    """Simulates a power failure, after which only unacknowledged messages may be missing."""
+
+    async def scenario(spool: DiskSpool) -> None:
+        for number in range(8):
+            await fill(spool, number)
+        files = [(tmp_path / name).read_bytes() for name in ("spool.db", "spool.db-wal")]
+        ends = set()
+        for size in range(0, len(files[1]) + 1000, 1000):
+            copy = tmp_path / f"copy-{size}"
+            copy.mkdir()
+            (copy / "spool.db").write_bytes(files[0])
+            (copy / "spool.db-wal").write_bytes(files[1][:size])
+            await _check_prefix(copy, ends)
+        assert ends == set(range(9))
+
+    run_with_spool(tmp_path, scenario, limit=2**30)
+
+
+async def _check_prefix(directory: Path, ends: set[int]) -> None:
+    spool = DiskSpool(directory, 2**20)
+    found = record_numbers(take_all(spool))
+    assert found == list(range(len(found)))
+    assert not spool.lost_count
+    ends.add(len(found))
+    await spool.close()

@@ -1,0 +1,176 @@
+"""Tests of TLS and PROXY handshakes, over real sockets and on both event loops."""
+
+import asyncio
+import socket
+import ssl
+from collections.abc import Callable
+from contextlib import AsyncExitStack, suppress
+from typing import Any
+
+import pytest
+import trustme
+from hypothesis import given
+from hypothesis import strategies as st
+
+from meshq.http.acceptor import PendingHandshakes
+from meshq.http.proxy_protocol import V2_SIGNATURE, get_header_size, parse_client_address, read_header
+from meshq.http.server import ClientContext, ConnectionTracker, Server
+from tests.support.fakes.doubles import run_loop_once
+from tests.support.http_tools import LOOPS, RawPeer, connected, echo, with_timeout
+from tests.support.servers.processes import LOOPBACK
+
+GET = b"GET / HTTP/1.1\r\nHost: localhost\r\n\r\n"
+FROM, TO = b"\xc0\0\x02\x07", b"\x0a\0\0\x01"
+PORTS = b"\xdc\x04\x01\xbb"
+FROM_6, TO_6 = b"\x20\x01\x0d\xb8" + bytes(11) + b"\x07", bytes(15) + b"\x01"
+
+
+def v2_header(command: int, family: int, rest: bytes) -> bytes:
+    return V2_SIGNATURE + bytes([command, family]) + len(rest).to_bytes(2, "big") + rest
+
+
+HEADERS = {
+    b"PROXY TCP4 192.0.2.7 10.0.0.1 56324 443\r\n": "192.0.2.7",
+    b"PROXY TCP6 2001:db8::7 ::1 56324 443\r\n": "2001:db8::7",
+    b"PROXY UNKNOWN\r\n": None,
+    v2_header(0x21, 0x11, FROM + TO + PORTS): "192.0.2.7",
+    v2_header(0x21, 0x11, FROM + TO + PORTS + b"\x04\0\x01\0"): "192.0.2.7",
+    v2_header(0x21, 0x21, FROM_6 + TO_6 + PORTS): "2001:db8::7",
+    v2_header(0x21, 0x31, bytes(216)): None,
+    v2_header(0x20, 0, b""): None,
+}
+INVALID_HEADERS = [
+    GET,
+    b"PROXY TCP4 192.0.2.700 10.0.0.1 56324 443\r\n",
+    b"PROXY TCP4 2001:db8::7 ::1 56324 443\r\n",
+    b"PROXY SCTP 192.0.2.7 10.0.0.1 56324 443\r\n",
+    b"PROXY " + b"x" * 101,
+    v2_header(0x11, 0x11, FROM + TO + PORTS),
+    v2_header(0x21, 0x11, FROM),
+    v2_header(0x21, 0x11, bytes(5000)),
+]
+
+
+@pytest.fixture(params=LOOPS)
+def run(request: pytest.FixtureRequest) -> Callable[..., Any]:
+    return request.param  # type: ignore[no-any-return]
+
+
+def test_oldest_stalled_tls_handshake_is_closed_when_handshake_limit_is_exceeded(run) -> None:
+    authority, server_context, client_context = (
+        trustme.CA(),
+        ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER),
+        ssl.create_default_context(),
+    )
+    authority.issue_cert("localhost").configure_cert(server_context)
+    authority.configure_trust(client_context)
+
+    async def scenario() -> None:
+        tracker = ConnectionTracker()
+        tracker.handshakes = PendingHandshakes(2)
+        server = Server(tracker=tracker)
+        port = await server.listen(LOOPBACK, 0, echo, server_context)
+        async with AsyncExitStack() as stack:
+            silent = [await stack.enter_async_context(connected(port)) for _ in range(3)]
+            assert await silent[0].read_to_eof() == b""
+            connecting = asyncio.open_connection(LOOPBACK, port, ssl=client_context, server_hostname="localhost")
+            honest = RawPeer(*await with_timeout(connecting))
+            honest.send(GET)
+            assert (await honest.read_response()).status == 200
+            assert await silent[1].read_to_eof() == b""
+            await honest.close()
+            await server.close(0)
+            assert await silent[2].read_to_eof() == b""
+
+    run(scenario())
+
+
+def test_handshake_limit_cancels_oldest_handshake_of_the_client_with_the_most(run) -> None:
+    async def shake_hands() -> None:
+        await asyncio.Event().wait()
+
+    async def scenario() -> None:
+        handshakes = PendingHandshakes(3)
+        tasks = [asyncio.create_task(shake_hands()) for _ in range(6)]
+        for task, address in zip(
+            tasks, ("10.0.0.1", "2001:db8::1", "2001:db8::2", "10.0.0.2", "10.0.0.3"), strict=False
+        ):
+            handshakes.add(task, address)
+        await run_loop_once()
+        # Both IPv6 addresses count as one client. When every client has one handshake, the oldest is cancelled.
+        assert [task.cancelled() for task in tasks] == [True, True, False, False, False, False]
+        handshakes.set_client_address(tasks[4], "10.0.0.2")  # behind a load balancer
+        handshakes.add(tasks[5], "10.0.0.4")
+        await run_loop_once()
+        assert [task.cancelled() for task in tasks[2:]] == [False, True, False, False]
+        for task in tasks:
+            task.cancel()
+
+    run(scenario())
+
+
+def test_read_header_consumes_no_bytes_after_proxy_header(run) -> None:
+    async def scenario() -> None:
+        for header in HEADERS:
+            near, far = socket.socketpair()
+            with near, far:
+                near.setblocking(False)
+                reading = asyncio.ensure_future(read_header(near))
+                for byte in header[:-1]:
+                    far.send(bytes([byte]))
+                    await run_loop_once()
+                far.send(header[-1:] + GET)
+                assert await with_timeout(reading) == header
+                assert near.recv(1000) == GET
+
+    run(scenario())
+
+
+@pytest.mark.parametrize("header", HEADERS)
+def test_client_address_is_parsed_from_proxy_header(header: bytes) -> None:
+    assert parse_client_address(header) == HEADERS[header]
+
+
+@given(
+    st.binary()
+    | st.builds(lambda begin, rest: begin + rest, st.sampled_from([*HEADERS, *INVALID_HEADERS]), st.binary())
+)
+def test_proxy_header_parser_raises_only_value_error(data: bytes) -> None:
+    with suppress(ValueError):
+        size = get_header_size(data)
+        if size is not None and size <= len(data):
+            parse_client_address(data[:size])
+
+
+def test_connection_without_valid_proxy_header_is_closed(run) -> None:
+    async def scenario() -> None:
+        server = Server()
+        port = await server.listen_with_context(LOOPBACK, 0, lambda *_: ClientContext(echo), proxy_protocol=True)
+        for header in INVALID_HEADERS:
+            async with connected(port) as peer:
+                peer.send(header)
+                with suppress(ConnectionError):
+                    assert await peer.read_to_eof() == b""
+        async with connected(port) as peer:
+            peer.send(next(iter(HEADERS)) + GET)
+            assert (await peer.read_response()).status == 200
+        await server.close(0)
+
+    run(scenario())
+
+
+def test_stop_listening_frees_port_immediately_and_close_is_idempotent(run) -> None:
+    """A gateway closes its ports when it drains, and again when it stops."""
+
+    async def scenario() -> None:
+        first, second = Server(), Server()
+        port = await first.listen_with_context(LOOPBACK, 0, lambda *_: ClientContext(echo), proxy_protocol=True)
+        first.stop_listening()
+        assert (
+            await second.listen_with_context(LOOPBACK, port, lambda *_: ClientContext(echo), proxy_protocol=True)
+            == port
+        )
+        for server in (first, second, second):
+            await server.close(0)
+
+    run(scenario())
