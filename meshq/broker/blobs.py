@@ -62,7 +62,8 @@ class ObjectStore:
         digest = hashlib.sha256()
 
         async def read_chunks() -> AsyncGenerator[bytes, None]:
-            buffer, chunks = bytearray(), iterate_stream(stream)
+            buffer = bytearray()
+            chunks = iterate_stream(stream)
             try:
                 async for chunk in self._enforce_rate(chunks, min_rate) if min_rate else chunks:
                     digest.update(chunk)
@@ -100,7 +101,8 @@ class ObjectStore:
     async def _enforce_rate(self, chunks: AsyncIterator[bytes], min_rate: float) -> AsyncIterator[bytes]:
         """Yield `chunks`, but fail if they lag while other uploads are waiting. The store's own time does not count."""
         get_time = asyncio.get_running_loop().time
-        lag_seconds, requested_at = 0.0, get_time()
+        lag_seconds = 0.0
+        requested_at = get_time()
         async for chunk in chunks:
             lag_seconds = max(0.0, lag_seconds + get_time() - requested_at - len(chunk) / min_rate)
             if lag_seconds > MAX_LAG_SECONDS and self._backend.waiting_count:
@@ -138,7 +140,8 @@ class ObjectStore:
 
     async def _read_verified(self, ref: BlobRef, chunk: bytes, size: int) -> AsyncGenerator[bytes, None]:
         """Yield an object of `size` bytes that starts with `chunk`. The last range follows the checksum test."""
-        digest, offset = hashlib.sha256(chunk), len(chunk)
+        digest = hashlib.sha256(chunk)
+        offset = len(chunk)
         while size == ref.size and chunk and offset < size:
             yield chunk
             chunk, size = await self._backend.read(ref.key, offset)
@@ -232,7 +235,8 @@ class _Directory:
             for entry in entries:
                 path = Path(entry.path)
                 with suppress(FileNotFoundError):  # another process has just deleted it
-                    status, key = entry.stat(follow_symlinks=False), str(path.relative_to(self._root))
+                    status = entry.stat(follow_symlinks=False)
+                    key = str(path.relative_to(self._root))
                     if entry.is_dir(follow_symlinks=False):
                         yield from self._scan(path)
                     elif is_valid_blob_key(key):

@@ -44,7 +44,8 @@ class ServerAdmin:
             with exit_on_invalid_settings():
                 settings = load_server_settings(os.environ, [])
             self._broker_url = amqp_url.parse_amqp_url(settings.broker_url)
-            clock, management_url = SystemClock(), os.environ.get("MESHQ_MANAGEMENT_URL", "")
+            clock = SystemClock()
+            management_url = os.environ.get("MESHQ_MANAGEMENT_URL", "")
             files = tls_files(os.environ)
             self.broker = BrokerAdmin(settings.broker_url, management_url, clock, files)
             self._stats_sources: dict[str, ListQueues] = {}
@@ -87,7 +88,8 @@ class ServerAdmin:
         )
 
     def _fetch_broker_info(self) -> BrokerInfo:
-        broker, vhost = self.broker, self._broker_url.vhost
+        broker = self.broker
+        vhost = self._broker_url.vhost
         vhosts = broker.get_json("vhosts?columns=name")
         vhost_exists = vhost in {item["name"] for item in vhosts}
         operator_policies = [{**item, "operator": True} for item in broker.get_json("operator-policies")]
@@ -171,11 +173,13 @@ class AccessChanges:
     """
 
     def __init__(self, servers: ServerAdmin, access_policy: AccessPolicy, password_deriver: PasswordDeriver) -> None:
-        self._broker, self._redis = servers.broker, servers.redis
+        self._broker = servers.broker
+        self._redis = servers.redis
         self._redis_acls = build_redis_acls(access_policy, password_deriver, cluster=self._redis.is_cluster)
         self._broker_changes = self._broker.diff(build_broker_definitions(access_policy, password_deriver))
         self._redis_changes = asyncio.run(self._redis.diff_users(self._redis_acls, redis_user(access_policy, "")))
-        self._redis_prefix, self._services = redis_user(access_policy, ""), access_policy.access_by_service
+        self._redis_prefix = redis_user(access_policy, "")
+        self._services = access_policy.access_by_service
 
     def list_controller_services(self) -> list[str]:
         """Return the policy's services whose users `meshq controller` manages. Raises OSError."""

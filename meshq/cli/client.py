@@ -155,7 +155,8 @@ class ControlApiClient:
             response = stack.enter_context(
                 self.open_response(request, timeout + REQUEST_TIMEOUT_SECONDS, upload, is_call=True)
             )
-            head, chunks = _get_head(response), _read_chunks(response)
+            head = _get_head(response)
+            chunks = _read_chunks(response)
             if head.status == 403 and get_error_code(head):
                 body = b"".join(chunks)
                 self._check_token(head._replace(body=body))

@@ -85,7 +85,8 @@ class ClusterClient(ControlApiClient):
         except ConnectionFailedError:
             with self._lock:
                 if self._forward is forward:
-                    self._forward, self._failed_pod = None, forward.pod
+                    self._forward = None
+                    self._failed_pod = forward.pod
             raise
         finally:
             with self._lock:
@@ -112,7 +113,8 @@ class ClusterClient(ControlApiClient):
                         raise
         except KubectlError as error:
             raise ConnectionFailedError(f"{self.api_name} cannot be reached: {error}") from error
-        self._forward, self._request_counts[forward] = forward, 0
+        self._forward = forward
+        self._request_counts[forward] = 0
         self.url = urlsplit(f"http://127.0.0.1:{forward.local_port}")
         return forward
 
@@ -150,9 +152,11 @@ class ClusterClient(ControlApiClient):
     def _read_token(self, pod: Pod) -> None:
         variables = {each["name"]: each for container in pod["spec"]["containers"] for each in container.get("env", ())}
         variable = variables.get("MESHQ_API_TOKEN", {})
-        token, hint = variable.get("value", ""), "the pod's environment has no MESHQ_API_TOKEN"
+        token = variable.get("value", "")
+        hint = "the pod's environment has no MESHQ_API_TOKEN"
         if reference := variable.get("valueFrom", {}).get("secretKeyRef"):
-            name, key = reference["name"], reference["key"]
+            name = reference["name"]
+            key = reference["key"]
             try:
                 secret = self._kubectl.get(f"/api/v1/namespaces/{self.namespace}/secrets/{name}", missing_ok=True)
                 token = b64decode((secret or {}).get("data", {}).get(key, "")).decode().strip()
@@ -161,7 +165,8 @@ class ClusterClient(ControlApiClient):
                 if not error.is_forbidden:
                     raise
                 hint = f"you lack permission to get Secret {self.namespace}/{name}, which holds the operator token"
-        self.token, self.missing_token_hint = token, f"access is read-only, because {hint}"
+        self.token = token
+        self.missing_token_hint = f"access is read-only, because {hint}"
 
 
 def _is_serving(pod: Pod) -> bool:

@@ -133,7 +133,8 @@ def _is_control_api(url: str) -> bool:
 
 
 def _connect_directly(environment: Mapping[str, str]) -> client.MeshClient:
-    broker_url, registry_url = environment.get("MESHQ_BROKER_URL", ""), environment.get("MESHQ_REGISTRY_URL", "")
+    broker_url = environment.get("MESHQ_BROKER_URL", "")
+    registry_url = environment.get("MESHQ_REGISTRY_URL", "")
     if "embedded" in (broker_url.rstrip(":"), registry_url.rstrip(":")):
         exit_with_error(
             EXIT_INVALID_SETTINGS,

@@ -30,7 +30,8 @@ class DashboardProxy(ThreadingTCPServer):
         OSError: The port is in use.
     """
 
-    allow_reuse_address = daemon_threads = True
+    allow_reuse_address = True
+    daemon_threads = True
     request_queue_size = 64  # a browser requests the dashboard's modules concurrently
 
     def __init__(self, port: int, client: ControlApiClient, session_key: str) -> None:
@@ -68,7 +69,10 @@ class _Handler(BaseHTTPRequestHandler):
             if not has_started:
                 self._send_problem(Problem(Code.UNAVAILABLE, str(error)))
 
-    do_GET = do_POST = do_PUT = do_DELETE = _forward
+    do_GET = _forward
+    do_POST = _forward
+    do_PUT = _forward
+    do_DELETE = _forward
 
     def _read_request(self) -> HttpRequest:
         """Return the request to forward. Raise ProblemError if it comes from another website or is too large."""

@@ -118,8 +118,10 @@ class DirectClient:
                 raise TruncatedBodyError(str(error)) from error
 
         # The loop runs in a thread, so that the stream is kept alive while writing to stdout blocks.
-        loop, stream = self._runner.get_loop(), None
-        thread, run = threading.Thread(target=loop.run_forever, daemon=True), LoopThread(loop).run
+        loop = self._runner.get_loop()
+        stream = None
+        thread = threading.Thread(target=loop.run_forever, daemon=True)
+        run = LoopThread(loop).run
         thread.start()
         try:
             response = run(lambda: _send(send, request._replace(accepts_stream=True), upload))

@@ -199,7 +199,8 @@ def open_data(data: str | None) -> bytes | StreamedBody | None:
         if length and MAX_BUFFERED_DATA_BYTES < length != size:
             raise typer.BadParameter(f"the size of {file} changed during the upload", param_hint="-d")
 
-    chunks, start = read_chunks(), bytearray()
+    chunks = read_chunks()
+    start = bytearray()
     for chunk in chunks:
         start += chunk
         if len(start) > MAX_BUFFERED_DATA_BYTES:

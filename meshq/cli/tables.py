@@ -175,7 +175,8 @@ def format_subsets_note(version: Mapping[str, Any]) -> str:
 
 def _format_version_note(row: dict[str, Any]) -> str:
     service = row["service"]
-    service_id, name = service_from_fields(service, "name"), format_service_field(service, "name")
+    service_id = service_from_fields(service, "name")
+    name = format_service_field(service, "name")
     is_current = "weights" not in service and row["topic"] == f"{service_id}.v{service.get('current')}"
     shares_topic = row["topic"] and sum(other["topic"] == row["topic"] for other in service["versions"]) > 1
     notes = (

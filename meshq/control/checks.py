@@ -250,7 +250,8 @@ def _check_vhost_limits(limits: list[dict[str, Any]], vhost: str, mesh_size: Mes
     (vhost_limits,) = [as_object(entry.get("value")) for entry in limits if entry.get("vhost") == vhost] or [{}]
     requirements = {"max-queues": mesh_size.queue_count, "max-connections": CONNECTIONS_PER_SIDECAR * mesh_size.pods}
     for name, required_count in requirements.items():
-        limit, resource = vhost_limits.get(name, -1), name.removeprefix("max-")
+        limit = vhost_limits.get(name, -1)
+        resource = name.removeprefix("max-")
         text = f"the mesh needs about {required_count} {resource} for {mesh_size.description}"
         hint = f"raise it: rabbitmqctl set_vhost_limits -p {vhost} '{{\"{name}\": {2 * required_count}}}'"
         yield finding_for_problem(
@@ -279,7 +280,8 @@ def check_redis(
     yield ok_finding(
         f"Valkey {info['valkey_version']}" if "valkey_version" in info else f"Redis {info.get('redis_version')}"
     )
-    eviction_policy, max_memory = str(info.get("maxmemory_policy", "noeviction")), int(info.get("maxmemory", 0))
+    eviction_policy = str(info.get("maxmemory_policy", "noeviction"))
+    max_memory = int(info.get("maxmemory", 0))
     hint = "set maxmemory-policy noeviction: an evicted key removes an instance from the registry"
     yield _check_info_field(
         info,
@@ -301,10 +303,8 @@ def check_redis(
         "a password is required",
         Finding(CheckStatus.WARNING, "clients can connect without a password", hint),
     )
-    required_connections, max_clients = (
-        REDIS_CONNECTIONS_PER_SIDECAR * mesh_size.pods,
-        int(info.get("maxclients", 10_000)),
-    )
+    required_connections = REDIS_CONNECTIONS_PER_SIDECAR * mesh_size.pods
+    max_clients = int(info.get("maxclients", 10_000))
     text = f"{mesh_size.pods} pods need up to {required_connections} connections"
     yield finding_for_problem(
         max_clients < required_connections,

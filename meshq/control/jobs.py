@@ -44,7 +44,9 @@ class JobAdmin:
 
         `query.parent` may be an ID prefix, in which case this raises like `find`.
         """
-        now_ms, jobs, notices = self.clock.mesh_ms(), list[Job](), list[str]()
+        now_ms = self.clock.mesh_ms()
+        jobs = list[Job]()
+        notices = list[str]()
         if query.parent:
             parent = await self.find(query.parent)
             query = query._replace(parent=parent.id, caller=parent.service)
@@ -53,8 +55,12 @@ class JobAdmin:
             if len(jobs) <= query.limit:
                 part = query._replace(is_child=is_child, before=before, limit=query.limit + 1 - len(jobs))
                 listing = await self.get_store().list_jobs(part, now_ms)
-                jobs, notices, before = jobs + listing.jobs, notices + _describe_gaps(listing.gaps), ""
-        page, query, notices = jobs[: query.limit], query._replace(before=""), list(dict.fromkeys(notices))
+                jobs = jobs + listing.jobs
+                notices = notices + _describe_gaps(listing.gaps)
+                before = ""
+        page = jobs[: query.limit]
+        query = query._replace(before="")
+        notices = list(dict.fromkeys(notices))
         rows = [describe_job(job, now_ms) for job in await self._resolve_stale(page) if query.matches(job, now_ms)]
         if stale_count := sum("stale" in row for row in rows):
             notices.append(
@@ -66,7 +72,8 @@ class JobAdmin:
 
     async def describe_tree(self, job: Job) -> dict[str, Any]:
         """Return the JSON of a job, with its descendants if it has any."""
-        descendants, now_ms = await self._list_descendants(job), self.clock.mesh_ms()
+        descendants = await self._list_descendants(job)
+        now_ms = self.clock.mesh_ms()
         if not descendants:
             return describe_job(job, now_ms)
         counts = Counter(child.record.get_state(now_ms) for _, child in descendants)
@@ -90,7 +97,8 @@ class JobAdmin:
             tree, key=lambda child: (child.record.state == JobState.SUCCEEDED, child.cursor), reverse=True
         ):
             children[child.caller, child.record.parent].append(child)
-        descendants, pending = [], [(0, job)]
+        descendants = []
+        pending = [(0, job)]
         while pending:
             depth, parent = pending.pop()
             descendants.append((depth, parent))
@@ -130,7 +138,8 @@ class JobAdmin:
             NotFoundError: See `find`.
             ProblemError: See `find`.
         """
-        job, store = await self.find(id_or_prefix), self.get_store()
+        job = await self.find(id_or_prefix)
+        store = self.get_store()
         outcome = CancelOutcome.CANCELLED if job.record.state == JobState.CANCELLED else CancelOutcome.FINISHED
         if not job.record.is_finished:
             outcome = await cancel_job(store, job.service, job.caller, job.id, CANCELLED_BY_OPERATOR)

@@ -141,7 +141,8 @@ class ControlledMesh:
                 claim_check=self._claim_check,
                 activate=activate,
             )
-            durable_sender, client = DurableSender(sender.publisher), RequestReplyClient(sender)
+            durable_sender = DurableSender(sender.publisher)
+            client = RequestReplyClient(sender)
             client.open()
             # The control API has no result store, so a job returns its receipt but never its result.
             self._sender = sender
@@ -264,10 +265,12 @@ class ControlledMesh:
         Raises:
             NotFoundError: The service or the version is not registered.
         """
-        broker, snapshot = self._require_broker(), await self.registry_cache.fetch()
+        broker = self._require_broker()
+        snapshot = await self.registry_cache.fetch()
         if not broker.state.can_consume:  # its statistics would be empty, as if no message were waiting
             raise broker_not_ready_error(broker.state)
-        majors, record = resolve_majors(snapshot, service, major), snapshot.services[service]
+        majors = resolve_majors(snapshot, service, major)
+        record = snapshot.services[service]
         # Heartbeat times correct a local clock that is behind the mesh's, as an operator's machine may be.
         heartbeat_times = (i.last_seen_ms for other in snapshot.services.values() for i in other.instances)
         started_ms = max(self.clock.mesh_ms(), max(heartbeat_times, default=0))

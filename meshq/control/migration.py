@@ -95,7 +95,8 @@ def _get_dead_letter_destination(queue: QueueInfo) -> ExternalSource | None:
     """Return where the broker dead-letters rejected messages, if anywhere. A queue argument overrides a policy."""
     arguments = dict(as_object(queue.get("effective_policy_definition")))
     arguments |= {name.removeprefix("x-"): value for name, value in as_object(queue.get("arguments")).items()}
-    exchange, key = arguments.get("dead-letter-exchange"), arguments.get("dead-letter-routing-key", "")
+    exchange = arguments.get("dead-letter-exchange")
+    key = arguments.get("dead-letter-routing-key", "")
     if queue.get("type") == "stream" or not (exchange or (exchange == "" and key not in ("", queue["name"]))):
         return None
     return ExternalSource(exchange=exchange, key=key) if exchange else ExternalSource(key)

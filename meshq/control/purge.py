@@ -123,7 +123,8 @@ class Purge:
 
     async def _remove(self, queue: str, deliveries: Sequence[Delivery]) -> int:
         """Remove the messages that were sent before the purge began, and return their number."""
-        old_deliveries, calls = [], list[Request]()
+        old_deliveries = []
+        calls = list[Request]()
         for delivery in deliveries:
             requests = list(_decode_requests(delivery))
             if all((request.accepted_ms or 0) <= self.started_ms for request in requests):

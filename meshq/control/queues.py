@@ -50,10 +50,8 @@ def count_pending_retries(reports: Iterable[InstanceReport]) -> Mapping[str, Pen
     for instance_report in reports:
         for topic, count in instance_report.report.retrying_counts.items():
             if topic.startswith(f"{instance_report.service}.v"):
-                topic_retries, last_failure = (
-                    retries.get(topic, PendingRetries()),
-                    instance_report.report.inbound_stats.get(topic, InboundStats()).last_failure,
-                )
+                topic_retries = retries.get(topic, PendingRetries())
+                last_failure = instance_report.report.inbound_stats.get(topic, InboundStats()).last_failure
                 retries[topic] = PendingRetries(
                     topic_retries.message_count + count,
                     topic_retries.failures | ({last_failure} if last_failure else set()),

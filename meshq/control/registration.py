@@ -89,7 +89,8 @@ async def _renew_lease(
     cache: RegistryCache, existing_instance: Instance, requested_instance: Instance
 ) -> RegistrationResult | None:
     """Renew the lease. Return None if the registry lost the instance or another request re-registered it first."""
-    registry, generation = cache.registry, existing_instance.generation
+    registry = cache.registry
+    generation = existing_instance.generation
     try:
         heartbeat = await registry.heartbeat(
             requested_instance.service, requested_instance.id, generation, requested_instance.load

@@ -82,10 +82,8 @@ class SingleFlight:
                 try:
                     await self._request()
                 except RegistryUnavailableError as error:
-                    self._last_finished_sequence, self._error = (
-                        self._last_started_sequence,
-                        str(error) or "the registry is unavailable",
-                    )
+                    self._last_finished_sequence = self._last_started_sequence
+                    self._error = str(error) or "the registry is unavailable"
                     raise
                 self._last_finished_sequence, self._error = (
                     self._last_started_sequence,
@@ -111,7 +109,8 @@ class RegistryCache:
         self._recovery = SnapshotRecovery()
         """Tracks the polled snapshots to detect data that the registry has lost."""
         self._tasks = BackgroundTasks()
-        self._available, self._unavailable = asyncio.Event(), asyncio.Event()
+        self._available = asyncio.Event()
+        self._unavailable = asyncio.Event()
 
     def start_polling(self, sender: Sender | None = None) -> None:
         """Start polling the registry in the background, even while there are no API requests.
@@ -127,7 +126,8 @@ class RegistryCache:
 
     async def _poll(self, registry: Registry) -> None:
         clock = asyncio.get_running_loop().time
-        recovery, restorer = self._recovery, RegistryRestorer(registry)
+        recovery = self._recovery
+        restorer = RegistryRestorer(registry)
         while True:
             try:
                 await self._refresh(None)
@@ -174,7 +174,8 @@ class RegistryCache:
         Raises:
             UnavailableError: The registry is unavailable, or may have lost services.
         """
-        snapshot, recovery = await self.fetch(), self._recovery
+        snapshot = await self.fetch()
+        recovery = self._recovery
         if snapshot.stale:
             raise UnavailableError("the registry is unavailable, so orphaned queues cannot be identified: try again")
         is_incomplete = recovery.is_recovering or any(
@@ -276,7 +277,8 @@ class RegistryCache:
 
 def resolve_majors(snapshot: Snapshot, service: str, major: int | None) -> list[int]:
     """Return `[major]`, or all major versions of the service if it is None. Raise `NotFoundError` if it is unknown."""
-    record, name = snapshot.services.get(service), format_service(service)
+    record = snapshot.services.get(service)
+    name = format_service(service)
     if record is None:
         suggestion = suggest_name(name, map(format_service, snapshot.services))
         raise NotFoundError(f"no service named {name} is registered{suggestion}")

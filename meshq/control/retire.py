@@ -117,7 +117,8 @@ class VersionRetirer:
 
     async def _end_pauses(self, retired_version: ServiceMajor) -> None:
         """End the pauses of a retired version, and of a service that is gone, so that no later deployment gets them."""
-        snapshot, service = await self.registry_cache.fetch(), retired_version.service
+        snapshot = await self.registry_cache.fetch()
+        service = retired_version.service
         for selector in select_pauses(snapshot.pauses.get(service, ())):
             if service not in snapshot.services or selector.partition(".")[0] == str(retired_version.major):
                 await self.registry_cache.registry.resume_service(service, selector)

@@ -41,7 +41,8 @@ def select_subscription_queues(
 ) -> list[QueueStats]:
     """Return the subscription queues that no other major version of the service declares or could consume."""
     is_last_major_version = service.majors.keys() <= {major}
-    retired_queues, remaining_queues = set[str](), set[str]()
+    retired_queues = set[str]()
+    remaining_queues = set[str]()
     for item in service.subscriptions:
         is_of_remaining_version = item.major != major and item.major in service.majors
         (remaining_queues if is_of_remaining_version else retired_queues).update(item.queues(service.name))
@@ -135,7 +136,8 @@ def find_queue_obstacles(listed_stats: Sequence[QueueStats], live_stats: Sequenc
         if name is None:
             continue
         live_queue_stats = live_by_queue.get(stats.queue, QueueStats(stats.queue))
-        ready_count, consumers = live_queue_stats.ready, live_queue_stats.consumers
+        ready_count = live_queue_stats.ready
+        consumers = live_queue_stats.consumers
         if ready_count is None or consumers is None:  # an unknown count must not be treated as 0
             yield Obstacle("messages", stats.queue, f"the number of messages in {stats.queue} is currently unknown")
             continue

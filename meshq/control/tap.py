@@ -101,7 +101,9 @@ class TapCollector:
         responses = await query_sidecars(
             self._send_request, queried_instances, f"/tap?{urlencode(query)}", self._token_header
         )
-        messages, omitted_count, unresponsive_instances = [], 0, []
+        messages = []
+        omitted_count = 0
+        unresponsive_instances = []
         for instance in queried_instances:
             response = responses.get(format_instance_name(instance), {})
             if _is_valid_response(response):

@@ -62,7 +62,8 @@ class TraceCollector:
             raise problem_error(
                 Code.BAD_REQUEST, f"{message_id[:80]!r} is not a valid message id (see the Meshq-Message-Id header)"
             )
-        job, unresponsive = None, []
+        job = None
+        unresponsive = []
         try:
             job = await self.find_job(message_id)
             message_id = job.id
@@ -107,10 +108,8 @@ class TraceCollector:
         local_steps = self.journal.find_steps(message_id, self.clock.monotonic(), self.clock.mesh_ms())
         steps: list[Step] = [{**step, "by": SERVICE} for step in local_steps]
         instances = get_queryable_instances(await self.get_snapshot())
-        responses, unresponsive_instances = (
-            await query_sidecars(self.send_request, instances, f"/trace/{message_id}"),
-            [],
-        )
+        responses = await query_sidecars(self.send_request, instances, f"/trace/{message_id}")
+        unresponsive_instances = []
         for instance_name in map(format_instance_name, instances):
             response = responses.get(instance_name)
             if isinstance(response, list) and all(isinstance(step, dict) for step in response):
@@ -155,8 +154,11 @@ class TraceCollector:
 NO_DEAD_LETTER_QUEUE_CODES = (Code.UNKNOWN_SERVICE, Code.BAD_REQUEST)
 """The error codes that listing dead letters raises for a topic that has no dead-letter queue or is malformed."""
 
-_TEXT_TYPES, _NUMBER_TYPES, _BOOL_TYPES = (str,), (int, float), (bool,)
-_OPTIONAL_NUMBER_TYPES, _STATUS_CODE_TYPES = (*_NUMBER_TYPES, NoneType), (int, str, NoneType)
+_TEXT_TYPES = (str,)
+_NUMBER_TYPES = (int, float)
+_BOOL_TYPES = (bool,)
+_OPTIONAL_NUMBER_TYPES = (*_NUMBER_TYPES, NoneType)
+_STATUS_CODE_TYPES = (int, str, NoneType)
 _COMMON_FIELDS: dict[str, tuple[type, ...]] = {"id": _TEXT_TYPES, "at": (int,), "topic": _TEXT_TYPES}
 _STEP_FIELDS: dict[str, dict[str, tuple[type, ...]]] = {
     "sent": {

@@ -88,16 +88,17 @@ def build_trace(
         chronological order, each with a `text`.
     """
     data = _TraceData(message_id, steps, dead_letters, queues, now_ms, job)
-    sent_step, history = data.sent_step, [*data.history, *_derive_job_steps(data)]
+    sent_step = data.sent_step
+    history = [*data.history, *_derive_job_steps(data)]
     outcomes = sorted(_derive_outcomes(data), key=lambda outcome: _STATES_BY_URGENCY.index(outcome.state))
-    request, topic = None, next((step["topic"] for step in steps if step.get("topic")), None)
+    request = None
+    topic = next((step["topic"] for step in steps if step.get("topic")), None)
     if sent_step is not None:
-        request, topic = sent_step["request"], sent_step["topic"]
+        request = sent_step["request"]
+        topic = sent_step["topic"]
     elif dead_letters:
-        request, topic = (
-            f"{dead_letters[0].get('method') or ''} {dead_letters[0]['path'] or ''}".strip(),
-            dead_letters[0]["topic"],
-        )
+        request = f"{dead_letters[0].get('method') or ''} {dead_letters[0]['path'] or ''}".strip()
+        topic = dead_letters[0]["topic"]
     elif job is not None:
         request = job.record.path
     return {
@@ -135,7 +136,8 @@ def _derive_job_steps(data: _TraceData) -> Iterable[Step]:
     """Yield the steps that the job history records and no journal has, because a journal ends with its sidecar."""
     if data.job is None:
         return
-    record, step = data.job.record, {"id": data.id, "step": "job"}
+    record = data.job.record
+    step = {"id": data.id, "step": "job"}
     attempts = [each for each in data.history if each["step"] == "tried" and each["id"] == data.id]
     if data.sent_step is None:
         yield step | {"at": record.created_ms, "by": format_service(data.job.caller), "step": "accepted"}
@@ -185,7 +187,8 @@ def _derive_queue_waits(history: Iterable[Step], message_id: str) -> Iterable[St
             }
         if step["step"] != "tried" or step["id"] != message_id:
             continue
-        topic, replays = step["topic"], step["replays"]
+        topic = step["topic"]
+        replays = step["replays"]
         first_enqueued_ms = step["fetchedAt"] if replays else step["sentAt"] or step["fetchedAt"]
         previous_replays, started_ms = last_enqueue_by_topic.get(topic, (replays, first_enqueued_ms))
         if previous_replays != replays:
@@ -244,7 +247,8 @@ def _describe_stream(step: Step) -> str:
 
 
 def _describe_send(step: Step) -> str:
-    code, subject = step["code"], step["request"] or "the event"
+    code = step["code"]
+    subject = step["request"] or "the event"
     if code == "client-closed" and not step["durable"]:
         return f"{subject} was cancelled: the client disconnected"
     if code == "withdrawn":
@@ -257,7 +261,8 @@ def _describe_send(step: Step) -> str:
 
 
 def _describe_attempt(step: Step) -> str:
-    code, decision = step["code"], step["decision"]
+    code = step["code"]
+    decision = step["decision"]
     if code is None:
         return _NOT_STARTED_TEXTS.get(decision, "not started")
     replay_suffix = f" after replay {step['replays']}" if step["replays"] else ""
@@ -301,7 +306,8 @@ def _derive_outcomes(data: _TraceData) -> list[_Outcome]:
 
 def _outcome_from_interruption(data: _TraceData) -> _Outcome | None:
     """Return the outcome of a call that was cancelled or whose stream broke, otherwise None."""
-    sent_step, history = data.sent_step, data.history
+    sent_step = data.sent_step
+    history = data.history
     if sent_step is not None and sent_step["code"] == "withdrawn":
         return _Outcome("cancelled", _describe_send(sent_step))
     if aborted_step := next((step for step in history if step.get("outcome") == "aborted"), None):
@@ -350,7 +356,9 @@ def _outcome_from_last_step(step: Step, data: _TraceData) -> _Outcome:
 
 def _outcome_from_job(job: Job, data: _TraceData) -> _Outcome:
     now_ms = data.now_ms
-    record, state, service = job.record, job.record.get_state(now_ms), format_service(job.service)
+    record = job.record
+    state = job.record.get_state(now_ms)
+    service = format_service(job.service)
     if state is JobState.FAILED:
         return _Outcome(
             "failed",

@@ -22,7 +22,8 @@ def quote_name(name: bytes) -> bytes:
 
 def header_aliases(name: bytes) -> tuple[bytes, ...]:
     """Return the lower-case HTTP header names under which the AMQP header `name` may have been mapped."""
-    lowercase_name, prefixed_name = name.lower(), (HEADER_PREFIX + quote_name(name)).lower()
+    lowercase_name = name.lower()
+    prefixed_name = (HEADER_PREFIX + quote_name(name)).lower()
     if lowercase_name.startswith(b"amqp-"):  # a header must not impersonate a broker-validated property
         return (lowercase_name,)
     return (prefixed_name,) if lowercase_name == b"host" else (lowercase_name, prefixed_name)

@@ -43,7 +43,8 @@ def parse_blob_url(url: str) -> BlobLocation:
         ValueError: The URL is invalid. The message does not quote it, because it may contain a secret by mistake.
     """
     parts = urlsplit(url)
-    path, options = unquote(parts.path), dict(parse_qsl(parts.query, keep_blank_values=True))
+    path = unquote(parts.path)
+    options = dict(parse_qsl(parts.query, keep_blank_values=True))
     if parts.scheme == "file" and not (parts.netloc or parts.query or parts.fragment) and path.startswith("/"):
         return BlobLocation("", path)
     if parts.scheme != "s3" or parts.fragment:
@@ -54,7 +55,8 @@ def parse_blob_url(url: str) -> BlobLocation:
         raise ValueError("expected a bucket name after s3://; name a server with ?endpoint=http://host:port")
     if not re.fullmatch(r"(/[\w=-][\w.=-]*)*/?", path, re.ASCII):
         raise ValueError("expected a prefix of letters, digits and . _ = - between slashes")
-    endpoint, region = options.pop("endpoint", ""), options.pop("region", "")
+    endpoint = options.pop("endpoint", "")
+    region = options.pop("region", "")
     if options or not re.fullmatch(r"(https?://[!-~]+)?", endpoint) or not re.fullmatch(r"[\w-]*", region, re.ASCII):
         raise ValueError("expected only the parameters endpoint=http(s)://host:port and region=NAME")
     return BlobLocation(parts.netloc, path.strip("/"), endpoint, region)

@@ -118,7 +118,9 @@ class BaseHttpExchange(Generic[ConnectionT]):
 
     def notify_disconnect(self) -> None:
         """Run the disconnect callback, propagating its exceptions. Called when the client can no longer be reached."""
-        callback, self._connection, self._disconnect_callback = self._disconnect_callback, None, None
+        callback = self._disconnect_callback
+        self._connection = None
+        self._disconnect_callback = None
         if callback is not None:
             callback()
 
@@ -301,7 +303,8 @@ def are_valid_header_names(names: list[bytes]) -> bool:
 
 
 def are_valid_headers(headers: Sequence[tuple[bytes, bytes]]) -> bool:
-    names, values = [name for name, _ in headers], b"".join([value for _, value in headers])
+    names = [name for name, _ in headers]
+    values = b"".join([value for _, value in headers])
     return are_valid_header_names(names) and not has_control_chars(values)
 
 

@@ -65,7 +65,8 @@ class Allowance(NamedTuple):
 
 def find_allowances(limits: Iterable[JobLimit], target: bytes, labels: str) -> list[Allowance]:
     """Return the allowances that a job with this request target and these `Request.labels` needs."""
-    path, values = target.partition(b"?")[0] + b"/", split_labels(labels)
+    path = target.partition(b"?")[0] + b"/"
+    values = split_labels(labels)
     allowances = [
         allowance
         for limit in limits
@@ -157,21 +158,26 @@ def _schedule(buckets: Sequence[tuple[Allowance, Bucket]], turn: Turn | None, no
         is_unused = now_ms - bucket.returned_ms > patience_ms
         # The last case: the jobs have become much faster, so the schedule would leave permits idle.
         if bucket.free_turn_ms <= now_ms or is_unused or 4 * spacing_ms < bucket.spacing_ms:
-            bucket.free_turn_ms, bucket.returned_ms, bucket.spacing_ms = now_ms, now_ms, 0
+            bucket.free_turn_ms = now_ms
+            bucket.returned_ms = now_ms
+            bucket.spacing_ms = 0
         if now_ms + EARLY_MS < own_turn_ms <= bucket.free_turn_ms:
             return turn
         if allowance.concurrency:
-            is_free, earliest_ms = len(bucket.permits) < allowance.concurrency, now_ms + spacing_ms
+            is_free = len(bucket.permits) < allowance.concurrency
+            earliest_ms = now_ms + spacing_ms
         else:
             tolerance_ms = 0 if turn is None else max(TOLERANCE_MS, spacing_ms / 2 if own_turn_ms else 0)
-            is_free, earliest_ms = bucket.next_start_ms - tolerance_ms <= now_ms, bucket.next_start_ms
+            is_free = bucket.next_start_ms - tolerance_ms <= now_ms
+            earliest_ms = bucket.next_start_ms
         turn_ms = max(bucket.free_turn_ms, earliest_ms)
         if not is_free and (latest is None or turn_ms > latest[0]):
             latest = turn_ms, spacing_ms, allowance, bucket
     if latest is None:
         return None
     turn_ms, spacing_ms, allowance, bucket = latest
-    bucket.free_turn_ms, bucket.spacing_ms = turn_ms + spacing_ms, max(bucket.spacing_ms, spacing_ms)
+    bucket.free_turn_ms = turn_ms + spacing_ms
+    bucket.spacing_ms = max(bucket.spacing_ms, spacing_ms)
     return Turn(allowance.name, ceil(turn_ms))
 
 

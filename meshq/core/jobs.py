@@ -22,7 +22,8 @@ MAX_PROGRESS_MESSAGE_LENGTH = 200
 MAX_JOBS_PER_PAGE = 1000
 """The largest page of jobs that the control API returns."""
 
-CANCELLED_BY_CALLER, CANCELLED_BY_OPERATOR = "caller", "operator"
+CANCELLED_BY_CALLER = "caller"
+CANCELLED_BY_OPERATOR = "operator"
 
 
 class JobState(StrEnum):
@@ -376,7 +377,8 @@ def parse_progress(body: object) -> list[Any]:
     """
     if not isinstance(body, dict) or not body or not body.keys() <= {"percent", "message"}:
         raise ValueError('the body must be a JSON object with "percent", "message" or both')
-    percent, message = body.get("percent"), body.get("message")
+    percent = body.get("percent")
+    message = body.get("message")
     if percent is not None and (type(percent) not in (int, float) or not 0 <= percent <= 100):
         raise ValueError('"percent" must be a number from 0 to 100')
     if message is not None and not isinstance(message, str):

@@ -20,7 +20,9 @@ def parse_json(text: bytes) -> Any:
     try:
         return json.loads(text)
     except RecursionError:
-        kept, start, depth = [], 0, 0
+        kept = []
+        start = 0
+        depth = 0
         for token in _TOKEN.finditer(text):
             if token["open"]:
                 depth += 1

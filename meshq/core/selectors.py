@@ -122,7 +122,8 @@ def _parse_comparator(part: str, selector_text: str) -> Iterable[VersionBound]:
     match = _COMPARATOR.fullmatch(part)
     if match is None:
         raise InvalidNameError(f"version selector {selector_text!r} has an empty comparator")
-    operator, operand = match[1] or "", match[2].strip(" ")
+    operator = match[1] or ""
+    operand = match[2].strip(" ")
     floor, ceiling = _parse_operand(operand, selector_text)
     match operator:
         case "" | "=":
@@ -154,7 +155,8 @@ def _parse_operand(text: str, selector_text: str) -> tuple[Version, Version | No
     try:
         if partial_version_match is None:
             return parse_version(text), None
-        major, minor = int(partial_version_match[1]), partial_version_match[2]
+        major = int(partial_version_match[1])
+        minor = partial_version_match[2]
         if major > MAX_MAJOR_VERSION:
             raise InvalidNameError("the major version is too large")
     except InvalidNameError:

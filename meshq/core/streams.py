@@ -109,11 +109,13 @@ class BodyStream:
         self.outcome: StreamOutcome | None = None
         self.is_closed = False
         """Whether nothing more can be written, because the stream was ended, aborted or cancelled."""
-        self.written_bytes = self.read_bytes = 0
+        self.written_bytes = 0
+        self.read_bytes = 0
         self._chunks: deque[bytes] = deque()
         self._first_chunk_offset = 0
         self._on_readable: Callable[[], object] | None = None
-        self._is_notifying = self._must_notify = False
+        self._is_notifying = False
+        self._must_notify = False
         self._done_callbacks: list[Callable[[BodyStream], object]] = []
 
     @classmethod
@@ -224,7 +226,9 @@ class BodyStream:
 
     def read(self, max_bytes: int = 2**62) -> bytes:
         """Remove and return up to `max_bytes` bytes, or b"" if there are none. Check `outcome` after each call."""
-        chunks, parts, remaining = self._chunks, [], max_bytes
+        chunks = self._chunks
+        parts = []
+        remaining = max_bytes
         while chunks and remaining > 0:
             part = chunks[0][self._first_chunk_offset : self._first_chunk_offset + remaining]
             self._first_chunk_offset += len(part)
@@ -254,7 +258,8 @@ class BodyStream:
 
     def _close(self) -> None:
         self.is_closed = True
-        self.on_writable = self.on_cancel = _ignore
+        self.on_writable = _ignore
+        self.on_cancel = _ignore
         self._notify_reader()
 
     def _notify_reader(self) -> None:
@@ -274,8 +279,10 @@ class BodyStream:
             return
         self.outcome = outcome
         # Dropping the callbacks breaks the reference cycles with the writer and the reader.
-        self.on_writable = self.on_cancel = _ignore
+        self.on_writable = _ignore
+        self.on_cancel = _ignore
         self._on_readable = None if self._on_readable is None else _ignore
-        callbacks, self._done_callbacks = self._done_callbacks, []
+        callbacks = self._done_callbacks
+        self._done_callbacks = []
         for callback in callbacks:
             callback(self)

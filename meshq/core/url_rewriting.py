@@ -69,7 +69,8 @@ def strip_mount_prefix(headers: Headers, host: bytes | None = None) -> Headers:
 def _rewrite_url(url: bytes, mount: PathMount) -> bytes:
     origin = _URL_ORIGIN.match(url)
     assert origin is not None
-    host, path = origin[1], url[origin.end() :]
+    host = origin[1]
+    path = url[origin.end() :]
     if host is None:
         if not url or _SCHEME.match(url):
             return url

@@ -71,7 +71,8 @@ def parse_each(
     Raises:
         ValueError: There are invalid items or conflicts. The message lists all of them.
     """
-    parsed_items, errors = [], []
+    parsed_items = []
+    errors = []
     for number, item in enumerate(items, 1):
         try:
             parsed_items.append(parse(item))

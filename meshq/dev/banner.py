@@ -40,7 +40,8 @@ def format_gateway(plan: Plan) -> Iterable[str]:
 
 
 def format_summary(plan: Plan) -> str:
-    app_count, max_replicas = len(plan.replicas_by_app), len(plan.replicas)
+    app_count = len(plan.replicas_by_app)
+    max_replicas = len(plan.replicas)
     initial_replica_count = sum(spec.is_initial for spec in plan.replicas)
     text = "1 app" if app_count == 1 else f"{app_count} apps"
     if initial_replica_count < max_replicas:

@@ -238,7 +238,8 @@ class MeshFile(StrictModel):
         Raises:
             InvalidSettingsError: A URL is invalid.
         """
-        broker, registry = self.broker if broker is None else broker, self.registry if registry is None else registry
+        broker = self.broker if broker is None else broker
+        registry = self.registry if registry is None else registry
         try:
             return MeshFile(mesh=self.mesh, broker=broker, registry=registry, gateway=self.gateway, apps=self.apps)
         except ValidationError as error:
@@ -304,7 +305,8 @@ def _parse_sidecar_block(
     values: dict[str, Any] = {}
     line_numbers = {}
     for key, value in (block or {}).items():
-        name, key_errors = names_by_key.get(key), list[SettingError]()
+        name = names_by_key.get(key)
+        key_errors = list[SettingError]()
         if name is None:
             hint = did_you_mean(str(key).removeprefix("MESHQ_"), list(names_by_key))
             key_errors.append(SettingError("", f"no such setting{hint}"))
@@ -330,7 +332,8 @@ def _merge_sidecar_block(app: App, index: int, written_keys: set[str], errors: l
     field_names_by_key = {info.alias: name for name, info in App.model_fields.items()}
     field_updates = {}
     for name, value in app.sidecar.values.items():
-        key, message = APP_KEYS_BY_SETTING.get(name), ""
+        key = APP_KEYS_BY_SETTING.get(name)
+        message = ""
         if key in written_keys and getattr(app, field_names_by_key[key]) != value:
             message = f"conflicts with the app's `{key}:`, which sets the same thing: remove it from `sidecar:`"
         elif key is not None:

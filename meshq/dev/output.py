@@ -38,7 +38,10 @@ RUNNER_LABEL = "meshq"
 
 _NUMBER_OR_ID = re.compile(r"\b[0-9a-f-]{16,}\b|(?<!status )(?<![\w@])\d+(\.\d+)?")
 _COLOURS = ("36", "33", "35", "32", "34", "96", "93", "95", "92", "94")
-_DIM, _RED, _BOLD, _RESET = "\033[2m", "\033[31m", "\033[1m", "\033[0m"
+_DIM = "\033[2m"
+_RED = "\033[31m"
+_BOLD = "\033[1m"
+_RESET = "\033[0m"
 
 current_label: contextvars.ContextVar[str] = contextvars.ContextVar("current_label", default=RUNNER_LABEL)
 """The prefix for the current task's log lines, which identifies its sidecar among all in this process."""

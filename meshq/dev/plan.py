@@ -147,7 +147,8 @@ class Plan:
         """
         indexes_by_name: dict[str, set[int]] = defaultdict(set)
         for spec in self.replicas:
-            service, version = spec.app.service, spec.app.version
+            service = spec.app.service
+            version = spec.app.version
             topic = names.topic_name(service, version.major)
             selectors = (version.major, version, version._replace(build=""))
             for alias in (service, topic, *(f"{service}@{selector}" for selector in selectors)):
@@ -349,7 +350,8 @@ def _assign_labels(apps: tuple[App, ...]) -> Iterable[tuple[str, str]]:
     app_names: list[str] = []
     for app in apps:
         service_versions = [other.version for other in apps if other.service == app.service]
-        versions, majors = set(map(str, service_versions)), {version.major for version in service_versions}
+        versions = set(map(str, service_versions))
+        majors = {version.major for version in service_versions}
         if len(versions) == 1:
             app_name = app.service
         elif len(majors) == len(versions):
@@ -357,7 +359,8 @@ def _assign_labels(apps: tuple[App, ...]) -> Iterable[tuple[str, str]]:
         else:
             app_name = f"{app.service}@{app.version}"
         app_names += [app_name] * app.max_replicas
-    total_counts, seen_counts = Counter(app_names), Counter[str]()
+    total_counts = Counter(app_names)
+    seen_counts = Counter[str]()
     for app_name in app_names:
         seen_counts[app_name] += 1
         yield f"{app_name}/{seen_counts[app_name]}" if total_counts[app_name] > 1 else app_name, app_name

@@ -116,7 +116,8 @@ class SupervisedProcess:
 
     def start(self) -> None:
         self._stop_requested.clear()
-        self.exit_code, self.has_finished = None, False
+        self.exit_code = None
+        self.has_finished = False
         self._supervisor_task = self._tasks.start(self._supervise(), "supervise a process")
 
     async def terminate(self) -> None:
@@ -187,7 +188,8 @@ class SupervisedProcess:
             if self._stop_requested.is_set():
                 await asyncio.wait([reader_task], timeout=CHILD_EXIT_TIMEOUT_SECONDS)
             reaper.signal_process_group(process.pid, signal.SIGKILL)  # kill any remaining children
-            self.pid, self.exited_at = None, self.clock.monotonic()
+            self.pid = None
+            self.exited_at = self.clock.monotonic()
             self.reaper.remove_group(process.pid)
             await asyncio.wait([reader_task], timeout=OUTPUT_DRAIN_SECONDS)
             await reader_tasks.close()

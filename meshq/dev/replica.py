@@ -232,7 +232,8 @@ class Replica:
 
     async def _watch_readiness(self) -> None:
         await self._wait_until_ready()
-        port, health_path = self.spec.port, self.spec.app.health
+        port = self.spec.port
+        health_path = self.spec.app.health
         while port is not None:
             self.app.started_event.clear()
             await self.app.started_event.wait()
@@ -259,7 +260,8 @@ class Replica:
                 has_failed = True
                 self.on_startup_failed(self)
             await asyncio.sleep(POLL_INTERVAL_SECONDS)
-        self.ready, self._ready_at = True, self.clock.monotonic()
+        self.ready = True
+        self._ready_at = self.clock.monotonic()
         self.output.write_mesh_line(self.label, f"ready after {elapsed:.1f} s")
 
     def refresh_readiness(self) -> None:
@@ -285,7 +287,8 @@ class Replica:
 
     async def _check_port(self, elapsed: float) -> None:
         """Update `_port_hint`. Warn only about a wrong port, because an app that uses the SDK needs none."""
-        port, pid = self.spec.port, self.app.pid
+        port = self.spec.port
+        pid = self.app.pid
         if port is None or pid is None or not self.is_blocked_by_app:
             self._port_hint = ""
             return
@@ -311,7 +314,8 @@ class Replica:
 
     async def _wait_until_healthy(self, port: int, health_path: str) -> None:
         """Wait until a restarted app passes its health probe or, if it uses the SDK, has reconnected to its sidecar."""
-        was_unavailable, settings = False, self.spec.settings
+        was_unavailable = False
+        settings = self.spec.settings
         while not (
             await probe(port, health_path, PROBE_TIMEOUT_SECONDS, settings.app_host, settings.app_token)
         ).healthy:

@@ -63,7 +63,9 @@ def connect(plan: Plan, state_dir: Path, clock: Clock, stack: AsyncExitStack) ->
     # If the environment specifies no certificates, the runner's own connections use those of a sidecar.
     tls_file_candidates = (tls_files(os.environ), *(_get_tls_files(spec.settings) for spec in plan.replicas))
     default_tls_files = next(filter(any, tls_file_candidates), tls_file_candidates[0])
-    embedded_hub = embedded_registry = embedded_store = None
+    embedded_hub = None
+    embedded_registry = None
+    embedded_store = None
     if plan.broker == "embedded:":
         embedded_hub = EmbeddedHub(state_dir / "broker.db", clock)
         stack.push_async_callback(embedded_hub.close)
@@ -113,12 +115,13 @@ def connect(plan: Plan, state_dir: Path, clock: Clock, stack: AsyncExitStack) ->
         )
 
     if embedded_hub is not None:
-        list_queues, stats_interval = _make_queue_lister(embedded_hub), EMBEDDED_STATS_INTERVAL_SECONDS
+        list_queues = _make_queue_lister(embedded_hub)
+        stats_interval = EMBEDDED_STATS_INTERVAL_SECONDS
     else:
-        list_queues, stats_interval = (
-            build_queue_lister(plan.broker, os.environ.get("MESHQ_MANAGEMENT_URL", ""), clock, default_tls_files),
-            SAMPLE_INTERVAL_SECONDS,
+        list_queues = build_queue_lister(
+            plan.broker, os.environ.get("MESHQ_MANAGEMENT_URL", ""), clock, default_tls_files
         )
+        stats_interval = SAMPLE_INTERVAL_SECONDS
     blob_store = backends.create_blob_store(plan.blob_url, plan.mesh)
     mesh = build_mesh(
         make_broker("meshq control"), make_registry(), list_queues, clock, stats_interval, blob_store, make_store()

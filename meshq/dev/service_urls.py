@@ -15,7 +15,9 @@ FreePortFinder = Callable[[int, frozenset[int]], int]
 """Takes a preferred port and a set of ports to avoid. Returns a free port, the preferred one if possible."""
 
 
-URL_PORT_OFFSET, URL_PORTS_PER_BLOCK, URL_PORT_BLOCK_STEP = 6, 4, 10_000
+URL_PORT_OFFSET = 6
+URL_PORTS_PER_BLOCK = 4
+URL_PORT_BLOCK_STEP = 10_000
 
 
 def assign_service_urls(

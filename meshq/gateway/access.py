@@ -83,7 +83,9 @@ class AccessGuard:
         if self._requires_credentials or self.authorizer is not None:
             self._identity_headers |= {b"x-forwarded-user"}
         self._rate_limit_claim = "sub" if access.rate is None else access.rate.claim
-        self._client_limiter = self._address_limiter = self._status_url_limiter = None
+        self._client_limiter = None
+        self._address_limiter = None
+        self._status_url_limiter = None
         get_limiter = RateLimiter if shared_limits is None else shared_limits.get_limiter
         if access.rate is not None:
             self._client_limiter = get_limiter(access.rate, location, f"access.rate of {name}")
@@ -162,7 +164,8 @@ class AccessGuard:
         """
         if (rejection := self.check_address(address)) is not None:
             return rejection
-        headers, client_id = self._strip_identity_headers(headers), get_client_id(address)
+        headers = self._strip_identity_headers(headers)
+        client_id = get_client_id(address)
         if self._address_limiter is not None:
             rejection = self._address_limiter.check(client_id, self._clock())
             if rejection is not None:

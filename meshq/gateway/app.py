@@ -257,7 +257,8 @@ class Gateway:
         The leader, which writes object statuses, is the ready replica with the lowest instance ID. A replica that is
         missing from its own registry snapshot is never the leader, because that snapshot is inaccurate.
         """
-        services, settings = self.sidecar.watcher.snapshot.services, self._settings
+        services = self.sidecar.watcher.snapshot.services
+        settings = self._settings
         gateway_service = services.get(settings.service)
         is_leader = gateway_service is not None and gateway_service.first_ready_instance_id() == settings.instance
         return ReplicaState(frozenset(services), self._listeners.port_errors, is_leader)
@@ -274,7 +275,8 @@ class Gateway:
 
     def _report_errors(self, *messages: str) -> None:
         """Publish this replica's errors in its instance metadata, for `meshq check` and the dashboard."""
-        errors, watcher = [*messages, *self._listeners.port_errors.values()], self.sidecar.watcher
+        errors = [*messages, *self._listeners.port_errors.values()]
+        watcher = self.sidecar.watcher
         errors += sorted(keys.error for keys in self._proxy.rules.key_sets)
         services = {qualify(service, self._settings.namespace) for service in self._proxy.rules.backend_services}
         if watcher.has_snapshot and (unknown_services := services - watcher.snapshot.services.keys()):
@@ -291,12 +293,10 @@ class Gateway:
         An invalid configuration is reported, and the previous one stays in effect. Each poll also refreshes stale JWKS
         key sets, retries ports that failed to open, and checks for expiring certificates.
         """
-        file, files, last_fingerprints, last_error = (
-            self._loaded_config.file,
-            self._loaded_config.files,
-            self._file_fingerprints,
-            "",
-        )
+        file = self._loaded_config.file
+        files = self._loaded_config.files
+        last_fingerprints = self._file_fingerprints
+        last_error = ""
         port_errors: Mapping[int, str] = {}
         expiry_warning = ""
         while True:
@@ -307,7 +307,8 @@ class Gateway:
                 if port_errors.get(port) != reason:
                     logger.error("%s; retrying", reason)
             port_errors = self._listeners.port_errors
-            previous_warning, expiry_warning = expiry_warning, self._format_expiry_warning()
+            previous_warning = expiry_warning
+            expiry_warning = self._format_expiry_warning()
             if expiry_warning and expiry_warning != previous_warning:
                 logger.warning("%s", expiry_warning)
             self._report_errors(last_error and f"failed to reload {file}: {last_error}", expiry_warning)
@@ -337,7 +338,8 @@ class Gateway:
 
 def _check_against_settings(loaded_config: LoadedConfig, settings: Settings) -> None:
     """Raise InvalidSettingsError if a `maxBody` is too high, or a backend has a namespace and the gateway has none."""
-    config, ceiling = loaded_config.config, max(settings.max_body, settings.max_stream_body)
+    config = loaded_config.config
+    ceiling = max(settings.max_body, settings.max_stream_body)
     sizes = {"limits": config.limits.max_body} | {
         f"routes[{route_index}].rules[{rule_index}]": rule.max_body
         for route_index, route in enumerate(config.routes)

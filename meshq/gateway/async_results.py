@@ -42,7 +42,8 @@ from meshq.runtime.tasks import BackgroundTasks
 
 logger = logging.getLogger(__name__)
 
-SIGNATURE_BYTES, PRINCIPAL_HASH_BYTES = 16, 8
+SIGNATURE_BYTES = 16
+PRINCIPAL_HASH_BYTES = 8
 UNKNOWN_REQUEST_MESSAGE = "the job is unknown or its result has expired"
 MAX_EVENT_STREAMS_PER_CLIENT = 50
 """Keeps one client address from taking all the status streams that the gateway's sidecar allows."""
@@ -183,8 +184,10 @@ class AsyncResults:
             reserve: Returns the request's capacity reservation, which is kept until the response is sent. It raises
                 ProblemError at a limit.
         """
-        request, path_suffix = exchange.request, path[len(config.status_path) :]
-        token, signature = path_suffix[: -2 * SIGNATURE_BYTES].decode("latin-1"), path_suffix[-2 * SIGNATURE_BYTES :]
+        request = exchange.request
+        path_suffix = path[len(config.status_path) :]
+        token = path_suffix[: -2 * SIGNATURE_BYTES].decode("latin-1")
+        signature = path_suffix[-2 * SIGNATURE_BYTES :]
         call_ref, _, backend_id = token.partition("-")
         message_id, principal_hash, external_hash, *_ = *call_ref.split("."), _NO_IDENTITY, _NO_IDENTITY
         rule, backend = config.async_backends.get(backend_id.removesuffix(_IP_RESTRICTED_SUFFIX), (None, None))
@@ -331,7 +334,8 @@ def _respond(
     cookies: Iterable[tuple[bytes, bytes]] = (),
 ) -> None:
     """Send the response with the rule's response policy. Unless that configures CORS, any origin is allowed."""
-    request, headers = exchange.request, [*strip_cors_headers(response.headers), *cookies]
+    request = exchange.request
+    headers = [*strip_cors_headers(response.headers), *cookies]
     for change in header_changes:
         headers = change.apply(headers)
     if get_header(response.headers, b"meshq-request-status") != b"pending":

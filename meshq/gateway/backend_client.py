@@ -97,7 +97,10 @@ class _DirectCall:
         call: Call,
         on_response: Callable[[HttpResponse], None],
     ) -> None:
-        self._pool, self._sender, self._backend, self._call = pool, sender, backend, call
+        self._pool = pool
+        self._sender = sender
+        self._backend = backend
+        self._call = call
         self._on_response = on_response
         self._untried_endpoints = random.sample(endpoints, min(len(endpoints), MAX_ENDPOINTS_PER_CALL))
         self._started_at = sender.clock.monotonic()
@@ -112,7 +115,8 @@ class _DirectCall:
         if not self._untried_endpoints:
             self._finish(Problem(Code.NO_INSTANCE, f"Service {self._backend} has no ready endpoint").as_response())
             return
-        call, headers = self._call, self._call.headers
+        call = self._call
+        headers = self._call.headers
         if call.prefix:
             headers = [pair for pair in headers if pair[0].lower() != b"x-forwarded-prefix"]
             headers.append((b"X-Forwarded-Prefix", call.prefix))
@@ -141,7 +145,10 @@ class _DirectCall:
             self._finish(Problem(code, f"Service {self._backend} at {endpoint[0]}: {outcome.detail}").as_response())
 
     def _finish(self, response: HttpResponse) -> None:
-        call, call_id, name, now = self._call, secrets.token_hex(16), str(self._backend), self._sender.clock.monotonic()
+        call = self._call
+        call_id = secrets.token_hex(16)
+        name = str(self._backend)
+        now = self._sender.clock.monotonic()
         code = "client-closed" if self._is_cancelled else get_error_code(response) or str(response.status)
         self._sender.metrics.record_call(name, call.route, code, now - self._started_at)
         self._sender.journal.record_send(call_id, self._started_at, now, name, code, call.method, call.target, None)

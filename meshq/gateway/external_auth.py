@@ -85,7 +85,8 @@ class ExternalAuthorizer:
             headers: The client's headers, with the forwarding headers set.
             proto: The client's scheme.
         """
-        http, host = self._config.http, get_header(headers, b"host") or b"localhost"
+        http = self._config.http
+        host = get_header(headers, b"host") or b"localhost"
         # A trusted load balancer may pass on a client's X-Forwarded-Host, but the route was selected by Host.
         generated = {
             b"host": host,
@@ -98,13 +99,15 @@ class ExternalAuthorizer:
         names = self._sent_headers - generated.keys()
         headers = [*generated.items(), *(pair for pair in headers if pair[0].lower() in names)]
         target = http.path_override.encode() if http.path_override else http.path.rstrip("/").encode() + target
-        address, timeout_ms = Address(self.backend.service), self._config.timeout or DEFAULT_TIMEOUT_MS
+        address = Address(self.backend.service)
+        timeout_ms = self._config.timeout or DEFAULT_TIMEOUT_MS
         return Call(address, method.decode(), target, headers, b"", timeout_ms, None, "external-auth")
 
     def decide(self, response: HttpResponse, request_headers: Headers) -> Approval | HttpResponse:
         """Return the approval if the server's response is 2xx, and otherwise the response for the client."""
         error_code = get_error_code(response)
-        was_failing, self._is_failing = self._is_failing, bool(error_code) or not 200 <= response.status < 500
+        was_failing = self._is_failing
+        self._is_failing = bool(error_code) or not 200 <= response.status < 500
         if self._is_failing:
             if not was_failing:
                 cause = json.loads(response.body)["detail"] if error_code else f"it returned status {response.status}"

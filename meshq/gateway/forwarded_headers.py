@@ -121,7 +121,8 @@ def _build_first_hop_headers(peer: Peer, host: bytes) -> tuple[tuple[bytes, byte
 
     Only this path forwards the peer's certificate, because a proxy's certificate does not identify the client.
     """
-    address, proto = peer.address.encode(), b"https" if peer.is_tls else b"http"
+    address = peer.address.encode()
+    proto = b"https" if peer.is_tls else b"http"
     forwarded_header = b'for=%b;host="%b";proto=%b' % (_format_forwarded_node(address), host, proto)
     cert_headers = ((b"Client-Cert", peer.certificate),) if peer.certificate else ()
     return (*cert_headers, *_build_forwarded_headers(address, host, _get_port(host, proto), proto, forwarded_header))

@@ -103,7 +103,8 @@ class JwksKeySet:
                 if message != self.error:
                     logger.warning("%s; keeping any previous keys and retrying", message)
                 self.error = message
-            self._fetched_at, self._saw_unknown_key = self._clock(), False
+            self._fetched_at = self._clock()
+            self._saw_unknown_key = False
 
     def verify_token(self, token: bytes, rules: TokenRules) -> Mapping[str, Any] | Problem:
         """Verify a token's signature, expiry, issuer and audience.
@@ -168,7 +169,8 @@ def _parse_key(entry: Any) -> _SigningKey | None:
 
 async def _download(url: str) -> bytes:
     """Return the document at `url`. Redirects are followed here, so that each one is checked and its body is not read."""
-    tls, is_https = await asyncio.to_thread(ssl.create_default_context), url.startswith("https://")
+    tls = await asyncio.to_thread(ssl.create_default_context)
+    is_https = url.startswith("https://")
     async with httpx2.AsyncClient(verify=tls, headers=_REQUEST_HEADERS, trust_env=is_https) as client:
         location = httpx2.URL(url)
         for _ in range(1 + MAX_REDIRECTS):

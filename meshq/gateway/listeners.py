@@ -86,10 +86,8 @@ class GatewayListeners:
         self._idle_timeout_ms = loaded_config.config.limits.idle_timeout
         # Half of the memory is for pending requests (see proxy.py), a quarter for requests that are still being read,
         # and a quarter for responses.
-        self._body_budget, self._response_budget = (
-            MemoryBudget(max_memory_bytes * 3 // 4),
-            ResponseBufferBudget(max_memory_bytes // 4),
-        )
+        self._body_budget = MemoryBudget(max_memory_bytes * 3 // 4)
+        self._response_budget = ResponseBufferBudget(max_memory_bytes // 4)
         self._connection_tracker = ConnectionTracker()
         self._handler_factory = handler_factory
         self._is_kubernetes_managed = loaded_config.config.kubernetes is not None
@@ -122,10 +120,8 @@ class GatewayListeners:
     async def reconfigure(self, loaded_config: LoadedConfig, tls_contexts: TlsContexts) -> None:
         """Open and close ports to match a new configuration. Connections to unchanged ports stay open."""
         async with self._lock:
-            self._desired_ports, self._is_trusted_proxy = (
-                _get_port_specs(loaded_config),
-                build_network_matcher(loaded_config.config.trusted_proxies),
-            )
+            self._desired_ports = _get_port_specs(loaded_config)
+            self._is_trusted_proxy = build_network_matcher(loaded_config.config.trusted_proxies)
             self._idle_timeout_ms = loaded_config.config.limits.idle_timeout
             self._configured_limits = _configure_limits(self._limits, loaded_config.config.limits)
             for server in self._servers.values():

@@ -174,7 +174,8 @@ class GatewayProxy:
         self._backend_client.sender.metrics.record_call("unknown", "gateway", code, 0.0)
 
     def _route_request(self, port: int, peer: Peer, exchange: HttpExchange) -> None:
-        request, config = exchange.request, self.rules
+        request = exchange.request
+        config = self.rules
         if request.method == b"CONNECT":
             raise problem_error(
                 Code.MISDIRECTED, "CONNECT is not supported: this is an ingress gateway, not a forward proxy"
@@ -301,7 +302,8 @@ class GatewayProxy:
         on_decision: Callable[[Approval | HttpResponse], None],
     ) -> None:
         """Query the authorization server. `on_decision` gets its approval or a rejection, unless the client has left."""
-        request, destination = exchange.request, self._backend_client.resolve(authorizer.backend)
+        request = exchange.request
+        destination = self._backend_client.resolve(authorizer.backend)
         # The server might check one of two credentials, and the app read the other.
         if sum(name.lower() == b"authorization" for name, _ in forwarding.headers) > 1:
             on_decision(Problem(Code.BAD_HEADER, "the request has more than one Authorization header").as_response())
@@ -333,7 +335,8 @@ class GatewayProxy:
 
     def _forward(self, routed: _RoutedRequest, parsed_headers: SplitHeaders, approval: Approval | None = None) -> None:
         exchange, rule, path, prefix, query, client_id, size = routed
-        request, backend = exchange.request, rule.choose_backend(random.random)
+        request = exchange.request
+        backend = rule.choose_backend(random.random)
         destination = None if backend is None else self._backend_client.resolve(backend.address)
         if backend is None or destination is None:
             detail = "the matching route is invalid or has no valid backend service"
@@ -341,7 +344,9 @@ class GatewayProxy:
             return
         address = Address(str(destination)) if isinstance(destination, ServicePort) else destination
         reservation = self._reserve(size, client_id, address.service)
-        admitted_headers, upstream_path, stripped_prefix = parsed_headers.headers, path, b""
+        admitted_headers = parsed_headers.headers
+        upstream_path = path
+        stripped_prefix = b""
         if rule.rewrite is not None:
             upstream_path = rewrite_path(rule.rewrite.path, path, prefix)
             stripped_prefix = get_forwarded_prefix(rule.rewrite.path, prefix)
@@ -349,7 +354,8 @@ class GatewayProxy:
         headers = backend.request_header_change.apply(rule.request_header_change.apply(parsed_headers.headers))
         if headers is not parsed_headers.headers:
             parsed_headers = split_headers(headers)
-        principal, has_key = ANONYMOUS, b"idempotency-key" in parsed_headers.inspected_headers
+        principal = ANONYMOUS
+        has_key = b"idempotency-key" in parsed_headers.inspected_headers
         if has_key or rule.is_durable:
             client = "" if rule.access_guard is None else rule.access_guard.get_principal(request.headers)
             if isinstance(client, HttpResponse):  # the token expired after the request was admitted
@@ -371,7 +377,8 @@ class GatewayProxy:
             accepts_stream=not rule.is_durable,
             client=client_id,
         )
-        clock, timeout_ms = self._backend_client.sender.clock, rule.timeout_ms
+        clock = self._backend_client.sender.clock
+        timeout_ms = rule.timeout_ms
         if rule.is_durable:
             deadline_ms = None if timeout_ms is None else clock.mesh_ms() + timeout_ms
             call = call._replace(durable=DurableOptions(), deadline_ms=deadline_ms)
@@ -394,7 +401,8 @@ class GatewayProxy:
         `service` is empty for a request that waits for no backend, such as one to a status URL.
         """
         size += REQUEST_OVERHEAD_BYTES
-        slots, service_slots = self._request_slots, self._slots_by_service.get(service)
+        slots = self._request_slots
+        service_slots = self._slots_by_service.get(service)
         if service_slots is None:
             service_slots = self._slots_by_service[service] = MemoryBudget(
                 ceil(slots.max_bytes * MAX_SHARE_PER_SERVICE)
@@ -416,7 +424,9 @@ class _RequestReservation:
     def __init__(
         self, slots: MemoryBudget, service_slots: MemoryBudget, memory: MemoryBudget, size: int, client: str
     ) -> None:
-        self._gateway_slots, self._service_slots, self._memory_budget = slots, service_slots, memory
+        self._gateway_slots = slots
+        self._service_slots = service_slots
+        self._memory_budget = memory
         self._size_bytes = size
         self._client_id = client
         slots.reserve(1, client)
@@ -457,7 +467,8 @@ class _PendingRequest:
     """The `Set-Cookie` headers of the authorization server."""
 
     def on_response(self, response: HttpResponse) -> None:
-        proxy, rule = self.proxy, self.rule
+        proxy = self.proxy
+        rule = self.rule
         error_code = get_error_code(response)
         if error_code and self.upload is not None and self.upload.is_too_large:
             response = _too_large_problem(self.upload.max_bytes).as_response()

@@ -225,7 +225,8 @@ def compile_config(loaded_config: LoadedConfig, guard_factory: AccessGuardFactor
     Raises:
         InvalidSettingsError: An `access` section references an unreadable or invalid file.
     """
-    config, errors = loaded_config.config, list[SettingError]()
+    config = loaded_config.config
+    errors = list[SettingError]()
     guards: dict[str, AccessGuard | None] = {}
 
     def get_namespace(route: HttpRoute) -> str:
@@ -257,7 +258,8 @@ def compile_config(loaded_config: LoadedConfig, guard_factory: AccessGuardFactor
         rules_by_port.setdefault(port, {})[hostname] = {}
     restrictions: list[AccessRules | Rule | None] = []
     for route_index, route in enumerate(config.routes):
-        location, rules = f"routes[{route_index}]", []
+        location = f"routes[{route_index}]"
+        rules = []
         route_guard = create_guard(route, route.access, location, route.name)
         for rule_index, rule in enumerate(route.rules):
             rule_guard = (

@@ -23,7 +23,8 @@ class HttpAddress:
 
     async def connect(self, protocol_factory: Callable[[], asyncio.BaseProtocol]) -> tuple[asyncio.Transport, Any]:
         """Connect like `loop.create_connection`, trying each host. If all fail, raise the first `OSError`."""
-        loop, first_error = asyncio.get_running_loop(), None
+        loop = asyncio.get_running_loop()
+        first_error = None
         for host in self._hosts:
             try:
                 connection = await loop.create_connection(protocol_factory, host, self.port)

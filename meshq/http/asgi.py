@@ -228,10 +228,13 @@ class _AsgiConnection(H11Protocol, HttpConnection):
         Returns:
             The request, its body's memory reservation (None if the body is small), and the task that fills its stream.
         """
-        limits, loop = self._limits, self.loop
+        limits = self._limits
+        loop = self.loop
         # Parse the head again with meshq's stricter parser, because these requests may be forwarded into the mesh.
         head = parse_head(self.conn.raw_head, limits)
-        body, reservation, more_body = bytearray(), None, head.body_length is not None
+        body = bytearray()
+        reservation = None
+        more_body = head.body_length is not None
         if not more_body:
             await receive()
         deadline = loop.time() + limits.body_grace_period
@@ -317,8 +320,10 @@ class _AsgiConnection(H11Protocol, HttpConnection):
         is_reading_head = self.is_evictable and bool(self.conn.trailing_data[0])
         progress_marker = self.cycle, self.is_evictable, is_reading_head, unsent_bytes
         if progress_marker != self._last_progress_marker:
-            self._last_progress_marker, self._last_progress_at = progress_marker, now
-        stalled_seconds, response_budget = now - self._last_progress_at, self._server.response_budget
+            self._last_progress_marker = progress_marker
+            self._last_progress_at = now
+        stalled_seconds = now - self._last_progress_at
+        response_budget = self._server.response_budget
         self._write_buffer_reservation = MemoryReservation(response_budget, unsent_bytes, "") if unsent_bytes else None
         if self.flow.read_paused and is_peer_closed(self.transport.get_extra_info("socket"), False):
             self.abort()  # a paused transport does not notice a disconnect

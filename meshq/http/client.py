@@ -109,10 +109,12 @@ class _PendingRequest:
         """Stop the timeout timer and unlink the connection, so that a timeout or cancellation cannot close it."""
         if self.timeout_timer is not None:
             self.timeout_timer.cancel()
-        self.timeout_timer = self.connection = None
+        self.timeout_timer = None
+        self.connection = None
 
     def finish(self, outcome: HttpResponse | RequestFailure) -> None:
-        on_done, self.on_done = self.on_done, None
+        on_done = self.on_done
+        self.on_done = None
         if on_done is None:
             return
         if self.timeout_timer is not None:
@@ -142,7 +144,8 @@ class _PendingRequest:
     def cancel(self, detail: str = "the caller cancelled the request") -> None:
         if self.on_done is None or self.cancellation is not None:
             return
-        self.cancellation, connection = RequestFailure(FailureKind.CANCELLED, detail), self.connection
+        self.cancellation = RequestFailure(FailureKind.CANCELLED, detail)
+        connection = self.connection
         if connection is not None and self.client.awaits_cancelled and not connection.reader.headers_complete:
             connection.stop_sending()
         else:
@@ -152,7 +155,8 @@ class _PendingRequest:
         if self.on_done is not None and self.request.stream is not None and self.request.stream.is_starved:
             self.timeout_timer = asyncio.get_running_loop().call_later(self.timeout, self.on_timeout)
         elif self.last_progress_at is not None:
-            deadline, self.last_progress_at = self.last_progress_at + self.timeout, None
+            deadline = self.last_progress_at + self.timeout
+            self.last_progress_at = None
             self.timeout_timer = asyncio.get_running_loop().call_at(deadline, self.on_timeout)
         elif self.connection is None:
             self._abandon(
@@ -215,7 +219,8 @@ class _ClientConnection(asyncio.BufferedProtocol):
 
         The wait is bounded because some servers accept a connection only after request data has arrived.
         """
-        deadline, delay = self._get_loop_time() + ACCEPT_CHECK_DELAY_SECONDS, _ACCEPT_POLL_SECONDS
+        deadline = self._get_loop_time() + ACCEPT_CHECK_DELAY_SECONDS
+        delay = _ACCEPT_POLL_SECONDS
         # poll: the kernel has no event for this
         while self.is_usable and not self.is_accepted and self._get_loop_time() < deadline:
             await asyncio.sleep(min(delay, deadline - self._get_loop_time() + _ACCEPT_POLL_SECONDS))
@@ -240,7 +245,8 @@ class _ClientConnection(asyncio.BufferedProtocol):
             self._stream_writer.on_head_sent()
 
     def _on_request_body_broken(self, error: str) -> None:
-        pending_request, detail = self._pending_request, f"the request body is incomplete: {error}"
+        pending_request = self._pending_request
+        detail = f"the request body is incomplete: {error}"
         if pending_request is not None and pending_request.on_done is not None:
             pending_request.cancel(detail)
         else:
@@ -270,7 +276,8 @@ class _ClientConnection(asyncio.BufferedProtocol):
         return self._read_buffer[:LOW_MEMORY_READ_BYTES] if self._client.is_low_on_memory else self._read_buffer
 
     def buffer_updated(self, nbytes: int) -> None:
-        pending_request, reader = self._pending_request, self.reader
+        pending_request = self._pending_request
+        reader = self.reader
         if pending_request is None:
             self.close()  # unsolicited data from the app
             return
@@ -311,7 +318,8 @@ class _ClientConnection(asyncio.BufferedProtocol):
         self._record_progress()
         if (on_done := pending_request.on_done) is not None:
             pending_request.detach()
-            pending_request.on_done, pending_request.connection = None, self
+            pending_request.on_done = None
+            pending_request.connection = self
             if (idle_timeout := pending_request.request.idle_timeout or self._client.stream_idle_timeout) is not None:
                 pending_request.timeout = idle_timeout
                 pending_request.on_timeout()  # sets the timer, because progress was just recorded
@@ -367,7 +375,8 @@ class _ClientConnection(asyncio.BufferedProtocol):
                 return
         if self.is_reused and not self.reader.has_started and pending_request.request.method in _IDEMPOTENT_METHODS:
             # Retry on a new connection. That connection is not `is_reused`, so there is at most one retry.
-            self._pending_request = pending_request.connection = None
+            self._pending_request = None
+            pending_request.connection = None
             self._client.connect(pending_request)
             return
         reason = "reset the connection" if was_reset else "closed the connection"
@@ -406,7 +415,8 @@ class _ClientConnection(asyncio.BufferedProtocol):
 
     def _take_request(self) -> _PendingRequest | None:
         """Return the request in flight, if any, and stop working on it."""
-        pending_request, self._pending_request = self._pending_request, None
+        pending_request = self._pending_request
+        self._pending_request = None
         self._stop_stream_writer()
         self._reservation.resize(0)
         if self._stream_delay_timer is not None:
@@ -566,7 +576,8 @@ class Client:
         asyncio.get_running_loop().call_soon(pending_request.finish, outcome)
 
     def _send_queued_requests(self, loop: asyncio.AbstractEventLoop) -> None:
-        queued_requests, self._queued_requests = self._queued_requests, []
+        queued_requests = self._queued_requests
+        self._queued_requests = []
         for pending_request in queued_requests:
             if pending_request.on_done is not None:
                 self._send(pending_request, loop)
@@ -671,10 +682,8 @@ class Client:
         if oldest_unaccepted is None:
             self._backlog_check_timer = None
             return
-        count_at_connect, remaining_seconds = (
-            oldest_unaccepted.response_count_at_connect,
-            oldest_unaccepted.connected_at + ACCEPT_CHECK_DELAY_SECONDS - loop.time(),
-        )
+        count_at_connect = oldest_unaccepted.response_count_at_connect
+        remaining_seconds = oldest_unaccepted.connected_at + ACCEPT_CHECK_DELAY_SECONDS - loop.time()
         if remaining_seconds > _ACCEPT_POLL_SECONDS:
             self._backlog_check_timer = loop.call_later(remaining_seconds, self._check_listen_backlog, count_at_connect)
             return
@@ -699,7 +708,8 @@ class Client:
     def close_idle_connections(self) -> None:
         """Close idle connections and temporarily shorten keep-alive, because an idle one may be blocking the app."""
         self._short_keepalive_until = asyncio.get_running_loop().time() + SHORT_KEEPALIVE_MODE_SECONDS
-        idle_connections, self._idle_connections = self._idle_connections, []
+        idle_connections = self._idle_connections
+        self._idle_connections = []
         for connection in idle_connections:
             connection.close()
 
@@ -739,7 +749,8 @@ class Client:
     def _set_app_connection_limit(self, limit: int) -> None:
         stream_count = sum(connection.reader.stream is not None for connection in self._open_connections)
         if limit >= min(self._max_connections, stream_count + self._max_concurrency):
-            self.app_connection_limit, self._limit_increase_delay = None, MIN_LIMIT_INCREASE_DELAY_SECONDS
+            self.app_connection_limit = None
+            self._limit_increase_delay = MIN_LIMIT_INCREASE_DELAY_SECONDS
         else:
             self.app_connection_limit = limit
         self.on_limit_change()
@@ -795,7 +806,8 @@ class Client:
 def _encode_head(request: HttpRequest) -> bytes | None:
     """Serialise the request line and headers. Return None if any part is not valid HTTP."""
     method, target, headers, body, stream, _, _, _ = request
-    names, values = [name for name, _ in headers], [value for _, value in headers]
+    names = [name for name, _ in headers]
+    values = [value for _, value in headers]
     if has_control_chars(b"".join(values)) or not (
         are_valid_header_names(names) and is_valid_method(method) and is_valid_target(target, method)
     ):

@@ -47,17 +47,21 @@ class _WholeMessages:
     """
 
     def __init__(self, source: BodyStream, budget: MemoryBudget) -> None:
-        self._source, self._budget, self._reservation = source, budget, MemoryReservation(budget, 0)
+        self._source = source
+        self._budget = budget
+        self._reservation = MemoryReservation(budget, 0)
         self._held = bytearray()
         self._message_start = self._message_end = 0
         """The offsets of the latest message in `_held`. The start is negative if a part has been forwarded."""
         self.body = BodyStream()
-        self.body.on_writable, self.body.on_cancel = self._forward, source.cancel
+        self.body.on_writable = self._forward
+        self.body.on_cancel = source.cancel
         budget.charge(self.body)
         source.start(self._forward)
 
     def _forward(self) -> None:
-        source, body = self._source, self.body
+        source = self._source
+        body = self.body
         if not body.is_writable:
             return
         self._held += source.read()
@@ -70,14 +74,18 @@ class _WholeMessages:
             body.end([*status, (b"meshq-error", Code.BAD_GATEWAY.encode())])
 
     def _take_messages(self) -> bytes:
-        held, start, end = self._held, self._message_start, self._message_end
+        held = self._held
+        start = self._message_start
+        end = self._message_end
         while end + MESSAGE_PREFIX_BYTES <= len(held):
-            start, end = end, end + MESSAGE_PREFIX_BYTES + int.from_bytes(held[end + 1 : end + MESSAGE_PREFIX_BYTES])
+            start = end
+            end = end + MESSAGE_PREFIX_BYTES + int.from_bytes(held[end + 1 : end + MESSAGE_PREFIX_BYTES])
         # Half of the budget stays free for the bodies of requests.
         may_hold = start >= 0 and self._budget.has_capacity(self._budget.max_bytes // 2)
         size = end if end <= len(held) else start if may_hold else len(held)
         data = bytes(held[:size])
         del held[:size]
-        self._message_start, self._message_end = start - size, end - size
+        self._message_start = start - size
+        self._message_end = end - size
         self._reservation.resize(len(held))
         return data

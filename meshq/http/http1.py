@@ -133,7 +133,8 @@ class _Http1Exchange(BaseHttpExchange["Http1Connection"]):
     def respond(self, response: HttpResponse) -> None:
         connection = self._connection
         if connection is not None:
-            self._connection = self._disconnect_callback = None
+            self._connection = None
+            self._disconnect_callback = None
             is_blocked = connection.is_response_blocked(self)
             # Count even small responses while blocked, because one client can accumulate many of them.
             if len(response.body) >= (1 if is_blocked else SMALL_BODY_BYTES):
@@ -153,7 +154,8 @@ class _Http1Exchange(BaseHttpExchange["Http1Connection"]):
         connection = self._connection
         if not self.keep_alive or self.minor_version == 0 or connection is None or not connection.can_upgrade(self):
             return False
-        self._connection = self._disconnect_callback = None
+        self._connection = None
+        self._disconnect_callback = None
         connection.switch_protocol(encode_switching_protocols(protocol), upgraded)
         return True
 
@@ -250,7 +252,8 @@ class Http1Connection(HttpConnection):
         self._phase_started_at = 0.0
         self._phase_received_bytes = 0  # bytes received since `_phase_started_at`
         self._unsent_bytes = 0  # smallest size of the write buffer since it filled
-        self._last_read_progress_at = self._last_write_progress_at = 0.0
+        self._last_read_progress_at = 0.0
+        self._last_write_progress_at = 0.0
         self._kernel_unread_bytes = 0
         self._reader = RequestReader(server.limits)
         self._has_sent_continue = False  # 100 Continue was sent for this request
@@ -343,7 +346,8 @@ class Http1Connection(HttpConnection):
         if self._has_received_eof and self._is_tunnel_open:
             self._end_tunnel_input()
             # Cancelling the response would overtake the client's last bytes, so discard it for a moment instead.
-            stream, self._response_stream = cast(BodyStream, self._response_stream), None
+            stream = cast(BodyStream, self._response_stream)
+            self._response_stream = None
             self._exchanges.clear()
             self._server.call_later(TUNNEL_CLOSE_SECONDS, stream.cancel)
             stream.start(stream.read)
@@ -375,7 +379,8 @@ class Http1Connection(HttpConnection):
         if self._is_advancing or self._state is _CLOSED:
             return
         self._is_advancing = True
-        has_responded = must_yield = False
+        has_responded = False
+        must_yield = False
         while not must_yield:
             self._has_stream_event = False
             if self._reader.stream is not None:
@@ -384,7 +389,8 @@ class Http1Connection(HttpConnection):
             has_responses = self._collect_responses()
             has_responded = has_responded or has_responses
             if self._deferred_exchange is not None and not self._exchanges:
-                deferred_exchange, self._deferred_exchange = self._deferred_exchange, None
+                deferred_exchange = self._deferred_exchange
+                self._deferred_exchange = None
                 self._dispatch(deferred_exchange)
             elif not (((has_requests or has_responses) and self._reader.buffered_bytes) or self._has_stream_event):
                 break
@@ -485,7 +491,8 @@ class Http1Connection(HttpConnection):
         exchange = _Http1Exchange(self, request, head.minor_version, head.keep_alive)
         self._has_websocket_request = stream.is_tunnel
         if stream.is_closed:  # a chunked body that ended just above the size limit for buffering
-            exchange.body_reservation, self._body_reservation = self._body_reservation, None
+            exchange.body_reservation = self._body_reservation
+            self._body_reservation = None
         else:
             stream.on_writable = stream.on_cancel = self._on_stream_event
         self._deferred_exchange = exchange
@@ -547,7 +554,8 @@ class Http1Connection(HttpConnection):
         """Discard all further input. If a request is being streamed, abort its stream with `reason`."""
         if self._state is _OPEN:
             self._state = _LAST_REQUEST
-        stream, self._body_reservation = self._reader.stream, None
+        stream = self._reader.stream
+        self._body_reservation = None
         if self._reader.discard() or stream is not None:
             self._has_discarded_input = True
         if stream is not None:
@@ -614,7 +622,8 @@ class Http1Connection(HttpConnection):
 
     def _start_response_stream(self, exchange: _Http1Exchange, response: HttpResponse, stream: BodyStream) -> bool:
         """Write the head of a streamed response, and return whether a body follows."""
-        method, minor_version = exchange.request.method, exchange.minor_version
+        method = exchange.request.method
+        minor_version = exchange.minor_version
         has_body = method != b"HEAD" and response.status not in (204, 304)
         is_close_delimited = has_body and _is_close_delimited(exchange, stream)
         if response.status == 101:
@@ -797,7 +806,8 @@ class Http1Connection(HttpConnection):
         The first `READ_AHEAD_BYTES` need no reservation, so a client cannot block others merely by declaring a large
         body.
         """
-        size, body_budget = self._reader.max_body_bytes, self._server.body_budget
+        size = self._reader.max_body_bytes
+        body_budget = self._server.body_budget
         if (
             size < LARGE_BODY_BYTES
             or self._body_reservation is not None
@@ -838,10 +848,13 @@ class Http1Connection(HttpConnection):
 
     def _abandon_exchanges(self, reason: str = CLIENT_DISCONNECTED) -> None:
         """Drop the pending exchanges, notify their handlers and stop their streams. No further request is read."""
-        exchanges, self._exchanges = self._exchanges, []
-        self._deferred_exchange = self._response_stream = None
+        exchanges = self._exchanges
+        self._exchanges = []
+        self._deferred_exchange = None
+        self._response_stream = None
         # Handlers can call back into the connection, which must not advance in this intermediate state.
-        was_advancing, self._is_advancing = self._is_advancing, True
+        was_advancing = self._is_advancing
+        self._is_advancing = True
         for exchange in exchanges:
             call_logging_errors(exchange.notify_disconnect)
         self._stop_reading_requests(reason)
@@ -931,7 +944,8 @@ class Http1Connection(HttpConnection):
         unsent_bytes = self._transport.get_write_buffer_size()
         kernel_unread_bytes = count_unread_bytes(self._transport.get_extra_info("socket"))
         if unsent_bytes < self._unsent_bytes or kernel_unread_bytes != self._kernel_unread_bytes:
-            self._unsent_bytes, self._kernel_unread_bytes = unsent_bytes, kernel_unread_bytes
+            self._unsent_bytes = unsent_bytes
+            self._kernel_unread_bytes = kernel_unread_bytes
             self._last_write_progress_at = now
             return
         timeout = self._limits.get_write_timeout(is_streamed=self._response_stream is not None)

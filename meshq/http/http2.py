@@ -175,7 +175,9 @@ class _Stream(BaseHttpExchange["Http2Connection"]):
         self._disconnect_callback = None
 
     def respond(self, response: HttpResponse) -> None:
-        connection, self._connection, self._disconnect_callback = self._connection, None, None
+        connection = self._connection
+        self._connection = None
+        self._disconnect_callback = None
         if connection is not None and not connection.is_closed:
             connection.send_response(self, response)
         elif response.stream is not None:
@@ -352,7 +354,8 @@ class Http2Connection(HttpConnection):
 
     def _on_data(self, stream: _Stream, event: DataReceived) -> None:
         stream.body += event.data
-        limits, upload = self._limits, stream.upload
+        limits = self._limits
+        upload = stream.upload
         size = len(stream.body) if upload is None else len(stream.body) + upload.written_bytes
         if size > limits.max_request_body:
             raise body_too_large_error(limits.max_request_body)
@@ -403,7 +406,8 @@ class Http2Connection(HttpConnection):
 
     def _begin_upload(self, stream: _Stream, upload: BodyStream) -> None:
         """Dispatch a request whose body is streamed, beginning with the bytes that have already arrived."""
-        stream.request, stream.upload = self._build_request(stream, None, upload), upload
+        stream.request = self._build_request(stream, None, upload)
+        stream.upload = upload
         upload.write(bytes(stream.body))
         stream.body.clear()
         upload.on_writable = partial(self._schedule_upload, stream)
@@ -427,7 +431,8 @@ class Http2Connection(HttpConnection):
         if stream.has_end_stream or (
             upload.is_writable and (len(stream.body) >= MIN_UPLOAD_CHUNK_BYTES or not upload.buffered_bytes)
         ):
-            data, stream.body = bytes(stream.body), bytearray()
+            data = bytes(stream.body)
+            stream.body = bytearray()
             upload.write(data)
         if stream.has_end_stream:
             upload.end()
@@ -451,7 +456,10 @@ class Http2Connection(HttpConnection):
             self._session.increment_flow_control_window(increment, stream.id)
 
     def _stop_receiving(self, stream: _Stream) -> None:
-        stream.body, stream.body_reservation, stream.is_receiving, stream.upload = bytearray(), None, False, None
+        stream.body = bytearray()
+        stream.body_reservation = None
+        stream.is_receiving = False
+        stream.upload = None
 
     def _on_request_end(self, stream: _Stream) -> None:
         size = len(stream.body) if stream.upload is None else len(stream.body) + stream.upload.written_bytes
@@ -459,14 +467,16 @@ class Http2Connection(HttpConnection):
             raise MalformedRequestError(400, "the request body is shorter than its Content-Length")
         stream.incomplete_head = None
         if stream.upload is not None:
-            stream.is_receiving, self._ready_uploads[stream] = False, None
+            stream.is_receiving = False
+            self._ready_uploads[stream] = None
             return
         stream.request = self._build_request(
             stream, None if stream.declared_length is None else bytes(stream.body), None
         )
         if stream.body_reservation is not None:  # a body of unknown size had reserved the maximum
             stream.body_reservation = MemoryReservation(self._server.body_budget, len(stream.body), self.client)
-        stream.body, stream.is_receiving = bytearray(), False
+        stream.body = bytearray()
+        stream.is_receiving = False
         self._ready_streams.append(stream)
 
     def _reject(self, stream: _Stream, response: HttpResponse) -> None:
@@ -478,7 +488,8 @@ class Http2Connection(HttpConnection):
         self._ready_streams.append(stream)
 
     def _dispatch_ready_streams(self) -> None:
-        ready_streams, self._ready_streams = self._ready_streams, []
+        ready_streams = self._ready_streams
+        self._ready_streams = []
         for stream in ready_streams:
             if stream.id not in self._streams:
                 continue  # reset by the client
@@ -514,7 +525,9 @@ class Http2Connection(HttpConnection):
         self._session.send_headers(stream.id, headers, end_stream=not (body or response.trailers) and download is None)
         if not _is_malformed(stream):  # not at the end, which a client that cancels a download never reaches
             self._session.refill_flood_budget(FLOOD_CREDIT_PER_RESPONSE)
-        stream.unsent_body, stream.trailers, stream.download = memoryview(body), response.trailers, download
+        stream.unsent_body = memoryview(body)
+        stream.trailers = response.trailers
+        stream.download = download
         if download is not None:
             schedule = partial(self._schedule_download, stream)
             download.add_done_callback(lambda _: schedule())  # someone else may cancel it
@@ -540,7 +553,8 @@ class Http2Connection(HttpConnection):
 
     def _send_pending_data(self) -> None:
         """Write the queued frames, and as much response data as flow control and the write buffer allow."""
-        blocked_stream_count = sent_frame_count = 0
+        blocked_stream_count = 0
+        sent_frame_count = 0
         while blocked_stream_count < len(self._sending_streams) and not (
             self._write_paused or self._is_processing_scheduled
         ):
@@ -554,7 +568,8 @@ class Http2Connection(HttpConnection):
             else:
                 blocked_stream_count += 1
                 continue
-            blocked_stream_count, sent_frame_count = 0, sent_frame_count + 1
+            blocked_stream_count = 0
+            sent_frame_count = sent_frame_count + 1
             if sent_frame_count % (TLS_WRITE_CHUNK_BYTES // MAX_FRAME_BYTES) == 0:
                 self._flush()
             if sent_frame_count == MAX_FRAMES_PER_ITERATION:
@@ -564,7 +579,8 @@ class Http2Connection(HttpConnection):
             self._close("drained")
 
     def _send_frame(self, stream: _Stream, size: int) -> None:
-        data, stream.unsent_body = stream.unsent_body[:size], stream.unsent_body[size:]
+        data = stream.unsent_body[:size]
+        stream.unsent_body = stream.unsent_body[size:]
         self._session.send_body(stream.id, data, end_stream=not (stream.unsent_body or stream.trailers))
         stream.stalled_since = None
         if not stream.unsent_body:
@@ -620,7 +636,9 @@ class Http2Connection(HttpConnection):
 
     def _disconnect_handler(self, stream: _Stream, reason: str) -> None:
         """Tell the handler that the exchange is over: abort its upload with `reason`, and cancel its download."""
-        upload, download, stream.download = stream.upload, stream.download, None
+        upload = stream.upload
+        download = stream.download
+        stream.download = None
         self._stop_receiving(stream)
         call_logging_errors(stream.notify_disconnect)
         if upload is not None:
@@ -631,7 +649,8 @@ class Http2Connection(HttpConnection):
     def _remove_stream(self, stream: _Stream) -> None:
         del self._streams[stream.id]
         self._sending_streams.pop(stream, None)
-        stream.unsent_body, stream.response_reservation = b"", None
+        stream.unsent_body = b""
+        stream.response_reservation = None
         if not self._sending_streams:
             self._server.response_budget.recipients.pop(self, None)
         self._idle_since = self._server.now()
@@ -678,15 +697,18 @@ class Http2Connection(HttpConnection):
 
     def _release_resources(self) -> None:
         """Free the connection's memory, and notify the handlers of its open streams."""
-        self.is_closed, self._idle_since = True, self._server.now()
-        streams, self._streams = self._streams, {}
+        self.is_closed = True
+        self._idle_since = self._server.now()
+        streams = self._streams
+        self._streams = {}
         self._ready_streams.clear()
         self._ready_uploads.clear()
         self._sending_streams.clear()
         self._session.discard_input()
         self._server.response_budget.recipients.pop(self, None)
         for stream in streams.values():
-            stream.unsent_body, stream.response_reservation = b"", None
+            stream.unsent_body = b""
+            stream.response_reservation = None
             self._disconnect_handler(stream, CLIENT_DISCONNECTED)
 
     def abort(self) -> None:
@@ -694,7 +716,8 @@ class Http2Connection(HttpConnection):
 
     def check_timeouts(self, now: float) -> None:
         """Enforce the header, body, write and idle timeouts, and refill the connection's `FLOOD_BUDGET`."""
-        limits, session = self._limits, self._session
+        limits = self._limits
+        session = self._session
         session.refill_flood_budget(FLOOD_CREDIT_PER_SWEEP)
         if self.is_closed:
             if now - self._idle_since >= limits.idle_timeout:
@@ -747,11 +770,9 @@ class Http2Connection(HttpConnection):
                 detail = f"the request body arrived slower than the minimum rate of {min_rate:.0f} bytes/s"
                 self._reject(stream, rejection_response(408, detail))
                 return
-        stream.last_check_at, stream.connection_bytes_at_check, stream.stream_bytes_at_check = (
-            now,
-            self._received_bytes,
-            progress_bytes,
-        )
+        stream.last_check_at = now
+        stream.connection_bytes_at_check = self._received_bytes
+        stream.stream_bytes_at_check = progress_bytes
 
     def _is_waiting_for_body(self, stream: _Stream) -> bool:
         """Return whether the client, rather than the memory budget or the handler, is holding up the request body."""

@@ -154,7 +154,9 @@ class Http2Client:
             return cast(_Connection, connection)
 
     async def _receive(self, stream: "_Stream", request: HttpRequest, timeout: float) -> Outcome:
-        upload, download, sent_bytes = stream.upload, stream.download, stream.upload.read_bytes
+        upload = stream.upload
+        download = stream.download
+        sent_bytes = stream.upload.read_bytes
         while not await wait_for_event(stream.has_started, timeout):
             if request.stream is None or (not upload.is_starved and upload.read_bytes == sent_bytes):
                 stream.fail(RequestFailure(FailureKind.TIMEOUT, f"the app did not respond within {timeout:g} s"))
@@ -193,15 +195,20 @@ class _Stream:
     """
 
     def __init__(self, connection: "_Connection", request: HttpRequest) -> None:
-        self._connection, self._session = connection, connection.session
+        self._connection = connection
+        self._session = connection.session
         self.id = self._session.get_next_available_stream_id()
-        self.status, self.headers = 200, Headers()
+        self.status = 200
+        self.headers = Headers()
         self.failure: RequestFailure | None = None
-        self.has_started, self.has_paused = asyncio.Event(), asyncio.Event()
-        self._timeout_ms, self._started_at = parse_timeout_ms(request.headers), time.monotonic()
+        self.has_started = asyncio.Event()
+        self.has_paused = asyncio.Event()
+        self._timeout_ms = parse_timeout_ms(request.headers)
+        self._started_at = time.monotonic()
         self.upload = request.stream or BodyStream.from_bytes(request.body or b"")
         self.download = BodyStream()
-        self.download.on_writable, self.download.on_cancel = self._open_window, self.close
+        self.download.on_writable = self._open_window
+        self.download.on_cancel = self.close
         connection.streams[self.id] = self
         self._is_grpc = has_grpc_content_type(request.headers)
         self._is_head_request = request.method == b"HEAD"
@@ -214,7 +221,8 @@ class _Stream:
 
     def send(self) -> bool:
         """Send as much of the request as flow control allows, and return whether that is all that has arrived."""
-        upload, session = self.upload, self._session
+        upload = self.upload
+        session = self._session
         while self._is_open and not upload.has_outcome:
             size = min(session.local_flow_control_window(self.id), session.max_outbound_frame_size)
             if size < 0:  # the server has reduced its initial window
@@ -249,7 +257,8 @@ class _Stream:
         elif are_trailers:
             self._end(fields)
         else:
-            self.status, self.headers = int(status), fields
+            self.status = int(status)
+            self.headers = fields
             if not (self._is_grpc or self._is_head_request or self.status in (204, 304)):
                 self.download.length = _parse_content_length(fields)
             self.has_started.set()
@@ -267,7 +276,8 @@ class _Stream:
         status = Status.DEADLINE_EXCEEDED if is_late else _STATUS_BY_RESET.get(code, Status.INTERNAL)
         trailers = status.as_trailers(detail)
         if not self.has_started.is_set():
-            self.headers, trailers = [CONTENT_TYPE, *trailers], []
+            self.headers = [CONTENT_TYPE, *trailers]
+            trailers = []
         self._end(trailers)
 
     def _open_window(self) -> None:
@@ -333,10 +343,14 @@ class _Connection(asyncio.Protocol):
     def __init__(self, max_header: int, idle_timeout: float | None) -> None:
         self._idle_timeout = idle_timeout
         self._idle_timer: asyncio.TimerHandle | None = None
-        self.session, self.max_header = ClientSession(), max_header
+        self.session = ClientSession()
+        self.max_header = max_header
         self.streams: dict[int, _Stream] = {}
         self.has_handshake_ended = asyncio.Event()
-        self.is_closed = self._accepts_streams = self._is_write_paused = self._is_scheduled = False
+        self.is_closed = False
+        self._accepts_streams = False
+        self._is_write_paused = False
+        self._is_scheduled = False
         self._sending_streams: dict[_Stream, None] = {}
         self._loop = asyncio.get_running_loop()
 
@@ -385,7 +399,8 @@ class _Connection(asyncio.Protocol):
         self._is_scheduled = False
         if self._is_write_paused or self.is_closed:
             return
-        streams, self._sending_streams = self._sending_streams, {}
+        streams = self._sending_streams
+        self._sending_streams = {}
         blocked_streams = [stream for stream in streams if not stream.send()]
         self._sending_streams.update(dict.fromkeys(reversed(blocked_streams)))  # so that they take turns
         if output := self.session.data_to_send():
@@ -411,11 +426,13 @@ class _Connection(asyncio.Protocol):
         self.schedule_sending()
 
     def abort(self) -> None:
-        self.is_closed, self._accepts_streams = True, False
+        self.is_closed = True
+        self._accepts_streams = False
         self._transport.abort()
 
     def connection_lost(self, exc: Exception | None) -> None:
-        self.is_closed, self._accepts_streams = True, False
+        self.is_closed = True
+        self._accepts_streams = False
         self.has_handshake_ended.set()
         for stream in list(self.streams.values()):
             stream.fail(RequestFailure(FailureKind.CONNECTION_BROKEN, "the app closed the connection"))

@@ -54,8 +54,16 @@ nghttp2 allows the same burst of resets.
 """
 
 _FRAME_HEADER = Struct(">IBI")  # length and type, flags, stream ID
-_DATA, _HEADERS, _RST_STREAM, _SETTINGS, _PING, _GOAWAY, _WINDOW_UPDATE, _CONTINUATION = 0, 1, 3, 4, 6, 7, 8, 9
-_END_STREAM, _END_HEADERS = 0x1, 0x4
+_DATA = 0
+_HEADERS = 1
+_RST_STREAM = 3
+_SETTINGS = 4
+_PING = 6
+_GOAWAY = 7
+_WINDOW_UPDATE = 8
+_CONTINUATION = 9
+_END_STREAM = 0x1
+_END_HEADERS = 0x4
 _KNOWN_SETTINGS = frozenset(SettingCodes)
 # A header block needs at most two table size updates (RFC 7541 section 4.2). hpack would process any number.
 _TABLE_SIZE_UPDATE_FLOOD_PATTERN = re.compile(rb"(?:[\x20-\x3e]|\x3f[\x80-\xff]*[\x00-\x7f]){16}")
@@ -181,7 +189,8 @@ class ServerSession(_Session):
         self._output = b""
         self._awaits_preface = True
         self._partial_header_block_bytes = 0  # size of the incomplete header block, which h2 buffers
-        self._flood_budget = self._remaining_flood_budget = flood_budget
+        self._flood_budget = flood_budget
+        self._remaining_flood_budget = flood_budget
         self._flood_exempt_frame_count = (
             0  # WINDOW_UPDATE or PING frames exempt from the flood budget, earned by receiving data
         )
@@ -313,7 +322,9 @@ class ServerSession(_Session):
         )
 
     def discard_input(self) -> None:
-        self._input, self._partial_header_block_bytes, self.incoming_buffer = bytearray(), 0, FrameBuffer()
+        self._input = bytearray()
+        self._partial_header_block_bytes = 0
+        self.incoming_buffer = FrameBuffer()
 
     def charge_flood_budget(self, frame_count: int = 1) -> None:
         """Deduct useless frames from the connection's `FLOOD_BUDGET`. When it is exhausted, `read_events` raises."""
@@ -355,7 +366,8 @@ class ServerSession(_Session):
         self._output += self.data_to_send() + frame.serialize()
 
     def take_output(self) -> bytes:
-        output, self._output = self._output + self.data_to_send(), b""
+        output = self._output + self.data_to_send()
+        self._output = b""
         return output
 
 

@@ -75,7 +75,8 @@ async def probe_grpc(client: HttpClient, service: str, timeout: float, token: st
 
     The two messages of grpc/health/v1/health.proto have one field each, so they need no protobuf library.
     """
-    name, future = service.encode(), asyncio.get_running_loop().create_future()
+    name = service.encode()
+    future = asyncio.get_running_loop().create_future()
     length = bytes([len(name)] if len(name) < 128 else [len(name) % 128 + 128, len(name) // 128])  # a varint
     message = b"\x0a" + length + name
     headers = [CONTENT_TYPE, *([(b"meshq-app-token", token.encode())] if token else [])]

@@ -81,7 +81,9 @@ def parse_client_address(header: bytes) -> str | None:
             case ["PROXY", "TCP6", source, _, _, _]:
                 return str(IPv6Address(source))
         raise ValueError("malformed PROXY header: expected TCP4 or TCP6 with addresses and ports, or UNKNOWN")
-    command, family, addresses = header[12], header[13] >> 4, header[16:]
+    command = header[12]
+    family = header[13] >> 4
+    addresses = header[16:]
     if command == 0x20:
         return None
     if command != 0x21:

@@ -196,7 +196,8 @@ def parse_head(raw_head: bytes, limits: Limits, *, allows_non_ascii: bool = Fals
         headers = [(name, value.rstrip(b" \t")) for name, value in headers]
     if authority is not None:
         headers = [(b"Host", authority), *(header for header in headers if header[0].lower() != b"host")]
-    keep_alive, is_websocket = minor_version == 1, False
+    keep_alive = minor_version == 1
+    is_websocket = False
     if b"\r\nconnection:" in lowercase_head:
         connection_options = _split_comma_list(_find_header_values(lowercase_head, b"\r\nconnection:"))
         keep_alive = b"close" not in connection_options and (minor_version == 1 or b"keep-alive" in connection_options)
@@ -233,10 +234,13 @@ def parse_http2_headers(
         MalformedRequestError: The headers are invalid or exceed `limits`.
     """
     pseudo_headers, regular_headers, framing_headers, header_bytes = _partition_headers(headers)
-    method, target = pseudo_headers.get(b":method", b""), pseudo_headers.get(b":path", b"")
-    scheme, authority = pseudo_headers.get(b":scheme", b"").lower(), pseudo_headers.get(b":authority")
+    method = pseudo_headers.get(b":method", b"")
+    target = pseudo_headers.get(b":path", b"")
+    scheme = pseudo_headers.get(b":scheme", b"").lower()
+    authority = pseudo_headers.get(b":authority")
     if method == b"CONNECT":
-        target, has_required_pseudo_headers = authority or b"", pseudo_headers.keys() == {b":method", b":authority"}
+        target = authority or b""
+        has_required_pseudo_headers = pseudo_headers.keys() == {b":method", b":authority"}
     else:
         has_required_pseudo_headers = scheme in (b"http", b"https") and target[:1] in (b"/", b"*")
     if not has_required_pseudo_headers:
@@ -258,10 +262,8 @@ def parse_http2_headers(
         )
     host_values = framing_headers.get(b"host", [])
     if authority is not None:
-        regular_headers, host_values = (
-            _set_host_header(authority, scheme, regular_headers, host_values),
-            [authority.lower()],
-        )
+        regular_headers = _set_host_header(authority, scheme, regular_headers, host_values)
+        host_values = [authority.lower()]
     _check_target(method, target, _validate_host_header(host_values, 1))
     length = _parse_content_length(framing_headers.get(b"content-length", []))
     if length is None and has_body and method != b"CONNECT":
@@ -290,7 +292,8 @@ def _partition_headers(headers: Headers) -> tuple[dict[bytes, bytes], Headers, d
     pseudo_headers: dict[bytes, bytes] = {}
     regular_headers: Headers = []
     framing_headers: dict[bytes, list[bytes]] = {}
-    names, values = [], []
+    names = []
+    values = []
     for header in headers:
         name, value = header
         values.append(value)
@@ -311,7 +314,8 @@ def _partition_headers(headers: Headers) -> tuple[dict[bytes, bytes], Headers, d
             framing_headers.setdefault(name, []).append(value.lower())
         regular_headers.append(header)
         names.append(name)
-    all_names, all_values = b":".join(names), b"".join(values)
+    all_names = b":".join(names)
+    all_values = b"".join(values)
     if not are_valid_header_names(names) or all_names != all_names.lower():
         raise MalformedRequestError(400, "a header name is malformed, too long, or not lowercase")
     if has_control_chars(all_values):
@@ -431,7 +435,8 @@ def _check_target(method: bytes, target: bytes, host: bytes | None) -> bytes | N
     url_match = _ABSOLUTE_TARGET_PATTERN.fullmatch(target)
     if url_match is None:
         raise MalformedRequestError(400, f"the target {_format_value(target)} is neither a path nor an http URL")
-    scheme, authority = url_match[1].lower(), url_match[2].lower()
+    scheme = url_match[1].lower()
+    authority = url_match[2].lower()
     if not is_valid_host(authority):
         raise MalformedRequestError(
             400, f"the target's host {_format_value(authority)} is not a host name with an optional port"

@@ -115,7 +115,8 @@ class ChunkedBodyDecoder:
         Raises:
             MalformedRequestError: The encoding is invalid, or a limit is exceeded.
         """
-        size, self._remaining_chunk_bytes = self._remaining_chunk_bytes, None
+        size = self._remaining_chunk_bytes
+        self._remaining_chunk_bytes = None
         view = memoryview(data)
         while not self._in_trailers:
             if size is None:
@@ -126,7 +127,8 @@ class ChunkedBodyDecoder:
                     _check_partial_size_line(data, position, self._allows_padding)
                     return position
                 digits, extensions = line.groups()
-                size, position = int(digits, 16), line.end()
+                size = int(digits, 16)
+                position = line.end()
                 if extensions or len(digits) > MAX_CHUNK_SIZE_DIGITS:
                     self._check_long_size_line(digits, extensions or b"")
                 if not size:
@@ -145,7 +147,8 @@ class ChunkedBodyDecoder:
                     raise MalformedRequestError(400, "a chunk is longer than its declared size")
                 self._remaining_chunk_bytes = max(0, end - len(data))
                 return end - self._remaining_chunk_bytes
-            size, position = None, end + 2
+            size = None
+            position = end + 2
         if data[position : position + 2] == b"\r\n":
             self.done = True
             return position + 2
@@ -328,7 +331,8 @@ class RequestReader:
         Raises:
             MalformedRequestError: The chunked encoding is invalid, or the body is too large.
         """
-        stream, start = self.stream, self._position
+        stream = self.stream
+        start = self._position
         if stream is None:
             return
         if self._chunked_decoder is not None:
@@ -343,7 +347,9 @@ class RequestReader:
 
     def start_stream(self, stream: BodyStream) -> BodyStream:
         """Stop buffering the current request's body, and return `stream` with the part that has arrived."""
-        self.stream, self._head, self._has_skipped_blank_line = stream, None, False
+        self.stream = stream
+        self._head = None
+        self._has_skipped_blank_line = False
         if (decoder := self._chunked_decoder) is not None:
             self._write_to_stream(stream, bytes(decoder.body), is_last=decoder.done)
             decoder.body.clear()
@@ -354,9 +360,12 @@ class RequestReader:
 
     def _write_to_stream(self, stream: BodyStream, data: bytes, *, is_last: bool) -> None:
         if self._position == len(self._data):
-            self._data, self._position = b"", 0
+            self._data = b""
+            self._position = 0
         if is_last:
-            self.stream = self._chunked_decoder = self.incomplete_head = None
+            self.stream = None
+            self._chunked_decoder = None
+            self.incomplete_head = None
         stream.write(data)
         if is_last:
             stream.end()  # without trailers, which would bypass the header filters; a buffered request has none either
@@ -380,13 +389,18 @@ class RequestReader:
         self._data = b""
         self._position = 0
         self._body = bytearray()
-        self._head = self._chunked_decoder = self.stream = self.incomplete_head = None
+        self._head = None
+        self._chunked_decoder = None
+        self.stream = None
+        self.incomplete_head = None
         return discarded_bytes
 
     def _finish_request(self, head: RequestHead, body: bytes | None) -> tuple[RequestHead, bytes | None]:
         if self._position == len(self._data):
             self._data, self._position = b"", 0  # otherwise the buffer would retain a second copy of the request
-        self._head = self._chunked_decoder = self.incomplete_head = None
+        self._head = None
+        self._chunked_decoder = None
+        self.incomplete_head = None
         self._has_skipped_blank_line = False
         return head, body
 

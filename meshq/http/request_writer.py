@@ -60,10 +60,13 @@ class RequestStreamWriter:
         on_progress: Callable[[], None],
         on_abort: Callable[[str], None],
     ) -> None:
-        self._stream, self._transport = stream, transport
-        self._on_progress, self._on_abort = on_progress, on_abort
+        self._stream = stream
+        self._transport = transport
+        self._on_progress = on_progress
+        self._on_abort = on_abort
         self.is_tunnel = stream.is_tunnel
-        self._is_paused = self._is_stopped = False
+        self._is_paused = False
+        self._is_stopped = False
         self._continue_timer: asyncio.TimerHandle | None = None
 
     def on_head_sent(self) -> None:
@@ -102,7 +105,8 @@ class RequestStreamWriter:
             self._on_abort(stream.error or "it was cancelled")
 
     def _write(self) -> None:
-        stream, transport = self._stream, self._transport
+        stream = self._stream
+        transport = self._transport
         if self._is_stopped or transport.is_closing():
             return
         if stream.error:

@@ -57,7 +57,8 @@ def encode_head(
 
     The arguments are those of `encode_response`. `framing` is `CHUNKED_FRAMING`, `WEBSOCKET_FRAMING` or empty.
     """
-    status, headers = response.status, response.headers
+    status = response.status
+    headers = response.headers
     if not 200 <= status <= 999 and framing is not WEBSOCKET_FRAMING:
         return None
     lines = [_STATUS_LINES.get(status) or b"HTTP/1.1 %d " % status]

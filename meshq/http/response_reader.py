@@ -55,21 +55,27 @@ class ResponseReader:
         """The idle timeout from the app's Keep-Alive header, or None if it sent none."""
         self._max_body = max_body
         self._max_header_bytes = max_header
-        self._is_head_request = self._accepts_stream = self._is_upgrade = False
+        self._is_head_request = False
+        self._accepts_stream = False
+        self._is_upgrade = False
         self._remaining_header_bytes = max_header
         self._clear()
 
     def start_response(self, method: bytes, accepts_stream: bool = False, is_upgrade: bool = False) -> None:
         """Prepare for the response to a request with this method. Status 101 is valid only with `is_upgrade`."""
-        self._accepts_stream, self._is_upgrade = accepts_stream, is_upgrade
-        self.has_started = self.headers_complete = self.is_reusable = False
+        self._accepts_stream = accepts_stream
+        self._is_upgrade = is_upgrade
+        self.has_started = False
+        self.headers_complete = False
+        self.is_reusable = False
         self.keep_alive_timeout = None
         self._is_head_request = method == b"HEAD"
         self._remaining_header_bytes = self._max_header_bytes
 
     def take_outcome(self) -> HttpResponse | RequestFailure | None:
         """Return the outcome and reset the reader, so that an idle connection does not retain a response."""
-        outcome, self.outcome = self.outcome, None
+        outcome = self.outcome
+        self.outcome = None
         self._clear()
         return outcome
 
@@ -114,7 +120,8 @@ class ResponseReader:
         search_start = 0
         if self._unparsed_data:
             search_start = max(0, len(self._unparsed_data) - 2)
-            data, self._unparsed_data = self._unparsed_data + data, b""
+            data = self._unparsed_data + data
+            self._unparsed_data = b""
         while not self.headers_complete:
             data = data.lstrip(b"\r\n")  # some apps send a line break after the previous body
             if not b"HTTP/".startswith(data[:5]):
@@ -131,7 +138,8 @@ class ResponseReader:
             self._read_head(data[:end])
             if self.outcome is not None:
                 return
-            data, search_start = data[end:], 0
+            data = data[end:]
+            search_start = 0
         if self._chunked_decoder is not None:
             self._read_chunks(self._chunked_decoder, data)
         elif self._content_length is None:
@@ -184,7 +192,8 @@ class ResponseReader:
         ):
             self._fail_head_too_large()
         elif status >= 200 or (status == 101 and self._is_upgrade):
-            self.status, self.headers_complete = status, True
+            self.status = status
+            self.headers_complete = True
             self._read_headers(headers, head.startswith(b"HTTP/1.1"))
             self._keep_alive &= is_well_formed
         elif status == 101:
@@ -198,7 +207,8 @@ class ResponseReader:
         codings: list[bytes] = []
         connection_options: list[bytes] = []
         for name, value in headers:
-            lowercase_name, value = name.lower(), value.rstrip(b" \t")
+            lowercase_name = name.lower()
+            value = value.rstrip(b" \t")
             if lowercase_name not in FRAMING_HEADERS:
                 self._headers.append((name, value))
             elif lowercase_name == b"content-length":

@@ -80,7 +80,8 @@ class Server:
         self._max_connections = min(self.limits.max_connections, _get_open_file_limit() // 2)
         self._connections: dict[ManagedConnection | UpgradedConnection, None] = {}
         tracker = tracker or ConnectionTracker()
-        self._shared_connections, self._pending_handshakes = tracker.connections, tracker.handshakes
+        self._shared_connections = tracker.connections
+        self._pending_handshakes = tracker.handshakes
         self._sweep_timer: asyncio.TimerHandle | None = None
         self._all_closed_event = asyncio.Event()
 
@@ -241,10 +242,8 @@ class Server:
         No client can therefore lock others out by opening many connections or keeping them busy.
         """
         excess_count = len(self._shared_connections) - self._max_connections + 1
-        client_connections, top_client_connections = (
-            self._shared_connections.get_items(client_id),
-            self._shared_connections.get_largest_group(),
-        )
+        client_connections = self._shared_connections.get_items(client_id)
+        top_client_connections = self._shared_connections.get_largest_group()
         connections_to_evict = list(islice(_filter_evictable(top_client_connections), excess_count))
         if len(connections_to_evict) < excess_count and len(client_connections) <= GUARANTEED_CONNECTIONS_PER_CLIENT:
             connections_to_evict = list(islice(_filter_evictable(self._shared_connections), excess_count))
@@ -298,12 +297,15 @@ class Server:
 
     def _abort_slow_stream_readers(self, max_bytes: int) -> None:
         """Abort streams until streamed responses buffer at most `max_bytes`, the largest client's first."""
-        sizes, clients = dict[HttpConnection, int](), dict[HttpConnection, str]()
-        bytes_by_client, get_client = Counter[str](), self._shared_connections.get_client
+        sizes = dict[HttpConnection, int]()
+        clients = dict[HttpConnection, str]()
+        bytes_by_client = Counter[str]()
+        get_client = self._shared_connections.get_client
         for candidate in self._shared_connections:
             client = get_client(candidate)
             if isinstance(candidate, HttpConnection) and (size := candidate.count_unread_stream_bytes()):
-                sizes[candidate], clients[candidate] = size, client
+                sizes[candidate] = size
+                clients[candidate] = client
                 bytes_by_client[client] += size
         excess_bytes = bytes_by_client.total() - max_bytes
         if excess_bytes <= 0:

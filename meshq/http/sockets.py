@@ -85,7 +85,8 @@ def count_unread_bytes(sock: Any) -> int:
 
 
 def _is_peer_local(sock: Any) -> bool:
-    local_address, peer_address = sock.getsockname()[0], sock.getpeername()[0]
+    local_address = sock.getsockname()[0]
+    peer_address = sock.getpeername()[0]
     if peer_address in (local_address, "::1") or peer_address.startswith("127."):
         return True
     return get_original_destination(sock) is not None

@@ -114,7 +114,8 @@ async def admit(request: AdmissionRequest, defaults: SidecarDefaults, api: Objec
     Raises:
         KubernetesApiError: The lookup of the pod's Services failed. A guessed name could split the workload in two.
     """
-    uid, pod = request.uid, request.pod
+    uid = request.uid
+    pod = request.pod
     if is_injected(pod) or is_disabled(pod):
         return AdmissionResponse(uid=uid)
     is_requested = asks_for_mesh(pod)
@@ -125,9 +126,12 @@ async def admit(request: AdmissionRequest, defaults: SidecarDefaults, api: Objec
         if is_requested:
             status = Rejection(message=f"meshq cannot inject a sidecar into this pod: {error}")
             return AdmissionResponse(uid=uid, allowed=False, status=status)
-        new_pod, record, warnings = pod, {SKIPPED_ANNOTATION: str(error)}, [f"sidecar not injected: {error}"]
+        new_pod = pod
+        record = {SKIPPED_ANNOTATION: str(error)}
+        warnings = [f"sidecar not injected: {error}"]
     else:
-        new_pod, warnings = injected_pod.template, injected_pod.warnings + capture_warnings
+        new_pod = injected_pod.template
+        warnings = injected_pod.warnings + capture_warnings
         record = {WARNINGS_ANNOTATION: "\n".join(warnings)} if warnings else {}
     metadata = {**new_pod["metadata"], "annotations": get_mapping(new_pod["metadata"], "annotations") | record}
     patch = json.dumps(list(build_json_patch(pod, {**new_pod, "metadata": metadata}))).encode()
@@ -165,7 +169,8 @@ async def _choose_capture(
 
 async def _inject(request: AdmissionRequest, defaults: SidecarDefaults, api: ObjectLister | None) -> InjectedPod:
     """Inject a sidecar, using the current state of the namespace. A cache could miss a Service that was just created."""
-    pod, workload = request.pod, get_workload(request.pod)
+    pod = request.pod
+    workload = get_workload(request.pod)
     if api is None or workload.kind in JOB_KINDS:
         return inject(pod, workload, defaults)
     namespace_path = f"/api/v1/namespaces/{quote(request.namespace, safe='')}"
@@ -202,7 +207,8 @@ async def _find_sibling_injection(
     pod: dict[str, Any], namespace_path: str, api: ObjectLister
 ) -> PreviousInjection | None:
     """Return the service name and port of an existing pod with the same owner and the same revision of its template."""
-    labels, owner = get_mapping(pod["metadata"], "labels"), _get_owner(pod)
+    labels = get_mapping(pod["metadata"], "labels")
+    owner = _get_owner(pod)
     revision = [f"{label}={labels[label]}" for label in REVISION_LABELS if label in labels]
     if not owner or not revision:
         return None
@@ -226,10 +232,12 @@ def get_workload(pod: dict[str, Any]) -> Workload:
     The pods of a Deployment or an Argo Rollout are owned by a ReplicaSet, and those of a CronJob by a Job. The workload's name is that
     owner's name without its generated suffix.
     """
-    metadata, owner = pod["metadata"], _get_owner(pod)
+    metadata = pod["metadata"]
+    owner = _get_owner(pod)
     if not owner:
         return Workload("Pod", str(metadata.get("name", "")))
-    kind, name = str(owner["kind"]), str(owner["name"])
+    kind = str(owner["kind"])
+    name = str(owner["name"])
     for label, owner_kind in REPLICA_SET_OWNERS.items():
         template_hash = get_mapping(metadata, "labels").get(label)
         if kind == "ReplicaSet" and template_hash and name.endswith(f"-{template_hash}"):

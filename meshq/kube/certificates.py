@@ -39,7 +39,8 @@ class IssuedCertificate(NamedTuple):
 
     @property
     def pem(self) -> PemPair:
-        pem, no_encryption = serialization.Encoding.PEM, serialization.NoEncryption()
+        pem = serialization.Encoding.PEM
+        no_encryption = serialization.NoEncryption()
         key = self.key.private_bytes(pem, serialization.PrivateFormat.PKCS8, no_encryption)
         return PemPair(self.cert.public_bytes(pem), key)
 
@@ -131,7 +132,8 @@ def _issue_certificate(
 
 # --- Storage in a Secret ----------------------------------------------------------------------------------------------
 
-CA_CERT_FIELD, CA_KEY_FIELD = "ca.crt", "ca.key"
+CA_CERT_FIELD = "ca.crt"
+CA_KEY_FIELD = "ca.key"
 
 
 def to_secret(authorities: Sequence[IssuedCertificate]) -> dict[str, bytes]:

@@ -27,7 +27,8 @@ MIN_KUBERNETES_VERSION_FOR_ADMISSION_POLICIES = (1, 30)
 """The first Kubernetes version with the stable ValidatingAdmissionPolicy API, which the chart uses by default."""
 STARTUP_GRACE_PERIOD = timedelta(minutes=2)
 """How long a pod or another resource may be unready before that is a failure, so that a rollout is not one."""
-BROKER_NAME, REDIS_NAME = "meshq-rabbitmq", "meshq-redis"
+BROKER_NAME = "meshq-rabbitmq"
+REDIS_NAME = "meshq-redis"
 SERVER_PORT_NAMES = {BROKER_NAME: "amqp", REDIS_NAME: "redis"}
 """The name of the container port on which each bundled server accepts sidecars."""
 BROKER_REPLICAS = 3
@@ -409,13 +410,17 @@ def _check_mesh_services(mesh_services: list[KubeResource] | None, now: datetime
         return
     findings = []
     for mesh_service in mesh_services:
-        metadata, ready = mesh_service["metadata"], _get_condition(mesh_service, "Ready")
+        metadata = mesh_service["metadata"]
+        ready = _get_condition(mesh_service, "Ready")
         if not ready or ready.get("observedGeneration") != metadata["generation"]:
-            status, hint = CheckStatus.WARNING, "its status is out of date: see the logs of Deployment meshq-controller"
+            status = CheckStatus.WARNING
+            hint = "its status is out of date: see the logs of Deployment meshq-controller"
         elif (accepted := _get_condition(mesh_service, "Accepted")).get("status") == "False":
-            status, hint = CheckStatus.FAILED, accepted.get("message", "")
+            status = CheckStatus.FAILED
+            hint = accepted.get("message", "")
         elif ready["status"] != "True":
-            status, hint = _get_severity(ready, now), ready.get("message", "")
+            status = _get_severity(ready, now)
+            hint = ready.get("message", "")
         else:
             continue
         findings.append(Finding(status, f"MeshService {_format_names([mesh_service])} is not ready", hint))

@@ -23,7 +23,8 @@ from meshq.core.scaling.deployment import DeploymentScale, KubernetesApiError, P
 from meshq.runtime.tasks import TimeLimit
 
 SERVICE_ACCOUNT_DIR = Path("/var/run/secrets/kubernetes.io/serviceaccount")
-HOST_ENV_VAR, PORT_ENV_VAR = "KUBERNETES_SERVICE_HOST", "KUBERNETES_SERVICE_PORT"
+HOST_ENV_VAR = "KUBERNETES_SERVICE_HOST"
+PORT_ENV_VAR = "KUBERNETES_SERVICE_PORT"
 
 
 class ServiceAccount(NamedTuple):
@@ -43,7 +44,8 @@ def load_service_account(environment: Mapping[str, str], folder: Path = SERVICE_
     Raises:
         KubernetesApiError: The process is not running in a pod, or the token is not mounted.
     """
-    host, port = environment.get(HOST_ENV_VAR), environment.get(PORT_ENV_VAR)
+    host = environment.get(HOST_ENV_VAR)
+    port = environment.get(PORT_ENV_VAR)
     if not host or not port:
         raise KubernetesApiError(
             f"this process does not run in a Kubernetes pod: {HOST_ENV_VAR} and {PORT_ENV_VAR} are not set"
@@ -230,7 +232,8 @@ class KubernetesClient:
     async def _read_page(self, url: httpx2.URL, page_size: int) -> bytes | None:
         """Return one page of a list, or None if it is too large. Kubernetes itself limits the size of one object."""
         # Without compression, because one compressed chunk can expand a thousandfold.
-        headers, text = {"Accept": self._list_type, "Accept-Encoding": "identity"}, bytearray()
+        headers = {"Accept": self._list_type, "Accept-Encoding": "identity"}
+        text = bytearray()
         async with (
             TimeLimit(LIST_TIMEOUT_SECONDS),
             self._client.stream("GET", url.copy_set_param("limit", page_size), headers=headers) as response,
@@ -362,7 +365,8 @@ def _get_scale_path(target: ScaleTarget) -> str:
 
 
 def _parse_pod(resource: Any) -> Pod:
-    metadata, status = resource["metadata"], resource["status"]
+    metadata = resource["metadata"]
+    status = resource["status"]
     conditions = status.get("conditions", ())
     return Pod(
         name=metadata["name"],

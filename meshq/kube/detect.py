@@ -113,10 +113,8 @@ def detect_app(template: Mapping[str, Any], workload: Workload, context: Detecti
 
     The pod's meshq annotations are not considered.
     """
-    labels, containers = (
-        (template.get("metadata") or {}).get("labels") or {},
-        template["spec"]["containers"][:MAX_EXAMINED_ITEMS],
-    )
+    labels = (template.get("metadata") or {}).get("labels") or {}
+    containers = template["spec"]["containers"][:MAX_EXAMINED_ITEMS]
     # A chart's Jobs often carry the labels of its Deployment, but they do not serve its calls.
     services = [] if workload.kind in JOB_KINDS else _find_selecting_services(labels, containers, context.services)
     target_ports = [port for service in services for port in service.ports]
@@ -125,7 +123,8 @@ def detect_app(template: Mapping[str, Any], workload: Workload, context: Detecti
     candidates = _select_main_services(services)
     name, warning = _choose_name(_detect_name_from_labels(labels, workload.name), workload.name, candidates)
     if flagger_name := _find_flagger_name(services):
-        name, warning = DetectedValue(flagger_name, "Flagger's Service"), ""
+        name = DetectedValue(flagger_name, "Flagger's Service")
+        warning = ""
     named_ports = [port for service in candidates if service.name == name.value for port in service.ports]
     # Health servers and telemetry agents use gRPC too, so such a port needs a Service or, without any, the first container.
     public_numbers = targeted_numbers if services else {port.number for port in list_container_ports(containers[:1])}
@@ -155,7 +154,8 @@ def _find_selecting_services(
     matches: list[SelectingService] = []
     for service in services:
         if len(matches) < MAX_EXAMINED_ITEMS and is_selecting(service, labels):
-            name, is_headless = str(service["metadata"].get("name")), service["spec"].get("clusterIP") == "None"
+            name = str(service["metadata"].get("name"))
+            is_headless = service["spec"].get("clusterIP") == "None"
             owners = service["metadata"].get("ownerReferences") or ()
             is_flaggers = any(str(owner.get("apiVersion")).startswith("flagger.app/") for owner in owners)
             matches.append(SelectingService(name, is_headless, list_target_ports(service, containers), is_flaggers))
@@ -171,7 +171,8 @@ def _find_flagger_name(services: Sequence[SelectingService]) -> str:
 
 def is_selecting(service: Mapping[str, Any], labels: Mapping[str, Any]) -> bool:
     """Return whether a Service selects all pods of a workload whose pods have these labels."""
-    spec, metadata = service.get("spec"), service.get("metadata")
+    spec = service.get("spec")
+    metadata = service.get("metadata")
     if not (isinstance(spec, dict) and isinstance(metadata, dict) and isinstance(spec.get("selector"), dict)):
         return False
     selector = {key: value for key, value in spec["selector"].items() if key != ROLLOUT_HASH_LABEL}

@@ -69,14 +69,13 @@ def inject(text: str, defaults: SidecarDefaults) -> InjectionResult:
             message = f"skipped: its pods get the sidecar of {str(target[0]).lower()}/{target[1]} (workloadRef)"
             reports.append(WorkloadReport(_format_resource_name(rollout), message))
     for resource, template in _iter_pod_templates(manifest):
-        document, name = resource.value, _format_resource_name(resource)
+        document = resource.value
+        name = _format_resource_name(resource)
         if is_disabled(template):
             reports.append(WorkloadReport(name, f"skipped: disabled by annotation {INJECT_METADATA_KEY}"))
             continue
-        namespace, workload = (
-            _get_metadata(resource, "namespace"),
-            Workload(resource.kind, _get_metadata(resource, "name")),
-        )
+        namespace = _get_metadata(resource, "namespace")
+        workload = Workload(resource.kind, _get_metadata(resource, "name"))
         if rollout_name := rollout_names.get((namespace, *workload)):
             workload = Workload("Rollout", rollout_name)
         # An object without a namespace may be applied to any namespace.

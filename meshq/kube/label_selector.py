@@ -13,7 +13,8 @@ def matches_selector(selector: KubeObject, labels: Mapping[str, str]) -> bool:
 
 
 def _matches_expression(expression: KubeObject, labels: Mapping[str, str]) -> bool:
-    value, values = labels.get(expression["key"]), expression.get("values") or ()
+    value = labels.get(expression["key"])
+    values = expression.get("values") or ()
     match expression["operator"]:
         case "In":
             return value in values

@@ -99,7 +99,8 @@ class Manifest:
 
     def render(self) -> str:
         """Return the text with all edits applied."""
-        pieces, offset = [], 0
+        pieces = []
+        offset = 0
         for edit in sorted(self._edits, key=lambda edit: (edit.start, -edit.column)):
             pieces += [self._text[offset : edit.start], edit.text]
             offset = edit.end
@@ -164,9 +165,11 @@ class Manifest:
             if not spans:
                 offset = node.end_mark.index - 1
             elif next_index is None:
-                offset, text = spans[-1][1], f", {text}"
+                offset = spans[-1][1]
+                text = f", {text}"
             else:
-                offset, text = spans[next_index][0], f"{text}, "
+                offset = spans[next_index][0]
+                text = f"{text}, "
             self._edits.append(_Edit(offset, offset, text))
             return
         column = len(self._get_line_prefix(spans[0][0]))
@@ -192,10 +195,12 @@ class Manifest:
             last_index = first_index
             while last_index + 1 in removed_indexes:
                 last_index += 1
-            start, end = spans[first_index][0], spans[last_index][1]
+            start = spans[first_index][0]
+            end = spans[last_index][1]
             begins_its_line = not self._get_line_prefix(start).strip()
             if not node.flow_style and (begins_its_line or last_index + 1 == len(spans)):
-                start, end = self._find_line_start(start) if begins_its_line else start, self._find_next_line(end)
+                start = self._find_line_start(start) if begins_its_line else start
+                end = self._find_next_line(end)
             elif last_index + 1 < len(spans):
                 end = spans[last_index + 1][0]
             elif first_index:
@@ -211,7 +216,8 @@ class Manifest:
                 spans.append((key.start_mark.index, self._find_end_offset(value, key.end_mark.index)))
                 continue
             previous_end = spans[-1][1] if spans else node.start_mark.index
-            start, end = child.start_mark.index, self._find_end_offset(child, previous_end)
+            start = child.start_mark.index
+            end = self._find_end_offset(child, previous_end)
             if start < previous_end:  # an alias
                 start = self._text.rindex("*", previous_end, end)
             spans.append((start if node.flow_style else self._text.rindex("-", previous_end, start), end))
@@ -251,7 +257,8 @@ def _iter_resources(node: Node, kinds: Container[str]) -> Iterator[Resource]:
     if not isinstance(node, MappingNode):
         return
     top_level_nodes = {key.value: value for key, value in node.value if isinstance(key, ScalarNode)}
-    kind, items = top_level_nodes.get("kind"), top_level_nodes.get("items")
+    kind = top_level_nodes.get("kind")
+    items = top_level_nodes.get("items")
     name = str(kind.value) if isinstance(kind, ScalarNode) else ""
     if name.endswith("List") and isinstance(items, SequenceNode):
         for item in items.value:

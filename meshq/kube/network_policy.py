@@ -27,7 +27,8 @@ class AppPod(NamedTuple):
 
 def to_app_pod(pod: KubeObject) -> AppPod | None:
     """Return None for a pod that has no sidecar or no app port, or has finished."""
-    injection, labels = get_previous_injection(dict(pod)), pod["metadata"].get("labels") or {}
+    injection = get_previous_injection(dict(pod))
+    labels = pod["metadata"].get("labels") or {}
     is_finished = (pod.get("status") or {}).get("phase") in ("Succeeded", "Failed")
     ports = () if injection is None else (injection.port, injection.grpc_port)
     if is_finished or not (valid_ports := tuple(port for port in ports if port and port <= MAX_PORT)):

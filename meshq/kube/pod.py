@@ -31,17 +31,23 @@ from meshq.kube.sidecar_config import (
 from meshq.settings import Settings
 
 DEFAULT_CONTAINER_ANNOTATION = "kubectl.kubernetes.io/default-container"
-SIDECAR_CONTAINER, CAPTURE_CONTAINER = "meshq", "meshq-init"
+SIDECAR_CONTAINER = "meshq"
+CAPTURE_CONTAINER = "meshq-init"
 CAPTURE_COMMAND = "nft -f /usr/share/meshq/capture.nft || echo 'the pod starts without capturing calls' >&2"
-SETTINGS_VOLUME, SPOOL_VOLUME, EPHEMERAL_SPOOL_VOLUME = "meshq-settings", "meshq-spool", "meshq-spool-of-pod"
+SETTINGS_VOLUME = "meshq-settings"
+SPOOL_VOLUME = "meshq-spool"
+EPHEMERAL_SPOOL_VOLUME = "meshq-spool-of-pod"
 BLOB_VOLUME = "meshq-blobs"
-CACHE_VOLUME, CACHE_DIR = "meshq-cache", "/var/cache/meshq"
+CACHE_VOLUME = "meshq-cache"
+CACHE_DIR = "/var/cache/meshq"
 CACHE_EMPTY_DIR = {"medium": "Memory", "sizeLimit": "64Mi"}
 """The volume for the snapshot cache. It holds the largest snapshot twice, because the file is replaced atomically.
 
 It is in memory, because the cluster autoscaler does not evict a pod that has an emptyDir on disk.
 """
-LABELS_VOLUME, LABELS_DIR, LABELS_FILE = "meshq-labels", "/etc/meshq-pod", "labels"
+LABELS_VOLUME = "meshq-labels"
+LABELS_DIR = "/etc/meshq-pod"
+LABELS_FILE = "labels"
 INJECTED_VOLUMES = (SETTINGS_VOLUME, EPHEMERAL_SPOOL_VOLUME, CACHE_VOLUME, LABELS_VOLUME)
 SETTINGS_DIR = "/etc/meshq"
 SETTINGS_FILE = "sidecar.yaml"
@@ -136,7 +142,8 @@ def identify_service(
     """
     context = DetectionContext(services)
     if is_injected(template):
-        context, template = DetectionContext(previous=get_previous_injection(template)), uninject(template)
+        context = DetectionContext(previous=get_previous_injection(template))
+        template = uninject(template)
     elif is_disabled(template):
         return None
     try:
@@ -187,7 +194,8 @@ def _with_sidecar(
     template: dict[str, Any], sidecar_config: SidecarConfig, defaults: SidecarDefaults
 ) -> tuple[dict[str, Any], list[str]]:
     """Return a copy of the template with the sidecar added, and a list of warnings."""
-    new_template, settings = deepcopy(template), sidecar_config.settings
+    new_template = deepcopy(template)
+    settings = sidecar_config.settings
     preserved_fields = (
         [SERVICE_METADATA_KEY]
         if SERVICE_METADATA_KEY in get_mapping(get_mapping(template, "metadata"), "labels")
@@ -283,7 +291,8 @@ def _iter_restarting_probes(spec: dict[str, Any]) -> Iterator[tuple[str, dict[st
 
 def _validate_structure(template: dict[str, Any]) -> None:
     """Check the types of the fields that this module reads. Kubernetes validates the rest."""
-    spec, metadata = template.get("spec"), template.get("metadata")
+    spec = template.get("spec")
+    metadata = template.get("metadata")
     for parent, names, expected_type in (
         (template, ("metadata", "spec"), dict),
         (metadata, ("labels", "annotations"), dict),
@@ -331,7 +340,8 @@ def _check_injectable(spec: dict[str, Any], workload: Workload, defaults: Sideca
 
 def _add_pre_stop_hooks(containers: list[dict[str, Any]], settings: Settings, preserved_fields: list[str]) -> list[str]:
     """Add preStop hooks that keep the app containers running until the sidecar has drained. Return any warnings."""
-    path, port = f"{DRAINED_PATH_PREFIX}{settings.drain_timeout:g}s", settings.admin_port
+    path = f"{DRAINED_PATH_PREFIX}{settings.drain_timeout:g}s"
+    port = settings.admin_port
     warnings = []
     for container in containers:
         name = str(container.get("name"))
@@ -375,7 +385,9 @@ def _allow_privileged_ports(spec: dict[str, Any], settings: Settings, preserved_
 def _build_sidecar_container(
     sidecar_config: SidecarConfig, defaults: SidecarDefaults, spec: dict[str, Any]
 ) -> dict[str, Any]:
-    values, settings, options = sidecar_config.raw_settings, sidecar_config.settings, sidecar_config.injection_options
+    values = sidecar_config.raw_settings
+    settings = sidecar_config.settings
+    options = sidecar_config.injection_options
     resources: dict[str, dict[str, str]] = {"requests": {}, "limits": {}}
     for name, amount in (DEFAULT_RESOURCES | options).items():
         if name.endswith(("-request", "-limit")):
@@ -443,8 +455,10 @@ def _build_probe(path: str, period_seconds: int) -> dict[str, Any]:
 def uninject(template: dict[str, Any]) -> dict[str, Any]:
     """Return a copy of a pod template without the parts that `inject` added."""
     new_template = deepcopy(template)
-    metadata, spec = new_template["metadata"], new_template["spec"]
-    annotations, security_context = metadata["annotations"], get_mapping(spec, "securityContext")
+    metadata = new_template["metadata"]
+    spec = new_template["spec"]
+    annotations = metadata["annotations"]
+    security_context = get_mapping(spec, "securityContext")
     fields = (
         *((security_context, "sysctls"), (spec, "securityContext"), (spec, "initContainers"), (spec, "volumes")),
         *((metadata, "labels"), (metadata, "annotations"), (new_template, "metadata")),

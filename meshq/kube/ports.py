@@ -4,7 +4,9 @@ import re
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from typing import Any, NamedTuple
 
-HTTP, GRPC, HTTP2 = "HTTP", "gRPC", "HTTP/2"
+HTTP = "HTTP"
+GRPC = "gRPC"
+HTTP2 = "HTTP/2"
 DATA_STORE_PORTS = {
     1433: "SQL Server",
     1521: "Oracle",

@@ -6,7 +6,8 @@ from typing import Any
 
 from meshq.core.scaling.deployment import KubernetesApiError
 
-KIB, MIB = 2**10, 2**20
+KIB = 2**10
+MIB = 2**20
 BYTES_PER_VALUE = 64
 """The approximate memory for a parsed key or value, without its text."""
 MAX_OBJECT_BYTES = MIB

@@ -119,11 +119,13 @@ class ServingCertificate:
 
     async def run(self) -> None:
         """Reload the certificate periodically, until cancelled. Failures are logged and retried."""
-        delay, last_error = INITIAL_RETRY_DELAY_SECONDS, ""
+        delay = INITIAL_RETRY_DELAY_SECONDS
+        last_error = ""
         while True:
             try:
                 await self.reload()
-                delay, last_error = CERTIFICATE_POLL_INTERVAL_SECONDS, ""
+                delay = CERTIFICATE_POLL_INTERVAL_SECONDS
+                last_error = ""
             except (KubernetesApiError, OSError) as error:
                 if str(error) != last_error:
                     logger.warning("failed to load the TLS certificate: %s; retrying", error)
@@ -137,7 +139,8 @@ class ServingCertificate:
 def _load_cert_chain(context: ssl.SSLContext, pem: PemPair) -> None:
     """Load a PEM pair through temporary files, because `ssl` reads only files. Raises OSError."""
     with TemporaryDirectory(prefix="meshq-") as temp_dir:
-        cert, key = Path(temp_dir, "cert"), Path(temp_dir, "key")
+        cert = Path(temp_dir, "cert")
+        key = Path(temp_dir, "key")
         cert.write_bytes(pem.cert)
         key.write_bytes(pem.key)
         try:

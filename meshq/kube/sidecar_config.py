@@ -112,13 +112,15 @@ def resolve_sidecar_config(
         UnsuitablePodError: The pod did not ask for a sidecar, and is unlikely to have a use for one.
         InjectionError: An annotation is invalid, or the service name cannot be detected.
     """
-    metadata, spec = get_mapping(template, "metadata"), template["spec"]
+    metadata = get_mapping(template, "metadata")
+    spec = template["spec"]
     labels = get_mapping(metadata, "labels")
     annotated_settings, options = _parse_annotations(get_mapping(metadata, "annotations"))
     app = detect.detect_app(template, workload, context)
     if not asks_for_mesh(template) and context.previous is None:
         _check_suitable(labels, app)
-    service, warnings = app.service, []
+    service = app.service
+    warnings = []
     if "service" in annotated_settings:
         service = detect.DetectedValue(annotated_settings["service"], "")
     elif app.service_warning:

@@ -34,7 +34,8 @@ def build_topology_operator_resources(
     if service_match is None:
         message = "must name the Service of a RabbitmqCluster and its namespace, such as amqp://rabbitmq.infra"
         raise InvalidSettingsError([SettingError("broker", message)])
-    cluster_name, namespace = service_match[1], service_match[2] or access_policy.namespace or "default"
+    cluster_name = service_match[1]
+    namespace = service_match[2] or access_policy.namespace or "default"
 
     def metadata(*names: str) -> dict[str, str]:
         return {"name": ".".join(("meshq", *names)).replace("_", "."), "namespace": namespace}

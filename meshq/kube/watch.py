@@ -91,11 +91,13 @@ class ObjectCache:
         """List the objects once, and return the list's resource version. Raises KubernetesApiError."""
         self._rejection_counts.clear()
         items, version = await self._source.list_objects(self._path, self._admit)
-        old, entries = self.objects | self.rejected, dict(filter(None, items))
+        old = self.objects | self.rejected
+        entries = dict(filter(None, items))
         self.objects = {name: entry for name, entry in entries.items() if not isinstance(entry, RejectedObject)}
         self.rejected = {name: entry for name, entry in entries.items() if isinstance(entry, RejectedObject)}
         self._quota.retain(self.objects)
-        self.is_listed, self.is_known = bool(version), True
+        self.is_listed = bool(version)
+        self.is_known = True
         self.is_failing = self._is_crd_removed = not version and (bool(old) or self._is_crd_removed)
         if changed := [name for name in old.keys() | entries.keys() if old.get(name) != entries.get(name)]:
             self._on_change(changed)
@@ -116,7 +118,8 @@ class ObjectCache:
             except KubernetesApiError as error:
                 if str(error) != last_error:
                     logger.warning("Kubernetes watch failed: %s; keeping the last known objects and retrying", error)
-                last_error, self.is_failing = str(error), True
+                last_error = str(error)
+                self.is_failing = True
                 await asyncio.sleep(RETRY_DELAY_SECONDS)
 
     def _apply_event(self, event_type: str, obj: KubeObject) -> None:

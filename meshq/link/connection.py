@@ -100,7 +100,8 @@ class LinkExchange(BaseHttpExchange["Link"]):
             except frames.FrameTooLargeError as error:
                 self.fail(RequestFailure(FailureKind.TOO_LARGE, str(error)))
             else:
-                self._connection = self._disconnect_callback = None
+                self._connection = None
+                self._disconnect_callback = None
                 if (discard := self._discard_request_stream) is not None:
                     self._discard_request_stream = None
                     stream.add_done_callback(lambda _: discard())
@@ -129,7 +130,9 @@ class LinkExchange(BaseHttpExchange["Link"]):
             link.send_response(self.request_id, frames.encode_failed_frame(self.request_id, failure))
 
     def _detach(self) -> "Link | None":
-        link, self._connection, self._disconnect_callback = self._connection, None, None
+        link = self._connection
+        self._connection = None
+        self._disconnect_callback = None
         if (discard := self._discard_request_stream) is not None:
             self._discard_request_stream = None
             discard()
@@ -272,10 +275,14 @@ class Link(asyncio.Protocol):
         self.closed.set()
         self.is_peer_draining = True
         self._unread_responses.clear()
-        in_flight_requests, self._in_flight_requests = self._in_flight_requests, {}
-        queued_requests, self._queued_requests = self._queued_requests, {}
-        exchanges, self._inbound_exchanges = self._inbound_exchanges, {}
-        pong_futures, self._pong_futures = self._pong_futures, {}
+        in_flight_requests = self._in_flight_requests
+        self._in_flight_requests = {}
+        queued_requests = self._queued_requests
+        self._queued_requests = {}
+        exchanges = self._inbound_exchanges
+        self._inbound_exchanges = {}
+        pong_futures = self._pong_futures
+        self._pong_futures = {}
         for pending_request in in_flight_requests.values():
             self._run_response_callback(pending_request, _LINK_BROKEN_FAILURE)
         for pending_request in queued_requests.values():
@@ -354,7 +361,8 @@ class Link(asyncio.Protocol):
         return self.peer is not None and len(self._in_flight_requests) < self.peer.requests and not self._write_paused
 
     def _send_request(self, pending_request: _PendingRequest) -> None:
-        request, request_id = pending_request.request, pending_request.request_id
+        request = pending_request.request
+        request_id = pending_request.request_id
         if request.stream is not None or (request.body is not None and len(request.body) > self.peer_max_body):
             stream = request.stream or BodyStream.from_bytes(request.body or b"")
             request = pending_request.request = request._replace(body=None, stream=stream)
@@ -485,7 +493,8 @@ class Link(asyncio.Protocol):
             self._write(frames.encode_stop(stream_id))
 
     def _handle_failed_frame(self, frame: list[object]) -> None:
-        request_id, failure = frames.decode_id(frame), frames.decode_failed_frame(frame)
+        request_id = frames.decode_id(frame)
+        failure = frames.decode_failed_frame(frame)
         pending_request = self._in_flight_requests.pop(request_id, None)
         if pending_request is not None:
             self._complete_request(pending_request, failure)
@@ -512,7 +521,8 @@ class Link(asyncio.Protocol):
         if self.is_peer_draining:
             return
         self.is_peer_draining = True
-        queued_requests, self._queued_requests = self._queued_requests, {}
+        queued_requests = self._queued_requests
+        self._queued_requests = {}
         for pending_request in queued_requests.values():
             self._run_response_callback(pending_request, _LINK_CLOSED_FAILURE)
         self._on_goodbye(self)
@@ -522,7 +532,8 @@ class Link(asyncio.Protocol):
         self._write_response(frames.encode_pong(frames.decode_id(frame), self._get_health()))
 
     def _handle_pong(self, frame: list[object]) -> None:
-        ping_id, pong = frames.decode_id(frame), frames.decode_pong(frame)
+        ping_id = frames.decode_id(frame)
+        pong = frames.decode_pong(frame)
         if self.is_draining and ping_id == self._goodbye_ping_id:
             self._is_goodbye_acked = True
             self._close_if_drained()
@@ -585,14 +596,16 @@ class Link(asyncio.Protocol):
         if self._write_paused or self._transport.is_closing():
             unsent_bytes = self._transport.get_write_buffer_size()
             if unsent_bytes < self._unsent_bytes:
-                self._unsent_bytes, self._timeout_started_at = unsent_bytes, now
+                self._unsent_bytes = unsent_bytes
+                self._timeout_started_at = now
             elif now - self._timeout_started_at >= WRITE_STALL_TIMEOUT_SECONDS:
                 self.abort()
         elif self.peer is None and now - self._timeout_started_at >= HELLO_TIMEOUT_SECONDS:
             self.abort()
 
     def _reset_write_timeout(self) -> None:
-        self._timeout_started_at, self._unsent_bytes = self._loop.time(), self._transport.get_write_buffer_size()
+        self._timeout_started_at = self._loop.time()
+        self._unsent_bytes = self._transport.get_write_buffer_size()
 
     def _write_response(self, frame: bytes, reservation: MemoryReservation | None = None) -> None:
         """Queue a response frame, and pause reading if the peer has too many unread responses."""
@@ -624,7 +637,8 @@ class Link(asyncio.Protocol):
         self._output_frames.append(frame)
 
     def _flush(self) -> None:
-        output, self._output_frames = self._output_frames, []
+        output = self._output_frames
+        self._output_frames = []
         if output and not self._transport.is_closing():
             self._total_flushed_bytes = self._total_queued_bytes
             self._transport.write(b"".join(output))

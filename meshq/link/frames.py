@@ -273,7 +273,8 @@ class FrameReader:
             buffer: bytes | bytearray = self._buffer
         else:
             buffer = data
-        offset, size = 0, len(buffer)
+        offset = 0
+        size = len(buffer)
         with memoryview(buffer) as view:
             while size - offset >= 4:
                 (length,) = _LENGTH_PREFIX_STRUCT.unpack_from(view, offset)
@@ -349,7 +350,8 @@ def decode_request(frame: list[Any]) -> HttpRequest:
         raise DecodeError(f"the REQUEST frame has no origin-form target of at most {MAX_TARGET_BYTES} bytes")
     stream = None
     if body is not None and not isinstance(body, bytes):
-        stream, body = _decode_stream(body), None
+        stream = _decode_stream(body)
+        body = None
     headers = _decode_headers(flat_headers)
     if sum(map(_is_host_header, flat_headers[::2])) > 1:
         raise DecodeError("the REQUEST frame has more than one Host header")
@@ -362,7 +364,8 @@ def decode_response(frame: list[Any]) -> HttpResponse:
     _, _, status, flat_headers, body = frame[:5]
     stream = None
     if not isinstance(body, bytes):
-        stream, body = _decode_stream(body), b""
+        stream = _decode_stream(body)
+        body = b""
     if not (status == 101 and type(status) is int if stream and stream.is_tunnel else _is_valid_status(status)):
         raise DecodeError("the RESPONSE frame has no valid status")
     return HttpResponse(status, _decode_headers(flat_headers), body, stream)
@@ -380,7 +383,8 @@ def _decode_stream(description: Any) -> BodyStream:
         raise DecodeError("the frame's body is neither msgpack bin nor a stream")
     if not _is_uint(description.get("length", 0)):
         raise DecodeError("the frame's stream has no valid length")
-    is_tunnel, expects_continue = description.get("tunnel") is True, description.get("continue") is True
+    is_tunnel = description.get("tunnel") is True
+    expects_continue = description.get("continue") is True
     return BodyStream(description.get("length"), is_tunnel=is_tunnel, expects_continue=expects_continue)
 
 

@@ -55,14 +55,16 @@ class StreamMultiplexer:
         self._sent: dict[int, SentStream] = {}
         self._received: dict[int, _ReceivedStream] = {}
         self._ready: deque[SentStream] = deque()
-        self._is_scheduled = self._is_paused = False
+        self._is_scheduled = False
+        self._is_paused = False
 
     def __len__(self) -> int:
         return len(self._sent) + len(self._received)
 
     def abort_all(self, error: str) -> None:
         """End every stream, because the link has closed."""
-        received, self._received = self._received, {}
+        received = self._received
+        self._received = {}
         for stream in received.values():
             call_logging_errors(stream.body.abort, error)
         for sent_stream in list(self._sent.values()):
@@ -169,7 +171,8 @@ class StreamMultiplexer:
         body.on_cancel = partial(self._stop_receiving, stream_id)
 
     def handle_data(self, frame: list[object]) -> None:
-        stream_id, data = frames.decode_id(frame), frames.decode_data(frame)
+        stream_id = frames.decode_id(frame)
+        data = frames.decode_data(frame)
         if (stream := self._received.get(stream_id)) is None:  # sent before the STOP arrived
             return
         body = stream.body

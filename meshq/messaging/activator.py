@@ -60,7 +60,8 @@ class Activator:
     async def _flush(self) -> None:
         try:
             while self._pending_topics:
-                topics, self._pending_topics = self._pending_topics, []
+                topics = self._pending_topics
+                self._pending_topics = []
                 with suppress(RegistryUnavailableError):
                     await self._registry.broadcast(BroadcastChannel.ACTIVATIONS, topics)
         finally:

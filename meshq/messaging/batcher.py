@@ -116,7 +116,8 @@ class BatchedOperation(Generic[KeyT, ItemT, ResultT]):
     async def _send_all(self, destination: KeyT) -> None:
         loop = asyncio.get_running_loop()
         while entries := self._unsent[destination]:
-            self._unsent[destination], started_at = [], loop.time()
+            self._unsent[destination] = []
+            started_at = loop.time()
             batches = split_into_batches(entries, lambda entry: entry[1], self._max_items)
             sends = [self._complete(destination, batch) for batch in batches]
             await (sends[0] if len(sends) == 1 else asyncio.gather(*sends))

@@ -57,9 +57,11 @@ class BlobSweeper:
 
     async def _sweep(self) -> None:
         is_unused: dict[tuple[str, str, bool], bool] = {}
-        deleted_count = kept_count = 0
+        deleted_count = 0
+        kept_count = 0
         async for info in self.blob_store.list(self.service):
-            key, age = BlobKey.parse(info.key), self.clock.mesh_ms() / 1000 - info.modified_at
+            key = BlobKey.parse(info.key)
+            age = self.clock.mesh_ms() / 1000 - info.modified_at
             if age < self.retention or key.kind not in tuple(BlobKind):
                 continue
             group = key.kind, key.recipient, age < DEFAULT_RETENTION_SECONDS

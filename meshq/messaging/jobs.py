@@ -68,7 +68,8 @@ class JobWriter:
 
     def put_accepted(self, request: Request, callee: str) -> None:
         """Queue the caller's record of a durable call that the broker or the spool has accepted."""
-        created_ms, delay_ms = request.accepted_ms or 0, request.delay_seconds * 1000
+        created_ms = request.accepted_ms or 0
+        delay_ms = request.delay_seconds * 1000
         acceptance = JobUpdate(
             JobState.SCHEDULED if delay_ms else JobState.QUEUED,
             created_ms=created_ms,
@@ -117,7 +118,8 @@ class JobWriter:
         return True
 
     async def _write(self, history: tuple[str, str], job_ids: list[str]) -> None:
-        updates, lost_until_ms = self._unwritten[history], self._lost_until_ms.get(history, 0)
+        updates = self._unwritten[history]
+        lost_until_ms = self._lost_until_ms.get(history, 0)
         batch = {job_id: updates[job_id] for job_id in job_ids if job_id in updates}
         await self._store.update_jobs(*history, batch, lost_until_ms)
         if self._lost_until_ms.get(history) == lost_until_ms:

@@ -43,7 +43,9 @@ def get_timeout_ms(message: OutboundCall, now_ms: int) -> int:
 
 def build_request(message: OutboundCall, caller: str, now_ms: int, timeout_ms: int = 0, number: int = 0) -> Request:
     """Return the record that crosses the mesh. `timeout_ms` and `number` apply only to a request-reply call."""
-    call, job, headers = message.call, message.call.durable, message.call.headers
+    call = message.call
+    job = message.call.durable
+    headers = message.call.headers
     if job is not None and job.callback:  # the result becomes a request body, which few servers decompress
         headers = [header for header in headers if header[0].lower() != b"accept-encoding"]
     return Request(

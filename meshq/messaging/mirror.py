@@ -36,7 +36,8 @@ def mirror_call(sender: Sender, inner: SendCall, message: OutboundCall) -> Await
 
 def send_copy(sender: Sender, message: OutboundCall) -> None:
     """Send a copy of a request-reply call to its `mirror_topic`, after the batch that contains the original."""
-    call, now_ms = message.call, sender.clock.mesh_ms()
+    call = message.call
+    now_ms = sender.clock.mesh_ms()
     exchange, routing_key, _ = destination = call_destination(message.mirror_topic, call.key)
     is_expired = call.deadline_ms is not None and call.deadline_ms <= now_ms
     # A stream can be read only once.
@@ -71,7 +72,9 @@ class MirrorJob:
         return acceptance
 
     async def _copy(self, message: DurableMessage) -> None:
-        sender, topic, delay = self._sender, message.mirror_topic, message.request.delay_seconds
+        sender = self._sender
+        topic = message.mirror_topic
+        delay = message.request.delay_seconds
         copy = build_mirror_request(message.request, sender.random_bytes(16).hex(), delay)
         exchange, routing_key, _ = destination = work_destination(topic, copy.key, delay)
         if sender.check_destination(message.service, destination) or (
@@ -101,7 +104,8 @@ def build_mirror_request(request: Request, message_id: str, delay: int = 0) -> R
         message_id: The ID of the copy.
         delay: The delay of a durable call, in seconds. It extends the copy's time to live.
     """
-    deadline_ms, remaining_ms = request.deadline_ms, request.remaining_ms
+    deadline_ms = request.deadline_ms
+    remaining_ms = request.remaining_ms
     if request.accepted_ms is not None and deadline_ms is None:
         remaining_ms = delay * 1000 + DURABLE_MIRROR_TTL_MS
         deadline_ms = request.accepted_ms + remaining_ms

@@ -116,9 +116,12 @@ class Caller:
 
     def _start(self, call: Call, client: _Client, lookup_problem: Problem | None = None) -> Coroutine[Any, Any, None]:
         sender = self.sender
-        random_bytes, now = sender.random_bytes(16), sender.clock.monotonic()
+        random_bytes = sender.random_bytes(16)
+        now = sender.clock.monotonic()
         route = lookup_problem or self._routes.find(call, sender.snapshots.snapshot, random_bytes)
-        call_id, proof, submission = random_bytes.hex(), "", ""
+        call_id = random_bytes.hex()
+        proof = ""
+        submission = ""
         if call.durable is not None and not isinstance(route, Problem) and route.worker is None:
             call_id, proof, submission = self._identify_job(call, route, call.durable.callback)
         if sender.tracer is not None:
@@ -136,8 +139,11 @@ class Caller:
 
     def _identify_job(self, call: Call, route: Route, callback: bytes) -> tuple[str, str, str]:
         """Return the ID, the proof and the `Request.submission` of a job."""
-        caller, callee, secret = self.sender.service, call.address.service, self.sender.broker.secret
-        proof, submission = self.sender.random_bytes(16).hex(), ""
+        caller = self.sender.service
+        callee = call.address.service
+        secret = self.sender.broker.secret
+        proof = self.sender.random_bytes(16).hex()
+        submission = ""
         # The content of a stream is still unknown, so it cannot be told from a reuse of its key.
         if call.stream is None and call.idempotency_key is not None:
             request = build_request(OutboundCall("", call, route, 0.0), caller, 0)
@@ -166,7 +172,8 @@ class Caller:
         except Exception:
             logger.exception("call %s failed unexpectedly", call_id)
             response = Problem(Code.BAD_GATEWAY, "internal error; see the sidecar's log", retryable=False).as_response()
-        client.task, topic = None, "" if route is None else route.topic
+        client.task = None
+        topic = "" if route is None else route.topic
         if response is None or not client.is_connected:
             self.sender.record_call_finished(call, call_id, topic, "client-closed", started_at)
             if response is not None and response.stream is not None:

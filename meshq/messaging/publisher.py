@@ -82,7 +82,8 @@ class Publisher:
             The distinct outcomes of the attempts, with the latest one last.
         """
         started_at = retry_until = self._clock.monotonic()
-        outcomes, retry_count = [await self.publish_once(publication, on_confirm)], 0
+        outcomes = [await self.publish_once(publication, on_confirm)]
+        retry_count = 0
         while outcomes[-1] is not PublishOutcome.CONFIRMED and (outcome := outcomes[-1]) in retry.seconds:
             since = self._unavailable_since if outcome is PublishOutcome.UNAVAILABLE else None
             retry_until = max(retry_until, (started_at if since is None else since) + retry.seconds[outcome])

@@ -72,8 +72,10 @@ class RouteLookup:
 
 async def fetch_snapshot(sender: Sender, client: RequestReplyClient, service: str) -> Snapshot | None:
     """Send a route lookup, and return the first reply: a snapshot that is limited to `service`."""
-    reply_to, lookup_id = sender.broker.reply_to, sender.random_bytes(16).hex()
-    routing_key, expiration_ms = route_lookup_routing_key(service), round(LOOKUP_TIMEOUT_SECONDS * 1000)
+    reply_to = sender.broker.reply_to
+    lookup_id = sender.random_bytes(16).hex()
+    routing_key = route_lookup_routing_key(service)
+    expiration_ms = round(LOOKUP_TIMEOUT_SECONDS * 1000)
     lookup = Publication(CALLS_EXCHANGE, routing_key, b"", lookup_id, "lookup", reply_to, expiration_ms)
     with suppress(TimeoutError, ProblemError), closing(client.inbox.expect_replies(lookup_id, service)) as replies:
         async with asyncio.timeout(LOOKUP_TIMEOUT_SECONDS):
@@ -108,7 +110,8 @@ async def reply_to_lookups(
 
 def _reply(sender: Sender, snapshot: Snapshot, lookup: Delivery) -> None:
     lookup.ack()
-    service, reply_to = lookup.published_to[1].partition(".")[0], lookup.reply_to
+    service = lookup.published_to[1].partition(".")[0]
+    reply_to = lookup.reply_to
     caller = parse_reply_service(reply_to)
     # Otherwise a caller could use this service's broker permissions to publish to another service.
     is_own_address = caller == lookup.user_id or sender.broker.user != sender.service

@@ -91,7 +91,9 @@ class Sender:
 
     def record_demand(self, inner: SendCall, message: OutboundCall) -> Awaitable[HttpResponse]:
         """A layer that records the use of a topic, and triggers scale from zero if the topic has no instance."""
-        response, route, job = inner(message), message.route, message.call.durable
+        response = inner(message)
+        route = message.route
+        job = message.call.durable
         self.usage.record(route.topic, message.started_at)
         if route.topic_to_activate and not (job and job.delay_seconds):
             self.activate(route.topic_to_activate)

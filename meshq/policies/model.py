@@ -81,7 +81,8 @@ class StrictModel(BaseModel):
 
 
 def _format_error(error: ErrorDetails, keys: list[str]) -> str:
-    error_type, context = error["type"], error.get("ctx", {})
+    error_type = error["type"]
+    context = error.get("ctx", {})
     if error_type in ("extra_forbidden", "invalid_key"):
         return f"no such key{did_you_mean(str(error['loc'][-1]), keys)}"
     if error_type in _VALUE_MESSAGES:

@@ -176,7 +176,8 @@ class Subset(StrictModel):
     """The subset's share of the messages, relative to the other subset's weight."""
 
     def to_subset(self) -> core.Subset:
-        version, labels = self.match.version, tuple(sorted((self.match.labels or {}).items()))
+        version = self.match.version
+        labels = tuple(sorted((self.match.labels or {}).items()))
         return core.Subset(None if version is None else parse_version(version), labels, self.weight)
 
 

@@ -87,7 +87,8 @@ def number_range_pattern(limit: int) -> str:
     digits = str(limit)
     options = ["0", f"[1-9][0-9]{{0,{len(digits) - 2}}}"] if limit > 9 else ["0"]
     for index, digit in enumerate(digits):
-        lowest_digit, remaining_digits = int(index == 0), len(digits) - index - 1
+        lowest_digit = int(index == 0)
+        remaining_digits = len(digits) - index - 1
         highest_digit = int(digit) - bool(remaining_digits)
         if lowest_digit <= highest_digit:
             options.append(

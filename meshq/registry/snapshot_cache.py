@@ -95,7 +95,8 @@ class SnapshotCache:
             with _WRITE_LOCK:
                 self._write(path, encode())
         except (OSError, ValueError) as error:
-            previous_error, self._last_error = self._last_error, getattr(error, "strerror", None) or str(error)
+            previous_error = self._last_error
+            self._last_error = getattr(error, "strerror", None) or str(error)
             if self._last_error != previous_error:
                 logger.warning(
                     "cannot cache the registry snapshot in %s (%s), so it will be missing after a restart during a "

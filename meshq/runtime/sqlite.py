@@ -123,7 +123,8 @@ class GroupCommitter(Generic[C]):
                 self._condition.wait(RETRY_INTERVAL_SECONDS)
             while not (self._changes or self._closing or self.last_error):
                 self._condition.wait()
-            changes, self._changes = self._changes, self._new_transaction()
+            changes = self._changes
+            self._changes = self._new_transaction()
             return None if self._closing and not changes else changes
 
     def _write(self, changes: C) -> None:
@@ -143,7 +144,8 @@ class GroupCommitter(Generic[C]):
             self._report(changes.callbacks, True, "")
 
     def _report(self, callbacks: list[CommitCallback], written: bool, error: str) -> None:
-        error_changed, self.last_error = error != self.last_error, error
+        error_changed = error != self.last_error
+        self.last_error = error
 
         def report() -> None:
             if error_changed:

@@ -75,7 +75,8 @@ class SharedTimeLimit:
             raise TimeoutError
 
     def _expire(self, due_at: float) -> None:
-        loop, self._timer = asyncio.get_running_loop(), None
+        loop = asyncio.get_running_loop()
+        self._timer = None
         while self._deadlines:
             task, deadline = next(iter(self._deadlines.items()))
             if deadline > max(due_at, loop.time()):

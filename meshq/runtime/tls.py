@@ -151,7 +151,8 @@ def load_server_files(files: ServerTlsFiles) -> ServerTlsConfig:
     Raises:
         OSError: A file is unreadable or invalid; the message names the file and the cause.
     """
-    cert, key = _read(files.cert), _read(files.key)
+    cert = _read(files.cert)
+    key = _read(files.key)
     client_ca = None if files.client_ca is None else _read(files.client_ca)
     ssl_context = create_server_context()
     try:

@@ -115,7 +115,8 @@ class OtelTracer:
                 if isinstance(parent, bytes)
                 else call._replace(headers=self._build_unsampled_headers(call.headers, parent))
             )
-        operation, service = "call" if call.durable is None else "send", call.address.service
+        operation = "call" if call.durable is None else "send"
+        service = call.address.service
         kind = SpanKind.CLIENT if call.durable is None else SpanKind.PRODUCER
         attributes: SpanAttributes = {
             "messaging.operation.name": operation,
@@ -227,7 +228,8 @@ class OtelTracer:
             _set_error(span, outcome.kind.label, outcome.detail)
         self._end_span(attempt_key, span, now, isinstance(decision, HttpResponse) and decision.stream is not None)
         if isinstance(decision, RetryAfterDelay):
-            parent, attributes = _get_parent(request.headers, request.id), _build_attributes(request, topic)
+            parent = _get_parent(request.headers, request.id)
+            attributes = _build_attributes(request, topic)
             retry_span = self._start_span(parent, f"retry {topic}", SpanKind.INTERNAL, attributes, now)
             if retry_span is not None:
                 retry_span.end(now + decision.delay_seconds * 10**9)

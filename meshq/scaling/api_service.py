@@ -101,8 +101,11 @@ class AggregatedApi:
         api_service = self._api_services.objects.get(("", API_SERVICE))
         if api_service is None:
             return
-        metadata, spec, bundle = api_service["metadata"], api_service["spec"], b64encode(ca_pem).decode()
-        service, owners = spec.get("service") or {}, metadata.get("ownerReferences", [])
+        metadata = api_service["metadata"]
+        spec = api_service["spec"]
+        bundle = b64encode(ca_pem).decode()
+        service = spec.get("service") or {}
+        owners = metadata.get("ownerReferences", [])
         if (service.get("namespace"), service.get("name")) == (self._namespace, self._name):
             if spec.get("caBundle") == bundle and owners:
                 return

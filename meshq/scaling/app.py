@@ -156,7 +156,8 @@ class SignalsServer:
         environment: Mapping[str, str] = os.environ,
         connect_cluster: Callable[[Mapping[str, str]], "KubernetesClient"] = connect_in_cluster,
     ) -> None:
-        server, errors = settings.server, list[SettingError]()
+        server = settings.server
+        errors = list[SettingError]()
         tls = tls_files(environment)
         self._tls_credentials = None
         with collect_errors(errors, "MESHQ_REGISTRY_URL"):
@@ -219,7 +220,8 @@ class SignalsServer:
         )
         sampler.on_evaluation(metrics.record_evaluation)
         app: ASGIApp = create_app(sampler, metrics.render, CONTENT_TYPE, self._clock)
-        keda_server, http_server = KedaServer(KedaScaler(sampler)), AsgiServer(READ_ONLY_LIMITS)
+        keda_server = KedaServer(KedaScaler(sampler))
+        http_server = AsgiServer(READ_ONLY_LIMITS)
         self._exit_stack.push_async_callback(keda_server.close)
         self._exit_stack.push_async_callback(http_server.close, SHUTDOWN_TIMEOUT_SECONDS)
         with _reporting_bind_error("--grpc-port", ports.grpc):
@@ -232,7 +234,8 @@ class SignalsServer:
 
             aggregated_api = AggregatedApi(cluster, self._settings.service, self._clock)
             self._start_task(aggregated_api.run(), "manage the APIService")
-            app, context = aggregated_api.restrict(app), aggregated_api.context
+            app = aggregated_api.restrict(app)
+            context = aggregated_api.context
         elif self._tls_credentials is not None:
             context = self._tls_credentials.context
         else:
@@ -242,7 +245,8 @@ class SignalsServer:
         return SignalsPorts(grpc_port, http_port, https_port)
 
     def _start_direct_scaling(self) -> None:
-        settings, sampler = self._settings, self._sampler
+        settings = self._settings
+        sampler = self._sampler
         cluster = self._connect_kubernetes(
             "MESHQ_SIGNALS_DIRECT" if settings.targets else "MESHQ_SIGNALS_MESH_SERVICES"
         )

@@ -56,7 +56,8 @@ class DecisionTable:
         """Add a sample and make a decision for each workload, and drop the rows of all other topics."""
         rows = {}
         for workload in workloads:
-            sample, policy = samples[workload.name], self._get_policy(workload)
+            sample = samples[workload.name]
+            policy = self._get_policy(workload)
             row = self._rows.get(workload.name)
             if row is None:
                 history = (
@@ -65,12 +66,17 @@ class DecisionTable:
                     else EMPTY_HISTORY
                 )
                 row = _TopicState(workload, policy, sample, at_ms, history)
-            row.workload, row.policy, row.sample, row.at_ms, row.was_activated = workload, policy, sample, at_ms, False
+            row.workload = workload
+            row.policy = policy
+            row.sample = sample
+            row.at_ms = at_ms
+            row.was_activated = False
             decide = recommender.hold if workload.is_paused else recommender.recommend
             row.history, row.decision = decide(row.history, sample, policy)
             row.startup_times.record(sample.at, row.decision.desired, sample.ready)
             rows[workload.name] = row
-        self._rows, self._rows_by_served_topic = rows, {}
+        self._rows = rows
+        self._rows_by_served_topic = {}
         for row in rows.values():
             for name in row.workload.served_topics:
                 self._rows_by_served_topic.setdefault(name, []).append(row)
@@ -88,7 +94,8 @@ class DecisionTable:
         ]
         for row in inactive_rows:
             row.history, row.decision = recommender.activate(row.history, now, row.policy)
-            row.at_ms, row.was_activated = at_ms, True
+            row.at_ms = at_ms
+            row.was_activated = True
             row.startup_times.record(now, row.decision.desired, None)
         return inactive_rows[0].workload.name if inactive_rows else None
 

@@ -162,7 +162,8 @@ class DirectScaler:
         If any topics have new decisions, the pass covers only their workloads and the workloads whose topic has no
         scaling signal. Otherwise it covers all workloads.
         """
-        changed_topics, self._changed_topics = self._changed_topics, set()
+        changed_topics = self._changed_topics
+        self._changed_topics = set()
         self._change_event.clear()
         for key, listed_target in self._targets.items():
             topic = resolve_topic(self._signals, listed_target.topic, listed_target.namespace)
@@ -193,9 +194,11 @@ class DirectScaler:
         """Apply the target's decision, or return None if there is none yet. Raises KubernetesApiError."""
         signal = self._signals.get_signal(target.topic)
         if signal is not None and signal.decision.desired is not None:
-            desired_replicas, stale = ceil(round(signal.decision.desired * target.share, 6)), signal.decision.stale
+            desired_replicas = ceil(round(signal.decision.desired * target.share, 6))
+            stale = signal.decision.stale
         elif signal is None and needs_first_start(self._signals, target.topic, only_from_zero=True):
-            desired_replicas, stale = 1, True
+            desired_replicas = 1
+            stale = True
         else:
             return None
         scale = await self._cluster.get_scale(target)

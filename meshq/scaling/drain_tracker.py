@@ -76,7 +76,8 @@ class DrainTracker:
     """Drain progress by topic and (instance ID, registration generation)."""
 
     def get_pod_instances(self, topic: str) -> list[PodInstance]:
-        previous_drains, now = self._drains.get(topic, {}), self.clock.monotonic()
+        previous_drains = self._drains.get(topic, {})
+        now = self.clock.monotonic()
         drains = self._drains[topic] = {}
         pod_instances = []
         for instance in self.get_instances(topic):

@@ -153,7 +153,8 @@ def get_metric_values(
         raise StatusError(400, f"labelSelector: {error}") from error
     items = []
     for signal in signals.list_signals():
-        service, topic = split_namespace(signal.service)[0], split_namespace(signal.topic)[0]
+        service = split_namespace(signal.service)[0]
+        topic = split_namespace(signal.topic)[0]
         metric_labels = dict(zip(LABELS, (service, str(signal.major), topic), strict=True))
         if matches_selector(selector, metric_labels) and resolve_topic(signals, service, namespace) == signal.service:
             value = get_gauge_values(signal).get(GAUGE_BY_METRIC_NAME[metric])
@@ -198,7 +199,8 @@ def _topic_from_labels(required_labels: Mapping[str, str]) -> str:
         if "topic" in required_labels:
             service, major = parse_topic(required_labels["topic"])
         elif "version" in required_labels:
-            service, major = required_labels.get("service", ""), parse_major(required_labels["version"])
+            service = required_labels.get("service", "")
+            major = parse_major(required_labels["version"])
         else:
             return validate_service_name(required_labels["service"]) if required_labels.keys() == {"service"} else ""
         name = topic_name(validate_service_name(service), major)

@@ -38,7 +38,8 @@ def create_app(
     error_responses: dict[int | str, Any] = {
         "default": {"description": "An error", "content": {"application/problem+json": {}}}
     }
-    is_ready, ready_at = False, clock.monotonic() + MAX_UNREADY_SECONDS
+    is_ready = False
+    ready_at = clock.monotonic() + MAX_UNREADY_SECONDS
 
     @router.get("/v1/scale", responses=error_responses)
     async def list_decisions() -> list[ScaleStatus]:

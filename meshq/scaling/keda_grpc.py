@@ -95,11 +95,9 @@ class KedaServer:
             await self._server.stop(SHUTDOWN_GRACE_SECONDS)
 
     def _build_method_handlers(self) -> dict[str, Any]:
-        ref_type, spec_response_type, active_response_type = (
-            pb.ScaledObjectRef,
-            pb.GetMetricSpecResponse,
-            pb.IsActiveResponse,
-        )
+        ref_type = pb.ScaledObjectRef
+        spec_response_type = pb.GetMetricSpecResponse
+        active_response_type = pb.IsActiveResponse
         return {
             "IsActive": _wrap_unary(self._is_active, ref_type, active_response_type),
             "StreamIsActive": self._wrap_streaming(self._stream_is_active, ref_type, active_response_type),

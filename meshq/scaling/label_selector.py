@@ -47,7 +47,9 @@ def parse_label_selector(text: str) -> tuple[LabelRequirement, ...]:
         raise ValueError(f"a label selector is at most {MAX_SELECTOR_LENGTH} characters long")
     if not text.strip():
         return ()
-    requirements, position, has_more = [], 0, True
+    requirements = []
+    position = 0
+    has_more = True
     while has_more:
         match = _REQUIREMENT_PATTERN.match(text, position)
         if match is None:
@@ -55,7 +57,8 @@ def parse_label_selector(text: str) -> tuple[LabelRequirement, ...]:
                 f"{text[position : position + 60]!r} is not a label selector such as service=orders,version in (1,2)"
             )
         requirements.append(_parse_requirement(match))
-        position, has_more = match.end(), match[0].endswith(",")
+        position = match.end()
+        has_more = match[0].endswith(",")
     return tuple(requirements)
 
 

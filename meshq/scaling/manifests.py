@@ -15,7 +15,9 @@ METRIC = "meshq-desired-replicas"
 COMMENT_WIDTH = 110
 
 # The Kubernetes versions in which an HPA feature became available behind a feature gate, or enabled by default.
-TOLERANCE_ALPHA_VERSION, TOLERANCE_ENABLED_VERSION, SCALE_TO_ZERO_ENABLED_VERSION = (1, 33), (1, 35), (1, 37)
+TOLERANCE_ALPHA_VERSION = (1, 33)
+TOLERANCE_ENABLED_VERSION = (1, 35)
+SCALE_TO_ZERO_ENABLED_VERSION = (1, 37)
 
 _LABEL_PATTERN = re.compile(r"[a-z0-9]([a-z0-9-]{0,61}[a-z0-9])?", re.ASCII)
 _SERVICE_PATTERN = re.compile(r"[a-z]([a-z0-9-]{0,61}[a-z0-9])?", re.ASCII)

@@ -77,7 +77,9 @@ class MeshServiceScaling:
 
     async def _reconcile(self) -> None:
         scaled = [key for key, item in self._mesh_services.objects.items() if _asks_for_scaling(item)]
-        previous, self._workloads, errors = self._workloads, {}, {}
+        previous = self._workloads
+        self._workloads = {}
+        errors = {}
         for namespace in {namespace for namespace, _ in scaled}:
             try:
                 self._workloads[namespace] = await self._find_workloads(namespace)
@@ -109,11 +111,14 @@ class MeshServiceScaling:
                 "workload, and set the annotation meshq.io/service on its pods if they get another name"
             )
             return [], [Outcome(ScalingState.PENDING, message)]
-        snapshot, service_id = self._sampler.snapshot, qualify(service, namespace)
+        snapshot = self._sampler.snapshot
+        service_id = qualify(service, namespace)
         if service_id in snapshot.services and snapshot.get_policy(service_id).scale is None:
             # The decisions still follow the default policy, which could scale below this service's minimum.
             return [], [Outcome(ScalingState.PENDING, "waiting for the scaling policy to reach the registry")]
-        targets, outcomes, split = [], [], snapshot.get_policy(service_id).split
+        targets = []
+        outcomes = []
+        split = snapshot.get_policy(service_id).split
         for target, instance in workloads.items():
             side = get_side(split, instance)
             peers = {other: get_side(split, each) for other, each in workloads.items() if other.topic == target.topic}
@@ -148,7 +153,8 @@ class MeshServiceScaling:
         for workload, template in _get_templates(resources).items():
             is_meshed = injects_all or is_injected(template) or _has_inject_label(template)
             if is_meshed and (identity := identify_service(workload, template, services)):
-                (service, version), labels = identity, template.get("metadata", {}).get("labels") or {}
+                (service, version) = identity
+                labels = template.get("metadata", {}).get("labels") or {}
                 topic = topic_name(qualify(service, namespace), version.major)
                 instance = Instance(service, "", version, (), InstanceState.STARTING, metadata=labels)
                 found[service][ScaleTarget(namespace, workload.name, topic, workload.kind)] = instance

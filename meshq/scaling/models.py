@@ -82,7 +82,8 @@ def build_status(signal: ScalingSignal) -> ScaleStatus:
 
 
 def build_explanation(signal: ScalingSignal) -> ScaleExplanation:
-    sample, decision = signal.sample, signal.decision
+    sample = signal.sample
+    decision = signal.decision
     arrival_count_parts = (sample.dequeued, sample.waiting, sample.in_flight)
     return ScaleExplanation(
         **dict(build_status(signal)),

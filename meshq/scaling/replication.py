@@ -108,7 +108,8 @@ class DecisionReplicator:
             return False
         # The first broadcast read may be old; later ones arrive as they are published.
         age = max(0, self._clock.mesh_ms() - broadcast.at_ms) / 1000 if is_first_read else 0.0
-        self._last_broadcast, self._last_broadcast_at = broadcast, self._clock.monotonic() - age
+        self._last_broadcast = broadcast
+        self._last_broadcast_at = self._clock.monotonic() - age
         return True
 
 

@@ -223,11 +223,9 @@ class SampleBuilder:
         queues_with_stats = [queue.queue for queue in queues if None not in (queue.ready, queue.in_flight)]
         if mesh_stats.has_queue_stats and queues_with_stats != totals.counted_queues:
             # Restart the count: the past deliveries of these queues are not this service's work.
-            totals.counted_queues, totals.dequeue_counter, totals.queues_changed = (
-                queues_with_stats,
-                DequeueCounter(),
-                True,
-            )
+            totals.counted_queues = queues_with_stats
+            totals.dequeue_counter = DequeueCounter()
+            totals.queues_changed = True
         return len(queues_with_stats) == len(queues)
 
     def _add_reports(
@@ -296,10 +294,12 @@ def _exclude_throttled_jobs(sample: Sample, totals: _WorkloadTotals) -> Sample:
     """
     if sample.waiting is None or sample.in_flight is None:
         return sample
-    readings, is_first = totals.limited_readings, not totals.limited_readings
+    readings = totals.limited_readings
+    is_first = not totals.limited_readings
     depth = sample.waiting + sample.in_flight_without_streams
     readings.append((depth, totals.throttled_counter.total, totals.handled_counter.total))
-    throttled, handled = readings[-1][1] - readings[0][1], readings[-1][2] - readings[0][2]
+    throttled = readings[-1][1] - readings[0][1]
+    handled = readings[-1][2] - readings[0][2]
     lasting_depth = min(reading[0] for reading in readings) if len(readings) == REPORT_LAG_SAMPLES else 0
     count = max(min(depth, 1), ceil(lasting_depth * (handled / (handled + throttled) if throttled else 1)))
     in_flight = min(count, sample.in_flight_without_streams)

@@ -120,7 +120,8 @@ def iter_gauge_rows(signals: SignalSource) -> Iterator[tuple[tuple[str, ...], Ma
 def get_gauge_values(signal: ScalingSignal) -> dict[str, float]:
     if signal.decision.stale:
         return {"signal_stale": 1.0}
-    sample, terms = signal.sample, signal.decision.terms
+    sample = signal.sample
+    terms = signal.decision.terms
     gauges = {
         "desired_replicas": get_desired_replicas(signal),
         "replicas": sample.replicas,

@@ -57,7 +57,8 @@ class SubscriptionBacklogs:
         `now` is monotonic time, in seconds.
         """
         queues_by_service: dict[str, dict[str, tuple[SubscriptionQueue, QueueStats]]] = defaultdict(dict)
-        consuming_topics, saturated_topics = set(), set()
+        consuming_topics = set()
+        saturated_topics = set()
         for stats in queues:
             if (subscription_queue := topology.parse_subscription_queue(stats.queue)) is not None:
                 queues_by_service[subscription_queue.service][stats.queue] = subscription_queue, stats
@@ -100,10 +101,8 @@ class SubscriptionBacklogs:
         subscription_queue = topology.parse_subscription_queue(queue)
         if subscription_queue is None or (service := snapshot.services.get(subscription_queue.service)) is None:
             return []
-        policy, stopped_versions = (
-            snapshot.get_policy(service.name),
-            self._stopped_versions_by_service[service.name].majors,
-        )
+        policy = snapshot.get_policy(service.name)
+        stopped_versions = self._stopped_versions_by_service[service.name].majors
         majors = {
             major
             for excluded_majors in ((), stopped_versions)
@@ -113,11 +112,9 @@ class SubscriptionBacklogs:
         return [topic for topic in topics if self._samples_without_consumer[topic, queue] < ABANDONED_AFTER_SAMPLES]
 
     def _update_routes(self, snapshot: Snapshot, name: str, queues: Sequence[QueueStats], now: float) -> EventRoutes:
-        service, policy, stopped_versions = (
-            snapshot.services[name],
-            snapshot.get_policy(name),
-            self._stopped_versions_by_service[name],
-        )
+        service = snapshot.services[name]
+        policy = snapshot.get_policy(name)
+        stopped_versions = self._stopped_versions_by_service[name]
         routes = EventRoutes(service, policy, stopped_versions.majors)
         stopped_versions.update(
             service, {m for stats in queues if stats.ready for m in routes.absent_consumers(stats.queue)}, now
@@ -139,7 +136,8 @@ class SubscriptionBacklogs:
         is_total_known = stats.dequeued_total is not None and (dequeue_delta is None or dequeue_delta.is_exact)
         is_counted_in_base_queue = subscription_queue.major in routes.consumers(subscription_queue.base_name)
         for major, weight in weights.items():
-            topic, share = names.topic_name(subscription_queue.service, major), weight / sum(weights.values())
+            topic = names.topic_name(subscription_queue.service, major)
+            share = weight / sum(weights.values())
             consumed_count = 0.0 if dequeue_delta is None or is_counted_in_base_queue else share * dequeue_delta.amount
             # Events that were forwarded to another queue count as consumed only when they leave that queue.
             version_queue = topology.version_queue(stats.queue, major)

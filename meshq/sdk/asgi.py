@@ -53,7 +53,8 @@ async def lifespan(app: ASGIApp) -> AsyncIterator[dict[str, Any]]:
     Raises:
         Exception: Whatever the application's startup or shutdown raised.
     """
-    messages_to_app, messages_from_app = asyncio.Queue[Message](), asyncio.Queue[Message]()
+    messages_to_app = asyncio.Queue[Message]()
+    messages_from_app = asyncio.Queue[Message]()
     scope: Scope = {
         "type": "lifespan",
         "asgi": {"version": "3.0", "spec_version": "2.0"},
@@ -174,7 +175,8 @@ class GeneratorCollector:
             loop.call_later(max(0.0, self._next_collection_at - loop.time()), self._collect, loop)
 
     def _collect(self, loop: asyncio.AbstractEventLoop) -> None:
-        self._is_scheduled, started_at = False, loop.time()
+        self._is_scheduled = False
+        started_at = loop.time()
         gc.collect()
         self._next_collection_at = started_at + (loop.time() - started_at) / MAX_COLLECTION_SHARE
 
@@ -306,7 +308,8 @@ class AsgiRequestCycle:
 
     def _on_disconnect(self) -> None:
         if not self._is_disconnected:
-            self._is_disconnected = self._scope[ABANDONED_SCOPE_KEY] = True
+            self._is_disconnected = True
+            self._scope[ABANDONED_SCOPE_KEY] = True
             self._changed.set()
             self._cancel_handler()
 
@@ -337,7 +340,8 @@ class AsgiRequestCycle:
                 if (message := self._read_request_stream(self._request_stream)) is not None:
                     return message
             elif self._unread_body is not None:
-                body, self._unread_body = self._unread_body, None
+                body = self._unread_body
+                self._unread_body = None
                 return {"type": "http.request", "body": body, "more_body": False}
             await self._wait_for_change()
         return {"type": "http.disconnect"}
@@ -348,7 +352,8 @@ class AsgiRequestCycle:
         data = stream.read()
         if stream.outcome is None:
             return {"type": "http.request", "body": data, "more_body": True} if data else None
-        self._request_stream = self._unread_body = None
+        self._request_stream = None
+        self._unread_body = None
         if stream.outcome is StreamOutcome.COMPLETED:
             return {"type": "http.request", "body": data, "more_body": False}
         self._fail(RequestFailure(FailureKind.CANCELLED, f"the request's body is incomplete: {stream.error}"))
@@ -444,7 +449,8 @@ class AsgiRequestCycle:
         stream = BodyStream(self._length)
         stream.write(bytes(self._body))
         self._body.clear()
-        stream.on_writable, stream.on_cancel = self._changed.set, self._on_disconnect
+        stream.on_writable = self._changed.set
+        stream.on_cancel = self._on_disconnect
         self._respond_with_stream(stream)
 
     def _respond_with_stream(self, stream: BodyStream) -> None:

@@ -32,7 +32,8 @@ def describe_exception(error: BaseException) -> Cause:
     For an exception group, the first three are those of its first exception.
     """
     leaf = flatten_exceptions(error)[0]
-    error_class, location = type(leaf), ""
+    error_class = type(leaf)
+    location = ""
     if app_frames := _find_app_frames(leaf):
         code = app_frames[-1].tb_frame.f_code
         location = f"{code.co_filename}:{app_frames[-1].tb_lineno} in {code.co_name}"
@@ -54,7 +55,8 @@ def _find_app_frames(error: BaseException) -> list[TracebackType]:
 
     If there are none, the app may be an installed package, so all frames outside the SDK and FastAPI are returned.
     """
-    frames, frame = [], error.__traceback__
+    frames = []
+    frame = error.__traceback__
     while frame is not None:
         frames.append(frame)
         frame = frame.tb_next

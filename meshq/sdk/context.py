@@ -18,7 +18,8 @@ if TYPE_CHECKING:
     from meshq.sdk.mesh import Mesh
     from meshq.sdk.sync import SyncMesh
 
-RETRY_STATUS, DEFERRAL_STATUS = 503, 429
+RETRY_STATUS = 503
+DEFERRAL_STATUS = 429
 
 
 class Event(NamedTuple):

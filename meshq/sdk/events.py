@@ -66,7 +66,8 @@ async def iter_batches(
         encoded_event = _encode_event(item, key, id)
         if encoded_events and (len(encoded_events) == MAX_BATCH_EVENTS or batch_bytes + len(encoded_event) > max_bytes):
             yield EventBatch(len(encoded_events), b"[%b]" % b",".join(encoded_events))
-            encoded_events, batch_bytes = [], 0
+            encoded_events = []
+            batch_bytes = 0
         encoded_events.append(encoded_event)
         batch_bytes += len(encoded_event)
     if encoded_events:

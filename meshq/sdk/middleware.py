@@ -44,9 +44,11 @@ async def call_in_context(
     if CONTEXT_SCOPE_KEY in scope:  # a Service mounted in another application on the link
         return await app(scope, receive, send)
     context = scope[CONTEXT_SCOPE_KEY] = Context(request_from_scope(scope), mesh, lambda: ABANDONED_SCOPE_KEY in scope)
-    is_from_mesh, is_durable = "meshq-message-id" in context.headers, "meshq-durable" in context.headers
+    is_from_mesh = "meshq-message-id" in context.headers
+    is_durable = "meshq-durable" in context.headers
     buffered_messages: list[Message] = []
-    status = body_size = 0
+    status = 0
+    body_size = 0
     response_started = False
     unrelated_error = sys.exception()  # the event loop itself may be running in an `except` block
 
@@ -81,10 +83,12 @@ async def call_in_context(
         nonlocal status, body_size, response_started
         if message["type"] == "http.response.start":
             await check_handler_outcome(message["status"])
-            status, body_size = message["status"], 0
+            status = message["status"]
+            body_size = 0
             buffered_messages.clear()  # middleware may respond to an exception that was raised after the first response
         if not is_durable:
-            context.has_responded = response_started = True
+            context.has_responded = True
+            response_started = True
             await send(message)
             if message["type"] == "http.response.body" and not message.get("more_body"):
                 context.finished = True  # background tasks must not inherit the caller's deadline
@@ -118,7 +122,8 @@ async def call_in_context(
 def request_from_scope(scope: Scope) -> HttpRequest:
     """Return the request of an ASGI scope, without its body."""
     method = scope.get("method", "GET").encode()  # a WebSocket scope has none
-    path, query = scope.get("raw_path") or scope["path"].encode(), scope["query_string"]
+    path = scope.get("raw_path") or scope["path"].encode()
+    query = scope["query_string"]
     return HttpRequest(method, path + b"?" + query if query else path, scope["headers"], None)
 
 

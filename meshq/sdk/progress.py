@@ -30,7 +30,9 @@ class ProgressReporter:
         self._loop = loop
         self._latest_report: Report = (None, "")
         self._sent_report: Report = self._latest_report
-        self._is_pending = self._is_closed = self._has_warned = False
+        self._is_pending = False
+        self._is_closed = False
+        self._has_warned = False
         self._task: asyncio.Task[None] | None = None
 
     def report(self, report: Report) -> None:

@@ -140,7 +140,8 @@ def build_headers_and_body(
     caller_content_type = get_header(caller_headers, b"content-type")
     content: bytes | Upload | None
     if is_upload_source(body):
-        content, body_type = Upload(body), content_type or BINARY_CONTENT_TYPE
+        content = Upload(body)
+        body_type = content_type or BINARY_CONTENT_TYPE
     else:
         content, body_type = encode(body, content_type or select_content_type(body, caller_content_type))
         if content is not None and len(content) > SMALL_BODY_BYTES:

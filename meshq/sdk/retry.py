@@ -96,7 +96,8 @@ async def call_with_retry(call: Callable[[float], Awaitable[T]], retry: Retry, u
     context = get_current_context()
     handler_time_left = None if context is None else context.time_left
     last_attempt_deadline = deadline if handler_time_left is None else min(deadline, now() + handler_time_left)
-    attempt, previous_error = 1, ""
+    attempt = 1
+    previous_error = ""
     while True:
         try:
             return await call(max(0.0, deadline - now()))

@@ -181,7 +181,8 @@ class Service(FastAPI):
 
     def _set_event_routes(self, handlers: list[EventHandler], upgrades: list[Upgrade]) -> None:
         """Add a route for each event subscription, and replace the routes that a new handler or upgrade has changed."""
-        planned_subscriptions, routes = plan_subscriptions(handlers, upgrades), self.router.routes
+        planned_subscriptions = plan_subscriptions(handlers, upgrades)
+        routes = self.router.routes
         changed_subscriptions = [
             (subscription, subscription.endpoint())
             for subscription in planned_subscriptions.values()
@@ -206,7 +207,9 @@ class Service(FastAPI):
                 operation_id=f"on-{subscription.name}",
             )
             routes.insert(0, routes.pop())  # before any catch-all route
-        self._event_handlers, self._upgrades, self.subscriptions = handlers, upgrades, planned_subscriptions
+        self._event_handlers = handlers
+        self._upgrades = upgrades
+        self.subscriptions = planned_subscriptions
 
     def run(self) -> None:
         """Serve over the link until SIGTERM or SIGINT. Equivalent to `meshq.run(self)`.
@@ -324,7 +327,8 @@ class Service(FastAPI):
         The subscription name alone is not enough: an earlier release of the app may have used that name for another
         event, or another name for this event.
         """
-        named_subscription, dot_prefixed_topic = self.subscriptions.get(name), b"." + topic.encode()
+        named_subscription = self.subscriptions.get(name)
+        dot_prefixed_topic = b"." + topic.encode()
         # If the SDK derived the name from the event, no other event can have used it.
         if named_subscription is not None and (
             not named_subscription.handler.name

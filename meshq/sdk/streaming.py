@@ -157,7 +157,8 @@ class StreamedResponse:
         self._readable = asyncio.Event()
 
     async def __aenter__(self) -> Self:
-        send, self._send = self._send, None
+        send = self._send
+        self._send = None
         if send is None:
             raise RuntimeError("this call was already sent: call stream(...) again to repeat it")
         response = self._response = await send()

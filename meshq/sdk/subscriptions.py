@@ -112,7 +112,8 @@ class Subscription:
         event_dependency = None
         for upgrade in self.upgrades:
             event_dependency = _bind_event_parameter(upgrade.function, event_dependency)
-        function, handler = self.handler.function, _bind_event_parameter(self.handler.function, event_dependency)
+        function = self.handler.function
+        handler = _bind_event_parameter(self.handler.function, event_dependency)
 
         @wraps(handler)
         async def endpoint(**arguments: Any) -> Response | None:
@@ -176,7 +177,8 @@ def _bind_event_parameter(function: Function, event_dependency: Function | None)
         if field is not event_params[0] and parameters[field.name].default is field.field_info.default:
             del parameters[field.name]  # FastAPI would pass a deep copy of the default
     for field in event_params:
-        event_type, constraints = field.field_info.annotation, field.field_info.metadata
+        event_type = field.field_info.annotation
+        constraints = field.field_info.metadata
         event_dependency = event_dependency or (_read_raw_body if event_type is bytes else None)
         parameter = parameters[field.name]
         if event_dependency is not None or not dependant.body_params:

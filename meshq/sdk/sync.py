@@ -221,12 +221,14 @@ class SyncMesh:
     def from_mesh(cls, mesh: Mesh, loop: LoopThread) -> Self:
         """Return a SyncMesh that shares the connections and event loop of `mesh`. Used by `Context` and `TestMesh`."""
         sync_mesh = cls.__new__(cls)
-        sync_mesh.mesh, sync_mesh._loop_thread = mesh, loop
+        sync_mesh.mesh = mesh
+        sync_mesh._loop_thread = loop
         return sync_mesh
 
     def use_loop(self, loop: LoopThread) -> Callable[[], None]:
         """Run calls on `loop`, and return a function that restores the previous loop. Used by `TestMesh`."""
-        previous_loop, self._loop_thread = self._loop_thread, loop
+        previous_loop = self._loop_thread
+        self._loop_thread = loop
 
         def restore() -> None:
             self._loop_thread = previous_loop

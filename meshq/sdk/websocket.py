@@ -103,7 +103,8 @@ class WebSocketCycle:
             if self._disconnect_message is not None:
                 return self._disconnect_message
             await self._wait_for_change()
-        message, self._unread_message = self._unread_message, None
+        message = self._unread_message
+        self._unread_message = None
         self._changed.set()
         return message
 

@@ -32,7 +32,8 @@ def with_instance_defaults(settings: Settings) -> Settings:
 
     A derived instance ID ends in six random characters.
     """
-    host, random_suffix = socket.gethostname(), b32encode(secrets.token_bytes(5)).decode()
+    host = socket.gethostname()
+    random_suffix = b32encode(secrets.token_bytes(5)).decode()
     workload = settings.workload or names.infer_workload(settings.instance or host)
     return replace(
         settings, workload=workload, instance=settings.instance or names.make_instance_id(host, random_suffix)

@@ -99,7 +99,8 @@ def _duration_rule() -> SettingRule:
 
 def _size_rule(minimum: str = "", maximum: str = "") -> SettingRule:
     bounds_text = (f" from {minimum}" if minimum else "") + (f" up to {maximum}" if maximum else "")
-    min_bytes, max_bytes = parse_size(minimum) if minimum else 1, parse_size(maximum) if maximum else math.inf
+    min_bytes = parse_size(minimum) if minimum else 1
+    max_bytes = parse_size(maximum) if maximum else math.inf
 
     def parse_value(value: Any) -> int:
         size = parse_size(str(value))

@@ -257,11 +257,9 @@ class RunningInstance:
 
     def attach_client(self, mesh: Mesh) -> Callable[[], None]:
         """Point a `Mesh` client at this sidecar, on every event loop. Return a function that undoes the change."""
-        original_address, original_factory, infrastructure = (
-            mesh._sidecar,
-            mesh._create_connection,
-            self._infrastructure,
-        )
+        original_address = mesh._sidecar
+        original_factory = mesh._create_connection
+        infrastructure = self._infrastructure
 
         def create_connection() -> SidecarConnection:
             return (

@@ -158,7 +158,8 @@ def connect_protocols(
 ) -> tuple[InMemoryTransport, InMemoryTransport]:
     """Connect two protocols in memory, and return their transports in the same order."""
     transports = InMemoryTransport(first), InMemoryTransport(second)
-    transports[0].peer, transports[1].peer = transports[1], transports[0]
+    transports[0].peer = transports[1]
+    transports[1].peer = transports[0]
     second.connection_made(transports[1])
     first.connection_made(transports[0])
     return transports
@@ -222,7 +223,8 @@ class RelayConnection:
 
     async def request(self, request: HttpRequest, timeout: float, upload: Upload | None = None) -> HttpResponse:
         if upload is not None:  # its source may belong to this event loop
-            read_chunk, loop = upload.read_chunk, asyncio.get_running_loop()
+            read_chunk = upload.read_chunk
+            loop = asyncio.get_running_loop()
             upload.read_chunk = lambda: asyncio.wrap_future(asyncio.run_coroutine_threadsafe(_call(read_chunk), loop))
         response = await self._run_on_test_loop(lambda: self._mesh.transport.request(request, timeout, upload))
         if (source := response.stream) is None:

@@ -196,13 +196,15 @@ class TestMesh:
                 raise ValueError(
                     f"{app!r} is already served: to add an instance, create another Service with that name"
                 )
-            instance, mesh = self._add_instance(name or app.name, version or app.version, settings), app.mesh
+            instance = self._add_instance(name or app.name, version or app.version, settings)
+            mesh = app.mesh
             apps_served_by_test_mesh.add(app)
             self._app_stack.callback(apps_served_by_test_mesh.discard, app)
         elif name is None:
             raise ValueError(f"{app!r} is not a Service, so it needs a service name: serve(app, name=...)")
         else:
-            instance, mesh = self._add_instance(name, version or "1.0.0", settings), Mesh(token="")
+            instance = self._add_instance(name, version or "1.0.0", settings)
+            mesh = Mesh(token="")
         await self._time.run_with_auto_advance(self._serve(instance, app, mesh))
 
     async def _serve(self, instance: RunningInstance, app: Callable[..., Any], mesh: Mesh) -> None:

@@ -45,7 +45,9 @@ class SyncTestMesh:
         self.crash = self.mesh.crash
         self.slow = self.mesh.slow
         self.heal = self.mesh.heal
-        self.sent, self.published, self.dead_letters = self.mesh.sent, self.mesh.published, self.mesh.dead_letters
+        self.sent = self.mesh.sent
+        self.published = self.mesh.published
+        self.dead_letters = self.mesh.dead_letters
         self.assert_sent = self.mesh.assert_sent
         self.assert_published = self.mesh.assert_published
         self.assert_dead_lettered = self.mesh.assert_dead_lettered
@@ -151,7 +153,8 @@ class SyncTestMesh:
 
 async def _wait_until_done(future: Future[Any]) -> None:
     """Wait for the future without raising its exception, which the caller retrieves with `result`."""
-    done, loop = asyncio.Event(), asyncio.get_running_loop()
+    done = asyncio.Event()
+    loop = asyncio.get_running_loop()
     future.add_done_callback(lambda _: loop.call_soon_threadsafe(done.set))
     await done.wait()
 

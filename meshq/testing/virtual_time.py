@@ -147,7 +147,8 @@ class VirtualTime:
         try:
             return await coroutine
         except asyncio.CancelledError as cancellation:
-            error, self.stall_error = self.stall_error, None
+            error = self.stall_error
+            self.stall_error = None
             if error is not None and self.absorb_cancellation(type(cancellation)):
                 raise error from None
             raise
@@ -236,12 +237,14 @@ class VirtualTime:
 
     def _on_idle(self, timeout: float | None) -> None:
         if self._idle_waiters:
-            waiters, self._idle_waiters = self._idle_waiters, []
+            waiters = self._idle_waiters
+            self._idle_waiters = []
             for waiter in waiters:
                 if not waiter.done():
                     waiter.set_result(None)
         elif self._pending_advance is not None:
-            (when, reached_future), self._pending_advance = self._pending_advance, None
+            (when, reached_future) = self._pending_advance
+            self._pending_advance = None
             self.clock.advance(max(0.0, when - self.clock.monotonic()))
             self._idle_waiters.append(reached_future)
         else:

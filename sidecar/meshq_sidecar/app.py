@@ -125,7 +125,10 @@ class Sidecar:
         was_pod_ready: bool = False,
     ) -> None:
         self.settings = settings
-        self._broker, self._registry, self._store, self._clock = broker, registry, store, clock
+        self._broker = broker
+        self._registry = registry
+        self._store = store
+        self._clock = clock
         self.metrics = PrometheusMetrics()
         self._tasks = BackgroundTasks()
         self._identity = InstanceIdentity(settings.service, settings.service_version, settings.instance)
@@ -151,7 +154,8 @@ class Sidecar:
             build_load_report=lambda: self._load_reporter.build_report(),
         )
         self._own(self._membership)
-        self.watcher, self.registration = self._membership.watcher, self._membership.registration
+        self.watcher = self._membership.watcher
+        self.registration = self._membership.registration
         self._response_budget = ResponseBufferBudget(settings.max_memory // 4)
         self.app = LocalApp(settings, self._membership, self._admission, self._response_budget)
         self._init_dns()
@@ -172,7 +176,10 @@ class Sidecar:
         self._dns_server = DnsServer(build_zone(self.settings), lambda: self.watcher.snapshot, resolvers, self._clock)
 
     def _init_outbound(self, tracer: Tracer | None) -> None:
-        settings, broker, clock, tasks = self.settings, self._broker, self._clock, self._tasks
+        settings = self.settings
+        broker = self._broker
+        clock = self._clock
+        tasks = self._tasks
         self._queue_depths = QueueDepths(broker, self._registry)
         self._backlog_limiter = BacklogLimiter(self._queue_depths.get, self.watcher)
         self._blob_store = backends.create_blob_store(settings.blob_url, settings.mesh)
@@ -225,8 +232,13 @@ class Sidecar:
             self._sender.activate(topic)
 
     def _init_inbound(self, rng: Callable[[], float]) -> None:
-        settings, broker, clock, sender, app = self.settings, self._broker, self._clock, self._sender, self.app
-        name, verifies_callers = str(self._identity), broker.user == settings.service
+        settings = self.settings
+        broker = self._broker
+        clock = self._clock
+        sender = self._sender
+        app = self.app
+        name = str(self._identity)
+        verifies_callers = broker.user == settings.service
         on_unversioned_call = self._membership.current_version_writer.on_unversioned_call
         self._app_client = AppClient(
             app.select_client, clock, settings, self._admission, app.on_connection_refused, on_unversioned_call
@@ -267,7 +279,8 @@ class Sidecar:
             tasks=self._tasks,
         )
         self._own(self._tasks)  # again, for the tasks that start during the shutdown
-        holder, client = Holder(sender, self._admission.memory.budget, self._tasks), self.caller.request_reply_client
+        holder = Holder(sender, self._admission.memory.budget, self._tasks)
+        client = self.caller.request_reply_client
         client.inbox.endpoint.idle_timeout = holder.streams.idle_timeout = settings.stream_idle_timeout
         self._receiver = receiver = self._own(
             Receiver(context, settings, holder, self._served_topics, sender.claim_check)
@@ -284,8 +297,12 @@ class Sidecar:
         self._drain_controller = DrainController(receiver, self._tasks, stop_admission, lambda: app.health.is_healthy)
 
     def _init_subscriptions(self, rng: Callable[[], float]) -> None:
-        broker, publisher, registry, clock = self._broker, self._sender.publisher, self._registry, self._clock
-        consumers, states = self._receiver.consumers, self._membership.state_machine
+        broker = self._broker
+        publisher = self._sender.publisher
+        registry = self._registry
+        clock = self._clock
+        consumers = self._receiver.consumers
+        states = self._membership.state_machine
         manager = SubscriptionManager(
             broker,
             publisher,
@@ -405,7 +422,8 @@ class Sidecar:
             is_mesh_optional=was_pod_ready or self.settings.wait_for_config,
             has_started=was_pod_ready,
         )
-        client, limiter = self.caller.request_reply_client, DebugRequestLimiter(self._tasks, "trace a message")
+        client = self.caller.request_reply_client
+        limiter = DebugRequestLimiter(self._tasks, "trace a message")
         trace_api = TraceApi(self._clock, self._sender.journal, client, self._receiver, limiter)
         tap_api = TapApi(self._clock, self._sender.journal, self._registry, self._identity, self._tasks)
         self._admin_api = AdminApi(
@@ -485,7 +503,9 @@ class Sidecar:
         )  # fmt: skip
 
     async def _share_policy(self) -> None:
-        sender, membership, watcher = self._sender, self._membership, self.watcher
+        sender = self._sender
+        membership = self._membership
+        watcher = self.watcher
         await self.app.serving.wait()
         look_up = partial(fetch_snapshot, sender, self.caller.request_reply_client, sender.service)
         await membership.learn_policy(look_up)

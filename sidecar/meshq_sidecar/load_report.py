@@ -28,7 +28,8 @@ class LoadReporter:
         self._direct_traffic = DirectTraffic(settings.admin_port) if settings.app_port and settings.namespace else None
 
     def build_report(self) -> LoadReport:
-        status, load = self.status, self.status.get_load()
+        status = self.status
+        load = self.status.get_load()
         slots = min(load.capacity, status.settings.app_max_open)
         slots = min(slots, status.receiver.admission.long_job_limit or slots)
         inbound_stats = dict.fromkeys(status.topics, InboundStats())

@@ -87,7 +87,8 @@ def run_standby(settings: Settings) -> int:
     from meshq_sidecar.standby import Standby  # imported lazily: most sidecars start with their settings
 
     async def main() -> int:
-        shutdown_event, standby = create_shutdown_event(), Standby(settings, SystemClock())
+        shutdown_event = create_shutdown_event()
+        standby = Standby(settings, SystemClock())
         try:
             complete_settings = await standby.wait_for_settings(shutdown_event)
         except (PortUnavailableError, InvalidSettingsError) as error:

@@ -84,7 +84,9 @@ class EmbeddedBroker:
         if self._connected:
             return
         self._hub.attach(self)
-        self._connected, self._disconnect_reason, self.priority_support = True, "", PrioritySupport.STRICT
+        self._connected = True
+        self._disconnect_reason = ""
+        self.priority_support = PrioritySupport.STRICT
         self._topology_errors = self._hub.declare(self._desired_topology.combined_topology, self)
         for subscription in self._subscriptions:
             if not subscription.cancelled:
@@ -101,17 +103,20 @@ class EmbeddedBroker:
         """Drop the connection as if the network had failed, for failure testing. `open` reconnects."""
         if not self._connected:
             return
-        self._connected, self._disconnect_reason = False, reason
+        self._connected = False
+        self._disconnect_reason = reason
         self._topology_errors = {}
         for subscription in self._subscriptions:
             self._hub.router.stop_consuming(subscription.consumer)
             subscription.consumer.requeue_all()
-        browse_consumers, self._browse_consumers = self._browse_consumers, set()
+        browse_consumers = self._browse_consumers
+        self._browse_consumers = set()
         for consumer in browse_consumers:
             consumer.requeue_all()
         if self._reply_consumer is not None:
             self._hub.router.stop_consuming(self._reply_consumer)
-        self.reply_to, self._reply_consumer = "", None
+        self.reply_to = ""
+        self._reply_consumer = None
         self._hub.detach(self)
         if self._reply_config is not None:
             handler = self._reply_config[2]
@@ -373,7 +378,8 @@ class EmbeddedHub:
         Returns:
             A consumer that holds the messages unsettled, and the number of further messages in the queue.
         """
-        consumer, queue = ConsumerState(max_messages, noop), self.router.get_accessible_queue(name, client)
+        consumer = ConsumerState(max_messages, noop)
+        queue = self.router.get_accessible_queue(name, client)
         if not isinstance(queue, EmbeddedQueue):
             return consumer, 0
         queue.browse(consumer, max_messages, self._clock.monotonic())

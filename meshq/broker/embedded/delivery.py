@@ -133,7 +133,8 @@ class QueuedMessage:
     size: int = field(init=False)
 
     def __post_init__(self) -> None:
-        effective_ttl_ms, ttl_ms = self.publication.expiration_ms, self.queue.ttl_ms
+        effective_ttl_ms = self.publication.expiration_ms
+        ttl_ms = self.queue.ttl_ms
         if ttl_ms is not None and (effective_ttl_ms is None or ttl_ms < effective_ttl_ms):
             effective_ttl_ms = ttl_ms
         self.expires_at = None if effective_ttl_ms is None else self.arrived_at + effective_ttl_ms / 1000
@@ -179,12 +180,14 @@ class EmbeddedDelivery:
         return {name: value for name, value in values.items() if value is not None and value != ""}
 
     def ack(self) -> None:
-        consumer, self.consumer = self.consumer, None
+        consumer = self.consumer
+        self.consumer = None
         if consumer is not None:
             consumer.settle(self, requeue=False)
 
     def requeue(self) -> None:
-        consumer, self.consumer = self.consumer, None
+        consumer = self.consumer
+        self.consumer = None
         if consumer is not None:
             consumer.settle(self, requeue=True)
 
@@ -236,7 +239,8 @@ class ConsumerState:
 
     def requeue_all(self) -> None:
         """Requeue all unsettled messages. Their deliveries can no longer be settled."""
-        unsettled_deliveries, self.unsettled_deliveries = self.unsettled_deliveries, {}
+        unsettled_deliveries = self.unsettled_deliveries
+        self.unsettled_deliveries = {}
         for delivery in unsettled_deliveries.values():
             delivery.consumer = None
             delivery.entry.queue.requeue(delivery.entry)
@@ -244,7 +248,8 @@ class ConsumerState:
 
     def _finish_draining(self) -> None:
         if self.draining_from is not None:
-            queue, self.draining_from = self.draining_from, None
+            queue = self.draining_from
+            self.draining_from = None
             for entry in self.requeued_messages:
                 queue.requeue(entry)
             queue.remove_consumer(self)

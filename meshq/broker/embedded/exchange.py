@@ -132,7 +132,8 @@ class MessageRouter:
                 self._exclusive_queue_owners[spec.name] = client
             if queue.is_persistent and self._store is not None:
                 self._store.put_queue(spec)
-            pending_consumers, self._pending_consumers = self._pending_consumers, []
+            pending_consumers = self._pending_consumers
+            self._pending_consumers = []
             for name, consumer, consumer_client in pending_consumers:
                 self.consume(name, consumer, consumer_client)
             return ""
@@ -206,7 +207,8 @@ class MessageRouter:
 
 def _describe_queue_mismatch(existing_spec: QueueSpec, desired_spec: QueueSpec) -> str:
     """Describe how the existing queue differs from the desired one, and the fix. Return "" if they match."""
-    existing_arguments, desired_arguments = dict(existing_spec.arguments), dict(desired_spec.arguments)
+    existing_arguments = dict(existing_spec.arguments)
+    desired_arguments = dict(desired_spec.arguments)
     mismatches = [
         f"{name} is {existing_arguments.get(name, 'unset')} and should be {desired_arguments.get(name, 'unset')}"
         for name in sorted(existing_arguments.keys() | desired_arguments.keys())
@@ -242,7 +244,9 @@ class _Exchange:
 
     def remove(self, removed_binding: Binding) -> None:
         remaining_bindings = [binding for binding in self.bindings if binding != removed_binding]
-        self.bindings, self._exact_bindings, self._pattern_bindings = {}, {}, []
+        self.bindings = {}
+        self._exact_bindings = {}
+        self._pattern_bindings = []
         for binding in remaining_bindings:
             self.add(binding)
 

@@ -95,7 +95,8 @@ class EmbeddedStream(BaseQueue):
 
     def reserve_offset(self) -> int:
         """Allocate the offset for a record that is about to be written. If the write fails, it stays unused."""
-        offset, self._next_offset = self._next_offset, self._next_offset + 1
+        offset = self._next_offset
+        self._next_offset = self._next_offset + 1
         return offset
 
     def put(self, entry: QueuedMessage, now: float) -> None:

@@ -228,7 +228,9 @@ class MessageManager:
     def _move_dead_letter(
         self, entry: QueuedMessage, reason: str, moved_publication: Publication, queues: Sequence[BaseQueue]
     ) -> None:
-        source, original_publication, body = entry.queue, entry.publication, entry.disk_body
+        source = entry.queue
+        original_publication = entry.publication
+        body = entry.disk_body
         death = DeathRecord(
             source.spec.name,
             reason,
@@ -257,7 +259,8 @@ class MessageManager:
 
     def retry_dead_letters(self) -> None:
         """Retry the unroutable dead letters, because a declaration may have created a queue for them."""
-        pending_dead_letters, self._unroutable_dead_letters = self._unroutable_dead_letters, []
+        pending_dead_letters = self._unroutable_dead_letters
+        self._unroutable_dead_letters = []
         for entry, reason in pending_dead_letters:
             entry.queue.pending_dead_letters -= 1
             self.dead_letter(entry, reason)

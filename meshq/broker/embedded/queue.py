@@ -32,7 +32,8 @@ class EmbeddedQueue(BaseQueue):
     def __init__(self, spec: QueueSpec, hooks: QueueHooks, now: float) -> None:
         super().__init__(spec, hooks, now)
         arguments = dict(spec.arguments)
-        ttl, delivery_limit = arguments.get("x-message-ttl"), arguments.get("x-delivery-limit")
+        ttl = arguments.get("x-message-ttl")
+        delivery_limit = arguments.get("x-delivery-limit")
         self.ttl_ms = None if ttl is None else int(ttl)
         self.dead_letter_target = parse_dead_letter_target(arguments)
         self._delivery_limit = None if delivery_limit is None else int(delivery_limit)

@@ -65,7 +65,8 @@ class QueueScheduler:
             self._timer = self._loop.call_later(max(MIN_TIMER_SECONDS, remaining_seconds), self.tick)
 
     def _dispatch(self) -> None:
-        queues_to_dispatch, self._queues_to_dispatch = self._queues_to_dispatch, []
+        queues_to_dispatch = self._queues_to_dispatch
+        self._queues_to_dispatch = []
         now = self._clock.monotonic()
         for queue in queues_to_dispatch:
             queue.dispatch_scheduled = False

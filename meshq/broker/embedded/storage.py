@@ -154,7 +154,8 @@ def build_inserts(entries: list[QueuedMessage], now: float, now_ms: int) -> list
     """
     statements: list[Statement] = []
     for entry in entries:
-        name, publication = entry.queue.spec.name, entry.publication
+        name = entry.queue.spec.name
+        publication = entry.publication
         metadata = (
             publication.exchange,
             publication.routing_key,
@@ -227,7 +228,8 @@ class MessageStore(SqliteFile):
             messages = execute(f"SELECT {_MESSAGE_COLUMNS} FROM message ORDER BY seq").fetchall()
         for seq, queue, user, arrived_ms, deaths, body_id, exchange, key, *other_columns in messages:
             if queue in queues:
-                publication, body = Publication(exchange, key, b"", *other_columns), bodies[body_id]
+                publication = Publication(exchange, key, b"", *other_columns)
+                body = bodies[body_id]
                 arrived_at = now - max(0, now_ms - arrived_ms) / 1000
                 entry = QueuedMessage(seq, queues[queue], publication, user, arrived_at, body, unpack_deaths(deaths))
                 entry.delivery_count = delivery_counts.get(seq, 0)

@@ -76,7 +76,10 @@ class AckBatcher:
     def flush(self) -> None:
         if self._flush_timer is not None:
             self._flush_timer.cancel()
-        unsent_tags, self._unsent_tags, self._flush_scheduled, self._flush_timer = self._unsent_tags, [], False, None
+        unsent_tags = self._unsent_tags
+        self._unsent_tags = []
+        self._flush_scheduled = False
+        self._flush_timer = None
         if not unsent_tags or not self._channel.pika_channel.is_open:
             return
         new_tags = set(unsent_tags)

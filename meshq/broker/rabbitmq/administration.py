@@ -102,7 +102,8 @@ class BrokerAdmin:
 
     def remove_bindings(self, vhost: str, exchange: str, is_denied: Callable[[str, str], bool]) -> set[str]:
         """Remove an exchange's bindings for which `is_denied(destination, key)` is true. Return their destinations."""
-        vhost, destinations = quote(vhost, safe=""), set()
+        vhost = quote(vhost, safe="")
+        destinations = set()
         for binding in self.get_json(f"exchanges/{vhost}/{exchange}/bindings/source"):
             if is_denied(destination := binding["destination"], binding["routing_key"]):
                 parts = (binding["destination_type"][0], destination, binding["properties_key"])

@@ -247,7 +247,8 @@ class AmqpBroker:
 
     @property
     def state(self) -> BrokerState:
-        publish_error, consume_error = self._publish_connection.error, self._consume_connection.error
+        publish_error = self._publish_connection.error
+        consume_error = self._consume_connection.error
         if self._publisher.blocked:
             publish_error = (
                 "the broker blocks publishers because it is low on memory or disk space "
@@ -485,7 +486,8 @@ class AmqpBroker:
         try:
             while True:
                 self._desired_state_changed.clear()
-                waiters, self._declare_waiters = self._declare_waiters, []
+                waiters = self._declare_waiters
+                self._declare_waiters = []
                 errors: list[str] = []
                 if self._consumer_manager.has_broker_cancellations:
                     self._declared_topology = None  # a queue was deleted, so check the others too

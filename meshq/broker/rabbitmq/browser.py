@@ -96,7 +96,8 @@ class QueueBrowser:
 
     async def _close_if_unused(self) -> None:
         if not self._batches and self._browse_channel is not None:
-            browse_channel, self._browse_channel = self._browse_channel, None
+            browse_channel = self._browse_channel
+            self._browse_channel = None
             await browse_channel.close()
 
 
@@ -173,8 +174,10 @@ class _BrowseChannel:
             TimeoutError: The queue did not respond.
         """
         self._batch = batch = _BrowsedBatch(self)
-        self._fetched_bytes = fetched_count = 0
-        remaining_count, batch_size = 1, min(SMALL_BROWSE_SIZE, max_messages)
+        self._fetched_bytes = 0
+        fetched_count = 0
+        remaining_count = 1
+        batch_size = min(SMALL_BROWSE_SIZE, max_messages)
         while remaining_count and batch_size > 0:
             try:
                 remaining_count = await self._consume(batch_size)
@@ -220,7 +223,8 @@ class _BrowseChannel:
             await self._consume(1)
 
     async def _fetch_requeued(self) -> None:
-        remaining_count, fetched_count = 1, 0
+        remaining_count = 1
+        fetched_count = 0
         while self._last_was_redelivered and remaining_count and fetched_count < MAX_REQUEUED_TO_FETCH:
             remaining_count = await self._consume(MAX_BATCH_SIZE)
             fetched_count += self._delivered_count

@@ -187,7 +187,8 @@ class ConfirmedChannel:
         compared too, because a message, its dead letter and its result have the same ID.
         """
         self._overdue_messages.clear()  # it may be one of these, whose confirm then means nothing
-        message_id, destination = frames.parse_header(header).message_id, frames.parse_return(method)
+        message_id = frames.parse_header(header).message_id
+        destination = frames.parse_return(method)
         for tag in range(
             max(self._last_returned_tag + 1, next(iter(self.unconfirmed_messages), 1)), self._last_delivery_tag + 1
         ):

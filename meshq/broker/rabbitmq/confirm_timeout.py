@@ -32,7 +32,8 @@ class AdaptiveConfirmTimeout:
 
     def tick(self) -> None:
         """Recompute the timeout. Must be called once per second."""
-        max_latency, self._max_latency = self._max_latency, None
+        max_latency = self._max_latency
+        self._max_latency = None
         self._no_recent_confirms = max_latency is None
         if max_latency is not None:
             self.seconds = min(

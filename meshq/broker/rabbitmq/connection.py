@@ -245,7 +245,8 @@ class FastConnection(AsyncioConnection):
     def flush(self) -> None:
         data = b"".join(self._write_buffer)
         self._write_buffer.clear()
-        was_full, self._write_buffer_bytes = self._write_buffer_bytes >= WRITE_HIGH_WATER_BYTES, 0
+        was_full = self._write_buffer_bytes >= WRITE_HIGH_WATER_BYTES
+        self._write_buffer_bytes = 0
         if data and self._transport is not None:
             self._transport.write(data)
         if was_full and not self._writing_paused:

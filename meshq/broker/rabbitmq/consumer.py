@@ -112,7 +112,8 @@ class ChannelConsumer:
             await asyncio.sleep(self._ack_batcher.close_delay)
 
     def _finish_consuming(self) -> None:
-        self._stopped = self._ended = True
+        self._stopped = True
+        self._ended = True
         self._close_when_settled()
 
     def settle(self, tag: int, requeue: bool) -> None:

@@ -120,12 +120,14 @@ class AmqpDelivery:
 
     def ack(self) -> None:
         if self._settler is not None:
-            settler, self._settler = self._settler, _NO_OP_SETTLER
+            settler = self._settler
+            self._settler = _NO_OP_SETTLER
             settler.settle(self._tag, requeue=False)
 
     def requeue(self) -> None:
         if self._settler is not None:
-            settler, self._settler = self._settler, _NO_OP_SETTLER
+            settler = self._settler
+            self._settler = _NO_OP_SETTLER
             settler.settle(self._tag, requeue=True)
 
 
@@ -170,7 +172,8 @@ def _has_foreign_hop(queue: str, header: bytes) -> bool:
 
 
 def _is_trusted_hop(death: dict[str, object], service_prefix: str) -> bool:
-    queue, exchange = death.get("queue"), death.get("exchange")
+    queue = death.get("queue")
+    exchange = death.get("exchange")
     return (
         isinstance(queue, str)
         and queue.startswith((f"{DELAY_EXCHANGE}.", service_prefix))

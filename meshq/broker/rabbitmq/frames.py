@@ -23,7 +23,9 @@ from meshq.interfaces import Publication
 MAX_EXPIRATION_MS = 2**32 - 1
 """The maximum message TTL. RabbitMQ closes the channel on a larger one (rabbitmq.com/docs/ttl)."""
 
-FRAME_METHOD, FRAME_HEADER, FRAME_BODY = 1, 2, 3
+FRAME_METHOD = 1
+FRAME_HEADER = 2
+FRAME_BODY = 3
 FRAME_END = 0xCE
 FRAME_OVERHEAD = 8
 
@@ -159,7 +161,8 @@ def parse_return(payload: bytes) -> tuple[str, str]:
     """Parse a Basic.Return payload into (exchange, routing key)."""
     offset = 7 + payload[6]
     end = offset + 1 + payload[offset]
-    exchange, key = payload[offset + 1 : end], payload[end + 1 : end + 1 + payload[end]]
+    exchange = payload[offset + 1 : end]
+    key = payload[end + 1 : end + 1 + payload[end]]
     return exchange.decode("utf-8", _DECODE_ERROR_HANDLER), key.decode("utf-8", _DECODE_ERROR_HANDLER)
 
 
@@ -196,11 +199,16 @@ def parse_header(payload: bytes) -> Properties:
     """
     flags = payload[12] << 8 | payload[13]
     offset = 14
-    content_type = correlation_id = reply_to = message_id = user_id = ""
+    content_type = ""
+    correlation_id = ""
+    reply_to = ""
+    message_id = ""
+    user_id = ""
     priority = None
     if flags & FLAG_CONTENT_TYPE:
         end = offset + 1 + payload[offset]
-        content_type, offset = payload[offset + 1 : end].decode("utf-8", _DECODE_ERROR_HANDLER), end
+        content_type = payload[offset + 1 : end].decode("utf-8", _DECODE_ERROR_HANDLER)
+        offset = end
     if flags & FLAG_ENCODING:
         offset += 1 + payload[offset]
     if flags & FLAG_HEADERS:
@@ -208,18 +216,22 @@ def parse_header(payload: bytes) -> Properties:
     if flags & FLAG_DELIVERY_MODE:
         offset += 1
     if flags & FLAG_PRIORITY:
-        priority, offset = payload[offset], offset + 1
+        priority = payload[offset]
+        offset = offset + 1
     if flags & FLAG_CORRELATION_ID:
         end = offset + 1 + payload[offset]
-        correlation_id, offset = payload[offset + 1 : end].decode("utf-8", _DECODE_ERROR_HANDLER), end
+        correlation_id = payload[offset + 1 : end].decode("utf-8", _DECODE_ERROR_HANDLER)
+        offset = end
     if flags & FLAG_REPLY_TO:
         end = offset + 1 + payload[offset]
-        reply_to, offset = payload[offset + 1 : end].decode("utf-8", _DECODE_ERROR_HANDLER), end
+        reply_to = payload[offset + 1 : end].decode("utf-8", _DECODE_ERROR_HANDLER)
+        offset = end
     if flags & FLAG_EXPIRATION:
         offset += 1 + payload[offset]
     if flags & FLAG_MESSAGE_ID:
         end = offset + 1 + payload[offset]
-        message_id, offset = payload[offset + 1 : end].decode("utf-8", _DECODE_ERROR_HANDLER), end
+        message_id = payload[offset + 1 : end].decode("utf-8", _DECODE_ERROR_HANDLER)
+        offset = end
     if flags & FLAG_TIMESTAMP:
         offset += 8
     if flags & FLAG_TYPE:
@@ -231,7 +243,8 @@ def parse_header(payload: bytes) -> Properties:
 
 
 _CONTENT_TYPE = encode_shortstr(CONTENT_TYPE)
-_PERSISTENT, _TRANSIENT = b"\x02", b"\x01"
+_PERSISTENT = b"\x02"
+_TRANSIENT = b"\x01"
 _REQUIRED_FLAGS = (
     FLAG_CONTENT_TYPE | FLAG_DELIVERY_MODE | FLAG_MESSAGE_ID | FLAG_TIMESTAMP | FLAG_TYPE | FLAG_USER_ID | FLAG_APP_ID
 )
@@ -321,7 +334,8 @@ def encode_publication(
                 **{name: value for name, value in overrides.items() if value is not None},
             }
             encoded_properties = b"".join(BasicProperties(**merged_properties).encode())
-        flags, properties = int.from_bytes(encoded_properties[:2], "big"), encoded_properties[2:]
+        flags = int.from_bytes(encoded_properties[:2], "big")
+        properties = encoded_properties[2:]
         return encode_publish(channel, exchange, key, mandatory) + encode_content(
             channel, flags, properties, body, frame_max
         )

@@ -17,7 +17,8 @@ from meshq.interfaces import Clock
 from meshq.runtime import tcp
 from meshq.runtime.tls import SYSTEM_TLS_FILES, ClientTlsFiles, ReloadingTlsContext
 
-MANAGEMENT_PORT, MANAGEMENT_TLS_PORT = 15672, 15671
+MANAGEMENT_PORT = 15672
+MANAGEMENT_TLS_PORT = 15671
 REQUEST_TIMEOUT_SECONDS = 5.0
 """Default HTTP timeout. It is sufficient even for a node with an active alarm or thousands of queues."""
 MAX_RESPONSE_BYTES = 64 * 2**20
@@ -74,7 +75,8 @@ class BrokerHttpEndpoint:
             self._tls = ReloadingTlsContext(tls_files) if url_parts.scheme == "https" else None
         except OSError as error:
             raise ValueError(f"cannot load MESHQ_TLS_CA, MESHQ_TLS_CERT or MESHQ_TLS_KEY: {error}") from error
-        self._host, self._port = url_parts.hostname, url_parts.port or (443 if self._tls else 80)
+        self._host = url_parts.hostname
+        self._port = url_parts.port or (443 if self._tls else 80)
         self._path = url_parts.path.rstrip("/")
         self._headers = {"User-Agent": "meshq", "Connection": "close", **_build_auth_header(url_parts, credentials)}
         self._description = description

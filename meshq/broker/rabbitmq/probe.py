@@ -184,9 +184,11 @@ class _BrokerChecker:
         try:
             await step.run()
         except (ChannelClosedError, OSError) as error:
-            reason, hint = str(error) or f"no result within {OPERATION_TIMEOUT_SECONDS:g} s", step.hint
+            reason = str(error) or f"no result within {OPERATION_TIMEOUT_SECONDS:g} s"
+            hint = step.hint
             if self._blocked:
-                reason, hint = "the broker blocks publishers", "free memory or disk: rabbitmq-diagnostics alarms"
+                reason = "the broker blocks publishers"
+                hint = "free memory or disk: rabbitmq-diagnostics alarms"
             elif isinstance(error, ChannelClosedError) and error.code == ACCESS_REFUSED:
                 hint = f"grant user {self._user!r} configure, write and read on ^meshq\\. (rabbitmqctl set_permissions)"
             severity = step.severity if self.connection.is_open else CheckStatus.FAILED  # the later steps are skipped
@@ -212,7 +214,8 @@ class _BrokerChecker:
         await self._declare_queue(
             self._work_queue, templates[topology.work_queue(_TOPIC)], common_arguments | work_arguments
         )
-        routes_exchange, alternate_exchange = f"{self._prefix}.routes", f"{self._prefix}.lost"
+        routes_exchange = f"{self._prefix}.routes"
+        alternate_exchange = f"{self._prefix}.lost"
         await self._declare_exchange(alternate_exchange, exchange_type="fanout", internal=True)
         await self._call("queue_bind", queue=self._dead_letter_queue, exchange=alternate_exchange, routing_key="")
         await self._declare_exchange(

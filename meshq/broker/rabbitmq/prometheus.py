@@ -38,7 +38,9 @@ from meshq.runtime.tls import SYSTEM_TLS_FILES, ClientTlsFiles
 log = logging.getLogger(__name__)
 
 URLS_SETTING_NAME = "MESHQ_PROMETHEUS_URLS"
-READY_METRIC, IN_FLIGHT_METRIC, CONSUMERS_METRIC = "queue_messages_ready", "queue_messages_unacked", "queue_consumers"
+READY_METRIC = "queue_messages_ready"
+IN_FLIGHT_METRIC = "queue_messages_unacked"
+CONSUMERS_METRIC = "queue_consumers"
 GAUGE_METRICS = (READY_METRIC, IN_FLIGHT_METRIC, CONSUMERS_METRIC)
 DEQUEUE_METRICS = ("queue_messages_acked_total", "queue_messages_delivered_total", "queue_get_total")
 """The metrics whose sum is a queue's dequeue count: acknowledged messages and auto-acknowledged deliveries."""
@@ -128,7 +130,8 @@ class PrometheusQueueStats:
                 errors.append(str(result))
             else:
                 raise result
-        previous_error, self.error = self.error, "; ".join(errors)
+        previous_error = self.error
+        self.error = "; ".join(errors)
         if not scrapes:
             raise OSError(self.error)
         if self.error and self.error != previous_error:
@@ -182,7 +185,8 @@ class PrometheusQueueStats:
 
         Queues without a leader are included. Otherwise their existing counts would later be mistaken for new messages.
         """
-        previous_scrape_at, self._last_complete_scrape_at = self._last_complete_scrape_at, now
+        previous_scrape_at = self._last_complete_scrape_at
+        self._last_complete_scrape_at = now
         totals: dict[str, float | None] = {}
         for queue in {*self._last_seen_by_queue, *(queue for scrape in scrapes for queue in scrape.dequeue_counts)}:
             counter = self._dequeue_counters.get(queue)

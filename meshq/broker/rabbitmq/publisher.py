@@ -169,19 +169,15 @@ class Publisher:
             ChannelClosedError: A channel or the connection closed.
             TimeoutError: The broker has stopped reading from the connection.
         """
-        no_confirm_channel, shared_channel = (
-            await Channel.open(connection),
-            await self._open_confirmed_channel(connection),
-        )
+        no_confirm_channel = await Channel.open(connection)
+        shared_channel = await self._open_confirmed_channel(connection)
         no_confirm_channel.on_closed_by_broker = self._stop_writing
         connection.return_callbacks[no_confirm_channel.number] = lambda _, header: self._on_unroutable(
             parse_header(header).message_id
         )
-        self._no_confirm_channel_number, self._shared_channel, self._channels = (
-            no_confirm_channel.number,
-            shared_channel,
-            [shared_channel],
-        )
+        self._no_confirm_channel_number = no_confirm_channel.number
+        self._shared_channel = shared_channel
+        self._channels = [shared_channel]
         try:
             await self._open_dedicated_channels(connection)
             self._connection = connection
@@ -410,16 +406,21 @@ class Publisher:
         )
 
     def _end_session(self) -> None:
-        self._connection = self._shared_channel = None
-        channels, self._channels = self._channels, []
+        self._connection = None
+        self._shared_channel = None
+        channels = self._channels
+        self._channels = []
         messages = [message for channel in channels for message in channel.pop_overdue(math.inf)]
-        self._unconfirmed_count = self._unconfirmed_bytes = 0
+        self._unconfirmed_count = 0
+        self._unconfirmed_bytes = 0
         self._all_confirmed.set()
         for (
             failure_state
         ) in self._failing_destinations.values():  # keep them off the next connection's shared channel too
-            failure_state.failed_channel = failure_state.dedicated_channel = None
-            failure_state.needs_channel, failure_state.reopen_at = True, 0.0
+            failure_state.failed_channel = None
+            failure_state.dedicated_channel = None
+            failure_state.needs_channel = True
+            failure_state.reopen_at = 0.0
         self._no_confirm_destinations.clear()
         self._confirmed_at.clear()
         for message in messages:
@@ -481,12 +482,14 @@ class ExternalPublisher:
                         return
                     on_rejected(error)
         finally:
-            pending_messages, self._pending_messages = self._pending_messages, []
+            pending_messages = self._pending_messages
+            self._pending_messages = []
             for _, on_done in pending_messages:
                 call_logging_errors(on_done, PublishOutcome.UNAVAILABLE)
 
     def _flush_pending(self, on_ready: Callable[[], None]) -> None:
-        pending_messages, self._pending_messages = self._pending_messages, []
+        pending_messages = self._pending_messages
+        self._pending_messages = []
         for publication, on_done in pending_messages:
             call_logging_errors(self.publisher.publish, publication, on_done)
         on_ready()

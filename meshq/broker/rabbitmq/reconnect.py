@@ -28,7 +28,8 @@ HEARTBEAT_TIMEOUT_SECONDS = 4
 redelivers the messages of a sidecar on a dead node after 8 to 12 s. This client has its own limits for the broker
 (`FROZEN_BROKER_SECONDS`).
 """
-INITIAL_BACKOFF_SECONDS, MAX_BACKOFF_SECONDS = 0.1, 5.0
+INITIAL_BACKOFF_SECONDS = 0.1
+MAX_BACKOFF_SECONDS = 5.0
 
 SessionCallback = Callable[[FastConnection], Awaitable[None]]
 
@@ -147,7 +148,8 @@ class ReconnectingConnection:
             return
         if self.error:
             logger.info("%s: connected to the broker", self.name)
-        self.error, self.is_rejected = "", False
+        self.error = ""
+        self.is_rejected = False
         self.on_change()
 
     def report_rejection(self, error: str) -> None:

@@ -62,11 +62,9 @@ class MessageSizeProbe:
 
     def on_connected(self, connection: FastConnection) -> None:
         """Forget the broker's message size limit, which may have changed or may differ on the new node."""
-        self._connection, self._max_accepted_bytes, self.max_message_bytes = (
-            connection,
-            ASSUMED_SAFE_MESSAGE_BYTES,
-            None,
-        )
+        self._connection = connection
+        self._max_accepted_bytes = ASSUMED_SAFE_MESSAGE_BYTES
+        self.max_message_bytes = None
 
     def accepts_size(self, size: int) -> bool:
         if size > self._max_accepted_bytes and self._publisher.can_publish:
@@ -121,7 +119,9 @@ class MessageSizeProbe:
             logger.warning("timed out testing whether the broker accepts a message of %d bytes", size)
         finally:
             self._probing = False
-            pending_messages, self._pending_messages, self._pending_bytes = self._pending_messages, [], 0
+            pending_messages = self._pending_messages
+            self._pending_messages = []
+            self._pending_bytes = 0
             for publication, on_done in pending_messages:
                 self.publish(publication, on_done)
             self._on_probe_done()

@@ -42,7 +42,8 @@ from meshq.interfaces import BrokerUnavailableError, QueueStats
 
 T = TypeVar("T")
 
-NOT_FOUND, ACCESS_REFUSED = 404, 403
+NOT_FOUND = 404
+ACCESS_REFUSED = 403
 
 _SHARED_TOPOLOGY = shared_topology()
 
@@ -166,12 +167,16 @@ class TopologyDeclarer:
 
     async def _bind(self, binding: Binding, verb: str = "bind") -> list[str]:
         """Create the binding, or remove it if `verb` is "unbind"."""
-        source, destination = binding.source, binding.destination
-        subject, permissions = f"binding of {destination} to {source}", {destination: "write", source: "read"}
+        source = binding.source
+        destination = binding.destination
+        subject = f"binding of {destination} to {source}"
+        permissions = {destination: "write", source: "read"}
         if binding.to_exchange:
-            operation, endpoints = f"exchange_{verb}", {"source": source, "destination": destination}
+            operation = f"exchange_{verb}"
+            endpoints = {"source": source, "destination": destination}
         else:
-            operation, endpoints = f"queue_{verb}", {"exchange": source, "queue": destination}
+            operation = f"queue_{verb}"
+            endpoints = {"exchange": source, "queue": destination}
         return await self._try_operation(subject, permissions, operation, routing_key=binding.key, **endpoints)
 
     async def _query(self, operation: Callable[[Channel, str], Awaitable[T]], name: str, if_denied: T) -> T | None:

@@ -165,7 +165,8 @@ class DiskSpool:
 
     def rewind(self) -> None:
         self._row_records = iter(())
-        self._last_read_row, self._unread_count = 0, self.message_count
+        self._last_read_row = 0
+        self._unread_count = self.message_count
 
     def _remove(self, row: int, positions: set[int]) -> None:
         remaining_positions = self._remaining_positions[row]
@@ -183,7 +184,8 @@ class DiskSpool:
         if not self.message_count:
             self._close_reader()  # an open file keeps its disk space even after it is deleted
         if self._dirty_rows:
-            rows, self._dirty_rows = self._dirty_rows, set()
+            rows = self._dirty_rows
+            self._dirty_rows = set()
             finished_rows = [row for row in rows if not self._remaining_positions[row]]
             with self._committer.start() as changes:
                 changes.remaining_positions |= {
@@ -243,7 +245,8 @@ class DiskSpool:
         self, row_number: int, remaining_positions: set[int], records: list[tuple[bytes, int]]
     ) -> Iterator[SpoolRecord]:
         """Yield the remaining messages of a row. Damaged ones are counted as lost and removed."""
-        damaged_positions, damaged_ids = set[int](), list[str]()
+        damaged_positions = set[int]()
+        damaged_ids = list[str]()
         for position, (content, checksum) in enumerate(records):
             if position in remaining_positions:
                 publication = unpack_publication(content)
@@ -305,7 +308,8 @@ class DiskSpool:
 
 def _split_row(content: bytes) -> list[tuple[bytes, int]]:
     """Split a row into (message, checksum) pairs, stopping at the first invalid length prefix."""
-    records, offset = list[tuple[bytes, int]](), 0
+    records = list[tuple[bytes, int]]()
+    offset = 0
     while offset + _RECORD_HEADER.size <= len(content):
         length, checksum = _RECORD_HEADER.unpack_from(content, offset)
         offset += _RECORD_HEADER.size + length

@@ -213,7 +213,8 @@ class SpoolFile:
     def _repair(self) -> None:
         """Copy all readable messages of a damaged file into a new one, and keep the damaged file."""
         self.close()
-        new_path, damaged_path = self.path.with_suffix(".new"), self.path.with_suffix(".damaged")
+        new_path = self.path.with_suffix(".new")
+        damaged_path = self.path.with_suffix(".damaged")
         for stale_path in (new_path, _wal_path(new_path), damaged_path, _wal_path(damaged_path)):
             stale_path.unlink(missing_ok=True)
         with (
@@ -313,7 +314,8 @@ def read_next_row(db: sqlite3.Connection, after_row: int) -> SpoolRow | None:
 
 def _copy_readable_rows(damaged_db: sqlite3.Connection, target_db: sqlite3.Connection) -> int:
     """Copy all readable rows, and return the number of messages in them."""
-    recovered_count = after_row = 0
+    recovered_count = 0
+    after_row = 0
     damaged_db.execute("PRAGMA writable_schema = ON")  # otherwise SQLite rejects a truncated file
     target_db.execute("BEGIN")
     while (row := read_next_row(damaged_db, after_row)) is not None:

@@ -314,7 +314,8 @@ def _fetch_dead_letters(
     control: str | None, text: str | None, namespace: str | None, all_namespaces: bool, limit: int | None, **query: Any
 ) -> tuple[list[dict[str, Any]], int]:
     """Return the matching dead letters, oldest first, and the number of remaining ones."""
-    rows, remaining_count = [], 0
+    rows = []
+    remaining_count = 0
     select_target(None, namespace, all_namespaces)
     with connect.open_client(control) as client:
         topic = text and _resolve_topic(client, text, namespace, all_namespaces)

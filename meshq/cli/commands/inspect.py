@@ -174,7 +174,8 @@ def _print_messages(messages: list[dict[str, Any]], output: OutputFormat) -> Non
 
 def format_message_row(message: dict[str, Any]) -> list[Cell]:
     """Return the cells of one line of `meshq tap`."""
-    code, next_action = str(message["code"] or message["decision"]), message["decision"]
+    code = str(message["code"] or message["decision"])
+    next_action = message["decision"]
     label = format_topic(message["event"] or "") or message["request"] or UNKNOWN_PLACEHOLDER
     notes = [f"attempt {message['attempt']}"] if (message["attempt"] or 1) > 1 else []
     notes += [f"waited {format_latency(message['waitedSeconds'])}"] if message["waitedSeconds"] else []

@@ -227,7 +227,8 @@ def _format_resume_result(status: dict[str, Any]) -> str:
 
 def _format_remaining_pause(subject: str, pause: dict[str, Any], name: str) -> str:
     """Describe a pause that still applies to `subject`. `name` is the argument that names `subject` in a command."""
-    duration, paused_name = tables.format_pause_duration(pause), pause.get("address", name)
+    duration = tables.format_pause_duration(pause)
+    paused_name = pause.get("address", name)
     if pause["by"] == "self":
         return f"{subject} is still paused by its app, {duration}"
     scope = "" if paused_name == name else f" with all of {paused_name}"

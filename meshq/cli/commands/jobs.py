@@ -108,7 +108,8 @@ def list_jobs(
             page_size = min(limit - len(jobs), MAX_JOBS_PER_PAGE)
             page = request_json(client, build_request("GET", "/v1/jobs", **filters, before=cursor, limit=page_size))
             jobs += (job for job in page["jobs"] if target is None or target.matches(job))
-            notices, cursor = notices + page["incomplete"], page["next"]
+            notices = notices + page["incomplete"]
+            cursor = page["next"]
         unknown_service = check_registered(client, target) if target and not jobs else ""
     empty_message = unknown_service or ("no jobs match" if target or any(filters.values()) else "no jobs")
     write_output(jobs, lambda rows: jobs_table(rows, empty_message), output)
@@ -200,7 +201,8 @@ def jobs_table(jobs: list[dict[str, Any]], empty_message: str) -> Table:
 
 def format_job(job: dict[str, Any]) -> str:
     """Format one job as text: its properties, and the commands that show more."""
-    now, short_id = datetime.now(UTC), _format_id(job)
+    now = datetime.now(UTC)
+    short_id = _format_id(job)
 
     def format_time(timestamp: str | None) -> str | None:
         return timestamp and f"{timestamp} ({format_time_ago(timestamp, now)})"

@@ -57,10 +57,8 @@ class Overview:
             }
         elif event_type == "change":
             for record_kind, raw_records in body.get("changes", {}).items():
-                records, changed_records = (
-                    self.records_by_kind.setdefault(record_kind, {}),
-                    _to_records_by_name(raw_records),
-                )
+                records = self.records_by_kind.setdefault(record_kind, {})
+                changed_records = _to_records_by_name(raw_records)
                 records.update(changed_records)
                 for name in raw_records.keys() - changed_records.keys():
                     records.pop(name, None)

@@ -68,7 +68,10 @@ class RowsWidget(Widget):
     def show(self, view: View, rows: list[Record], sort_column: int, empty_message: str) -> None:
         """Replace the displayed rows. The selection follows the selected record if its position changes."""
         previous_selection = self.selected_row if view is self.view else None
-        self.view, self.rows, self.sort_column, self.empty_message = view, rows, sort_column, empty_message
+        self.view = view
+        self.rows = rows
+        self.sort_column = sort_column
+        self.empty_message = empty_message
         indexes = [
             number
             for number, row in enumerate(rows)
@@ -239,7 +242,8 @@ class TopApp(App[None]):
     # --- Navigation ---
 
     def _switch_view(self, view: View, scope: str = "") -> None:
-        self._view, self._view_options = view, ViewOptions(scope=scope)
+        self._view = view
+        self._view_options = ViewOptions(scope=scope)
         filter_input = self.query_one(Input)
         with self.prevent(Input.Changed):
             filter_input.value = ""

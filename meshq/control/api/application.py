@@ -213,7 +213,8 @@ class ControlApplication:
         response_messages: asyncio.Queue[Message] = asyncio.Queue()
         request_messages.put_nowait({"type": "http.request", "body": request.body or b""})
         await self(scope, request_messages.get, response_messages.put)
-        start_message, body_message = response_messages.get_nowait(), response_messages.get_nowait()
+        start_message = response_messages.get_nowait()
+        body_message = response_messages.get_nowait()
         return HttpResponse(start_message["status"], start_message["headers"], body_message["body"])
 
 

@@ -193,7 +193,8 @@ async def get_dead_letter(
 
 @change_router.post("/v1/dead/{topic}/replay", response_model=models.DeadLetterChange, responses=error_responses(404))
 async def replay_dead_letters(topic: Topic, body: Replay, mesh: Mesh) -> Any:
-    target_address, selection_filter = None if body.to is None else parse_call_address(body.to), body.to_filter(mesh)
+    target_address = None if body.to is None else parse_call_address(body.to)
+    selection_filter = body.to_filter(mesh)
     if target_address is not None and (namespace := names.get_namespace(topic) or body.namespace):
         target_address = target_address.qualify(namespace)
     result = await mesh.dead_letters.replay(

@@ -103,7 +103,8 @@ async def get_instance(instance: str, mesh: Mesh, service: ServiceFilter = None)
 @change_router.post("/v1/services/{address}/pause", response_model=models.PauseStatus, responses=error_responses(404))
 async def pause_service(address: ServiceOrRelease, mesh: Mesh, options: PauseOptions | None = None) -> Any:
     """Pause a service, a major version or a release, including instances that start later. Replaces its earlier pause."""
-    (service, major, _), options = parse_service_or_release(address), options or PauseOptions.model_validate({})
+    (service, major, _) = parse_service_or_release(address)
+    options = options or PauseOptions.model_validate({})
     resolve_majors(await mesh.registry_cache.fetch(), service, major)
     selector = address.partition("@")[2]
     await mesh.registry_cache.registry.pause_service(service, selector, options.reason or "", options.for_ms)
@@ -142,7 +143,8 @@ async def _fetch_pause_status(mesh: ControlledMesh, address: str) -> dict[str, A
 async def pause_instance(
     instance: str, mesh: Mesh, service: ServiceFilter = None, options: PauseOptions | None = None
 ) -> Any:
-    target_instance, options = await _find_instance(mesh, instance, service), options or PauseOptions.model_validate({})
+    target_instance = await _find_instance(mesh, instance, service)
+    options = options or PauseOptions.model_validate({})
     is_registered = await mesh.registry_cache.registry.pause(
         target_instance.service, target_instance.id, options.reason or "", options.for_ms, None
     )

@@ -144,7 +144,8 @@ async def register_instance(
 
     The token may also be sent as `Authorization: Bearer`.
     """
-    endpoints, ttl_ms = body.endpoints or {}, body.ttl or LEASE_TTL_MS
+    endpoints = body.endpoints or {}
+    ttl_ms = body.ttl or LEASE_TTL_MS
     requested_instance = Instance(
         service,
         instance,

@@ -64,7 +64,8 @@ async def _get_scaling_decisions(mesh: ControlledMesh, service: str | None) -> l
 
 async def _subscribe_to_overview(request: Request) -> AsyncIterator[AsyncIterator[bytes] | None]:
     """Subscribe to the overview for the duration of the response, if the client accepts server-sent events."""
-    context, raw_request = get_context(request), get_raw_request(request)
+    context = get_context(request)
+    raw_request = get_raw_request(request)
     if raw_request.method != b"GET" or EVENT_STREAM_CONTENT_TYPE not in request.headers.get("accept", ""):
         yield None
         return

@@ -50,7 +50,8 @@ class DeadLetterJobs:
 
     async def record_drop(self, letter: DeadLetterEntry) -> None:
         """Cancel an unroutable job, whose failure no sidecar has seen. May raise `StoreUnavailableError`."""
-        callee, job = topology.parse_job_service(letter.queue), self._find_job(letter, letter.records)
+        callee = topology.parse_job_service(letter.queue)
+        job = self._find_job(letter, letter.records)
         if self.store and callee and job and letter.stored_in == topology.LOST_QUEUE:
             await record_purged(self.store, callee, [job])
 

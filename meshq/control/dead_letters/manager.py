@@ -185,7 +185,9 @@ class DeadLetterManager:
         )
         browse_result = await self._broker.browse(queue, max_messages)
         try:
-            rows, deliveries, unread_count = [], [], browse_result.remaining + len(browse_result.deliveries)
+            rows = []
+            deliveries = []
+            unread_count = browse_result.remaining + len(browse_result.deliveries)
             for delivery in browse_result.deliveries:
                 unread_count -= 1
                 dead_letter = decode_delivery(delivery)
@@ -276,7 +278,8 @@ class DeadLetterManager:
     async def _apply_change(self, topic: str | None, selection: DeadLetterFilter, action: ChangeAction) -> ChangeResult:
         """Apply `action` to the selected dead letters. If the broker fails midway, return the partial result."""
         outcomes: list[dict[str, Any]] = []
-        remaining_count, error = 0, ""
+        remaining_count = 0
+        error = ""
         async with self._exclusive_access(CHANGE_TIMEOUT_SECONDS):
             queues = await self._resolve_queues(topic, selection.namespace)
             for queue in queues.names:

@@ -29,7 +29,9 @@ from meshq.core.registry.views import format_unix_ms
 from meshq.core.traffic.routing import Route
 from meshq.messaging.interop.dead_letters import encode_return
 
-KIND_REPLAY, KIND_RESULT, KIND_RETURN = "replay", "result", "return"
+KIND_REPLAY = "replay"
+KIND_RESULT = "result"
+KIND_RETURN = "return"
 
 
 class ReplayMessage(NamedTuple):
@@ -165,7 +167,8 @@ def _has_same_owner(dead_letter_queue: str, queue: str) -> bool:
 
     If they do, only the service that owns `queue` can have published the dead letter.
     """
-    source, target = parse_queue_name(dead_letter_queue), parse_queue_name(queue)
+    source = parse_queue_name(dead_letter_queue)
+    target = parse_queue_name(queue)
     if source is None or target is None or not (target.topic or target.kind == "event") or target.kind == "log":
         return False
     return source.kind == "dead" and dead_letter_queue.split(".")[1] == queue.split(".")[1]

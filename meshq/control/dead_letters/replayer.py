@@ -193,7 +193,8 @@ def _settle_replay(plan: _ReplayPlan, publish_outcome: Acceptance | Problem | No
 
     `publish_outcome` is None if nothing was published.
     """
-    dead_letter, action = plan.dead_letter, plan.action
+    dead_letter = plan.dead_letter
+    action = plan.action
     if isinstance(action, ReplaySkipped):
         return outcome_row(
             dead_letter, "skipped", f"{action.detail} ({action.reason})" if action.reason else action.detail

@@ -73,7 +73,8 @@ class DeadLetterBodies:
             owner = dead_letter.sender if self.is_trusted else key.recipient
             sender = request.verified_caller or dead_letter.sender
         else:
-            owner, sender = dead_letter.stored_in.split(".")[1], dead_letter.sender
+            owner = dead_letter.stored_in.split(".")[1]
+            sender = dead_letter.sender
         return (
             dead_letter.reason != BODY_DENIED
             and key.writer in (sender if self.is_trusted else request.caller, OPERATOR_NAME)

@@ -121,7 +121,9 @@ def parse_since(text: str, now_ms: int) -> int:
 
 def summary_row(dead_letter: DeadLetterEntry) -> dict[str, Any]:
     """Return the JSON row for `meshq dead list`. `path` is the request path with its query, or an event's topic."""
-    blob, cause, namespace = _get_blob(dead_letter), dead_letter.cause, _get_namespace(dead_letter)
+    blob = _get_blob(dead_letter)
+    cause = dead_letter.cause
+    namespace = _get_namespace(dead_letter)
     return {
         "id": dead_letter.id,
         "topic": dead_letter.topic,
@@ -143,7 +145,8 @@ def detail_row(dead_letter: DeadLetterEntry, full_body: bool) -> dict[str, Any]:
     The body is truncated to `MAX_BODY_PREVIEW_BYTES` unless `full_body` is set. `bodyEncoding` is `text` or `base64`.
     If the body is in the object store, it is left out, and `bodyObject` is its key.
     """
-    request, blob = dead_letter.request, _get_blob(dead_letter)
+    request = dead_letter.request
+    blob = _get_blob(dead_letter)
     request_fields = {} if request is None else _request_fields(request)
     return {
         **summary_row(dead_letter),

@@ -121,7 +121,8 @@ class LiveOverview:
                 if not await wait_for_event(self._update_signal, KEEP_ALIVE_SECONDS):
                     yield format_sse_event(comment="ping")
                 continue
-            has_previous_revision, sent_revision = sent_revision == self._revision - 1, self._revision
+            has_previous_revision = sent_revision == self._revision - 1
+            sent_revision = self._revision
             if has_previous_revision:
                 yield self._change_event
             else:
@@ -184,7 +185,9 @@ class LiveOverview:
         self._update_signal = asyncio.Event()
 
     async def _build_overview(self) -> Overview:
-        mesh, rows, registry_error = self._mesh, [], ""
+        mesh = self._mesh
+        rows = []
+        registry_error = ""
         reports: Sequence[InstanceReport] = ()
         try:
             reports = await mesh.get_reports()
@@ -199,7 +202,8 @@ class LiveOverview:
             await self._refresh_callers()
         except UnavailableError as error:
             registry_error = str(error)
-        extra_status, status = self._get_extra_status(), mesh.get_status()
+        extra_status = self._get_extra_status()
+        status = mesh.get_status()
         mesh_info = {
             "name": extra_status.get("mesh"),
             "meshq": extra_status.get("meshq"),
@@ -241,7 +245,8 @@ class LiveOverview:
             }
 
     def _track_problems(self, overview: Overview) -> Records:
-        now, detected_problems = self._mesh.clock.mesh_ms(), problems.find_problems(overview)
+        now = self._mesh.clock.mesh_ms()
+        detected_problems = problems.find_problems(overview)
         self._problem_started_ms = {
             problem.name: self._problem_started_ms.get(problem.name, now) for problem in detected_problems
         }
@@ -255,7 +260,8 @@ class LiveOverview:
 
     def _publish(self, overview: Overview) -> None:
         changes = state.diff_overviews(self._overview, overview)
-        self._overview, self._updated_at_ms = overview, self._mesh.clock.mesh_ms()
+        self._overview = overview
+        self._updated_at_ms = self._mesh.clock.mesh_ms()
         sample = {name: tuple(topic[key] for key in HISTORY_FIELDS) for name, topic in overview["topics"].items()}
         self._history.append((self._updated_at_ms, sample))
         if self._viewer_count:

@@ -133,7 +133,8 @@ def find_missing_data(overview: Overview) -> list[str]:
 
 def _find_server_problems(overview: Overview) -> Iterator[MeshProblem]:
     mesh = overview["mesh"]["mesh"]
-    broker, registry = mesh["broker"], mesh["registry"]
+    broker = mesh["broker"]
+    registry = mesh["registry"]
     if not (broker["publishing"] and broker["consuming"]):
         yield MeshProblem(
             "broker",
@@ -197,7 +198,8 @@ def _find_unavailable(
     grace_seconds = STARTUP_GRACE_SECONDS if is_at_zero or set(states) == {"starting"} else 0.0
     age = topic["oldestAgeSeconds"]
     known_seconds = max([age or 0, *(version.get("notReadySeconds", 0) for version in versions)])
-    label, remedy = format_topic(name), ""
+    label = format_topic(name)
+    remedy = ""
     if is_at_zero:
         remedy = f"`meshq scale explain {label}` shows the autoscaler's decision."
     elif "paused" in states:
@@ -267,12 +269,16 @@ def _find_backlog(name: str, queues: Sequence[Record]) -> Iterator[MeshProblem]:
     if not topic["waiting"]:
         return
     if topic["oldestAgeSeconds"] is not None:
-        wait_seconds, grace_seconds = topic["oldestAgeSeconds"], 0.0
-        verb, wait_text = "is", "the oldest for about"
+        wait_seconds = topic["oldestAgeSeconds"]
+        grace_seconds = 0.0
+        verb = "is"
+        wait_text = "the oldest for about"
     elif topic["outRate"]:
         # RabbitMQ reports no age for a quorum queue. The rate lags behind a burst, hence the grace period.
-        wait_seconds, grace_seconds = topic["waiting"] / topic["outRate"], MAX_BACKLOG_AGE_SECONDS
-        verb, wait_text = "may be", "and delivering them at the current rate would take about"
+        wait_seconds = topic["waiting"] / topic["outRate"]
+        grace_seconds = MAX_BACKLOG_AGE_SECONDS
+        verb = "may be"
+        wait_text = "and delivering them at the current rate would take about"
     else:
         return
     if wait_seconds > MAX_BACKLOG_AGE_SECONDS:
@@ -309,7 +315,8 @@ def _describe_not_ready(versions: Sequence[Record]) -> str:
 def _dead_letter_problem(topic: str, count: int, versions: Sequence[Record]) -> MeshProblem:
     if topic == LOST_QUEUE:
         summary = f"{pluralize(count, 'message')} could not be routed."
-        detail, remedy = "The destination had no queue.", "`meshq dead show lost` shows each destination."
+        detail = "The destination had no queue."
+        remedy = "`meshq dead show lost` shows each destination."
     else:
         summary = f"{format_topic(topic)} has {pluralize(count, 'dead letter')}."
         detail = _describe_failures(sorted({text for version in versions for text in version.get("failures", ())}))
@@ -355,8 +362,11 @@ def _pause_problem(service: str, pause: Record, overview: Overview) -> MeshProbl
 
 
 def _find_instance_problems(service: Record, version: Record) -> Iterator[MeshProblem]:
-    name, topic, states = _get_name(service), version["topic"], Counter[str](version["states"])
-    subject, label = f"{name}@{version['version']}", _format_version(service, version)
+    name = _get_name(service)
+    topic = version["topic"]
+    states = Counter[str](version["states"])
+    subject = f"{name}@{version['version']}"
+    label = _format_version(service, version)
     if count := states["suspect"] + states["down"]:
         summary = f"{pluralize(count, 'instance')} of {label} stopped sending heartbeats."
         detail = "The registry removes an instance after 10 min without a heartbeat."
@@ -383,7 +393,8 @@ def _find_instance_problems(service: Record, version: Record) -> Iterator[MeshPr
 def _find_admission_problems(service: Record, version: Record, topic: Record) -> Iterator[MeshProblem]:
     """Yield the admission reasons that are problems in themselves. The others only explain a backlog."""
     counts = Counter[str](version.get("admissionReasons", {}))
-    subject, label = f"{_get_name(service)}@{version['version']}", _format_version(service, version)
+    subject = f"{_get_name(service)}@{version['version']}"
+    label = _format_version(service, version)
     # Without messages, a circuit stays half-open even after the app has recovered.
     half_open_count = counts[AdmissionReason.CIRCUIT_HALF_OPEN] if topic.get("waiting") else 0
     if count := counts[AdmissionReason.CIRCUIT_OPEN] + half_open_count:
@@ -408,7 +419,8 @@ def _find_admission_problems(service: Record, version: Record, topic: Record) ->
 
 
 def _find_failures(service: Record, version: Record, topic: Record) -> Iterator[MeshProblem]:
-    label, ratio = _format_version(service, version), _ratio(version["failedRate"], version["rate"])
+    label = _format_version(service, version)
+    ratio = _ratio(version["failedRate"], version["rate"])
     if ratio >= WARNING_FAILURE_RATIO:
         summary = f"{label} failed {_format_percent(ratio)} of its attempts in the last minute."
     elif version.get("lastAttemptFailed") and not version["rate"] and (topic.get("inFlight") or topic.get("waiting")):

@@ -203,7 +203,8 @@ class GoldenMetrics:
                 key = VersionKey(series.topic, series.peer if series.peer in versions else only_version)
                 caller = service
             elif series.topic.rpartition(".v")[0] == service:
-                key, caller = VersionKey(series.topic, version), series.peer
+                key = VersionKey(series.topic, version)
+                caller = series.peer
                 self.attempts_by_version[key].add(stats, seconds)
             else:  # an instance cannot report the work of another service
                 continue

@@ -84,7 +84,8 @@ def topology_definitions(topology: Topology, vhost: str) -> Definitions:
 
 def permission_definitions(all_permissions: Iterable[UserPermissions], vhost: str) -> Definitions:
     """Convert permissions to RabbitMQ definitions. Each user is named after its service."""
-    resource_entries, topic_entries = [], []
+    resource_entries = []
+    topic_entries = []
     for permissions in all_permissions:
         identity = {"user": permissions.service, "vhost": vhost}
         resource_entries.append(

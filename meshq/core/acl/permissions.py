@@ -116,7 +116,8 @@ def build_permissions(
         InvalidNameError: A service name or event pattern is invalid.
     """
     service_name = validate_service_id(service)
-    callee_regex, caller_regex = _services_regex(service_name, may_call), _services_regex(service_name, called_by)
+    callee_regex = _services_regex(service_name, may_call)
+    caller_regex = _services_regex(service_name, called_by)
     if excluded_callees := sorted(name for name in may_not_call if may_call is None or name in may_call):
         callee_regex = rf"(?!({'|'.join(map(re.escape, excluded_callees))})\.){callee_regex}"
     namespace = get_namespace(service)
@@ -321,7 +322,8 @@ def service_acl_rules(mesh: str, service: str, *, cluster: bool = False) -> tupl
     Raises:
         InvalidNameError: The service name is invalid.
     """
-    service_name, store_key_prefix = validate_service_id(service), f"~meshq:{mesh}"
+    service_name = validate_service_id(service)
+    store_key_prefix = f"~meshq:{mesh}"
     return _acl_rules(
         cluster,
         f"~mq:{{{mesh}:{service_name}}}:*",

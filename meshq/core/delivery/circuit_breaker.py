@@ -12,7 +12,8 @@ from meshq.core.http import FailureKind, HttpResponse, RequestFailure
 
 BREAKER_FAILURE_THRESHOLD = 10
 """The number of consecutive failures that opens the circuit."""
-INITIAL_OPEN_SECONDS, MAX_OPEN_SECONDS = 1.0, 30.0
+INITIAL_OPEN_SECONDS = 1.0
+MAX_OPEN_SECONDS = 30.0
 
 
 class CircuitState(Enum):
@@ -45,8 +46,10 @@ class CircuitBreaker:
         """Reset the failure count, and return whether this closed the circuit."""
         if not self._consecutive_failures:
             return False
-        self._consecutive_failures, self._open_seconds = 0, INITIAL_OPEN_SECONDS
-        did_close, self.state = self.state is not CircuitState.CLOSED, CircuitState.CLOSED
+        self._consecutive_failures = 0
+        self._open_seconds = INITIAL_OPEN_SECONDS
+        did_close = self.state is not CircuitState.CLOSED
+        self.state = CircuitState.CLOSED
         return did_close
 
     def record_failure(self) -> float | None:
@@ -57,7 +60,8 @@ class CircuitBreaker:
         ):
             return None
         self.state = CircuitState.OPEN
-        seconds, self._open_seconds = self._open_seconds, min(2 * self._open_seconds, MAX_OPEN_SECONDS)
+        seconds = self._open_seconds
+        self._open_seconds = min(2 * self._open_seconds, MAX_OPEN_SECONDS)
         return seconds
 
     def enter_half_open(self) -> None:

@@ -163,7 +163,8 @@ def get_remaining_ms(request: Request, mesh_ms: int, is_clock_synchronised: bool
         is_clock_synchronised: Whether `mesh_ms` is comparable with the sender's clock.
         local_wait_ms: How long the request has waited in this instance.
     """
-    remaining_ms, deadline_ms = request.remaining_ms, request.deadline_ms
+    remaining_ms = request.remaining_ms
+    deadline_ms = request.deadline_ms
     if remaining_ms is None:
         return None if deadline_ms is None else deadline_ms - mesh_ms
     if deadline_ms is None or not is_clock_synchronised:

@@ -13,7 +13,8 @@ Each app crash adds 1/n to the score of each of the n requests that were in flig
 """
 MIN_BLAME_PER_CRASH = 0.25
 """The minimum that an app crash adds to a request's blame score, however many requests were in flight."""
-INITIAL_BLOCK_SECONDS, MAX_BLOCK_SECONDS = 5.0, 60.0
+INITIAL_BLOCK_SECONDS = 5.0
+MAX_BLOCK_SECONDS = 60.0
 SUSPECT_TTL_SECONDS = 2 * MAX_BLOCK_SECONDS
 """How long the detector remembers a request after the app last crashed while handling it."""
 MAX_SUSPECT_REQUESTS = 1000

@@ -41,7 +41,8 @@ class AppTimeouts:
     """
 
     def __init__(self, default: float | None, by_prefix: Mapping[str, float] | None = None) -> None:
-        self._configured, self.default = default, default or DEFAULT_APP_TIMEOUT_SECONDS
+        self._configured = default
+        self.default = default or DEFAULT_APP_TIMEOUT_SECONDS
         prefixes = {prefix.rstrip("/").encode() + b"/": seconds for prefix, seconds in (by_prefix or {}).items()}
         self._prefixes = sorted(prefixes.items(), reverse=True)  # a prefix sorts after the prefixes that it extends
         self.longest = max([self.default, *prefixes.values()])

@@ -197,7 +197,9 @@ class Journal:
             code = None if outcome is None else outcome.kind.label
             entries = self._failed_attempts
         delay = decision.delay_seconds if isinstance(decision, RetryAfterDelay) else 0
-        message_id, attempt, replays = request.id, request.attempt, request.replays
+        message_id = request.id
+        attempt = request.attempt
+        replays = request.replays
         entry = (
             message_id,
             get_sent_ms(request),

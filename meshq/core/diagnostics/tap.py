@@ -182,14 +182,18 @@ class Tap:
                 payloads += (Payload(outcome.headers, None, outcome.stream.read_bytes, True),)
             elif isinstance(outcome, HttpResponse):
                 payloads += (_make_payload(outcome.headers, outcome.body),)
-        caller, query = request.verified_caller or request.caller, request.target.partition(b"?")[2]
+        caller = request.verified_caller or request.caller
+        query = request.target.partition(b"?")[2]
         return TappedMessage(
             entry, format_request(request.method, request.target), caller, request.event, query, payloads
         )
 
     def poll(self, now: float) -> tuple[list[TappedMessage], int]:
         """Return the messages captured since the last poll, and the number dropped because the buffer was full."""
-        messages, self._messages, dropped_count, self._dropped_count = self._messages, [], self._dropped_count, 0
+        messages = self._messages
+        self._messages = []
+        dropped_count = self._dropped_count
+        self._dropped_count = 0
         self.last_poll_at = now
         return messages, dropped_count
 
@@ -201,7 +205,8 @@ def _make_payload(headers: Headers, body: bytes | None) -> Payload:
 
 def tapped_message_as_json(message: TappedMessage, to_mesh_ms: MeshTimeConverter) -> dict[str, Any]:
     """Convert a captured message to JSON, with credentials redacted."""
-    entry, started_ms = message.entry, to_mesh_ms(message.entry.started_at)
+    entry = message.entry
+    started_ms = to_mesh_ms(message.entry.started_at)
     result: dict[str, Any] = {
         "id": entry.id,
         "at": started_ms,

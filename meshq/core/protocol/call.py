@@ -252,7 +252,8 @@ def _apply_grpc_options(call: Call) -> Call:
 def _parse_call_options(
     control_headers: dict[bytes, bytes],
 ) -> tuple[Selector | None, int | None, int | None, str, int | None]:
-    timeout_ms, deadline_ms = parse_timeout_header(control_headers), parse_deadline_header(control_headers)
+    timeout_ms = parse_timeout_header(control_headers)
+    deadline_ms = parse_deadline_header(control_headers)
     return (
         parse_version_header(control_headers),
         timeout_ms,

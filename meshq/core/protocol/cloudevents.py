@@ -135,7 +135,8 @@ def parse_structured_event(
     """
     if not isinstance(value, dict):
         raise problem_error(Code.BAD_REQUEST, "an event must be a JSON object with its attributes and its data")
-    headers, size = list(common_headers), 0
+    headers = list(common_headers)
+    size = 0
     attributes: dict[str, str] = {}
     for name, raw_value in value.items():
         if raw_value is None or name in _NON_HEADER_MEMBERS:
@@ -278,7 +279,8 @@ def _encode_data(value: dict[str, Any], content_type: str | None) -> bytes | Non
 
     `data_base64` holds bytes. `data` holds JSON, or text if the content type is not JSON.
     """
-    data, data_base64 = value.get("data"), value.get("data_base64")
+    data = value.get("data")
+    data_base64 = value.get("data_base64")
     if data_base64 is not None:
         if data is not None:
             raise problem_error(Code.BAD_REQUEST, "an event may have data or data_base64, not both")

@@ -211,14 +211,16 @@ def _complete_from_x_death(entry: DeadLetterEntry, headers: Mapping[str, Any]) -
     if not x_death_entries:
         return entry._replace(detail=entry.detail or "the reason is unknown")
     latest_death = x_death_entries[0]
-    queue, broker_reason = str(latest_death.get("queue", "")), str(latest_death.get("reason", ""))
+    queue = str(latest_death.get("queue", ""))
+    broker_reason = str(latest_death.get("reason", ""))
     reason = broker_reason.replace("_", "-")
     if reason == DELIVERY_LIMIT:
         detail = "the broker's delivery limit was reached: every sidecar that received the message was lost"
     else:
         detail = f"dead-lettered by the broker: {broker_reason}"
     entry = entry._replace(reason=reason, detail=detail, at_ms=_get_death_time_ms(latest_death), queue=queue)
-    request, service = entry.request, (entry.topic or "").rpartition(".v")[0]
+    request = entry.request
+    service = (entry.topic or "").rpartition(".v")[0]
     if request is None:
         return entry
     # Retries are published by the service itself, and carry the original sender in `verified_caller`.

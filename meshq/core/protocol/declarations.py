@@ -203,10 +203,8 @@ def service_topology(topic: str, ordered: bool = False) -> Topology:
     If `ordered` is set, the partition queues for messages with an ordering key are included.
     """
     topology = dead_letter_topology(topic)
-    work_queue_name, dead_letter_key_argument = (
-        work_queue(topic),
-        ("x-dead-letter-routing-key", unreported_dead_letter_key(topic)),
-    )
+    work_queue_name = work_queue(topic)
+    dead_letter_key_argument = ("x-dead-letter-routing-key", unreported_dead_letter_key(topic))
     topology += Topology(
         queues=(
             _quorum_queue(

@@ -220,7 +220,8 @@ def _add_optional_fields(
 
 
 def encode_request(message: Request) -> bytes:
-    headers, body = _flatten_headers(message.headers), message.body
+    headers = _flatten_headers(message.headers)
+    body = message.body
     header: dict[str, Any] = {
         "k": "q",
         "i": message.id,
@@ -378,7 +379,8 @@ def _decode_record(header: bytes, payload: bytes) -> Message:
 
 def _decode_request(message_id: str, fields: dict[str, Any], payload: bytes) -> Request:
     get_field = fields.get
-    method, target = get_field("m"), get_field("p")
+    method = get_field("m")
+    target = get_field("p")
     if not isinstance(method, str) or not method.isascii() or not is_valid_method(method_bytes := method.encode()):
         raise DecodeError("record field m is not a valid HTTP method")
     if not isinstance(target, bytes) or not is_valid_target(target, method_bytes):
@@ -514,13 +516,15 @@ def _decode_response(message_id: str, fields: dict[str, Any], payload: bytes) ->
         raise DecodeError("record field s is not an HTTP status from 200 to 999")
     attempt = _decode_uint(fields["n"], "n") or 1 if "n" in fields else 1
     served_by = _decode_token(get_field("y", ""), "y", 300)
-    headers, blob = decode_headers(get_field("h")), _decode_blob(fields["bl"], not payload) if "bl" in fields else None
+    headers = decode_headers(get_field("h"))
+    blob = _decode_blob(fields["bl"], not payload) if "bl" in fields else None
     trailers = decode_headers(fields["tr"]) if "tr" in fields else ()
     result_fields = _NO_RESULT_FIELDS if _RESULT_KEYS.isdisjoint(fields) else _decode_result_fields(fields)
     return Response(message_id, status, headers, payload, served_by, attempt, *result_fields, blob, trailers)
 
 
-_RESULT_KEYS, _NO_RESULT_FIELDS = frozenset("fbpga"), ("", b"", "", "", "")
+_RESULT_KEYS = frozenset("fbpga")
+_NO_RESULT_FIELDS = ("", b"", "", "", "")
 
 
 def _decode_result_fields(fields: dict[str, Any]) -> tuple[str, bytes, str, str, str]:
@@ -546,10 +550,8 @@ def _decode_error_reply(message_id: str, fields: dict[str, Any]) -> ErrorReply:
     get_field = fields.get
     code = _ERROR_CODES_BY_VALUE.get(_decode_token(get_field("c"), "c", 63), Code.BAD_GATEWAY)
     retryable = _decode_flag(get_field("r", CODE_INFO[code].retryable), "r")
-    detail, served_by = (
-        _decode_text(get_field("t", ""), "t", MAX_RECORD_HEADER_BYTES),
-        _decode_token(get_field("y", ""), "y", 300),
-    )
+    detail = _decode_text(get_field("t", ""), "t", MAX_RECORD_HEADER_BYTES)
+    served_by = _decode_token(get_field("y", ""), "y", 300)
     return ErrorReply(message_id, code, detail, retryable, served_by, *_decode_result_fields(fields))
 
 
@@ -584,7 +586,8 @@ MAX_FRAME_ERROR_LENGTH = 1000
 
 
 def _decode_frame(message_id: str, fields: dict[str, Any], payload: bytes) -> StreamFrame:
-    frame_type, address = _FRAME_TYPES_BY_VALUE.get(_decode_token(fields.get("a"), "a", 63)), fields.get("s")
+    frame_type = _FRAME_TYPES_BY_VALUE.get(_decode_token(fields.get("a"), "a", 63))
+    address = fields.get("s")
     if frame_type is None:
         raise DecodeError("record field a is not a frame type")
     if not isinstance(address, list) or len(address) < 3:
@@ -630,7 +633,8 @@ def decode_headers(names_and_values: Any) -> Headers:
         raise DecodeError("record field h is not an array of header names and values")
     if not names_and_values:
         return []
-    names, values = names_and_values[::2], names_and_values[1::2]
+    names = names_and_values[::2]
+    values = names_and_values[1::2]
     try:
         if has_control_chars(b"".join(values)):
             raise DecodeError("record field h (HTTP headers) contains a control character")

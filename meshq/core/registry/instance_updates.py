@@ -39,7 +39,9 @@ def parse_pause(body: bytes | None) -> PauseRequest:
         ValueError: The body is invalid. The message lists every error.
     """
     fields = {name: value for name, value in _parse_object(body, {"reason", "for"}).items() if value is not None}
-    reason, duration_ms, errors = fields.get("reason", ""), None, []
+    reason = fields.get("reason", "")
+    duration_ms = None
+    errors = []
     if not isinstance(reason, str) or len(reason) > MAX_REASON_LENGTH or not reason.isprintable():
         errors.append(f"reason: expected one line of at most {MAX_REASON_LENGTH} characters")
     if "for" in fields:
@@ -69,7 +71,9 @@ def parse_patch(body: bytes | None) -> InstancePatch:
         ValueError: The body is invalid. The message lists every error.
     """
     fields = _parse_object(body, {"metadata", "capacity"})
-    metadata, capacity, errors = fields.get("metadata", {}), fields.get("capacity"), []
+    metadata = fields.get("metadata", {})
+    capacity = fields.get("capacity")
+    errors = []
     if not isinstance(metadata, dict):
         errors.append('metadata: expected an object such as {"zone": "a"}')
     elif not all(value is None or is_valid_unicode(value) for value in metadata.values()):

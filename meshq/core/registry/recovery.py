@@ -94,11 +94,13 @@ class SnapshotRecovery:
             snapshot.revision < self.snapshot.revision or snapshot.epoch != self.snapshot.epoch
         )
         if data_lost:
-            self._pre_loss_snapshot, self.recovery_deadline = self.snapshot, now + REREGISTRATION_WINDOW_SECONDS
+            self._pre_loss_snapshot = self.snapshot
+            self.recovery_deadline = now + REREGISTRATION_WINDOW_SECONDS
             self._lost_majors = {name: service.majors for name, service in self.snapshot.services.items()}
             self._lost_subscriptions = {name: service.subscriptions for name, service in self.snapshot.services.items()}
         elif self._pre_loss_snapshot is not None and now >= self.recovery_deadline:
-            self._pre_loss_snapshot, self.recovery_deadline = None, math.inf
+            self._pre_loss_snapshot = None
+            self.recovery_deadline = math.inf
         self._registry_snapshot = snapshot
         self._lost_majors = _still_missing_majors(self._lost_majors, snapshot)
         self._policy_snapshot = _with_newer_records(snapshot, self._policy_snapshot)

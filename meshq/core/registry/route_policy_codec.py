@@ -133,7 +133,8 @@ def parse_date_or_time_ms(text: str) -> int:
 def parse_retry_policy(value: object) -> RetryPolicy:
     """Parse `5:1s,5s,30s,2m` or `{attempts: 5, delays: [1s, 5s, 30s, 2m]}`. Raise ValueError if it is invalid."""
     if isinstance(value, Mapping):
-        attempts, raw_delays = str(value.get("attempts", 5)), value.get("delays", ("1s", "5s", "30s", "2m"))
+        attempts = str(value.get("attempts", 5))
+        raw_delays = value.get("delays", ("1s", "5s", "30s", "2m"))
         if not value.keys() <= {"attempts", "delays"} or not isinstance(raw_delays, list | tuple):
             raise ValueError("expected a map such as {attempts: 5, delays: [1s, 5s, 30s, 2m]}")
         delays = [str(delay) for delay in raw_delays]
@@ -178,7 +179,8 @@ def _decode_weights(value: Any) -> Mapping[int, int]:
 
 
 def _decode_subset(value: Any) -> Subset:
-    version, labels = value.get("match").get("version"), value.get("match").get("labels", {})
+    version = value.get("match").get("version")
+    labels = value.get("match").get("labels", {})
     _require(labels, all(isinstance(text, str) for text in labels.values()))
     weight = _decode_integer(value.get("weight"), 0, MAX_TRAFFIC_WEIGHT)
     return Subset(None if version is None else parse_version(version), tuple(sorted(labels.items())), weight)
@@ -269,7 +271,8 @@ def decode_policy(service: str, stored_policy: object) -> tuple[Policy, str]:
                     fields[field] = frozenset(qualify(caller, get_namespace(service)) for caller in fields[field])
         except (ValueError, TypeError, AttributeError, RecursionError) as error:
             if key == "allow":
-                fields[field], allow_error = operator_allow_list, f"allow: {error}"
+                fields[field] = operator_allow_list
+                allow_error = f"allow: {error}"
     if isinstance(managed_by := stored_policy.get("managedBy"), str):
         fields["managed_by"] = managed_by
     if service.startswith(TABLE_PREFIX):  # a service can write its own policy, and must not claim addresses there

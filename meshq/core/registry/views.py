@@ -65,7 +65,8 @@ def parse_blocking_query(query: Mapping[str, str], default_seconds: float) -> tu
     Raises:
         ProblemError: A parameter is invalid (`bad-request`).
     """
-    index, wait = query.get("index"), query.get("wait")
+    index = query.get("index")
+    wait = query.get("wait")
     if index not in (None, "-1") and not (index.isascii() and index.isdigit() and len(index) < 19):
         raise problem_error(Code.BAD_REQUEST, f"index: {index[:40]!r} is not a number; use the value of Meshq-Index")
     with as_problem_error(Code.BAD_REQUEST, "wait"):
@@ -178,7 +179,8 @@ def add_reported_status(instances: Iterable[dict[str, Any]], reports: Sequence[I
     for service, instance_id, at_ms, report in reports:
         if (row := rows.get((service, instance_id))) is None:
             continue
-        state, status = InstanceState(row["state"]), report.not_ready_status
+        state = InstanceState(row["state"])
+        status = report.not_ready_status
         if admission := get_admission_limit(state, report):
             row["admission"] = {**admission._asdict(), "detail": describe_reasons([admission.reason])}
         if state in NOT_READY_STATES and status is not None:

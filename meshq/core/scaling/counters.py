@@ -35,7 +35,9 @@ class _Counter:
 
     def update(self, now: float, value: float) -> float | None:
         """Return the increase since the last value, or None if the counter decreased or returned to its peak."""
-        previous_value, self.value, self.updated_at = self.value, value, now
+        previous_value = self.value
+        self.value = value
+        self.updated_at = now
         if value < previous_value:
             self.peak = max(self.peak or 0.0, previous_value)
             return None
@@ -67,7 +69,8 @@ class CounterSet:
         """
         if values is None:
             return None
-        previous_at, self._updated_at = self._updated_at, now
+        previous_at = self._updated_at
+        self._updated_at = now
         # The increase is exact only if no known counter has disappeared or reappeared since the last reading.
         is_exact = all(
             (name in values) == (counter.updated_at == previous_at) for name, counter in self._counters.items()
@@ -193,7 +196,8 @@ class QueueDistribution:
         Returns:
             The number of single-consumer queues that had messages, and the fraction of messages in other queues.
         """
-        previous_totals, self._dequeued_totals = self._dequeued_totals, dequeued_totals or {}
+        previous_totals = self._dequeued_totals
+        self._dequeued_totals = dequeued_totals or {}
         dequeued_by_queue = {
             queue: max(0.0, count - previous_totals.get(queue, count)) for queue, count in self._dequeued_totals.items()
         }

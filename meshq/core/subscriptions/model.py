@@ -238,7 +238,8 @@ def build_subscription_topology(subscription: Subscription, service: str, major:
 
     `major` and `instance` matter only in `broadcast` mode.
     """
-    events, mode = subscription.events, subscription.mode
+    events = subscription.events
+    mode = subscription.mode
     if mode is SubscriptionMode.BROADCAST:
         return broadcast_topology(topic_name(service, major), subscription.name, subscription.source, instance)
     combined_topology = Topology()

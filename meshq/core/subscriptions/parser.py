@@ -62,7 +62,9 @@ def parse_subscription(raw_subscription: object, name: str | None = None) -> Sub
         MappingValidationError: The subscription is invalid. All errors are listed.
     """
     reader = MappingReader(raw_subscription, SUBSCRIPTION_KEYS, "{event: payments.settled@1, path: /on/settled}")
-    read_key, is_valid, errors = reader.get, reader.is_valid, reader.errors
+    read_key = reader.get
+    is_valid = reader.is_valid
+    errors = reader.errors
     assert isinstance(raw_subscription, Mapping)
     is_external = isinstance(raw_subscription.get("from"), Mapping)
     events: EventPattern | ExternalSource | None = (
@@ -239,7 +241,8 @@ def parse_short_form(text: str) -> Subscription:
         raise MappingValidationError([("", "is not of the form name:event@1=/path[:mode]")])
     path, colon, mode = rest.rpartition(":")
     if not colon or "/" in mode:
-        path, mode = rest, ""
+        path = rest
+        mode = ""
     key = "events" if _has_wildcard(events) else "event"
     fields = {"name": name.strip(), key: events.strip(), "path": path.strip()}
     return parse_subscription(fields | ({"mode": mode.strip()} if mode else {}))

@@ -106,7 +106,8 @@ class EventRoutes:
         return weights
 
     def _select_weights(self, declaring_majors: frozenset[int], stopped_majors: frozenset[int]) -> Weights:
-        service, policy = self._service, self._policy
+        service = self._service
+        policy = self._policy
         # A newer version that also serves an older one (MESHQ_SERVES) has replaced it.
         serving_major_by_major = {
             major: instance.version.major
@@ -210,7 +211,8 @@ class EventSplitter:
         """Set the traffic weight of each major version, and the header used for sticky routing ("" for none)."""
         self._sticky_header = sticky_header.encode()
         if weights != self._weights:
-            self._weights, self._credits = weights, dict.fromkeys(weights, 0)
+            self._weights = weights
+            self._credits = dict.fromkeys(weights, 0)
 
     def pick(self, headers: Headers) -> str:
         """Return the version queue to forward the event to, or "" if this instance processes it."""

@@ -110,7 +110,8 @@ def split_into_batches(items: Iterable[T], get_size: Callable[[T], int], max_ite
         item_bytes = get_size(item)
         if batch and (len(batch) == max_items or batch_bytes + item_bytes > MAX_BATCH_BYTES):
             yield batch
-            batch, batch_bytes = [], 0
+            batch = []
+            batch_bytes = 0
         batch.append(item)
         batch_bytes += item_bytes
     if batch:

@@ -37,7 +37,8 @@ class LoadShedder:
         self._window_replies = 0
         self._reply_rate = 0.0
         """Replies per second, or 0 if unknown."""
-        self._min_latency, self._last_latency = inf, 0.0
+        self._min_latency = inf
+        self._last_latency = 0.0
         self._newest_sent_at = 0.0
         """The latest send time among the calls that have received a reply."""
         self._is_queueing = False
@@ -46,7 +47,8 @@ class LoadShedder:
     def record_reply(self, sent_at: float, now: float) -> None:
         seconds = now - sent_at
         if self._newest_sent_at - sent_at > REORDERING_THRESHOLD * seconds:
-            self._is_queueing, self._min_latency = False, inf
+            self._is_queueing = False
+            self._min_latency = inf
         self._newest_sent_at = max(self._newest_sent_at, sent_at)
         self._window_replies += 1
         self._last_latency = seconds
@@ -69,8 +71,11 @@ class LoadShedder:
             was_busy = pending_calls > 0 and self._window_replies <= self._pending_calls_at_window_start
             self._reply_rate = self._window_replies / elapsed if was_busy else 0.0
             if not was_busy:
-                self._is_queueing, self._min_latency = False, inf
-            self._window_start, self._pending_calls_at_window_start, self._window_replies = now, pending_calls, 0
+                self._is_queueing = False
+                self._min_latency = inf
+            self._window_start = now
+            self._pending_calls_at_window_start = pending_calls
+            self._window_replies = 0
         self._is_queueing = (
             self._is_queueing or self._last_latency - self._min_latency > QUEUEING_THRESHOLD * remaining_seconds
         )

@@ -28,7 +28,9 @@ class MemoryReservation:
 
     def resize(self, size: int) -> None:
         """Follow the size of a buffer. Its data has already arrived, so this can exceed the budget."""
-        budget, growth, self._size = self._budget, size - self._size, size
+        budget = self._budget
+        growth = size - self._size
+        self._size = size
         if growth < 0:
             budget.release(-growth, self._client)
         elif growth:
@@ -92,7 +94,8 @@ class MemoryBudget:
             if not self._bytes_by_client[client]:
                 del self._bytes_by_client[client]
         if self._waiters:
-            waiters, self._waiters = self._waiters, []
+            waiters = self._waiters
+            self._waiters = []
             for needed_bytes, waiting_client, callback in waiters:
                 if self.has_capacity(needed_bytes, waiting_client):
                     callback()

@@ -16,7 +16,8 @@ FAILURE_RATE_FACTOR = 3
 MIN_EJECTION_SECONDS, MAX_EJECTION_SECONDS = 10.0, 300.0
 """The duration doubles each time, unless the previous ejection ended longer ago than the maximum."""
 
-_WINDOW_MASK, _CONSECUTIVE_MASK = (1 << WINDOW_CALLS) - 1, (1 << MIN_CONSECUTIVE_FAILURES) - 1
+_WINDOW_MASK = (1 << WINDOW_CALLS) - 1
+_CONSECUTIVE_MASK = (1 << MIN_CONSECUTIVE_FAILURES) - 1
 
 
 class Health:
@@ -52,9 +53,11 @@ class Health:
         """Start or repeat an ejection, and return its duration in seconds."""
         is_repeated = now < self.ejected_until + MAX_EJECTION_SECONDS
         seconds = min(2 * self._ejection_seconds, MAX_EJECTION_SECONDS) if is_repeated else MIN_EJECTION_SECONDS
-        self.ejected_until, self._ejection_seconds = now + seconds, seconds
+        self.ejected_until = now + seconds
+        self._ejection_seconds = seconds
         return seconds
 
     def recover(self) -> None:
         """Forget the failures, after a successful probe."""
-        self.call_count = self._failures = 0
+        self.call_count = 0
+        self._failures = 0

@@ -163,7 +163,8 @@ class RouteTable:
     """
 
     def __init__(self, caller: str, workers: Iterable[ExternalWorker] = (), instance: str = "") -> None:
-        self._caller, self._instance = caller, instance
+        self._caller = caller
+        self._instance = instance
         self._worker_routes = {Address(worker.service): Route(worker.service, "", worker=worker) for worker in workers}
         self._snapshot: Snapshot | None = None
         self._cache: dict[Address, Route | Problem | WeightedRoutes] = {}
@@ -182,7 +183,8 @@ class RouteTable:
     def find(self, call: Call, snapshot: Snapshot, random_bytes: bytes) -> Route | Problem:
         """Return the route of `call`, or the error to respond with. `random_bytes` is the message id's 16 random bytes."""
         if snapshot is not self._snapshot:
-            self._snapshot, self._cache = snapshot, {**self._worker_routes}
+            self._snapshot = snapshot
+            self._cache = {**self._worker_routes}
         resolved_route = self._cache.get(call.address)
         if resolved_route is None:
             if snapshot is EMPTY_SNAPSHOT:
@@ -250,7 +252,8 @@ def check_selector(address: Address, snapshot: Snapshot) -> Problem | None:
 def _check_access(address: Address, snapshot: Snapshot, caller: str) -> Problem | None:
     if snapshot.get_policy(address.service).is_allowed(caller):
         return None
-    name, caller = format_service(address.service), caller and format_service(caller)
+    name = format_service(address.service)
+    caller = caller and format_service(caller)
     return Problem(Code.DENIED, f"the route policy of {name} does not allow {caller or 'this caller'} (see `allow`)")
 
 
@@ -418,7 +421,8 @@ def _has_selected_major(service: ServiceRecord, selector: Selector | None) -> bo
 
 
 def _explain_unknown_service(address: Address, snapshot: Snapshot) -> Problem:
-    name, namespace = format_service(address.service), get_namespace(address.service)
+    name = format_service(address.service)
+    namespace = get_namespace(address.service)
     if snapshot is EMPTY_SNAPSHOT:
         return Problem(
             Code.UNAVAILABLE,
@@ -480,12 +484,14 @@ class WeightedPicker:
 
     def pick_by_hash(self, value: bytes) -> int:
         """Return the major version for `value`, by weighted rendezvous hashing."""
-        best_major, best_score = self._majors[0], float("inf")
+        best_major = self._majors[0]
+        best_score = float("inf")
         for major, salt, scale in self._hash_inputs:
             hash_value = int.from_bytes(blake2b(value, digest_size=8, salt=salt).digest(), "big")
             score = log((hash_value + 0.5) / 2**64) * scale
             if score < best_score:
-                best_major, best_score = major, score
+                best_major = major
+                best_score = score
         return best_major
 
 

@@ -10,7 +10,8 @@ from meshq.core.names import EventAddress, parse_event, validate_service_name
 from meshq.core.protocol.topology import NAME_PREFIX
 from meshq.core.validation import MappingReader, parse_each, parse_flag
 
-SINK_KEYS, WORKER_KEYS = ("event", "to", "cloudEvents", "celery"), ("service", "to", "celery")
+SINK_KEYS = ("event", "to", "cloudEvents", "celery")
+WORKER_KEYS = ("service", "to", "celery")
 SINK_EXAMPLE = '{event: orders.placed, to: {exchange: shop, key: "order.{type}"}}'
 WORKER_EXAMPLE = "{service: thumbnails, to: {queue: thumbnails}}"
 
@@ -117,7 +118,8 @@ def _parse_queue_or_exchange(value: object) -> _ExchangeAndKey:
 def _parse_exchange(value: object) -> _ExchangeAndKey:
     if not isinstance(value, Mapping) or set(value) not in ({"exchange"}, {"exchange", "key"}):
         raise ValueError('expected {queue: orders}, or an exchange and a key: {exchange: shop, key: "order.{type}"}')
-    exchange, key = value["exchange"], value.get("key", "{type}")
+    exchange = value["exchange"]
+    key = value.get("key", "{type}")
     if not all(isinstance(text, str) and 0 < len(text.encode()) <= 255 for text in (exchange, key)):
         raise ValueError("exchange and key must each have 1 to 255 bytes")
     return _validate_external_name(exchange), validate_key_placeholders(key)

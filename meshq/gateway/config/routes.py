@@ -309,7 +309,8 @@ class Rule(StrictModel):
     @model_validator(mode="after")
     def _check_consistency(self) -> Self:
         kinds = {rule_filter.kind for rule_filter in self.filters}
-        has_redirect, has_rewrite = "request_redirect" in kinds, "url_rewrite" in kinds
+        has_redirect = "request_redirect" in kinds
+        has_rewrite = "url_rewrite" in kinds
         if has_redirect and (has_rewrite or self.backend_refs):
             raise ValueError("requestRedirect cannot be combined with backendRefs or urlRewrite: remove them")
         if not has_redirect and self.backend_refs is None:

@@ -67,7 +67,9 @@ class BackendResolver:
         self, ref: KubeObject, namespace: str, referrer: tuple[str, str] = (GATEWAY_API_GROUP, "HTTPRoute")
     ) -> ResolvedBackend:
         """Resolve a backend reference of an object in `namespace`, whose group and kind are `referrer`."""
-        group, kind, name = ref.get("group") or "", ref.get("kind") or "Service", ref["name"]
+        group = ref.get("group") or ""
+        kind = ref.get("kind") or "Service"
+        name = ref["name"]
         qualified_kind = f"{group}/{kind}" if group else kind
         if kind != "Service" or group not in ("", MESH_API_GROUP):
             return None, unresolved_condition(
@@ -105,7 +107,8 @@ class BackendResolver:
         return qualify(name, namespace if self._has_namespaces else "") if re.fullmatch(SERVICE_PATTERN, name) else ""
 
     def _may_have_endpoints(self, service: KubeObject) -> bool:
-        name, patterns = "/".join(get_namespaced_name(service)), self._settings.selectorless_services
+        name = "/".join(get_namespaced_name(service))
+        patterns = self._settings.selectorless_services
         return bool(service["spec"].get("selector")) or any(fnmatchcase(name, pattern) for pattern in patterns)
 
     def _resolve_mesh_address(self, name: str, namespace: str, explanation: str = "") -> ResolvedBackend:
@@ -150,7 +153,8 @@ class BackendResolver:
             message = f"Service {backend} has appProtocol {port['appProtocol']}, but the gateway sends plain HTTP/1.1"
             return unresolved_condition("UnsupportedProtocol", message)
 
-        endpoints, errors = set[Endpoint](), set[str]()
+        endpoints = set[Endpoint]()
+        errors = set[str]()
         pod_ips = {ip for pod in list_selected(service, self._objects, Kind.POD) for ip in pod["ips"]}
         # A pod of a dual-stack Service appears once for each family, and the gateway may have only the primary one.
         families = (spec.get("ipFamilies") or ())[:1] if spec.get("selector") else ()

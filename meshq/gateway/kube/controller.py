@@ -220,12 +220,15 @@ class KubernetesController:
     # --- Reconciling --------------------------------------------------------------------------------------------------
 
     async def _reconcile_loop(self, get_replica_state: Callable[[], ReplicaState]) -> None:
-        reconciled_state, last_error, is_frozen = None, "", False
+        reconciled_state = None
+        last_error = ""
+        is_frozen = False
         while True:
             await wait_for_event(self._reconcile_needed, MESH_POLL_INTERVAL_SECONDS)
             await asyncio.sleep(DEBOUNCE_SECONDS)
             state = get_replica_state()
-            was_frozen, is_frozen = is_frozen, self._caches[Kind.POLICY].is_failing
+            was_frozen = is_frozen
+            is_frozen = self._caches[Kind.POLICY].is_failing
             if is_frozen and not was_frozen:
                 logger.warning("cannot read the GatewayPolicies; applying no route changes until that succeeds")
             if state == reconciled_state and is_frozen == was_frozen and not self._reconcile_needed.is_set():
@@ -243,7 +246,8 @@ class KubernetesController:
             except Exception:
                 logger.exception("failed to reconcile Kubernetes objects; retrying")
                 continue
-            reconciled_state, last_error = state, ""
+            reconciled_state = state
+            last_error = ""
             if get_replica_state().port_errors != state.port_errors:
                 self._reconcile_needed.set()  # reconcile again, so that the statuses reflect the new port errors
             else:
@@ -269,7 +273,8 @@ class KubernetesController:
 
     async def _reconcile(self, state: ReplicaState) -> Translation:
         """Translate the cached objects and apply the result if it has changed. Raises InvalidSettingsError."""
-        base_config, settings = self._base_config, self._base_config.config.kubernetes
+        base_config = self._base_config
+        settings = self._base_config.config.kubernetes
         assert settings is not None
         self._applied_objects = None
         objects = self._take_snapshot()
@@ -301,7 +306,8 @@ class KubernetesController:
             if loaded_config != self._applied_config:
                 await self._apply_config(replace(loaded_config, file=Path(temp_dir, "gateway.yaml")))
                 self._applied_config = loaded_config
-        self._applied_objects, self._endpoints = objects, translation.endpoints
+        self._applied_objects = objects
+        self._endpoints = translation.endpoints
         self._set_endpoints(self._endpoints)
         return translation
 
@@ -321,7 +327,8 @@ class KubernetesController:
                 self._write_needed, None if next_retry_at is None else max(0.0, next_retry_at - clock())
             )
             self._write_needed.clear()
-            previous_failed_writes, failed_writes = failed_writes, {}
+            previous_failed_writes = failed_writes
+            failed_writes = {}
             for key, write in () if self._translation is None else self._iter_pending_writes(self._translation):
                 last_failure = previous_failed_writes.get(key, FailedWrite())
                 if clock() < last_failure.retry_at:
@@ -358,10 +365,8 @@ class KubernetesController:
         for path in map(Kind.SERVICE.object_path, translation.services_to_delete):
             yield (path, ""), partial(cluster.delete, path)
         for update in translation.statuses:
-            path, version = (
-                update.kind.object_path(get_namespaced_name(update.obj)),
-                update.obj["metadata"]["resourceVersion"],
-            )
+            path = update.kind.object_path(get_namespaced_name(update.obj))
+            version = update.obj["metadata"]["resourceVersion"]
             yield (path, version), partial(cluster.set_status, path, version, update.status)
         warnings = {(warning.obj["metadata"]["uid"], warning.message): warning for warning in translation.warnings}
         self._created_events.intersection_update(warnings)

@@ -126,10 +126,8 @@ def _get_supported_features(objects: ObjectSnapshot) -> KubeObject:
     field_schema = schema and schema["properties"]["status"]["properties"].get("supportedFeatures")
     if not field_schema:
         return {}
-    is_string_list, allowed_features = (
-        field_schema["items"]["type"] == "string",
-        field_schema["items"].get("enum", SUPPORTED_FEATURES),
-    )
+    is_string_list = field_schema["items"]["type"] == "string"
+    allowed_features = field_schema["items"].get("enum", SUPPORTED_FEATURES)
     return {
         "supportedFeatures": [
             item if is_string_list else {"name": item} for item in SUPPORTED_FEATURES if item in allowed_features
@@ -154,7 +152,8 @@ def review_gateway(gateway: KubeObject, objects: ObjectSnapshot, settings: Kuber
             "InvalidParameters", NO_PARAMETERS_MESSAGE.format("the parametersRef of the GatewayClass")
         )
     annotation_review = review_annotations(get_annotations(gateway), settings.ignored_annotations)
-    infrastructure, tls = spec.get("infrastructure") or {}, spec.get("tls") or {}
+    infrastructure = spec.get("infrastructure") or {}
+    tls = spec.get("tls") or {}
     known_fields = "gatewayClassName listeners addresses infrastructure tls allowedListeners backendTLS defaultScope"
     errors = [
         *annotation_review.errors,
@@ -207,13 +206,14 @@ def _translate_listener(
     store_certificate: CertificateWriter,
 ) -> GatewayListener:
     owner = "/".join((*get_namespaced_name(gateway), listener_spec["name"]))
-    hostname, is_tls = listener_spec.get("hostname") or "", listener_spec["protocol"] == "HTTPS"
-    accepted_condition, conflict = (
+    hostname = listener_spec.get("hostname") or ""
+    is_tls = listener_spec["protocol"] == "HTTPS"
+    accepted_condition = (
         _check_listener(gateway, listener_spec, frontend)
         if gateway_accepted.is_true
-        else rejected_condition("Invalid", gateway_accepted.message),
-        None,
+        else rejected_condition("Invalid", gateway_accepted.message)
     )
+    conflict = None
     if accepted_condition.is_true:
         conflict = _find_protocol_conflict(gateway, listener_spec) or port_owners.claim(
             frontend.ports[listener_spec["port"]], hostname, is_tls, owner
@@ -222,10 +222,8 @@ def _translate_listener(
         port_owners.reserve(frontend.ports[listener_spec["port"]], hostname, owner)
     conflicted_condition = Condition("Conflicted", False, "NoConflicts")
     if conflict is not None:
-        accepted_condition, conflicted_condition = (
-            conflict,
-            Condition("Conflicted", True, conflict.reason, conflict.message),
-        )
+        accepted_condition = conflict
+        conflicted_condition = Condition("Conflicted", True, conflict.reason, conflict.message)
     route_kinds, resolved_refs_condition = _resolve_route_kinds(listener_spec)
     certificate = None
     if is_tls:
@@ -260,7 +258,8 @@ def build_listener(name: str, port: int, hostname: str, certificate: Certificate
 
 
 def _check_listener(gateway: KubeObject, listener_spec: KubeObject, frontend: FrontendService) -> Condition:
-    port, protocol = listener_spec["port"], listener_spec["protocol"]
+    port = listener_spec["port"]
+    protocol = listener_spec["protocol"]
     if protocol not in ("HTTP", "HTTPS"):
         return rejected_condition("UnsupportedProtocol", f"{protocol} is not supported: use HTTP or HTTPS")
     if not frontend.exists:
@@ -340,7 +339,8 @@ def _resolve_certificate_ref(
         return None, unresolved_condition(
             "InvalidCertificateRef", "tls.certificateRefs must contain exactly one Secret"
         )
-    gateway_namespace, name = get_namespaced_name(gateway)[0], refs[0]["name"]
+    gateway_namespace = get_namespaced_name(gateway)[0]
+    name = refs[0]["name"]
     namespace = refs[0].get("namespace") or gateway_namespace
     if not objects.is_reference_allowed((GATEWAY_API_GROUP, "Gateway", gateway_namespace), "Secret", (namespace, name)):
         message = f"no ReferenceGrant in {namespace} allows Gateways in {gateway_namespace} to reference Secret {name}"

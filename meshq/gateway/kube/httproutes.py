@@ -93,7 +93,8 @@ def parse_rules(
 
     rule_names = [rule_spec.get("name", "") for rule_spec in rule_specs]
     for index, rule_spec in enumerate(rule_specs):
-        rule, errors = None, list[str]()
+        rule = None
+        errors = list[str]()
         try:
             rule, policy_errors = policies.apply(_parse_rule(rule_spec, resolve), rule_names)
             errors += policy_errors
@@ -141,9 +142,11 @@ def _build_covering_conditions(match: KubeObject) -> MatchConditions:
             else:
                 patterns.append(RegexMatch(part, name, entry["value"] if entry["type"] == REGEX_MATCH_TYPE else ""))
 
-    headers, queries = tuple(exact_values("headers", "header")), tuple(exact_values("queryParams", "query"))
+    headers = tuple(exact_values("headers", "header"))
+    queries = tuple(exact_values("queryParams", "query"))
     path = match.get("path") or {}
-    kind, value = path.get("type", "PathPrefix"), path.get("value", "/")
+    kind = path.get("type", "PathPrefix")
+    value = path.get("value", "/")
     normalized_path = (
         normalize_path(value.encode()) if kind in ("Exact", "PathPrefix") and value.startswith("/") else None
     )
@@ -227,7 +230,8 @@ def translate_route(
     parsed_rules = parse_rules(route_object["spec"].get("rules") or [{}], namespace, backend_resolver, policies, errors)
     parsed_rules.warnings += annotation_review.warnings
     results: list[tuple[KubeObject, Iterator[Condition]]] = []
-    attached_listeners, listener_names = list[GatewayListener](), list[str]()
+    attached_listeners = list[GatewayListener]()
+    listener_names = list[str]()
     for ref in route_object["spec"].get("parentRefs") or ():
         gateway_name = ref.get("namespace") or namespace, ref["name"]
         if (ref.get("group", GATEWAY_API_GROUP), ref.get("kind", "Gateway")) != (GATEWAY_API_GROUP, "Gateway"):

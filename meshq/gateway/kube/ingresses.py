@@ -28,7 +28,8 @@ from meshq.gateway.kube.policies import PolicyIndex
 from meshq.kube.gateway_api import check_unknown_fields
 from meshq.kube.watch import KubeObject, get_namespaced_name
 
-HTTP_PORT, HTTPS_PORT = 80, 443
+HTTP_PORT = 80
+HTTPS_PORT = 443
 INGRESS_OWNER = "ingress"
 """The name under which all Ingresses jointly claim ports and hostnames in `PortOwners`."""
 CLASS_ANNOTATION = "kubernetes.io/ingress.class"
@@ -92,7 +93,8 @@ class IngressTranslator:
     def add(self, ingress: KubeObject) -> None:
         """Translate one Ingress. Add Ingresses oldest first, because the first one wins a conflict."""
         self._policies.get("Ingress", ingress).mark_served()
-        spec, annotation_review = ingress["spec"], self._review_annotations(ingress)
+        spec = ingress["spec"]
+        annotation_review = self._review_annotations(ingress)
         errors = [
             *map(describe_unsupported_annotation, annotation_review.unsupported_keys),
             *self._check_ingress_class(ingress),
@@ -134,7 +136,8 @@ class IngressTranslator:
             yield "requests are rejected: " + NO_PARAMETERS_MESSAGE.format(f"the parameters of IngressClass {name}")
 
     def _translate_path(self, ingress: KubeObject, path: KubeObject, is_rejected: bool, warnings: list[str]) -> Rule:
-        path_text, rule = path.get("path") or "/", _to_http_route_rule(path)
+        path_text = path.get("path") or "/"
+        rule = _to_http_route_rule(path)
         # Unsupported annotations can turn a path of any type into a regular expression.
         is_literal = path.get("pathType") in ("Exact", "Prefix")
         if _PATTERN_SYNTAX.search(path_text) and (is_rejected or not is_literal or "*" in path_text):
@@ -160,7 +163,8 @@ class IngressTranslator:
 
     def _add_tls_listener(self, ingress: KubeObject, host: str, tls: KubeObject, warnings: list[str]) -> bool:
         """Add the HTTPS listener for a host. Return whether the `tls` entry has a valid certificate."""
-        certificate, error = None, f"host {host or '*'} is not served over HTTPS: set secretName in its tls entry"
+        certificate = None
+        error = f"host {host or '*'} is not served over HTTPS: set secretName in its tls entry"
         if tls.get("secretName"):
             certificate, error = load_secret_certificate(
                 self._objects, get_namespaced_name(ingress)[0], tls["secretName"], self._store_certificate
@@ -202,7 +206,8 @@ def _build_routes(
     ingress: KubeObject, host: str, rules: Sequence[Rule], is_secure: bool, https_only: bool
 ) -> Iterator[HttpRoute]:
     """Yield the routes for one host's rules. They may refer to listeners that do not exist."""
-    http_listener, https_listener = _listener_name(HTTP_PORT, host), _listener_name(HTTPS_PORT, host)
+    http_listener = _listener_name(HTTP_PORT, host)
+    https_listener = _listener_name(HTTPS_PORT, host)
     rejecting_rules = [rule for rule in rules if isinstance(rule, RejectingRule)]
     served_rules = [rule for rule in rules if not isinstance(rule, RejectingRule)]
     closed_rules = [

@@ -154,7 +154,8 @@ class ObjectSnapshot:
             for name, obj in objects.items():
                 for label in (None, *get_labels(obj).items()):
                     index.setdefault((name[0], label), []).append(obj)
-        index, required = self._label_indexes[kind], (labels or {}).items()
+        index = self._label_indexes[kind]
+        required = (labels or {}).items()
         candidates = min((index.get((namespace, label), []) for label in (None, *required)), key=len)
         return [obj for obj in candidates if required <= get_labels(obj).items()]
 

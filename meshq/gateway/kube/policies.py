@@ -79,7 +79,8 @@ class RoutePolicies:
             rule_names: The names of all rules of the route.
         """
         settings: dict[str, Any] = {}
-        errors, mode_source = [self.namespace_error] if self.namespace_error else [], None
+        errors = [self.namespace_error] if self.namespace_error else []
+        mode_source = None
         for attachment in sorted(self.attachments, key=lambda item: item.section):  # a rule's own policies come last
             if attachment.section and attachment.section not in rule_names:  # any rule may be the intended one
                 attachment.reject("TargetNotFound", f"the route has no rule with the name {attachment.section}")
@@ -138,12 +139,15 @@ class PolicyIndex:
     def _attach(self, policy: KubeObject) -> Iterator[_Attachment]:
         namespace, name = get_namespaced_name(policy)
         try:
-            settings, error = self._parse(policy), None
+            settings = self._parse(policy)
+            error = None
         except Exception as cause:  # noqa: BLE001 - one namespace's policy must not stop the updates of all routes
-            settings, error = {}, rejected_condition("Invalid", str(cause))
+            settings = {}
+            error = rejected_condition("Invalid", str(cause))
         self.identity_headers.update((namespace, header) for header in _list_identity_headers(policy["spec"]))
         for ref in policy["spec"]["targetRefs"]:
-            attachment, target = _Attachment(name, ref, settings, error), (ref["kind"], namespace, ref["name"])
+            attachment = _Attachment(name, ref, settings, error)
+            target = (ref["kind"], namespace, ref["name"])
             for key in settings:
                 if (owner := self._key_owners.setdefault((*target, attachment.section, key), name)) != name:
                     attachment.reject(
@@ -209,9 +213,11 @@ class PolicyIndex:
     def build_statuses(self, now: str) -> Iterator[StatusUpdate]:
         """Yield each policy's status, with one ancestor for each target. Call this after translating the routes."""
         for policy, attachments in self._policies:
-            current, ancestors = (policy.get("status") or {}).get("ancestors") or (), list[KubeObject]()
+            current = (policy.get("status") or {}).get("ancestors") or ()
+            ancestors = list[KubeObject]()
             for attachment in attachments:
-                kind, name = attachment.ref["kind"], attachment.ref["name"]
+                kind = attachment.ref["kind"]
+                name = attachment.ref["name"]
                 if attachment.rule_error:
                     attachment.reject("Invalid", attachment.rule_error)
                 if not attachment.is_served:
@@ -229,8 +235,6 @@ class PolicyIndex:
 def _list_identity_headers(spec: KubeObject) -> frozenset[bytes]:
     """Return the identity headers of an unvalidated spec. The app trusts them on other routes even while this one is closed."""
     access = spec.get("access") or {}
-    claims, http = (
-        (access.get("tokens") or {}).get("claims") or {},
-        (access.get("externalAuth") or {}).get("http") or {},
-    )
+    claims = (access.get("tokens") or {}).get("claims") or {}
+    http = (access.get("externalAuth") or {}).get("http") or {}
     return to_identity_headers("clients" in access, [*claims.values(), *(http.get("allowedResponseHeaders") or ())])

@@ -22,7 +22,8 @@ class Injection(Enum):
 
 def summarize_pod(obj: KubeObject) -> KubeObject:
     """Reduce a pod, or a workload's pod template, to its name, labels, `ips` and `injection`."""
-    template, status = (obj.get("spec") or {}).get("template") or obj, obj.get("status") or {}
+    template = (obj.get("spec") or {}).get("template") or obj
+    status = obj.get("status") or {}
     pod = {"metadata": template.get("metadata") or {}, "spec": template.get("spec") or {}}
     namespace, name = get_namespaced_name(obj)
     return {
@@ -55,7 +56,8 @@ def _is_sidecar(container: KubeObject) -> bool:
 
 def list_selected(service: KubeObject, objects: ObjectSnapshot, *kinds: Kind) -> list[KubeObject]:
     """Return the summaries of the pods or pod templates that a Service selects."""
-    namespace, selector = get_namespaced_name(service)[0], service["spec"].get("selector")
+    namespace = get_namespaced_name(service)[0]
+    selector = service["spec"].get("selector")
     return [pod for kind in kinds for pod in objects.find(kind, namespace, selector)] if selector else []
 
 

@@ -63,7 +63,8 @@ def translate_objects(
         max_body_bytes: The highest `maxBody` that a policy may set.
         has_namespaces: Whether the mesh's services have namespaces.
     """
-    service_name, port_owners = settings.service, PortOwners()
+    service_name = settings.service
+    port_owners = PortOwners()
     shared_frontend = build_frontend(service_name, objects.get(Kind.SERVICE, *service_name.split("/")), port_errors)
     provisioner = ServiceProvisioner(objects, service_name, port_errors) if settings.service_per_gateway else None
     frontends: dict[NamespacedName, FrontendService] = {}

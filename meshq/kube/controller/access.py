@@ -39,7 +39,8 @@ class AccessRules:
         self.errors: dict[str, Condition] = {}
         """The services whose `share` block is not fully in effect."""
         for obj in sorted(cluster.list_services(), key=lambda obj: obj["metadata"]["creationTimestamp"]):
-            service, namespace = get_service_id(obj), obj["metadata"]["namespace"]
+            service = get_service_id(obj)
+            namespace = obj["metadata"]["namespace"]
             if isinstance(spec := cluster.get_spec(obj), Condition):
                 spec = _parse(get_accepted_access(cluster, obj))
             if spec.access is not None:
@@ -72,7 +73,8 @@ class AccessRules:
 
     def is_unshared(self, destination: str, key: str) -> bool:
         """Return whether a binding gives one namespace's queue or exchange the events that another does not share."""
-        owner, event = re.match(r"meshq\.(?:log\.|[a-z0-9-]+)_([a-z0-9-]+)\.", destination), re.search(r"(^|\.)_", key)
+        owner = re.match(r"meshq\.(?:log\.|[a-z0-9-]+)_([a-z0-9-]+)\.", destination)
+        event = re.search(r"(^|\.)_", key)
         if owner is None or event is None:
             return False
         return not re.match(build_namespace_regex(owner[1], self.shared.get(owner[1], {})), key[event.end(1) :])

@@ -48,7 +48,9 @@ class Controller:
     def __init__(self, environment: Mapping[str, str], account: ServiceAccount, options: ControllerOptions) -> None:
         control_settings = load_control_settings(environment)
         self.settings = settings = control_settings.server
-        self._account, self._options, self._clock = account, options, SystemClock()
+        self._account = account
+        self._options = options
+        self._clock = SystemClock()
         tls_files = servers.tls_files(environment)
         errors: list[SettingError] = []
         with collect_errors(errors, "MESHQ_BROKER_URL or MESHQ_MANAGEMENT_URL"):
@@ -68,7 +70,8 @@ class Controller:
         """Take part in the leader election, and reconcile while this replica is the leader, until cancelled."""
         async with AsyncExitStack() as stack:
             stack.push_async_callback(self._registry.close)
-            api, metadata_api = KubernetesClient(self._account), KubernetesClient(self._account, metadata_only=True)
+            api = KubernetesClient(self._account)
+            metadata_api = KubernetesClient(self._account, metadata_only=True)
             stack.push_async_callback(api.close)
             stack.push_async_callback(metadata_api.close)
             election = LeaderElection(api, self._options.namespace, f"{socket.gethostname()}-{token_hex(4)}")
@@ -149,7 +152,9 @@ async def run(account: ServiceAccount, options: ControllerOptions, listen_addres
     controller = Controller(os.environ, account, options)
     logs.configure_logging(controller.settings.log_level, controller.settings.log_format)
     servers.warn_about_unused(os.environ, "meshq controller")
-    shutdown_event, health_server, tasks = create_shutdown_event(), AsgiServer(READ_ONLY_LIMITS), BackgroundTasks()
+    shutdown_event = create_shutdown_event()
+    health_server = AsgiServer(READ_ONLY_LIMITS)
+    tasks = BackgroundTasks()
     try:
         await health_server.listen(listen_address, port, _serve_health)
     except OSError as error:

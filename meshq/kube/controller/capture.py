@@ -49,7 +49,9 @@ class CaptureReconciler:
         clock: Clock,
         on_change: Callable[[object], None],
     ) -> None:
-        self._cluster, self._registry, self._errors = cluster, registry, ErrorLog()
+        self._cluster = cluster
+        self._registry = registry
+        self._errors = ErrorLog()
         self._provisioner = provisioner
         self._clock = clock
         self._services = network_policies.services
@@ -57,7 +59,8 @@ class CaptureReconciler:
             cluster.api, AUTOSCALERS_PATH, on_change, lambda autoscaler: {"workload": get_woken_workload(autoscaler)}
         )
         other_pods = ObjectCache(metadata_source, OTHER_PODS_PATH, on_change, lambda pod: {"capture": to_pod(pod)})
-        self._pod_caches, self._policies = (network_policies.pods, other_pods), network_policies.policies
+        self._pod_caches = (network_policies.pods, other_pods)
+        self._policies = network_policies.policies
         self.caches = (self._autoscalers, other_pods)
         self._tables: dict[str, CaptureTable] = {}
         """The latest tables by name, which outlast a data loss of the registry."""
@@ -73,9 +76,11 @@ class CaptureReconciler:
         return RESYNC_INTERVAL_SECONDS
 
     async def _write_tables(self) -> None:
-        snapshot, prefix = await self._registry.snapshot(), TABLE_PREFIX + self._cluster.id
+        snapshot = await self._registry.snapshot()
+        prefix = TABLE_PREFIX + self._cluster.id
         stored = {name: table for name, table in snapshot.capture_tables.items() if name.startswith(prefix)}
-        previous, self._tables = stored | self._tables, {}
+        previous = stored | self._tables
+        self._tables = {}
         for name, namespace in self._list_namespaces(set(map(get_namespace, previous))).items():
             with self._errors.isolate(f"the capture table of {name}"):
                 key = join_service(prefix, name)
@@ -88,7 +93,8 @@ class CaptureReconciler:
                 )
 
     def _list_namespaces(self, with_table: set[str]) -> dict[str, Namespace]:
-        services, policies = defaultdict[str, list[KubeObject]](list), defaultdict[str, list[KubeObject]](list)
+        services = defaultdict[str, list[KubeObject]](list)
+        policies = defaultdict[str, list[KubeObject]](list)
         pods = defaultdict[str, list[Pod]](list)
         for cache, by_namespace in ((self._services, services), (self._policies, policies)):
             for (name, _), obj in cache.objects.items():

@@ -90,7 +90,8 @@ class ErrorLog:
 
     def flush(self) -> None:
         """End one run of the operation."""
-        self._previous, self._current = self._current, set()
+        self._previous = self._current
+        self._current = set()
 
 
 def check_name(name: str) -> Condition | None:
@@ -173,7 +174,8 @@ class Cluster:
         if self._excess_services is None:
             uses = [(pod.created, (pod.namespace, pod.service)) for pod in self.list_pods()]
             uses += [(obj["metadata"]["creationTimestamp"], get_namespaced_name(obj)) for obj in self.list_services()]
-            self._excess_services, counts = set(), Counter[str]()
+            self._excess_services = set()
+            counts = Counter[str]()
             for key in dict.fromkeys(key for _, key in sorted(uses)):
                 counts[key[0]] += 1
                 if counts[key[0]] > MAX_SERVICES_PER_NAMESPACE:
@@ -202,7 +204,8 @@ class Cluster:
 
     def get_spec(self, service: KubeObject) -> MeshServiceSpec | Condition:
         """Return the spec of a MeshService, or the reason why it is not accepted."""
-        (namespace, name), revision = get_namespaced_name(service), get_revision(service)
+        (namespace, name) = get_namespaced_name(service)
+        revision = get_revision(service)
         if rejected := self._services.rejected.get((namespace, name)):
             return Condition(False, "TooLarge", f"the MeshService is ignored, because {rejected.reason}")
         if excess := self.check_quota(namespace, name):
@@ -222,7 +225,8 @@ class Cluster:
 
     async def set_status(self, service: KubeObject, conditions: Mapping[str, Condition], **fields: object) -> None:
         """Write the conditions and other status fields of a MeshService, if they have changed."""
-        metadata, old_status = service["metadata"], service.get("status") or {}
+        metadata = service["metadata"]
+        old_status = service.get("status") or {}
         old_conditions = {item["type"]: item for item in old_status.get("conditions") or ()}
         status = {
             "conditions": [

@@ -75,7 +75,8 @@ class LeaderElection:
                 return await self._api.send("POST", self._collection_path, new_lease, {409}) is not None
             now = asyncio.get_running_loop().time()
             if lease.get("spec") != self._observed_spec:
-                self._observed_spec, self._observed_at = lease.get("spec"), now
+                self._observed_spec = lease.get("spec")
+                self._observed_at = now
             holder = lease.get("spec", {}).get("holderIdentity")
             if holder and holder != self._identity and now < self._observed_at + LEASE_DURATION_SECONDS:
                 return False

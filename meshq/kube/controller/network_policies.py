@@ -43,7 +43,9 @@ class NetworkPolicyReconciler:
     """
 
     def __init__(self, cluster: Cluster, registry: Registry, on_change: Callable[[object], None]) -> None:
-        self._cluster, self._api, self._registry = cluster, cluster.api, registry
+        self._cluster = cluster
+        self._api = cluster.api
+        self._registry = registry
         self.policies = ObjectCache(self._api, NETWORK_POLICIES_PATH, on_change)
         self.pods = ObjectCache(
             self._api,
@@ -77,7 +79,8 @@ class NetworkPolicyReconciler:
         unread_policies = {namespace: [name] for namespace, name in self.policies.rejected}
 
         for key in restricted | existing.keys():
-            namespace, subject = key[0], f"the NetworkPolicy of {key[1]} in {key[0]}"
+            namespace = key[0]
+            subject = f"the NetworkPolicy of {key[1]} in {key[0]}"
             others = unread_policies.get(namespace) or find_other_policies(pods[key], policies[namespace])
             with self._errors.isolate(subject):
                 if key in restricted and others:
@@ -112,7 +115,9 @@ class NetworkPolicyReconciler:
         return pods
 
     async def _write(self, pods: Sequence[AppPod], existing: KubeObject | None) -> None:
-        spec, path, name = build_spec(pods), _get_path(pods[0].namespace), f"{NAME_PREFIX}{pods[0].service}"
+        spec = build_spec(pods)
+        path = _get_path(pods[0].namespace)
+        name = f"{NAME_PREFIX}{pods[0].service}"
         if existing is None:
             role = await self._api.send("GET", OWNER_PATH)
             owner = OWNER | {"uid": role["metadata"]["uid"]}

@@ -54,7 +54,9 @@ SECRET_TYPE = "meshq.io/credentials"
 MANAGED_BY_LABEL = {"app.kubernetes.io/managed-by": "meshq-controller"}
 
 PROVISIONED = Condition(True, "Provisioned", "the service's users and Secret exist")
-_UNAVAILABLE, _MANAGED_BY_POLICY, _USER_CONFLICT = "ProvisioningUnavailable", "ManagedByPolicy", "UserConflict"
+_UNAVAILABLE = "ProvisioningUnavailable"
+_MANAGED_BY_POLICY = "ManagedByPolicy"
+_USER_CONFLICT = "UserConflict"
 EXTERNAL_CREDENTIALS_REASONS = (_UNAVAILABLE, _MANAGED_BY_POLICY, _USER_CONFLICT)
 """The reasons that mean that something other than the controller manages a service's users."""
 _SECRET_CONFLICT = "SecretConflict"
@@ -77,7 +79,10 @@ class Provisioner:
     """Reconciles users and Secrets."""
 
     def __init__(self, cluster: Cluster, users: ServerUsers, options: ControllerOptions, clock: Clock) -> None:
-        self._cluster, self._api, self._users, self._options = cluster, cluster.api, users, options
+        self._cluster = cluster
+        self._api = cluster.api
+        self._users = users
+        self._options = options
         self._clock = clock
         self._errors = ErrorLog()
         self._results: dict[object, Condition] = {}
@@ -111,7 +116,8 @@ class Provisioner:
         unavailable = unavailable or await self._write_users(uids)
 
         # The access policy lists the callers of its services, and they cannot reply to any other.
-        policy_services, existing = self._users.list_policy_services(), self._users.list_own_services()
+        policy_services = self._users.list_policy_services()
+        existing = self._users.list_own_services()
         for service in sorted(uids, key=existing.__contains__):  # new services first
             with self._errors.isolate(f"the service {format_service(service)}"):
                 try:
@@ -193,7 +199,8 @@ class Provisioner:
             await self._users.refresh(self._cluster.id)
         except OSError as error:
             if isinstance(error, PermissionError):
-                self._denial, self._denied_until = error, self._clock.monotonic() + self._denial_delay
+                self._denial = error
+                self._denied_until = self._clock.monotonic() + self._denial_delay
                 self._denial_delay = min(2 * self._denial_delay, MAX_DENIED_DELAY_SECONDS)
             return self._report_unavailable(error)
         self._denial_delay = RETRY_DELAY_SECONDS

@@ -50,7 +50,10 @@ class ServiceReconciler:
         clock: Clock,
         get_provisioning: Callable[[KubeObject], Condition],
     ) -> None:
-        self._cluster, self._registry, self._clock, self._get_provisioning = cluster, registry, clock, get_provisioning
+        self._cluster = cluster
+        self._registry = registry
+        self._clock = clock
+        self._get_provisioning = get_provisioning
         self._splits = splits
         self._errors = ErrorLog()
         self._unavailable: Condition | None = None
@@ -96,11 +99,9 @@ class ServiceReconciler:
 
     def _apply(self, service: KubeObject, policies: dict[str, Policy | None]) -> tuple[Condition, Condition]:
         """Set or remove a MeshService's entry in `policies`, and return its `Accepted` and `Ready` conditions."""
-        name, namespace, spec = (
-            get_service_id(service),
-            service["metadata"]["namespace"],
-            self._cluster.get_spec(service),
-        )
+        name = get_service_id(service)
+        namespace = service["metadata"]["namespace"]
+        spec = self._cluster.get_spec(service)
         if not self._cluster.is_enabled(namespace) and not self._get_provisioning(service).is_true:
             spec = describe_disabled_namespace(namespace)
         if isinstance(spec, Condition):  # the last accepted policy stays in effect

@@ -83,7 +83,8 @@ class RouteSplits:
             service = join_service(ref["name"], namespace)
             if not self._cluster.is_enabled(namespace) and service not in snapshot.services:
                 continue  # the route may be meant for another service mesh
-            policy, stored = policies.get(service) or Policy(service), snapshot.get_policy(service)
+            policy = policies.get(service) or Policy(service)
+            stored = snapshot.get_policy(service)
             condition = self._check_parent(ref, namespace, policy, owner)
             if condition is None and not policy.managed_by.endswith(owner):
                 # A split stays in effect while its route is invalid. Without it, the canary would get a full share.

@@ -50,7 +50,9 @@ class ServerUsers:
         passwords: PasswordDeriver | None,
         ca: Path | None,
     ) -> None:
-        self._broker, self._redis, self._root_passwords = broker, redis, passwords
+        self._broker = broker
+        self._redis = redis
+        self._root_passwords = passwords
         self._ca = ca
         self._vhost = parse_amqp_url(settings.broker_url).vhost
         self._addresses = AccessPolicy.model_construct(
@@ -115,7 +117,8 @@ class ServerUsers:
 
     async def remove_others(self, namespace_uids: Mapping[str, str]) -> None:
         """Remove the controller's users, except those of these services and UIDs. The servers close their connections."""
-        prefix, obsolete_users = redis_user(self._addresses, ""), []
+        prefix = redis_user(self._addresses, "")
+        obsolete_users = []
         for user, rules_by_server in self._redis_users.items():
             uids = {self._find_redis_uid(rules) for rules in rules_by_server if rules}
             if "" not in uids and uids != {namespace_uids.get(user.removeprefix(prefix))}:

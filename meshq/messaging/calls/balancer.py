@@ -161,7 +161,9 @@ class Balancer:
         return eligibility.may_take(target.instance, restriction.selector, side)
 
     def _list_peers(self, topic: str, restriction: Restriction, now: float) -> list[Target]:
-        ready, selector, side = self._list_ready(topic), restriction.selector, HEAVIER
+        ready = self._list_ready(topic)
+        selector = restriction.selector
+        side = HEAVIER
         if restriction is UNRESTRICTED:
             return ready
         if selector is None:
@@ -251,7 +253,8 @@ class Balancer:
         targets = self._ready_by_topic.get(topic)
         if targets is None:
             name, major = parse_topic(topic)
-            service, targets = self._snapshot.services.get(name), []
+            service = self._snapshot.services.get(name)
+            targets = []
             for instance in () if service is None else service.get_instances(major):
                 capacity = max(1, instance.load.capacity)
                 new_target = Target(name, instance.inbox, str(instance.version), capacity, capacity)
@@ -259,7 +262,8 @@ class Balancer:
                 if target is not None:
                     target.instance = instance
                 if target is not None and instance.state is InstanceState.READY:
-                    target.capacity, target.window = capacity, max(target.window, capacity)
+                    target.capacity = capacity
+                    target.window = max(target.window, capacity)
                     targets.append(target)
             if service is not None:
                 self._ready_by_topic[topic] = targets
@@ -268,7 +272,9 @@ class Balancer:
     def _forget_stopped_instances(self) -> None:
         snapshot = self._snapshots.snapshot
         if snapshot is not self._snapshot:
-            self._snapshot, self._ready_by_topic, self._peers = snapshot, {}, {}
+            self._snapshot = snapshot
+            self._ready_by_topic = {}
+            self._peers = {}
             services = [snapshot.services.get(name) for name in {name for name, _ in self._targets}]
             instances = [instance for service in services if service for instance in service.instances]
             listed = {(each.service, each.inbox) for each in instances if each.state is not InstanceState.DOWN}

@@ -178,7 +178,10 @@ class RequestReplyClient:
 
     def call(self, message: OutboundCall) -> Awaitable[HttpResponse]:
         """Encode a call to a service in the mesh, and `send` it."""
-        sender, call, route, stream = self._sender, message.call, message.route, message.call.stream
+        sender = self._sender
+        call = message.call
+        route = message.route
+        stream = message.call.stream
         if stream is not None and not call.accepts_stream:
             raise ProblemError(STREAMED_BODY_UNSUPPORTED_PROBLEM)
         destination = call_destination(route.topic, call.key)
@@ -206,7 +209,8 @@ class RequestReplyClient:
         return self.send(pending_call)
 
     def _get_restriction(self, message: OutboundCall) -> Restriction:
-        call, route = message.call, message.route
+        call = message.call
+        route = message.route
         if call.key:  # only its partition's consumer can take it
             return UNRESTRICTED
         policy = self._sender.snapshots.snapshot.get_policy(call.address.service)
@@ -285,7 +289,8 @@ class RequestReplyClient:
                 outcome = await self._await_claim(call, is_queued)
                 if outcome is not None or call.holder is not None:
                     return outcome
-            outcome, is_queued = await self._await_room(call), False
+            outcome = await self._await_room(call)
+            is_queued = False
             if outcome is not None or call.holder is not None:
                 return outcome
 
@@ -299,7 +304,8 @@ class RequestReplyClient:
         try:
             while True:
                 self._try_reroute(call)
-                now, previous_targets = self._clock.monotonic(), targets
+                now = self._clock.monotonic()
+                previous_targets = targets
                 targets = self._balancer.list_eligible(call.route.topic, call.restriction, now)
                 if not targets and (problem := check_selector(call.call.address, self._sender.snapshots.snapshot)):
                     return problem
@@ -331,16 +337,20 @@ class RequestReplyClient:
         is always safe.
         """
         oldest_valid_copy = call.number if is_queued or not call.is_sent else next(self._numbers)
-        is_due, is_delayed, copy_count = not is_queued, False, 0
+        is_due = not is_queued
+        is_delayed = False
+        copy_count = 0
         while True:
             if is_due:
                 if isinstance(is_sent := self._try_enqueue(call), Problem):
                     return is_sent
-                is_due, copy_count = not is_sent, copy_count + is_sent
+                is_due = not is_sent
+                copy_count = copy_count + is_sent
             if call.restriction.port is not None:
                 call.probe_at = self._clock.monotonic() + WAITING_REPEAT_SECONDS
                 self._schedule_probes()
-            event, delay = await call.receive(), None
+            event = await call.receive()
+            delay = None
             if isinstance(event, HttpResponse | Problem):
                 return event
             if isinstance(event, Signal):
@@ -353,7 +363,8 @@ class RequestReplyClient:
             elif event is Signal.TIMER and not is_due and self._try_reroute(call):
                 return None
             elif event is Signal.TIMER and is_delayed:
-                is_due, is_delayed = True, False
+                is_due = True
+                is_delayed = False
             elif is_due or is_delayed:
                 continue
             elif event is Signal.UNROUTABLE:
@@ -377,18 +388,22 @@ class RequestReplyClient:
 
     async def _follow_holder(self, call: PendingCall) -> HttpResponse | Problem | ReleaseReason:
         """Wait for the call's outcome, or until it needs another holder."""
-        heard_at, unreachable_since, interrupted_at = self._clock.monotonic(), math.inf, -math.inf
+        heard_at = self._clock.monotonic()
+        unreachable_since = math.inf
+        interrupted_at = -math.inf
         while True:
             event = await call.receive()
             if isinstance(event, HttpResponse):
                 return event
-            now, holder = self._clock.monotonic(), call.holder
+            now = self._clock.monotonic()
+            holder = call.holder
             assert holder is not None
             is_unaccounted_for = unreachable_since < now or now - heard_at >= RETRY_TIMEOUTS.silent
             if call.id in self.inbox.streams:  # it detects losses itself, and cannot move to another holder
                 if isinstance(event, Problem):
                     return event
-                heard_at, call.probe_at = now, math.inf
+                heard_at = now
+                call.probe_at = math.inf
             elif isinstance(event, Problem):
                 is_unknown = event is _DEADLINE_PASSED and is_unaccounted_for and not call.is_idempotent
                 return _explain_unknown_outcome(call) if is_unknown else event
@@ -403,15 +418,19 @@ class RequestReplyClient:
                     return self._on_release(call, holder, event)
                 elif event.type is FrameType.RESET:
                     return self._on_holder_lost(call)
-                heard_at, unreachable_since, call.probe_at = now, math.inf, now + RUNNING_PROBE_SECONDS
+                heard_at = now
+                unreachable_since = math.inf
+                call.probe_at = now + RUNNING_PROBE_SECONDS
             elif event is Signal.RETURNED:
                 holder.backoff_until = now + BACKOFF_SECONDS
                 self._metrics.count("fast_path_fallback:unroutable")
                 return ReleaseReason.LOST
             elif event is Signal.HOLDER_UNREACHABLE:
-                unreachable_since, holder.backoff_until = min(unreachable_since, now), now + BACKOFF_SECONDS
+                unreachable_since = min(unreachable_since, now)
+                holder.backoff_until = now + BACKOFF_SECONDS
             elif event is not Signal.TIMER or not self._can_probe:  # silence proves nothing now
-                interrupted_at, call.probe_at = now, now
+                interrupted_at = now
+                call.probe_at = now
                 if call.restriction.may_pass_through and call.call.method in SAFE_METHODS and not self.has_broker:
                     self._withdraw_if_asked(call)
             else:
@@ -445,7 +464,8 @@ class RequestReplyClient:
         return outcome.as_response()
 
     def _try_add(self, call: PendingCall) -> Problem | None:
-        timeout, service = call.timeout_ms / 1000, call.call.address.service
+        timeout = call.timeout_ms / 1000
+        service = call.call.address.service
         pending_count = self._count_by_service[service]
         if pending_count >= self._max_calls * MAX_SHARE_PER_SERVICE:
             return Problem(Code.OVERLOADED, f"{pending_count} calls to {service} are already waiting for a reply")
@@ -483,7 +503,10 @@ class RequestReplyClient:
     # --- appointments -------------------------------------------------------------------------------------------------
 
     def _appoint(self, call: PendingCall, holder: Target, grant: Grant, now: float) -> None:
-        call.holder, call.grant, call.batch, call.probe_at = holder, grant, 0, now + FIRST_PROBE_SECONDS
+        call.holder = holder
+        call.grant = grant
+        call.batch = 0
+        call.probe_at = now + FIRST_PROBE_SECONDS
         holder.call_count += 1
         holder.on_sent(now)
         self._schedule_probes()
@@ -491,7 +514,8 @@ class RequestReplyClient:
     def _dismiss_holder(self, call: PendingCall) -> None:
         if call.holder is not None:
             call.holder.call_count -= 1
-            call.holder = call.grant = None
+            call.holder = None
+            call.grant = None
 
     def _may_share_queue(self, call: PendingCall) -> bool:
         if call.call.key or call.external is not None or not self._can_probe:  # the queue's rules for an outage apply
@@ -500,7 +524,8 @@ class RequestReplyClient:
 
     def _try_reroute(self, call: PendingCall) -> bool:
         """Move a captured call that no instance of its topic may take to a major version that its Service selects."""
-        restriction, now = call.restriction, self._clock.monotonic()
+        restriction = call.restriction
+        now = self._clock.monotonic()
         if restriction.port is None or self._balancer.list_eligible(call.route.topic, restriction, now):
             return False
         snapshot = self._sender.snapshots.snapshot
@@ -548,7 +573,9 @@ class RequestReplyClient:
         self.inbox.send_waiting(target)
 
     def _record_outcome(self, call: PendingCall, response: HttpResponse | None) -> None:
-        holder, topic, restriction = call.holder, call.route.topic, call.restriction
+        holder = call.holder
+        topic = call.route.topic
+        restriction = call.restriction
         if holder is None or call.call.key:
             return
         if response is not None and response.stream is not None and call.call.protocol == GRPC:
@@ -563,7 +590,8 @@ class RequestReplyClient:
 
     def _on_claim(self, call: PendingCall, claim: StreamFrame, oldest_valid_copy: int) -> bool:
         """Grant or reset a claim, and return whether its sender has been appointed."""
-        (_, inbox, copy), now = claim.address, self._clock.monotonic()
+        (_, inbox, copy) = claim.address
+        now = self._clock.monotonic()
         decision = decide_claim(call.grant, oldest_valid_copy, inbox, copy)
         if decision is ClaimDecision.RESET:
             self.inbox.send_reset(call.id, claim.address)
@@ -616,13 +644,15 @@ class RequestReplyClient:
         call.set_request(request._replace(attempt=request.attempt + 1, crash_count=crash_count))
 
     def _send_grant(self, call: PendingCall, now: float) -> None:
-        holder, grant = call.holder, call.grant
+        holder = call.holder
+        grant = call.grant
         if holder is not None and grant is not None:
             holder.on_sent(now)
             self.inbox.send_grant(call.id, StreamAddress(holder.service, grant.inbox, grant.number), grant.copy)
 
     def _reset_holder(self, call: PendingCall) -> None:
-        holder, grant = call.holder, call.grant
+        holder = call.holder
+        grant = call.grant
         if holder is not None and grant is not None and (grant.copy or call.batch):
             self.inbox.send_reset(call.id, StreamAddress(holder.service, grant.inbox, grant.number))
 
@@ -648,13 +678,16 @@ class RequestReplyClient:
 
     def _send_directly(self, call: PendingCall, holder: Target, now: float) -> None:
         self._appoint(call, holder, Grant(holder.inbox, call.number), now)
-        self._batching_for, key = holder, (call.route.topic, holder)
+        self._batching_for = holder
+        key = (call.route.topic, holder)
         # With two batches per instance, the holder works on one while this sidecar reads the next.
         if self._batcher.add(key, call, len(call.encoded_message), min(MAX_BATCH_CALLS, holder.capacity // 2 or 1)):
             self._batcher.flush(key)
 
     def _send_batch(self, key: tuple[str, Target], calls: list[PendingCall]) -> None:
-        (topic, holder), reply_to, self._batching_for = key, self._broker.reply_to, None
+        (topic, holder) = key
+        reply_to = self._broker.reply_to
+        self._batching_for = None
         calls = [call for call in calls if call.holder is holder]
         if not calls:
             return
@@ -671,7 +704,8 @@ class RequestReplyClient:
         is_sent = bool(reply_to) and self._broker.send(publication)
         for call in calls:
             if is_sent:
-                call.batch, call.is_sent = self._batch_count, True
+                call.batch = self._batch_count
+                call.is_sent = True
                 self._metrics.count("fast_path_sent")
             else:
                 call.post(Signal.RETURNED)
@@ -710,9 +744,12 @@ class RequestReplyClient:
         return None
 
     def _build_copy(self, call: PendingCall, remaining_ms: int) -> Publication:
-        (exchange, routing_key, _), reply_to, properties = call.destination, self._broker.reply_to, None
+        (exchange, routing_key, _) = call.destination
+        reply_to = self._broker.reply_to
+        properties = None
         if call.external is not None:
-            reply_to, properties = reply_queue_from_key(reply_to), call.external.properties
+            reply_to = reply_queue_from_key(reply_to)
+            properties = call.external.properties
         return Publication(
             exchange, routing_key, call.encoded_message, call.id, "call", reply_to, remaining_ms, call.call.priority, properties
         )  # fmt: skip
@@ -751,7 +788,8 @@ class RequestReplyClient:
 
     def _probe(self) -> None:
         """Wake the calls whose probe is due, and ask each silent instance that holds none whether it is alive."""
-        self._probe_timer, now = None, self._clock.monotonic()
+        self._probe_timer = None
+        now = self._clock.monotonic()
         self._balancer.refresh()
         waiting_ports: dict[ServicePort, None] = {}
         for call in self._calls:
@@ -779,7 +817,8 @@ class RequestReplyClient:
 
     def _on_deadline(self, call: PendingCall) -> None:
         stream = self.inbox.streams.get(call.id)
-        now, since = self._clock.monotonic(), -math.inf
+        now = self._clock.monotonic()
+        since = -math.inf
         if call.is_open_ended and call.holder is not None:  # the timeout limits the wait for one, or for the broker
             since = now if self.has_broker else self._block()
         elif stream is not None:
@@ -798,7 +837,8 @@ class RequestReplyClient:
         """Count a call that got no reply in the golden metrics, for the release that held it. No holder counts it."""
         if call.external is not None:
             return
-        now, version = self._clock.monotonic(), "" if call.holder is None else call.holder.version
+        now = self._clock.monotonic()
+        version = "" if call.holder is None else call.holder.version
         stats = self._sender.stats_recorder.get_series((call.route.topic, version, "", True), now)
         stats.requests += 1
         stats.failures += 1
@@ -824,7 +864,8 @@ class RequestReplyClient:
         return Problem(Code.UNAVAILABLE, state.error or "the connection to the broker is not ready")
 
     def _describe_timeout(self, call: PendingCall) -> str:
-        name, snapshot = call.call.address.service, self._sender.snapshots.snapshot
+        name = call.call.address.service
+        snapshot = self._sender.snapshots.snapshot
         summary = f"no reply from {format_topic(call.route.topic)} within {call.timeout_ms / 1000:g} s"
         if reason := self._broker.state.error:
             return f"{summary}: {reason}"

@@ -54,7 +54,8 @@ class CallCounts:
             pending_calls: The currently pending calls, oldest first.
             now: Monotonic time, in seconds.
         """
-        pending_counts, waiting_counts = Counter[str](), Counter[str]()
+        pending_counts = Counter[str]()
+        waiting_counts = Counter[str]()
         oldest_start_by_topic: dict[str, float] = {}
         for pending_call in pending_calls:
             if not pending_call.call.key:

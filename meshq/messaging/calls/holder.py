@@ -130,7 +130,8 @@ class Holder:
         Raises:
             ClaimFailedError: This sidecar cannot publish the claim.
         """
-        key, loop = (origin.service, request.id, request.number), asyncio.get_running_loop()
+        key = (origin.service, request.id, request.number)
+        loop = asyncio.get_running_loop()
         if (duplicate := self._claims.get(key)) is not None:
             resolve_future(duplicate.hold, None)
         claim = self._claims[key] = _Claim(origin.user, on_reset, loop.create_future())
@@ -170,10 +171,12 @@ class Holder:
         return True
 
     async def _publish_late_claims(self, reply_to: str) -> None:
-        records, ends_at = self._late_claims[reply_to].records, self._clock.monotonic() + UNREACHABLE_CALLER_SECONDS
+        records = self._late_claims[reply_to].records
+        ends_at = self._clock.monotonic() + UNREACHABLE_CALLER_SECONDS
         try:
             while records and self._clock.monotonic() < ends_at:
-                batch, count = list(islice(records, MAX_BATCH_REPLIES)), len(records)
+                batch = list(islice(records, MAX_BATCH_REPLIES))
+                count = len(records)
                 could_publish = self._sender.broker.state.can_publish
                 if await self._publish_confirmed(reply_to, b"".join(batch)):
                     for record in batch:
@@ -214,7 +217,8 @@ class Holder:
 
     async def stream(self, hold: Hold, reply: Response | ErrorReply, body: BodyStream) -> None:
         """Send a reply over the call's stream, and return when the caller has all of it or the stream has broken."""
-        stream, closed = self.open_stream(hold), asyncio.get_running_loop().create_future()
+        stream = self.open_stream(hold)
+        closed = asyncio.get_running_loop().create_future()
         if stream.is_closed:
             body.cancel()
             return
@@ -285,7 +289,8 @@ class Holder:
             self._repeat_reply(key, origin.reply_to)
 
     def _repeat_reply(self, key: AppointmentKey, reply_to: str) -> None:
-        kept, now = self._kept_replies.get(key), self._clock.monotonic()
+        kept = self._kept_replies.get(key)
+        now = self._clock.monotonic()
         if kept is None or parse_reply_service(kept.reply_to) != parse_reply_service(reply_to):
             self._send(reply_to, self._encode(key, FrameType.RESET))
         elif kept.reply_to == reply_to and now < kept.repeat_after:

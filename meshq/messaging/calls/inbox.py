@@ -80,7 +80,8 @@ class Inbox:
         """The calls that get `Signal.BROKER_WORKS` with the next message, in order."""
 
     def open(self, serve: Serve | None) -> None:
-        sender, self._serve = self._sender, serve
+        sender = self._sender
+        self._serve = serve
         call_keys = [fast_path_routing_key(topic, sender.inbox) for topic in sender.served_topics]
         if sender.inbox:
             call_keys.append(inbox_routing_key(sender.service, sender.inbox))
@@ -166,7 +167,8 @@ class Inbox:
             call.post(response)
 
     def _on_response(self, reply: Response | ErrorReply, user_id: str) -> None:
-        call, expected = self._calls.get(reply.id), self._expected_replies.get(reply.id)
+        call = self._calls.get(reply.id)
+        expected = self._expected_replies.get(reply.id)
         service = call.call.address.service if call is not None else expected[0] if expected is not None else ""
         if not service or reply.id in self.streams:
             self._metrics.count("late_reply")
@@ -184,7 +186,8 @@ class Inbox:
 
     def _on_frame(self, frame: StreamFrame) -> None:
         service, inbox, number = frame.address
-        stream, call = self.streams.get(frame.id), self._calls.get(frame.id)
+        stream = self.streams.get(frame.id)
+        call = self._calls.get(frame.id)
         if (target := self._balancer.find(service, inbox)) is not None:
             target.on_heard()
             if frame.type is FrameType.ROOM:
@@ -208,7 +211,8 @@ class Inbox:
 
     def _open_stream(self, call: PendingCall, frame: StreamFrame) -> None:
         """Open the stream when the holder sends a response head, or asks for the request body."""
-        body, (service, inbox, _) = call.call.stream, frame.address
+        body = call.call.stream
+        (service, inbox, _) = frame.address
         if not call.call.accepts_stream or (frame.type is FrameType.ACK and body is None):
             return
         peer = CALLS_EXCHANGE, inbox_routing_key(service, inbox)

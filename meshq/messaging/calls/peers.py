@@ -67,11 +67,13 @@ class PeerSender:
         self._is_drained.set()
 
     def _try_publish(self, route: Route, records: list[tuple[bytes, object]]) -> bool:
-        (exchange, key, return_id), body = route, b"".join([record for record, _ in records])
+        (exchange, key, return_id) = route
+        body = b"".join([record for record, _ in records])
         if self._denials.find(exchange, key) is not None:  # each attempt would close the channel
             self._metrics.count("reply_dropped")
             return True
-        max_bytes, reply_to = self._broker.max_message_bytes, self._broker.reply_to if self._is_caller else ""
+        max_bytes = self._broker.max_message_bytes
+        reply_to = self._broker.reply_to if self._is_caller else ""
         if max_bytes is not None and len(body) > max_bytes and len(body := shrink_to_fit(body, max_bytes)) > max_bytes:
             self._metrics.count("reply_dropped")
             return True

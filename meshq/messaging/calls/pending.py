@@ -92,11 +92,9 @@ class PendingCall:
         return request
 
     def set_request(self, request: Request) -> None:
-        self.encoded_message, self.number, self.crash_count = (
-            encode_request(request),
-            request.number,
-            request.crash_count,
-        )
+        self.encoded_message = encode_request(request)
+        self.number = request.number
+        self.crash_count = request.crash_count
 
     def post(self, event: Event) -> None:
         self._events.append(event)

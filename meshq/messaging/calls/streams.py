@@ -48,7 +48,8 @@ TICK_SECONDS = 0.5
 
 Timeouts are counted in ticks, so that they do not expire because this process was itself suspended.
 """
-KEEPALIVE_TICKS = RETRANSMIT_TICKS = 4
+KEEPALIVE_TICKS = 4
+RETRANSMIT_TICKS = 4
 PEER_TIMEOUT_TICKS = 20
 """10 s: longer than a peer usually needs to leave a failed broker node and reach another."""
 BROKER_TIMEOUT_TICKS = 40
@@ -81,17 +82,26 @@ class Stream:
     summary: StreamSummary
 
     def __init__(self, endpoint: "StreamEndpoint", call_id: str, address: StreamAddress, peer: Peer) -> None:
-        self.id, self.address, self.peer = call_id, address, peer
+        self.id = call_id
+        self.address = address
+        self.peer = peer
         self.on_head: Callable[[StreamFrame], None] = noop
         self.on_close: Callable[[str], None] = noop
-        self.is_closed = self.has_head = self.is_open_ended = False
+        self.is_closed = False
+        self.has_head = False
+        self.is_open_ended = False
         self.last_progress_at = self._opened_at = endpoint.clock.monotonic()
         self._endpoint = endpoint
-        self._ticks_since_received = self._ticks_since_sent = self._ticks_since_acked = 0
+        self._ticks_since_received = 0
+        self._ticks_since_sent = 0
+        self._ticks_since_acked = 0
 
         self._outgoing_body: BodyStream | None = None
         self._credit = 0 if endpoint.is_caller else MIN_WINDOW_BYTES
-        self._next_sequence = self._acked_count = self._retained_bytes = self._bulk_in_transit = 0
+        self._next_sequence = 0
+        self._acked_count = 0
+        self._retained_bytes = 0
+        self._bulk_in_transit = 0
         self._unacked_frames: deque[bytes] = deque()
         self._unsent_frames: deque[bytes] = deque()
         """The encoded frames that follow `_unacked_frames`."""
@@ -103,13 +113,15 @@ class Stream:
         self._granted_bytes = MIN_WINDOW_BYTES if endpoint.is_caller else 0
         self._granted_at = self.last_progress_at
         self._window = MIN_WINDOW_BYTES
-        self._owes_ack = self._must_ack_now = False
+        self._owes_ack = False
+        self._must_ack_now = False
 
     # --- for the owner of the call ------------------------------------------------------------------------------------
 
     def send_head(self, frame_type: FrameType, encoded_reply: bytes, body: BodyStream) -> None:
         """Send the response."""
-        self.has_head, self.last_progress_at = True, self._endpoint.clock.monotonic()
+        self.has_head = True
+        self.last_progress_at = self._endpoint.clock.monotonic()
         self._add_frame(frame_type, size=body.length, payload=encoded_reply)
         self.send_body(body)
 
@@ -126,7 +138,8 @@ class Stream:
         """Write the peer's data to `body`. It is aborted if the stream closes first, or if it exceeds `max_bytes`."""
         self._max_incoming_bytes = max_bytes
         self._endpoint.charge(body)
-        self._incoming_body, body.on_writable = body, self._grant_credit
+        self._incoming_body = body
+        body.on_writable = self._grant_credit
         if self.is_closed:
             body.abort("the call has ended")
         elif body.is_started:
@@ -164,7 +177,8 @@ class Stream:
     # --- receiving ----------------------------------------------------------------------------------------------------
 
     def _on_next_frame(self, frame: StreamFrame) -> None:
-        self.last_progress_at, body = self._endpoint.clock.monotonic(), self._incoming_body
+        self.last_progress_at = self._endpoint.clock.monotonic()
+        body = self._incoming_body
         if self._endpoint.is_caller and not self.has_head and frame.type in (FrameType.HEAD, FrameType.UPGRADE):
             self.has_head = True
             self.on_head(frame)
@@ -192,7 +206,8 @@ class Stream:
             self._grant_credit()
 
     def _grant_credit(self) -> None:
-        body, endpoint = self._incoming_body, self._endpoint
+        body = self._incoming_body
+        endpoint = self._endpoint
         if body is None or body.is_closed or self._granted_bytes - body.read_bytes > self._window // 2:
             return
         now = endpoint.clock.monotonic()
@@ -201,7 +216,8 @@ class Stream:
         elif body.read_bytes and endpoint.window_growth_bytes + self._window <= WINDOW_GROWTH_BUDGET_BYTES:
             self._set_window(min(MAX_WINDOW_BYTES, 2 * self._window))
         self._granted_bytes = max(self._granted_bytes, body.read_bytes + self._window)
-        self._granted_at = self.last_progress_at = now
+        self._granted_at = now
+        self.last_progress_at = now
         self._ack_now()
 
     def _set_window(self, window: int) -> None:
@@ -213,7 +229,8 @@ class Stream:
         self._wake()
 
     def _send_ack(self) -> None:
-        self._owes_ack = self._must_ack_now = False
+        self._owes_ack = False
+        self._must_ack_now = False
         self._ticks_since_sent = 0
         ack = self._build_frame(FrameType.ACK, self._received_count, self._granted_bytes)
         self._endpoint.send(self.peer, ack)
@@ -233,7 +250,8 @@ class Stream:
             self.reset("the other sidecar acknowledged a frame that was never sent")
             return
         for _ in range(self._acked_count, received_count):
-            self._acked_count, self._ticks_since_acked = self._acked_count + 1, 0
+            self._acked_count = self._acked_count + 1
+            self._ticks_since_acked = 0
             if self._unacked_frames:
                 self._count_in_transit(encoded_frame := self._unacked_frames.popleft(), -1)
             else:  # it was about to be retransmitted
@@ -243,7 +261,8 @@ class Stream:
             self._close("")
             return
         if credit > self._credit:
-            self._credit, self.last_progress_at = credit, self._endpoint.clock.monotonic()
+            self._credit = credit
+            self.last_progress_at = self._endpoint.clock.monotonic()
             self._start_outgoing_body()
         self._wake()
 
@@ -362,8 +381,10 @@ class Stream:
         self.reset(reason)
 
     def _summarize(self, reason: str) -> StreamSummary:
-        incoming, outgoing = self._incoming_body, self._outgoing_body
-        received, sent = incoming.written_bytes if incoming else 0, outgoing.read_bytes if outgoing else 0
+        incoming = self._incoming_body
+        outgoing = self._outgoing_body
+        received = incoming.written_bytes if incoming else 0
+        sent = outgoing.read_bytes if outgoing else 0
         response, sizes = (incoming, (sent, received)) if self._endpoint.is_caller else (outgoing, (received, sent))
         error = (response.error if response else "") or ("" if reason == CALLER_GONE else reason)
         outcome = StreamOutcome.ABORTED if error else StreamOutcome.CANCELLED if reason else StreamOutcome.COMPLETED
@@ -379,9 +400,13 @@ class Stream:
         self._add_retained(-self._retained_bytes)
         self._set_window(MIN_WINDOW_BYTES)
         self._endpoint.remove(self)
-        on_close, self.on_head, self.on_close = self.on_close, noop, noop
-        incoming_body, outgoing_body = self._incoming_body, self._outgoing_body
-        self._incoming_body = self._outgoing_body = None
+        on_close = self.on_close
+        self.on_head = noop
+        self.on_close = noop
+        incoming_body = self._incoming_body
+        outgoing_body = self._outgoing_body
+        self._incoming_body = None
+        self._outgoing_body = None
         # Before the bodies, so that the owner knows the cause of whatever their ends trigger.
         call_logging_errors(on_close, reason)
         if incoming_body is not None:
@@ -415,9 +440,13 @@ class StreamEndpoint:
         is_caller: bool,
         budget: MemoryBudget | None,
     ) -> None:
-        self.broker, self.clock, self.metrics, self.is_caller = broker, clock, metrics, is_caller
+        self.broker = broker
+        self.clock = clock
+        self.metrics = metrics
+        self.is_caller = is_caller
         self.idle_timeout: float | None = None
-        self.window_growth_bytes = self.retained_bytes = 0
+        self.window_growth_bytes = 0
+        self.retained_bytes = 0
         self._budget = budget
         self._retained_reservation = None if budget is None else MemoryReservation(budget, 0)
         self._find_denial = find_denial
@@ -543,7 +572,8 @@ class StreamEndpoint:
         """Move frames to the batcher: all small ones, and bulk frames round-robin as far as each peer has room."""
         while True:
             while self._woken_streams:
-                woken_streams, self._woken_streams = self._woken_streams, {}
+                woken_streams = self._woken_streams
+                self._woken_streams = {}
                 for stream in woken_streams:
                     if stream.send_small_frames():
                         self._bulk_queues.setdefault(stream.peer, {})[stream] = None

@@ -20,7 +20,9 @@ class StoreLargeBody:
         self._key_locks = KeyLocks()
 
     async def __call__(self, inner: SendDurable, message: DurableMessage) -> Acceptance:
-        request, stream, blob = message.request, message.stream, None
+        request = message.request
+        stream = message.stream
+        blob = None
         body = request.body or b""
         if not fits_broker_limit(len(body), self._sender.broker.max_message_bytes):
             stream = BodyStream.from_bytes(body)

@@ -165,7 +165,9 @@ async def read_paced(stream: BodyStream, timeout: float, step_bytes: int = 1) ->
 
     The time that the consumer takes does not count.
     """
-    get_time, remaining_seconds, next_step_at = asyncio.get_running_loop().time, timeout, step_bytes
+    get_time = asyncio.get_running_loop().time
+    remaining_seconds = timeout
+    next_step_at = step_bytes
     async with aclosing(iterate_stream(stream)) as chunks:
         while True:
             started_at = get_time()
@@ -175,5 +177,6 @@ async def read_paced(stream: BodyStream, timeout: float, step_bytes: int = 1) ->
                 return
             remaining_seconds -= get_time() - started_at
             if stream.read_bytes >= next_step_at:
-                remaining_seconds, next_step_at = timeout, stream.read_bytes + step_bytes
+                remaining_seconds = timeout
+                next_step_at = stream.read_bytes + step_bytes
             yield chunk

@@ -123,7 +123,8 @@ class EventPublisher:
             raise ProblemError(WEBSOCKET_PROBLEM)
         if content_mode is ContentMode.BATCHED:
             return self._publish_batch(request.body, _filter_structured_headers(headers), context)
-        event_id, defaults = self._sender.random_bytes(16).hex(), context.attribute_defaults
+        event_id = self._sender.random_bytes(16).hex()
+        defaults = context.attribute_defaults
         if content_mode is ContentMode.STRUCTURED:
             event = parse_structured_event(
                 parse_json(request.body), _filter_structured_headers(headers), event_id, defaults
@@ -141,7 +142,8 @@ class EventPublisher:
             outcome = await self._send(message)
             response = accepted_response(event_id, context.topic)
         except ProblemError as error:
-            outcome, response = error.problem, error.problem.as_response()
+            outcome = error.problem
+            response = error.problem.as_response()
         _record_outcome(self._sender, context, event_id, outcome)
         response.headers.append((b"Meshq-Message-Id", event_id.encode()))
         if outcome is Acceptance.UNROUTABLE:
@@ -179,11 +181,9 @@ class EventPublisher:
 
     def _build_context(self, address: EventAddress, request_headers: SplitHeaders) -> _PublishContext:
         """Parse the Meshq-* headers. Raise `ProblemError` if one is invalid or the deadline has passed."""
-        control_headers, started_at, now_ms = (
-            request_headers.control_headers,
-            self._clock.monotonic(),
-            self._clock.mesh_ms(),
-        )
+        control_headers = request_headers.control_headers
+        started_at = self._clock.monotonic()
+        now_ms = self._clock.mesh_ms()
         if b"meshq-callback" in control_headers:
             raise problem_error(
                 Code.BAD_HEADER,
@@ -196,11 +196,9 @@ class EventPublisher:
         if deadline_ms is not None and deadline_ms <= now_ms:
             detail = "the deadline had passed before the event was published"
             raise ProblemError(Problem(Code.DEADLINE, detail, retryable=False))
-        ordering_key, delay, priority = (
-            parse_key_header(control_headers),
-            parse_delay_header(control_headers),
-            parse_priority_header(control_headers),
-        )
+        ordering_key = parse_key_header(control_headers)
+        delay = parse_delay_header(control_headers)
+        priority = parse_priority_header(control_headers)
         idempotency_key = request_headers.inspected_headers.get(b"idempotency-key")
         idempotency_key_propagated = idempotency_key is not None and self._is_received_idempotency_key(idempotency_key)
         timestamp = b"%b.%03dZ" % (_format_utc_timestamp(now_ms // 1000), now_ms % 1000)
@@ -241,7 +239,8 @@ class EventPublisher:
             delay_seconds=context.delay_seconds,
         )
         partition = topology.get_partition(ordering_key)
-        exchange, routing_key = topology.EVENTS_EXCHANGE, topology.event_routing_key(context.topic, partition)
+        exchange = topology.EVENTS_EXCHANGE
+        routing_key = topology.event_routing_key(context.topic, partition)
         if context.delay_seconds:
             exchange = topology.DELAY_EXCHANGE
             routing_key = topology.delay_routing_key(
@@ -259,7 +258,8 @@ async def _respond(exchange: HttpExchange, response: Awaitable[HttpResponse]) ->
 async def _build_batch_response(
     topic: str, tasks: list[asyncio.Task[tuple[str, Acceptance | Problem]]]
 ) -> HttpResponse:
-    rows, problems = [], []
+    rows = []
+    problems = []
     for task in tasks:
         event_id, outcome = await task
         row: dict[str, object] = {"id": event_id, "status": "accepted"}

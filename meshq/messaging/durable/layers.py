@@ -48,9 +48,11 @@ class ActivateSubscribers:
     def __call__(self, inner: SendDurable, message: DurableMessage) -> Awaitable[Acceptance]:
         if message.request.delay_seconds:
             return inner(message)
-        snapshot, routing_key = self._sender.snapshots.snapshot, message.destination.key
+        snapshot = self._sender.snapshots.snapshot
+        routing_key = message.destination.key
         if snapshot is not self._snapshot or len(self._queues_by_routing_key) >= MAX_CACHED_ROUTES:
-            self._snapshot, self._queues_by_routing_key = snapshot, {}
+            self._snapshot = snapshot
+            self._queues_by_routing_key = {}
         if routing_key not in self._queues_by_routing_key:
             queues = queues_to_activate(snapshot, message.topic, get_partition(message.request.key))
             self._queues_by_routing_key[routing_key] = list(queues)
@@ -66,7 +68,8 @@ def publish(durable_sender: DurableSender, message: DurableMessage) -> Awaitable
             "the body of a job or an event exceeds MESHQ_MAX_BODY: "
             "set MESHQ_BLOB_URL, so that larger bodies go to an object store",
         )
-    request, (exchange, routing_key, _) = message.request, message.destination
+    request = message.request
+    (exchange, routing_key, _) = message.destination
     kind, reply_to = ("event", "") if request.event else ("call", results_routing_key(request.caller))
     body = encode_request(request)
     publication = Publication(exchange, routing_key, body, request.id, kind, reply_to, None, message.priority)

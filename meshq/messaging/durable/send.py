@@ -50,7 +50,8 @@ class PendingLimit:
 
     def __init__(self, resource: str) -> None:
         self._resource = resource
-        self.count = self.size_bytes = 0
+        self.count = 0
+        self.size_bytes = 0
 
     def reserve(self, size_bytes: int) -> "_Reservation":
         """Count a message for one `with` block. Raise an `overloaded` ProblemError if it does not fit."""
@@ -62,7 +63,8 @@ class PendingLimit:
 
 class _Reservation:
     def __init__(self, limit: PendingLimit, size_bytes: int) -> None:
-        self._limit, self._size_bytes = limit, size_bytes
+        self._limit = limit
+        self._size_bytes = size_bytes
 
     def __enter__(self) -> None:
         self._limit.count += 1
@@ -104,7 +106,8 @@ class DurableSender:
         Raises:
             ProblemError: Neither the broker nor the spool has accepted the message.
         """
-        size, max_size = len(publication.body), self._broker.max_message_bytes
+        size = len(publication.body)
+        max_size = self._broker.max_message_bytes
         # A message that returns to an external queue needs no headroom for the metadata of retries.
         if max_size is not None and publication.encoded_properties is None and not fits_broker_limit(size, max_size):
             raise ProblemError(request_too_large(size, max_size))
@@ -156,7 +159,8 @@ class DurableSender:
         return self._explain_failure(publication, outcomes)
 
     def _explain_failure(self, publication: Publication, outcomes: list[PublishOutcome]) -> Problem:
-        outcome, may_be_delivered = outcomes[-1], any(each.is_unknown for each in outcomes)
+        outcome = outcomes[-1]
+        may_be_delivered = any(each.is_unknown for each in outcomes)
         if denial := self._publisher.denials.find(publication.exchange, publication.routing_key):
             return replace(denial, may_be_delivered=may_be_delivered)
         if outcome is PublishOutcome.TOO_LARGE and not may_be_delivered:

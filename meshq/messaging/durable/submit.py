@@ -60,8 +60,11 @@ class JobSubmitter:
         self._tasks = tasks
 
     def submit(self, message: OutboundCall) -> Awaitable[HttpResponse]:
-        sender, call, topic = self._sender, message.call, message.route.topic
-        options, service = call.durable, call.address.service
+        sender = self._sender
+        call = message.call
+        topic = message.route.topic
+        options = call.durable
+        service = call.address.service
         assert options is not None
         if options.callback and not sender.has_app():
             raise problem_error(

@@ -263,7 +263,8 @@ def to_amqp_properties(headers: Headers) -> dict[str, Any]:
     properties: dict[str, Any] = {}
     header_table: dict[str, bytes] = {}
     for name, value in headers:
-        lowercase_name, text = name.lower(), as_text(value)
+        lowercase_name = name.lower()
+        text = as_text(value)
         property_name = _PROPERTIES_BY_HEADER.get(lowercase_name)
         if property_name == "correlation_id":
             if len(correlation_id := unquote_to_bytes(value)) <= 255:
@@ -341,11 +342,14 @@ def _resolve_placeholder(placeholder: str, headers: Headers, template_kind: str)
         value = next(filter(None, (get_header(headers, alias) for alias in header_aliases(name.encode()))), None)
         description = f"header {name}"
     elif placeholder == "type":
-        value, description = get_header(headers, b"amqp-type"), "type"
+        value = get_header(headers, b"amqp-type")
+        description = "type"
     elif placeholder == "id":
-        value, description = get_header(headers, b"amqp-message-id"), "message_id"
+        value = get_header(headers, b"amqp-message-id")
+        description = "message_id"
     else:
-        value, description = get_header(headers, b"amqp-routing-key"), "routing key"
+        value = get_header(headers, b"amqp-routing-key")
+        description = "routing key"
         if value and placeholder != "key":
             number = int(placeholder.removeprefix("key:"))
             description = f"word {number} in its routing key"

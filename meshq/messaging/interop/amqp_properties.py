@@ -60,10 +60,12 @@ class AmqpProperties:
     def __init__(self, encoded: bytes) -> None:
         self._values: dict[str, bytes] = {}
         """Encoded values by property name, with their length prefixes."""
-        flags, offset = int.from_bytes(encoded[:2], "big"), 2
+        flags = int.from_bytes(encoded[:2], "big")
+        offset = 2
         for name, size in _PROPERTY_SIZES.items():
             if flags & _PROPERTY_FLAGS[name]:
-                start, offset = offset, _find_value_end(encoded, offset, size)
+                start = offset
+                offset = _find_value_end(encoded, offset, size)
                 self._values[name] = encoded[start:offset]
         if offset != len(encoded):
             raise ValueError("the length of the AMQP properties does not match their property flags")
@@ -85,7 +87,8 @@ class AmqpProperties:
 
     def edit_headers(self, remove: Collection[bytes], replace: Mapping[bytes, str | int] | None = None) -> None:
         """Remove some headers and set others. Raises ValueError if the table is malformed."""
-        replace, old_entries = replace or {}, self._header_entries()
+        replace = replace or {}
+        old_entries = self._header_entries()
         entries = [entry for name, entry in old_entries if name not in remove and name not in replace]
         entries += [bytes((len(name),)) + name + _encode_value(value) for name, value in replace.items()]
         if entries:
@@ -103,7 +106,9 @@ class AmqpProperties:
 
     def _header_entries(self) -> list[tuple[bytes, bytes]]:
         """Return the name and the encoded entry of each header."""
-        table, offset, entries = self._values.get("headers", b""), 4, []
+        table = self._values.get("headers", b"")
+        offset = 4
+        entries = []
         while offset < len(table):
             tag_offset = _find_value_end(table, offset, _SHORT_PREFIXED)
             size = _FIELD_SIZES_BY_TAG.get(table[tag_offset]) if tag_offset < len(table) else None

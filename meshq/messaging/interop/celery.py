@@ -78,13 +78,15 @@ def chained_task_ids(body: bytes | None) -> list[str]:
     except MissingFieldError:
         return []
     embed = task_body[2] if isinstance(task_body, list) and len(task_body) == 3 else None
-    unvisited_items, ids = deque([embed.get("chain") if isinstance(embed, dict) else None]), dict[str, None]()
+    unvisited_items = deque([embed.get("chain") if isinstance(embed, dict) else None])
+    ids = dict[str, None]()
     while unvisited_items and len(ids) < MAX_CHAINED_TASKS:
         item = unvisited_items.popleft()
         if isinstance(item, list):
             unvisited_items += item
         elif isinstance(item, dict):
-            options, kwargs = item.get("options"), item.get("kwargs")
+            options = item.get("options")
+            kwargs = item.get("kwargs")
             task_id = options.get("task_id") if isinstance(options, dict) else None
             if isinstance(task_id, str) and is_valid_external_id(task_id):
                 ids[task_id] = None
@@ -105,7 +107,8 @@ def wants_result(headers: Headers) -> bool:
 
 def encode_task_result(task_id: str, response: HttpResponse) -> HttpResponse:
     """Convert the app's response to a task result in the format of Celery's rpc backend."""
-    state, value = "SUCCESS", _body_as_json(response)
+    state = "SUCCESS"
+    value = _body_as_json(response)
     if not is_completed(response.status):
         source = "meshq" if get_error_code(response) else "the app"
         error_message = f"{source} returned {response.status}: {response.body[:MAX_RESPONSE_EXCERPT_BYTES].decode('utf-8', 'replace')}"
@@ -185,7 +188,8 @@ def wrap_task(
     if awaits_result:  # overrides the task's own setting
         properties["headers"]["ignore_result"] = False
     members = _split_json_members(text)
-    args, kwargs = members.get("args", "[]"), members.get("kwargs", "{}")
+    args = members.get("args", "[]")
+    kwargs = members.get("kwargs", "{}")
     return f"[{args}, {kwargs}, {json.dumps(dict.fromkeys(_FOLLOW_UP_KEYS))}]".encode()
 
 

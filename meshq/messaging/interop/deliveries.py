@@ -53,7 +53,8 @@ def to_request(delivery: Delivery, external_queue: str = "", error: str = "") ->
 
 
 NATIVE_ID_PREFIX = "foreign-"
-_PROCESS_NONCE, _id_counter = token_hex(12), count(1)
+_PROCESS_NONCE = token_hex(12)
+_id_counter = count(1)
 _DELIVERY_COUNT_HEADERS = frozenset({b"x-delivery-count", b"x-acquired-count"})
 """Headers that the broker changes with each delivery."""
 

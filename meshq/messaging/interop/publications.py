@@ -162,7 +162,8 @@ def may_be_unroutable(publication: Publication) -> bool:
 
 def get_ordering_scopes(publication: Publication) -> frozenset[OrderingScope]:
     """Return the (exchange, routing key, ordering key) tuples of a publication; none if it has no ordering key."""
-    exchange, routing_key = publication.exchange, publication.routing_key
+    exchange = publication.exchange
+    routing_key = publication.routing_key
     if publication.native_properties is not None:
         ordering_key = publication.native_properties.get("headers", {}).get(ORDERING_KEY_HEADER)
         return frozenset() if ordering_key is None else frozenset([(exchange, routing_key, ordering_key)])

@@ -65,7 +65,8 @@ class DivertToWorkers:
         self._max_reply_bytes = max_reply_bytes
 
     def __call__(self, inner: SendCall, message: OutboundCall) -> Awaitable[HttpResponse]:
-        call, worker = message.call, message.route.worker
+        call = message.call
+        worker = message.route.worker
         if worker is None:
             return inner(message)
         if call.stream is not None:
@@ -101,13 +102,16 @@ class DivertToWorkers:
 
     async def _submit(self, message: OutboundCall, worker: ExternalWorker, options: DurableOptions) -> HttpResponse:
         """Send a job. The worker's reply is discarded, so the job has no result."""
-        call, topic, sender = message.call, message.route.topic, self._sender
+        call = message.call
+        topic = message.route.topic
+        sender = self._sender
         if options.wait_seconds or options.callback:
             raise ProblemError(RESULT_UNSUPPORTED_PROBLEM)
         if options.delay_seconds and not worker.celery:
             raise ProblemError(DELAY_UNSUPPORTED_PROBLEM)
         (exchange, routing_key, _), properties, body = self._encode(message, worker, call.deadline_ms)
-        message_id, reply_to = properties.pop("message_id", message.id), "" if worker.celery else DISCARD_REPLY_TO
+        message_id = properties.pop("message_id", message.id)
+        reply_to = "" if worker.celery else DISCARD_REPLY_TO
         properties.setdefault("correlation_id", message.id)
         publication = Publication(
             exchange, routing_key, body, message_id, "call", reply_to, None, call.priority, properties, call.deadline_ms
@@ -123,7 +127,10 @@ class DivertToWorkers:
     def _encode(
         self, message: OutboundCall, worker: ExternalWorker, deadline_ms: int | None
     ) -> tuple[Destination, dict[str, Any], bytes]:
-        call, job, now_ms, body = message.call, message.call.durable, self._sender.clock.mesh_ms(), message.call.body
+        call = message.call
+        job = message.call.durable
+        now_ms = self._sender.clock.mesh_ms()
+        body = message.call.body
         routing_key, properties = to_native_request(call.headers, call.target, worker, self._sender.service, now_ms)
         if worker.celery:
             due_ms = now_ms + 1000 * job.delay_seconds if job is not None and job.delay_seconds else None
@@ -144,7 +151,8 @@ class DivertToSinks:
         self._sinks_by_topic = {sink.event.topic: sink for sink in sinks}
 
     def __call__(self, inner: SendDurable, message: DurableMessage) -> Awaitable[Acceptance]:
-        request, sink = message.request, self._sinks_by_topic.get(message.topic)
+        request = message.request
+        sink = self._sinks_by_topic.get(message.topic)
         if sink is None:
             return inner(message)
         if message.stream is not None:
@@ -155,9 +163,11 @@ class DivertToSinks:
                 f"Meshq-Delay: {sink.event} goes to {describe_target(sink)}, "
                 "which does not support delays: omit the header",
             )
-        event, now_ms = EncodedEvent(request.headers, request.body, request.key), request.accepted_ms or 0
+        event = EncodedEvent(request.headers, request.body, request.key)
+        now_ms = request.accepted_ms or 0
         routing_key, properties, body = to_native_event(event, sink, request.caller, now_ms)
-        message_id, deadline_ms = properties.pop("message_id", request.id), request.deadline_ms
+        message_id = properties.pop("message_id", request.id)
+        deadline_ms = request.deadline_ms
         if sink.celery:
             due_ms = now_ms + 1000 * request.delay_seconds if request.delay_seconds else None
             body = wrap_task(properties, body, message_id, due_ms, deadline_ms, awaits_result=False)

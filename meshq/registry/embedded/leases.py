@@ -63,7 +63,8 @@ class Lease:
             expired=now_ms >= self.deadline_ms,
             evicted=self.evicted_at_ms is not None,
         )
-        changed, self.published_state = state is not self.published_state, state
+        changed = state is not self.published_state
+        self.published_state = state
         return changed
 
     def clear_expired_pauses(self, now_ms: int) -> bool:
@@ -158,7 +159,8 @@ class LeaseTable:
         if now_ms >= max(lease.deadline_ms, next_grace_ms):
             self._grace_ends_ms[service] = now_ms + grace_period_ms
         lease.record = replace(lease.record, load=load, last_seen_ms=now_ms)
-        lease.deadline_ms, lease.evicted_at_ms = now_ms + lease.ttl_ms, None
+        lease.deadline_ms = now_ms + lease.ttl_ms
+        lease.evicted_at_ms = None
         changed = lease.refresh_state(now_ms)
         self.touch(lease, now_ms)
         return changed
@@ -259,7 +261,8 @@ class LeaseTable:
             due_leases, min(self._remaining_eviction_budget(len(active_leases), now_ms), len(due_leases))
         )
         for lease in evicted_leases:
-            lease.evicted_at_ms, lease.report = now_ms, None
+            lease.evicted_at_ms = now_ms
+            lease.report = None
         if evicted_leases:
             self._recent_evictions += len(evicted_leases)
             self._eviction_window_end_ms = now_ms + SECOND_MS

@@ -117,7 +117,8 @@ class EmbeddedRegistry:
             self._record_majors(lease.record)
             self._note_change(service)
         if report is not None:
-            lease.report, lease.reported_ms = report, now
+            lease.report = report
+            lease.reported_ms = now
         return HeartbeatAck(now, self._revision)
 
     async def set_state(self, service: str, instance: str, generation: int, state: InstanceState) -> None:
@@ -315,7 +316,8 @@ class EmbeddedRegistry:
         self.tick()
 
     async def read_broadcasts(self, channel: BroadcastChannel, after: str, timeout: float) -> tuple[str, Sequence[str]]:
-        retained_broadcasts, position = self._broadcasts[channel], int(after) if after else self._broadcast_count
+        retained_broadcasts = self._broadcasts[channel]
+        position = int(after) if after else self._broadcast_count
         with suppress(TimeoutError):
             async with asyncio.timeout(timeout):
                 while not retained_broadcasts or retained_broadcasts[-1].position <= position:
@@ -429,8 +431,12 @@ class EmbeddedRegistry:
         except (OSError, ValueError, AttributeError, KeyError, TypeError) as error:
             log.warning("ignoring the registry file %s: %s", self._path, error)
             return
-        self._saved_content, self._majors, self._policies = content, majors, policies
-        self._policy_updated_ms, self._subscriptions, self._pauses = policy_updated_ms, subscriptions, pauses
+        self._saved_content = content
+        self._majors = majors
+        self._policies = policies
+        self._policy_updated_ms = policy_updated_ms
+        self._subscriptions = subscriptions
+        self._pauses = pauses
 
     def _save(self) -> None:
         """Write the registry file. A failure is only logged, because the file is not needed until the next start."""

@@ -294,7 +294,8 @@ class EmbeddedStore:
         ttl_seconds: float | None = None,
         quota_factor: float | None = None,
     ) -> None:
-        name, retention = f"req:{caller}:{message_id}", self._retention
+        name = f"req:{caller}:{message_id}"
+        retention = self._retention
         result_ttl = ttl_seconds or retention.result_ttl
         existing_entry = self._get_unexpired_call(name)
         if existing_entry is None or not is_completed(existing_entry.status):

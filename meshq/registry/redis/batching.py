@@ -156,7 +156,9 @@ class RedisBatcher:
             self._is_flushing = False
 
     def _take_pending_calls(self) -> list[_PendingCall]:
-        calls, self._pending_calls, self._pending_bytes = self._pending_calls, [], 0
+        calls = self._pending_calls
+        self._pending_calls = []
+        self._pending_bytes = 0
         return calls
 
     async def _send_batch(self, calls: list[_PendingCall]) -> None:
@@ -189,7 +191,8 @@ class RedisBatcher:
         return describe_error(error, self._url, self._round_trip_timeout)
 
     def _mark_unavailable(self, reason: str) -> None:
-        was_unavailable, self._unavailable_reason = bool(self._unavailable_reason), reason
+        was_unavailable = bool(self._unavailable_reason)
+        self._unavailable_reason = reason
         if was_unavailable:
             return
         log.warning("the store is unavailable: %s; retrying", reason)
@@ -216,7 +219,8 @@ class RedisBatcher:
 def _build_function_call(group: list[_PendingCall]) -> FunctionCall:
     keys = [key for call in group for key in call.keys]
     args = msgpack.packb([arg for call in group for arg in call.args], use_bin_type=False)
-    name, positions = f"store/{group[0].script}", dict.fromkeys(keys, 0)
+    name = f"store/{group[0].script}"
+    positions = dict.fromkeys(keys, 0)
     if len(positions) == len(keys):
         return FunctionCall(name, keys, (args,))
     # redis-py encodes each key in Python, so keys that the items share, such as quota counters, are sent only once.
@@ -240,7 +244,8 @@ def _group_calls(calls: list[_PendingCall]) -> list[list[_PendingCall]]:
         if item_count + call.item_count > MAX_ITEMS_PER_CALL or (
             group_index < len(groups) - 1 and any(last_group_by_key.get(key, -1) > group_index for key in call.keys)
         ):
-            group_index, item_count = len(groups), 0
+            group_index = len(groups)
+            item_count = 0
             groups.append([])
         groups[group_index].append(call)
         last_group_by_script[call.script, call.hash_tag] = group_index, item_count + call.item_count

@@ -354,10 +354,8 @@ class ClusterConnection:
         """Apply an ASK or MOVED redirect. After TRYAGAIN, the command is retried on the same node."""
         error = routed_command.reply
         if isinstance(error, AskError):  # MovedError is an AskError
-            routed_command.server, routed_command.needs_asking_command = (
-                (error.host, error.port),
-                not isinstance(error, MovedError),
-            )
+            routed_command.server = (error.host, error.port)
+            routed_command.needs_asking_command = not isinstance(error, MovedError)
         if isinstance(error, MovedError) and self._slot_owners:
             self._slot_owners[error.slot_id] = routed_command.server
 

@@ -105,7 +105,8 @@ class RedisJobHistory:
         states = query.states or frozenset(JobState)
         index_states = {"unfinished": states - FINISHED_STATES, "finished": states & FINISHED_STATES}
         jobs: dict[str, Job] = {}  # by ID: a job that finishes during the search is found in both indexes
-        gaps, remaining_query = [], query
+        gaps = []
+        remaining_query = query
         for name in names:
             if query.matches_history(*name.partition("/")[::2]):
                 for kind in filter(index_states.__getitem__, index_states):
@@ -113,7 +114,8 @@ class RedisJobHistory:
                         found, history_gaps = await self._scan(name, kind, remaining_query, now_ms)
                     except (StoreUnavailableError, ValueError):
                         await self._list_histories()  # raises if Redis has failed, and not just this history
-                        found, history_gaps = [], HistoryGaps(missed_ms=now_ms)
+                        found = []
+                        history_gaps = HistoryGaps(missed_ms=now_ms)
                     jobs.update((job.id, job) for job in found)
                     gaps.append(history_gaps)
                     if found and len(jobs) >= query.limit:  # only newer jobs can still enter the page
@@ -186,7 +188,8 @@ def _decode_record(value: bytes) -> JobRecord | None:
     """Decode a record, or return None if it is invalid, so that one service cannot break every listing."""
     try:
         fields = msgpack.unpackb(value)[: len(_FIELD_TYPES)]  # a later version may append fields
-        record, types = JobRecord(*fields), list(map(type, fields))
+        record = JobRecord(*fields)
+        types = list(map(type, fields))
         JobState(record.state)
         progress = record.describe_progress() or {}
         if not (progress.get("percent", 0) <= 100 and isinstance(progress.get("message", ""), str)):

@@ -306,7 +306,8 @@ def _decode_pause(content: Any) -> Pause | None:
 
 def decode_service_pause(field: bytes, packed: bytes, now_ms: int) -> ServicePause:
     """Decode an entry of the hash `pauses`. A malformed entry can raise any exception."""
-    content, scope = _unpack_map(packed), field.decode()
+    content = _unpack_map(packed)
+    scope = field.decode()
     return ServicePause(
         "" if scope == WHOLE_SERVICE else parse_selector(scope).text,
         _decode_pause(content) if "reason" in content else None,

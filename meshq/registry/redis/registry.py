@@ -396,14 +396,16 @@ class RedisRegistry:
         The entry ID, assigned by Redis, serves as the read position. Long streams are trimmed approximately, so they
         can exceed their limit by a few entries.
         """
-        key, max_entries = self._keys.broadcast_keys[channel], MAX_RETAINED_BROADCASTS[channel]
+        key = self._keys.broadcast_keys[channel]
+        max_entries = MAX_RETAINED_BROADCASTS[channel]
         trim_args = ("MAXLEN", "=" if max_entries < 100 else "~", max_entries)
         await self._script_runner.execute(
             RedisCommand(key, ("XADD", key, *trim_args, "*", "topics", " ".join(messages)))
         )
 
     async def read_broadcasts(self, channel: BroadcastChannel, after: str, timeout: float) -> tuple[str, Sequence[str]]:
-        key, clock = self._keys.broadcast_keys[channel], asyncio.get_running_loop().time
+        key = self._keys.broadcast_keys[channel]
+        clock = asyncio.get_running_loop().time
         deadline = clock() + timeout
         after = after or await self._get_last_entry_id(key)
         while True:

@@ -104,7 +104,8 @@ class ServiceDecoder:
         now, fields, leases, evicted_entries, service_fields, raw_policy, raw_pauses = msgpack.unpackb(
             packed_reply, raw=True
         )
-        instance_data, lease_expiries = records.pairs_to_dict(fields), records.pairs_to_dict(leases)
+        instance_data = records.pairs_to_dict(fields)
+        lease_expiries = records.pairs_to_dict(leases)
         cache = records.RecordCache(None if previous_snapshot is None else previous_snapshot.cache, instance_ids)
         entries: list[records.InstanceEntry] = []
         for instance_id in (*lease_expiries, *evicted_entries[::2]):
@@ -164,7 +165,9 @@ class ServiceDecoder:
             if text:
                 policy, reason = cache.get_or_parse(b":policy", text, partial(records.decode_route_policy, name))
         except Exception as error:  # noqa: BLE001 - as above
-            updated_at_ms, policy, reason = 0, records.operators_only_policy(name), repr(error)
+            updated_at_ms = 0
+            policy = records.operators_only_policy(name)
+            reason = repr(error)
         if reason and self._log_deduplicator.is_new(name, "route policy", hashlib.sha256(raw_policy).digest()):
             log.warning(
                 "only operators may call %s, because this release of meshq cannot parse its list of allowed callers "
@@ -292,8 +295,10 @@ class SnapshotReader:
     async def wait_for_change(self, revision: int, timeout: float) -> int:
         clock = asyncio.get_running_loop().time
         deadline = clock() + timeout
-        state, is_state_fresh = self._last_state, timeout > 0 and clock() < self._last_state_fresh_until
-        self._is_watching, self._last_state_fresh_until = True, 0.0
+        state = self._last_state
+        is_state_fresh = timeout > 0 and clock() < self._last_state_fresh_until
+        self._is_watching = True
+        self._last_state_fresh_until = 0.0
         if state is None or not is_state_fresh or state.revision != revision:
             state = await self._sweeper.read_changes()
         while state.revision == revision and (self._last_state is None or self._last_state.epoch == state.epoch):
@@ -345,10 +350,13 @@ class SnapshotReader:
             state, services = await self._read_services(full_read=True)
         if state.lists_all_services:
             self._last_full_read_at = started_at
-        self._is_watching = self._has_seen_change = False
+        self._is_watching = False
+        self._has_seen_change = False
         if state.lists_all_services:
-            previous_services, previous_snapshot = {}, EMPTY_SNAPSHOT
-        self._last_state, self._snapshot = state, _update_snapshot(previous_snapshot, state, services)
+            previous_services = {}
+            previous_snapshot = EMPTY_SNAPSHOT
+        self._last_state = state
+        self._snapshot = _update_snapshot(previous_snapshot, state, services)
         self._services = _merge(
             previous_services, {name: entry if entry.has_data else None for name, entry in services.items()}
         )
@@ -363,7 +371,8 @@ class SnapshotReader:
     async def _read_services(self, *, full_read: bool) -> tuple[MeshState, Mapping[str, ServiceSnapshot]]:
         """Return the mesh-wide state and the services that have changed, or all services if the state lists all."""
         # Read the registry revision first. A change during the read is then seen twice, but never missed.
-        previous_services, last_state = self._services, self._last_state
+        previous_services = self._services
+        last_state = self._last_state
         log_cursor = LogCursor() if last_state is None else LogCursor(last_state.change_id, last_state.epoch, full_read)
         state = await self._sweeper.read_changes(since=log_cursor)
         ids_by_service = _group_by_service(state.subjects, {} if state.lists_all_services else previous_services)

@@ -156,7 +156,8 @@ class RedisStore:
         quota = response_quota(len(response), self._retention_limits.max_bytes)
         quota_requests = [(BYTES_QUOTA_KIND, len(response), ttl_seconds, quota)] if is_storable(response) else []
         quota_grants = await self._reserve_quota(quota_requests, key.service)
-        payload, response_id = response if quota_grants == [True] else b"", ""
+        payload = response if quota_grants == [True] else b""
+        response_id = ""
         if len(payload) > LARGE_RESPONSE_BYTES:
             response_id = uuid4().hex
             try:
@@ -197,7 +198,8 @@ class RedisStore:
         if await self._reserve_quota([("pending", count, ttl_seconds, limit)], caller) != [True]:
             raise StoreFullError(QUOTA_MESSAGE)
         keys = [f"{self._key_prefix}:req:{{{caller}}}:{message_id}" for message_id in message_ids]
-        args, new_count = [callee, _to_ms(ttl_seconds)] * count, 0
+        args = [callee, _to_ms(ttl_seconds)] * count
+        new_count = 0
         try:
             new_count = sum(await self._batcher.call("record_accepted", caller, keys, args, count))
         finally:

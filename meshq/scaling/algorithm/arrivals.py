@@ -57,7 +57,8 @@ def update_arrivals(arrivals: ArrivalHistory, sample: Sample) -> ArrivalHistory:
         return arrivals
     dequeued_count = sample.dequeued - arrivals.dequeued_total
     if dequeued_count < 0 or sample.queues_changed:
-        dequeued_count, arrival_count = 0.0, (arrivals.smoothed_rate or 0.0) * elapsed
+        dequeued_count = 0.0
+        arrival_count = (arrivals.smoothed_rate or 0.0) * elapsed
     else:
         arrival_count = dequeued_count + depth - arrivals.depth - arrivals.overcounted_arrivals
     start_index = bisect_left(arrivals.times, now - ARRIVAL_HISTORY_SECONDS)
@@ -88,7 +89,8 @@ def _smooth_rate(smoothed_rate: float | None, rate: float, elapsed: float) -> fl
 
 def interpolate_total(arrivals: ArrivalHistory, time: float) -> float:
     """Return the cumulative arrivals at `time`, interpolated linearly between samples."""
-    times, totals = arrivals.times, arrivals.totals
+    times = arrivals.times
+    totals = arrivals.totals
     index = bisect_right(times, time)
     if index == 0:
         return totals[0]
@@ -157,10 +159,8 @@ def forecast_rising_rate(arrivals: ArrivalHistory, now: float, horizon_seconds: 
     if not arrivals.times or arrivals.times[-1] - arrivals.times[0] < 2 * TREND_WINDOW_SECONDS:
         return None
     last_sample_at = arrivals.times[-1]
-    rate, previous_rate = (
-        _mean_rate(arrivals, last_sample_at, TREND_WINDOW_SECONDS),
-        _mean_rate(arrivals, last_sample_at - TREND_WINDOW_SECONDS, TREND_WINDOW_SECONDS),
-    )
+    rate = _mean_rate(arrivals, last_sample_at, TREND_WINDOW_SECONDS)
+    previous_rate = _mean_rate(arrivals, last_sample_at - TREND_WINDOW_SECONDS, TREND_WINDOW_SECONDS)
     if (
         _z_score(rate, previous_rate, TREND_WINDOW_SECONDS) < Z_SCORE_THRESHOLD
         or _z_score(_mean_rate(arrivals, last_sample_at, MIN_RECENT_WINDOW_SECONDS), rate, MIN_RECENT_WINDOW_SECONDS)
@@ -216,7 +216,8 @@ def estimate_oldest_age(arrivals: ArrivalHistory, waiting_count: int, now: float
     index = bisect_right(arrivals.totals, head_position)
     if index >= len(arrivals.totals):
         return max(0.0, now - arrivals.times[-1])
-    lower_total, upper_total = arrivals.totals[index - 1], arrivals.totals[index]
+    lower_total = arrivals.totals[index - 1]
+    upper_total = arrivals.totals[index]
     start = arrivals.times[index - 1]
     return max(
         0.0,
@@ -226,8 +227,10 @@ def estimate_oldest_age(arrivals: ArrivalHistory, waiting_count: int, now: float
 
 def count_peak_arrivals(arrivals: ArrivalHistory, seconds: float) -> float:
     """Return the largest number of arrivals in any span of `seconds` in the history."""
-    times, totals = arrivals.times, arrivals.totals
-    peak, start = 0.0, 0
+    times = arrivals.times
+    totals = arrivals.totals
+    peak = 0.0
+    start = 0
     for end in range(1, len(times)):
         while times[end] - times[start] > seconds and start < end - 1:
             start += 1

@@ -354,9 +354,11 @@ def _decide(history: ScalingHistory, sample: Sample, policy: ScalingPolicy) -> t
         replicas, limited_by = _scale_up(history, sample, current_replicas, required_replicas, estimates)
         replicas = max(replicas, clamped_replicas)
     elif not has_reports or sample.dequeued is None:
-        replicas, limited_by = clamped_replicas, "stale" if required_replicas < current_replicas else ""
+        replicas = clamped_replicas
+        limited_by = "stale" if required_replicas < current_replicas else ""
     elif clamped_replicas < current_replicas or required_replicas == current_replicas:
-        replicas, limited_by = clamped_replicas, ""
+        replicas = clamped_replicas
+        limited_by = ""
     else:
         replicas, limited_by = _scale_down(history, sample, policy, load, current_replicas, required_replicas, window)
     if (
@@ -462,13 +464,15 @@ def _scale_down(
     min_replicas, limited_by = (required_replicas, "") if required_replicas else (1, "not-idle")
     max_recent_replicas = max(history.rate_recommendations[0][1], history.backlog_recommendations[0][1])
     if max_recent_replicas > min_replicas:
-        min_replicas, limited_by = max_recent_replicas, "stabilization"
+        min_replicas = max_recent_replicas
+        limited_by = "stabilization"
     if load is not None and min_replicas < current_replicas:
         replicas_for_bursts = _cap_for_serial_queues(
             min(policy.max, queueing_model.replicas_for_past_bursts(history.arrivals, load, policy.max)), sample
         )
         if replicas_for_bursts > min_replicas:
-            min_replicas, limited_by = replicas_for_bursts, "burst-memory"
+            min_replicas = replicas_for_bursts
+            limited_by = "burst-memory"
     if current_replicas - min_replicas < max(1.0, SCALING_TOLERANCE * current_replicas):
         return current_replicas, limited_by or ("stabilization" if min_replicas < current_replicas else "")
     if sample.replicas is not None and sample.replicas > current_replicas:

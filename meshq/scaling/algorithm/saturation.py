@@ -35,7 +35,8 @@ def update_scale_up_trial(history: ScalingHistory, sample: Sample) -> ScalingHis
     history = replace(history, throughput=throughput)
     if not sample.waiting or _is_limited_by_streams(sample):
         return replace(history, scale_up_trial=None, saturated_until=0.0)
-    ready_replicas, ready_replicas_before = sample.ready or 0, previous_sample.ready or 0
+    ready_replicas = sample.ready or 0
+    ready_replicas_before = previous_sample.ready or 0
     if history.scale_up_trial is None:
         return (
             replace(history, scale_up_trial=ScaleUpTrial(sample.at, ready_replicas_before, throughput))

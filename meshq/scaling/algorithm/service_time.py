@@ -76,7 +76,8 @@ def _adjust_for_slowdown(service_times: ServiceTimes, mean_seconds: float) -> fl
     ]
     if len(recent_samples) < 3:
         return mean_seconds
-    seconds, settled_count = recent_samples[-1][0] - recent_samples[0][0], recent_samples[-1][2] - recent_samples[0][2]
+    seconds = recent_samples[-1][0] - recent_samples[0][0]
+    settled_count = recent_samples[-1][2] - recent_samples[0][2]
     in_flight_seconds = sum(
         min(earlier_sample[1], later_sample[1]) * (later_sample[0] - earlier_sample[0])
         for earlier_sample, later_sample in itertools.pairwise(recent_samples)
@@ -95,10 +96,8 @@ def _accumulate(
     service_times: ServiceTimes, sample: Sample, decay: float, previous_sample: Sample | None, weight: float
 ) -> ServiceTimes:
     def get_increase(name: str) -> float:
-        value, previous_value = (
-            getattr(sample, name),
-            0.0 if previous_sample is None else getattr(previous_sample, name),
-        )
+        value = getattr(sample, name)
+        previous_value = 0.0 if previous_sample is None else getattr(previous_sample, name)
         return 0.0 if value is None or previous_value is None else max(0.0, value - previous_value) * weight
 
     return ServiceTimes(

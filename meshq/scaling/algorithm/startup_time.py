@@ -25,10 +25,8 @@ class StartupTimeTracker:
     def record(self, now: float, desired_replicas: int | None, ready_replicas: int | None) -> None:
         """Record the desired and ready replica counts at monotonic time `now`. The first call sets the baseline."""
         if self._ready_replicas is None:
-            self._ready_replicas, self._desired_replicas = (
-                ready_replicas,
-                max(desired_replicas or 0, ready_replicas or 0),
-            )
+            self._ready_replicas = ready_replicas
+            self._desired_replicas = max(desired_replicas or 0, ready_replicas or 0)
             return
         while self._request_times and now - self._request_times[0] > STARTUP_TIMEOUT_SECONDS:
             self._request_times.popleft()

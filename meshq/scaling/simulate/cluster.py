@@ -85,8 +85,10 @@ class SimulatedCluster:
 
     def run_until(self, end: float) -> None:
         """Process all events up to and including time `end`."""
-        arrivals, events = self._trace.arrivals, self._events
-        count, index = len(arrivals), self._next_arrival_index
+        arrivals = self._trace.arrivals
+        events = self._events
+        count = len(arrivals)
+        index = self._next_arrival_index
         while True:
             arrival_at = arrivals[index][0] if index < count else math.inf
             if not events or arrival_at <= events[0][0]:

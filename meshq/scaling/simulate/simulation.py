@@ -44,7 +44,8 @@ class SimulatedRun:
         """The simulated broker's latest queue statistics, as keyword arguments for `Sample`."""
         self._report_fields = UNKNOWN_REPORT_FIELDS
         """The simulated sidecars' latest load reports, as keyword arguments for `Sample`."""
-        self._last_busy_seconds = self._last_squared_service_seconds_sum = 0.0
+        self._last_busy_seconds = 0.0
+        self._last_squared_service_seconds_sum = 0.0
         self._history = EMPTY_HISTORY
         self._replica_changes = [ReplicaChange(0.0, trace.replicas)]
 
@@ -69,7 +70,8 @@ class SimulatedRun:
             self._queue_stats_fields = dict(zip(UNKNOWN_QUEUE_STATS_FIELDS, counts, strict=True))
 
     def _update_reports(self, second: int) -> None:
-        cluster, last_report = self._cluster, self._report_fields
+        cluster = self._cluster
+        last_report = self._report_fields
         if not cluster.ready_replicas and last_report is UNKNOWN_REPORT_FIELDS:
             return
         cluster.report(second)
@@ -84,13 +86,12 @@ class SimulatedRun:
             "handled": cluster.dequeued_count,
             "failed": 0,
         }
-        self._last_busy_seconds, self._last_squared_service_seconds_sum = (
-            cluster.busy_seconds,
-            cluster.squared_service_seconds_sum,
-        )
+        self._last_busy_seconds = cluster.busy_seconds
+        self._last_squared_service_seconds_sum = cluster.squared_service_seconds_sum
 
     def _decide(self, second: int) -> None:
-        cluster, policy = self._cluster, self._trace.policy
+        cluster = self._cluster
+        policy = self._trace.policy
         if not cluster.desired and cluster.queue:
             self._history, decision = recommender.activate(self._history, second, policy)
             self._scale(decision.desired, second)

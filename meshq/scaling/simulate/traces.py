@@ -160,7 +160,8 @@ def _parse_arrivals(lines: Iterable[str]) -> list[tuple[float, float]]:
         parts = line.split(",")
         if len(parts) != len(COLUMNS):
             raise ValueError(f"{line[:40]!r} has {len(parts)} columns, not {len(COLUMNS)}")
-        at, service_seconds = parse_seconds(parts[0]), parse_seconds(parts[1])
+        at = parse_seconds(parts[0])
+        service_seconds = parse_seconds(parts[1])
         if arrivals and at < arrivals[-1][0]:
             raise ValueError(f"{at:g} is earlier than {arrivals[-1][0]:g} on the previous line: sort the lines by time")
         if len(arrivals) == MAX_MESSAGES:

@@ -123,7 +123,8 @@ class LinkConnection(asyncio.Protocol):
 
     def _on_link_closed(self, link: Link) -> None:
         if link is self._link:
-            hook, self._shutdown_hook = self._shutdown_hook, None
+            hook = self._shutdown_hook
+            self._shutdown_hook = None
             if hook is not None:
                 _step(hook)
             self._on_closed()

@@ -82,7 +82,8 @@ class LoopThread:
             raise RuntimeError("a blocking SyncMesh method was called on its own event loop: await a Mesh instead")
         if _process_state.is_exiting:
             raise mesh_closed_error()
-        context, name = copy_context(), f"{THREAD_TASK_PREFIX}{threading.get_ident()}"
+        context = copy_context()
+        name = f"{THREAD_TASK_PREFIX}{threading.get_ident()}"
         finished_event = threading.Event()
 
         async def run_in_context() -> T:
@@ -108,7 +109,10 @@ class LoopThread:
         with self._lock:
             if self._thread_exited is None:
                 return
-            loop, thread_exited, self._loop, self._thread_exited = self._loop, self._thread_exited, None, None
+            loop = self._loop
+            thread_exited = self._thread_exited
+            self._loop = None
+            self._thread_exited = None
         assert loop is not None
         self._finalizer.detach()
         _stop_loop(loop)

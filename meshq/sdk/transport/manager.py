@@ -261,14 +261,17 @@ class Transport:
         if self._connection is not None:
             if self._previous_connection is not None:
                 await self._previous_connection.close()
-            self._previous_connection, self._connection = self._connection, None
+            self._previous_connection = self._connection
+            self._connection = None
         loop = asyncio.get_running_loop()
-        started_at, backoff = loop.time(), INITIAL_BACKOFF_SECONDS
+        started_at = loop.time()
+        backoff = INITIAL_BACKOFF_SECONDS
         while not self._closing_event.is_set():
             try:
                 connection = self._connection_factory()
                 await connection.open()
-                self._connection, self._should_warn_on_slow_connect = connection, False
+                self._connection = connection
+                self._should_warn_on_slow_connect = False
                 return
             except OSError as error:
                 self._last_error = str(error)
@@ -289,7 +292,8 @@ class Transport:
         self._closing_event.set()
         async with self._connect_lock:
             connections = (self._previous_connection, self._connection)
-            self._previous_connection = self._connection = None
+            self._previous_connection = None
+            self._connection = None
         for connection in connections:
             if connection is not None:
                 await connection.close()

@@ -72,7 +72,8 @@ class Upload:
             size = sum(map(len, self._buffered_chunks))
             while size <= max_body and not self._is_exhausted:
                 self._buffered_chunks.append(chunk := await self.read_chunk())
-                size, self._is_exhausted = size + len(chunk), not chunk
+                size = size + len(chunk)
+                self._is_exhausted = not chunk
             if size <= max_body:
                 return await send(request._replace(body=b"".join(self._buffered_chunks)))
         stream = self._stream = BodyStream(self._length)

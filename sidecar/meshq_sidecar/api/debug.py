@@ -176,7 +176,8 @@ class TapApi:
 
     async def _poll_tap(self, target: bytes) -> HttpResponse:
         query = dict(parse_qsl(target.partition(b"?")[2].decode("latin-1")))
-        now, name = self._clock.monotonic(), query.pop("tap", "")
+        now = self._clock.monotonic()
+        name = query.pop("tap", "")
         try:
             tap_options = parse_tap_filter(query)
         except ValueError as error:
@@ -193,7 +194,8 @@ class TapApi:
                 ", including their bodies" if tap_options.include_payload else "",
             )
         captured_entries, dropped_count = tap.poll(now)
-        to_mesh_time, messages = make_mesh_time_converter(now, self._clock.mesh_ms()), []
+        to_mesh_time = make_mesh_time_converter(now, self._clock.mesh_ms())
+        messages = []
         for entry in captured_entries:
             messages.append(tapped_message_as_json(entry, to_mesh_time))
             await asyncio.sleep(0)  # yield to the event loop: encoding a body takes milliseconds

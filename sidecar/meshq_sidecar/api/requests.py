@@ -202,7 +202,8 @@ class RequestsApi:
 
     async def _write_events(self, call_id: str, outcome: HttpResponse, stream: BodyStream) -> None:
         """Write an event for each change. The last one describes the finished job, and has no result body."""
-        last_data, keepalive_at = b"", 0.0
+        last_data = b""
+        keepalive_at = 0.0
         try:
             while await wait_writable(stream):
                 status = get_header(outcome.headers, b"meshq-request-status")
@@ -211,7 +212,8 @@ class RequestsApi:
                 data = _to_event_data(call_id, outcome, status)
                 if data != last_data or self._clock.monotonic() >= keepalive_at:
                     stream.write(b":\n\n" if data == last_data else b"data: %b\n\n" % data)
-                    last_data, keepalive_at = data, self._clock.monotonic() + EVENT_KEEPALIVE_SECONDS
+                    last_data = data
+                    keepalive_at = self._clock.monotonic() + EVENT_KEEPALIVE_SECONDS
                 if status != b"pending":
                     stream.end()
                 elif not self._is_draining:

@@ -83,7 +83,9 @@ class SidecarStatus:
         return min((limit for limit in limits if limit is not None), default=None)
 
     def as_json(self) -> dict[str, Any]:
-        priority_support, spool, forwarder = self.broker.priority_support, self.spool, self.spool_forwarder
+        priority_support = self.broker.priority_support
+        spool = self.spool
+        forwarder = self.spool_forwarder
         return {
             **self.membership.as_json(),
             "topics": list(self.topics) if self.is_serving() else [],
@@ -117,8 +119,11 @@ class SidecarStatus:
         }
 
     def register_gauges(self, gauges: Metrics) -> None:
-        broker, membership, register_gauge = self.broker, self.membership, gauges.register_gauge
-        watcher, state_machine = membership.watcher, membership.state_machine
+        broker = self.broker
+        membership = self.membership
+        register_gauge = gauges.register_gauge
+        watcher = membership.watcher
+        state_machine = membership.state_machine
         _count_disconnects(broker, gauges)
         register_gauge(
             "outbound_in_flight", "Outbound calls that are waiting for a reply", lambda: len(self.request_reply_client)

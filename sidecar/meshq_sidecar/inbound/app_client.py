@@ -105,7 +105,8 @@ class AppClient:
     async def deliver(self, message: Message) -> Attempt:
         """The handler below all inbound layers."""
         done: asyncio.Future[HttpResponse | RequestFailure] = asyncio.get_running_loop().create_future()
-        started_at, lease = self._clock.monotonic(), message.lease
+        started_at = self._clock.monotonic()
+        lease = message.lease
         lease.abort = self.send(
             message.request,
             message.source,
@@ -166,7 +167,8 @@ class AppClient:
             cancel()
 
     def _on_outcome(self, app_request: _AppRequest, outcome: HttpResponse | RequestFailure) -> None:
-        request, app_request.is_done = app_request.message, True
+        request = app_request.message
+        app_request.is_done = True
         self._cancelled_requests.discard(app_request)
         if isinstance(outcome, HttpResponse):
             if outcome.stream is not None:

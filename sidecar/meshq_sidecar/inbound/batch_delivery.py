@@ -27,7 +27,8 @@ class _BatchDelivery:
         self._should_requeue = False
         self.attachment: object = None
         # Copied because every message of the batch reads them, and `__getattr__` is ten times slower.
-        self.reply_to, self.redelivered = delivery.reply_to, delivery.redelivered
+        self.reply_to = delivery.reply_to
+        self.redelivered = delivery.redelivered
 
     @property
     def can_settle(self) -> bool:

@@ -67,7 +67,8 @@ class AdoptChildren:
         return await self._send(inner, child, parent)
 
     def _send(self, inner: SendCall, child: OutboundCall, parent: HeldJob) -> Awaitable[HttpResponse]:
-        pending, service = inner(child), child.call.address.service
+        pending = inner(child)
+        service = child.call.address.service
         self.get_receiver().jobs.add_child(parent, service, child.id, child.submission)
         if parent.children_task is None or parent.children_task.done():
             parent.children_task = self.tasks.start(self._wait_for_children(parent), "wait for child jobs")

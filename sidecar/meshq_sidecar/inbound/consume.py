@@ -28,7 +28,8 @@ async def consume(
     The message is acknowledged only after the broker has confirmed whatever replaces it, and a job's record has its
     outcome. A crash in between can therefore repeat the message, but can neither lose it nor leave a job unfinished.
     """
-    lease, attempt = message.lease, await make_attempt(message)
+    lease = message.lease
+    attempt = await make_attempt(message)
     # An ordered message is retried in place. In a delay queue, later messages with its key would overtake it.
     while (message.source.ordered or attempt.retries_in_place) and isinstance(
         retry := attempt.decision, RetryAfterDelay

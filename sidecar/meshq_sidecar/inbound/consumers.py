@@ -69,7 +69,8 @@ class QueueConsumer:
         return self._serve is None and self.is_idle
 
     def start(self, source: QueueSource, serve: Serve) -> None:
-        self._source, self._serve = source, serve
+        self._source = source
+        self._serve = serve
         self.reconcile()
 
     def stop(self) -> None:
@@ -100,7 +101,8 @@ class QueueConsumer:
         """Bring the subscription in line with admission, and requeue the messages that should not wait here."""
         is_wanted = self._serve is not None and self._context.releases.should_consume(self._source)
         prefetch = self._context.admission.get_prefetch(self._source) if is_wanted else Prefetch(0)
-        waiting, cutoff = self.list_waiting(), self._context.clock.monotonic() - MAX_UNSTARTED_SECONDS
+        waiting = self.list_waiting()
+        cutoff = self._context.clock.monotonic() - MAX_UNSTARTED_SECONDS
         surplus = [message for message in waiting if message.received_at < cutoff]
         if self._memory.is_full:
             self._unsubscribe()
@@ -123,7 +125,8 @@ class QueueConsumer:
         for message in surplus:
             self._requeue(message)
         if self._subscription is None and prefetch.limit and not self._memory.is_full:
-            limit, source = min(prefetch.limit, self._memory.max_prefetch), self._source
+            limit = min(prefetch.limit, self._memory.max_prefetch)
+            source = self._source
             self._subscription = self._context.broker.subscribe(
                 source.queue, limit, self._on_delivery, in_order=source.ordered
             )
@@ -340,7 +343,8 @@ class DurableConsumers:
 
     async def consume_split_queues(self) -> None:
         """Declare the split queues when a split begins, and adopt those that an earlier split has left."""
-        broker, releases = self._context.broker, self._context.releases
+        broker = self._context.broker
+        releases = self._context.releases
         while True:
             self._needs_check.clear()
             while broker.state.can_consume and (

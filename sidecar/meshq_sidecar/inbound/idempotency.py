@@ -246,7 +246,8 @@ class IdempotencyGuard:
         """
         get_time = self._clock.monotonic
         last_response_at = get_time()
-        deadline, backoff_seconds = last_response_at + self._lease_seconds, MIN_BACKOFF_SECONDS
+        deadline = last_response_at + self._lease_seconds
+        backoff_seconds = MIN_BACKOFF_SECONDS
         watched = self._watched_claims.get(token.key, _WatchedClaim())
         has_polled = False
         while True:
@@ -355,7 +356,8 @@ class IdempotencyGuard:
     async def _write_with_retries(
         self, write: Callable[[], Awaitable[None]], attempted: asyncio.Future[None], delivery: Delivery | None
     ) -> None:
-        deadline, backoff_seconds = self._clock.monotonic() + self._lease_seconds, MIN_BACKOFF_SECONDS
+        deadline = self._clock.monotonic() + self._lease_seconds
+        backoff_seconds = MIN_BACKOFF_SECONDS
         written = await self._try_write(write)
         if not written:
             self._metrics.count("store_unavailable")

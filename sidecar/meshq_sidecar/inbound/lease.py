@@ -24,7 +24,8 @@ class SettledMessages:
 
     def add(self, fingerprint: int) -> None:
         if len(self._recent) >= REMEMBERED_MESSAGES:
-            self._older, self._recent = self._recent, set()
+            self._older = self._recent
+            self._recent = set()
         self._recent.add(fingerprint)
 
     def discard(self, fingerprint: int) -> None:
@@ -91,7 +92,8 @@ class Lease:
         """Cancels the request to the app. The attempt ends as a failure once the app has stopped working on it."""
 
     def activate(self) -> None:
-        self.is_active = self.was_active = True
+        self.is_active = True
+        self.was_active = True
         self.may_have_run_elsewhere = False
 
     async def deactivate(self) -> None:

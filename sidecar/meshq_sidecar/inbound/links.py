@@ -109,7 +109,8 @@ class LinkPool:
         if link.peer is not None and link.peer.serves:
             self._serving_links.append(link)
             if len(self._serving_links) == 1:
-                self._serving_since, self._port_seen_open = asyncio.get_running_loop().time(), False
+                self._serving_since = asyncio.get_running_loop().time()
+                self._port_seen_open = False
                 self._on_serving_change(True)
 
     def _on_goodbye(self, link: Link) -> None:

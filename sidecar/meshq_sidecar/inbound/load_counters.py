@@ -51,7 +51,8 @@ class InboundCounters:
         self._counters_by_topic[topic].open_streams += count
 
     def _update_stream_seconds(self, now: float) -> None:
-        elapsed_seconds, self._streams_counted_at = now - self._streams_counted_at, now
+        elapsed_seconds = now - self._streams_counted_at
+        self._streams_counted_at = now
         for counters in self._counters_by_topic.values():
             counters.stream_seconds += counters.open_streams * elapsed_seconds
 

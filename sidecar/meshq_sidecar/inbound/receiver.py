@@ -57,7 +57,8 @@ class Receiver:
     def on_snapshot(self, snapshot: Snapshot) -> None:
         """Under a split, the consumed queues depend on the route policy and on which instances are ready."""
         updated_ms = snapshot.policy_updated_ms.get(self._context.identity.service)
-        has_changed, self._policy_updated_ms = updated_ms != self._policy_updated_ms, updated_ms
+        has_changed = updated_ms != self._policy_updated_ms
+        self._policy_updated_ms = updated_ms
         if has_changed:
             self.consumers.on_policy_change()
         if has_changed or self._context.releases.split:
@@ -98,7 +99,8 @@ class Receiver:
 
     def list_messages(self) -> Iterator[HeldMessage]:
         for call, message in self.calls.list_calls():
-            since, is_running = call.started_at or message.received_at, call.started_at is not None
+            since = call.started_at or message.received_at
+            is_running = call.started_at is not None
             is_streaming = call.is_streaming or (message.body_stream is not None and message.body_stream.is_started)
             yield HeldMessage(message.request, message.source.topic, since, is_running, is_streaming)
         for slot in self.admission.list_running():

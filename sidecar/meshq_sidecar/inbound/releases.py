@@ -62,23 +62,27 @@ class ReleaseRouter:
         return () if policy is None else policy.split
 
     def has_share(self, source: QueueSource) -> bool:
-        instance, split = self._get_instance(), self.split
+        instance = self._get_instance()
+        split = self.split
         return not split or self._get_peers(source).eligibility.may_take(instance, None, get_side(split, instance))
 
     def should_consume(self, source: QueueSource) -> bool:
         if not self.split or source.holds_results or is_broadcast_queue(source.queue):
             return True
-        instance, eligibility = self._get_instance(), self._get_peers(source).eligibility
+        instance = self._get_instance()
+        eligibility = self._get_peers(source).eligibility
         if source.queue == source.split_queue:  # a subset with weight 0 still takes the jobs that select it
             return get_side(eligibility.split, instance) == LIGHTER or not eligibility.is_active(LIGHTER)
         return eligibility.may_take(instance, None, HEAVIER)
 
     def route(self, inner: Serve, message: Message) -> Awaitable[Attempt]:
         """The layer that passes on a message for other instances. This does not count as an attempt."""
-        source, selector = message.source, message.selector
+        source = message.source
+        selector = message.selector
         if selector is None and not (self.split and source.split_queue in self.split_queues):
             return inner(message)
-        peers, sticky = self._get_peers(source), self._snapshots.snapshot.get_policy(self._service).sticky
+        peers = self._get_peers(source)
+        sticky = self._snapshots.snapshot.get_policy(self._service).sticky
         if sticky and (value := get_header(message.request.headers, sticky.encode())):
             side = pick_side(peers.eligibility.split, hash_key(value))
         elif source.queue == source.split_queue:
@@ -90,7 +94,9 @@ class ReleaseRouter:
         return asyncio.sleep(0, self._pass_on(message, peers, side))
 
     def _pass_on(self, message: Message, peers: _Peers, side: int) -> Attempt:
-        request, source, selector = message.request, message.source, message.selector
+        request = message.request
+        source = message.source
+        selector = message.selector
         takers = [each for each in peers.instances if peers.eligibility.may_take(each, selector, side)]
         is_certain = request.selector_misses >= MAX_SELECTOR_MISSES and not self._snapshot.stale
         if selector is not None and not takers and is_certain:
@@ -112,9 +118,11 @@ class ReleaseRouter:
 
     def _get_peers(self, source: QueueSource) -> _Peers:
         if self._snapshots.snapshot is not self._snapshot:
-            self._snapshot, self._peers = self._snapshots.snapshot, {}
+            self._snapshot = self._snapshots.snapshot
+            self._peers = {}
         if (peers := self._peers.get(source.queue)) is None:
-            service, major = self._snapshot.services.get(self._service), parse_topic(source.topic)[1]
+            service = self._snapshot.services.get(self._service)
+            major = parse_topic(source.topic)[1]
             instances = [
                 instance
                 for instance in (() if service is None else service.get_instances(major))

@@ -82,7 +82,8 @@ class InboundPolicy:
         policy = self._snapshot_source.snapshot.policies.get(self._service)
         if policy is None or policy.allow is None:
             return None
-        service, name = format_service(policy.service), format_service(sender.name) or "an anonymous caller"
+        service = format_service(policy.service)
+        name = format_service(sender.name) or "an anonymous caller"
         if self._verifies_callers and not sender.verified:
             return Problem(
                 Code.DENIED,

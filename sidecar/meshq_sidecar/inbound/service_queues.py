@@ -29,7 +29,8 @@ logger = logging.getLogger(__name__)
 
 POLL_INTERVAL_SECONDS = 1.0
 """Interval between checks for queues from an earlier run, while the broker is unavailable."""
-REPORT_INTERVAL_SECONDS, REPORT_TTL_SECONDS = 2.0, 10.0
+REPORT_INTERVAL_SECONDS = 2.0
+REPORT_TTL_SECONDS = 10.0
 
 
 @dataclass(eq=False)
@@ -89,7 +90,8 @@ class ServiceQueues:
             "ORDERED" if self.has_durable_queues else "DURABLE",
             ", ".join(f"{queue[:-1]}*" if topology.is_partition_queue(queue) else queue for queue in queues),
         )
-        self.has_durable_queues, self.has_ordered_queues = True, any(map(topology.is_partition_queue, queues))
+        self.has_durable_queues = True
+        self.has_ordered_queues = any(map(topology.is_partition_queue, queues))
         await self.open()
         if serving.is_set():
             await self.serve()

@@ -38,7 +38,8 @@ from meshq_sidecar.inbound.version_skew import build_deferral_publication
 
 logger = logging.getLogger(__name__)
 
-MIN_BACKOFF_SECONDS, MAX_BACKOFF_SECONDS = 1.0, 15.0
+MIN_BACKOFF_SECONDS = 1.0
+MAX_BACKOFF_SECONDS = 15.0
 _UNTIL_SENT = {PublishOutcome.UNAVAILABLE: inf, PublishOutcome.FULL: inf}
 UNTIL_ANSWERED = RetryWindow({**_UNTIL_SENT, PublishOutcome.UNKNOWN: inf}, MIN_BACKOFF_SECONDS, MAX_BACKOFF_SECONDS)
 UNTIL_SENT = RetryWindow(_UNTIL_SENT, MIN_BACKOFF_SECONDS, MIN_BACKOFF_SECONDS)
@@ -98,18 +99,17 @@ class Settlement:
         if await self._send(message, result) is PublishOutcome.DENIED:
             denial = self._describe_denial(topology.REPLIES_EXCHANGE, message.reply_to)
             detail = f"the message was processed, but publishing its result is not permitted: {denial}"
-            decision, request, delivery = (
-                SendToDeadLetters(dead_letters.UNSENDABLE, detail),
-                message.request,
-                message.lease.delivery,
-            )
+            decision = SendToDeadLetters(dead_letters.UNSENDABLE, detail)
+            request = message.request
+            delivery = message.lease.delivery
             record = self._build_dead_letter(delivery, request.id, result, decision, request.attempt)
             await self._publish_dead_letter(
                 delivery, message.source, record._replace(queue=message.reply_to), is_reported=True
             )
 
     def _send(self, message: Message, result: bytes) -> Awaitable[PublishOutcome]:
-        request, exchange = message.request, topology.REPLIES_EXCHANGE
+        request = message.request
+        exchange = topology.REPLIES_EXCHANGE
         waiting_caller = request.reply_copy_to and message.sender.authorize_reply_to(request.reply_copy_to)
         if waiting_caller and self._publisher.denials.find(exchange, waiting_caller) is None:
             self._broker.send(self._shrink(Publication(exchange, waiting_caller, result, request.id, "reply")))
@@ -164,7 +164,8 @@ class Settlement:
     def try_requeue(self, message: Message) -> bool:
         """Requeue an unstarted message. Return False if it must be republished instead."""
         self._metrics.count("requeued:not-ready")
-        delivery, source = message.lease.delivery, message.source
+        delivery = message.lease.delivery
+        source = message.source
         if not delivery.can_settle:
             return True
         threshold = 1 if source.retry_queue else REPUBLISH_AFTER_DELIVERIES
@@ -176,10 +177,8 @@ class Settlement:
 
     async def republish(self, message: Message, request: Request, delay_seconds: int = 0, queue: str = "") -> None:
         """Send `request` through the delay queues to `queue`, by default the one that the message came from."""
-        delivery, request = (
-            message.lease.delivery,
-            request.republished_by(self._broker.user, message.sender.verified_name),
-        )
+        delivery = message.lease.delivery
+        request = request.republished_by(self._broker.user, message.sender.verified_name)
         if request.attempt_key == message.lease.attempt_key:  # unchanged, it would be dropped as a copy
             request = request._replace(hops=message.request.hops + 1)
         routing_key = topology.delay_routing_key(delay_seconds, queue or delivery.queue)
@@ -221,7 +220,9 @@ class Settlement:
         if decision.response is not None:  # keep the retry state for the first attempt after a dead-letter replay
             request = request._replace(retry_state=get_retry_state(decision.response) or request.retry_state)
         has_run = decision.reason in (dead_letters.REJECTED, dead_letters.ATTEMPTS_EXHAUSTED)
-        delivery, source, attempts = message.lease.delivery, message.source, request.attempt - (not has_run)
+        delivery = message.lease.delivery
+        source = message.source
+        attempts = request.attempt - (not has_run)
         body = _get_replayable_body(delivery, source, request)
         record = self._build_dead_letter(delivery, request.id, body, decision, attempts, message.sender.verified_name)
         external = None if source.format is None else source.format.encode_dead_letter(request, decision, attempts)
@@ -283,7 +284,8 @@ class Settlement:
         self, delivery: Delivery, source: QueueSource, record: DeadLetter, is_reported: bool = False
     ) -> None:
         if self._sender.has_durable_queues():  # otherwise the service has only calls, and the log entry must do
-            exchange, key = topology.DEAD_LETTER_EXCHANGE, topology.dead_letter_queue(source.topic)
+            exchange = topology.DEAD_LETTER_EXCHANGE
+            key = topology.dead_letter_queue(source.topic)
             if delivery.reply_to and topology.parse_job_service(delivery.queue) and not is_reported:
                 key = topology.unreported_dead_letter_key(source.topic)
             await self._publish(
@@ -291,10 +293,8 @@ class Settlement:
             )
 
     async def _dead_letter_externally(self, publication: Publication, source: QueueSource) -> bool:
-        destination, now = (
-            describe_destination(publication.exchange, publication.routing_key),
-            self._sender.clock.monotonic(),
-        )
+        destination = describe_destination(publication.exchange, publication.routing_key)
+        now = self._sender.clock.monotonic()
         self._sender.journal.record_event(publication.message_id, now, "left", source.topic, destination)
         for attempts_left in reversed(range(MAX_EXTERNAL_DEAD_LETTER_ATTEMPTS)):
             outcome = (await self._publisher.publish(publication, UNTIL_SENT))[-1]

@@ -85,13 +85,12 @@ class StoppedVersionShovel:
 
     def _find_stopped_topics(self, snapshot: Snapshot) -> Iterator[str]:
         service_name = self._identity.service
-        service, policy = snapshot.services.get(service_name), snapshot.get_policy(service_name)
+        service = snapshot.services.get(service_name)
+        policy = snapshot.get_policy(service_name)
         if service is None or not service.majors or snapshot.stale or policy.weights:
             return
-        target_major, traffic_shares = (
-            current_major(service, policy.current),
-            get_default_weights(service, policy.current),
-        )
+        target_major = current_major(service, policy.current)
+        traffic_shares = get_default_weights(service, policy.current)
         if target_major not in traffic_shares:
             target_major = max(traffic_shares)
         self._current_topic = topic_name(service_name, target_major)

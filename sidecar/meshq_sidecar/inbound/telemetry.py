@@ -65,7 +65,8 @@ class Telemetry:
 
     def emit(self, record: AttemptRecord) -> None:
         span_key, request, source, _, received_at, started_at, seconds, outcome, decision, served_by, _ = record
-        topic, now = source.topic, self._clock.monotonic()
+        topic = source.topic
+        now = self._clock.monotonic()
         if started_at is not None:
             self._journal.record_attempt(request, topic, received_at, started_at, now, outcome, decision)
             self._record_golden_metrics(record, now)
@@ -89,7 +90,10 @@ class Telemetry:
         self._metrics.record_handled(topic, str(body.grpc_status.http_status), seconds)
 
     def _record_failure(self, record: AttemptRecord, now: float) -> None:
-        request, topic, outcome, decision = record.request, record.source.topic, record.outcome, record.decision
+        request = record.request
+        topic = record.source.topic
+        outcome = record.outcome
+        decision = record.decision
         if isinstance(decision, RetryAfterDelay) and decision.is_throttled:
             self._metrics.count("throttled")
             self._counters.record_throttled(topic)
@@ -134,7 +138,9 @@ class Telemetry:
         """
         _, request, source, sender, received_at, _, seconds, outcome, decision, _, _ = record
         result = decision.response if isinstance(decision, Completion) else decision
-        now_ms, is_durable, stream = self._clock.mesh_ms(), request.accepted_ms is not None, None
+        now_ms = self._clock.mesh_ms()
+        is_durable = request.accepted_ms is not None
+        stream = None
         has_timed_out = not (is_durable or request.mirrored) and now_ms >= (request.deadline_ms or now_ms + 1)
         if has_timed_out and outcome is not None:
             failure = ""  # only the processing time is recorded

@@ -44,7 +44,8 @@ async def _try_report(
     context: InboundContext, letter: DeadLetterEntry, request: Request, callee: str, caller: str
 ) -> bool:
     """Return False if the store is unavailable, or if the job's holder may be alive and still finish it."""
-    now_ms, identity = context.clock.mesh_ms(), context.identity
+    now_ms = context.clock.mesh_ms()
+    identity = context.identity
     report = JobUpdate(
         JobState.FAILED, identity.instance, 0, "", created_ms=request.accepted_ms, path=get_job_path(request.target),
         reason=letter.reason, replays=request.replays, received_ms=now_ms, holder="dead-letter",

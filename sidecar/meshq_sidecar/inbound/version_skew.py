@@ -80,5 +80,6 @@ def unwrap_delivery(delivery: Delivery) -> int | None:
         return None
     if extra_records or not isinstance(record, DeadLetter) or record.reason != ENVELOPE_REASON:
         return None
-    delivery.body, delivery.user_id = record.body, record.sender
+    delivery.body = record.body
+    delivery.user_id = record.sender
     return record.at_ms

@@ -78,7 +78,9 @@ class AppHealthMonitor:
 
     def suspend(self) -> None:
         """Ignore probe results until `resume`, and treat the app as one that has not started yet."""
-        self._is_suspended, self.is_healthy, self.was_ever_healthy = True, False, False
+        self._is_suspended = True
+        self.is_healthy = False
+        self.was_ever_healthy = False
         self.unhealthy_reason = "the app is restarting"
         self._on_change(False, self.unhealthy_reason)
 

@@ -17,7 +17,8 @@ class LabelFile:
     """Applies only the labels that have changed, so that the entries from `PATCH /v1/self` remain."""
 
     def __init__(self, path: Path, registration: Registration) -> None:
-        self._path, self._registration = path, registration
+        self._path = path
+        self._registration = registration
         self._labels: dict[str, str] = {}
         self._error = ""
 
@@ -41,5 +42,6 @@ class LabelFile:
                 metadata = merge_metadata(metadata, {name: value})
             except ValueError as error:
                 logger.warning("not registering the label %s, so no split can match it: %s", name, error)
-        self._labels, self._error = labels, ""
+        self._labels = labels
+        self._error = ""
         self._registration.set_metadata(metadata)

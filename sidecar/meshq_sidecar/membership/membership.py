@@ -131,7 +131,8 @@ class Membership:
         self.watcher.on_change(self.current_version_writer.on_snapshot)
 
     async def open(self, tasks: BackgroundTasks) -> None:
-        address, port = await detect_own_address(self._settings.registry_url), self._settings.app_port
+        address = await detect_own_address(self._settings.registry_url)
+        port = self._settings.app_port
         endpoints = {} if port is None else {"http": format_host_port(address, port)}
         endpoints[ADMIN_ENDPOINT] = format_host_port(address, self._settings.admin_port)
         self.registration.set_address(format_host_port(address, self._settings.port), endpoints)
@@ -175,7 +176,8 @@ class Membership:
         await self.watcher.save()
 
     def _on_pause_change(self) -> None:
-        app_pause, operator_pause = self.app_pause.active_pause, self.operator_pause.active_pause
+        app_pause = self.app_pause.active_pause
+        operator_pause = self.operator_pause.active_pause
         self.registration.set_pause(app_pause)
         self.state_machine.update(paused=app_pause is not None, paused_by_operator=operator_pause is not None)
 
@@ -242,7 +244,8 @@ class Membership:
         return ""
 
     def as_json(self) -> dict[str, Any]:
-        instance, missing_dependencies = self.registration.instance, self.missing_dependencies
+        instance = self.registration.instance
+        missing_dependencies = self.missing_dependencies
         return {
             **service_as_fields(instance.service),
             "version": str(instance.version),
@@ -302,7 +305,8 @@ class InstanceStateMachine:
     def update(self, **changes: bool) -> None:
         """Update fields of `ReadinessInputs` by name, and re-evaluate the state."""
         self.readiness_inputs = self.readiness_inputs._replace(**changes)
-        previous_status, self.status = self.status, evaluate_readiness(self.readiness_inputs)
+        previous_status = self.status
+        self.status = evaluate_readiness(self.readiness_inputs)
         if self.status.reported_state is not previous_status.reported_state:
             self._report_state(self.status.reported_state)
         if (reason := self._get_stop_reason()) is not self.stop_reason:

@@ -202,7 +202,8 @@ class Registration:
         await self.current_version_writer.flush()
 
     async def _register(self) -> int:
-        desired_record, pause = self.instance, self._pause
+        desired_record = self.instance
+        pause = self._pause
         # The registry's clock determines when the pause expires, so `_push_changes` sends the remaining duration.
         record = replace(desired_record, load=self.get_load(), pause=None if pause is None else Pause(pause.reason))
         generation = self.generation = await self.registry.register(record)
@@ -213,8 +214,10 @@ class Registration:
         return generation
 
     async def _push_changes(self, generation: int) -> None:
-        registry, desired_record = self.registry, self.instance
-        pause, (state, reported_pause, metadata) = self._pause, self._last_reported_values
+        registry = self.registry
+        desired_record = self.instance
+        pause = self._pause
+        (state, reported_pause, metadata) = self._last_reported_values
         if state is not desired_record.state:
             await registry.set_state(desired_record.service, desired_record.id, generation, desired_record.state)
         if reported_pause != pause:

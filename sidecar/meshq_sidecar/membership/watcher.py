@@ -150,14 +150,16 @@ class RegistryWatcher:
 
     async def save(self) -> None:
         """Write the latest snapshot to disk, unless it is already saved."""
-        snapshot, self._unsaved_snapshot = self._unsaved_snapshot, None
+        snapshot = self._unsaved_snapshot
+        self._unsaved_snapshot = None
         self._save_requested.clear()
         self._urgent_save_requested.clear()
         if self._cache is not None and snapshot is not None:
             await asyncio.to_thread(self._cache.save, snapshot, self._clock.mesh_ms())
 
     def _on_snapshot(self, snapshot: Snapshot) -> None:
-        now, previous = self._clock.monotonic(), self.snapshot
+        now = self._clock.monotonic()
+        previous = self.snapshot
         if self._recovery.on_snapshot(snapshot, now):
             logger.warning(
                 "the registry lost data; keeping the lost instances for %g s, so that they can register again",

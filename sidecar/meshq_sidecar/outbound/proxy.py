@@ -147,9 +147,11 @@ class OutboundProxy:
             raise problem_error(Code.MISDIRECTED, CONNECT_UNSUPPORTED_DETAIL)
         parsed_headers = split_headers(request.headers)
         self._check_origin(exchange, parsed_headers)
-        target, host = request.target, parsed_headers.inspected_headers.get(b"host", b"").decode("latin-1")
+        target = request.target
+        host = parsed_headers.inspected_headers.get(b"host", b"").decode("latin-1")
         if not target.startswith(b"/") and target != b"*":
-            host, target = _parse_absolute_url(target).netloc, to_origin_form(target)
+            host = _parse_absolute_url(target).netloc
+            target = to_origin_form(target)
         destination = self._parse_host(host, self._domain)
         if not isinstance(destination, Address):
             detail = f"{_quote_truncated(host)} is not a host of the mesh: use a name under .{self._domain}"
@@ -158,7 +160,8 @@ class OutboundProxy:
 
     def should_stream(self, port: int, request: HttpRequest) -> bool:
         """The `StreamFilter` of `port`. It finds the destination as the handlers do, and leaves all checks to them."""
-        parsed_headers, target = split_headers(request.headers), to_origin_form(request.target)
+        parsed_headers = split_headers(request.headers)
+        target = to_origin_form(request.target)
         host = (parsed_headers.inspected_headers.get(b"host") or b"localhost").decode("latin-1")
         if port == self._port and request.target.startswith(_HOST_INDEPENDENT_PREFIXES):
             host = "localhost"
@@ -192,7 +195,8 @@ class OutboundProxy:
     def _route_proxy_request(self, exchange: HttpExchange, parsed_headers: SplitHeaders, target: bytes) -> None:
         """Route a request with an absolute-form target by its authority, which the server has copied to `Host`."""
         url = _parse_absolute_url(target)
-        name, port = url.hostname or "", url.port or 80
+        name = url.hostname or ""
+        port = url.port or 80
         if {name, f"{name}:{port}"} & self._passthrough_hosts:
             self._passthrough_proxy.forward(exchange, name, port, to_origin_form(target))
             return

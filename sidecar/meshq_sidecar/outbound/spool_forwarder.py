@@ -165,7 +165,8 @@ class SpoolForwarder:
         self._retry_error = ""
         self._errors_by_sequence: dict[int, str] = {}
         """The error of each spooled message that could be neither forwarded nor dead-lettered."""
-        self._spool_changed, self._capacity_changed = asyncio.Event(), asyncio.Event()
+        self._spool_changed = asyncio.Event()
+        self._capacity_changed = asyncio.Event()
         publisher.broker.on_state_change(lambda _: self._capacity_changed.set())
 
     def accept(self, publication: Publication, on_done: Callable[[SpoolOutcome], None]) -> None:
@@ -208,7 +209,8 @@ class SpoolForwarder:
         """Forward messages. After each failure, restart with the oldest message alone."""
         if self._spool.message_count:
             logger.info("%d spooled messages are waiting to be forwarded to the broker", self._spool.message_count)
-        loop, failure_count = asyncio.get_running_loop(), 0
+        loop = asyncio.get_running_loop()
+        failure_count = 0
         try:
             while True:
                 sending = self._tasks.start(self._send_records(), "send spooled messages")
@@ -240,7 +242,8 @@ class SpoolForwarder:
 
     async def _send(self, attempt: _Attempt) -> None:
         """Publish a message once the window and the broker have room for it, without waiting for its confirm."""
-        poll_count, can_publish = 0, True
+        poll_count = 0
+        can_publish = True
         while True:
             while not self._window.has_room(attempt):
                 await _cleared(self._capacity_changed).wait()
@@ -249,7 +252,8 @@ class SpoolForwarder:
             self._retry_error = ""
             seconds = backoff_seconds(poll_count, MIN_POLL_INTERVAL_SECONDS, MAX_POLL_INTERVAL_SECONDS)
             await wait_for_event(_cleared(self._capacity_changed), seconds)
-            poll_count, can_publish = poll_count + 1, self._publisher.broker.state.can_publish
+            poll_count = poll_count + 1
+            can_publish = self._publisher.broker.state.can_publish
 
     async def _try_publish(self, attempt: _Attempt) -> bool:
         """Add the message or its dead letter to the window. Return False if the broker cannot take it now."""
@@ -275,7 +279,8 @@ class SpoolForwarder:
                 while True:
                     attempt, outcome = await self._window.next_outcome()
                     self._capacity_changed.set()
-                    self._retry_error, was_alone = "", self._window.limit == 1
+                    self._retry_error = ""
+                    was_alone = self._window.limit == 1
                     if self._settle_success(attempt, outcome):
                         self._window.limit = min(self._window.limit + 1, MAX_IN_FLIGHT)
                     elif outcome in UNTIL_SENT.seconds or (outcome is PublishOutcome.UNKNOWN and not was_alone):
@@ -322,7 +327,8 @@ class SpoolForwarder:
 
     def _add_rejection(self, attempt: _Attempt, outcome: PublishOutcome) -> int:
         """Add a failure to its destination's rejection score, and return the new score."""
-        scores, destination = self._rejection_scores, self._get_attempted_destination(attempt)
+        scores = self._rejection_scores
+        destination = self._get_attempted_destination(attempt)
         scores[destination] = scores.pop(destination, 0) + REJECTION_WEIGHTS.get(outcome, 1)
         if len(scores) > MAX_DESTINATIONS:
             del scores[next(iter(scores))]
@@ -337,7 +343,8 @@ class SpoolForwarder:
     def _suspend(self, record: SpoolRecord, failure: str) -> None:
         """Skip an undeliverable message for a while. On its first failure, skip all others for its destination too."""
         advice = f"Correct the cause; the sidecar retries every {SUSPENSION_SECONDS:.0f} s"
-        error, suspension = f"messages stay in the spool: {failure}. {advice}", self._suspension
+        error = f"messages stay in the spool: {failure}. {advice}"
+        suspension = self._suspension
         if record.sequence not in self._errors_by_sequence:
             logger.error("skipping spooled message %s: %s", record.publication.message_id, error)
             suspension.destinations.add(_get_destination(record.publication))
@@ -351,13 +358,15 @@ class SpoolForwarder:
         self._window.add(attempt._replace(dead_letter_detail=detail), outcome)
 
     async def _dead_letter(self, record: SpoolRecord, detail: str) -> PublishOutcome:
-        original, now_ms = record.publication, self._clock.mesh_ms()
+        original = record.publication
+        now_ms = self._clock.mesh_ms()
         message_id = original.message_id if is_valid_message_id(original.message_id) else "unknown"
         reason = dead_letters.DEADLINE_EXCEEDED if detail == DEADLINE_PASSED_DETAIL else dead_letters.UNSENDABLE
         content = to_replayable_body(original, message_id, self._service, now_ms)
         queue = original.routing_key[:MAX_QUEUE_NAME_LENGTH]
         letter = DeadLetter(message_id, reason, detail, queue, now_ms, self._identity, content, sender=self._service)
-        body, max_bytes = encode_dead_letter(letter), self._publisher.broker.max_message_bytes
+        body = encode_dead_letter(letter)
+        max_bytes = self._publisher.broker.max_message_bytes
         if max_bytes is not None and len(body) > max_bytes:
             body = shrink_to_fit(body, max_bytes)
         key = self._unreported_key if original.reply_to else self._dead_letter_queue

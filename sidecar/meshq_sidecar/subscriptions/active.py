@@ -47,8 +47,10 @@ class ActiveSubscription:
     rng: Callable[[], float]
 
     def __post_init__(self) -> None:
-        self.subscription, self.declaration = self.record.subscription, self.record.declaration
-        identity, major = self.identity, self.record.major
+        self.subscription = self.record.subscription
+        self.declaration = self.record.declaration
+        identity = self.identity
+        major = self.record.major
         self.topology = build_subscription_topology(self.subscription, identity.service, major, identity.instance)
         self.queues = tuple(queue.name for queue in self.topology.queues)
         """The mesh queues that receive the subscription's new events."""

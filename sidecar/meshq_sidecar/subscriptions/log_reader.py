@@ -158,7 +158,8 @@ class LogReader:
         Each failure halves the limit and each success adds one, because resending a full window would further slow an
         overloaded broker. A late confirm cancels a resend, and a closed reader only waits for it.
         """
-        in_flight, limit = self._in_flight_copies, MAX_UNCONFIRMED_COPIES
+        in_flight = self._in_flight_copies
+        limit = MAX_UNCONFIRMED_COPIES
         while not self.closed or not all(copy.confirmed for copy in self._unacked_copies):
             while self._unsent_copies and len(in_flight) < limit:
                 copy = self._unsent_copies.popleft()

@@ -82,7 +82,8 @@ class SubscriptionManager:
     offset_cache: OffsetCache | None
 
     def __post_init__(self) -> None:
-        self.service, self.major = self.identity.service, self.identity.version.major
+        self.service = self.identity.service
+        self.major = self.identity.version.major
         self.topic = names.topic_name(self.service, self.major)
         self._active: dict[str, ActiveSubscription] = {}
         self._blocked: dict[str, tuple[Subscription, str]] = {}
@@ -175,7 +176,8 @@ class SubscriptionManager:
             self._validate_put(subscription, previous)
             active = self._build(subscription, created_by_app=previous is None or previous.record.created_by_app)
             if previous is not None and previous.topology == active.topology:
-                confirmed, active.version_queues = True, previous.version_queues
+                confirmed = True
+                active.version_queues = previous.version_queues
                 await previous.stop()
             else:
                 confirmed = await self._declare(active)

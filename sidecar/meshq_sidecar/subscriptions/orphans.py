@@ -54,7 +54,8 @@ class OrphanCleaner:
 
     def __post_init__(self) -> None:
         self._topic = self.subscription_manager.topic
-        self._service, self._major = self.subscription_manager.service, self.subscription_manager.major
+        self._service = self.subscription_manager.service
+        self._major = self.subscription_manager.major
         self._next_log_at: dict[str, float] = {}
         self._subscriptions_changed = asyncio.Event()
         self._last_change_at = self.clock.monotonic()
@@ -172,7 +173,8 @@ class OrphanCleaner:
 
         Queues are shared when a subscription's mode changes between `shared` and `replay`.
         """
-        service, active_records = self.subscription_manager.service_record, self.subscription_manager.list_records()
+        service = self.subscription_manager.service_record
+        active_records = self.subscription_manager.list_records()
         if is_declared_by_other_version(service, record.declaration):
             return [], set()
         record_queues = set(get_queues(service, record.declaration))

@@ -39,7 +39,8 @@ class QueueReconciler:
     @property
     def service_record(self) -> ServiceRecord:
         """This service's record in the latest snapshot, with this instance's version added if it is missing."""
-        name, version = self.identity.service, self.identity.version
+        name = self.identity.service
+        version = self.identity.version
         service = self.snapshot_source.snapshot.services.get(name) or ServiceRecord(name, {})
         return replace(service, majors={version.major: version, **service.majors})
 
@@ -58,7 +59,8 @@ class QueueReconciler:
                 active.version_queues += (queue,)
         service = self.service_record
         self._stopped_versions.discard_running_versions(service)
-        routes, retired_queues = self._build_routes(subscriptions), []
+        routes = self._build_routes(subscriptions)
+        retired_queues = []
         for active in subscriptions:
             valid_queues = active.declaration.version_queues(service.name, service.majors)
             retired_queues += [queue for queue in active.version_queues if queue not in valid_queues]
@@ -74,7 +76,8 @@ class QueueReconciler:
         """
         if not subscriptions:
             return False
-        routes, stopped_majors = self._build_routes(subscriptions), self._stopped_versions.majors
+        routes = self._build_routes(subscriptions)
+        stopped_majors = self._stopped_versions.majors
         absent_majors = {
             queue: majors
             for active in subscriptions

@@ -178,7 +178,8 @@ class ReplayCopier:
         A difference between two versions' start positions does not restart it, because an upgrade or a rollback must
         not repeat events.
         """
-        key, checksum = self._replay_spec.start_position_key, crc32(str(self._replay_spec.start_position).encode())
+        key = self._replay_spec.start_position_key
+        checksum = crc32(str(self._replay_spec.start_position).encode())
         stored_checksum = self._position.get(key)
         if stored_checksum != checksum:
             if stored_checksum is not None:
@@ -254,7 +255,8 @@ class ReplayCopier:
 
     async def _can_trust_offset(self) -> bool:
         """Check an offset that the store has lost against the event log, which may have been recreated too."""
-        spec, position = self._replay_spec, self._position
+        spec = self._replay_spec
+        position = self._position
         if spec.store_key not in await position.refresh(was_leader=True) or (position.get(spec.store_key) or 0) <= 0:
             return True
         fingerprint = position.get(spec.fingerprint_key)

@@ -15,7 +15,16 @@ HEAVY_MODULES = (
     *("pika", "redis", "httptools", "uvloop", "prometheus_client", "ruamel", "dns", "sqlite3"),
     *("pydantic", "pydantic_core", "anyio", "typer", "rich"),
     *("fastapi", "starlette", "flask", "django", "uvicorn", "aiohttp", "requests"),
-    *("meshq.broker", "meshq.registry", "meshq.http", "msgspec", "meshq.settings", "meshq_sidecar", "meshq.cli", "meshq.testing"),
+    *(
+        "meshq.broker",
+        "meshq.registry",
+        "meshq.http",
+        "msgspec",
+        "meshq.settings",
+        "meshq_sidecar",
+        "meshq.cli",
+        "meshq.testing",
+    ),
     *("hashlib", "hmac", "secrets", "meshq.core.registry.route_policy"),
 )
 MAX_IMPORT_TIME_RATIO = 4.0

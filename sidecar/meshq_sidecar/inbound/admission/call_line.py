@@ -70,7 +70,8 @@ class CallLine:
 
     def configure(self, is_open: bool, service_time_seconds: float | None) -> None:
         per_slot = LOOKAHEAD_SECONDS / max(service_time_seconds, 0.001) if service_time_seconds is not None else 0.0
-        self.is_open, self._lookahead = is_open, min(MAX_LOOKAHEAD_CALLS, int(self._slots.limit * per_slot))
+        self.is_open = is_open
+        self._lookahead = min(MAX_LOOKAHEAD_CALLS, int(self._slots.limit * per_slot))
         self._admit_upcoming()
 
     @property

@@ -200,7 +200,8 @@ class Admission:
     @property
     def status(self) -> AdmissionStatus:
         """The number of jobs and events that may run concurrently, and what determines it."""
-        circuit, adaptive = self.circuit_breaker.state, self.adaptive_limit
+        circuit = self.circuit_breaker.state
+        adaptive = self.adaptive_limit
         limits = [
             (AdmissionReason.NONE, min(self._max_concurrency, self.slots.max_open), True),
             (self.stop_reason, 0, bool(self.stop_reason)),
@@ -250,7 +251,8 @@ class Admission:
         is_suspect = message.request.crash_count > 0
         line = self._quarantined if is_suspect else self._waiting
         if line or (is_suspect and self._running_suspect) or not (self.slots.has_capacity and self._may_grant()):
-            slot.decided, line[slot] = asyncio.get_running_loop().create_future(), None
+            slot.decided = asyncio.get_running_loop().create_future()
+            line[slot] = None
         else:
             self._grant(slot)
         return slot
@@ -281,11 +283,9 @@ class Admission:
     def _grant(self, slot: Slot) -> None:
         self.slots.acquire()
         self.adaptive_limit.on_start()
-        slot.is_granted, slot.started_at, slot.concurrency = (
-            True,
-            self._clock.monotonic(),
-            min(self.slots.in_flight, self._max_concurrency),
-        )
+        slot.is_granted = True
+        slot.started_at = self._clock.monotonic()
+        slot.concurrency = min(self.slots.in_flight, self._max_concurrency)
         self._running[slot] = None
         if slot.message.request.crash_count:
             self._running_suspect = slot
@@ -405,13 +405,15 @@ class Admission:
 
     def _find_slow_jobs(self, service_time_seconds: float) -> None:
         cutoff = self._clock.monotonic() - SLOW_JOB_SECONDS
-        slow_jobs, limit = {slot for slot in self._get_long_jobs() if slot.started_at <= cutoff}, None
+        slow_jobs = {slot for slot in self._get_long_jobs() if slot.started_at <= cutoff}
+        limit = None
         # The limit also holds between two slow jobs, so that the same messages are not fetched and requeued each time.
         if slow_jobs or (self.long_job_limit is not None and service_time_seconds >= SLOW_JOB_SECONDS):
             is_trial = self.circuit_breaker.state is CircuitState.HALF_OPEN
             limit = 1 if is_trial else max(1, min(self.adaptive_limit.limit, self.slots.limit))
         if (slow_jobs, limit) != (self._slow_jobs, self.long_job_limit):
-            self._slow_jobs, self.long_job_limit = slow_jobs, limit
+            self._slow_jobs = slow_jobs
+            self.long_job_limit = limit
             self._generation += 1
 
     def _update(self) -> None:
@@ -433,7 +435,8 @@ class Admission:
         self.call_line.configure(is_open, self._service_time.seconds)
 
     def _update_prefetch(self) -> None:
-        capacity, seconds = self.capacity.current_capacity, self._service_time.seconds or 0.0
+        capacity = self.capacity.current_capacity
+        seconds = self._service_time.seconds or 0.0
         desired = min(compute_prefetch(capacity, self._service_time.seconds), self.memory.max_prefetch)
         maximum = compute_prefetch(self._max_concurrency, 0.0)
         if not self.memory.is_full and should_resubscribe(self._durable_prefetch, desired, maximum, seconds):

@@ -159,7 +159,8 @@ class ServiceTime:
             self.seconds = max(self.seconds or 0.0, now - self._last_progress_at)
         if completed_count or not self._slots.in_flight:
             self._last_progress_at = now
-        self._busy_seconds, self._handled_count = busy_seconds, handled_count
+        self._busy_seconds = busy_seconds
+        self._handled_count = handled_count
 
 
 def should_resubscribe(prefetch: int, desired_prefetch: int, max_prefetch: int, service_time_seconds: float) -> bool:

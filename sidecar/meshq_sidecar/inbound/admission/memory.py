@@ -112,7 +112,8 @@ class IntakeBudget:
             self._estimated_message_bytes = max(
                 self._byte_count / self._message_count, MESSAGE_SIZE_DECAY * self._estimated_message_bytes
             )
-            self._message_count = self._byte_count = 0
+            self._message_count = 0
+            self._byte_count = 0
         self.max_prefetch = max(
             1,
             int(
@@ -123,5 +124,6 @@ class IntakeBudget:
         )
 
     def _resume(self) -> None:
-        self.is_full = self.is_over_budget = False
+        self.is_full = False
+        self.is_over_budget = False
         self._on_change()

@@ -41,7 +41,9 @@ class DeduplicateCalls:
         return attempt
 
     async def _run_once(self, inner: Serve, message: Message) -> Attempt:
-        guard, request, upload = self._context.idempotency_guard, message.request, message.body_stream
+        guard = self._context.idempotency_guard
+        request = message.request
+        upload = message.body_stream
         assert message.call is not None
         claiming = guard.claim(request, message.source.topic, message.sender.idempotency_scope)
         claim = await message.call.place.keep_during(claiming)
@@ -52,7 +54,8 @@ class DeduplicateCalls:
             return await self._repeat(message, claim)
         if claim.retry_state:
             message = message._replace(request=request._replace(retry_state=claim.retry_state))
-        token, delivery = claim.token, message.lease.delivery
+        token = claim.token
+        delivery = message.lease.delivery
         try:
             attempt = await inner(message)
         except BaseException:
@@ -84,7 +87,8 @@ class DeduplicateCalls:
 
     async def _repeat(self, message: Message, stored: StoredResponse) -> Attempt:
         self._context.admission.memory.reserve_response(message.lease.delivery, stored.response)
-        upload, digest = message.body_stream, get_header(stored.response.headers, UPLOAD_DIGEST_HEADER)
+        upload = message.body_stream
+        digest = get_header(stored.response.headers, UPLOAD_DIGEST_HEADER)
         if isinstance(upload, HashedBody) and digest:  # only its length was known when the key was looked up
             assert message.call is not None
             message.call.started_at = self._context.clock.monotonic()  # it can no longer move to another instance

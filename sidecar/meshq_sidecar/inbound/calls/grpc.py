@@ -15,7 +15,9 @@ WATCH_AFTER_SECONDS = 5.0
 
 async def run_grpc_call(context: InboundContext, inner: Serve, message: Message, remaining_ms: int | None) -> Attempt:
     """Deduct the wait from `grpc-timeout`, and free the slot of a stream that is idle before its response has begun."""
-    request, call, upload = message.request, message.call, message.body_stream
+    request = message.request
+    call = message.call
+    upload = message.body_stream
     if remaining_ms is not None and 0 < (parse_timeout_ms(request.headers) or 0) <= MAX_TIMEOUT_MS:
         headers = [header for header in request.headers if header[0] != b"grpc-timeout"]
         message = message._replace(

@@ -32,7 +32,9 @@ SUSPECT_POLL_SECONDS = 0.05
 
 async def decide(context: InboundContext, inner: Serve, message: Message) -> Attempt:
     """Turn the app's response, an interruption or a lower layer's `ProblemError` into the reply to the caller."""
-    call, request, upload = message.call, message.request, message.body_stream
+    call = message.call
+    request = message.request
+    upload = message.body_stream
     assert call is not None
     attempt = None
     if context.admission.stop_reason:
@@ -72,7 +74,9 @@ def explain_broken_upload(context: InboundContext, upload: BodyStream) -> Proble
 
 async def admit(context: InboundContext, inner: Serve, message: Message) -> Attempt:
     """Start the call once it has a slot, unless it has expired or is for another version."""
-    call, request, clock = message.call, message.request, context.clock
+    call = message.call
+    request = message.request
+    clock = context.clock
     assert call is not None
     with call.place as place:
         # No other instance could take an ordered call.
@@ -88,7 +92,8 @@ async def admit(context: InboundContext, inner: Serve, message: Message) -> Atte
         if isinstance(outcome := attempt.outcome, HttpResponse):
             context.admission.memory.reserve_response(message.lease.delivery, outcome)
             if (body := outcome.stream) is not None:
-                call.app_body, topic = body, message.source.topic
+                call.app_body = body
+                topic = message.source.topic
                 context.add_open_streams(topic, 1)
                 body.add_done_callback(lambda _: context.add_open_streams(topic, -1))
         return attempt
@@ -136,7 +141,8 @@ class IsolatePoisonRequests:
             )  # fmt: skip
 
     async def _run_suspect(self, inner: Serve, message: Message) -> Attempt:
-        request, arrived_at = message.request, self._clock.monotonic()
+        request = message.request
+        arrived_at = self._clock.monotonic()
         assert message.call is not None
         while not (reason := self._detector.get_block_reason(request, self._clock.monotonic())):
             if self._may_start_suspect(request, arrived_at):

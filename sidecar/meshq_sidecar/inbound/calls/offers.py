@@ -44,7 +44,8 @@ class RoomOffers:
         while offer.waiting_count:
             first_place = Place(self._line)
             await self._line.reserve(first_place, None)
-            count, offer.waiting_count = min(offer.waiting_count, MAX_CALL_PREFETCH, 1 + max(0, self._line.room)), 0
+            count = min(offer.waiting_count, MAX_CALL_PREFETCH, 1 + max(0, self._line.room))
+            offer.waiting_count = 0
             offer.places = [first_place]
             if count > 0 and self._line.is_open:
                 offer.places += [self._line.enter() for _ in range(count - 1)]

@@ -124,7 +124,8 @@ class CallReceiver:
 
     async def serve_ordered(self, durable_message: Message) -> None:
         """Serve a call with an ordering key. It arrives in a durable queue, which may requeue it until it has a slot."""
-        lease, call = durable_message.lease, self._register(durable_message, Place(self._line))
+        lease = durable_message.lease
+        call = self._register(durable_message, Place(self._line))
         with _Registration(self._calls, call):
             await self._line.reserve(call.place, None)  # in turn with the call queues
             await call.place.acquire_slot(None)
@@ -148,7 +149,8 @@ class CallReceiver:
     async def _claim(self, call: InboundCall) -> Hold | None:
         """Return the appointment for a queued copy, or None if there is none or the call has no caller to ask."""
         message = self._calls[call]
-        request, delivery = message.request, message.lease.delivery
+        request = message.request
+        delivery = message.lease.delivery
         if not request.number:
             return None
         if is_expired(self._context.get_remaining_ms(request, message.received_at)):
@@ -198,7 +200,8 @@ class CallReceiver:
                 upload.cancel()
 
     async def _stream(self, call: InboundCall, hold: Hold, decision: CallDecision, served_by: str) -> None:
-        request, topic = self._calls[call].request._replace(body=None), self._calls[call].source.topic
+        request = self._calls[call].request._replace(body=None)
+        topic = self._calls[call].source.topic
         call.is_streaming = True
         if isinstance(decision, HttpResponse) and decision.stream is not None:
             # A stream can last for hours, so free the request's body and its share of the memory budget.
@@ -211,7 +214,8 @@ class CallReceiver:
             body = decision.to_stream()
         else:
             problem = decision if isinstance(decision, Problem) else Problem(Code.UNAVAILABLE, "the call was cancelled")
-            head, body = self._build_error_reply(request.id, problem), BodyStream.from_bytes(b"")
+            head = self._build_error_reply(request.id, problem)
+            body = BodyStream.from_bytes(b"")
         await self.holder.stream(hold, head, body)
         if call.app_body is not None:
             await wait_until_done(call.app_body)
@@ -309,7 +313,8 @@ class CallReceiver:
             call.place.leave()
             self.requeue(message)
             return
-        sent_ms, self._calls[call] = message.request.sent_ms or get_sent_ms(message.request), message
+        sent_ms = message.request.sent_ms or get_sent_ms(message.request)
+        self._calls[call] = message
         has_backlog = sent_ms is not None and self._clock.mesh_ms() - sent_ms >= LOOKAHEAD_SECONDS * 1000
         self._tasks.start(self._serve_queued(call, self._queues[source.topic], has_backlog), "serve a call")
 
@@ -355,7 +360,8 @@ class CallReceiver:
 
     def _try_republish(self, message: Message, release: Release) -> bool:
         """Put a call that has no caller at the end of its queue. Return False if the broker accepts no messages."""
-        request, delivery = message.request, message.lease.delivery
+        request = message.request
+        delivery = message.lease.delivery
         remaining_ms = self._context.get_remaining_ms(request, message.received_at)
         if is_expired(remaining_ms):
             return True
@@ -378,7 +384,8 @@ class CallReceiver:
 
     def _reject_undecodable(self, source: QueueSource, delivery: Delivery, error: Exception) -> None:
         """Unlike a durable message, a call in a newer wire format cannot wait for an upgraded instance."""
-        reply_to, call_id = delivery.reply_to, delivery.message_id
+        reply_to = delivery.reply_to
+        call_id = delivery.message_id
         if self._context.verifies_callers:
             reply_to = SenderIdentity(delivery.user_id, True).authorize_reply_to(reply_to)
         if not (isinstance(error, UnsupportedWireVersionError) and reply_to and is_valid_message_id(call_id)):
@@ -396,7 +403,8 @@ class CallReceiver:
     # --- replies ------------------------------------------------------------------------------------------------------
 
     def _needs_stream(self, call: InboundCall, response: HttpResponse) -> bool:
-        message, size = self._calls[call], len(response.body) + MESSAGE_GROWTH_MARGIN_BYTES
+        message = self._calls[call]
+        size = len(response.body) + MESSAGE_GROWTH_MARGIN_BYTES
         has_http1_trailers = bool(response.trailers) and not message.request.protocol
         return response.stream is not None or (
             message.accepts_stream and (has_http1_trailers or not self._context.broker.accepts_size(size))

@@ -28,16 +28,22 @@ class ResponseRecorder:
         on_done: Callable[[HttpResponse | RequestFailure], object],
     ) -> None:
         assert response.stream is not None
-        self._response, self._source = response, response.stream
-        self._max_bytes, self._budget, self._grace_seconds, self._on_done = max_bytes, budget, grace_seconds, on_done
+        self._response = response
+        self._source = response.stream
+        self._max_bytes = max_bytes
+        self._budget = budget
+        self._grace_seconds = grace_seconds
+        self._on_done = on_done
         self._recording = bytearray() if (self._source.length or 0) <= max_bytes else None
         self._grace_timer: asyncio.TimerHandle | None = None
         self.forwarded_body = BodyStream(self._source.length)
-        self.forwarded_body.on_writable, self.forwarded_body.on_cancel = self._forward, self._on_caller_gone
+        self.forwarded_body.on_writable = self._forward
+        self.forwarded_body.on_cancel = self._on_caller_gone
         self._source.start(self._forward)
 
     def _forward(self) -> None:
-        source, forwarded_body = self._source, self.forwarded_body
+        source = self._source
+        forwarded_body = self.forwarded_body
         while source.outcome is None and (forwarded_body.is_writable or forwarded_body.is_closed):
             data = source.read()
             is_last = source.outcome is not None
@@ -58,7 +64,8 @@ class ResponseRecorder:
             self._recording += data
 
     def _take_recording(self) -> bytearray | None:
-        recording, self._recording = self._recording, None
+        recording = self._recording
+        self._recording = None
         if recording:
             self._budget.release(len(recording), "")
         return recording
@@ -74,7 +81,8 @@ class ResponseRecorder:
     def _finish(self) -> None:
         if self._grace_timer is not None:
             self._grace_timer.cancel()
-        recording, response = self._take_recording(), self._response
+        recording = self._take_recording()
+        response = self._response
         if self._source.outcome is not StreamOutcome.COMPLETED:
             self._on_done(RequestFailure(FailureKind.CONNECTION_BROKEN, "the response is incomplete"))
             self.forwarded_body.abort(self._source.error)

@@ -54,7 +54,8 @@ class StoredBodies:
 
     async def delete_when_finished(self, inner: Serve, message: Message) -> Attempt:
         """Delete the stored body of a message that has completed or was cancelled, unless other messages share it."""
-        attempt, request = await inner(message), message.request
+        attempt = await inner(message)
+        request = message.request
         if (
             request.blob is not None
             and not request.mirrored
@@ -78,7 +79,8 @@ class StoredBodies:
 
     def _authorize(self, message: Message, ref: BlobRef) -> BlobKey | None:
         """Return the key in `ref` if it belongs to the message, otherwise None."""
-        request, key = message.request, BlobKey.parse(ref.key)
+        request = message.request
+        key = BlobKey.parse(ref.key)
         sender = message.sender.verified_name if self._verifies_callers else message.sender.name
         if message.source.holds_results:  # the id of a callback extends that of its call
             is_own = key.belongs_to(sender, BlobKind.RESULT, self._service, request.id.rpartition("-")[0])
@@ -143,7 +145,8 @@ class StoredBodies:
     async def store_response(self, inner: Serve, message: Message) -> Attempt:
         attempt = await inner(message._replace(accepts_stream=bool(message.reply_to)))
         if isinstance(response := attempt.outcome, HttpResponse) and response.stream is not None:
-            message.lease.abort, head_at = response.stream.cancel, self._clock.monotonic()
+            message.lease.abort = response.stream.cancel
+            head_at = self._clock.monotonic()
             attempt.outcome = await self._read_response(message, attempt, response, response.stream)
             attempt.duration_seconds += self._clock.monotonic() - head_at
         return attempt

@@ -24,14 +24,16 @@ async def decide(context: InboundContext, inner: Serve, message: Message) -> Att
         attempt.decision = Completion(outcome)
         return attempt
     is_shared_failure = await context.app_client.has_process_crashed(outcome)
-    policy, now_ms = context.policy.retry_policy, context.clock.mesh_ms()
+    policy = context.policy.retry_policy
+    now_ms = context.clock.mesh_ms()
     decision = decide_after_durable(attempt.request, outcome, policy, context.rng(), now_ms, is_shared_failure)
     attempt.decision = _explain_404(message, decision) if isinstance(decision, SendToDeadLetters) else decision
     return attempt
 
 
 def _explain_404(message: Message, decision: SendToDeadLetters) -> SendToDeadLetters:
-    path, subscription = message.source.path, parse_subscription_name(message.lease.delivery.queue)
+    path = message.source.path
+    subscription = parse_subscription_name(message.lease.delivery.queue)
     if path is None or subscription is None or decision.status != HTTPStatus.NOT_FOUND:
         return decision
     return decision._replace(

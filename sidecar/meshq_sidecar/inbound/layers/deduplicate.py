@@ -16,7 +16,9 @@ def deduplicate(context: InboundContext, inner: Serve, message: Message) -> Awai
 
 
 async def _run_once(context: InboundContext, inner: Serve, message: Message) -> Attempt:
-    guard, request, source = context.idempotency_guard, message.request, message.source
+    guard = context.idempotency_guard
+    request = message.request
+    source = message.source
     # A key claimed long before its message can start would block other instances. The slot is given up again, so that
     # duplicates and store outages cannot occupy the app.
     with context.admission.request_slot(message) as slot:

@@ -79,7 +79,9 @@ class JobTracker:
         self._writer = JobWriter(context.store)
         self._clock = context.clock
         identity = context.identity
-        self._service, self._version, self._instance = identity.service, str(identity.version), identity.instance
+        self._service = identity.service
+        self._version = str(identity.version)
+        self._instance = identity.instance
         self._holder = token_hex(4)
         self._jobs: dict[Lease, HeldJob] = {}
         self._claimed: dict[tuple[str, str], HeldJob] = {}
@@ -111,7 +113,8 @@ class JobTracker:
         """Record a job as finished. Its result must have been confirmed, because its other messages are then dropped."""
         if (job := self._jobs.get(message.lease)) is None:
             return
-        report, job.report = job.final_report, None
+        report = job.final_report
+        job.report = None
         try:
             if report and await self._updates.submit(message.sender.name, (message.request.id, report)) is not None:
                 report = None
@@ -122,7 +125,8 @@ class JobTracker:
         """End an attempt if the job is cancelled, and report how the attempt has ended."""
         if (job := self._jobs.get(message.lease)) is None:
             return await inner(message)
-        job.message, job.task = message, asyncio.current_task()
+        job.message = message
+        job.task = asyncio.current_task()
         try:
             if message.backoff_seconds:
                 await asyncio.sleep(message.backoff_seconds)
@@ -142,12 +146,14 @@ class JobTracker:
         finally:
             if job.children_task is not None:
                 job.children_task.cancel()
-        job.task = job.children_task = None
+        job.task = None
+        job.children_task = None
         if job.cancellation_task is not None:  # after a crash, the redelivered message starts it again
             await job.cancellation_task
         if job.cancelled_by and not isinstance(attempt.decision, Completion):
             self._context.metrics.count("cancelled")
-            attempt.decision, attempt.started_at = CancelRequest(), attempt.started_at or self._clock.monotonic()
+            attempt.decision = CancelRequest()
+            attempt.started_at = attempt.started_at or self._clock.monotonic()
             if job.cancelled_by == CANCELLED_BY_CALLER:  # it needs no callback for what it has requested itself
                 attempt.request = attempt.request._replace(callback=b"")
         self._report_attempt(job, attempt)
@@ -157,7 +163,8 @@ class JobTracker:
         """Start an attempt only if the record allows it, and with the attempt number that the record assigns."""
         if (job := self._jobs.get(message.lease)) is None:
             return await inner(message)
-        request, caller = message.request, message.sender.name
+        request = message.request
+        caller = message.sender.name
         if self._claimed.setdefault((caller, request.id), job) is not job:
             return Attempt(request, RetryAfterDelay(request, DEFERRAL_SECONDS))
         claim = self._build_claim(request)
@@ -179,14 +186,16 @@ class JobTracker:
             if record.crashes and (decision := self._decide_after_crash(request)) is not None:
                 job.report = job.report._replace(attempt=max(1, record.attempt - 1))
                 return self._turn_away(message, request, decision)
-            message, job.report = message._replace(request=request), job.report._replace(attempt=record.attempt)
+            message = message._replace(request=request)
+            job.report = job.report._replace(attempt=record.attempt)
         return await inner(message)
 
     async def check(self, message: Message) -> Attempt | None:
         """Turn a message away as `claim` would, without claiming it. Raises `StoreUnavailableError`."""
         if (job := self._jobs.get(message.lease)) is None:
             return None
-        request, caller = message.request, message.sender.name
+        request = message.request
+        caller = message.sender.name
         await self._writer.write_earlier(self._service, caller, [request.id])
         refusal = self._refuse(job, request, await self._context.store.get_job(self._service, caller, request.id))
         return None if refusal is None else self._turn_away(message, request, refusal)
@@ -213,7 +222,8 @@ class JobTracker:
             self._report(job, job.report._replace(has_children=True))
 
     async def _cancel_children(self, job: HeldJob) -> None:
-        job_id, children = job.message.request.id, list(job.children or ())
+        job_id = job.message.request.id
+        children = list(job.children or ())
         try:
             await cancel_children(self._context.store, self._service, job_id, children, self._clock.mesh_ms())
         except StoreUnavailableError as error:
@@ -274,13 +284,20 @@ class JobTracker:
         )  # fmt: skip
 
     def _report_attempt(self, job: HeldJob, attempt: Attempt) -> None:
-        decision, outcome, now_ms = attempt.decision, attempt.outcome, self._clock.mesh_ms()
-        status, reason, cause = None if outcome is None else outcome.status or 0, "", None
+        decision = attempt.decision
+        outcome = attempt.outcome
+        now_ms = self._clock.mesh_ms()
+        status = None if outcome is None else outcome.status or 0
+        reason = ""
+        cause = None
         if isinstance(decision, Completion):
-            state, cause = JobState.SUCCEEDED, ""
+            state = JobState.SUCCEEDED
+            cause = ""
             status = decision.response.status if isinstance(decision.response, HttpResponse) else 0
         elif isinstance(decision, SendToDeadLetters):
-            state, reason, cause = JobState.FAILED, decision.reason, _describe_cause(outcome)
+            state = JobState.FAILED
+            reason = decision.reason
+            cause = _describe_cause(outcome)
         elif isinstance(decision, CancelRequest):
             state = JobState.CANCELLED
         elif job.report is None:
@@ -313,7 +330,8 @@ class JobTracker:
     def _release(self, job: HeldJob, report: JobUpdate | None) -> None:
         if report is not None:
             self._report(job, report)
-        job.report, key = None, (job.message.sender.name, job.message.request.id)
+        job.report = None
+        key = (job.message.sender.name, job.message.request.id)
         if self._claimed.get(key) is job:
             del self._claimed[key]
 
@@ -341,7 +359,8 @@ class JobTracker:
     def _renew_leases(self) -> None:
         now_ms = self._clock.mesh_ms()
         for job in self._claimed.values():
-            report, is_alone = job.report, job.final_report is None and self._is_alone(job.message.request)
+            report = job.report
+            is_alone = job.final_report is None and self._is_alone(job.message.request)
             if report and (report.is_alone != is_alone or (report.lease_until_ms or 0) < now_ms + LEASE_MS * 2 // 3):
                 self._report(job, report._replace(lease_until_ms=now_ms + LEASE_MS, is_alone=is_alone))
 
@@ -352,7 +371,8 @@ class JobTracker:
         jobs = [job for job in self._jobs.values() if job.message.received_at <= cutoff]
         reads = [self._reads.submit(job.message.sender.name, (job.message.request.id, _NO_CHANGE)) for job in jobs]
         for job, read in zip(jobs, reads, strict=True):
-            request, lease = job.message.request, job.message.lease
+            request = job.message.request
+            lease = job.message.lease
             record = (await read or {}).get(request.id)
             if (
                 record is None

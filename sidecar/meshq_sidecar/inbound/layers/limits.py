@@ -49,7 +49,8 @@ class JobLimiter:
 
     def enforce(self, inner: Serve, message: Message) -> Awaitable[Attempt]:
         """Start a job if its limits allow it, and otherwise defer it until its turn."""
-        request, limits = message.request, self._context.policy.limits
+        request = message.request
+        limits = self._context.policy.limits
         if self._context.admission.has_too_many_parents(request):
             return self._defer(message, None, "the number of jobs that wait for children (MESHQ_APP_MAX_OPEN)")
         if limits and request.is_job and (allowances := find_allowances(limits, request.target, request.labels)):
@@ -57,7 +58,9 @@ class JobLimiter:
         return inner(message)
 
     async def _take(self, inner: Serve, message: Message, permit: _Permit) -> Attempt:
-        store, request, lease = self._context.store, message.request, message.lease
+        store = self._context.store
+        request = message.request
+        lease = message.lease
         try:
             if (refusal := await self._jobs.check(message)) is not None:  # it must not use up an allowance
                 return refusal
@@ -81,12 +84,14 @@ class JobLimiter:
             self._update(AllowanceAction.RELEASE, self._permits.pop(lease))
 
     async def _defer(self, message: Message, turn: Turn | None, limit: str) -> Attempt:
-        request, now_ms = message.request, self._context.clock.mesh_ms()
+        request = message.request
+        now_ms = self._context.clock.mesh_ms()
         if turn is None:
             delay_seconds = 1 + int(min(2 ** min(request.hops, 10), MAX_BACKOFF_SECONDS) * self._context.rng())
         else:
             # The remainder comes first, so that the jobs of a long backlog do not all return at the same time.
-            request, delay_seconds = request._replace(turn=turn), max(0, turn.at_ms - now_ms) // 1000
+            request = request._replace(turn=turn)
+            delay_seconds = max(0, turn.at_ms - now_ms) // 1000
             delay_seconds = delay_seconds and (delay_seconds - 1) % MAX_DELAY_SECONDS + 1
         if limit:
             await self._jobs.record_limit(message, limit, now_ms + delay_seconds * 1000 if turn is None else turn.at_ms)
