@@ -43,7 +43,7 @@ def create_broker(
     if url == "embedded:":
         from meshq.broker.embedded.broker import EmbeddedHub
 
-        return EmbeddedHub(None, clock).connect(service)
+        return EmbeddedHub(path=None, clock=clock).connect(service)
     from meshq.broker.rabbitmq.broker import AmqpBroker
 
     tls_context = ReloadingTlsContext(tls_files) if url.startswith("amqps:") else None

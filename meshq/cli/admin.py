@@ -42,7 +42,7 @@ class ServerAdmin:
     def __init__(self) -> None:
         try:
             with exit_on_invalid_settings():
-                settings = load_server_settings(os.environ, [])
+                settings = load_server_settings(os.environ, extra_errors=[])
             self._broker_url = amqp_url.parse_amqp_url(settings.broker_url)
             clock = SystemClock()
             management_url = os.environ.get("MESHQ_MANAGEMENT_URL", "")
@@ -94,12 +94,12 @@ class ServerAdmin:
         vhost_exists = vhost in {item["name"] for item in vhosts}
         operator_policies = [{**item, "operator": True} for item in broker.get_json("operator-policies")]
         return BrokerInfo(
-            as_object(broker.get_json("overview?columns=rabbitmq_version,rates_mode,disable_stats")),
-            broker.get_json("nodes?columns=name,running,mem_alarm,disk_free_alarm,partitions,net_ticktime"),
-            vhosts,
-            [*broker.get_json("policies"), *operator_policies],
-            broker.get_json("vhost-limits"),
-            broker.get_json(
+            overview=as_object(broker.get_json("overview?columns=rabbitmq_version,rates_mode,disable_stats")),
+            nodes=broker.get_json("nodes?columns=name,running,mem_alarm,disk_free_alarm,partitions,net_ticktime"),
+            vhosts=vhosts,
+            policies=[*broker.get_json("policies"), *operator_policies],
+            limits=broker.get_json("vhost-limits"),
+            queues=broker.get_json(
                 f"queues/{quote(vhost, safe='')}?columns=name,members,online,arguments,effective_policy_definition"
             )
             if vhost_exists
@@ -153,7 +153,9 @@ def _check_certificates(hosts: Iterable[tuple[str, int]]) -> Iterator[Finding]:
             )
         except ssl.SSLError as error:
             certificates.append(
-                ServerCertificate(address, None, getattr(error, "verify_message", None) or error.reason or str(error))
+                ServerCertificate(
+                    address, expires_at=None, error=getattr(error, "verify_message", None) or error.reason or str(error)
+                )
             )
         except OSError:
             continue
@@ -177,8 +179,8 @@ class AccessChanges:
         self._redis = servers.redis
         self._redis_acls = build_redis_acls(access_policy, password_deriver, cluster=self._redis.is_cluster)
         self._broker_changes = self._broker.diff(build_broker_definitions(access_policy, password_deriver))
-        self._redis_changes = asyncio.run(self._redis.diff_users(self._redis_acls, redis_user(access_policy, "")))
-        self._redis_prefix = redis_user(access_policy, "")
+        self._redis_changes = asyncio.run(self._redis.diff_users(self._redis_acls, redis_user(access_policy, name="")))
+        self._redis_prefix = redis_user(access_policy, name="")
         self._services = access_policy.access_by_service
 
     def list_controller_services(self) -> list[str]:

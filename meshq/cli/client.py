@@ -185,10 +185,10 @@ class ControlApiClient:
             MeshUnreachableError: The connection failed or timed out.
             ApiError: The control API returned an error response.
         """
-        request = HttpRequest(b"GET", path.encode(), [(b"Accept", b"text/event-stream")], None)
+        request = HttpRequest(b"GET", path.encode(), [(b"Accept", b"text/event-stream")], body=None)
         with self.open_response(request, STREAM_READ_TIMEOUT_SECONDS) as response:
             if response.status != 200:
-                check_response(HttpResponse(response.status, [], response.read()), self.api_name)
+                check_response(HttpResponse(response.status, headers=[], body=response.read()), self.api_name)
             event_type = ""
             while line := response.readline():
                 field, _, value = line.decode().rstrip().partition(": ")

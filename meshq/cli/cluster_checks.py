@@ -119,18 +119,20 @@ def run_post_install_checks(kubectl: Kubectl) -> Iterable[Finding]:
         sidecars = checks.select_sidecar_pods(injected_pods_future.result())
         readiness_futures = [submit(_query_pod, kubectl, pod, port, _fetch_readiness_checks) for pod, port in sidecars]
         facts = ClusterFacts(
-            version,
-            enabled_namespaces,
-            webhook_future.result(),
-            dry_run_future.result() if dry_run_future else None,
-            _get_ca_bundle_expiry(webhook_future.result()),
-            component_pods_future.result(),
-            injected_pods_future.result(),
-            [pod for future in (opted_in_pods_future, *unlabeled_pod_futures) for pod in future.result()],
-            _get_result_if_allowed(mesh_services_future),
-            _get_result_if_allowed(api_service_future),
-            [future.result() for future in expiry_futures],
-            [future.result() for future in readiness_futures],
+            version=version,
+            injection_namespaces=enabled_namespaces,
+            webhook=webhook_future.result(),
+            dry_run=dry_run_future.result() if dry_run_future else None,
+            ca_expires_at=_get_ca_bundle_expiry(webhook_future.result()),
+            component_pods=component_pods_future.result(),
+            injected_pods=injected_pods_future.result(),
+            uninjected_pods=[
+                pod for future in (opted_in_pods_future, *unlabeled_pod_futures) for pod in future.result()
+            ],
+            mesh_services=_get_result_if_allowed(mesh_services_future),
+            api_service=_get_result_if_allowed(api_service_future),
+            certificate_expiries=[future.result() for future in expiry_futures],
+            sidecar_checks=[future.result() for future in readiness_futures],
         )
     return [
         *checks.check_cluster(facts, datetime.now(UTC)),
@@ -157,7 +159,7 @@ def _query_pod(kubectl: Kubectl, pod: KubeResource, port: int, fetch: Callable[[
         with closing(PortForward(kubectl.context, metadata["namespace"], metadata["name"], port)) as forward:
             return PodQuery(pod, fetch(forward.local_port))
     except (OSError, ValueError, http.client.HTTPException) as error:
-        return PodQuery(pod, None, str(error) or type(error).__name__)
+        return PodQuery(pod, result=None, error=str(error) or type(error).__name__)
 
 
 def _fetch_expiry(port: int) -> datetime:
@@ -188,8 +190,8 @@ def _dry_run_injection(kubectl: Kubectl) -> DryRunResult:
     try:
         pod = kubectl.create("/api/v1/namespaces/default/pods?dryRun=All", DRY_RUN_POD)
     except KubectlError as error:
-        return DryRunResult("", str(error))
-    return DryRunResult((pod["metadata"].get("annotations") or {}).get(INJECTED_ANNOTATION, ""), "")
+        return DryRunResult(sidecar_version="", error=str(error))
+    return DryRunResult((pod["metadata"].get("annotations") or {}).get(INJECTED_ANNOTATION, ""), error="")
 
 
 def _get_ca_bundle_expiry(webhook: Mapping[str, Any] | None) -> datetime | None:

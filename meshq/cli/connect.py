@@ -63,7 +63,7 @@ def create_client(control: str | None) -> client.MeshClient:
         return _connect_to_dev_mesh(Path(control))
     if environment.get("MESHQ_BROKER_URL") or environment.get("MESHQ_REGISTRY_URL"):
         return _connect_directly(environment)
-    return _connect_to_dev_mesh(None)
+    return _connect_to_dev_mesh(folder=None)
 
 
 def _connect_to_dev_mesh(folder: Path | None) -> client.MeshClient:
@@ -87,7 +87,7 @@ def _connect_to_dev_mesh(folder: Path | None) -> client.MeshClient:
     if folder is not None:
         raise client.MeshUnreachableError(message)
     try:
-        return _connect_to_cluster("")
+        return _connect_to_cluster(namespace="")
     except client.MeshUnreachableError as error:
         raise client.MeshUnreachableError(f"{message}\nmeshq: {error}") from error
 
@@ -168,7 +168,7 @@ def build_request(method: str, path: str, body: Any = None, **query: Any) -> Htt
     params = {name: "true" if value is True else value for name, value in present_params.items()}
     target = f"{path}?{urlencode(params, doseq=True)}" if params else path
     if body is None:
-        return HttpRequest(method.encode(), target.encode(), [], None)
+        return HttpRequest(method.encode(), target.encode(), headers=[], body=None)
     return HttpRequest(
         method.encode(), target.encode(), [(b"Content-Type", b"application/json")], json.dumps(body).encode()
     )

@@ -77,7 +77,7 @@ class _Handler(BaseHTTPRequestHandler):
     def _read_request(self) -> HttpRequest:
         """Return the request to forward. Raise ProblemError if it comes from another website or is too large."""
         headers = [(name.encode("latin-1"), value.encode("latin-1")) for name, value in self.headers.items()]
-        request = HttpRequest(self.command.encode(), self.path.encode("latin-1"), headers, None)
+        request = HttpRequest(self.command.encode(), self.path.encode("latin-1"), headers, body=None)
         ApiAccessRules(DOMAIN).check_host(request)  # the control API sees neither the browser's Host nor its Origin
         length = self.headers.get("Content-Length", "0")
         if not length.isdecimal() or int(length) > MAX_BODY_BYTES:

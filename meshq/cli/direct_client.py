@@ -86,7 +86,7 @@ class DirectClient:
                 if self._closed:
                     raise MeshUnreachableError("this connection to the mesh is closed")
                 return check_response(
-                    _run_interruptibly(self._runner, asyncio.wait_for(self._api.respond(request), timeout)), ""
+                    _run_interruptibly(self._runner, asyncio.wait_for(self._api.respond(request), timeout)), api_name=""
                 )
         except TimeoutError as error:
             raise MeshUnreachableError(
@@ -150,7 +150,9 @@ class DirectClient:
         from meshq.http.asgi import AsgiServer
 
         async def run() -> None:
-            api = ControlApplication(self._mesh, ApiAccessRules(DOMAIN, operator_token=token), None, lambda: status)
+            api = ControlApplication(
+                self._mesh, ApiAccessRules(DOMAIN, operator_token=token), tokens=None, get_extra_status=lambda: status
+            )
             server = AsgiServer()
             try:
                 on_listening(await server.listen("127.0.0.1", port, api))

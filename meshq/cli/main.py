@@ -33,7 +33,7 @@ app = typer.Typer(
     cls=help_examples.SectionedCommandGroup,
     help="meshq is a service mesh that carries HTTP requests over message queues. "
     "Use this command to run a mesh locally, install it in Kubernetes, and inspect and operate it.",
-    epilog=f"{help_examples.format_examples('')}\n\n"
+    epilog=f"{help_examples.format_examples(command='')}\n\n"
     "Exit codes: 0 success, 1 failure, 2 usage error, 64 invalid settings, 69 mesh unreachable.",
     no_args_is_help=True,
     rich_markup_mode=None,

@@ -82,7 +82,7 @@ def require_namespace_choice(affected_namespaces: Iterable[str | None]) -> None:
     """Raise a usage error if a change that names no namespace would affect one."""
     if namespaces := sorted(set(filter(None, affected_namespaces))):
         raise typer.BadParameter(
-            f"this can affect the namespaces {abbreviate_list(namespaces, 10)}: choose one with -n, or all with -A"
+            f"this can affect the namespaces {abbreviate_list(namespaces, max_items=10)}: choose one with -n, or all with -A"
         )
 
 
@@ -128,7 +128,7 @@ def since_option(subject: str) -> Any:
     def check(text: str) -> None:
         from meshq.control.dead_letters.views import parse_since
 
-        parse_since(text, 0)
+        parse_since(text, now_ms=0)
 
     help = f"Only {subject} within a duration (30m, 2h) or since a time (2026-11-01T10:00:00Z)."
     return typer.Option(metavar="TIME", help=help, callback=make_validator(check))

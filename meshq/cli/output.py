@@ -105,7 +105,14 @@ def show_resource(
             query = {**query, "service": target.name}
         bodies = map(select, watch_resource(mesh_client, path, query))
         describe = describe_absent if path in ("/v1/instances", "/v1/stats") else check_registered
-        show_matching(bodies, target, partial(describe, mesh_client), table_builder, output, watch)
+        show_matching(
+            bodies=bodies,
+            target=target,
+            describe_unknown=partial(describe, mesh_client),
+            table_builder=table_builder,
+            output=output,
+            watch=watch,
+        )
 
 
 def show_matching(
@@ -340,7 +347,9 @@ def _render_lines(columns: Sequence[Column], width: int) -> Iterator["Text"]:
     last_index = len(widths) - 1
     for row in zip(*(column.cells for column in columns), strict=True):
         for number, text in enumerate(_wrap(row[last_index].text, widths[last_index]) or [""]):
-            yield join([*([Cell("")] * last_index if number else row[:last_index]), Cell(text, row[last_index].style)])
+            yield join(
+                [*([Cell(text="")] * last_index if number else row[:last_index]), Cell(text, row[last_index].style)]
+            )
         for column, cell in zip(columns[len(widths) :], row[len(widths) :], strict=True):
             label = "" if column.heading == "NOTE" or not cell.text else f"{column.heading.lower()}: "
             yield from (Text(line, cell.style) for line in _wrap(label + cell.text, width, CONTINUATION_PREFIX))

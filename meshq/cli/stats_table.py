@@ -54,7 +54,7 @@ def _build_table(rows: Iterable[Row], key_columns: tables.Columns) -> Table:
     columns: tables.Columns = {
         **tables.NAMESPACE_COLUMN,
         **key_columns,
-        ">READY": lambda row: tables.ready_cell(row.get("ready"), row.get("instances"), False),
+        ">READY": lambda row: tables.ready_cell(row.get("ready"), row.get("instances"), is_scaled_to_zero=False),
         ">WEIGHT": lambda row: tables.format_share(row.get("share")),
         **metric_columns,
         "NOTE": _format_note,

@@ -186,7 +186,7 @@ def _format_version_note(row: dict[str, Any]) -> str:
     )
     selectors = (row["version"], row["version"].partition("+")[0], row["version"].partition(".")[0])
     addresses = (name, *(f"{name}@{selector}" for selector in selectors))
-    pauses = [_format_pause(pause, None) for pause in service.get("pauses", ()) if pause["address"] in addresses]
+    pauses = [_format_pause(pause, now=None) for pause in service.get("pauses", ()) if pause["address"] in addresses]
     return "; ".join(filter(None, (*pauses, *notes)))
 
 
@@ -369,7 +369,7 @@ def _format_queue_note(queue: dict[str, Any], consumed_topics: Collection[str]) 
 
 
 def accepted_call_table(body: dict[str, Any]) -> Table:
-    return build_table([body], "", {"ID": "id", "STATUS": "status", "TOPIC": topic_cell})
+    return build_table([body], empty_message="", columns={"ID": "id", "STATUS": "status", "TOPIC": topic_cell})
 
 
 def published_events_table(body: dict[str, Any] | list[dict[str, Any]]) -> Table:

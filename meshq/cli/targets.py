@@ -113,7 +113,7 @@ def select_target(target: Target | None, namespace: str | None, all_namespaces: 
     """Combine a listing's SERVICE argument with -n and -A. Return None if they select everything."""
     if namespace or (target and target.namespace):
         reject_ineffective_options("with a namespace", {"--all-namespaces": all_namespaces})
-        return (target or Target("")).within(namespace)
+        return (target or Target(service="")).within(namespace)
     return target and replace(target, all_namespaces=all_namespaces)
 
 

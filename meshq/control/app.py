@@ -6,8 +6,7 @@ import os
 from collections.abc import Callable, Mapping, Sequence
 from typing import TYPE_CHECKING, Any
 
-from meshq import __version__
-from meshq import backends
+from meshq import __version__, backends
 from meshq.control import DOMAIN, SERVICE
 from meshq.control.authorization import ApiAccessRules
 from meshq.control.mesh import ControlledMesh, ListQueues
@@ -105,15 +104,15 @@ def build_mesh(
             Sampler(list_queues, registry, clock, interval=sample_interval, publishes_decisions=False), clock
         )
     return ControlledMesh(
-        broker,
-        registry,
-        clock,
-        PrometheusMetrics(),
-        list_queues,
-        scaling_sampler,
-        send_admin_request,
-        blob_store,
-        store,
+        broker=broker,
+        registry=registry,
+        clock=clock,
+        metrics=PrometheusMetrics(),
+        list_queues=list_queues,
+        scaler=scaling_sampler,
+        send_request=send_admin_request,
+        blob_store=blob_store,
+        store=store,
     )
 
 
@@ -159,12 +158,12 @@ class ControlServer:
 
         self._mesh = mesh
         self._api = ControlApplication(
-            mesh,
-            access or ApiAccessRules(DOMAIN),
-            tokens,
-            lambda: {"meshq": __version__, **get_extra_status()},
-            overview_interval,
-            restart_app,
+            mesh=mesh,
+            access=access or ApiAccessRules(DOMAIN),
+            tokens=tokens,
+            get_extra_status=lambda: {"meshq": __version__, **get_extra_status()},
+            overview_interval=overview_interval,
+            restart_app=restart_app,
         )
         self._server = AsgiServer(Limits(max_stream_body=MAX_CALL_BODY_BYTES, max_connections=MAX_CONNECTIONS))
 
@@ -180,7 +179,7 @@ class ControlServer:
         self._mesh.start_polling_registry()
         self._mesh.start_reporting_queue_depths()
         # Each replica sweeps for itself: it runs for long enough, and the operator writes few objects.
-        self._mesh.start_sweeping(backends.create_store("embedded:", "", self._mesh.clock))
+        self._mesh.start_sweeping(backends.create_store("embedded:", mesh="", clock=self._mesh.clock))
         return port
 
     async def close(self) -> None:

@@ -118,25 +118,25 @@ class ControlledMesh:
         self._dead_letter_manager: DeadLetterManager | None = None
         journal = Journal()
         self.trace_collector = trace.TraceCollector(
-            send_request,
-            self.registry_cache.fetch,
-            self.job_admin.find,
-            lambda: self.dead_letters,
-            lambda: self.get_queue_rows(include_all=False),
-            journal,
-            clock,
+            send_request=send_request,
+            get_snapshot=self.registry_cache.fetch,
+            find_job=self.job_admin.find,
+            get_dead_letters=lambda: self.dead_letters,
+            get_queue_rows=lambda: self.get_queue_rows(include_all=False),
+            journal=journal,
+            clock=clock,
         )
         self.tap_collector = TapCollector(send_request, self.registry_cache, clock)
         if broker is not None:
             instance_id = names.make_instance_id(socket.gethostname(), secrets.token_hex(3))
             activate = noop if registry is None else Activator(registry, clock, self._tasks).activate
             sender = Sender(
-                SERVICE,
-                instance_id,
-                broker,
-                self.registry_cache,
-                clock,
-                metrics,
+                service=SERVICE,
+                instance=instance_id,
+                broker=broker,
+                snapshots=self.registry_cache,
+                clock=clock,
+                metrics=metrics,
                 journal=journal,
                 claim_check=self._claim_check,
                 activate=activate,
@@ -147,7 +147,14 @@ class ControlledMesh:
             # The control API has no result store, so a job returns its receipt but never its result.
             self._sender = sender
             record_job = None if self._job_writer is None else self._job_writer.put_accepted
-            send_call = build_call_stack(sender, client, durable_sender, self._tasks, broker.stats, record_job)
+            send_call = build_call_stack(
+                sender=sender,
+                client=client,
+                durable_sender=durable_sender,
+                tasks=self._tasks,
+                get_queue_stats=broker.stats,
+                record=record_job,
+            )
             self._caller = Caller(sender, client, send_call, self._tasks)
             self._event_publisher = EventPublisher(sender, build_event_stack(sender, durable_sender), self._tasks)
 
@@ -162,7 +169,13 @@ class ControlledMesh:
                 return await durable_sender.send(publication)
 
             self._dead_letter_manager = DeadLetterManager(
-                broker, clock, replay, self.registry_cache.fetch, self._list_queues_or_empty, self._claim_check, store
+                broker=broker,
+                clock=clock,
+                publish=replay,
+                get_snapshot=self.registry_cache.fetch,
+                list_queues=self._list_queues_or_empty,
+                claim_check=self._claim_check,
+                store=store,
             )
 
     def set_tracer(self, tracer: Tracer | None) -> None:
@@ -225,7 +238,7 @@ class ControlledMesh:
     def get_own_stats(self) -> StatsWindow:
         """Return the statistics of the failed calls that this process sent, for example for `meshq call`."""
         if self._sender is None:
-            return StatsWindow(0.0, {})
+            return StatsWindow(seconds=0.0, series={})
         return self._sender.stats_recorder.get_window(self.clock.monotonic())
 
     async def _read_reports(self) -> None:
@@ -274,7 +287,14 @@ class ControlledMesh:
         # Heartbeat times correct a local clock that is behind the mesh's, as an operator's machine may be.
         heartbeat_times = (i.last_seen_ms for other in snapshot.services.values() for i in other.instances)
         started_ms = max(self.clock.mesh_ms(), max(heartbeat_times, default=0))
-        purge = Purge(service, broker, self.store, self._claim_check, self.clock, started_ms)
+        purge = Purge(
+            service=service,
+            broker=broker,
+            store=self.store,
+            claim_check=self._claim_check,
+            clock=self.clock,
+            started_ms=started_ms,
+        )
         return await purge.run(list_purgeable_queues(record, majors), dry_run=dry_run)
 
     @property
@@ -349,7 +369,7 @@ class ControlledMesh:
             namespaces = _list_event_namespaces(await self.registry_cache.fetch())
             if namespaces and namespace not in namespaces:
                 cause = f"no service is in the namespace {namespace}" if namespace else "every service has a namespace"
-                choices = abbreviate_list(sorted(namespaces - {""}), 10)
+                choices = abbreviate_list(sorted(namespaces - {""}), max_items=10)
                 remedy = f"set the event's namespace with -n (?namespace=) to one of: {choices}"
                 raise problem_error(Code.BAD_ADDRESS, f"{cause}: {remedy if choices else 'omit -n (?namespace=)'}")
 

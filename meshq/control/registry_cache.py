@@ -130,7 +130,7 @@ class RegistryCache:
         restorer = RegistryRestorer(registry)
         while True:
             try:
-                await self._refresh(None)
+                await self._refresh(revision=None)
                 self._unavailable.clear()
                 self._available.set()
                 recovery.on_snapshot(self.snapshot, clock())
@@ -165,7 +165,7 @@ class RegistryCache:
             UnavailableError: The registry is unavailable and nothing is cached.
         """
         with self._fall_back_to_stale(), translate_registry_errors():
-            await self._refresh(None)
+            await self._refresh(revision=None)
         return self.snapshot
 
     async def fetch_complete(self) -> Snapshot:
@@ -198,7 +198,9 @@ class RegistryCache:
         """
         with translate_registry_errors():
             revision = (
-                await self.registry.wait_for_change(self.snapshot.revision, 0) if self._has_fresh_snapshot() else None
+                await self.registry.wait_for_change(self.snapshot.revision, timeout=0)
+                if self._has_fresh_snapshot()
+                else None
             )
             await self._refresh(revision)
         return self.snapshot

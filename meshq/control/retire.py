@@ -90,7 +90,7 @@ class VersionRetirer:
         version_queues = select_topic_queues(version.topic, all_queues)
         if not version_queues and (service is None or version.major not in service.majors):
             raise _unknown_version_error(version, service)
-        record = service or ServiceRecord(version.service, {})
+        record = service or ServiceRecord(version.service, majors={})
         version_queues += select_subscription_queues(version.major, record, all_queues)
         forwarding_queues = [
             stats
@@ -113,7 +113,9 @@ class VersionRetirer:
             for stats in forwarding_queues
             if stats.queue.removesuffix(".split").endswith(f".v{version.major}")
         ]
-        return Retirement(version, False, reasons, queues, format_delay_warning(all_queues))
+        return Retirement(
+            version, retired=False, reasons=reasons, queues=queues, warning=format_delay_warning(all_queues)
+        )
 
     async def _end_pauses(self, retired_version: ServiceMajor) -> None:
         """End the pauses of a retired version, and of a service that is gone, so that no later deployment gets them."""
@@ -139,7 +141,7 @@ class VersionRetirer:
         is_unused = await self.registry_cache.registry.retire(version.service, version.major)
         if not is_unused:
             new_obstacle = Obstacle("instances", version.topic, "an instance has registered meanwhile")
-            return Retirement(version, False, [*preview.reasons, new_obstacle], preview.queues)
+            return Retirement(version, retired=False, reasons=[*preview.reasons, new_obstacle], queues=preview.queues)
         await self._end_pauses(version)
         undeleted_queues = [
             Obstacle("messages", name, reason) for name, reason in (await self.delete_queues(preview.queues)).items()
@@ -165,7 +167,7 @@ class VersionRetirer:
         Returns:
             `NOT_DELETED_MESSAGE` or `DELETION_UNKNOWN_MESSAGE` for each queue that remains, by queue name.
         """
-        await self._require_broker().undeclare(Topology(queues=tuple(QueueSpec(name, ()) for name in queues)))
+        await self._require_broker().undeclare(Topology(queues=tuple(QueueSpec(name, arguments=()) for name in queues)))
         queues_to_verify = [name for name in queues if not _is_shared_queue(name)]
         for _ in range(MAX_DELETION_POLLS - 1):
             if (

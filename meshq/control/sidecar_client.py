@@ -58,7 +58,7 @@ async def query_sidecars(
         with suppress(Exception):  # one failing instance must not fail the other queries
             url = urlsplit(f"//{endpoint}")
             headers = [(b"Host", endpoint.encode()), *get_headers(instance)]
-            request = HttpRequest(b"GET", target.encode(), headers, None)
+            request = HttpRequest(b"GET", target.encode(), headers, body=None)
             async with semaphore:
                 response = await send_request(url.hostname or "", url.port or 0, request, QUERY_TIMEOUT_SECONDS)
             if isinstance(response, HttpResponse) and response.status == 200:

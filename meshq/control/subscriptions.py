@@ -221,7 +221,9 @@ def _build_state(
         else dict.fromkeys((record.major for record in records), 1.0)
     )
     state = _classify_state(key.service, shares, records, _count_consumers(stats), snapshot)
-    return SubscriptionState(key.service, key.name, records, shares, stats, state)
+    return SubscriptionState(
+        service=key.service, name=key.name, records=records, shares=shares, queues=stats, state=state
+    )
 
 
 def _compute_shares(key: _SubscriptionKey, snapshot: Snapshot) -> dict[int, float]:

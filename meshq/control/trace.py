@@ -99,7 +99,9 @@ class TraceCollector:
             queues = ()
         now_ms = self.clock.mesh_ms()
         return {
-            **build_trace(full_id, steps, dead_letters, queues, now_ms, job),
+            **build_trace(
+                message_id=full_id, steps=steps, dead_letters=dead_letters, queues=queues, now_ms=now_ms, job=job
+            ),
             "unresponsive": journal_steps.unresponsive_instances,
         }
 
@@ -140,7 +142,9 @@ class TraceCollector:
         for topic in topics:
             try:
                 rows += (
-                    await self.get_dead_letters().list_details(topic, DeadLetterFilter(frozenset([message_id])), False)
+                    await self.get_dead_letters().list_details(
+                        topic, DeadLetterFilter(frozenset([message_id])), full_body=False
+                    )
                 ).rows
             except UnavailableError:
                 journal_steps.unresponsive_instances.append("the broker (dead letters)")

@@ -87,7 +87,7 @@ def build_trace(
         The trace. Its `state` is one of `_STATES_BY_URGENCY`, and `summary` describes that state. Its `steps` are in
         chronological order, each with a `text`.
     """
-    data = _TraceData(message_id, steps, dead_letters, queues, now_ms, job)
+    data = _TraceData(id=message_id, steps=steps, dead_letters=dead_letters, queues=queues, now_ms=now_ms, job=job)
     sent_step = data.sent_step
     history = [*data.history, *_derive_job_steps(data)]
     outcomes = sorted(_derive_outcomes(data), key=lambda outcome: _STATES_BY_URGENCY.index(outcome.state))

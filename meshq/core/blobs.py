@@ -46,7 +46,7 @@ def parse_blob_url(url: str) -> BlobLocation:
     path = unquote(parts.path)
     options = dict(parse_qsl(parts.query, keep_blank_values=True))
     if parts.scheme == "file" and not (parts.netloc or parts.query or parts.fragment) and path.startswith("/"):
-        return BlobLocation("", path)
+        return BlobLocation(bucket="", path=path)
     if parts.scheme != "s3" or parts.fragment:
         raise ValueError("expected s3://bucket/prefix, or file:///path with an absolute path")
     if "@" in unquote(url):

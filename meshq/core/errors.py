@@ -44,22 +44,22 @@ class Code(StrEnum):
 
 
 CODE_INFO: dict[Code, CodeInfo] = {
-    Code.BAD_ADDRESS: CodeInfo(400, "The address is malformed", False),
-    Code.BAD_HEADER: CodeInfo(400, "A header is malformed", False),
-    Code.BAD_REQUEST: CodeInfo(400, "The request is malformed", False),
-    Code.DENIED: CodeInfo(403, "Policy forbids this caller", False),
-    Code.UNKNOWN_SERVICE: CodeInfo(404, "No such service", False),
-    Code.NO_SUCH_VERSION: CodeInfo(404, "No version satisfies the selector", False),
-    Code.RESPONSE_NOT_STORED: CodeInfo(409, "The stored response is not available", False),
-    Code.KEY_REUSED: CodeInfo(422, "The idempotency key was used with another body", False),
-    Code.TOO_LARGE: CodeInfo(413, "The body is too large", False),
-    Code.MISDIRECTED: CodeInfo(421, "The host is outside the mesh", False),
-    Code.OVERLOADED: CodeInfo(429, "The backlog limit is exceeded", True),
-    Code.BAD_GATEWAY: CodeInfo(502, "The called app returned no valid response", False),
-    Code.NO_INSTANCE: CodeInfo(503, "No instance is ready", True),
-    Code.UNAVAILABLE: CodeInfo(503, "The mesh is temporarily unavailable", True),
-    Code.DEADLINE: CodeInfo(504, "No response before the deadline", False),
-    Code.DISK_FULL: CodeInfo(507, "The spool cannot write to disk", True),
+    Code.BAD_ADDRESS: CodeInfo(400, "The address is malformed", retryable=False),
+    Code.BAD_HEADER: CodeInfo(400, "A header is malformed", retryable=False),
+    Code.BAD_REQUEST: CodeInfo(400, "The request is malformed", retryable=False),
+    Code.DENIED: CodeInfo(403, "Policy forbids this caller", retryable=False),
+    Code.UNKNOWN_SERVICE: CodeInfo(404, "No such service", retryable=False),
+    Code.NO_SUCH_VERSION: CodeInfo(404, "No version satisfies the selector", retryable=False),
+    Code.RESPONSE_NOT_STORED: CodeInfo(409, "The stored response is not available", retryable=False),
+    Code.KEY_REUSED: CodeInfo(422, "The idempotency key was used with another body", retryable=False),
+    Code.TOO_LARGE: CodeInfo(413, "The body is too large", retryable=False),
+    Code.MISDIRECTED: CodeInfo(421, "The host is outside the mesh", retryable=False),
+    Code.OVERLOADED: CodeInfo(429, "The backlog limit is exceeded", retryable=True),
+    Code.BAD_GATEWAY: CodeInfo(502, "The called app returned no valid response", retryable=False),
+    Code.NO_INSTANCE: CodeInfo(503, "No instance is ready", retryable=True),
+    Code.UNAVAILABLE: CodeInfo(503, "The mesh is temporarily unavailable", retryable=True),
+    Code.DEADLINE: CodeInfo(504, "No response before the deadline", retryable=False),
+    Code.DISK_FULL: CodeInfo(507, "The spool cannot write to disk", retryable=True),
 }
 
 RETRY_AFTER_CODES = frozenset({Code.OVERLOADED, Code.NO_INSTANCE, Code.UNAVAILABLE})

@@ -59,7 +59,7 @@ The standard scope keys lose the case of header names, and cannot represent an e
 @lru_cache(maxsize=64)
 def method_only_request(method: bytes) -> HttpRequest:
     """Return a cached request that has only a method. It replaces a full request, whose memory is then freed."""
-    return HttpRequest(method, b"", [], None)
+    return HttpRequest(method, target=b"", headers=[], body=None)
 
 
 class HttpResponse(NamedTuple):

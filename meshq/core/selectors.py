@@ -135,7 +135,7 @@ def _parse_comparator(part: str, selector_text: str) -> Iterable[VersionBound]:
         case "^":
             return _lower_bound(floor), _upper_bound(_caret_range_end(floor, operand))
         case "~":
-            return _lower_bound(floor), _upper_bound(ceiling or Version(floor.major, floor.minor + 1, 0))
+            return _lower_bound(floor), _upper_bound(ceiling or Version(floor.major, floor.minor + 1, patch=0))
         case ">=":
             return (_lower_bound(floor),)
         case "<":
@@ -164,17 +164,17 @@ def _parse_operand(text: str, selector_text: str) -> tuple[Version, Version | No
             f"{selector_text!r} is not a version selector such as 2, ^2.1, >=2.1,<3 or latest"
         ) from None
     if minor is None:
-        return Version(major, 0, 0), Version(major + 1, 0, 0)
-    return Version(major, int(minor), 0), Version(major, int(minor) + 1, 0)
+        return Version(major, minor=0, patch=0), Version(major + 1, minor=0, patch=0)
+    return Version(major, int(minor), patch=0), Version(major, int(minor) + 1, patch=0)
 
 
 def _caret_range_end(floor: Version, operand: str) -> Version:
     """Return the first version incompatible with `floor`. As in npm, the leftmost non-zero part must not change."""
     if floor.major > 0 or (_PARTIAL_VERSION_REGEX.fullmatch(operand) and "." not in operand):
-        return Version(floor.major + 1, 0, 0)
+        return Version(floor.major + 1, minor=0, patch=0)
     if floor.minor > 0 or _PARTIAL_VERSION_REGEX.fullmatch(operand):
-        return Version(0, floor.minor + 1, 0)
-    return Version(0, 0, floor.patch + 1)
+        return Version(major=0, minor=floor.minor + 1, patch=0)
+    return Version(major=0, minor=0, patch=floor.patch + 1)
 
 
 def _lower_bound(version: Version) -> VersionBound:

@@ -181,7 +181,7 @@ class TerminalLogHandler(logging.Handler):
         self._output.write_mesh_line(label, message, is_error)
         if record.exc_info:
             for line in logging.Formatter().formatException(record.exc_info).splitlines():
-                self._output.write_mesh_line(label, line, True)
+                self._output.write_mesh_line(label, line, is_error=True)
 
 
 @contextlib.asynccontextmanager

@@ -276,16 +276,16 @@ def make_plan(
         for values in (inherited_settings, *(app.sidecar.values for app in mesh_file.apps))
     )
     return Plan(
-        mesh_file.mesh,
-        mesh_file.broker,
-        mesh_file.registry,
-        control_port,
-        tuple(specs),
-        tuple(dict.fromkeys(warnings)),
-        max_drain_seconds,
-        gateway,
-        blob_url,
-        policies,
+        mesh=mesh_file.mesh,
+        broker=mesh_file.broker,
+        registry=mesh_file.registry,
+        control_port=control_port,
+        replicas=tuple(specs),
+        warnings=tuple(dict.fromkeys(warnings)),
+        max_drain_seconds=max_drain_seconds,
+        gateway=gateway,
+        blob_url=blob_url,
+        policies=policies,
     )
 
 

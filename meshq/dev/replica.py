@@ -64,14 +64,14 @@ class Replica:
         self.label = spec.label
         self.sidecar = self.make_sidecar(spec)
         self.app = SupervisedProcess(
-            [checks.SHELL, "-c", checks.build_command_line(spec.app.command, spec.environment.get("PATH"))],
-            spec.directory,
-            spec.environment,
-            partial(self.output.write_app_line, spec.label),
-            partial(self.output.write_mesh_line, spec.label),
-            self.reaper,
-            self.clock,
-            spec.app.restart if spec.app.scale is None else RestartPolicy.ALWAYS,
+            arguments=[checks.SHELL, "-c", checks.build_command_line(spec.app.command, spec.environment.get("PATH"))],
+            directory=spec.directory,
+            environment=spec.environment,
+            on_line=partial(self.output.write_app_line, spec.label),
+            on_status=partial(self.output.write_mesh_line, spec.label),
+            reaper=self.reaper,
+            clock=self.clock,
+            restart_policy=spec.app.restart if spec.app.scale is None else RestartPolicy.ALWAYS,
         )
         self.ready = False
         """Whether the replica has been ready at least once."""

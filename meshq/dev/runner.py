@@ -218,13 +218,13 @@ class Runner:
 
     def _create_replica(self, spec: PlannedReplica, backends: Backends) -> Replica:
         return Replica(
-            spec,
-            backends.make_sidecar,
-            self._reaper,
-            self._output,
-            self._clock,
-            self._ready_timeout,
-            self._on_startup_failed,
+            spec=spec,
+            make_sidecar=backends.make_sidecar,
+            reaper=self._reaper,
+            output=self._output,
+            clock=self._clock,
+            ready_timeout=self._ready_timeout,
+            on_startup_failed=self._on_startup_failed,
         )
 
     def _start_scaling(self, backends: Backends, stack: AsyncExitStack) -> None:

@@ -124,9 +124,22 @@ def connect(plan: Plan, state_dir: Path, clock: Clock, stack: AsyncExitStack) ->
         stats_interval = SAMPLE_INTERVAL_SECONDS
     blob_store = backends.create_blob_store(plan.blob_url, plan.mesh)
     mesh = build_mesh(
-        make_broker("meshq control"), make_registry(), list_queues, clock, stats_interval, blob_store, make_store()
+        broker=make_broker("meshq control"),
+        registry=make_registry(),
+        list_queues=list_queues,
+        clock=clock,
+        sample_interval=stats_interval,
+        blob_store=blob_store,
+        store=make_store(),
     )
-    return Backends(mesh, make_sidecar, make_gateway, make_registry(), list_queues, stats_interval)
+    return Backends(
+        mesh=mesh,
+        make_sidecar=make_sidecar,
+        make_gateway=make_gateway,
+        registry=make_registry(),
+        list_queues=list_queues,
+        stats_interval=stats_interval,
+    )
 
 
 def _get_tls_files(settings: Settings) -> ClientTlsFiles:

@@ -105,7 +105,7 @@ def find_dev_mesh(start_dir: Path) -> DevMeshLookup:
         if _is_alive(run_info.pid):
             return DevMeshLookup(run_info, hint, file.parent)
         hint = f"{file} belongs to a dev mesh that was killed (process {run_info.pid})"
-    return DevMeshLookup(None, hint)
+    return DevMeshLookup(run_info=None, hint=hint)
 
 
 def read_secret(state_dir: Path) -> str:

@@ -289,7 +289,14 @@ class AccessGuardFactory:
             return None
         key_set = None if access.tokens is None else self._get_key_set(access, access.tokens, config_dir)
         return AccessGuard(
-            access, location, config_dir, self._clock, key_set, identity_headers, name, self._shared_limits
+            access=access,
+            location=location,
+            config_dir=config_dir,
+            clock=self._clock,
+            key_set=key_set,
+            identity_headers=identity_headers,
+            name=name,
+            shared_limits=self._shared_limits,
         )
 
     def _get_key_set(self, access: AccessRules, tokens: TokenRules, config_dir: Path) -> "JwksKeySet":

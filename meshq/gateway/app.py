@@ -198,13 +198,13 @@ class Gateway:
 
             self._kubernetes_client = KubernetesClient(self._service_account)
             self._controller = KubernetesController(
-                self._kubernetes_client,
-                self._clock,
-                self._loaded_config,
-                self._apply_config,
-                is_valid_key_pair,
-                self._set_endpoints,
-                self._max_body_bytes,
+                cluster=self._kubernetes_client,
+                clock=self._clock,
+                base_config=self._loaded_config,
+                apply_config=self._apply_config,
+                is_valid_key_pair=is_valid_key_pair,
+                set_endpoints=self._set_endpoints,
+                max_body_bytes=self._max_body_bytes,
                 has_namespaces=bool(self._settings.namespace),
             )
             try:

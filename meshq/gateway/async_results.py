@@ -95,7 +95,7 @@ class Principal(NamedTuple):
     """The result of `get_external_identity`."""
 
 
-ANONYMOUS = Principal("", "")
+ANONYMOUS = Principal(client="", external="")
 
 
 class AsyncResults:
@@ -216,18 +216,18 @@ class AsyncResults:
                 return
             self._tasks.start(
                 self._respond_with_result(
-                    request,
-                    partial(respond, cookies=decision.cookies if decision else []),
-                    message_id,
-                    path.decode("latin-1"),
-                    client_id,
-                    reservation,
+                    request=request,
+                    respond=partial(respond, cookies=decision.cookies if decision else []),
+                    message_id=message_id,
+                    url=path.decode("latin-1"),
+                    client_id=client_id,
+                    reservation=reservation,
                 ),
                 "serve the result of an async request",
             )
 
         if _is_preflight(request):
-            respond(HttpResponse(204, []))
+            respond(HttpResponse(204, headers=[]))
         elif request.method not in READ_METHODS:
             respond(method_not_allowed_response(b"GET, HEAD", "use GET to fetch the result of a request"))
         elif not compare_digest(signature, self._sign(token).encode()):

@@ -64,7 +64,14 @@ class BackendClient:
             return self._caller.call(
                 call if call.address is destination else call._replace(address=destination), on_response
             )
-        direct_call = _DirectCall(self._pool, self.sender, destination, self.endpoints[destination], call, on_response)
+        direct_call = _DirectCall(
+            pool=self._pool,
+            sender=self.sender,
+            backend=destination,
+            endpoints=self.endpoints[destination],
+            call=call,
+            on_response=on_response,
+        )
         direct_call.send()
         return direct_call.cancel
 
@@ -120,7 +127,14 @@ class _DirectCall:
         if call.prefix:
             headers = [pair for pair in headers if pair[0].lower() != b"x-forwarded-prefix"]
             headers.append((b"X-Forwarded-Prefix", call.prefix))
-        request = HttpRequest(call.method.encode(), call.target, headers, call.body, call.stream, call.accepts_stream)
+        request = HttpRequest(
+            method=call.method.encode(),
+            target=call.target,
+            headers=headers,
+            body=call.body,
+            stream=call.stream,
+            accepts_stream=call.accepts_stream,
+        )
         endpoint = self._untried_endpoints.pop()
         self._cancel_request = self._pool.request(
             endpoint, request, self._remaining_seconds, partial(self._on_outcome, endpoint)
@@ -151,7 +165,16 @@ class _DirectCall:
         now = self._sender.clock.monotonic()
         code = "client-closed" if self._is_cancelled else get_error_code(response) or str(response.status)
         self._sender.metrics.record_call(name, call.route, code, now - self._started_at)
-        self._sender.journal.record_send(call_id, self._started_at, now, name, code, call.method, call.target, None)
+        self._sender.journal.record_send(
+            message_id=call_id,
+            started_at=self._started_at,
+            ended_at=now,
+            topic=name,
+            code=code,
+            method=call.method,
+            path=call.target,
+            delay=None,
+        )
         if not self._is_cancelled:
             response.headers.append((b"Meshq-Message-Id", call_id.encode()))
             self._on_response(response)

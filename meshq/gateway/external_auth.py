@@ -101,7 +101,16 @@ class ExternalAuthorizer:
         target = http.path_override.encode() if http.path_override else http.path.rstrip("/").encode() + target
         address = Address(self.backend.service)
         timeout_ms = self._config.timeout or DEFAULT_TIMEOUT_MS
-        return Call(address, method.decode(), target, headers, b"", timeout_ms, None, "external-auth")
+        return Call(
+            address=address,
+            method=method.decode(),
+            target=target,
+            headers=headers,
+            body=b"",
+            timeout_ms=timeout_ms,
+            deadline_ms=None,
+            route="external-auth",
+        )
 
     def decide(self, response: HttpResponse, request_headers: Headers) -> Approval | HttpResponse:
         """Return the approval if the server's response is 2xx, and otherwise the response for the client."""

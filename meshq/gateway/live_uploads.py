@@ -28,12 +28,12 @@ class LiveUploads:
         """Reserve a slot at each of `services` until `upload` ends, and return whether that succeeded."""
         reservations = []
         for service in services:
-            slots = self._slots_by_service.setdefault(service, MemoryBudget(0))
+            slots = self._slots_by_service.setdefault(service, MemoryBudget(max_bytes=0))
             slots.max_bytes = self._get_limit(service)
             if not (slots.max_bytes and slots.has_capacity(1, client_id)):
                 self._sender.metrics.count("live_upload_buffered")
                 return False
-            reservations.append(MemoryReservation(slots, 1, client_id))
+            reservations.append(MemoryReservation(slots, size=1, client=client_id))
         upload.add_done_callback(lambda _: reservations)
         return True
 

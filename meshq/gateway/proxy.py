@@ -105,7 +105,7 @@ class GatewayProxy:
         self.async_results = async_results
         self.live_uploads = LiveUploads(backend_client.sender)
         self._memory_budget = MemoryBudget(max_pending_bytes)
-        self._request_slots = MemoryBudget(0)  # counts requests instead of bytes
+        self._request_slots = MemoryBudget(max_bytes=0)  # counts requests instead of bytes
         self._slots_by_service: dict[str, MemoryBudget] = {}
         """Limits pending requests per service, so that one service or client cannot use the gateway's whole limit."""
         self.get_handlers: Callable[[int, Peer], tuple[HttpHandler, RejectionFilter, StreamFilter]] = lru_cache(
@@ -160,7 +160,14 @@ class GatewayProxy:
         rule = self._find_rule(port, request._replace(headers=headers))
         if rule is None or rule.is_durable or rule.mirrors or request.stream is None:
             return False
-        call = parse_call(request, Address(""), request.target, b"", SplitHeaders(headers, {}, {}), transparent=True)
+        call = parse_call(
+            request,
+            Address(service=""),
+            request.target,
+            prefix=b"",
+            presplit_headers=SplitHeaders(headers, control_headers={}, inspected_headers={}),
+            transparent=True,
+        )
         services: set[str] = set()
         for backend in filter(None, rule.backends):
             destination = self._backend_client.resolve(backend.address)
@@ -171,7 +178,7 @@ class GatewayProxy:
 
     def _count_rejection(self, code: str) -> None:
         """Record a metric for a request that was rejected before it reached a service."""
-        self._backend_client.sender.metrics.record_call("unknown", "gateway", code, 0.0)
+        self._backend_client.sender.metrics.record_call("unknown", "gateway", code, seconds=0.0)
 
     def _route_request(self, port: int, peer: Peer, exchange: HttpExchange) -> None:
         request = exchange.request
@@ -191,13 +198,13 @@ class GatewayProxy:
         hostname = bare_host(host.decode("latin-1")) or ""
         if normalized_path.startswith(config.status_path):
             self.async_results.handle_status_request(
-                exchange,
-                config,
-                normalized_path,
-                forwarding,
-                partial(config.route_table.has_rule, port, hostname),
-                partial(self._authorize_status_request, exchange, forwarding),
-                partial(self._reserve, _measure_headers(request.headers), client_id, ""),
+                exchange=exchange,
+                config=config,
+                path=normalized_path,
+                forwarding=forwarding,
+                is_rule_on_host=partial(config.route_table.has_rule, port, hostname),
+                authorize=partial(self._authorize_status_request, exchange, forwarding),
+                reserve=partial(self._reserve, _measure_headers(request.headers), client_id, ""),
             )
             return
         if (
@@ -248,7 +255,9 @@ class GatewayProxy:
             if isinstance(headers_or_rejection, HttpResponse):
                 keys = rule.access_guard.key_set
                 if headers_or_rejection.status == 503 and keys is not None and keys.may_have_new_key:
-                    reservation = self._reserve(len(request.body or b"") + _measure_headers(headers), client_id, "")
+                    reservation = self._reserve(
+                        len(request.body or b"") + _measure_headers(headers), client_id, service=""
+                    )
                     self._handle_after_refresh(keys, exchange, reservation, partial(self._handle, port, peer))
                 else:
                     self._reject(exchange, rule, headers_or_rejection)
@@ -256,10 +265,20 @@ class GatewayProxy:
             headers = headers_or_rejection
         max_body_bytes = self.max_body_bytes if rule.max_body_bytes is None else rule.max_body_bytes
         size = _admit_body(request, rule, max_body_bytes) + _measure_headers(headers)
-        routed = _RoutedRequest(exchange, rule, path, prefix, separator + query, client_id, size)
+        routed = _RoutedRequest(
+            exchange=exchange,
+            rule=rule,
+            path=path,
+            prefix=prefix,
+            query=separator + query,
+            client_id=client_id,
+            size=size,
+        )
         authorizer = None if rule.access_guard is None else rule.access_guard.authorizer
         if authorizer is None:
-            self._forward(routed, SplitHeaders(headers, {}, parsed_headers.inspected_headers))
+            self._forward(
+                routed, SplitHeaders(headers, control_headers={}, inspected_headers=parsed_headers.inspected_headers)
+            )
         else:
             reservation = self._reserve(size, client_id, str(authorizer.backend))
             on_decision = partial(self._on_authorization, routed, reservation)
@@ -367,12 +386,12 @@ class GatewayProxy:
             credentials = approval.credentials if approval else select_headers(admitted_headers, {b"authorization"})
             parsed_headers.headers.append(build_principal_header("\n".join(principal), credentials))
         call = parse_call(
-            request,
-            address,
-            upstream_path + query,
-            stripped_prefix,
-            parsed_headers,
-            rule.name,
+            request=request,
+            address=address,
+            target=upstream_path + query,
+            prefix=stripped_prefix,
+            presplit_headers=parsed_headers,
+            route=rule.name,
             transparent=True,
             accepts_stream=not rule.is_durable,
             client=client_id,
@@ -390,7 +409,15 @@ class GatewayProxy:
         retained_headers = request.headers if rule.is_durable or rule.cors is not None else []
         cookies = None if approval is None else approval.cookies
         pending_request = _PendingRequest(
-            self, exchange, rule, backend, reservation, principal, retained_headers, request.stream, cookies
+            proxy=self,
+            exchange=exchange,
+            rule=rule,
+            backend=backend,
+            reservation=reservation,
+            principal=principal,
+            headers=retained_headers,
+            upload=request.stream,
+            cookies=cookies,
         )
         exchange.release_request()
         exchange.on_disconnect(self._backend_client.call(destination, call, pending_request.on_response))

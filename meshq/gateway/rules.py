@@ -290,14 +290,16 @@ def compile_config(loaded_config: LoadedConfig, guard_factory: AccessGuardFactor
         _build_lenient_table(rules_by_port) if any(item != restrictions[0] for item in restrictions) else None
     )
     return CompiledConfig(
-        RouteTable(rules_by_port),
-        is_trusted_proxy,
-        status_path,
-        async_backends,
-        tuple(guards_by_realm.values()),
-        services,
-        lenient_table,
-        frozenset(guard.key_set for guard in guards.values() if guard is not None and guard.key_set is not None),
+        route_table=RouteTable(rules_by_port),
+        is_trusted_proxy=is_trusted_proxy,
+        status_path=status_path,
+        async_backends=async_backends,
+        auth_guards=tuple(guards_by_realm.values()),
+        backend_services=services,
+        lenient_route_table=lenient_table,
+        key_sets=frozenset(
+            guard.key_set for guard in guards.values() if guard is not None and guard.key_set is not None
+        ),
     )
 
 

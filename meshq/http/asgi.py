@@ -148,7 +148,7 @@ class _AsgiConnection(H11Protocol, HttpConnection):
         super().connection_made(transport)
         subject = (transport.get_extra_info("peercert") or {}).get("subject", ())
         self._client_name = dict(attribute for part in subject for attribute in part).get("commonName", "")
-        self._server.on_connection_made(self, "")
+        self._server.on_connection_made(self, client="")
 
     def connection_lost(self, exc: Exception | None) -> None:
         super().connection_lost(exc)
@@ -179,7 +179,7 @@ class _AsgiConnection(H11Protocol, HttpConnection):
 
     def _reject(self, response: HttpResponse) -> None:
         if self.conn.our_state in (h11.IDLE, h11.SEND_RESPONSE):
-            self.transport.write(b"".join(encode_response(response, b"", 1, close=True)))
+            self.transport.write(b"".join(encode_response(response, method=b"", minor_version=1, close=True)))
         self.transport.close()
 
     async def _run_app(self, scope: Scope, receive: Receive, send: Send) -> None:
@@ -269,7 +269,7 @@ class _AsgiConnection(H11Protocol, HttpConnection):
             return HttpRequest(head.method, head.target, head.headers, content), reservation, None
         stream = BodyStream(length, expects_continue=head.expects_continue and not body)
         task = loop.create_task(self._fill_request_stream(stream, bytes(body), more_body, receive))
-        return HttpRequest(head.method, head.target, head.headers, None, stream), reservation, task
+        return HttpRequest(head.method, head.target, head.headers, body=None, stream=stream), reservation, task
 
     async def _fill_request_stream(self, stream: BodyStream, start: bytes, more_body: bool, receive: Receive) -> None:
         """Write `start` and the rest of the body. The first `receive` sends 100 Continue, if the client expects it."""
@@ -312,7 +312,7 @@ class _AsgiConnection(H11Protocol, HttpConnection):
             self._memory_available_event.clear()
             body_budget.call_when_available(size, self._memory_available_event.set)
             await self._memory_available_event.wait()
-        return MemoryReservation(body_budget, size, "")
+        return MemoryReservation(body_budget, size, client="")
 
     def check_timeouts(self, now: float) -> None:
         """Close the connection if the client is idle, or too slow to send a request head or to read a response."""
@@ -324,7 +324,9 @@ class _AsgiConnection(H11Protocol, HttpConnection):
             self._last_progress_at = now
         stalled_seconds = now - self._last_progress_at
         response_budget = self._server.response_budget
-        self._write_buffer_reservation = MemoryReservation(response_budget, unsent_bytes, "") if unsent_bytes else None
+        self._write_buffer_reservation = (
+            MemoryReservation(response_budget, unsent_bytes, client="") if unsent_bytes else None
+        )
         if self.flow.read_paused and is_peer_closed(self.transport.get_extra_info("socket"), False):
             self.abort()  # a paused transport does not notice a disconnect
         elif unsent_bytes:

@@ -200,7 +200,7 @@ class _ClientConnection(asyncio.BufferedProtocol):
         self._stream_writer: RequestStreamWriter | None = None
         self._stream_delay_timer: asyncio.TimerHandle | None = None
         self._read_buffer = _get_read_buffer(threading.get_ident())
-        self._reservation = MemoryReservation(client.budget, 0)
+        self._reservation = MemoryReservation(client.budget, size=0)
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
         self._transport = cast(asyncio.Transport, transport)
@@ -418,7 +418,7 @@ class _ClientConnection(asyncio.BufferedProtocol):
         pending_request = self._pending_request
         self._pending_request = None
         self._stop_stream_writer()
-        self._reservation.resize(0)
+        self._reservation.resize(size=0)
         if self._stream_delay_timer is not None:
             self._stream_delay_timer.cancel()
             self._stream_delay_timer = None
@@ -554,7 +554,13 @@ class Client:
         has_large_body = len(request.body or b"") >= _LARGE_BODY_BYTES or request.stream is not None
         has_connection_auth = authorization is not None and uses_connection_auth(request.headers)
         pending_request = _PendingRequest(
-            self, request, head or b"", on_done, has_large_body, has_connection_auth, timeout
+            client=self,
+            request=request,
+            encoded_head=head or b"",
+            on_done=on_done,
+            has_large_body=has_large_body,
+            uses_connection_auth=has_connection_auth,
+            timeout=timeout,
         )
         if head is None:
             loop.call_soon(

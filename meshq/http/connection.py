@@ -127,7 +127,7 @@ class ClientContext(NamedTuple):
     def offer_stream(self, head: RequestHead) -> BodyStream | None:
         """Return a stream for a body that arrives slowly, or None if the handler needs the complete body."""
         stream = BodyStream(None if head.body_length == CHUNKED else head.body_length)
-        request = HttpRequest(head.method, head.target, head.headers, None, stream)
+        request = HttpRequest(head.method, head.target, head.headers, body=None, stream=stream)
         try:
             return stream if self.stream_filter is not None and self.stream_filter(request) else None
         except ProblemError:
@@ -137,7 +137,7 @@ class ClientContext(NamedTuple):
         """Apply `rejection_filter`, unless the request was rejected before it had a valid head."""
         if head is None or self.rejection_filter is None:
             return response
-        return self.rejection_filter(HttpRequest(head.method, head.target, head.headers, None), response)
+        return self.rejection_filter(HttpRequest(head.method, head.target, head.headers, body=None), response)
 
 
 Http2Factory = Callable[[ConnectionOwner, ClientContext], UpgradedConnection]

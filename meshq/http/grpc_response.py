@@ -49,7 +49,7 @@ class _WholeMessages:
     def __init__(self, source: BodyStream, budget: MemoryBudget) -> None:
         self._source = source
         self._budget = budget
-        self._reservation = MemoryReservation(budget, 0)
+        self._reservation = MemoryReservation(budget, size=0)
         self._held = bytearray()
         self._message_start = self._message_end = 0
         """The offsets of the latest message in `_held`. The start is negative if a part has been forwarded."""

@@ -296,7 +296,7 @@ class Http1Connection(HttpConnection):
             is_tls = self._transport.get_extra_info("ssl_object") is not None
             is_http2 = self._has_negotiated_http2 if is_tls else self._reader.starts_with(HTTP2_PREFACE)
             if is_http2:
-                self.switch_protocol(b"", self._http2_factory(self._server, self._context))
+                self.switch_protocol(head=b"", upgraded=self._http2_factory(self._server, self._context))
             if is_http2 is not False:
                 return
             self._http2_factory = None
@@ -454,7 +454,7 @@ class Http1Connection(HttpConnection):
             except RequestDivertedError:
                 assert diversion is not None
                 protocol = diversion.create_protocol()
-                self.switch_protocol(b"", protocol)
+                self.switch_protocol(head=b"", upgraded=protocol)
                 if self._has_received_eof:
                     cast(asyncio.Protocol, protocol).eof_received()
                 break
@@ -487,7 +487,7 @@ class Http1Connection(HttpConnection):
 
     def _on_streamed_request(self, head: RequestHead, stream: BodyStream) -> None:
         """Dispatch the request once it is the only one, so that its exchange is first while its body is being read."""
-        request = HttpRequest(head.method, head.target, head.headers, None, stream)
+        request = HttpRequest(head.method, head.target, head.headers, body=None, stream=stream)
         exchange = _Http1Exchange(self, request, head.minor_version, head.keep_alive)
         self._has_websocket_request = stream.is_tunnel
         if stream.is_closed:  # a chunked body that ended just above the size limit for buffering
@@ -647,7 +647,7 @@ class Http1Connection(HttpConnection):
         if not exchange.keep_alive and self._reader.stream is None:
             self._stop_reading_requests()
         if is_close_delimited:
-            set_reset_on_close(self._transport, True)  # a FIN would make a truncated body look complete
+            set_reset_on_close(self._transport, is_enabled=True)  # a FIN would make a truncated body look complete
         limit_unsent_bytes(self._transport)
         self._response_stream = stream
         stream.add_done_callback(lambda _: self._on_stream_event())  # in case someone else cancels it
@@ -706,7 +706,7 @@ class Http1Connection(HttpConnection):
         elif must_reset:
             transport.abort()
         else:
-            set_reset_on_close(transport, False)
+            set_reset_on_close(transport, is_enabled=False)
             self._state = _LAST_REQUEST
             self._has_discarded_input &= not self._is_tls  # the client waits for EOF, and TLS has no half-close
             self._close_or_linger()

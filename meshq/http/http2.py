@@ -333,7 +333,7 @@ class Http2Connection(HttpConnection):
             stream.request = method_only_request(dict(event.headers).get(b":method", b""))
             self._reject(stream, rejection_response(error.status, error.detail))
             return
-        stream.request = HttpRequest(head.method, head.target, head.headers, None)
+        stream.request = HttpRequest(head.method, head.target, head.headers, body=None)
         stream.declared_length = head.body_length
         # For a body of unknown size, allow one byte over the limit, so that an oversized body gets a 413.
         stream.max_body_bytes = self._limits.max_body + 1 if head.body_length == CHUNKED else head.body_length or 0
@@ -406,7 +406,7 @@ class Http2Connection(HttpConnection):
 
     def _begin_upload(self, stream: _Stream, upload: BodyStream) -> None:
         """Dispatch a request whose body is streamed, beginning with the bytes that have already arrived."""
-        stream.request = self._build_request(stream, None, upload)
+        stream.request = self._build_request(stream, body=None, upload=upload)
         stream.upload = upload
         upload.write(bytes(stream.body))
         stream.body.clear()
@@ -471,7 +471,7 @@ class Http2Connection(HttpConnection):
             self._ready_uploads[stream] = None
             return
         stream.request = self._build_request(
-            stream, None if stream.declared_length is None else bytes(stream.body), None
+            stream, None if stream.declared_length is None else bytes(stream.body), upload=None
         )
         if stream.body_reservation is not None:  # a body of unknown size had reserved the maximum
             stream.body_reservation = MemoryReservation(self._server.body_budget, len(stream.body), self.client)

@@ -166,9 +166,9 @@ class Http2Client:
         if stream.failure is not None and not (stream.headers and request.accepts_stream):
             return stream.failure
         if download.is_closed and not download.error:
-            return HttpResponse(stream.status, stream.headers, download.read(), None, download.trailers)
+            return HttpResponse(stream.status, stream.headers, download.read(), stream=None, trailers=download.trailers)
         if request.accepts_stream:
-            return HttpResponse(stream.status, stream.headers, b"", download)
+            return HttpResponse(stream.status, stream.headers, body=b"", stream=download)
         return await self._read_whole(stream, timeout)
 
     async def _read_whole(self, stream: "_Stream", timeout: float) -> Outcome:
@@ -183,7 +183,7 @@ class Http2Client:
             return RequestFailure(FailureKind.TIMEOUT, f"the app did not end its response within {timeout:g} s")
         except StreamAbortedError as error:
             return RequestFailure(FailureKind.CONNECTION_BROKEN, str(error))
-        return HttpResponse(stream.status, stream.headers, bytes(body), None, stream.download.trailers)
+        return HttpResponse(stream.status, stream.headers, bytes(body), stream=None, trailers=stream.download.trailers)
 
 
 class _Stream:
@@ -243,7 +243,7 @@ class _Stream:
         elif isinstance(event, events.ResponseReceived | events.TrailersReceived):
             self._on_headers(event.headers, isinstance(event, events.TrailersReceived))
         elif isinstance(event, events.StreamEnded):
-            self._end([])
+            self._end(trailers=[])
         elif isinstance(event, events.StreamReset):
             self._on_reset(event.error_code)
 

@@ -61,13 +61,13 @@ async def probe(
     headers = [header for header in headers if header[0].lower() not in replaced_names]
     headers += [(name.encode(), value.encode()) for name, value in extra_headers]
     outcome = await send_request(
-        port, HttpRequest(b"GET", path.encode(), headers, None), timeout, sibling, connect=connect
+        port, HttpRequest(b"GET", path.encode(), headers, body=None), timeout, sibling, connect=connect
     )
     if isinstance(outcome, RequestFailure):
-        return ProbeResult(False, None, f"GET {path}: {outcome.detail}")
+        return ProbeResult(healthy=False, status=None, detail=f"GET {path}: {outcome.detail}")
     if 200 <= outcome.status < 400:
-        return ProbeResult(True, outcome.status, "")
-    return ProbeResult(False, outcome.status, f"GET {path} returned {outcome.status}")
+        return ProbeResult(healthy=True, status=outcome.status, detail="")
+    return ProbeResult(healthy=False, status=outcome.status, detail=f"GET {path} returned {outcome.status}")
 
 
 async def probe_grpc(client: HttpClient, service: str, timeout: float, token: str = "") -> ProbeResult:
@@ -84,13 +84,17 @@ async def probe_grpc(client: HttpClient, service: str, timeout: float, token: st
     client.request(request, timeout, partial(resolve_future, future))
     outcome: HttpResponse | RequestFailure = await future
     if isinstance(outcome, RequestFailure):
-        return ProbeResult(False, None, f"gRPC health check: {outcome.detail}")
+        return ProbeResult(healthy=False, status=None, detail=f"gRPC health check: {outcome.detail}")
     if (status := outcome.grpc_status) is not Status.OK:
         return ProbeResult(
-            False, None, f"the gRPC health check returned {outcome.status if status is None else status.name}"
+            healthy=False,
+            status=None,
+            detail=f"the gRPC health check returned {outcome.status if status is None else status.name}",
         )
     is_serving = outcome.body[MESSAGE_PREFIX_BYTES:].startswith(b"\x08\x01")
-    return ProbeResult(is_serving, None, "" if is_serving else "the gRPC health check did not report SERVING")
+    return ProbeResult(
+        is_serving, status=None, detail="" if is_serving else "the gRPC health check did not report SERVING"
+    )
 
 
 async def send_request(
@@ -116,8 +120,12 @@ async def _probe_tcp(port: int, timeout: float, connect: Connect) -> ProbeResult
         async with asyncio.timeout(timeout):
             transport, _ = await connect(asyncio.Protocol)
     except TimeoutError:
-        return ProbeResult(False, None, f"port {port} did not accept a connection within {timeout:g} s")
+        return ProbeResult(
+            healthy=False, status=None, detail=f"port {port} did not accept a connection within {timeout:g} s"
+        )
     except OSError as error:
-        return ProbeResult(False, None, f"cannot connect to port {port}: {error.strerror or error}")
+        return ProbeResult(
+            healthy=False, status=None, detail=f"cannot connect to port {port}: {error.strerror or error}"
+        )
     transport.close()
-    return ProbeResult(True, None, "")
+    return ProbeResult(healthy=True, status=None, detail="")

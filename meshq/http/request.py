@@ -204,14 +204,14 @@ def parse_head(raw_head: bytes, limits: Limits, *, allows_non_ascii: bool = Fals
         if b"upgrade" in connection_options and method == b"GET" and minor_version == 1 and not length:
             is_websocket = _find_header_values(lowercase_head, b"\r\nupgrade:") == [b"websocket"]
     head = RequestHead(
-        method,
-        target,
-        headers,
-        length,
-        minor_version,
-        keep_alive and method != b"CONNECT",
-        _expects_continue(lowercase_head, minor_version) and bool(length),
-        is_websocket,
+        method=method,
+        target=target,
+        headers=headers,
+        body_length=length,
+        minor_version=minor_version,
+        keep_alive=keep_alive and method != b"CONNECT",
+        expects_continue=_expects_continue(lowercase_head, minor_version) and bool(length),
+        is_websocket=is_websocket,
     )
     _check_body_length(head, limits)
     return head
@@ -264,14 +264,20 @@ def parse_http2_headers(
     if authority is not None:
         regular_headers = _set_host_header(authority, scheme, regular_headers, host_values)
         host_values = [authority.lower()]
-    _check_target(method, target, _validate_host_header(host_values, 1))
+    _check_target(method, target, _validate_host_header(host_values, minor_version=1))
     length = _parse_content_length(framing_headers.get(b"content-length", []))
     if length is None and has_body and method != b"CONNECT":
         length = CHUNKED
         regular_headers.append((b"transfer-encoding", b"chunked"))
     expects_continue = b"expect" in framing_headers and _parse_expect_header(framing_headers[b"expect"])
     head = RequestHead(
-        method, target, regular_headers, length, 1, method != b"CONNECT", expects_continue and bool(length)
+        method=method,
+        target=target,
+        headers=regular_headers,
+        body_length=length,
+        minor_version=1,
+        keep_alive=method != b"CONNECT",
+        expects_continue=expects_continue and bool(length),
     )
     _check_body_length(head, limits)
     if length and not has_body:

@@ -436,7 +436,7 @@ class RequestReader:
                     return parse_head(merge_repeated_framing(raw_head), self._limits, allows_non_ascii=True)
             self.incomplete_head = error.head
             # Prefer the error that would have been raised if the head had arrived in pieces.
-            check_partial_head(raw_head[:-1], 0, self._limits)
+            check_partial_head(raw_head[:-1], checked_bytes=0, limits=self._limits)
             raise
 
     def _read_fixed_length_body(self, head: RequestHead) -> bytes | None:

@@ -113,7 +113,7 @@ class ResponseReader:
             self.stream = BodyStream(self._content_length, is_tunnel=self.status == 101)
             self.stream.write(bytes(self._body))
             self._body = bytearray()
-        return HttpResponse(self.status, self._headers, b"", self.stream)
+        return HttpResponse(self.status, self._headers, body=b"", stream=self.stream)
 
     def feed(self, data: bytes) -> None:
         self.has_started = True
@@ -260,7 +260,7 @@ class ResponseReader:
 
     def _read_chunks(self, chunked_decoder: ChunkedBodyDecoder, data: bytes) -> None:
         try:
-            remaining_data = data[chunked_decoder.feed(data, 0) :]
+            remaining_data = data[chunked_decoder.feed(data, position=0) :]
         except MalformedRequestError as error:
             self._fail(f"the app's chunked response is invalid: {error.detail}")
             return

@@ -154,7 +154,7 @@ async def forward_requests(client: Pipe, upstream: Pipe, max_header: int, may_co
     except MalformedRequestError as error:
         download.cancel()
         response = rejection_response(error.status, error.detail)
-        await client.write(b"".join(encode_response(response, b"", minor_version=1, close=True)))
+        await client.write(b"".join(encode_response(response, method=b"", minor_version=1, close=True)))
         return False
     finally:
         download.cancel()
@@ -217,7 +217,7 @@ async def _copy_body(client: Pipe, upstream: Pipe, length: int, max_trailer_byte
         return
     decoder = ChunkedBodyDecoder(sys.maxsize, max_trailer_bytes, allows_padding=True)
     while not decoder.done:
-        consumed = decoder.feed(client.buffer, 0)
+        consumed = decoder.feed(client.buffer, position=0)
         client.buffer = client.buffer[consumed:]
         if decoder.body:
             await upstream.write(b"%x\r\n%b\r\n" % (len(decoder.body), bytes(decoder.body)))

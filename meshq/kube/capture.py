@@ -133,11 +133,13 @@ def _to_template(pod: KubeObject) -> Template:
     containers = [each for each in pod["spec"]["containers"] if each["name"] != SIDECAR_CONTAINER][:MAX_EXAMINED_ITEMS]
     ports = {port.number: port for port in list_known_ports(containers)}
     if injection.port:
-        port = describe_port(containers, injection.port, {})
+        port = describe_port(containers, injection.port, service_port={})
         is_declared = any(f"{ANNOTATION_PREFIX}app-{name}" in annotations for name in ("port", "grpc-port"))
         ports[port.number] = port._replace(protocol=port.protocol or (HTTP if is_declared else ""))
     if injection.grpc_port:
-        ports[injection.grpc_port] = describe_port(containers, injection.grpc_port, {})._replace(protocol=GRPC)
+        ports[injection.grpc_port] = describe_port(containers, injection.grpc_port, service_port={})._replace(
+            protocol=GRPC
+        )
     environment = get_sidecar_environment(pod)
     return Template(
         labels,
@@ -202,7 +204,9 @@ def _find_target(template: Template, entry: KubeObject) -> Port:
     target = _get_target_port(entry)
     known = next((port for port in template.ports if target in (str(port.number), port.name)), None)
     return known or (
-        describe_port([], int(target), {}) if target.isdecimal() else describe_port([], 0, {"name": target})
+        describe_port(containers=[], number=int(target), service_port={})
+        if target.isdecimal()
+        else describe_port(containers=[], number=0, service_port={"name": target})
     )
 
 
@@ -221,7 +225,7 @@ def _has_special_routing(service: KubeObject) -> bool:
 def _check_target(template: Template, entry: KubeObject) -> str:
     """Return the reason if one of a Service's `ports` does not lead to an HTTP or gRPC port of the pod's app."""
     port = _find_target(template, entry)
-    service_port = describe_port([], entry["port"], entry)
+    service_port = describe_port(containers=[], number=entry["port"], service_port=entry)
     if port.number not in template.app_ports and (port.is_internal or service_port.is_internal):
         return "other-port"
     if template.service and (not port.number or str(port.number) == template.admin_port):
@@ -252,7 +256,7 @@ def build_table(
         now_ms: The mesh time. The default is the system's time.
     """
     now_ms = round(1000 * time.time()) if now_ms is None else now_ms  # noqa: TID251 - only the default
-    return _TableBuilder(namespace, snapshot, previous or CaptureTable((), ()), now_ms).build()
+    return _TableBuilder(namespace, snapshot, previous or CaptureTable(ports=(), callers=()), now_ms).build()
 
 
 @dataclass
@@ -288,7 +292,9 @@ class _TableBuilder:
         port_count = sum(len(service.get("ports") or [None]) for service in services)
         term_count = sum(1 + sum(map(len, (policy.get("podSelector") or {}).values())) for policy in self._policies)
         if (len(self._groups) + len(services)) * (port_count + term_count) > MAX_COMPARISONS:
-            return CaptureTable((), self._list_callers("too-large"), self._policy_services)
+            return CaptureTable(
+                ports=(), callers=self._list_callers("too-large"), policy_services=self._policy_services
+            )
         return CaptureTable(self._list_ports(), self._list_callers(self._namespace.reason), self._policy_services)
 
     def _list_callers(self, reason: str) -> tuple[CaptureCaller, ...]:

@@ -140,11 +140,18 @@ def detect_app(template: Mapping[str, Any], workload: Workload, context: Detecti
                 )
             name = DetectedValue(previous.service, "previous injection")
         if previous.port and not ports:
-            app_ports = [Port(previous.port, "", "", is_internal=False)]
+            app_ports = [Port(previous.port, name="", protocol="", is_internal=False)]
         app_ports = [port for port in ports if port.number == previous.port and not candidates][:1] or app_ports
         if previous.grpc_port and not (candidates or grpc_ports):
-            grpc_ports = [Port(previous.grpc_port, "", GRPC, is_internal=False)]
-    return DetectedApp(name, warning, app_ports, grpc_ports, list(dict.fromkeys(ports)), bool(candidates))
+            grpc_ports = [Port(previous.grpc_port, name="", protocol=GRPC, is_internal=False)]
+    return DetectedApp(
+        service=name,
+        service_warning=warning,
+        app_ports=app_ports,
+        grpc_ports=grpc_ports,
+        ports=list(dict.fromkeys(ports)),
+        has_service=bool(candidates),
+    )
 
 
 def _find_selecting_services(
@@ -233,7 +240,7 @@ def _detect_name_from_labels(labels: Mapping[str, Any], workload_name: str) -> D
             full_name = f"{name}-{component.removeprefix(f'{name}-')}"
             candidates.append(DetectedValue(full_name, f"labels {label} and {component_label}"))
     candidates.append(DetectedValue(workload_name, "workload name"))
-    return next((name for name in candidates if not _find_name_problem(name.value)), DetectedValue("", ""))
+    return next((name for name in candidates if not _find_name_problem(name.value)), DetectedValue(value="", source=""))
 
 
 def _find_name_problem(text: str) -> str:

@@ -39,16 +39,16 @@ class Condition(NamedTuple):
     message: str = ""
 
 
-ACCEPTED_CONDITION = Condition("Accepted", True, "Accepted")
-RESOLVED_REFS_CONDITION = Condition("ResolvedRefs", True, "ResolvedRefs")
+ACCEPTED_CONDITION = Condition("Accepted", is_true=True, reason="Accepted")
+RESOLVED_REFS_CONDITION = Condition("ResolvedRefs", is_true=True, reason="ResolvedRefs")
 
 
 def rejected_condition(reason: str, message: str) -> Condition:
-    return Condition("Accepted", False, reason, message)
+    return Condition("Accepted", is_true=False, reason=reason, message=message)
 
 
 def unresolved_condition(reason: str, message: str) -> Condition:
-    return Condition("ResolvedRefs", False, reason, message)
+    return Condition("ResolvedRefs", is_true=False, reason=reason, message=message)
 
 
 MANAGED_CONDITION_TYPES = frozenset({"Accepted", "Conflicted", "PartiallyInvalid", "Programmed", "ResolvedRefs"})

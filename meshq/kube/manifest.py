@@ -134,7 +134,9 @@ class Manifest:
                         next_line, _format_nested(new_value[name], self._list_indent), key.start_mark.column
                     )
                 elif new_value[name] is None and isinstance(value, CollectionNode) and not value.flow_style:
-                    self._edits.append(_Edit(next_line, self._find_next_line(self._find_end_offset(value, 0)), ""))
+                    self._edits.append(
+                        _Edit(next_line, self._find_next_line(self._find_end_offset(value, previous_end=0)), text="")
+                    )
                 else:
                     self._update_node(value, old_value[name], new_value[name])
         for next_index, names in _group_added_keys(
@@ -205,7 +207,7 @@ class Manifest:
                 end = spans[last_index + 1][0]
             elif first_index:
                 start = spans[first_index - 1][1]
-            self._edits.append(_Edit(start, end, ""))
+            self._edits.append(_Edit(start, end, text=""))
 
     def _get_child_spans(self, node: CollectionNode) -> list[tuple[int, int]]:
         """Return the (start, end) text offsets of each child of `node`. A block list item starts at its dash."""

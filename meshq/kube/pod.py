@@ -181,12 +181,12 @@ def inject(
     if grace_seconds > original_grace_seconds:
         summary += f", {GRACE_PERIOD_FIELD} raised to {grace_seconds}"
     return InjectedPod(
-        new_template,
-        sidecar_config.service.value,
-        sidecar_config.settings.service_version,
-        summary,
-        warnings,
-        sidecar_config.lacks_service,
+        template=new_template,
+        service=sidecar_config.service.value,
+        version=sidecar_config.settings.service_version,
+        summary=summary,
+        warnings=warnings,
+        lacks_service=sidecar_config.lacks_service,
     )
 
 
@@ -201,9 +201,13 @@ def _with_sidecar(
         if SERVICE_METADATA_KEY in get_mapping(get_mapping(template, "metadata"), "labels")
         else []
     )
-    metadata = _ensure_field(new_template, "metadata", {}, preserved_fields, before_field="spec")
-    _ensure_field(metadata, "labels", {}, preserved_fields)[SERVICE_METADATA_KEY] = sidecar_config.service.value
-    annotations = _ensure_field(metadata, "annotations", {}, preserved_fields)
+    metadata = _ensure_field(
+        new_template, "metadata", empty_value={}, preserved_fields=preserved_fields, before_field="spec"
+    )
+    _ensure_field(metadata, "labels", empty_value={}, preserved_fields=preserved_fields)[SERVICE_METADATA_KEY] = (
+        sidecar_config.service.value
+    )
+    annotations = _ensure_field(metadata, "annotations", empty_value={}, preserved_fields=preserved_fields)
     spec = new_template["spec"]
     warnings = _add_pre_stop_hooks(spec["containers"], settings, preserved_fields)
     _allow_privileged_ports(spec, settings, preserved_fields)
@@ -240,7 +244,9 @@ def _with_sidecar(
     container["volumeMounts"].append({"name": LABELS_VOLUME, "mountPath": LABELS_DIR, "readOnly": True})
     container["env"].append({"name": env_var_name("labels"), "value": f"{LABELS_DIR}/{LABELS_FILE}"})
     if defaults.native:
-        _ensure_field(spec, "initContainers", [], preserved_fields, before_field="containers").insert(0, container)
+        _ensure_field(
+            spec, "initContainers", empty_value=[], preserved_fields=preserved_fields, before_field="containers"
+        ).insert(0, container)
     else:
         if DEFAULT_CONTAINER_ANNOTATION in annotations:
             preserved_fields.append(DEFAULT_CONTAINER_ANNOTATION)
@@ -252,9 +258,11 @@ def _with_sidecar(
     if capture in ("strict", "disabled"):
         container["env"].append({"name": env_var_name("capture"), "value": capture})
     if defaults.installs_capture_rules and capture != "disabled":
-        init_containers = _ensure_field(spec, "initContainers", [], preserved_fields, before_field="containers")
+        init_containers = _ensure_field(
+            spec, "initContainers", empty_value=[], preserved_fields=preserved_fields, before_field="containers"
+        )
         init_containers.insert(0, _build_capture_container(container))
-    _ensure_field(spec, "volumes", [], preserved_fields).extend(volumes)
+    _ensure_field(spec, "volumes", empty_value=[], preserved_fields=preserved_fields).extend(volumes)
     if sidecar_config.grace_seconds > _get_grace_seconds(spec):
         _raise_grace_period(spec, sidecar_config.grace_seconds, preserved_fields)
     annotations[INJECTED_ANNOTATION] = __version__
@@ -347,7 +355,13 @@ def _add_pre_stop_hooks(containers: list[dict[str, Any]], settings: Settings, pr
         name = str(container.get("name"))
         existing_hook = get_mapping(get_mapping(container, "lifecycle"), "preStop")
         if not existing_hook:
-            lifecycle = _ensure_field(container, "lifecycle", {}, preserved_fields, f"lifecycle/{name}")
+            lifecycle = _ensure_field(
+                container,
+                "lifecycle",
+                empty_value={},
+                preserved_fields=preserved_fields,
+                preserved_key=f"lifecycle/{name}",
+            )
             lifecycle["preStop"] = {"httpGet": {"path": path, "port": port}}
         elif _is_drain_hook(existing_hook):
             preserved_fields.append(f"preStop/{name}")
@@ -377,7 +391,10 @@ def _allow_privileged_ports(spec: dict[str, Any], settings: Settings, preserved_
             )
     if not existing_sysctls and lowest_port < 1024:
         sysctls = _ensure_field(
-            _ensure_field(spec, "securityContext", {}, preserved_fields), "sysctls", [], preserved_fields
+            _ensure_field(spec, "securityContext", empty_value={}, preserved_fields=preserved_fields),
+            "sysctls",
+            empty_value=[],
+            preserved_fields=preserved_fields,
         )
         sysctls.append({"name": UNPRIVILEGED_PORT_SYSCTL, "value": str(lowest_port)})
 
@@ -413,9 +430,9 @@ def _build_sidecar_container(
         "env": [*env, {"name": "MESHQ_CONFIG", "value": f"{SETTINGS_DIR}/{SETTINGS_FILE}"}],
         "ports": [{"name": "meshq-admin", "containerPort": settings.admin_port}],
         # The sidecar delays the app by up to 40 s: 20 s for its settings, and 20 s for the broker and the registry.
-        "startupProbe": {**_build_probe("/startupz", 1), "failureThreshold": 120},
-        "livenessProbe": _build_probe("/livez", 10),
-        "readinessProbe": _build_probe("/readyz/pod", 5),
+        "startupProbe": {**_build_probe("/startupz", period_seconds=1), "failureThreshold": 120},
+        "livenessProbe": _build_probe("/livez", period_seconds=10),
+        "readinessProbe": _build_probe("/readyz/pod", period_seconds=5),
         "lifecycle": lifecycle,
         "securityContext": {
             "runAsNonRoot": True,

@@ -91,7 +91,7 @@ def list_known_ports(containers: Sequence[Mapping[str, Any]]) -> list[Port]:
     """Return the ports that the containers declare or probe."""
     numbers = {entry["containerPort"] for entry in _iter_port_entries(containers)}
     numbers |= {number for number, _ in _iter_probed_ports(containers) if number}
-    return [describe_port(containers, number, {}) for number in sorted(numbers)[:MAX_EXAMINED_ITEMS]]
+    return [describe_port(containers, number, service_port={}) for number in sorted(numbers)[:MAX_EXAMINED_ITEMS]]
 
 
 def list_target_ports(service: Mapping[str, Any], containers: Sequence[Mapping[str, Any]]) -> list[Port]:

@@ -122,7 +122,7 @@ def resolve_sidecar_config(
     service = app.service
     warnings = []
     if "service" in annotated_settings:
-        service = detect.DetectedValue(annotated_settings["service"], "")
+        service = detect.DetectedValue(annotated_settings["service"], source="")
     elif app.service_warning:
         warnings.append(f"{app.service_warning} with the annotation {SERVICE_METADATA_KEY}")
     if labels.get(SERVICE_METADATA_KEY, service.value) != service.value:
@@ -133,7 +133,7 @@ def resolve_sidecar_config(
         raise InjectionError(f"cannot detect the service name: set the annotation {SERVICE_METADATA_KEY}")
     version = detect.detect_version(labels, spec["containers"])
     if "service_version" in annotated_settings:
-        version = detect.DetectedValue(annotated_settings["service_version"], "")
+        version = detect.DetectedValue(annotated_settings["service_version"], source="")
     port, port_warnings = _resolve_app_port(app, spec["containers"], annotated_settings.get("app_port"))
     grpc_port, grpc_warnings = _resolve_grpc_port(app, port, annotated_settings.get("app_grpc_port"))
     port = port or grpc_port
@@ -175,15 +175,15 @@ def resolve_sidecar_config(
         port_description += f", gRPC {grpc_port}"
     lacks_service = bool(port and service.source) and not app.has_service and workload.kind not in detect.JOB_KINDS
     return SidecarConfig(
-        service,
-        version,
-        port_description,
-        values,
-        settings,
-        options,
-        warnings + port_warnings + grpc_warnings,
-        lacks_service,
-        grace_seconds,
+        service=service,
+        version=version,
+        port_description=port_description,
+        raw_settings=values,
+        settings=settings,
+        injection_options=options,
+        warnings=warnings + port_warnings + grpc_warnings,
+        lacks_service=lacks_service,
+        grace_seconds=grace_seconds,
     )
 
 
@@ -203,7 +203,10 @@ def _resolve_app_port(
     """Return the app's port and any warnings. An annotation settles all doubts about the pod's other ports."""
     if annotation is not None:
         number = _parse_port_annotation("app_port", annotation)
-        port = next((port for port in app.ports if port.number == number), ports.describe_port(containers, number, {}))
+        port = next(
+            (port for port in app.ports if port.number == number),
+            ports.describe_port(containers, number, service_port={}),
+        )
         return port, [f"{_describe_unsupported_port(port)}: calls to it will fail"] if port.is_unsupported else []
     unsupported_ports = {port.number: port for port in app.ports if port.is_unsupported and not port.is_internal}
     warnings = [
@@ -218,7 +221,8 @@ def _resolve_grpc_port(
     if annotation is not None:
         number = _parse_port_annotation("app_grpc_port", annotation)
         return next(
-            (port for port in app.ports if port.number == number), ports.Port(number, "", ports.GRPC, False)
+            (port for port in app.ports if port.number == number),
+            ports.Port(number, name="", protocol=ports.GRPC, is_internal=False),
         ), []
     if app_port is None or app_port.protocol == ports.GRPC:
         return app_port, []

@@ -80,7 +80,9 @@ class LinkExchange(BaseHttpExchange["Link"]):
         if response.stream is not None:
             self._respond_with_stream(response, response.stream)
         elif len(response.body) > self.max_buffered_body and self.accepts_stream:
-            self.respond(HttpResponse(response.status, response.headers, b"", BodyStream.from_bytes(response.body)))
+            self.respond(
+                HttpResponse(response.status, response.headers, body=b"", stream=BodyStream.from_bytes(response.body))
+            )
         elif (link := self._detach()) is not None:
             response, reservation = link.reserve_response(self.request, response)
             try:
@@ -291,7 +293,7 @@ class Link(asyncio.Protocol):
             call_logging_errors(exchange.notify_disconnect)
         self._streams.abort_all("the link between the app and its sidecar was disconnected")
         for future in pong_futures.values():
-            resolve_future(future, None)
+            resolve_future(future, result=None)
         self._on_close(self)
         self._on_disconnect(self)
 

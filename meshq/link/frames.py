@@ -222,7 +222,7 @@ def encode_data(stream_id: int, data: bytes) -> bytes:
 def encode_end(stream_id: int, trailers: Sequence[tuple[bytes, bytes]]) -> bytes:
     """Encode an END frame. Raise `FrameTooLargeError` if the trailers exceed the link's limits."""
     flat_trailers = list(chain.from_iterable(trailers))
-    return _check_frame_size(_encode_frame([11, stream_id, flat_trailers]), flat_trailers, b"")
+    return _check_frame_size(_encode_frame([11, stream_id, flat_trailers]), flat_trailers, body=b"")
 
 
 def encode_abort(stream_id: int, error: str) -> bytes:
@@ -355,7 +355,14 @@ def decode_request(frame: list[Any]) -> HttpRequest:
     headers = _decode_headers(flat_headers)
     if sum(map(_is_host_header, flat_headers[::2])) > 1:
         raise DecodeError("the REQUEST frame has more than one Host header")
-    return HttpRequest(method, target, headers, body, stream, len(frame) > 6 and frame[6] is True)
+    return HttpRequest(
+        method=method,
+        target=target,
+        headers=headers,
+        body=body,
+        stream=stream,
+        accepts_stream=len(frame) > 6 and frame[6] is True,
+    )
 
 
 def decode_response(frame: list[Any]) -> HttpResponse:

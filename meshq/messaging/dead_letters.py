@@ -11,13 +11,13 @@ def decode_delivery(delivery: Delivery) -> DeadLetterEntry:
     except DecodeError:  # parsing the body reports the message as undecodable
         headers = None
     dead_letter = parse_dead_letter(
-        delivery.body,
-        delivery.queue,
-        delivery.content_type,
-        delivery.message_id,
-        delivery.user_id,
-        delivery.reply_to,
-        headers if isinstance(headers, dict) else {},
+        body=delivery.body,
+        stored_in=delivery.queue,
+        content_type=delivery.content_type,
+        message_id=delivery.message_id,
+        user=delivery.user_id,
+        reply_to=delivery.reply_to,
+        headers=headers if isinstance(headers, dict) else {},
     )
     is_native = delivery.content_type != CONTENT_TYPE
     return dead_letter._replace(encoded_properties=delivery.encoded_properties) if is_native else dead_letter

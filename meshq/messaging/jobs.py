@@ -212,7 +212,12 @@ async def record_purged(store: Store, callee: str, calls: Iterable[Request]) -> 
     for call in calls:
         if call.is_job and re.fullmatch(SERVICE_ID_PATTERN, call.caller):
             updates[call.caller][call.id] = JobUpdate(
-                JobState.CANCELLED, "", 0, "", created_ms=call.accepted_ms, path=get_job_path(call.target)
+                JobState.CANCELLED,
+                instance="",
+                lease_until_ms=0,
+                cancelled_by="",
+                created_ms=call.accepted_ms,
+                path=get_job_path(call.target),
             )
     for caller, caller_updates in updates.items():
         for batch in _split(caller_updates):

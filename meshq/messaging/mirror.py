@@ -42,14 +42,21 @@ def send_copy(sender: Sender, message: OutboundCall) -> None:
     is_expired = call.deadline_ms is not None and call.deadline_ms <= now_ms
     # A stream can be read only once.
     if call.stream is not None or is_expired or sender.check_destination(call.address.service, destination):
-        _count(sender, False)
+        _count(sender, is_sent=False)
         return
     timeout_ms = get_timeout_ms(message, now_ms)
     copy = build_mirror_request(
         build_request(message, sender.service, now_ms, timeout_ms), sender.random_bytes(16).hex()
     )
     publication = Publication(
-        exchange, routing_key, encode_request(copy), copy.id, "call", "", timeout_ms, call.priority
+        exchange=exchange,
+        routing_key=routing_key,
+        body=encode_request(copy),
+        message_id=copy.id,
+        kind="call",
+        reply_to="",
+        expiration_ms=timeout_ms,
+        priority=call.priority,
     )
     asyncio.get_running_loop().call_soon(lambda: _count(sender, sender.broker.send(publication)))
 
@@ -80,7 +87,7 @@ class MirrorJob:
         if sender.check_destination(message.service, destination) or (
             delay and not await self._queues.exists(topic, copy.key)
         ):
-            _count(sender, False)
+            _count(sender, is_sent=False)
             return
         publication = Publication(
             exchange, routing_key, encode_request(copy), copy.id, "call", priority=message.priority

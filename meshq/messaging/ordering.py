@@ -43,6 +43,6 @@ class _KeyLock:
         line = self._lines[self._key]
         del line[self._acquired]
         if line:
-            resolve_future(next(iter(line)), None)  # no effect if the first in line holds the lock already
+            resolve_future(next(iter(line)), result=None)  # no effect if the first in line holds the lock already
         else:
             del self._lines[self._key]

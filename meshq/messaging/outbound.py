@@ -106,7 +106,14 @@ class Caller:
             self.sender.metrics.count("mirror_dropped")
         else:
             send_copy(
-                self.sender, OutboundCall("", call._replace(durable=None, deadline_ms=None), route, 0.0, route.topic)
+                self.sender,
+                OutboundCall(
+                    id="",
+                    call=call._replace(durable=None, deadline_ms=None),
+                    route=route,
+                    started_at=0.0,
+                    mirror_topic=route.topic,
+                ),
             )
 
     async def _start_after_lookup(self, call: Call, client: _Client) -> None:
@@ -129,13 +136,32 @@ class Caller:
         if isinstance(route, Problem):
             if isinstance(route, NoInstanceProblem) and route.topic_to_activate:
                 sender.activate(route.topic_to_activate)
-            return self._finish(call, call_id, None, now, route, client)
+            return self._finish(call=call, call_id=call_id, route=None, started_at=now, pending=route, client=client)
         mirror_topic = route.mirror.topic if route.mirror and route.mirror.should_mirror(random_bytes) else ""
         try:
-            pending = self._send(OutboundCall(call_id, call, route, now, mirror_topic, proof, submission))
+            pending = self._send(
+                OutboundCall(
+                    id=call_id,
+                    call=call,
+                    route=route,
+                    started_at=now,
+                    mirror_topic=mirror_topic,
+                    proof=proof,
+                    submission=submission,
+                )
+            )
         except ProblemError as error:
-            return self._finish(call, call_id, None, now, error.problem, client)
-        return self._finish(without_headers_and_body(call), call_id, route, now, pending, client)
+            return self._finish(
+                call=call, call_id=call_id, route=None, started_at=now, pending=error.problem, client=client
+            )
+        return self._finish(
+            call=without_headers_and_body(call),
+            call_id=call_id,
+            route=route,
+            started_at=now,
+            pending=pending,
+            client=client,
+        )
 
     def _identify_job(self, call: Call, route: Route, callback: bytes) -> tuple[str, str, str]:
         """Return the ID, the proof and the `Request.submission` of a job."""
@@ -146,7 +172,7 @@ class Caller:
         submission = ""
         # The content of a stream is still unknown, so it cannot be told from a reuse of its key.
         if call.stream is None and call.idempotency_key is not None:
-            request = build_request(OutboundCall("", call, route, 0.0), caller, 0)
+            request = build_request(OutboundCall(id="", call=call, route=route, started_at=0.0), caller, now_ms=0)
             if should_deduplicate(request):
                 proof, submission = derive_job_proof(secret, request, route.topic), proof
         return make_call_id(secret, make_nonce(proof, caller, callee), callee, callback), proof, submission
@@ -183,5 +209,12 @@ class Caller:
             add_deprecation_headers(response.headers, route.deprecation_headers)
         response.headers.append((b"Meshq-Message-Id", call_id.encode()))
         code = get_error_code(response) or str(response.effective_status)
-        self.sender.record_call_finished(call, call_id, topic, code, started_at, None if call.durable else response)
+        self.sender.record_call_finished(
+            call=call,
+            message_id=call_id,
+            topic=topic,
+            code=code,
+            started_at=started_at,
+            response=None if call.durable else response,
+        )
         client.on_response(response)

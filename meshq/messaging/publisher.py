@@ -125,7 +125,7 @@ class Publisher:
         if self._waiting_for_capacity and outcome is not PublishOutcome.FULL:
             woken = next(iter(self._waiting_for_capacity))
             del self._waiting_for_capacity[woken]
-            resolve_future(woken, None)
+            resolve_future(woken, result=None)
 
     def _on_broker_state(self, state: BrokerState) -> None:
         if not state.can_publish:
@@ -134,4 +134,4 @@ class Publisher:
         elif self._unavailable_since is not None:
             self._unavailable_since = None
             for woken in [*self._waiting_for_retry, *self._waiting_for_capacity]:
-                resolve_future(woken, None)
+                resolve_future(woken, result=None)

@@ -76,7 +76,15 @@ async def fetch_snapshot(sender: Sender, client: RequestReplyClient, service: st
     lookup_id = sender.random_bytes(16).hex()
     routing_key = route_lookup_routing_key(service)
     expiration_ms = round(LOOKUP_TIMEOUT_SECONDS * 1000)
-    lookup = Publication(CALLS_EXCHANGE, routing_key, b"", lookup_id, "lookup", reply_to, expiration_ms)
+    lookup = Publication(
+        exchange=CALLS_EXCHANGE,
+        routing_key=routing_key,
+        body=b"",
+        message_id=lookup_id,
+        kind="lookup",
+        reply_to=reply_to,
+        expiration_ms=expiration_ms,
+    )
     with suppress(TimeoutError, ProblemError), closing(client.inbox.expect_replies(lookup_id, service)) as replies:
         async with asyncio.timeout(LOOKUP_TIMEOUT_SECONDS):
             if not reply_to or await sender.publisher.publish_once(lookup) is not PublishOutcome.CONFIRMED:
@@ -118,5 +126,7 @@ def _reply(sender: Sender, snapshot: Snapshot, lookup: Delivery) -> None:
     if snapshot is EMPTY_SNAPSHOT or not (caller and is_own_address) or sender.denials.find(REPLIES_EXCHANGE, reply_to):
         return
     body = encode_snapshot(snapshot.select_service(service), sender.clock.mesh_ms())
-    reply = encode_response(Response(lookup.message_id, 200, [], body, f"{sender.service}/{sender.instance}"))
+    reply = encode_response(
+        Response(lookup.message_id, 200, headers=[], body=body, served_by=f"{sender.service}/{sender.instance}")
+    )
     sender.broker.send(Publication(REPLIES_EXCHANGE, reply_to, reply, lookup.message_id, "reply"))

@@ -142,7 +142,16 @@ class Sender:
         else:
             self.metrics.record_call(service, call.route, code, now - started_at)
         delay = None if call.durable is None else call.durable.delay_seconds
-        self.journal.record_send(message_id, started_at, now, topic, code, call.method, call.target, delay)
+        self.journal.record_send(
+            message_id=message_id,
+            started_at=started_at,
+            ended_at=now,
+            topic=topic,
+            code=code,
+            method=call.method,
+            path=call.target,
+            delay=delay,
+        )
         if self.tracer is not None:
             self.tracer.end_send(message_id, topic, code, response)
 

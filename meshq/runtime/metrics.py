@@ -165,7 +165,7 @@ def _build_gauge(name: str, help: str, value: float, **labels: str) -> Metric:
 
 
 def _build_info(**labels: str) -> Metric:
-    return _build_gauge("build_info", "The running version; always 1", 1, **labels)
+    return _build_gauge("build_info", "The running version; always 1", value=1, **labels)
 
 
 def _render(collector: Collector) -> bytes:

@@ -139,9 +139,11 @@ class GroupCommitter(Generic[C]):
                     )
                 else:
                     self._changes = changes.merge_for_retry(self._changes)
-            self._report([callback for callback in changes.callbacks if not callback.retry], False, str(error))
+            self._report(
+                [callback for callback in changes.callbacks if not callback.retry], written=False, error=str(error)
+            )
         else:
-            self._report(changes.callbacks, True, "")
+            self._report(changes.callbacks, written=True, error="")
 
     def _report(self, callbacks: list[CommitCallback], written: bool, error: str) -> None:
         error_changed = error != self.last_error

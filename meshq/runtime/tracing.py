@@ -124,7 +124,14 @@ class OtelTracer:
             "http.request.method": call.method,
             "url.path": call.target.partition(b"?")[0].decode("latin-1"),
         }
-        headers = self._start_send_span(call.headers, parent, message_id, f"{operation} {service}", kind, attributes)
+        headers = self._start_send_span(
+            headers=call.headers,
+            parent=parent,
+            message_id=message_id,
+            name=f"{operation} {service}",
+            kind=kind,
+            attributes=attributes,
+        )
         return call._replace(headers=headers)
 
     def start_publish(self, headers: Headers, message_id: str, event_topic: str) -> Headers:
@@ -133,7 +140,12 @@ class OtelTracer:
             return self._build_unsampled_headers(headers, parent)
         attributes: SpanAttributes = {"messaging.operation.name": "publish"}
         return self._start_send_span(
-            headers, parent, message_id, f"publish {event_topic}", SpanKind.PRODUCER, attributes
+            headers=headers,
+            parent=parent,
+            message_id=message_id,
+            name=f"publish {event_topic}",
+            kind=SpanKind.PRODUCER,
+            attributes=attributes,
         )
 
     def _start_send_span(
@@ -162,7 +174,9 @@ class OtelTracer:
         """Return the headers for an unsampled message. A new trace gets a `traceparent` with sampling off."""
         if isinstance(parent, bytes):
             return headers
-        return _replace_parent(headers, parent, _format_traceparent(parent, self._id_generator.generate_span_id(), 0))
+        return _replace_parent(
+            headers, parent, _format_traceparent(parent, self._id_generator.generate_span_id(), flags=0)
+        )
 
     def end_send(self, message_id: str, topic: str, code: str, response: HttpResponse | None = None) -> None:
         if message_id not in self._send_spans:

@@ -15,8 +15,7 @@ from typing import TYPE_CHECKING, Any, NamedTuple
 import uvloop
 from starlette.types import ASGIApp
 
-from meshq import __version__
-from meshq import backends
+from meshq import __version__, backends
 from meshq.broker.rabbitmq.management import ManagementQueueStats
 from meshq.broker.rabbitmq.prometheus import PrometheusQueueStats
 from meshq.core.names import make_instance_id, parse_topic
@@ -105,13 +104,13 @@ def read_settings(environment: Mapping[str, str]) -> SignalsSettings:
     if service and _SERVICE_PATTERN.fullmatch(service) is None:
         errors.append(SettingError("MESHQ_SIGNALS_SERVICE", f"{service[:80]!r} is not of the form namespace/name"))
     return SignalsSettings(
-        servers.load_server_settings(environment, errors),
-        environment.get("MESHQ_MANAGEMENT_URL", ""),
-        environment.get("MESHQ_PROMETHEUS_URLS", ""),
-        targets,
-        scales_mesh_services,
-        None if cert is None or key is None else ServerTlsFiles(cert, key, client_ca),
-        service,
+        server=servers.load_server_settings(environment, errors),
+        management_url=environment.get("MESHQ_MANAGEMENT_URL", ""),
+        prometheus_urls=environment.get("MESHQ_PROMETHEUS_URLS", ""),
+        targets=targets,
+        scales_mesh_services=scales_mesh_services,
+        tls=None if cert is None or key is None else ServerTlsFiles(cert, key, client_ca),
+        service=service,
     )
 
 
@@ -239,7 +238,7 @@ class SignalsServer:
         elif self._tls_credentials is not None:
             context = self._tls_credentials.context
         else:
-            return SignalsPorts(grpc_port, http_port, 0)
+            return SignalsPorts(grpc_port, http_port, https=0)
         with _reporting_bind_error("--https-port", ports.https):
             https_port = await http_server.listen(host, ports.https, app, context)
         return SignalsPorts(grpc_port, http_port, https_port)

@@ -54,7 +54,7 @@ class SharedQueueCounts(NamedTuple):
     """Message count by queue, for queues that deliver to one replica at a time."""
 
 
-UNKNOWN_COUNTS = SharedQueueCounts(None, None, None)
+UNKNOWN_COUNTS = SharedQueueCounts(waiting=None, in_flight=None, dequeued=None)
 
 
 class MeshStats:

@@ -96,7 +96,7 @@ class DecisionTable:
             row.history, row.decision = recommender.activate(row.history, now, row.policy)
             row.at_ms = at_ms
             row.was_activated = True
-            row.startup_times.record(now, row.decision.desired, None)
+            row.startup_times.record(now, row.decision.desired, ready_replicas=None)
         return inactive_rows[0].workload.name if inactive_rows else None
 
     def record_decisions(self) -> None:
@@ -161,15 +161,15 @@ class DecisionTable:
 def _to_signal(row: _TopicState) -> ScalingSignal:
     workload = row.workload
     return ScalingSignal(
-        workload.service,
-        workload.major,
-        workload.name,
-        workload.version,
-        row.policy,
-        row.sample,
-        row.decision,
-        row.at_ms,
-        row.past_decisions,
+        service=workload.service,
+        major=workload.major,
+        topic=workload.name,
+        version=workload.version,
+        policy=row.policy,
+        sample=row.sample,
+        decision=row.decision,
+        at_ms=row.at_ms,
+        past_decisions=row.past_decisions,
     )
 
 

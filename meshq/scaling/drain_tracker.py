@@ -89,7 +89,14 @@ class DrainTracker:
             host = instance.address.rpartition(":")[0].strip("[]")
             is_drained = key in drains and drains[key].is_done(instance, now)
             pod_instances.append(
-                PodInstance(instance.service, instance.id, host, instance.load.in_flight, key in drains, is_drained)
+                PodInstance(
+                    service=instance.service,
+                    id=instance.id,
+                    host=host,
+                    in_flight=instance.load.in_flight,
+                    draining=key in drains,
+                    drained=is_drained,
+                )
             )
         return pod_instances
 

@@ -167,7 +167,9 @@ def get_metric_values(
         required_labels = _get_required_labels(selector)
         name = _topic_from_labels(required_labels)
         if name and needs_first_start(signals, resolve_topic(signals, name, namespace)):
-            items.append(_build_metric_value(metric, required_labels, datetime.now(UTC).replace(microsecond=0), 1))
+            items.append(
+                _build_metric_value(metric, required_labels, datetime.now(UTC).replace(microsecond=0), value=1)
+            )
     if not items and signals.error:
         raise StatusError(503, signals.error)
     return items

@@ -60,7 +60,7 @@ def create_app(
         latest_signals = signals.list_service_signals(service)
         if not latest_signals:
             code = Code.UNAVAILABLE if signals.error else Code.UNKNOWN_SERVICE
-            raise problem_error(code, describe_missing_signal(signals, service[:MAX_SERVICE_ID_LENGTH], None))
+            raise problem_error(code, describe_missing_signal(signals, service[:MAX_SERVICE_ID_LENGTH], major=None))
         return [build_explanation(signal) for signal in latest_signals]
 
     @router.get("/metrics", response_class=PlainTextResponse)

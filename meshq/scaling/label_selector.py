@@ -64,7 +64,7 @@ def parse_label_selector(text: str) -> tuple[LabelRequirement, ...]:
 
 def _parse_requirement(match: "re.Match[str]") -> LabelRequirement:
     if match["absent"]:
-        return LabelRequirement(match["missing"], None, negated=True)
+        return LabelRequirement(match["missing"], values=None, negated=True)
     if match["set"]:
         allowed_values = frozenset(value.strip() for value in match["values"].split(","))
         if invalid_values := [value for value in allowed_values if _VALUE_PATTERN.fullmatch(value) is None]:
@@ -72,4 +72,4 @@ def _parse_requirement(match: "re.Match[str]") -> LabelRequirement:
         return LabelRequirement(match["key"], allowed_values, match["set"] == "notin")
     if match["compare"]:
         return LabelRequirement(match["key"], frozenset([match["value"]]), match["compare"] == "!=")
-    return LabelRequirement(match["key"], None, negated=False)
+    return LabelRequirement(match["key"], values=None, negated=False)

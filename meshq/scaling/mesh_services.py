@@ -156,7 +156,9 @@ class MeshServiceScaling:
                 (service, version) = identity
                 labels = template.get("metadata", {}).get("labels") or {}
                 topic = topic_name(qualify(service, namespace), version.major)
-                instance = Instance(service, "", version, (), InstanceState.STARTING, metadata=labels)
+                instance = Instance(
+                    service, id="", version=version, majors=(), state=InstanceState.STARTING, metadata=labels
+                )
                 found[service][ScaleTarget(namespace, workload.name, topic, workload.kind)] = instance
             await asyncio.sleep(0)  # a large namespace must not delay the servers
         for service, instances in found.items():

@@ -99,7 +99,7 @@ def build_explanation(signal: ScalingSignal) -> ScaleExplanation:
             busy_squares=sample.busy_squares,
             failed=sample.failed,
         ),
-        terms={name: round_finite(value, 6) for name, value in decision.terms.items()},
+        terms={name: round_finite(value, digits=6) for name, value in decision.terms.items()},
         decided_at=format_unix_ms(signal.at_ms),
         counted_at=_to_timestamp(signal, sample.counted_at),
         reported_at=_to_timestamp(signal, sample.reported_at),
@@ -118,7 +118,7 @@ def _decision_fields(sample: Sample, decision: Decision) -> dict[str, Any]:
         "ready": sample.waiting,
         "in_flight": sample.in_flight,
         "arrival_rate": round_finite(decision.terms.get(ARRIVAL_RATE_KEY)),
-        "service_seconds": round_finite(decision.terms.get(SERVICE_SECONDS_KEY), 6),
+        "service_seconds": round_finite(decision.terms.get(SERVICE_SECONDS_KEY), digits=6),
         "oldest_age_seconds": round_finite(decision.terms.get(OLDEST_AGE_KEY)),
         "stale": decision.stale,
     }

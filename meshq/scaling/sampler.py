@@ -220,7 +220,7 @@ class Sampler:
 
     async def _poll_broadcasts(self) -> None:
         with suppress(RegistryUnavailableError):
-            await run_with_timeout(self._replicator.receive(0), QUERY_TIMEOUT_SECONDS)
+            await run_with_timeout(self._replicator.receive(timeout=0), QUERY_TIMEOUT_SECONDS)
 
     async def _follow_decisions(self) -> None:
         while True:

@@ -67,14 +67,14 @@ def _list_service_workloads(
         majors = {major, *(served for served, serving in serving_majors.items() if serving == major)}
         is_paused = bool(select_pauses(pauses, majors.union(*(instance.majors for instance in instances))))
         yield Workload(
-            service.name,
-            major,
-            names.topic_name(service.name, major),
-            version,
-            instances,
-            served_topics,
-            major == primary_major,
-            is_paused or (bool(instances) and all(instance.select_pauses(pauses) for instance in instances)),
+            service=service.name,
+            major=major,
+            name=names.topic_name(service.name, major),
+            version=version,
+            instances=instances,
+            served_topics=served_topics,
+            is_primary=major == primary_major,
+            is_paused=is_paused or (bool(instances) and all(instance.select_pauses(pauses) for instance in instances)),
         )
 
 

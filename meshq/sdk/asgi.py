@@ -218,7 +218,7 @@ async def cancel_on_disconnect(app: ASGIApp, scope: Scope, receive: Receive, sen
         await send(message)
 
     try:
-        async with TimeLimit(None) as cancel_scope:
+        async with TimeLimit(seconds=None) as cancel_scope:
             watcher = asyncio.get_running_loop().create_task(watch(), name="watch for a disconnect")
             try:
                 await app(scope, messages.get, send_response)
@@ -456,4 +456,4 @@ class AsgiRequestCycle:
     def _respond_with_stream(self, stream: BodyStream) -> None:
         self._response_stream = stream
         stream.add_done_callback(lambda _: self._changed.set())
-        self._exchange.respond(HttpResponse(self._status, self._headers, b"", stream))
+        self._exchange.respond(HttpResponse(self._status, self._headers, body=b"", stream=stream))

@@ -83,7 +83,7 @@ def encode(value: Any, content_type: str | None = None) -> EncodedBody:
             return EncodedBody(value.encode(), content_type)
         raise TypeError(f"a {type(value).__name__} cannot be encoded as {content_type}: pass bytes instead")
     if value is None:
-        return EncodedBody(None, "")
+        return EncodedBody(body=None, content_type="")
     if isinstance(value, str) and content_type is None:
         return EncodedBody(value.encode(), TEXT_CONTENT_TYPE)
     return EncodedBody(to_json(value), content_type or JSON_CONTENT_TYPE)
@@ -170,7 +170,7 @@ def decode(body: bytes | None, content_type: str, expected_type: Any) -> Any:
     if expected_type is None or expected_type is type(None):
         return None
     if body is None or (body == b"" and not content_type):
-        return None if expected_type is Any else _validate(expected_type, None)
+        return None if expected_type is Any else _validate(expected_type, value=None)
     if is_msgpack(content_type):
         return _validate(expected_type, _parse(_unpack_msgpack, body, "msgpack"))
     is_json_type = _is_json(content_type)

@@ -112,4 +112,6 @@ def _parse_outcome(outcome: dict[str, Any]) -> Published:
     message_id = str(outcome["id"])
     if outcome["status"] == "accepted":
         return Published(message_id, False if outcome.get("subscribers") == 0 else None)
-    return Published(message_id, None, MeshError(str(outcome["code"]), str(outcome.get("detail", ""))))
+    return Published(
+        message_id, subscribers=None, problem=MeshError(str(outcome["code"]), str(outcome.get("detail", "")))
+    )

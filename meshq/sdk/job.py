@@ -177,7 +177,7 @@ class Job(Generic[Body]):
             async with TimeLimit(None if timeout is None else to_seconds(timeout)) as timeout_scope:
                 response = await self._poll_until_finished()
                 if buffers or _get_result_error(response) is not None:
-                    response = await buffer_response(response, None)
+                    response = await buffer_response(response, timeout=None)
         except TimeoutError as timeout_error:
             if not timeout_scope.expired():
                 raise

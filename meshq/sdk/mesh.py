@@ -225,10 +225,24 @@ class Mesh:
         """
         headers, encoded_body = build_headers_and_body(body, **options)
         request, derived_idempotency_key = self._request_builder.build_call(
-            address, operation, params, headers, encoded_body, idempotency_key, retry, request_reply=True
+            address=address,
+            operation=operation,
+            params=params,
+            headers=headers,
+            body=encoded_body,
+            idempotency_key=idempotency_key,
+            retry=retry,
+            request_reply=True,
         )
         response = await self._call(
-            address, operation, request, encoded_body, timeout, retry, derived_idempotency_key, buffers=True
+            address=address,
+            operation=operation,
+            request=request,
+            body=encoded_body,
+            timeout=timeout,
+            retry=retry,
+            derived_idempotency_key=derived_idempotency_key,
+            buffers=True,
         )
         return decode_response(
             response, returns, is_head=request.method == b"HEAD", host=get_header(headers, b"meshq-host")
@@ -279,11 +293,27 @@ class Mesh:
         if idempotency_key is None and get_header(headers, b"idempotency-key") is None:
             idempotency_key = ""
         request, _ = self._request_builder.build_call(
-            address, operation, params, headers, encoded_body, idempotency_key, retry, request_reply=True
+            address=address,
+            operation=operation,
+            params=params,
+            headers=headers,
+            body=encoded_body,
+            idempotency_key=idempotency_key,
+            retry=retry,
+            request_reply=True,
         )
 
         async def send() -> HttpResponse:
-            response = await self._call(address, operation, request, encoded_body, timeout, retry, "", buffers=False)
+            response = await self._call(
+                address=address,
+                operation=operation,
+                request=request,
+                body=encoded_body,
+                timeout=timeout,
+                retry=retry,
+                derived_idempotency_key="",
+                buffers=False,
+            )
             return response._replace(headers=strip_mount_prefix(response.headers, get_header(headers, b"meshq-host")))
 
         return StreamedResponse(send, encoded_body if isinstance(encoded_body, Upload) else None)
@@ -440,13 +470,13 @@ class Mesh:
         if (context := get_current_context()) is not None:
             headers = merge_headers(context.nested.get_parent_headers(), headers)
         request, _ = self._request_builder.build_call(
-            address,
-            operation,
-            params,
-            merge_headers(headers, option_headers),
-            encoded_body,
-            idempotency_key,
-            retry,
+            address=address,
+            operation=operation,
+            params=params,
+            headers=merge_headers(headers, option_headers),
+            body=encoded_body,
+            idempotency_key=idempotency_key,
+            retry=retry,
             request_reply=False,
         )
         response = await self._submit(request, encoded_body, retry)
@@ -593,7 +623,7 @@ class Mesh:
                     continue
                 except MeshError as error:
                     batch_error = error  # later batches are not sent: they would overtake this one
-            outcomes += [Published("", None, batch_error)] * batch.event_count
+            outcomes += [Published(id="", subscribers=None, problem=batch_error)] * batch.event_count
         first_error = next((outcome.problem for outcome in outcomes if outcome.problem is not None), None)
         if first_error is not None and not partial:
             first_error.fields["published"] = sum(outcome.problem is None for outcome in outcomes)
@@ -604,7 +634,7 @@ class Mesh:
         """Publish one batch and return the outcome of each event. Raise `MeshError` if the whole batch failed."""
         headers: Headers = [(b"Content-Type", b"application/cloudevents-batch+json")]
         response = await self.transport.request(
-            self._request_builder.build_event(event, headers, body, None, None), MAX_CALL_SECONDS
+            self._request_builder.build_event(event, headers, body, idempotency_key=None, retry=None), MAX_CALL_SECONDS
         )
         outcomes = parse_batch_outcomes(response)
         if outcomes is None:
@@ -620,7 +650,9 @@ class Mesh:
         Raises:
             MeshError: The sidecar is unreachable or returned an error.
         """
-        response = await self._request_or_raise(self._request_builder.build_request("GET", b"/v1/services", [], None))
+        response = await self._request_or_raise(
+            self._request_builder.build_request("GET", b"/v1/services", headers=[], body=None)
+        )
         return [
             parse_service_view(raw_service, response) for raw_service in decode(response.body, "application/json", list)
         ]
@@ -636,7 +668,7 @@ class Mesh:
             ValueError: The name is malformed.
         """
         parse_service(name)
-        return await self._fetch_service(name, b"")
+        return await self._fetch_service(name, query=b"")
 
     async def watch(self, service: str) -> AsyncGenerator[ServiceView, None]:
         """Yield the current state of a service, and then its new state after every change.
@@ -675,7 +707,9 @@ class Mesh:
             previous_view = view
 
     async def _fetch_service(self, name: str, query: bytes) -> ServiceView:
-        request = self._request_builder.build_request("GET", b"/v1/services/" + quote_segment(name) + query, [], None)
+        request = self._request_builder.build_request(
+            "GET", b"/v1/services/" + quote_segment(name) + query, headers=[], body=None
+        )
         response = await self._request_or_raise(request, WATCH_TIMEOUT_SECONDS + SIDECAR_API_TIMEOUT_SECONDS)
         return parse_service_view(decode(response.body, "application/json", dict), response)
 
@@ -770,7 +804,7 @@ class Mesh:
         Raises:
             MeshError: No response arrived.
         """
-        request = self._request_builder.build_request("GET", path.encode(), [], None)
+        request = self._request_builder.build_request("GET", path.encode(), headers=[], body=None)
         return await self.transport.request(request._replace(accepts_stream=True), SIDECAR_API_TIMEOUT_SECONDS)
 
     async def _request_or_raise(
@@ -778,7 +812,10 @@ class Mesh:
     ) -> HttpResponse:
         """Send a request and return the response. Raise `CallError` if its status is 400 or above."""
         response = await self.transport.request(request, timeout, upload)
-        if response.status >= 400 and (error := parse_call_error(await buffer_response(response, None))) is not None:
+        if (
+            response.status >= 400
+            and (error := parse_call_error(await buffer_response(response, timeout=None))) is not None
+        ):
             raise error
         return response
 

@@ -124,7 +124,7 @@ def request_from_scope(scope: Scope) -> HttpRequest:
     method = scope.get("method", "GET").encode()  # a WebSocket scope has none
     path = scope.get("raw_path") or scope["path"].encode()
     query = scope["query_string"]
-    return HttpRequest(method, path + b"?" + query if query else path, scope["headers"], None)
+    return HttpRequest(method, path + b"?" + query if query else path, scope["headers"], body=None)
 
 
 def problem_response(problem: Problem) -> Response:

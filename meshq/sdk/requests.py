@@ -286,7 +286,16 @@ class SidecarRequestBuilder:
             default_headers = [item for item in default_headers if item[0] != b"tracestate"]
         headers = merge_headers(self._auth_headers + default_headers, headers)
         content = None if isinstance(body, Upload) else body
-        return check_size_limits(HttpRequest(method.encode(), target, headers, content, None, request_reply))
+        return check_size_limits(
+            HttpRequest(
+                method=method.encode(),
+                target=target,
+                headers=headers,
+                body=content,
+                stream=None,
+                accepts_stream=request_reply,
+            )
+        )
 
 
 def _needs_idempotency_key(headers: Headers, idempotency_key: str | None) -> bool:

@@ -47,7 +47,7 @@ class WebSocketCycle:
         self._disconnect_message: Message | None = None
         self._reader: asyncio.Task[None] | None = None
         """Reads the client's frames once the application has accepted the connection."""
-        self._denial = HttpResponse(403, [])
+        self._denial = HttpResponse(403, headers=[])
         self._to_client.on_writable = self._changed.set
         self._to_client.add_done_callback(lambda _: self._on_disconnect())
         exchange.on_disconnect(self._on_disconnect)
@@ -124,7 +124,7 @@ class WebSocketCycle:
                     headers.append((b"Sec-WebSocket-Protocol", subprotocol.encode()))
                 headers += message.get("headers") or ()
                 self._reader = asyncio.get_running_loop().create_task(self._read())
-                self._exchange.respond(HttpResponse(101, headers, b"", self._to_client))
+                self._exchange.respond(HttpResponse(101, headers, body=b"", stream=self._to_client))
             case "websocket.http.response.start", False:
                 self._denial = HttpResponse(message["status"], list(message.get("headers", ())))
             case "websocket.http.response.body", False:

@@ -218,7 +218,7 @@ def parse_labels(text: str) -> dict[str, str]:
 def _parse_labels_or_file(value: Any) -> Mapping[str, str] | Path:
     text = ",".join(f"{name}={item}" for name, item in value.items()) if isinstance(value, Mapping) else str(value)
     if not text.startswith("/"):
-        return merge_metadata({}, parse_labels(text))
+        return merge_metadata(metadata={}, changes=parse_labels(text))
     return Path(text)  # the sidecar logs a warning for as long as it cannot read the file
 
 
@@ -271,8 +271,8 @@ def _parse_host(text: str) -> str:
     return text.lower().replace("[", "").replace("]", "")
 
 
-_parse_port = _integer_parser(1, 65535)
-_LISTEN_PORT_RULE = SettingRule("port", _integer_parser(0, 65535))
+_parse_port = _integer_parser(1, maximum=65535)
+_LISTEN_PORT_RULE = SettingRule("port", _integer_parser(minimum=0, maximum=65535))
 _PATH_RULE = SettingRule("path", lambda value: Path(_parse_text(value)))
 _FLAG_RULE = SettingRule("`0` or `1`", parse_flag)
 
@@ -298,8 +298,8 @@ SETTING_RULES = {
     ),
     "capture": _choice_rule("enabled", "strict", "disabled"),
     "app_host": _pattern_rule(r"[A-Za-z0-9._\[\]:-]{0,255}", "a host such as shop.example or shop.example:8000"),
-    "app_concurrency": SettingRule("number from 1 to 10000", _integer_parser(1, 10_000)),
-    "app_max_open": SettingRule("number from 1 to 100000", _integer_parser(1, 100_000)),
+    "app_concurrency": SettingRule("number from 1 to 10000", _integer_parser(1, maximum=10_000)),
+    "app_max_open": SettingRule("number from 1 to 100000", _integer_parser(1, maximum=100_000)),
     "app_timeout": SettingRule("duration up to 24h", parse_app_timeout),
     "path_timeouts": SettingRule("map of path to duration", _parse_path_timeouts),
     "broker_consumer_timeout": SettingRule("duration", _parse_consumer_timeout),
@@ -479,7 +479,7 @@ def load_sidecar_settings(environment: Mapping[str, str]) -> tuple[Settings, boo
 
 _REQUIRED_PLACEHOLDERS: dict[str, Any] = {
     "service": "x",
-    "service_version": Version(0, 0, 0),
+    "service_version": Version(major=0, minor=0, patch=0),
     "broker_url": "embedded:",
     "registry_url": "embedded:",
 }
@@ -625,7 +625,7 @@ def make_password_reader(environment: Mapping[str, str], variable: str, setting:
     def read_password() -> str:
         nonlocal last_password
         # The file may be missing for a moment while it is replaced.
-        last_password = _parse_password(str(read_yaml(Path(file), []).get(setting, ""))) or last_password
+        last_password = _parse_password(str(read_yaml(Path(file), errors=[]).get(setting, ""))) or last_password
         return last_password
 
     return read_password if read_password() else None  # a server without passwords rejects an empty one

@@ -82,7 +82,7 @@ class SharedInfrastructure:
         self.keep_running = keep_running
         """Called by another thread before it waits for a future, to make sure that the test's event loop is running."""
         self.loop = asyncio.get_running_loop()
-        self.hub = EmbeddedHub(None, clock)
+        self.hub = EmbeddedHub(path=None, clock=clock)
         self.registry = EmbeddedRegistry(clock, ttl_ms=LEASE_MS)
         self.store = EmbeddedStore(clock)
         self.blob_directory = TemporaryDirectory(prefix="meshq-testing-")

@@ -99,11 +99,11 @@ class InMemoryTransport(asyncio.Transport):
     def close(self) -> None:
         if not self._closing:
             self.peer.feed(None)
-            self._close_with(None)
+            self._close_with(error=None)
 
     def abort(self) -> None:
         if not self._closing:
-            self._close_with(None)
+            self._close_with(error=None)
             self.peer.reset()
 
     def feed(self, data: bytes | None) -> None:

@@ -557,7 +557,7 @@ class TestMesh:
         _assert_count(
             len(matching_dead_letters),
             times,
-            _describe_expectation(description, body, None),
+            _describe_expectation(description, body, key=None),
             f"dead letters of {service}",
             dead_letters,
         )

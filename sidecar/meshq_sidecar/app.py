@@ -185,14 +185,14 @@ class Sidecar:
         self._blob_store = backends.create_blob_store(settings.blob_url, settings.mesh)
         claim_check = ClaimCheck(settings.service, self._blob_store, settings.stream_idle_seconds, settings.result_ttl)
         self._sender = sender = Sender(
-            settings.service,
-            settings.instance,
-            broker,
-            self.watcher,
-            clock,
-            self.metrics,
-            self._backlog_limiter,
-            self._membership.topic_usage,
+            service=settings.service,
+            instance=settings.instance,
+            broker=broker,
+            snapshots=self.watcher,
+            clock=clock,
+            metrics=self.metrics,
+            check_backlog=self._backlog_limiter,
+            usage=self._membership.topic_usage,
             tracer=tracer,
             inbox=self._membership.inbox,
             served_topics=self._served_topics,
@@ -205,12 +205,26 @@ class Sidecar:
         if settings.access_log:
             sender.journal.listeners.append(access_log.log_entry)
         self.requests_api = self._own(
-            RequestsApi(self._store, clock, settings.service, claim_check, broker.secret, settings.result_ttl)
+            RequestsApi(
+                store=self._store,
+                clock=clock,
+                service=settings.service,
+                claim_check=claim_check,
+                secret=broker.secret,
+                result_ttl=settings.result_ttl,
+            )
         )
         self._spool_forwarder = forwarder = (
             None
             if self.spool is None
-            else SpoolForwarder(self.spool, sender.publisher, clock, self.metrics, self._own_topic, str(self._identity))
+            else SpoolForwarder(
+                spool=self.spool,
+                publisher=sender.publisher,
+                clock=clock,
+                metrics=self.metrics,
+                own_topic=self._own_topic,
+                identity=str(self._identity),
+            )
         )
         self._durable_sender = durable = DurableSender(
             sender.publisher, forwarder, always_spool=settings.ack == "spool"
@@ -223,7 +237,16 @@ class Sidecar:
         adopt = AdoptChildren(
             settings.service, self._store, tasks, lambda: self._receiver, self.requests_api.get_outcome
         )
-        send_call = build_call_stack(sender, client, durable, tasks, self._queue_depths.get, record_job, workers, adopt)
+        send_call = build_call_stack(
+            sender=sender,
+            client=client,
+            durable_sender=durable,
+            tasks=tasks,
+            get_queue_stats=self._queue_depths.get,
+            record=record_job,
+            divert_to_workers=workers,
+            adopt_children=adopt,
+        )
         self.caller = Caller(sender, client, send_call, tasks, settings.call)
         self._send_event = build_event_stack(sender, durable, sinks)
 
@@ -241,7 +264,12 @@ class Sidecar:
         verifies_callers = broker.user == settings.service
         on_unversioned_call = self._membership.current_version_writer.on_unversioned_call
         self._app_client = AppClient(
-            app.select_client, clock, settings, self._admission, app.on_connection_refused, on_unversioned_call
+            select_client=app.select_client,
+            clock=clock,
+            settings=settings,
+            admission=self._admission,
+            on_connection_refused=app.on_connection_refused,
+            on_unversioned_call=on_unversioned_call,
         )
         context = InboundContext(
             broker=broker,
@@ -304,16 +332,16 @@ class Sidecar:
         consumers = self._receiver.consumers
         states = self._membership.state_machine
         manager = SubscriptionManager(
-            broker,
-            publisher,
-            registry,
-            self._store,
-            clock,
-            consumers,
-            self._membership,
-            self._identity,
-            rng,
-            self._cache,
+            broker=broker,
+            publisher=publisher,
+            registry=registry,
+            store=self._store,
+            clock=clock,
+            consumers=consumers,
+            snapshot_source=self._membership,
+            identity=self._identity,
+            rng=rng,
+            offset_cache=self._cache,
         )
         self._subscription_manager = self._own(manager)
         self._orphan_cleaner = OrphanCleaner(
@@ -427,14 +455,14 @@ class Sidecar:
         trace_api = TraceApi(self._clock, self._sender.journal, client, self._receiver, limiter)
         tap_api = TapApi(self._clock, self._sender.journal, self._registry, self._identity, self._tasks)
         self._admin_api = AdminApi(
-            self._status.run_readiness_checks,
-            probes.run_startup_checks,
-            probes.run_readiness_checks,
-            self.metrics.render,
-            CONTENT_TYPE,
-            self._drain_controller.handle_prestop_hook,
-            trace_api.handle,
-            tap_api.handle,
+            run_readiness_checks=self._status.run_readiness_checks,
+            run_startup_checks=probes.run_startup_checks,
+            run_pod_checks=probes.run_readiness_checks,
+            render_metrics=self.metrics.render,
+            metrics_content_type=CONTENT_TYPE,
+            drained_handler=self._drain_controller.handle_prestop_hook,
+            trace_handler=trace_api.handle,
+            tap_handler=tap_api.handle,
         )
 
     async def start(self) -> None:

@@ -147,7 +147,7 @@ class DrainController:
         if not await self.wait(start_seconds) and not self.is_draining:
             timeout_seconds = start_seconds
         if await self.wait(timeout_seconds - start_seconds):
-            exchange.respond(drain_response(200, 0, drained=True))
+            exchange.respond(drain_response(200, in_flight=0, drained=True))
         else:
             reason = "still in flight" if self.is_draining else "in flight and no drain requested (POST /v1/self/drain)"
             detail = f"{self.in_flight} messages {reason} after {timeout_seconds:g} s"

@@ -176,7 +176,12 @@ async def _run(
         reload_broker_url = make_password_reader(os.environ, "MESHQ_BROKER_URL", "brokerUrl")
         reload_registry_url = make_password_reader(os.environ, "MESHQ_REGISTRY_URL", "registryUrl")
         broker = backends.create_broker(
-            settings.broker_url, client_name, settings.service, clock, tls_files, reload_broker_url
+            url=settings.broker_url,
+            name=client_name,
+            service=settings.service,
+            clock=clock,
+            tls_files=tls_files,
+            get_password=reload_broker_url,
         )
         with _without_opentelemetry():
             registry = backends.create_registry(

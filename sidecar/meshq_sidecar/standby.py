@@ -83,7 +83,7 @@ class Standby:
             run_pod_checks=self._run_startup_checks,
             render_metrics=metrics.render,
             metrics_content_type=CONTENT_TYPE,
-            drained_handler=lambda exchange: exchange.respond(drain_response(200, 0, drained=True)),
+            drained_handler=lambda exchange: exchange.respond(drain_response(200, in_flight=0, drained=True)),
             trace_handler=self._reject,
             tap_handler=self._reject,
         )
@@ -101,7 +101,7 @@ class Standby:
     def handle(self, exchange: HttpExchange) -> None:
         if (exchange.request.method, exchange.request.target) == (b"POST", b"/v1/self/drain"):
             self._is_draining = True
-            exchange.respond(drain_response(202, 0, drained=True))
+            exchange.respond(drain_response(202, in_flight=0, drained=True))
         else:
             self._reject(exchange)
 

@@ -304,7 +304,7 @@ class EmbeddedHub:
         if self._store is not None:
             self.router.restore(self._store)
             self.messages.restore(self._store)
-        self._shared_topology_errors = self.declare(shared_topology(), None)
+        self._shared_topology_errors = self.declare(shared_topology(), client=None)
 
     def connect(self, user: str) -> EmbeddedBroker:
         """Create a client, which is not open yet. `user` becomes the `user_id` of its messages."""
@@ -391,7 +391,7 @@ class EmbeddedHub:
             return EmbeddedQueue(spec, self.messages, now)
         if self._store is None:
             return EmbeddedStream(spec, self.messages, MemoryStreamStorage(), MAX_MEMORY_STREAM_BYTES, now)
-        stream = EmbeddedStream(spec, self.messages, DiskStreamStorage(self._store, spec.name), None, now)
+        stream = EmbeddedStream(spec, self.messages, DiskStreamStorage(self._store, spec.name), max_bytes=None, now=now)
         if not self._store.started:
             stream.restore(self._store.load_record_sizes(spec.name))
         return stream

@@ -108,7 +108,7 @@ class MessageRouter:
 
     def restore(self, store: MessageStore) -> None:
         """Restore the topology from `store`, and persist later durable declarations in it."""
-        self.declare(store.load_topology(), None)
+        self.declare(store.load_topology(), client=None)
         self._store = store
 
     def _declare_exchange(self, spec: ExchangeSpec) -> str:

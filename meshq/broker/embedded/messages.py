@@ -94,7 +94,9 @@ class MessageManager:
             return queues
         now = self.now()
         if any(queue.is_stream for queue in queues):
-            self._persist_and_enqueue(self._create_entries(queues, publication, user, now, None), [], noop)
+            self._persist_and_enqueue(
+                self._create_entries(queues, publication, user, now, body=None), body_inserts=[], on_done=noop
+            )
             return PublishOutcome.CONFIRMED
         for queue in queues:
             entry = QueuedMessage(self._next_seq(), queue, publication, user, now)
@@ -162,9 +164,25 @@ class MessageManager:
                 entry = QueuedMessage(queue.reserve_offset(), queue, publication, user, now)
             elif body is not None and queue.is_persistent:
                 body.ref_count += 1
-                entry = QueuedMessage(self._next_seq(), queue, stored_publication, user, now, body, deaths)
+                entry = QueuedMessage(
+                    seq=self._next_seq(),
+                    queue=queue,
+                    publication=stored_publication,
+                    user=user,
+                    arrived_at=now,
+                    disk_body=body,
+                    deaths=deaths,
+                )
             else:
-                entry = QueuedMessage(self._next_seq(), queue, publication, user, now, None, deaths)
+                entry = QueuedMessage(
+                    seq=self._next_seq(),
+                    queue=queue,
+                    publication=publication,
+                    user=user,
+                    arrived_at=now,
+                    disk_body=None,
+                    deaths=deaths,
+                )
             self._add_usage(entry)
             entries.append(entry)
         return entries
@@ -177,7 +195,7 @@ class MessageManager:
         self, entries: list[QueuedMessage], body_inserts: list[Statement], on_done: Callable[[PublishOutcome], None]
     ) -> None:
         if self._store is None or not (statements := body_inserts + build_inserts(entries, self.now(), self.mesh_ms())):
-            self._enqueue(entries, on_done, True)
+            self._enqueue(entries, on_done, written=True)
         else:
             self._store.append(statements, partial(self._enqueue, entries, on_done))
 
@@ -232,17 +250,22 @@ class MessageManager:
         original_publication = entry.publication
         body = entry.disk_body
         death = DeathRecord(
-            source.spec.name,
-            reason,
-            original_publication.exchange,
-            original_publication.routing_key,
-            self.mesh_ms(),
-            original_publication.expiration_ms,
+            queue=source.spec.name,
+            reason=reason,
+            exchange=original_publication.exchange,
+            key=original_publication.routing_key,
+            at_ms=self.mesh_ms(),
+            expiration_ms=original_publication.expiration_ms,
         )
         # The next TTL starts at the scheduled expiry, not when the timer fired, so that chained delays do not drift.
         wait_started_at = entry.expires_at if reason == REASON_EXPIRED and entry.expires_at is not None else self.now()
         entries = self._create_entries(
-            queues, moved_publication, entry.user, wait_started_at, body, record_death(entry.deaths, death)
+            queues=queues,
+            publication=moved_publication,
+            user=entry.user,
+            now=wait_started_at,
+            body=body,
+            deaths=record_death(entry.deaths, death),
         )
         source.pending_dead_letters += 1
         on_done = partial(self._on_dead_letter_moved, entry, entries)
@@ -255,7 +278,7 @@ class MessageManager:
     def _on_dead_letter_moved(self, entry: QueuedMessage, entries: list[QueuedMessage]) -> None:
         entry.queue.pending_dead_letters -= 1
         self._release_usage(entry)
-        self._enqueue(entries, noop, True)
+        self._enqueue(entries, noop, written=True)
 
     def retry_dead_letters(self) -> None:
         """Retry the unroutable dead letters, because a declaration may have created a queue for them."""

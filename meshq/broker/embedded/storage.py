@@ -85,7 +85,9 @@ class SqliteFile:
         self._exit_stack.close()
 
     def _connect(self) -> sqlite3.Connection:
-        return prepare_database(sqlite3.connect(self._path, isolation_level=None, check_same_thread=False), "")
+        return prepare_database(
+            sqlite3.connect(self._path, isolation_level=None, check_same_thread=False), schema_sql=""
+        )
 
     def _create_schema(self, schema_sql: str) -> None:
         (version,) = self._db.execute("PRAGMA user_version").fetchone()
@@ -231,7 +233,15 @@ class MessageStore(SqliteFile):
                 publication = Publication(exchange, key, b"", *other_columns)
                 body = bodies[body_id]
                 arrived_at = now - max(0, now_ms - arrived_ms) / 1000
-                entry = QueuedMessage(seq, queues[queue], publication, user, arrived_at, body, unpack_deaths(deaths))
+                entry = QueuedMessage(
+                    seq=seq,
+                    queue=queues[queue],
+                    publication=publication,
+                    user=user,
+                    arrived_at=arrived_at,
+                    disk_body=body,
+                    deaths=unpack_deaths(deaths),
+                )
                 entry.delivery_count = delivery_counts.get(seq, 0)
                 body.ref_count += 1
                 yield entry
@@ -337,7 +347,19 @@ class DiskStreamStorage:
     def read(self, start_offset: int, max_records: int) -> list[StreamRecord]:
         return [
             StreamRecord(
-                offset, at_ms, Publication(exchange, key, body, message_id, kind, reply_to, None, priority), user
+                offset,
+                at_ms,
+                Publication(
+                    exchange=exchange,
+                    routing_key=key,
+                    body=body,
+                    message_id=message_id,
+                    kind=kind,
+                    reply_to=reply_to,
+                    expiration_ms=None,
+                    priority=priority,
+                ),
+                user,
             )
             for offset, at_ms, user, exchange, key, message_id, kind, reply_to, priority, body in self._store.query(
                 _SELECT_RECORDS, (self._stream_name, start_offset, max_records), MAX_READ_BYTES

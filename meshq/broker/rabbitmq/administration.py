@@ -128,7 +128,7 @@ class BrokerAdmin:
         for difference in changes:
             definitions[difference.kind].append(difference.item)
         for vhost in definitions.pop("vhosts"):
-            self._send_change(f"vhosts/{quote(vhost['name'], safe='')}", "PUT", {})
+            self._send_change(f"vhosts/{quote(vhost['name'], safe='')}", "PUT", body={})
             self._wait_until_running(vhost["name"])
         self._send_change("definitions", "POST", definitions)
 

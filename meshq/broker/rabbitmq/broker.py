@@ -104,7 +104,16 @@ class ReplyQueue:
         channel = await Channel.open(connection)
 
         def on_reply(tag: int, redelivered: bool, header: bytes, body: bytes, exchange: bytes, key: bytes) -> None:
-            delivery = AmqpDelivery(None, queue, tag, redelivered, header, body, exchange, key)
+            delivery = AmqpDelivery(
+                settler=None,
+                queue=queue,
+                tag=tag,
+                redelivered=redelivered,
+                header=header,
+                body=body,
+                exchange=exchange,
+                key=key,
+            )
             self.handler.on_reply(delivery.correlation_id, delivery)
 
         connection.deliver_callbacks[channel.number] = on_reply
@@ -224,10 +233,20 @@ class AmqpBroker:
         self._publisher = Publisher(self.user, name, clock, *callbacks, self._external_publisher)
         self._size_probe = MessageSizeProbe(self._publisher, self.user, self._tasks, self._notify_writable)
         self._publish_connection = ReconnectingConnection(
-            self._url, f"{name} publish", get_password, tls, self._run_publish_session, self._notify_state
+            url=self._url,
+            name=f"{name} publish",
+            get_password=get_password,
+            get_tls_context=tls,
+            session=self._run_publish_session,
+            on_change=self._notify_state,
         )
         self._consume_connection = ReconnectingConnection(
-            self._url, f"{name} consume", get_password, tls, self._run_consume_session, self._notify_state
+            url=self._url,
+            name=f"{name} consume",
+            get_password=get_password,
+            get_tls_context=tls,
+            session=self._run_consume_session,
+            on_change=self._notify_state,
         )
 
     async def open(self) -> None:
@@ -376,7 +395,9 @@ class AmqpBroker:
     def _notify_rejected(self, error: ChannelClosedError, handler: ReplyHandler) -> None:
         if unusable_exchange := parse_unusable_exchange(error.text):
             handler.on_rejected(
-                unusable_exchange, "", describe_channel_error(f"exchange {unusable_exchange}", error, self.user, {})
+                unusable_exchange,
+                routing_key="",
+                reason=describe_channel_error(f"exchange {unusable_exchange}", error, self.user, permissions={}),
             )
         destination = parse_denied_destination(error.text) if error.code == ACCESS_REFUSED else None
         if destination is not None:
@@ -453,7 +474,12 @@ class AmqpBroker:
     ) -> ConsumerHandle:
         start_offset = None if offset is None else parse_offset(offset)
         subscription = QueueSubscription(
-            queue, prefetch, on_delivery, start_offset, in_order, self._desired_state_changed
+            queue=queue,
+            prefetch=prefetch,
+            on_delivery=on_delivery,
+            offset=start_offset,
+            in_order=in_order,
+            changed_event=self._desired_state_changed,
         )
         self._consumer_manager.add(subscription)
         return subscription
@@ -496,7 +522,9 @@ class AmqpBroker:
                         desired_topology = self._desired_topology.combined_topology
                         errors += await declarer.declare_all(desired_topology)
                     self._declared_topology = None if errors else desired_topology
-                    self._has_declared_topology |= not any(topology.log_queue("") in error for error in errors)
+                    self._has_declared_topology |= not any(
+                        topology.log_queue(event_topic="") in error for error in errors
+                    )
                     self.restricts_stats = declarer.is_restricted
                 if self._reply_queue is not None and not self._reply_queue.routing_key:
                     await self._reply_queue.open(connection, declarer)
@@ -508,7 +536,7 @@ class AmqpBroker:
                 self._declare_attempted.set()
                 self._consume_connection.mark_ready()
                 for waiter in waiters:
-                    resolve_future(waiter, None)
+                    resolve_future(waiter, result=None)
                 await wait_for_event(
                     self._desired_state_changed,
                     RETRY_INTERVAL_SECONDS if self._topology_errors else check_interval,
@@ -524,7 +552,7 @@ class AmqpBroker:
             if self._reply_queue is not None:
                 self._reply_queue.mark_lost()
             for waiter in waiters + self._declare_waiters:
-                resolve_future(waiter, None)
+                resolve_future(waiter, result=None)
 
     def _set_topology_errors(self, errors: list[str]) -> None:
         for error in errors:

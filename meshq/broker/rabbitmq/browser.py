@@ -273,6 +273,17 @@ class _BrowseChannel:
         if batch is not None:
             batch.unsettled_tags[tag] = None
             if self._fetched_bytes < MAX_BROWSE_BYTES or len(batch.deliveries) < SMALL_BROWSE_SIZE:
-                batch.deliveries.append(AmqpDelivery(batch, self._queue, tag, redelivered, header, body, exchange, key))
+                batch.deliveries.append(
+                    AmqpDelivery(
+                        settler=batch,
+                        queue=self._queue,
+                        tag=tag,
+                        redelivered=redelivered,
+                        header=header,
+                        body=body,
+                        exchange=exchange,
+                        key=key,
+                    )
+                )
             self._fetched_bytes += len(body)
         self._delivery_event.set()

@@ -136,7 +136,16 @@ class ChannelConsumer:
     def _on_content(self, tag: int, redelivered: bool, header: bytes, body: bytes, exchange: bytes, key: bytes) -> None:
         if self._stopped and (self._in_order or self._is_stream):
             return  # it is requeued when the channel closes
-        delivery = AmqpDelivery(self, self._queue, tag, redelivered, header, body, exchange, key)
+        delivery = AmqpDelivery(
+            settler=self,
+            queue=self._queue,
+            tag=tag,
+            redelivered=redelivered,
+            header=header,
+            body=body,
+            exchange=exchange,
+            key=key,
+        )
         if not self._is_stream:
             self._unsettled_count += 1
             self._on_delivery(delivery)
@@ -151,7 +160,7 @@ class ChannelConsumer:
 
     def on_queue_deleted(self) -> None:
         """End the consumer because its queue was deleted. Settling its deliveries has no effect."""
-        resolve_future(self.cancelled, None)
+        resolve_future(self.cancelled, result=None)
         self._finish_consuming()
 
     def _close_when_settled(self) -> None:

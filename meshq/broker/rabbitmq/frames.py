@@ -239,7 +239,14 @@ def parse_header(payload: bytes) -> Properties:
     if flags & FLAG_USER_ID:
         end = offset + 1 + payload[offset]
         user_id = payload[offset + 1 : end].decode("utf-8", _DECODE_ERROR_HANDLER)
-    return Properties(content_type, correlation_id, reply_to, message_id, user_id, priority)
+    return Properties(
+        content_type=content_type,
+        correlation_id=correlation_id,
+        reply_to=reply_to,
+        message_id=message_id,
+        user_id=user_id,
+        priority=priority,
+    )
 
 
 _CONTENT_TYPE = encode_shortstr(CONTENT_TYPE)

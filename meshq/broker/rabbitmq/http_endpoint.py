@@ -181,12 +181,12 @@ def create_management_endpoint(
     scheme, port = ("https", MANAGEMENT_TLS_PORT) if parsed_broker_url.tls else ("http", MANAGEMENT_PORT)
     url = management_url or f"{scheme}://{format_host_port(parsed_broker_url.hosts[0][0], port)}"
     return BrokerHttpEndpoint(
-        url,
-        "the broker's management API",
-        "MESHQ_MANAGEMENT_URL",
-        clock,
-        (parsed_broker_url.user, parsed_broker_url.password),
-        tls_files,
+        url=url,
+        description="the broker's management API",
+        setting_name="MESHQ_MANAGEMENT_URL",
+        clock=clock,
+        credentials=(parsed_broker_url.user, parsed_broker_url.password),
+        tls_files=tls_files,
     )
 
 

@@ -92,7 +92,9 @@ async def _connect(url: AmqpUrl, tls: ssl.SSLContext | None) -> FastConnection:
     for host, port in url.hosts:
         try:
             return await FastConnection.open(
-                build_connection_parameters(url, host, port, "meshq check", url.password, tls)
+                build_connection_parameters(
+                    url=url, host=host, port=port, name="meshq check", password=url.password, tls=tls
+                )
             )
         except (OSError, pika.exceptions.AMQPError) as error:
             errors.append(describe_connection_error(error, url, host, port))
@@ -210,7 +212,9 @@ class _BrokerChecker:
             "x-delivery-limit": 1,
             "x-message-ttl": TEST_QUEUE_EXPIRY_MS,
         }
-        await self._declare_queue(self._dead_letter_queue, templates[topology.key_queue(_TOPIC, 0)], common_arguments)
+        await self._declare_queue(
+            self._dead_letter_queue, templates[topology.key_queue(_TOPIC, partition=0)], common_arguments
+        )
         await self._declare_queue(
             self._work_queue, templates[topology.work_queue(_TOPIC)], common_arguments | work_arguments
         )
@@ -233,7 +237,7 @@ class _BrokerChecker:
     async def _check_unroutable(self) -> None:
         await self._publish("routed.lost", b"lost")
         await self._receive(self._dead_letter_queue, b"lost")
-        if await self._publish("nowhere", b"", mandatory=True):
+        if await self._publish("nowhere", body=b"", mandatory=True):
             raise OSError("an unroutable mandatory message was not returned; a policy may set an alternate-exchange")
 
     async def _check_expiry(self) -> None:
@@ -262,7 +266,7 @@ class _BrokerChecker:
 
     async def _check_queue(self, key: str, template: QueueSpec, **consume_options: Any) -> None:
         name = f"{self._prefix}.{key}"
-        await self._declare_queue(name, template, {})
+        await self._declare_queue(name, template, overrides={})
         await self._call("queue_bind", queue=name, exchange=self._exchange, routing_key=key)
         await self._publish(key, key.encode())
         await self._receive(name, key.encode(), **consume_options)

@@ -402,7 +402,15 @@ class Publisher:
         timestamp = self._clock.mesh_ms() // 1000
         frame_max = connection.params.frame_max
         connection.write(
-            encode_publication(publication, channel, mandatory, self._user, self._app_id, timestamp, frame_max)
+            encode_publication(
+                publication=publication,
+                channel=channel,
+                mandatory=mandatory,
+                user=self._user,
+                app_id=self._app_id,
+                timestamp=timestamp,
+                frame_max=frame_max,
+            )
         )
 
     def _end_session(self) -> None:

@@ -166,7 +166,9 @@ class ReconnectingConnection:
 
     def _build_parameters(self, host: str, port: int) -> pika.ConnectionParameters:
         tls = None if self.get_tls_context is None else self.get_tls_context()
-        return build_connection_parameters(self.url, host, port, self.name, self.get_password(), tls)
+        return build_connection_parameters(
+            url=self.url, host=host, port=port, name=self.name, password=self.get_password(), tls=tls
+        )
 
 
 def build_connection_parameters(

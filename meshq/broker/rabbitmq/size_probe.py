@@ -131,7 +131,9 @@ class MessageSizeProbe:
         try:
             channel = await Channel.open(connection)
             unbound_key = topology.reply_routing_key(self._user, "size", "tried")
-            message = frames.encode_content(channel.number, 0, b"", bytes(size), connection.params.frame_max)
+            message = frames.encode_content(
+                channel.number, flags=0, properties=b"", body=bytes(size), frame_max=connection.params.frame_max
+            )
             connection.write(
                 frames.encode_publish(channel.number, topology.REPLIES_EXCHANGE, unbound_key, mandatory=False) + message
             )

@@ -122,7 +122,7 @@ def gc(
     consumers are kept. Subscriptions are kept unless you pass --force. For a version that is still in the registry, use
     `meshq retire`. Deleting queues that belong to a namespace requires -n or -A.
     """
-    target = select_target(None, namespace, all_namespaces)
+    target = select_target(target=None, namespace=namespace, all_namespaces=all_namespaces)
     with open_client(control) as mesh_client:
         rows = request_json(mesh_client, build_request("GET", "/v1/gc", force=force))
         rows = [row for row in rows if target is None or target.matches(row)]

@@ -255,7 +255,17 @@ def replay(
     Exits with 1 if a dead letter could not be replayed.
     """
     options = {"ids": ids or None, "reason": reason, "since": since, "limit": limit, "to": to, "force": force or None}
-    _run_action("replay", topic, options, dry_run, select_all, namespace, all_namespaces, output, control)
+    _run_action(
+        action="replay",
+        topic=topic,
+        options=options,
+        dry_run=dry_run,
+        select_all=select_all,
+        namespace=namespace,
+        all_namespaces=all_namespaces,
+        output=output,
+        control=control,
+    )
 
 
 @app.command("return")
@@ -284,7 +294,17 @@ def return_dead_letters(
     Exits with 1 if a dead letter could not be returned.
     """
     options = {"ids": ids or None, "reason": reason, "since": since, "limit": limit, "queue": queue}
-    _run_action("return", topic, options, dry_run, select_all, namespace, all_namespaces, output, control)
+    _run_action(
+        action="return",
+        topic=topic,
+        options=options,
+        dry_run=dry_run,
+        select_all=select_all,
+        namespace=namespace,
+        all_namespaces=all_namespaces,
+        output=output,
+        control=control,
+    )
 
 
 @app.command()
@@ -307,7 +327,17 @@ def drop(
     terminal.
     """
     options = {"ids": ids or None, "reason": reason, "since": since, "limit": limit}
-    _run_action("drop", topic, options, dry_run, select_all, namespace, all_namespaces, output, control)
+    _run_action(
+        action="drop",
+        topic=topic,
+        options=options,
+        dry_run=dry_run,
+        select_all=select_all,
+        namespace=namespace,
+        all_namespaces=all_namespaces,
+        output=output,
+        control=control,
+    )
 
 
 def _fetch_dead_letters(
@@ -316,7 +346,7 @@ def _fetch_dead_letters(
     """Return the matching dead letters, oldest first, and the number of remaining ones."""
     rows = []
     remaining_count = 0
-    select_target(None, namespace, all_namespaces)
+    select_target(target=None, namespace=namespace, all_namespaces=all_namespaces)
     with connect.open_client(control) as client:
         topic = text and _resolve_topic(client, text, namespace, all_namespaces)
         topics = list(map(_to_topic, resolve_versions(client, topic))) if isinstance(topic, Target) else [topic]

@@ -53,7 +53,7 @@ def _check_tap_target(target: str) -> None:
     from meshq.core.diagnostics.tap import parse_tap_filter
 
     # Whether `orders.shop@^2` is valid depends on the mesh's namespaces, so the control API checks that selector.
-    name = split_service_or_event(target, ())[0]
+    name = split_service_or_event(target, known_services=())[0]
     parse_tap_filter({"of": name.partition("@")[0] if name.count(".") == 1 else name})
 
 
@@ -97,7 +97,7 @@ def tap(
     To limit overhead, each instance reports at most 50 messages per second, and the number of omitted messages is
     printed. If the mesh has an operator token (MESHQ_API_TOKEN), this command requires it.
     """
-    select_target(None, namespace, all_namespaces)
+    select_target(target=None, namespace=namespace, all_namespaces=all_namespaces)
     with open_client(control) as client:
         unknown_target = ""
         if target or namespace:

@@ -87,7 +87,9 @@ def pause(
     while neither it, its version nor its service is paused.
     """
     body = {key: value for key, value in (("reason", reason), ("for", duration)) if value is not None}
-    status = _send_pause_command(control, name, service, namespace, "pause", body)
+    status = _send_pause_command(
+        control=control, name=name, service=service, namespace=namespace, command="pause", body=body
+    )
     write_summary(status, _format_pause_result(status), output)
 
 
@@ -103,7 +105,9 @@ def resume(
     Ends the pause that `meshq pause` set with the same name, and lists any other pauses that still apply: those of the
     service, of a version or of an instance, including a pause that the app requested itself.
     """
-    status = _send_pause_command(control, name, service, namespace, "resume", {})
+    status = _send_pause_command(
+        control=control, name=name, service=service, namespace=namespace, command="resume", body={}
+    )
     write_summary(status, _format_resume_result(status), output)
 
 
@@ -132,7 +136,7 @@ def drain(
         reject_ineffective_options("without --wait", {"--timeout": timeout})
     with open_client(control) as mesh_client:
         status = _send_command(
-            mesh_client, instance, "drain", _find_service(mesh_client, instance, service, namespace), {}
+            mesh_client, instance, "drain", _find_service(mesh_client, instance, service, namespace), body={}
         )
         outcome = "will drain"
         if wait:
@@ -164,7 +168,7 @@ def _send_pause_command(
 
 def _fetch_instances(mesh_client: client.MeshClient, namespace: str | None) -> list[dict[str, Any]]:
     rows = request_json(mesh_client, build_request("GET", "/v1/instances"))
-    return list(filter(Target("", None, namespace).matches, rows))
+    return list(filter(Target(service="", major=None, namespace=namespace).matches, rows))
 
 
 def _find_service(

@@ -137,7 +137,7 @@ def show(
     write_summary(job, format_job(job), output)
     if output.is_table and "descendants" in job:
         typer.echo()
-        write_output(job["descendants"], lambda rows: jobs_table(rows, ""), output)
+        write_output(job["descendants"], lambda rows: jobs_table(rows, empty_message=""), output)
         if (hidden_count := sum(job["descendantCounts"].values()) - len(job["descendants"])) > 0:
             typer.echo(f"and {hidden_count} more: `meshq jobs list --parent ID` lists the children of a job")
 

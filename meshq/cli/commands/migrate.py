@@ -109,4 +109,4 @@ def _consumer_shares_table(rows: list[dict[str, Any]]) -> Table:
         ">SHARE": lambda row: None if row["share"] is None else f"{row['share']:.0%}",
         ">FAILED/S": lambda row: format_estimate(row["failedRate"], format_rate),
     }
-    return build_table(rows, "", columns)
+    return build_table(rows, empty_message="", columns=columns)

@@ -67,7 +67,15 @@ def queues(
             reject_ineffective_options("without `purge`", {"--dry-run": dry_run, "--yes": yes})
             target = select_target(parse_target(arguments[0]) if arguments else None, namespace, all_namespaces)
             table_builder = tables.queues_table if include_all else tables.topics_table
-            show_resource(control, "/v1/queues", {"all": include_all}, table_builder, output, watch, target=target)
+            show_resource(
+                control=control,
+                path="/v1/queues",
+                query={"all": include_all},
+                table_builder=table_builder,
+                output=output,
+                watch=watch,
+                target=target,
+            )
         case _:
             raise typer.BadParameter("expected no arguments, SERVICE, or `purge SERVICE`")
 
@@ -83,7 +91,7 @@ def _purge(control: str | None, target: Target, output: OutputFormat, *, dry_run
             typer.echo("\n".join([_format_purge(result), *result["errors"]]), err=True)
             is_confirmed = typer.confirm("remove them permanently?", abort=True, err=True)
         if is_confirmed and not dry_run:
-            result = request_json(client, build_request("POST", path, {}), PURGE_TIMEOUT_SECONDS)
+            result = request_json(client, build_request("POST", path, body={}), PURGE_TIMEOUT_SECONDS)
     write_summary(result, _format_purge(result), output)
     if result["errors"]:
         exit_with_error(EXIT_FAILURE, *result["errors"])

@@ -43,7 +43,7 @@ def _parse_service(text: str) -> Target:
     target = parse_target(text)
     if target.major is not None:
         typer.echo(f"meshq: a route policy applies to all versions of {target.name}, not only {target}", err=True)
-    return Target(target.service, None, target.namespace)
+    return Target(target.service, major=None, namespace=target.namespace)
 
 
 ServiceArgument = Annotated[Target, typer.Argument(metavar="SERVICE", help="Service name.", parser=_parse_service)]
@@ -70,12 +70,20 @@ def show(
     """
     target = select_target(service, namespace, all_namespaces)
     if service is None or all_namespaces:
-        select = partial(_select_policies, target or Target(""))
-        show_resource(control, "/v1/routes", {}, tables.policies_table, output or OutputFormat.TABLE, watch, select)
+        select = partial(_select_policies, target or Target(service=""))
+        show_resource(
+            control=control,
+            path="/v1/routes",
+            query={},
+            table_builder=tables.policies_table,
+            output=output or OutputFormat.TABLE,
+            watch=watch,
+            select=select,
+        )
         return
     with open_client_for(control, service, namespace) as (mesh_client, target):
         policies = (
-            map(partial(_find_policy, target.name), watch_resource(mesh_client, "/v1/routes", {}))
+            map(partial(_find_policy, target.name), watch_resource(mesh_client, "/v1/routes", query={}))
             if watch
             else iter([request_json(mesh_client, build_request("GET", f"/v1/routes/{target.name}"))])
         )

@@ -82,7 +82,14 @@ def status(
     with open_client(control) as client:
         target = target and find_namespace(target, _fetch_majors(client))
         bodies = poll(client, lambda: _fetch_decisions(client), POLL_INTERVAL_SECONDS)
-        show_matching(bodies, target, partial(_describe_unknown, client), status_table, output, watch)
+        show_matching(
+            bodies=bodies,
+            target=target,
+            describe_unknown=partial(_describe_unknown, client),
+            table_builder=status_table,
+            output=output,
+            watch=watch,
+        )
 
 
 def _fetch_decisions(client: MeshClient, path: str = "/v1/scale") -> Any:
@@ -200,7 +207,9 @@ def status_table(body: list[dict[str, Any]]) -> Table:
 def explanation_table(body: list[dict[str, Any]]) -> Table:
     """Return the table of `meshq scale explain`, with one row for each term of each topic."""
     columns: Columns = {"TERM": itemgetter(0), ">VALUE": itemgetter(1), "DESCRIPTION": itemgetter(2)}
-    return build_table((line for row in body for line in _build_explanation_rows(row)), "", columns)
+    return build_table(
+        (line for row in body for line in _build_explanation_rows(row)), empty_message="", columns=columns
+    )
 
 
 def _build_explanation_rows(row: dict[str, Any]) -> Iterable[tuple[Cell, ...]]:

@@ -124,7 +124,12 @@ def _load_plan(file: Path, broker: str | None, registry: str | None, control_por
         environment = add_python_to_path(os.environ, Path(sys.executable))
         gateway_config = _load_gateway_config(file.parent / mesh_config.gateway) if mesh_config.gateway else None
         plan = make_plan(
-            mesh_config, file.resolve().parent, environment, control_port, checks.find_free_port, gateway_config
+            mesh_file=mesh_config,
+            config_dir=file.resolve().parent,
+            environment=environment,
+            control_port=control_port,
+            find_free_port=checks.find_free_port,
+            gateway_config=gateway_config,
         )
         errors = checks.check_directories_and_commands(plan)
         if errors:
@@ -291,4 +296,4 @@ def sidecar() -> None:
     """
     from meshq_sidecar.__main__ import main
 
-    main([])
+    main(arguments=[])

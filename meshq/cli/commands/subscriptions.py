@@ -55,7 +55,15 @@ def subscriptions(
         case [] | [_]:
             reject_ineffective_options("without `remove`", {"--dry-run": dry_run, "--yes": yes})
             target = select_target(parse_target(arguments[0]) if arguments else None, namespace, all_namespaces)
-            show_resource(control, "/v1/subscriptions", {}, tables.subscriptions_table, output, watch, target=target)
+            show_resource(
+                control=control,
+                path="/v1/subscriptions",
+                query={},
+                table_builder=tables.subscriptions_table,
+                output=output,
+                watch=watch,
+                target=target,
+            )
         case ["remove", service, name]:
             reject_ineffective_options("with `remove`", {"--watch": watch, "-A": all_namespaces})
             _remove_subscription(control, parse_target(service), namespace, name, output, dry_run=dry_run, yes=yes)

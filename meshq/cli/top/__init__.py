@@ -19,7 +19,7 @@ def top(
     Keys: 1 to 5 switch views, Enter opens a row, Escape goes back, / filters and s sorts. On an instance, p pauses, u
     resumes and d drains. On a queue, r replays its dead letters. Every action prompts for confirmation.
     """
-    select_target(None, namespace, all_namespaces)
+    select_target(target=None, namespace=namespace, all_namespaces=all_namespaces)
     if not (sys.stdin.isatty() and sys.stdout.isatty()):
         exit_with_error(EXIT_USAGE, "top needs a terminal: use `meshq queues --watch` instead, optionally with -o json")
     with open_client(control) as client:

@@ -346,7 +346,7 @@ class TopApp(App[None]):
             "drain": "It finishes in-flight messages and receives no more until restarted.",
         }[command]
         path = f"/v1/instances/{quote_segment(row['id'])}/{command}"
-        command_request = build_request("POST", path, {}, service=row["of"])
+        command_request = build_request("POST", path, body={}, service=row["of"])
         self._confirm_and_send(
             f"{command} {row['key']}?\n{explanation}",
             command_request,

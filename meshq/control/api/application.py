@@ -174,7 +174,12 @@ class ControlApplication:
     ) -> None:
         self.overview = LiveOverview(mesh, get_extra_status, overview_interval)
         self._context = Context(
-            mesh, access, tokens or RegistrationTokens("", ()), self.overview, get_extra_status, restart_app
+            mesh=mesh,
+            access_rules=access,
+            registration_tokens=tokens or RegistrationTokens(mesh="", secrets=()),
+            overview=self.overview,
+            get_extra_status=get_extra_status,
+            restart_app=restart_app,
         )
 
     async def __call__(self, scope: Scope, receive: Receive, send: Send) -> None:

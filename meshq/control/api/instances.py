@@ -125,7 +125,7 @@ async def resume_service(address: ServiceOrRelease, mesh: Mesh, _: NoOptions | N
 async def _fetch_pause_status(mesh: ControlledMesh, address: str) -> dict[str, Any]:
     (service, major, release), snapshot = parse_service_or_release(address), await mesh.registry_cache.fetch()
     pauses = snapshot.pauses.get(service, ())
-    scope = ServicePause(address.partition("@")[2], None, 0)
+    scope = ServicePause(address.partition("@")[2], pause=None, updated_ms=0)
     return {
         "address": address,
         "pauses": views.service_pauses_as_json(
@@ -133,7 +133,7 @@ async def _fetch_pause_status(mesh: ControlledMesh, address: str) -> dict[str, A
         ),
         "instances": [
             views.instance_as_json(instance, pauses)
-            for instance in snapshot.services.get(service, ServiceRecord(service, {})).instances
+            for instance in snapshot.services.get(service, ServiceRecord(service, majors={})).instances
             if instance.state is InstanceState.PAUSED and scope.covers(instance.majors, instance.version)
         ],
     }
@@ -146,7 +146,7 @@ async def pause_instance(
     target_instance = await _find_instance(mesh, instance, service)
     options = options or PauseOptions.model_validate({})
     is_registered = await mesh.registry_cache.registry.pause(
-        target_instance.service, target_instance.id, options.reason or "", options.for_ms, None
+        target_instance.service, target_instance.id, options.reason or "", options.for_ms, generation=None
     )
     return await _fetch_updated_instance_json(mesh, target_instance, is_registered)
 
@@ -158,7 +158,7 @@ async def resume_instance(instance: str, mesh: Mesh, service: ServiceFilter = No
     return await _fetch_updated_instance_json(
         mesh,
         target_instance,
-        await mesh.registry_cache.registry.resume(target_instance.service, target_instance.id, None),
+        await mesh.registry_cache.registry.resume(target_instance.service, target_instance.id, generation=None),
     )
 
 

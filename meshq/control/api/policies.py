@@ -54,7 +54,7 @@ async def set_route_policy(
         policy = body.to_policy(service, now_ms=mesh.clock.mesh_ms(), previous_policy=snapshot.policies.get(service))
     if not dry_run:
         await mesh.registry_cache.registry.put_policy(service, policy)
-    record = snapshot.services.get(service, ServiceRecord(service, {}))
+    record = snapshot.services.get(service, ServiceRecord(service, majors={}))
     if warnings := find_policy_warnings(policy, record.majors, record.instances):
         response.headers["Meshq-Warnings"] = "; ".join(warnings)
     return policy_as_json(policy)
@@ -70,7 +70,7 @@ async def delete_route_policy(
     if not force:
         _check_not_managed(policy)
     # delete it regardless, because the snapshot may be stale
-    await mesh.registry_cache.registry.put_policy(service, None)
+    await mesh.registry_cache.registry.put_policy(service, policy=None)
     if policy is None:
         raise _no_policy_error(service)
 

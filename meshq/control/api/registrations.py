@@ -79,7 +79,7 @@ def _check_metadata(metadata: dict[str, str]) -> dict[str, str]:
     for name in metadata:
         if not name or not name.isprintable():
             raise ValueError(f"{name[:40]!r} is not a printable name")
-    return merge_metadata({}, metadata)
+    return merge_metadata(metadata={}, changes=metadata)
 
 
 Endpoints = Annotated[
@@ -150,8 +150,8 @@ async def register_instance(
         service,
         instance,
         body.version,
-        (),
-        InstanceState(body.state or "ready"),
+        majors=(),
+        state=InstanceState(body.state or "ready"),
         address=_split_endpoint(next(iter(endpoints.values())))[1] if endpoints else "",
         metadata=body.metadata or {},
         load=InstanceLoad(body.in_flight or 0, body.capacity or 0),

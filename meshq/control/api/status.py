@@ -42,7 +42,7 @@ async def list_stats(mesh: Mesh, paging: Paging, service: ServiceFilter = None) 
 
 @read_router.get("/v1/scale", response_model=list[ScaleStatus])
 async def list_scaling_decisions(mesh: Mesh, paging: Paging) -> Any:
-    return paging.paginate(await _get_scaling_decisions(mesh, None), "topic")
+    return paging.paginate(await _get_scaling_decisions(mesh, service=None), "topic")
 
 
 @read_router.get("/v1/scale/{service}", response_model=list[ScaleExplanation], responses=error_responses(404))

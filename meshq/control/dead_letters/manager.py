@@ -176,7 +176,12 @@ class DeadLetterManager:
             BrokerUnavailableError: The connection to the broker was lost.
         """
         if selection.limit == 0:
-            yield DeadLetterListing([], sum(stats.ready or 0 for stats in await self._broker.stats([queue]))), []
+            yield (
+                DeadLetterListing(
+                    rows=[], remaining=sum(stats.ready or 0 for stats in await self._broker.stats([queue]))
+                ),
+                [],
+            )
             return
         max_messages = (
             min(selection.limit or MAX_FETCHED_MESSAGES, MAX_FETCHED_MESSAGES)
@@ -244,15 +249,15 @@ class DeadLetterManager:
         force: bool = False,
     ) -> ChangeResult:
         replayer = DeadLetterReplayer(
-            self._broker,
-            self._clock,
-            self._publish,
-            self._list_queues,
-            plan_action,
-            self._bodies,
-            self._jobs,
-            dry_run,
-            force,
+            broker=self._broker,
+            clock=self._clock,
+            publish=self._publish,
+            list_queues=self._list_queues,
+            plan_action=plan_action,
+            bodies=self._bodies,
+            jobs=self._jobs,
+            dry_run=dry_run,
+            force=force,
         )
         return await self._apply_change(topic, selection, replayer.replay)
 

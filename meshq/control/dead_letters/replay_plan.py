@@ -128,13 +128,13 @@ def _plan_request_replay(
     )
     body = b"".join([encode_request(request) for request in reset_requests])
     return ReplayMessage(
-        exchange,
-        routing_key,
-        body,
-        KIND_REPLAY,
-        _get_reply_to(dead_letter, requests[0]),
-        queue,
-        "; ".join(filter(None, notes)),
+        exchange=exchange,
+        routing_key=routing_key,
+        body=body,
+        kind=KIND_REPLAY,
+        reply_to=_get_reply_to(dead_letter, requests[0]),
+        queue=queue,
+        note="; ".join(filter(None, notes)),
     )
 
 
@@ -151,9 +151,17 @@ def _plan_callback_replay(
         return ReplaySkipped(
             f"cannot replay: it may not be a callback that {format_service(service)} created. You can show or drop it"
         )
-    body = encode_request(_reset_request(dead_letter.request, None, now_ms, dead_letter.sender))
+    body = encode_request(
+        _reset_request(dead_letter.request, target_route=None, now_ms=now_ms, sender=dead_letter.sender)
+    )
     return ReplayMessage(
-        topology.REPLIES_EXCHANGE, topology.results_routing_key(service), body, KIND_RESULT, "", dead_letter.queue, ""
+        exchange=topology.REPLIES_EXCHANGE,
+        routing_key=topology.results_routing_key(service),
+        body=body,
+        kind=KIND_RESULT,
+        reply_to="",
+        queue=dead_letter.queue,
+        note="",
     )
 
 
@@ -286,7 +294,13 @@ def _plan_reply_replay(
         [encode_response(reply) if isinstance(reply, Response) else encode_error_reply(reply) for reply in replies]
     )
     return ReplayMessage(
-        topology.REPLIES_EXCHANGE, topology.results_routing_key(service), body, KIND_RESULT, "", dead_letter.queue, ""
+        exchange=topology.REPLIES_EXCHANGE,
+        routing_key=topology.results_routing_key(service),
+        body=body,
+        kind=KIND_RESULT,
+        reply_to="",
+        queue=dead_letter.queue,
+        note="",
     )
 
 
@@ -296,4 +310,13 @@ def plan_return(dead_letter: DeadLetterEntry, queue: str) -> ReplayMessage | Rep
         exchange, queue, properties, body = encode_return(dead_letter, queue)
     except ValueError as error:
         return ReplaySkipped(str(error))
-    return ReplayMessage(exchange, queue, body, KIND_RETURN, "", queue, "", properties)
+    return ReplayMessage(
+        exchange=exchange,
+        routing_key=queue,
+        body=body,
+        kind=KIND_RETURN,
+        reply_to="",
+        queue=queue,
+        note="",
+        encoded_properties=properties,
+    )

@@ -108,11 +108,15 @@ class DeadLetterReplayer:
         return_messages = [
             plan.action for plan in plans if isinstance(plan.action, ReplayMessage) and plan.action.kind == KIND_RETURN
         ]
-        bindings = tuple({Binding(action.exchange, action.queue, "") for action in return_messages if action.exchange})
+        bindings = tuple(
+            {Binding(action.exchange, action.queue, key="") for action in return_messages if action.exchange}
+        )
         if self.dry_run or not bindings:
             yield
             return
-        fanout_topology = Topology(tuple(ExchangeSpec(binding.source, "fanout") for binding in bindings), (), bindings)
+        fanout_topology = Topology(
+            tuple(ExchangeSpec(binding.source, "fanout") for binding in bindings), queues=(), bindings=bindings
+        )
         try:
             await self.broker.declare(fanout_topology)
             yield
@@ -161,7 +165,12 @@ class DeadLetterReplayer:
         if self.dry_run or isinstance(action, ReplaySkipped):
             return None
         publication = Publication(
-            action.exchange, action.routing_key, action.body, plan.dead_letter.id, action.kind, action.reply_to
+            exchange=action.exchange,
+            routing_key=action.routing_key,
+            body=action.body,
+            message_id=plan.dead_letter.id,
+            kind=action.kind,
+            reply_to=action.reply_to,
         )
         if action.encoded_properties is not None:
             publication = publication._replace(native_properties={}, encoded_properties=action.encoded_properties)

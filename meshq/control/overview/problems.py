@@ -205,18 +205,18 @@ def _find_unavailable(
     elif "paused" in states:
         remedy = f"`meshq instances {label}` shows who paused each instance."
     yield MeshProblem(
-        f"unavailable:{name}",
-        CRITICAL,
-        f"{label} {status}.",
-        _join_sentences(
+        name=f"unavailable:{name}",
+        severity=CRITICAL,
+        summary=f"{label} {status}.",
+        detail=_join_sentences(
             ", ".join(f"{count} {state}" for state, count in states.items()),
             _describe_not_ready(versions),
             _format_waiting(topic["waiting"], "message") if topic["waiting"] else "",
             f"The oldest has waited for about {_format_duration(age)}" if age else "",
         ),
-        remedy,
-        topic["service"],
-        name,
+        remedy=remedy,
+        service=topic["service"],
+        topic=name,
         after=grace_seconds if known_seconds < grace_seconds else 0.0,
     )
 
@@ -352,12 +352,12 @@ def _pause_problem(service: str, pause: Record, overview: Overview) -> MeshProbl
         "" if None in counts or not counts else _format_waiting(sum(counts), "message"),
     )
     return MeshProblem(
-        f"paused:{address}",
-        WARNING,
-        f"{address} is paused by an operator.",
-        _join_sentences(*sentences),
-        f"`meshq resume {address}` ends the pause.",
-        service,
+        name=f"paused:{address}",
+        severity=WARNING,
+        summary=f"{address} is paused by an operator.",
+        detail=_join_sentences(*sentences),
+        remedy=f"`meshq resume {address}` ends the pause.",
+        service=service,
     )
 
 
@@ -399,13 +399,13 @@ def _find_admission_problems(service: Record, version: Record, topic: Record) ->
     half_open_count = counts[AdmissionReason.CIRCUIT_HALF_OPEN] if topic.get("waiting") else 0
     if count := counts[AdmissionReason.CIRCUIT_OPEN] + half_open_count:
         yield MeshProblem(
-            f"circuit:{subject}",
-            WARNING,
-            f"The circuit breaker has paused jobs and events on {pluralize(count, 'instance')} of {label}.",
-            _describe_failures(version.get("failures", ())),
-            f"Fix the app or its dependency. `meshq instances {_get_name(service)}` shows the affected instances.",
-            _get_name(service),
-            version["topic"],
+            name=f"circuit:{subject}",
+            severity=WARNING,
+            summary=f"The circuit breaker has paused jobs and events on {pluralize(count, 'instance')} of {label}.",
+            detail=_describe_failures(version.get("failures", ())),
+            remedy=f"Fix the app or its dependency. `meshq instances {_get_name(service)}` shows the affected instances.",
+            service=_get_name(service),
+            topic=version["topic"],
         )
     if count := counts[AdmissionReason.CONSUMER_TIMEOUT]:
         yield MeshProblem(

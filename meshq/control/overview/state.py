@@ -77,9 +77,9 @@ def _service_record(service: ServiceRecord, snapshot: Snapshot, stats: GoldenMet
     for version in service_json["versions"]:
         key = VersionKey(version["topic"] or "", version["version"])
         attempts = stats.attempts_by_version.get(key, Traffic())
-        version["rate"] = round_finite(attempts.rate, 5)
-        version["failedRate"] = None if attempts.rate is None else round_finite(attempts.failed_rate, 5)
-        version["seconds"] = round_finite(estimate_percentile(attempts.stats.processing, 50), 4)
+        version["rate"] = round_finite(attempts.rate, digits=5)
+        version["failedRate"] = None if attempts.rate is None else round_finite(attempts.failed_rate, digits=5)
+        version["seconds"] = round_finite(estimate_percentile(attempts.stats.processing, percent=50), digits=4)
         if failures := attempts.last_failures or stats.last_failures.get(key):
             version["failures"] = sorted(failures)[:MAX_ERRORS_PER_VERSION]
         if key in stats.last_attempt_failed:
@@ -178,7 +178,7 @@ def _call_record(name: str, stats: GoldenMetrics) -> dict[str, Any]:
         "from": names.format_sender(caller, names.get_namespace(topic)),
         "to": topic,
         **names.namespace_as_field(topic),
-        "rate": round_finite(traffic.rate, 5),
-        "timeoutRate": None if traffic.rate is None else round_finite(traffic.timeout_rate, 5),
+        "rate": round_finite(traffic.rate, digits=5),
+        "timeoutRate": None if traffic.rate is None else round_finite(traffic.timeout_rate, digits=5),
         "inFlight": stats.pending_calls.get((caller, topic), 0),
     }

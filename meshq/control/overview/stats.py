@@ -57,7 +57,7 @@ class Traffic:
         return {
             "requests": stats.requests,
             "successRate": success_rate,
-            "requestsPerSecond": round_finite(self.rate, 2),
+            "requestsPerSecond": round_finite(self.rate, digits=2),
             "latencySeconds": _percentiles_as_json(stats.latency),
             "queueWaitSeconds": _percentiles_as_json(stats.queue_wait),
             "processingSeconds": _percentiles_as_json(stats.processing),
@@ -65,7 +65,7 @@ class Traffic:
 
 
 def _percentiles_as_json(histogram: Histogram) -> dict[str, float | None]:
-    return {f"p{percent}": round_finite(estimate_percentile(histogram, percent), 5) for percent in PERCENTILES}
+    return {f"p{percent}": round_finite(estimate_percentile(histogram, percent), digits=5) for percent in PERCENTILES}
 
 
 class VersionKey(NamedTuple):
@@ -155,7 +155,7 @@ class GoldenMetrics:
             reporter = instances.get((report.service, report.instance))
             if reporter is not None and now_ms - report.at_ms <= MAX_REPORT_AGE_MS:
                 self._add_report(reporter, report)
-        self._add_window(SERVICE, "", own_window)
+        self._add_window(SERVICE, version="", window=own_window)
 
     def _add_report(self, instance: Instance, instance_report: InstanceReport) -> None:
         report = instance_report.report

@@ -121,7 +121,7 @@ def build_permissions(
     if excluded_callees := sorted(name for name in may_not_call if may_call is None or name in may_call):
         callee_regex = rf"(?!({'|'.join(map(re.escape, excluded_callees))})\.){callee_regex}"
     namespace = get_namespace(service)
-    own_prefix_regex = re.escape(qualify_event("", namespace))
+    own_prefix_regex = re.escape(qualify_event(event="", namespace=namespace))
     readable_prefix_regex = build_namespace_regex(namespace, shared_events) if shared_events else own_prefix_regex
     publish_regex = own_prefix_regex + _events_regex(may_publish, _LABEL_REGEX, _LABEL_REGEX)
     subscribe_regex = readable_prefix_regex + _events_regex(may_subscribe, *_BINDING_WILDCARD_REGEXES)

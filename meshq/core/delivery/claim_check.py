@@ -36,7 +36,7 @@ class BlobKey(NamedTuple):
         *directories, name = key.split("/")
         message_id, _, token = name.partition(".")
         if len(directories) != 3 or not token:
-            return cls("", "", "", "", "")
+            return cls(writer="", kind="", recipient="", message_id="", token="")
         return cls(directories[0], directories[1], directories[2], message_id, token)
 
     def belongs_to(self, sender: str, kind: BlobKind, recipient: str, message_id: str) -> bool:

@@ -248,7 +248,9 @@ def decide_after_durable(
     if outcome.kind in (FailureKind.CONNECTION_REFUSED, FailureKind.CANCELLED):  # CANCELLED: the sidecar is stopping
         return Requeue()
     if outcome.status is not None:  # the response is too large to deliver, but its status is known
-        decision = _decide_after_response(request, HttpResponse(outcome.status, []), retry_policy, jitter, now_ms)
+        decision = _decide_after_response(
+            request, HttpResponse(outcome.status, headers=[]), retry_policy, jitter, now_ms
+        )
         too_large_problem = Problem(Code.TOO_LARGE, f"{outcome.detail}; {RESULT_LIMITS_HINT}")
         return Completion(too_large_problem) if isinstance(decision, Completion) else decision
     if shared_failure and not request.crash_count and retry_policy.attempts > 1:

@@ -259,7 +259,13 @@ def encode_stored_response(
 ) -> bytes:
     """Encode the response to message `message_id` for the store, tagged with the credentials that may read it."""
     record = Response(
-        message_id, response.status, response.headers, response.body, served_by, attempt, trailers=response.trailers
+        id=message_id,
+        status=response.status,
+        headers=response.headers,
+        body=response.body,
+        served_by=served_by,
+        attempt=attempt,
+        trailers=response.trailers,
     )
     return credentials_digest.encode() + encode_response(record)
 

@@ -83,7 +83,9 @@ CANCELLED_PROBLEM = Problem(Code.UNAVAILABLE, "the job was cancelled", retryable
 
 def make_cancelled_result(call_id: str) -> ErrorReply:
     """Return the result of a cancelled call that no instance has received."""
-    return ErrorReply(call_id, CANCELLED_PROBLEM.code, CANCELLED_PROBLEM.detail, False, failure_reason=CANCELLED_REASON)
+    return ErrorReply(
+        call_id, CANCELLED_PROBLEM.code, CANCELLED_PROBLEM.detail, retryable=False, failure_reason=CANCELLED_REASON
+    )
 
 
 _CONTENT_HEADERS = (b"content-type", b"content-encoding")
@@ -116,7 +118,15 @@ def as_callback_request(message: Response | ErrorReply, callee: str, accepted_ms
     # Every delivery has the same id, so that the app can detect duplicates. A failure has another id, because a
     # dead-letter replay may still succeed.
     callback_id = f"{message.id[:55]}-{'failed' if message.failure_reason else 'callback'}"
-    request = Request(callback_id, "POST", message.callback, headers, response.body, callee, accepted_ms=accepted_ms)
+    request = Request(
+        id=callback_id,
+        method="POST",
+        target=message.callback,
+        headers=headers,
+        body=response.body,
+        caller=callee,
+        accepted_ms=accepted_ms,
+    )
     blob = get_result_blob(message)
     return request if blob is None else request._replace(body=None, blob=blob)
 

@@ -90,7 +90,7 @@ def suggest_name(name: str, known_names: Iterable[str]) -> str:
     candidates = sorted(set(known_names))
     if matches := get_close_matches(name[:130], candidates, n=1) or [each for each in candidates if name in each]:
         return f"; did you mean {matches[0]}?"
-    return f"; choose from {abbreviate_list(candidates, 10)}" if candidates else ""
+    return f"; choose from {abbreviate_list(candidates, max_items=10)}" if candidates else ""
 
 
 def abbreviate_list(names: Iterable[str], max_items: int = 3) -> str:

@@ -174,7 +174,7 @@ class Journal:
         entry = message_id, started_at, ended_at, topic, code, method, path[:MAX_PATH_BYTES], delay
         entries.append(entry)
         if self.listeners:
-            self._notify(SendEntry(*entry), None, None)
+            self._notify(SendEntry(*entry), request=None, outcome=None)
 
     def record_attempt(
         self,

@@ -65,7 +65,7 @@ class TapFilter(NamedTuple):
             return False
         if entry.ended_at - entry.started_at < self.min_duration_seconds:
             return False
-        return self._matches_topic(entry.topic, version) or (event != "" and self._matches_topic(event, None))
+        return self._matches_topic(entry.topic, version) or (event != "" and self._matches_topic(event, version=None))
 
     def _matches_topic(self, topic: str, version: Version | None) -> bool:
         bare_topic, namespace = split_namespace(topic)
@@ -96,13 +96,13 @@ def parse_tap_filter(query: Mapping[str, str]) -> TapFilter:
     if selector is not None and "." in name and selector.major is None:
         raise InvalidNameError(f"an event selector must be a major version, as in {name}@1")
     return TapFilter(
-        name,
-        selector,
-        status,
-        parse_duration_ms(query["slow"]) / 1000 if "slow" in query else 0.0,
-        query.get("failed") == "true",
-        query.get("payload") == "true",
-        validate_namespace(query["namespace"]) if "namespace" in query else "",
+        name=name,
+        selector=selector,
+        status=status,
+        min_duration_seconds=parse_duration_ms(query["slow"]) / 1000 if "slow" in query else 0.0,
+        failed_only=query.get("failed") == "true",
+        include_payload=query.get("payload") == "true",
+        namespace=validate_namespace(query["namespace"]) if "namespace" in query else "",
     )
 
 
@@ -171,21 +171,33 @@ class Tap:
         if request is None:
             assert isinstance(entry, SendEntry)
             request_line = format_request(entry.method, entry.path)
-            return TappedMessage(entry, request_line, "", "" if request_line else entry.topic, b"", ())
+            return TappedMessage(
+                entry=entry,
+                request_line=request_line,
+                caller="",
+                event="" if request_line else entry.topic,
+                query=b"",
+                payloads=(),
+            )
         payloads: tuple[Payload, ...] = ()
         if self.filter.include_payload:
             if request.blob is None:
                 payloads = (_make_payload(request.headers, request.body),)
             else:
-                payloads = (Payload(request.headers, None, request.blob.size, True),)
+                payloads = (Payload(request.headers, body=None, size=request.blob.size, is_stored=True),)
             if isinstance(outcome, HttpResponse) and outcome.stream is not None and request.durable:
-                payloads += (Payload(outcome.headers, None, outcome.stream.read_bytes, True),)
+                payloads += (Payload(outcome.headers, body=None, size=outcome.stream.read_bytes, is_stored=True),)
             elif isinstance(outcome, HttpResponse):
                 payloads += (_make_payload(outcome.headers, outcome.body),)
         caller = request.verified_caller or request.caller
         query = request.target.partition(b"?")[2]
         return TappedMessage(
-            entry, format_request(request.method, request.target), caller, request.event, query, payloads
+            entry=entry,
+            request_line=format_request(request.method, request.target),
+            caller=caller,
+            event=request.event,
+            query=query,
+            payloads=payloads,
         )
 
     def poll(self, now: float) -> tuple[list[TappedMessage], int]:

@@ -109,8 +109,8 @@ class Call(NamedTuple):
 def without_headers_and_body(call: Call) -> Call:
     """Return a copy without headers and buffered body, to free their memory once the message has been encoded."""
     return Call(
-        call.address, call.method, call.target, _NO_HEADERS, None, None, None, call.route, call.key, call.priority,
-        call.durable, b"", False, False, call.stream, call.accepts_stream, "", call.protocol, call.capture,
+        address=call.address, method=call.method, target=call.target, headers=_NO_HEADERS, body=None, timeout_ms=None, deadline_ms=None, route=call.route, key=call.key, priority=call.priority,
+        durable=call.durable, prefix=b"", key_forwarded=False, key_generated=False, stream=call.stream, accepts_stream=call.accepts_stream, client="", protocol=call.protocol, capture=call.capture,
     )  # fmt: skip
 
 
@@ -126,8 +126,10 @@ def as_response(message: Response | ErrorReply, method: str) -> HttpResponse:
         headers = filter_response_headers(
             message.headers, keep_content_length=method == "HEAD" or message.status == 304
         )
-        trailers = filter_response_headers(list(message.trailers), False) if message.trailers else ()
-        response = HttpResponse(message.status, headers, message.body, None, trailers)
+        trailers = (
+            filter_response_headers(list(message.trailers), keep_content_length=False) if message.trailers else ()
+        )
+        response = HttpResponse(message.status, headers, message.body, stream=None, trailers=trailers)
         response.headers.append((b"Meshq-Attempt", b"%d" % message.attempt))
     if message.served_by:
         response.headers.append((b"Meshq-Served-By", split_namespace(message.served_by)[0].encode()))
@@ -216,26 +218,26 @@ def parse_call(
         _parse_call_options(control_headers) if control_headers else (None, None, None, "", None)
     )
     call = Call(
-        address if selector is None else Address(address.service, selector),
-        request.method.decode("ascii"),
-        target,
-        headers,
-        request.body,
-        timeout_ms,
-        deadline_ms,
-        route,
-        key,
-        priority,
-        _parse_durable_options([] if transparent else headers, control_headers, request.headers)
+        address=address if selector is None else Address(address.service, selector),
+        method=request.method.decode("ascii"),
+        target=target,
+        headers=headers,
+        body=request.body,
+        timeout_ms=timeout_ms,
+        deadline_ms=deadline_ms,
+        route=route,
+        key=key,
+        priority=priority,
+        durable=_parse_durable_options([] if transparent else headers, control_headers, request.headers)
         if control_headers or b"prefer" in inspected_headers
         else None,
-        prefix,
-        False,
-        parse_key_generated_header(control_headers),
-        request.stream,
-        accepts_stream,
-        client,
-        request.protocol,
+        prefix=prefix,
+        key_forwarded=False,
+        key_generated=parse_key_generated_header(control_headers),
+        stream=request.stream,
+        accepts_stream=accepts_stream,
+        client=client,
+        protocol=request.protocol,
     )
     return _apply_grpc_options(call) if request.protocol == GRPC else call
 
@@ -362,7 +364,7 @@ def parse_async_header(control_headers: ControlHeaders) -> Preferences | None:
         raise problem_error(
             Code.BAD_HEADER, f"Meshq-Async: {_decode_truncated(value)!r} is neither 1 nor wait=<seconds>"
         )
-    return Preferences(True, wait_seconds)
+    return Preferences(respond_async=True, wait_seconds=wait_seconds)
 
 
 def parse_timeout_header(control_headers: ControlHeaders) -> int | None:

@@ -51,7 +51,7 @@ def parse_cause(headers: Headers) -> Cause | None:
         fields = json.loads(base64.b64decode(value, validate=True))
         cause = Cause(*(fields.get(name) or "" for name in Cause._fields)).truncated()
     except (ValueError, RecursionError, AttributeError, TypeError):  # the last two: not an object of strings
-        cause = Cause("")
+        cause = Cause(type="")
     if cause.type:
         return cause
     return Cause(
@@ -70,7 +70,7 @@ def describe_failure(outcome: HttpResponse | RequestFailure) -> str:
     if outcome.grpc_status is not None:
         return outcome.grpc_status.name
     cause = parse_cause(outcome.headers)
-    return f"{outcome.status} ({truncate_middle(cause.summary, 100)})" if cause else str(outcome.status)
+    return f"{outcome.status} ({truncate_middle(cause.summary, max_bytes=100)})" if cause else str(outcome.status)
 
 
 def truncate_middle(text: str, max_bytes: int) -> str:

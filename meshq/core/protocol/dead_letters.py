@@ -118,7 +118,7 @@ class DeadLetterEntry(NamedTuple):
     def native(self) -> NativeMessage | None:
         """The original native AMQP message with its body, or None for a mesh message."""
         if self.encoded_properties is not None:
-            return NativeMessage("", self.encoded_properties, body=self.body)
+            return NativeMessage(queue="", properties=self.encoded_properties, body=self.body)
         request = self.request
         if request is None or request.native is None:
             return None
@@ -148,7 +148,17 @@ def parse_dead_letter(
         return entry._replace(is_foreign=bool(get_namespace(service)) and user not in (service, OPERATOR_NAME))
     entry_id = _choose_entry_id(message_id, records, body)
     entry = DeadLetterEntry(
-        entry_id, None, UNDECODABLE, decode_error, None, "", stored_in, body, records, sender=user, reply_to=reply_to
+        id=entry_id,
+        topic=None,
+        reason=UNDECODABLE,
+        detail=decode_error,
+        at_ms=None,
+        queue="",
+        stored_in=stored_in,
+        body=body,
+        records=records,
+        sender=user,
+        reply_to=reply_to,
     )
     return (
         _complete_unroutable_entry(entry, headers)
@@ -184,22 +194,22 @@ def _entry_from_record(record: DeadLetter, stored_in: str, reply_to: str) -> Dea
     # A message that never reached a queue records its routing key instead.
     has_routing_key = record.reason == UNSENDABLE and parse_queue_name(record.queue) is None
     return DeadLetterEntry(
-        _choose_entry_id(record.id, records, record.body),
-        _get_queue_topic(stored_in) or _get_queue_topic(record.queue),
-        record.reason,
-        record.detail,
-        record.at_ms or None,
-        resolve_destination(record.queue) if has_routing_key else record.queue,
-        stored_in,
-        record.body,
-        records,
-        record.status,
-        record.excerpt,
-        record.attempts,
-        record.instance,
-        record.sender,
-        reply_to,
-        bool(record.original_size),
+        id=_choose_entry_id(record.id, records, record.body),
+        topic=_get_queue_topic(stored_in) or _get_queue_topic(record.queue),
+        reason=record.reason,
+        detail=record.detail,
+        at_ms=record.at_ms or None,
+        queue=resolve_destination(record.queue) if has_routing_key else record.queue,
+        stored_in=stored_in,
+        body=record.body,
+        records=records,
+        status=record.status,
+        excerpt=record.excerpt,
+        attempts=record.attempts,
+        served_by=record.instance,
+        sender=record.sender,
+        reply_to=reply_to,
+        truncated=bool(record.original_size),
         cause=record.cause and record.cause.truncated(),
     )
 

@@ -156,7 +156,7 @@ def shared_topology() -> Topology:
     queues = [_delay_queue(i) for i in range(DELAY_LEVELS - 1, -1, -1)]
     # If this queue rejected messages, the delay queues would stall for all services.
     queues.append(_quorum_queue(LOST_QUEUE, UNLIMITED_DELIVERIES, OVERFLOW_DROP_HEAD))
-    return Topology(tuple(exchanges), tuple(queues), (*_delay_bindings(), Binding(LOST_QUEUE, LOST_QUEUE, "")))
+    return Topology(tuple(exchanges), tuple(queues), (*_delay_bindings(), Binding(LOST_QUEUE, LOST_QUEUE, key="")))
 
 
 def _delay_queue(level: int) -> QueueSpec:

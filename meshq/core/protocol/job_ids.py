@@ -18,17 +18,17 @@ _JOB_ID = re.compile("[0-9a-f]{48}")
 
 def make_nonce(proof: str, caller: str, callee: str) -> str:
     """Return the first 32 digits of a job's ID."""
-    proof_hash = _hash(proof, 20)
-    return _hash(f"{caller} {callee} {proof_hash}", 12) + proof_hash
+    proof_hash = _hash(proof, digits=20)
+    return _hash(f"{caller} {callee} {proof_hash}", digits=12) + proof_hash
 
 
 def is_job_between(job_id: str, caller: str, callee: str) -> bool:
-    return job_id[:12] == _hash(f"{caller} {callee} {job_id[12:32]}", 12)
+    return job_id[:12] == _hash(f"{caller} {callee} {job_id[12:32]}", digits=12)
 
 
 def may_use_id(message_id: str, proof: str) -> bool:
     """Return whether a request with this proof may have this ID. Only the ID of a job needs one."""
-    return len(message_id) != 48 or message_id[12:32] == _hash(proof, 20) or not _JOB_ID.fullmatch(message_id)
+    return len(message_id) != 48 or message_id[12:32] == _hash(proof, digits=20) or not _JOB_ID.fullmatch(message_id)
 
 
 def is_valid_external_id(text: str) -> bool:

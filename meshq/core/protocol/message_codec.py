@@ -244,10 +244,10 @@ def encode_request(message: Request) -> bytes:
         ]
         body = (body or b"") + (native_message.body or b"")
     if message.blob is not None:
-        return _encode_record(header | {"bl": list(message.blob)}, b"")
+        return _encode_record(header | {"bl": list(message.blob)}, payload=b"")
     if message.streamed_body is not None:
         header["sb"] = list(message.streamed_body)
-        return _encode_record(header, b"")
+        return _encode_record(header, payload=b"")
     return _encode_record(header, body or b"")
 
 
@@ -258,13 +258,13 @@ def encode_response(message: Response) -> bytes:
     if message.trailers:
         header["tr"] = _flatten_headers(list(message.trailers))
     if message.blob is not None:
-        return _encode_record(header | {"bl": list(message.blob)}, b"")
+        return _encode_record(header | {"bl": list(message.blob)}, payload=b"")
     return _encode_record(header, message.body)
 
 
 def encode_error_reply(message: ErrorReply) -> bytes:
     header = {"k": "f", "i": message.id, "c": message.code.value, "t": message.detail, "r": message.retryable}
-    return _encode_record(_add_optional_fields(header, message, _ERROR_REPLY_FIELDS), b"")
+    return _encode_record(_add_optional_fields(header, message, _ERROR_REPLY_FIELDS), payload=b"")
 
 
 def encode_dead_letter(message: DeadLetter) -> bytes:
@@ -391,7 +391,7 @@ def _decode_request(message_id: str, fields: dict[str, Any], payload: bytes) -> 
     native_message = None
     if "am" in fields:
         native_message, payload = _decode_native(fields["am"], payload)
-    proof = _decode_token(fields["pf"], "pf", 32) if accepted_ms is not None and "pf" in fields else ""
+    proof = _decode_token(fields["pf"], "pf", max_length=32) if accepted_ms is not None and "pf" in fields else ""
     if not may_use_id(message_id, proof):
         raise DecodeError("the request has the ID of a job, but record field pf is not its proof: it may be forged")
     return Request(
@@ -402,7 +402,7 @@ def _decode_request(message_id: str, fields: dict[str, Any], payload: bytes) -> 
         payload if payload or get_field("e") is True else None,
         _decode_token(get_field("f", ""), "f", MAX_SERVICE_ID_LENGTH),
         # Most messages have none of these keys. Looking for a key costs less than checking its default.
-        _decode_text(fields["s"], "s", 100) if "s" in fields else "",
+        _decode_text(fields["s"], "s", max_length=100) if "s" in fields else "",
         _decode_uint(fields["d"], "d") if "d" in fields else None,
         _decode_uint(fields["w"], "w") if "w" in fields else None,
         _decode_uint(fields["n"], "n") or 1 if "n" in fields else 1,
@@ -427,13 +427,13 @@ def _decode_request(message_id: str, fields: dict[str, Any], payload: bytes) -> 
         _decode_blob(fields["bl"], accepted_ms is not None and not (payload or native_message))
         if "bl" in fields
         else None,
-        _decode_token(fields["su"], "su", 32) if accepted_ms is not None and "su" in fields else "",
+        _decode_token(fields["su"], "su", max_length=32) if accepted_ms is not None and "su" in fields else "",
         _decode_uint(fields["hp"], "hp") or 0 if accepted_ms is not None and "hp" in fields else 0,
         proof,
         _decode_uint(fields["df"], "df") or 0 if accepted_ms is not None and "df" in fields else 0,
         _decode_uint(fields["dt"], "dt") or 0 if accepted_ms is not None and "dt" in fields else 0,
-        _decode_token(fields["cp"], "cp", 16) if accepted_ms is None and "cp" in fields else "",
-        _decode_token(fields["pr"], "pr", 16) if accepted_ms is None and "pr" in fields else "",
+        _decode_token(fields["cp"], "cp", max_length=16) if accepted_ms is None and "cp" in fields else "",
+        _decode_token(fields["pr"], "pr", max_length=16) if accepted_ms is None and "pr" in fields else "",
         _decode_text(fields["lb"], "lb", MAX_LABELS_LENGTH + 2) if accepted_ms is not None and "lb" in fields else "",
         _decode_lineage(fields["ln"]) if accepted_ms is not None and "ln" in fields else None,
         _decode_turn(fields["tn"]) if accepted_ms is not None and "tn" in fields else None,
@@ -450,7 +450,7 @@ def _decode_lineage(value: Any) -> Lineage:
 def _decode_turn(value: Any) -> Turn:
     match value:
         case [allowance, int(at_ms), *_]:
-            return Turn(_decode_token(allowance, "tn", 32), _decode_uint(at_ms, "tn") or 0)
+            return Turn(_decode_token(allowance, "tn", max_length=32), _decode_uint(at_ms, "tn") or 0)
     raise DecodeError("record field tn is not a turn")
 
 
@@ -529,7 +529,7 @@ _NO_RESULT_FIELDS = ("", b"", "", "", "")
 
 def _decode_result_fields(fields: dict[str, Any]) -> tuple[str, bytes, str, str, str]:
     return (
-        _decode_token(fields["f"], "f", 63) if "f" in fields else "",
+        _decode_token(fields["f"], "f", max_length=63) if "f" in fields else "",
         _decode_path(fields["b"], "b") if "b" in fields else b"",
         _decode_token(fields["p"], "p", 200) if "p" in fields else "",
         _decode_trace_list(fields["g"], "g") if "g" in fields else "",
@@ -548,7 +548,7 @@ _ERROR_CODES_BY_VALUE = {code.value: code for code in Code}
 
 def _decode_error_reply(message_id: str, fields: dict[str, Any]) -> ErrorReply:
     get_field = fields.get
-    code = _ERROR_CODES_BY_VALUE.get(_decode_token(get_field("c"), "c", 63), Code.BAD_GATEWAY)
+    code = _ERROR_CODES_BY_VALUE.get(_decode_token(get_field("c"), "c", max_length=63), Code.BAD_GATEWAY)
     retryable = _decode_flag(get_field("r", CODE_INFO[code].retryable), "r")
     detail = _decode_text(get_field("t", ""), "t", MAX_RECORD_HEADER_BYTES)
     served_by = _decode_token(get_field("y", ""), "y", 300)
@@ -558,19 +558,19 @@ def _decode_error_reply(message_id: str, fields: dict[str, Any]) -> ErrorReply:
 def _decode_dead_letter(message_id: str, fields: dict[str, Any], payload: bytes) -> DeadLetter:
     get_field = fields.get
     return DeadLetter(
-        message_id,
-        _decode_token(get_field("c"), "c", 63),
-        _decode_text(get_field("t", ""), "t", MAX_RECORD_HEADER_BYTES),
-        _decode_text(get_field("q", ""), "q", 255),
-        _decode_uint(get_field("a", 0), "a") or 0,
-        _decode_token(get_field("y", ""), "y", 300),
-        payload,
-        _decode_uint(fields["s"], "s") if "s" in fields else None,
-        _decode_excerpt(get_field("e", b"")),
-        _decode_uint(get_field("n", 0), "n") or 0,
-        _decode_token(get_field("u", ""), "u", MAX_SERVICE_ID_LENGTH),
-        _decode_uint(get_field("g", 0), "g") or 0,
-        _decode_cause(fields["x"]) if "x" in fields else None,
+        id=message_id,
+        reason=_decode_token(get_field("c"), "c", max_length=63),
+        detail=_decode_text(get_field("t", ""), "t", MAX_RECORD_HEADER_BYTES),
+        queue=_decode_text(get_field("q", ""), "q", 255),
+        at_ms=_decode_uint(get_field("a", 0), "a") or 0,
+        instance=_decode_token(get_field("y", ""), "y", 300),
+        body=payload,
+        status=_decode_uint(fields["s"], "s") if "s" in fields else None,
+        excerpt=_decode_excerpt(get_field("e", b"")),
+        attempts=_decode_uint(get_field("n", 0), "n") or 0,
+        sender=_decode_token(get_field("u", ""), "u", MAX_SERVICE_ID_LENGTH),
+        original_size=_decode_uint(get_field("g", 0), "g") or 0,
+        cause=_decode_cause(fields["x"]) if "x" in fields else None,
     )
 
 
@@ -586,26 +586,26 @@ MAX_FRAME_ERROR_LENGTH = 1000
 
 
 def _decode_frame(message_id: str, fields: dict[str, Any], payload: bytes) -> StreamFrame:
-    frame_type = _FRAME_TYPES_BY_VALUE.get(_decode_token(fields.get("a"), "a", 63))
+    frame_type = _FRAME_TYPES_BY_VALUE.get(_decode_token(fields.get("a"), "a", max_length=63))
     address = fields.get("s")
     if frame_type is None:
         raise DecodeError("record field a is not a frame type")
     if not isinstance(address, list) or len(address) < 3:
         raise DecodeError("record field s is not a stream address")
     return StreamFrame(
-        message_id,
-        frame_type,
-        StreamAddress(
+        id=message_id,
+        type=frame_type,
+        address=StreamAddress(
             _decode_token(address[0], "s", MAX_SERVICE_ID_LENGTH),
             _decode_uint(address[1], "s") or 0,
             _decode_number(address[2], "s"),
         ),
-        "c" in fields and _decode_flag(fields["c"], "c"),
-        _decode_number(fields["n"], "n") if "n" in fields else 0,
-        _decode_uint(fields["z"], "z") if "z" in fields else None,
-        payload,
-        _decode_text(fields["t"], "t", MAX_FRAME_ERROR_LENGTH) if "t" in fields else "",
-        decode_headers(fields["h"]) if "h" in fields else (),
+        from_caller="c" in fields and _decode_flag(fields["c"], "c"),
+        sequence=_decode_number(fields["n"], "n") if "n" in fields else 0,
+        size=_decode_uint(fields["z"], "z") if "z" in fields else None,
+        payload=payload,
+        error=_decode_text(fields["t"], "t", MAX_FRAME_ERROR_LENGTH) if "t" in fields else "",
+        trailers=decode_headers(fields["h"]) if "h" in fields else (),
     )
 
 

@@ -288,23 +288,23 @@ def parse_queue_name(queue: str) -> QueueName | None:
     The durable queues of a subscription have no topic: the route policy decides which major version consumes them.
     """
     if queue == LOST_QUEUE:
-        return QueueName(None, "lost")
+        return QueueName(topic=None, kind="lost")
     if not queue.startswith(NAME_PREFIX):
         return None
     if queue.startswith(f"{DELAY_EXCHANGE}."):
-        return QueueName(None, "delay")
+        return QueueName(topic=None, kind="delay")
     if queue.startswith("meshq.log."):
         return _validate_queue_name(queue.removeprefix("meshq.log."), "log")
     if _SUBSCRIPTION_QUEUE_REGEX.fullmatch(queue):
-        return QueueName(None, "event")
+        return QueueName(topic=None, kind="event")
     match = _TOPIC_QUEUE_REGEX.fullmatch(queue)
     if match is not None:
         kind = match["rest"].partition(".")[0]
         return _validate_queue_name(match["topic"], "event" if kind == "on" else kind)
     _, _, rest = queue.removeprefix(NAME_PREFIX).partition(".")
     if rest == "results":
-        return QueueName(None, "results")
-    return QueueName(None, "reply") if rest.startswith("reply.") else None
+        return QueueName(topic=None, kind="results")
+    return QueueName(topic=None, kind="reply") if rest.startswith("reply.") else None
 
 
 def _validate_queue_name(topic: str, kind: str) -> QueueName | None:

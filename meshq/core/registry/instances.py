@@ -314,8 +314,8 @@ class Snapshot:
     def select_service(self, service: str) -> "Snapshot":
         """Return a snapshot with only this service's record, route policy and pauses."""
         return Snapshot(
-            0,
-            {name: record for name, record in self.services.items() if name == service},
+            revision=0,
+            services={name: record for name, record in self.services.items() if name == service},
             policies={name: policy for name, policy in self.policies.items() if name == service},
             policy_updated_ms={name: at_ms for name, at_ms in self.policy_updated_ms.items() if name == service},
             pauses={name: pauses for name, pauses in self.pauses.items() if name == service},

@@ -233,7 +233,7 @@ def decode_report(packed_report: bytes) -> LoadReport:
     if not isinstance(content, dict):
         raise ValueError("the load report is not a map")  # noqa: TRY004 - one error for all unreadable input
     return LoadReport(
-        _decode_topic_map(
+        inbound_stats=_decode_topic_map(
             content,
             "w",
             lambda row: InboundStats(
@@ -252,25 +252,27 @@ def decode_report(packed_report: bytes) -> LoadReport:
                 )
             ),
         ),
-        _decode_topic_map(
+        outbound_stats=_decode_topic_map(
             content,
             "c",
             lambda row: OutboundStats(*_decode_row(row, *[_decode_count] * 3, _decode_seconds, _decode_count)),
         ),
-        _decode_topic_map(content, "s", _decode_count),
-        _decode_count(content.get("n", 0)),
-        _decode_topic_map(content, "r", _decode_count),
-        _decode_names(content, "a"),
-        _decode_names(content, "e"),
-        _decode_topic_map(content, "l", lambda number: -1 if number == -1 else _decode_count(number)),
-        NotReadyStatus(*_decode_row(content["u"], _decode_text, _decode_seconds)) if "u" in content else None,
-        content["g"] if isinstance(content.get("g"), bytes) else b"",
-        _decode_count(content.get("o", 0)),
-        _decode_admission(content["d"]) if "d" in content else None,
-        _decode_names(content, "j"),
-        _decode_text(content.get("p", "")),
-        content.get("t") is True,
-        content["b"] if isinstance(content.get("b"), bytes) else b"",
+        spooled_counts=_decode_topic_map(content, "s", _decode_count),
+        slots=_decode_count(content.get("n", 0)),
+        retrying_counts=_decode_topic_map(content, "r", _decode_count),
+        awaited_topics=_decode_names(content, "a"),
+        external_queues=_decode_names(content, "e"),
+        replay_progress=_decode_topic_map(content, "l", lambda number: -1 if number == -1 else _decode_count(number)),
+        not_ready_status=NotReadyStatus(*_decode_row(content["u"], _decode_text, _decode_seconds))
+        if "u" in content
+        else None,
+        request_stats=content["g"] if isinstance(content.get("g"), bytes) else b"",
+        max_open=_decode_count(content.get("o", 0)),
+        admission=_decode_admission(content["d"]) if "d" in content else None,
+        ejected=_decode_names(content, "j"),
+        capture_problem=_decode_text(content.get("p", "")),
+        has_direct_traffic=content.get("t") is True,
+        capture_stats=content["b"] if isinstance(content.get("b"), bytes) else b"",
     )
 
 

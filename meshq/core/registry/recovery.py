@@ -75,7 +75,9 @@ class SnapshotRecovery:
         """
         self._policy_snapshot = _with_newer_records(self._policy_snapshot, cached_snapshot)
         if self.snapshot is EMPTY_SNAPSHOT:
-            self._current_version_records = _latest_current_version_records({}, cached_snapshot)
+            self._current_version_records = _latest_current_version_records(
+                previous_records={}, snapshot=cached_snapshot
+            )
         else:
             self.snapshot = _with_newer_records(self.snapshot, cached_snapshot)
 
@@ -132,13 +134,13 @@ class SnapshotRecovery:
             if not self.is_recovering and (
                 service is None or service.current is None or service.current < current_version_record
             ):
-                lost_data_by_service[name] = lost_data_by_service.get(name, LostServiceData({}))._replace(
+                lost_data_by_service[name] = lost_data_by_service.get(name, LostServiceData(majors={}))._replace(
                     current_version_record=current_version_record
                 )
         for name, records in self._policy_snapshot.pauses.items():
             stored_pauses = self._registry_snapshot.pauses.get(name, ())
             if lost_pauses := tuple(record for record in records if record not in stored_pauses):
-                lost_data_by_service[name] = lost_data_by_service.get(name, LostServiceData({}))._replace(
+                lost_data_by_service[name] = lost_data_by_service.get(name, LostServiceData(majors={}))._replace(
                     pauses=lost_pauses
                 )
         return lost_data_by_service
@@ -195,7 +197,7 @@ def _with_lost_majors(snapshot: Snapshot, lost_majors: Mapping[str, MajorVersion
         return snapshot
     services = dict(snapshot.services)
     for name, majors in lost_majors.items():
-        service = services.get(name, ServiceRecord(name, {}))
+        service = services.get(name, ServiceRecord(name, majors={}))
         services[name] = replace(service, majors=MappingProxyType({**majors, **service.majors}))
     return replace(snapshot, services=MappingProxyType(services))
 

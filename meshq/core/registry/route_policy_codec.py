@@ -174,7 +174,7 @@ def _decode_by_major(value: Any, decode: Callable[[Any], _T]) -> Mapping[int, _T
 
 
 def _decode_weights(value: Any) -> Mapping[int, int]:
-    weights = _decode_by_major(value, lambda weight: _decode_integer(weight, 0, MAX_TRAFFIC_WEIGHT))
+    weights = _decode_by_major(value, lambda weight: _decode_integer(weight, minimum=0, maximum=MAX_TRAFFIC_WEIGHT))
     return _require(weights, any(weights.values()))
 
 
@@ -182,7 +182,7 @@ def _decode_subset(value: Any) -> Subset:
     version = value.get("match").get("version")
     labels = value.get("match").get("labels", {})
     _require(labels, all(isinstance(text, str) for text in labels.values()))
-    weight = _decode_integer(value.get("weight"), 0, MAX_TRAFFIC_WEIGHT)
+    weight = _decode_integer(value.get("weight"), minimum=0, maximum=MAX_TRAFFIC_WEIGHT)
     return Subset(None if version is None else parse_version(version), tuple(sorted(labels.items())), weight)
 
 
@@ -206,17 +206,17 @@ def _decode_deprecation(since: str, sunset: str | None = None, link: str = "") -
 
 def _decode_limit(path: str = "", label: str = "", rate: str = "", concurrency: int = 0) -> JobLimit:
     _require(rate, path.isascii() and label.isascii() and (rate == "" or re.fullmatch(RATE_PATTERN, rate)))
-    return JobLimit(path, label, rate, _decode_integer(concurrency, 0, MAX_CONCURRENCY))
+    return JobLimit(path, label, rate, _decode_integer(concurrency, minimum=0, maximum=MAX_CONCURRENCY))
 
 
 def _decode_scaling_policy(defaults: ScalingPolicy, /, **values: Any) -> ScalingPolicy:
     values |= {
-        key: _decode_integer(parse_duration_ms(values[key]), 0, _DAY_MS) / 1000
+        key: _decode_integer(parse_duration_ms(values[key]), minimum=0, maximum=_DAY_MS) / 1000
         for key in DURATION_FIELDS
         if key in values
     }
     policy = replace(defaults, **values, is_min_set=defaults.is_min_set or "min" in values)
-    _decode_integer(policy.min, 0, _decode_integer(policy.max, 1, MAX_REPLICAS))
+    _decode_integer(policy.min, minimum=0, maximum=_decode_integer(policy.max, minimum=1, maximum=MAX_REPLICAS))
     return _require(policy, policy.wait > 0 and 0 < policy.quantile < 1)
 
 
@@ -238,9 +238,12 @@ _DECODERS: dict[str, tuple[str, Callable[[Any], Any]]] = {
     "fallback": ("fallback", lambda value: _decode_list(value, parse_major)),
     "whenAbsent": ("when_absent", WhenAbsent),
     "deprecated": ("deprecated", lambda value: _decode_by_major(value, lambda notice: _decode_deprecation(**notice))),
-    "timeout": ("timeout_ms", lambda value: _decode_integer(parse_duration_ms(value), 1, MAX_TIMEOUT_MS)),
+    "timeout": (
+        "timeout_ms",
+        lambda value: _decode_integer(parse_duration_ms(value), minimum=1, maximum=MAX_TIMEOUT_MS),
+    ),
     "retry": ("retry", parse_retry_policy),
-    "backlogLimit": ("backlog_limit", lambda value: _decode_integer(value, 0, MAX_BACKLOG_LIMIT)),
+    "backlogLimit": ("backlog_limit", lambda value: _decode_integer(value, minimum=0, maximum=MAX_BACKLOG_LIMIT)),
     "limits": ("limits", lambda value: _decode_list(value, lambda limit: _decode_limit(**limit))),
     "fastPath": ("fast_path", lambda value: value is not False),
     "allow": ("allow", lambda value: frozenset(_decode_list(value, parse_service))),

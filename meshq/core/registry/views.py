@@ -119,7 +119,7 @@ def versions_as_json(service: ServiceRecord, split: Sequence[Subset] = ()) -> li
     served_majors = {major for instance in service.instances for major in instance.majors}
     for major, last_known_version in service.majors.items():
         if major not in served_majors:
-            row = _make_row(service.name, str(last_known_version), major, [])
+            row = _make_row(service.name, str(last_known_version), major, instances=[])
             if service.current is not None and service.current.major == major and service.current.scaled_to_zero:
                 row["scaledToZero"] = True
             rows.append((last_known_version.sort_key(), row))

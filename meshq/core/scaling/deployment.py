@@ -107,7 +107,7 @@ class ScalingSteps(NamedTuple):
 
 
 def plan_without_drain(replicas: int) -> ScalingSteps:
-    return ScalingSteps((), MappingProxyType({}), replicas)
+    return ScalingSteps(instances_to_drain=(), deletion_costs=MappingProxyType({}), replicas=replicas)
 
 
 def plan_scaling(

@@ -68,23 +68,25 @@ def parse_subscription(raw_subscription: object, name: str | None = None) -> Sub
     assert isinstance(raw_subscription, Mapping)
     is_external = isinstance(raw_subscription.get("from"), Mapping)
     events: EventPattern | ExternalSource | None = (
-        read_key("from", parse_external_source, None) if is_external else None
+        read_key("from", parse_external_source, default=None) if is_external else None
     )
-    events = events or read_key("event", _parse_exact_event, None) or read_key("events", parse_pattern, None)
-    namespace = read_key("namespace", _reject_namespace if is_external else _parse_namespace, "")
+    events = (
+        events or read_key("event", _parse_exact_event, default=None) or read_key("events", parse_pattern, default=None)
+    )
+    namespace = read_key("namespace", _reject_namespace if is_external else _parse_namespace, default="")
     if isinstance(events, EventPattern):
         events = events._replace(namespace=namespace)
-    path = read_key("path", validate_path_template if is_external else validate_path, "")
+    path = read_key("path", validate_path_template if is_external else validate_path, default="")
     is_stream = isinstance(events, ExternalSource) and bool(events.stream)
     mode = read_key("mode", parse_mode, SubscriptionMode.REPLAY if is_stream else SubscriptionMode.SHARED)
     header_filter = read_key("filter", parse_filter, _NO_FILTER)
-    replay_start = read_key("from", _parse_offset if is_external else parse_replay_start, None)
-    timeout = read_key("timeout", parse_app_timeout, None)
+    replay_start = read_key("from", _parse_offset if is_external else parse_replay_start, default=None)
+    timeout = read_key("timeout", parse_app_timeout, default=None)
     method = read_key("method", parse_method if is_external else _reject_method, "POST")
-    sends_replies = read_key("replies", parse_flag if is_external else _reject_external_option, True)
-    is_celery = read_key("celery", parse_flag if is_external else _reject_external_option, False)
+    sends_replies = read_key("replies", parse_flag if is_external else _reject_external_option, default=True)
+    is_celery = read_key("celery", parse_flag if is_external else _reject_external_option, default=False)
     dead_letter_destination = read_key(
-        "deadLetters", _parse_dead_letters if is_external else _reject_dead_letters, None
+        "deadLetters", _parse_dead_letters if is_external else _reject_dead_letters, default=None
     )
     parsed_name = read_key("name", validate_subscription_name, name)
     if name is not None and parsed_name != name:
@@ -104,16 +106,16 @@ def parse_subscription(raw_subscription: object, name: str | None = None) -> Sub
     if errors or events is None:
         raise MappingValidationError(errors)
     return Subscription(
-        parsed_name or default_subscription_name(events),
-        events,
-        path,
-        mode,
-        header_filter,
-        "first" if replay_start is None else replay_start,
-        method,
-        sends_replies,
-        is_celery,
-        dead_letter_destination,
+        name=parsed_name or default_subscription_name(events),
+        events=events,
+        path=path,
+        mode=mode,
+        filter=header_filter,
+        start="first" if replay_start is None else replay_start,
+        method=method,
+        sends_replies=sends_replies,
+        celery=is_celery,
+        dead_letters=dead_letter_destination,
         timeout=timeout,
     )
 

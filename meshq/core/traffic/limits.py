@@ -46,7 +46,7 @@ def _shrink_record(record: Message, size: int, max_bytes: int) -> Message:
     match record:
         case Response():
             detail = f"the response ({record.status}) has {size} bytes, but {_describe_limit(max_bytes)}"
-            error_reply = ErrorReply(record.id, Code.BAD_GATEWAY, detail, False, record.served_by)
+            error_reply = ErrorReply(record.id, Code.BAD_GATEWAY, detail, retryable=False, served_by=record.served_by)
             error_reply = error_reply._replace(
                 failure_reason=record.failure_reason, callback=record.callback, traceparent=record.traceparent
             )

@@ -165,7 +165,9 @@ class RouteTable:
     def __init__(self, caller: str, workers: Iterable[ExternalWorker] = (), instance: str = "") -> None:
         self._caller = caller
         self._instance = instance
-        self._worker_routes = {Address(worker.service): Route(worker.service, "", worker=worker) for worker in workers}
+        self._worker_routes = {
+            Address(worker.service): Route(worker.service, selector="", worker=worker) for worker in workers
+        }
         self._snapshot: Snapshot | None = None
         self._cache: dict[Address, Route | Problem | WeightedRoutes] = {}
         self._looked_up_snapshots: dict[str, Snapshot] = {}
@@ -262,7 +264,7 @@ def _resolve(address: Address, snapshot: Snapshot) -> Route | Problem | Weighted
     policy = snapshot.get_policy(address.service)
     selector = address.selector
     if selector is not None and selector.major is not None:
-        return _route_to_major(service or ServiceRecord(address.service, {}), policy, selector.major)
+        return _route_to_major(service or ServiceRecord(address.service, majors={}), policy, selector.major)
     if service is None or not service.majors:
         return _explain_unknown_service(address, snapshot)
     if address.port is not None:
@@ -380,13 +382,13 @@ def _build_route(
 ) -> Route:
     deprecation = policy.deprecated.get(major)
     return Route(
-        topic_name(service.name, major),
-        selector,
-        metric_event,
-        () if deprecation is None else deprecation_headers(deprecation),
-        policy.timeout_ms,
-        _build_mirror_route(service, policy, major),
-        _get_topic_to_activate(service, major),
+        topic=topic_name(service.name, major),
+        selector=selector,
+        metric_event=metric_event,
+        deprecation_headers=() if deprecation is None else deprecation_headers(deprecation),
+        timeout_ms=policy.timeout_ms,
+        mirror=_build_mirror_route(service, policy, major),
+        topic_to_activate=_get_topic_to_activate(service, major),
         fast_path=policy.fast_path,
         selects_instances=bool(policy.split or policy.affinity),
     )

@@ -77,7 +77,7 @@ def _parse_sink(raw_config: object) -> EventSink:
     reader = MappingReader(raw_config, SINK_KEYS, SINK_EXAMPLE)
     cloudevents = reader.get("cloudEvents", parse_flag, False)
     is_celery = reader.get("celery", parse_flag, False)
-    event = reader.get("event", _parse_event_address, EventAddress(""))
+    event = reader.get("event", _parse_event_address, EventAddress(name=""))
     return EventSink(event, *_parse_destination(reader, "event"), cloudevents, is_celery)
 
 

@@ -141,7 +141,7 @@ def review_annotations(
         proxy_keys_only: Whether to consider only the keys of well-known ingress controllers. Used for Services, whose
             annotations are mostly meant for other software.
     """
-    review = AnnotationReview([], [], [])
+    review = AnnotationReview(ignored_keys=[], unsupported_keys=[], https_only_keys=[])
     for key, value in sorted(annotations.items()):
         if _TOOL_METADATA_KEY.fullmatch(key) or any(fnmatchcase(key, pattern) for pattern in ignored_patterns):
             continue

@@ -164,7 +164,7 @@ class KubernetesController:
         caches = (cache for kind, cache in self._caches.items() if kind is not Kind.DEFINITION)
         await asyncio.gather(*(cache.refresh() for cache in (*caches, *self._secret_caches.values())))
         try:
-            await self._reconcile(ReplicaState(frozenset(), {}, is_leader=False))
+            await self._reconcile(ReplicaState(frozenset(), port_errors={}, is_leader=False))
         except InvalidSettingsError as error:
             raise KubernetesApiError(str(error)) from error
 

@@ -36,7 +36,11 @@ def build_frontend(name: str, service: KubeObject | None, port_errors: Mapping[i
     numeric_ports = {port: target for port, target in ports.items() if isinstance(target, int)}
     failed_ports = {port: port_errors[target] for port, target in numeric_ports.items() if target in port_errors}
     return FrontendService(
-        name, True, numeric_ports, failed_ports, tuple(_get_service_addresses(spec, service.get("status") or {}))
+        name,
+        exists=True,
+        ports=numeric_ports,
+        port_errors=failed_ports,
+        addresses=tuple(_get_service_addresses(spec, service.get("status") or {})),
     )
 
 

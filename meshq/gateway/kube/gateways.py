@@ -104,7 +104,9 @@ def list_managed_gateways(objects: ObjectSnapshot) -> Sequence[KubeObject]:
 
 def build_class_status(gateway_class: KubeObject, objects: ObjectSnapshot, now: str) -> StatusUpdate:
     previous_conditions = (gateway_class.get("status") or {}).get("conditions") or ()
-    accepted_condition = Condition("Accepted", True, "Accepted", "this class is handled by meshq gateway")
+    accepted_condition = Condition(
+        "Accepted", is_true=True, reason="Accepted", message="this class is handled by meshq gateway"
+    )
     if gateway_class["spec"].get("parametersRef"):
         accepted_condition = rejected_condition("InvalidParameters", NO_PARAMETERS_MESSAGE.format("parametersRef"))
     status = {
@@ -191,7 +193,15 @@ def translate_listeners(
 ) -> Sequence[GatewayListener]:
     """Translate each listener of a Gateway. `review` is the condition returned by `review_gateway`."""
     return [
-        _translate_listener(gateway, listener_spec, gateway_accepted, objects, frontend, port_owners, store_certificate)
+        _translate_listener(
+            gateway=gateway,
+            listener_spec=listener_spec,
+            gateway_accepted=gateway_accepted,
+            objects=objects,
+            frontend=frontend,
+            port_owners=port_owners,
+            store_certificate=store_certificate,
+        )
         for listener_spec in gateway["spec"]["listeners"]
     ]
 
@@ -220,10 +230,10 @@ def _translate_listener(
         )
     if listener_spec["protocol"] in ("HTTP", "HTTPS", "TLS") and listener_spec["port"] in frontend.ports:
         port_owners.reserve(frontend.ports[listener_spec["port"]], hostname, owner)
-    conflicted_condition = Condition("Conflicted", False, "NoConflicts")
+    conflicted_condition = Condition("Conflicted", is_true=False, reason="NoConflicts")
     if conflict is not None:
         accepted_condition = conflict
-        conflicted_condition = Condition("Conflicted", True, conflict.reason, conflict.message)
+        conflicted_condition = Condition("Conflicted", is_true=True, reason=conflict.reason, message=conflict.message)
     route_kinds, resolved_refs_condition = _resolve_route_kinds(listener_spec)
     certificate = None
     if is_tls:
@@ -239,9 +249,9 @@ def _translate_listener(
     message = "; ".join(
         condition.message for condition in (accepted_condition, resolved_refs_condition) if not condition.is_true
     )
-    programmed_condition = Condition("Programmed", False, "Invalid", message)
+    programmed_condition = Condition("Programmed", is_true=False, reason="Invalid", message=message)
     if config is not None and accepted_condition.is_true:
-        programmed_condition = Condition("Programmed", True, "Programmed")
+        programmed_condition = Condition("Programmed", is_true=True, reason="Programmed")
     return GatewayListener(
         get_namespaced_name(gateway),
         listener_spec,
@@ -275,7 +285,7 @@ def _check_listener(gateway: KubeObject, listener_spec: KubeObject, frontend: Fr
     tls = listener_spec.get("tls") or {}
     errors = check_unknown_fields(listener_spec, "name hostname port protocol tls allowedRoutes", "listener")
     errors += check_unknown_fields(tls, "mode certificateRefs options", "tls")
-    errors += check_unknown_fields(tls.get("options") or {}, "", "tls.options")
+    errors += check_unknown_fields(tls.get("options") or {}, known_fields="", prefix="tls.options")
     if tls and (protocol, tls.get("mode") or "Terminate") != ("HTTPS", "Terminate"):
         errors.append("tls requires protocol HTTPS and mode Terminate")
     if _has_unusable_addresses(gateway, frontend):
@@ -380,16 +390,24 @@ def build_gateway_status(
         accepted_condition = Condition(
             "Accepted", len(invalid_names) < len(gateway_listeners), "ListenersNotValid", message
         )
-    programmed_condition = Condition("Programmed", True, "Programmed")
+    programmed_condition = Condition("Programmed", is_true=True, reason="Programmed")
     if frontend.addresses and _has_unusable_addresses(gateway, frontend):
         programmed_condition = Condition(
-            "Programmed", False, "AddressNotUsable", UNUSABLE_ADDRESSES_MESSAGE.format(frontend.name)
+            "Programmed",
+            is_true=False,
+            reason="AddressNotUsable",
+            message=UNUSABLE_ADDRESSES_MESSAGE.format(frontend.name),
         )
     elif not accepted_condition.is_true:
-        programmed_condition = Condition("Programmed", False, "Invalid", accepted_condition.message)
+        programmed_condition = Condition(
+            "Programmed", is_true=False, reason="Invalid", message=accepted_condition.message
+        )
     elif not frontend.addresses:
         programmed_condition = Condition(
-            "Programmed", False, "AddressNotAssigned", f"Service {frontend.name} has no address yet"
+            "Programmed",
+            is_true=False,
+            reason="AddressNotAssigned",
+            message=f"Service {frontend.name} has no address yet",
         )
     current_status = gateway.get("status") or {}
     previous_conditions = {

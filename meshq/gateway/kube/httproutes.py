@@ -153,10 +153,17 @@ def _build_covering_conditions(match: KubeObject) -> MatchConditions:
     if normalized_path is None:
         # Patterns are matched against normalised paths, in which `%20`, `;` and `//` do not occur.
         is_usable_regex = kind == REGEX_MATCH_TYPE and not re.search("[%;]|//", value)
-        patterns.append(RegexMatch("path", b"", value if is_usable_regex else ""))
+        patterns.append(RegexMatch("path", name=b"", expression=value if is_usable_regex else ""))
     is_exact = kind == "Exact"
     prefix = (normalized_path or b"") if is_exact else (normalized_path or b"").rstrip(b"/")
-    return MatchConditions(prefix, is_exact, (match.get("method") or "").encode(), headers, queries, tuple(patterns))
+    return MatchConditions(
+        path=prefix,
+        is_exact=is_exact,
+        method=(match.get("method") or "").encode(),
+        headers=headers,
+        query_params=queries,
+        patterns=tuple(patterns),
+    )
 
 
 def _parse_rule(rule_spec: KubeObject, resolve: Callable[[KubeObject], str | ServicePort | None]) -> Rule:
@@ -271,7 +278,7 @@ def _build_route_conditions(accepted_condition: Condition, parsed_rules: ParsedR
         yield RESOLVED_REFS_CONDITION
     if accepted_condition.is_true and parsed_rules.errors:
         message = f"Dropped Rule {'; '.join(parsed_rules.errors)}. Requests that match a dropped rule get 500"
-        yield Condition("PartiallyInvalid", True, "UnsupportedValue", message)
+        yield Condition("PartiallyInvalid", is_true=True, reason="UnsupportedValue", message=message)
 
 
 def _select_listeners(

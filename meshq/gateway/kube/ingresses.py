@@ -110,7 +110,7 @@ class IngressTranslator:
                     for key in annotation_review.https_only_keys
                 ]
             warnings += host_errors
-            self._add_listener(HTTP_PORT, host, None, warnings)
+            self._add_listener(HTTP_PORT, host, certificate=None, warnings=warnings)
             is_secure = tls is not None and self._add_tls_listener(ingress, host, tls, warnings)
             default_paths = [{"path": "/", "backend": spec["defaultBackend"]}] if spec.get("defaultBackend") else []
             for routes, path_group in ((self.routes, paths), (self.default_routes, default_paths)):

@@ -63,7 +63,7 @@ class ServiceProvisioner:
         }
         """Maps each Gateway to the name of its existing Service, which is kept even if the template Service is renamed.
         """
-        self._assigned_ports = set(build_frontend(template_name, self._template_service, {}).ports.values())
+        self._assigned_ports = set(build_frontend(template_name, self._template_service, port_errors={}).ports.values())
         """The pod ports assigned so far."""
         self._reserved_ports = self._assigned_ports.union(
             *(_get_target_ports(service).values() for service in self._existing_services)
@@ -162,7 +162,7 @@ class ServiceProvisioner:
 
 
 def _get_target_ports(service: KubeObject) -> Mapping[int, int]:
-    return build_frontend("", service, {}).ports
+    return build_frontend(name="", service=service, port_errors={}).ports
 
 
 def _service_name(prefix: str, gateway: NamespacedName) -> str:

@@ -73,7 +73,12 @@ def translate_objects(
     policies = PolicyIndex(objects, backend_resolver, settings, max_body_bytes)
     gateway_listeners: dict[NamespacedName, Sequence[GatewayListener]] = {}
     ingress_translator = ingresses.IngressTranslator(
-        objects, shared_frontend, port_owners, store_certificate, backend_resolver, policies
+        objects=objects,
+        frontend=shared_frontend,
+        port_owners=port_owners,
+        store_certificate=store_certificate,
+        backend_resolver=backend_resolver,
+        policies=policies,
     )
     # Oldest first, so that a newer object cannot take over a port and hostname.
     for item in sorted(
@@ -85,7 +90,12 @@ def translate_objects(
                 frontends[name] = shared_frontend if provisioner is None else provisioner.provision(item)
                 accepted_conditions[name] = gateways.review_gateway(item, objects, settings)
                 gateway_listeners[name] = gateways.translate_listeners(
-                    item, accepted_conditions[name], objects, frontends[name], port_owners, store_certificate
+                    gateway=item,
+                    gateway_accepted=accepted_conditions[name],
+                    objects=objects,
+                    frontend=frontends[name],
+                    port_owners=port_owners,
+                    store_certificate=store_certificate,
                 )
             else:
                 ingress_translator.add(item)
@@ -94,7 +104,14 @@ def translate_objects(
         with _skip_on_error(item):
             route_policies = policies.get("HTTPRoute", item)
             routes.append(
-                httproutes.translate_route(item, gateway_listeners, objects, backend_resolver, route_policies, now)
+                httproutes.translate_route(
+                    route_object=item,
+                    gateways=gateway_listeners,
+                    objects=objects,
+                    backend_resolver=backend_resolver,
+                    policies=route_policies,
+                    now=now,
+                )
             )
 
     statuses: list[StatusUpdate] = []
@@ -114,19 +131,19 @@ def translate_objects(
     listener_configs = (listener.config for item in gateway_listeners.values() for listener in item)
     listeners = [*(item for item in listener_configs if item is not None), *ingress_translator.listeners.values()]
     return Translation(
-        [listener.model_copy(update={"proxy_protocol": settings.proxy_protocol}) for listener in listeners],
-        [
+        listeners=[listener.model_copy(update={"proxy_protocol": settings.proxy_protocol}) for listener in listeners],
+        routes=[
             *(route for route, _ in routes if route is not None),
             *ingress_translator.routes,
             *ingress_translator.default_routes,
         ],
-        [item for item in statuses if item.has_changes],
-        [*ingress_translator.warnings, *_iter_rejections(objects)],
-        () if provisioner is None else provisioner.services_to_apply,
-        () if provisioner is None else provisioner.orphaned_services,
-        port_owners.owned_hosts,
-        backend_resolver.endpoints,
-        frozenset(policies.identity_headers),
+        statuses=[item for item in statuses if item.has_changes],
+        warnings=[*ingress_translator.warnings, *_iter_rejections(objects)],
+        services_to_apply=() if provisioner is None else provisioner.services_to_apply,
+        services_to_delete=() if provisioner is None else provisioner.orphaned_services,
+        reserved_hosts=port_owners.owned_hosts,
+        endpoints=backend_resolver.endpoints,
+        identity_headers=frozenset(policies.identity_headers),
     )
 
 

@@ -54,15 +54,17 @@ class AccessRules:
             shared += patterns
         else:
             self.errors[service] = Condition(
-                False,
-                "TooManySharedEvents",
-                f"spec.share.{subscriber} has no effect, because a namespace may share at most {MAX_SHARED_EVENTS} "
+                is_true=False,
+                reason="TooManySharedEvents",
+                message=f"spec.share.{subscriber} has no effect, because a namespace may share at most {MAX_SHARED_EVENTS} "
                 "events or patterns with another: combine them, as in orders.#",
             )
 
     def build_permissions(self, service: str, may_not_call: Sequence[str]) -> UserPermissions:
         access = self._access.get(service, self._default)
-        return access.to_permissions(service, None, may_not_call, self.shared.get(get_namespace(service)))
+        return access.to_permissions(
+            service, called_by=None, may_not_call=may_not_call, shared_events=self.shared.get(get_namespace(service))
+        )
 
     def list_callees(self) -> dict[str, tuple[str, ...] | None]:
         """Return what each service with an `access` block may call, and under "" the default. None stands for all."""

@@ -96,13 +96,13 @@ class Controller:
         services = ServiceReconciler(cluster, splits, self._registry, self._clock, provisioner.get_result)
         network_policies = NetworkPolicyReconciler(cluster, self._registry, on_network_change)
         capture = CaptureReconciler(
-            cluster,
-            metadata_api,
-            network_policies,
-            provisioner,
-            self._registry,
-            self._clock,
-            lambda _: capture_due.set(),
+            cluster=cluster,
+            metadata_source=metadata_api,
+            network_policies=network_policies,
+            provisioner=provisioner,
+            registry=self._registry,
+            clock=self._clock,
+            on_change=lambda _: capture_due.set(),
         )
 
         async def provision() -> float:

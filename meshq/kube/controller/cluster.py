@@ -50,7 +50,7 @@ class Condition(NamedTuple):
     """Whether the state is only unknown for now. A true condition then stays true, so that it does not flap."""
 
 
-PENDING = Condition(False, "Pending", "waiting for the controller", is_transient=True)
+PENDING = Condition(is_true=False, reason="Pending", message="waiting for the controller", is_transient=True)
 
 
 class Pod(NamedTuple):
@@ -99,9 +99,13 @@ def check_name(name: str) -> Condition | None:
     try:
         validate_service_name(name)
     except InvalidNameError as error:
-        return Condition(False, "InvalidName", str(error))
+        return Condition(is_true=False, reason="InvalidName", message=str(error))
     if name == OPERATOR_NAME or name.startswith(TABLE_PREFIX):
-        return Condition(False, "NameReserved", f"the name {name} is reserved for meshq itself: choose another")
+        return Condition(
+            is_true=False,
+            reason="NameReserved",
+            message=f"the name {name} is reserved for meshq itself: choose another",
+        )
     return None
 
 
@@ -183,7 +187,7 @@ class Cluster:
         if (namespace, name) not in self._excess_services:
             return None
         message = f"a namespace can have {MAX_SERVICES_PER_NAMESPACE} services: move some to another namespace"
-        return Condition(False, "TooManyServices", message)
+        return Condition(is_true=False, reason="TooManyServices", message=message)
 
     def is_disabled(self, namespace: str) -> bool:
         """Return whether the namespace's services lose their credentials. Merely removing the label does not do that."""
@@ -207,7 +211,9 @@ class Cluster:
         (namespace, name) = get_namespaced_name(service)
         revision = get_revision(service)
         if rejected := self._services.rejected.get((namespace, name)):
-            return Condition(False, "TooLarge", f"the MeshService is ignored, because {rejected.reason}")
+            return Condition(
+                is_true=False, reason="TooLarge", message=f"the MeshService is ignored, because {rejected.reason}"
+            )
         if excess := self.check_quota(namespace, name):
             return excess
         if revision not in self._specs:
@@ -216,9 +222,9 @@ class Cluster:
         keys = spec.access.list_privileged_keys() if isinstance(spec, MeshServiceSpec) and spec.access else ()
         if keys and not self.is_privileged(namespace):
             return Condition(
-                False,
-                "PrivilegeRequired",
-                f"spec.access: {', '.join(keys)} can reach other services' messages: remove that, or ask an operator "
+                is_true=False,
+                reason="PrivilegeRequired",
+                message=f"spec.access: {', '.join(keys)} can reach other services' messages: remove that, or ask an operator "
                 f"to label the namespace {PRIVILEGED_LABEL}=true",
             )
         return spec
@@ -242,9 +248,9 @@ class Cluster:
 
 def describe_disabled_namespace(namespace: str) -> Condition:
     return Condition(
-        False,
-        "NamespaceNotEnabled",
-        f"the namespace {namespace} is not part of the mesh: label it {INJECT_METADATA_KEY}=enabled, or "
+        is_true=False,
+        reason="NamespaceNotEnabled",
+        message=f"the namespace {namespace} is not part of the mesh: label it {INJECT_METADATA_KEY}=enabled, or "
         f"{INJECT_METADATA_KEY}=manual to inject only the pods that ask for it",
     )
 
@@ -288,7 +294,7 @@ def _parse_spec(service: KubeObject) -> MeshServiceSpec | Condition:
         errors += [f"{'.'.join(map(str, ('spec', *item['loc'])))}: {item['msg']}" for item in error.errors()]
     except (TypeError, RecursionError) as error:
         errors.append(f"spec: {error}")
-    return Condition(False, "InvalidSpec", "; ".join(errors))
+    return Condition(is_true=False, reason="InvalidSpec", message="; ".join(errors))
 
 
 def _build_condition(kind: str, condition: Condition, generation: int, old: KubeObject) -> KubeObject:

@@ -53,7 +53,7 @@ MAX_WARNED_PODS = 5
 SECRET_TYPE = "meshq.io/credentials"
 MANAGED_BY_LABEL = {"app.kubernetes.io/managed-by": "meshq-controller"}
 
-PROVISIONED = Condition(True, "Provisioned", "the service's users and Secret exist")
+PROVISIONED = Condition(is_true=True, reason="Provisioned", message="the service's users and Secret exist")
 _UNAVAILABLE = "ProvisioningUnavailable"
 _MANAGED_BY_POLICY = "ManagedByPolicy"
 _USER_CONFLICT = "UserConflict"
@@ -130,7 +130,9 @@ class Provisioner:
                     self._errors.add(f"cannot provision {format_service(service)}: {error}; retrying")
                     # If the server has gone, do not wait for a timeout for each remaining service.
                     unavailable = await self._read_users() if isinstance(error, OSError) else None
-                    results[service] = unavailable or Condition(False, "ProvisioningFailed", str(error))
+                    results[service] = unavailable or Condition(
+                        is_true=False, reason="ProvisioningFailed", message=str(error)
+                    )
         if not unavailable:
             with self._errors.isolate("the bindings to shared events"):
                 await self._call_once("unbind", access.shared, partial(self._users.remove_bindings, access.is_unshared))
@@ -218,9 +220,14 @@ class Provisioner:
     def _report_unavailable(self, error: OSError) -> Condition:
         if isinstance(error, PermissionError):
             message = f"the controller cannot provision credentials, so manage them with `meshq policy`: {error}"
-            condition = Condition(False, _UNAVAILABLE, message)
+            condition = Condition(is_true=False, reason=_UNAVAILABLE, message=message)
         else:
-            condition = Condition(False, "ServerUnavailable", f"waiting for the servers: {error}", is_transient=True)
+            condition = Condition(
+                is_true=False,
+                reason="ServerUnavailable",
+                message=f"waiting for the servers: {error}",
+                is_transient=True,
+            )
         self._errors.add(condition.message)
         return condition
 
@@ -231,15 +238,15 @@ class Provisioner:
             return None
         if name in self._users.list_policy_services():
             return Condition(
-                False,
-                _MANAGED_BY_POLICY,
-                f"`meshq policy` manages the credentials and permissions of {format_service(name)}: its Secret "
+                is_true=False,
+                reason=_MANAGED_BY_POLICY,
+                message=f"`meshq policy` manages the credentials and permissions of {format_service(name)}: its Secret "
                 "comes from `meshq policy render`",
             )
         return Condition(
-            False,
-            _USER_CONFLICT,
-            f"{user} exists, and this controller did not create it: choose another name, or have that user deleted",
+            is_true=False,
+            reason=_USER_CONFLICT,
+            message=f"{user} exists, and this controller did not create it: choose another name, or have that user deleted",
         )
 
     # --- Secrets ------------------------------------------------------------------------------------------------------
@@ -253,9 +260,9 @@ class Provisioner:
         secret = await self._call_once(("write", service), state, partial(self._write_secret, service, uid))
         if secret is None:
             return Condition(
-                False,
-                _SECRET_CONFLICT,
-                f"the Secret {namespace}/meshq-{name} exists, and the controller did not create it: delete it, or use "
+                is_true=False,
+                reason=_SECRET_CONFLICT,
+                message=f"the Secret {namespace}/meshq-{name} exists, and the controller did not create it: delete it, or use "
                 f"it on purpose with the pod annotation meshq.io/secret: meshq-{name}",
             )
         # A kubelet refreshes a pod's volumes at once when the pod changes, and otherwise only about once a minute. The
@@ -280,7 +287,7 @@ class Provisioner:
 
     async def _secret_exists(self, service: str) -> bool:
         """Return whether the service's Secret exists, by a dry run of creating it."""
-        secret, path = self._build_secret(service, {})
+        secret, path = self._build_secret(service, files={})
         return await self._api.send("POST", f"{path}?dryRun=All", secret, {409}) is None
 
     def _build_secret(self, service: str, files: dict[str, str]) -> tuple[KubeObject, str]:
@@ -301,7 +308,7 @@ class Provisioner:
             return
         may_have_own_secret = result.reason not in ("InvalidName", _SECRET_CONFLICT)
         if may_have_own_secret and await self._call_once(
-            ("exists", service), None, partial(self._secret_exists, service)
+            ("exists", service), state=None, call=partial(self._secret_exists, service)
         ):
             return
         warned_pods = pods[-MAX_WARNED_PODS:]

@@ -27,8 +27,8 @@ logger = logging.getLogger(__name__)
 
 RESYNC_INTERVAL_SECONDS = 2.0
 """Interval between checks for route policies that the registry has lost."""
-ACCEPTED = Condition(True, "Accepted", "the spec is valid")
-APPLIED = Condition(True, "Applied", "the spec is in effect")
+ACCEPTED = Condition(is_true=True, reason="Accepted", message="the spec is valid")
+APPLIED = Condition(is_true=True, reason="Applied", message="the spec is in effect")
 
 
 class ServiceReconciler:
@@ -112,9 +112,9 @@ class ServiceReconciler:
             policies[name] = None if is_ours else old_policy
         elif old_policy is not None and old_policy.managed_by and not is_ours:
             return ACCEPTED, Condition(
-                False,
-                "RouteConflict",
-                f"the route policy is managed by {old_policy.managed_by}: remove `route` and `scale` from one of the "
+                is_true=False,
+                reason="RouteConflict",
+                message=f"the route policy is managed by {old_policy.managed_by}: remove `route` and `scale` from one of the "
                 f"two resources or, if that one no longer exists, run `meshq route clear {format_service(name)} --force`",
             )
         else:
@@ -142,7 +142,9 @@ class ServiceReconciler:
                 self._report_unavailable(error)
 
     def _report_unavailable(self, error: RegistryUnavailableError) -> None:
-        self._unavailable = Condition(False, "ServerUnavailable", f"waiting for the registry: {error}", True)
+        self._unavailable = Condition(
+            is_true=False, reason="ServerUnavailable", message=f"waiting for the registry: {error}", is_transient=True
+        )
         self._errors.add(self._unavailable.message)
 
     def _is_from_this_cluster(self, policy: Policy | None) -> bool:

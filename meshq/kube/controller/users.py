@@ -117,7 +117,7 @@ class ServerUsers:
 
     async def remove_others(self, namespace_uids: Mapping[str, str]) -> None:
         """Remove the controller's users, except those of these services and UIDs. The servers close their connections."""
-        prefix = redis_user(self._addresses, "")
+        prefix = redis_user(self._addresses, name="")
         obsolete_users = []
         for user, rules_by_server in self._redis_users.items():
             uids = {self._find_redis_uid(rules) for rules in rules_by_server if rules}
@@ -185,7 +185,7 @@ class ServerUsers:
                     name
                     for name in self.list_own_services()
                     if destination.startswith(
-                        (f"{NAME_PREFIX}{name}.", log_queue(qualify_event("", get_namespace(name))))
+                        (f"{NAME_PREFIX}{name}.", log_queue(qualify_event(event="", namespace=get_namespace(name))))
                     )
                 }
 

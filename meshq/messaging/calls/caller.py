@@ -88,8 +88,8 @@ class _HolderTimeouts(NamedTuple):
     silent: float
 
 
-RETRY_TIMEOUTS = _HolderTimeouts(0.25, 3.0)
-FAILURE_TIMEOUTS = _HolderTimeouts(7.0, 20.0)
+RETRY_TIMEOUTS = _HolderTimeouts(0.25, silent=3.0)
+FAILURE_TIMEOUTS = _HolderTimeouts(7.0, silent=20.0)
 """Long enough to detect a frozen broker node and to connect to another."""
 RECONNECT_SECONDS = 10.0
 """After this sidecar has lost a broker node, the holder may need this much longer to leave the same node."""
@@ -99,7 +99,7 @@ STREAMED_BODY_UNSUPPORTED_PROBLEM = Problem(
     "a body above MESHQ_MAX_BODY or a WebSocket must be streamed, which an external AMQP client (MESHQ_CALL) and "
     "a caller that accepts no streamed response do not support",
 )
-_DEADLINE_PASSED = Problem(Code.DEADLINE, "")
+_DEADLINE_PASSED = Problem(Code.DEADLINE, detail="")
 _ORDERED_CALL_LOST = Problem(
     Code.UNAVAILABLE,
     "the call was lost on its way to an instance; it is not resent, because a later call with the same Meshq-Key "
@@ -202,9 +202,9 @@ class RequestReplyClient:
         is_restricted = route.selector or route.selects_instances or call.capture
         restriction = self._get_restriction(message) if is_restricted else UNRESTRICTED
         pending_call = PendingCall(
-            message.id, without_headers_and_body(call), route, destination, encode_request(request),
-            now_ms + timeout_ms, timeout_ms, message.started_at, None, is_safe_to_retry(request),
-            request.number, is_timeout_extensible, request.is_open_ended, restriction,
+            id=message.id, call=without_headers_and_body(call), route=route, destination=destination, encoded_message=encode_request(request),
+            deadline_ms=now_ms + timeout_ms, timeout_ms=timeout_ms, started_at=message.started_at, external=None, is_idempotent=is_safe_to_retry(request),
+            number=request.number, is_timeout_extensible=is_timeout_extensible, is_open_ended=request.is_open_ended, restriction=restriction,
         )  # fmt: skip
         return self.send(pending_call)
 
@@ -256,7 +256,7 @@ class RequestReplyClient:
                     outcome = ending
                     break
                 if ending is ReleaseReason.RETRY:
-                    self._record_outcome(call, None)
+                    self._record_outcome(call, response=None)
                 self._dismiss_holder(call)
                 is_queued = ending is ReleaseReason.REQUEUED
             return self._conclude(call, outcome)
@@ -565,7 +565,7 @@ class RequestReplyClient:
             del target.waiting[call]
             if call.holder or target not in self._balancer.list_eligible(call.route.topic, call.restriction, now):
                 continue
-            if (problem := self._prepare_copy(call, True)) is None:
+            if (problem := self._prepare_copy(call, is_outdated=True)) is None:
                 self._send_directly(call, target, now)
             call.post(problem or Signal.APPOINTED)
         self._batcher.flush()
@@ -673,7 +673,7 @@ class RequestReplyClient:
 
     def _ping(self, target: Target) -> None:
         target.on_sent(self._clock.monotonic())
-        self.inbox.send_grant("ping", StreamAddress(target.service, target.inbox, 1), 0)
+        self.inbox.send_grant("ping", StreamAddress(target.service, target.inbox, number=1), copy=0)
         self._schedule_probes()
 
     def _send_directly(self, call: PendingCall, holder: Target, now: float) -> None:
@@ -693,13 +693,13 @@ class RequestReplyClient:
             return
         self._batch_count += 1
         publication = Publication(
-            CALLS_EXCHANGE,
-            fast_path_routing_key(topic, holder.inbox),
-            b"".join([call.encoded_message for call in calls]),
-            format_return_id(holder.service, holder.inbox, self._batch_count),
-            FAST_PATH_KIND,
-            reply_to,
-            max([call.timeout_ms for call in calls]),
+            exchange=CALLS_EXCHANGE,
+            routing_key=fast_path_routing_key(topic, holder.inbox),
+            body=b"".join([call.encoded_message for call in calls]),
+            message_id=format_return_id(holder.service, holder.inbox, self._batch_count),
+            kind=FAST_PATH_KIND,
+            reply_to=reply_to,
+            expiration_ms=max([call.timeout_ms for call in calls]),
         )
         is_sent = bool(reply_to) and self._broker.send(publication)
         for call in calls:
@@ -751,7 +751,7 @@ class RequestReplyClient:
             reply_to = reply_queue_from_key(reply_to)
             properties = call.external.properties
         return Publication(
-            exchange, routing_key, call.encoded_message, call.id, "call", reply_to, remaining_ms, call.call.priority, properties
+            exchange=exchange, routing_key=routing_key, body=call.encoded_message, message_id=call.id, kind="call", reply_to=reply_to, expiration_ms=remaining_ms, priority=call.call.priority, native_properties=properties
         )  # fmt: skip
 
     # --- timers and the broker ----------------------------------------------------------------------------------------

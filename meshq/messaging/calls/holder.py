@@ -117,7 +117,7 @@ class Holder:
     def accept(self, origin: Origin, request: Request, on_reset: Callable[[], None]) -> Hold | None:
         """Take a call that was sent directly. Return None if it must not start."""
         key = origin.service, request.id, request.number
-        if decide_grant(self._ledger.get_status(key), True) is not GrantDecision.START:
+        if decide_grant(self._ledger.get_status(key), has_copy=True) is not GrantDecision.START:
             return None
         return self._start(key, origin, on_reset)
 
@@ -133,7 +133,7 @@ class Holder:
         key = (origin.service, request.id, request.number)
         loop = asyncio.get_running_loop()
         if (duplicate := self._claims.get(key)) is not None:
-            resolve_future(duplicate.hold, None)
+            resolve_future(duplicate.hold, result=None)
         claim = self._claims[key] = _Claim(origin.user, on_reset, loop.create_future())
         record = self._encode(key, FrameType.CLAIM)
         self._sender.metrics.count("call_claimed")
@@ -162,7 +162,9 @@ class Holder:
         now = self._clock.monotonic()
         if (late := self._late_claims.get(reply_to)) is None:
             task = self._tasks.start(self._publish_late_claims(reply_to), "repeat claims")
-            late = self._late_claims[reply_to] = _LateClaims({}, task, now + CLAIM_TIMEOUT_SECONDS)
+            late = self._late_claims[reply_to] = _LateClaims(
+                records={}, task=task, overdue_at=now + CLAIM_TIMEOUT_SECONDS
+            )
         late.records[record] = None
         await asyncio.wait([late.task], timeout=max(0.0, late.overdue_at - now))
         if not self._sender.broker.state.can_publish:
@@ -206,7 +208,7 @@ class Holder:
         """Return the call to its caller. This is binding: the appointment will not start."""
         self.end(hold)
         record = self._encode(hold.key, FrameType.RELEASE, reason.value, crash_count)
-        self._send_and_keep(hold.key, _KeptReply(record, hold.reply_to, 0.0))
+        self._send_and_keep(hold.key, _KeptReply(record, hold.reply_to, repeat_after=0.0))
 
     async def release_to_queue(self, hold: Hold) -> None:
         """Release a call whose copy is then requeued. The caller receives this before any new claim for the copy."""
@@ -222,7 +224,7 @@ class Holder:
         if stream.is_closed:
             body.cancel()
             return
-        stream.on_close = lambda _: resolve_future(closed, None)
+        stream.on_close = lambda _: resolve_future(closed, result=None)
         if isinstance(reply, Response) and reply.status == HTTPStatus.SWITCHING_PROTOCOLS:
             stream.send_head(FrameType.UPGRADE, encode(reply._replace(status=200)), body)
         else:
@@ -273,7 +275,7 @@ class Holder:
         if frame.type is FrameType.GRANT:
             self._on_grant(key, origin, None if claim is None or claim.hold.done() else claim)
         elif frame.type is FrameType.RESET and claim is not None:
-            resolve_future(claim.hold, None)
+            resolve_future(claim.hold, result=None)
         elif frame.type is FrameType.RESET and self._ledger.get_status(key) is Status.UNSEEN:
             self._ledger.end(key)  # it has overtaken its call
 
@@ -302,14 +304,28 @@ class Holder:
     # --- sending ------------------------------------------------------------------------------------------------------
 
     def send_room(self, reply_to: str, count: int) -> None:
-        self._send(reply_to, encode_frame(StreamFrame("room", FrameType.ROOM, self._get_address(1), False, size=count)))
+        self._send(
+            reply_to,
+            encode_frame(StreamFrame("room", FrameType.ROOM, self._get_address(1), from_caller=False, size=count)),
+        )
 
     def _get_address(self, number: int) -> StreamAddress:
         return StreamAddress(self._sender.service, self._sender.inbox, number)
 
     def _encode(self, key: AppointmentKey, frame_type: FrameType, reason: str = "", crash_count: int = 0) -> bytes:
         address = self._get_address(key[2])
-        return encode_frame(StreamFrame(key[1], frame_type, address, False, crash_count, None, b"", reason))
+        return encode_frame(
+            StreamFrame(
+                id=key[1],
+                type=frame_type,
+                address=address,
+                from_caller=False,
+                sequence=crash_count,
+                size=None,
+                payload=b"",
+                error=reason,
+            )
+        )
 
     def _send(self, reply_to: str, record: bytes, owner: object = None) -> None:
         if reply_to:
@@ -317,6 +333,6 @@ class Holder:
 
     async def _publish_confirmed(self, reply_to: str, record: bytes) -> bool:
         """Return whether the record is in the caller's reply queue, or can never get there."""
-        publication = Publication(REPLIES_EXCHANGE, reply_to, record, "", "reply")
+        publication = Publication(REPLIES_EXCHANGE, reply_to, record, message_id="", kind="reply")
         outcomes = await self._sender.publisher.publish(publication, _UNTIL_CONFIRMED)
         return outcomes[-1] not in _UNTIL_CONFIRMED.seconds

@@ -111,14 +111,14 @@ class Inbox:
             self._called_services.add(service)
 
     def send_grant(self, call_id: str, address: StreamAddress, copy: int) -> None:
-        self._send(StreamFrame(call_id, FrameType.GRANT, address, True, copy))
+        self._send(StreamFrame(call_id, FrameType.GRANT, address, from_caller=True, sequence=copy))
 
     def send_reset(self, call_id: str, address: StreamAddress) -> None:
-        self._send(StreamFrame(call_id, FrameType.RESET, address, True, error=CALLER_GONE))
+        self._send(StreamFrame(call_id, FrameType.RESET, address, from_caller=True, error=CALLER_GONE))
 
     def send_waiting(self, target: Target) -> None:
-        address = StreamAddress(target.service, target.inbox, 1)
-        self._send(StreamFrame("room", FrameType.WAITING, address, True, size=len(target.waiting)))
+        address = StreamAddress(target.service, target.inbox, number=1)
+        self._send(StreamFrame("room", FrameType.WAITING, address, from_caller=True, size=len(target.waiting)))
 
     def _send(self, frame: StreamFrame) -> None:
         service, inbox, _ = frame.address

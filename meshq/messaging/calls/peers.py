@@ -77,5 +77,12 @@ class PeerSender:
         if max_bytes is not None and len(body) > max_bytes and len(body := shrink_to_fit(body, max_bytes)) > max_bytes:
             self._metrics.count("reply_dropped")
             return True
-        publication = Publication(exchange, key, body, return_id, FAST_PATH_KIND if return_id else "reply", reply_to)
+        publication = Publication(
+            exchange=exchange,
+            routing_key=key,
+            body=body,
+            message_id=return_id,
+            kind=FAST_PATH_KIND if return_id else "reply",
+            reply_to=reply_to,
+        )
         return bool(reply_to or not self._is_caller) and self._broker.send(publication)

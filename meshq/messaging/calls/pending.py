@@ -99,7 +99,7 @@ class PendingCall:
     def post(self, event: Event) -> None:
         self._events.append(event)
         if self._woken is not None:
-            resolve_future(self._woken, None)
+            resolve_future(self._woken, result=None)
 
     async def receive(self) -> Event:
         if not self._events:

@@ -193,7 +193,7 @@ class Stream:
                 body.end()
             if self._endpoint.is_caller and not self.is_closed:
                 self._send_ack()
-                self._close("")
+                self._close(reason="")
         elif body.written_bytes + len(frame.payload) > self._granted_bytes:
             self.reset("the other sidecar sent more data than its credit allows")
         elif (
@@ -258,7 +258,7 @@ class Stream:
                 encoded_frame = self._unsent_frames.popleft()
             self._add_retained(-len(encoded_frame))
         if self._has_sent_end and self._acked_count == self._next_sequence and not self._endpoint.is_caller:
-            self._close("")
+            self._close(reason="")
             return
         if credit > self._credit:
             self._credit = credit
@@ -269,7 +269,16 @@ class Stream:
     def _build_frame(
         self, frame_type: FrameType, sequence: int = 0, size: int | None = None, payload: bytes = b"", error: str = ""
     ) -> StreamFrame:
-        return StreamFrame(self.id, frame_type, self.address, self._endpoint.is_caller, sequence, size, payload, error)
+        return StreamFrame(
+            id=self.id,
+            type=frame_type,
+            address=self.address,
+            from_caller=self._endpoint.is_caller,
+            sequence=sequence,
+            size=size,
+            payload=payload,
+            error=error,
+        )
 
     def _add_frame(self, frame_type: FrameType, size: int | None = None, payload: bytes = b"", error: str = "") -> None:
         frame = self._build_frame(frame_type, self._next_sequence, size, payload, error[:MAX_FRAME_ERROR_LENGTH])
@@ -332,7 +341,7 @@ class Stream:
                 self.reset("a frame exceeds the broker's max_message_size")
                 return
             self._unacked_frames.append(encoded_frame)
-            self._count_in_transit(encoded_frame, 1)
+            self._count_in_transit(encoded_frame, sign=1)
             self._endpoint.send_encoded(self.peer, encoded_frame)
 
     def _count_in_transit(self, encoded_frame: bytes, sign: int) -> None:
@@ -448,7 +457,7 @@ class StreamEndpoint:
         self.window_growth_bytes = 0
         self.retained_bytes = 0
         self._budget = budget
-        self._retained_reservation = None if budget is None else MemoryReservation(budget, 0)
+        self._retained_reservation = None if budget is None else MemoryReservation(budget, size=0)
         self._find_denial = find_denial
         self._streams: dict[Stream, None] = {}
         self._woken_streams: dict[Stream, None] = {}
@@ -566,7 +575,16 @@ class StreamEndpoint:
         exchange, key = peer
         if self._own_address and self._find_denial(exchange, key) is None:
             reply_to = self._own_address if self.is_caller else ""
-            self._blocked_publications.append(Publication(exchange, key, b"".join(frames), "", "reply", reply_to))
+            self._blocked_publications.append(
+                Publication(
+                    exchange=exchange,
+                    routing_key=key,
+                    body=b"".join(frames),
+                    message_id="",
+                    kind="reply",
+                    reply_to=reply_to,
+                )
+            )
 
     def _collect_frames(self) -> None:
         """Move frames to the batcher: all small ones, and bulk frames round-robin as far as each peer has room."""

@@ -204,15 +204,15 @@ class EventPublisher:
         timestamp = b"%b.%03dZ" % (_format_utc_timestamp(now_ms // 1000), now_ms % 1000)
         attribute_defaults = AttributeDefaults(self._event_source, address.name.encode(), timestamp)
         return _PublishContext(
-            address.topic,
-            attribute_defaults,
-            started_at,
-            now_ms,
-            ordering_key,
-            delay,
-            deadline_ms,
-            priority,
-            idempotency_key_propagated,
+            topic=address.topic,
+            attribute_defaults=attribute_defaults,
+            started_at=started_at,
+            now_ms=now_ms,
+            ordering_key=ordering_key,
+            delay_seconds=delay,
+            deadline_ms=deadline_ms,
+            priority=priority,
+            idempotency_key_propagated=idempotency_key_propagated,
         )
 
     def _build_message(
@@ -225,12 +225,12 @@ class EventPublisher:
     ) -> DurableMessage:
         tracer = self._sender.tracer
         request = Request(
-            event_id,
-            "POST",
-            b"/",
-            event.headers if tracer is None else tracer.start_publish(event.headers, event_id, context.topic),
-            event.body,
-            self._sender.service,
+            id=event_id,
+            method="POST",
+            target=b"/",
+            headers=event.headers if tracer is None else tracer.start_publish(event.headers, event_id, context.topic),
+            body=event.body,
+            caller=self._sender.service,
             deadline_ms=context.deadline_ms,
             accepted_ms=context.now_ms,
             key=ordering_key,
@@ -247,7 +247,7 @@ class EventPublisher:
                 context.delay_seconds, topology.delayed_event_destination(routing_key)
             )
         return DurableMessage(
-            request, context.topic, topology.Destination(exchange, routing_key, ""), context.priority, stream
+            request, context.topic, topology.Destination(exchange, routing_key, queue=""), context.priority, stream
         )
 
 
@@ -287,7 +287,14 @@ def _record_outcome(sender: Sender, context: _PublishContext, event_id: str, out
     elif outcome is Acceptance.SPOOLED:
         sender.record_spooled(event_id, context.topic)
     sender.journal.record_send(
-        event_id, context.started_at, sender.clock.monotonic(), context.topic, code, "", b"", context.delay_seconds
+        message_id=event_id,
+        started_at=context.started_at,
+        ended_at=sender.clock.monotonic(),
+        topic=context.topic,
+        code=code,
+        method="",
+        path=b"",
+        delay=context.delay_seconds,
     )
     if sender.tracer is not None:
         sender.tracer.end_send(event_id, context.topic, code)

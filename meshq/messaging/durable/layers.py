@@ -72,5 +72,14 @@ def publish(durable_sender: DurableSender, message: DurableMessage) -> Awaitable
     (exchange, routing_key, _) = message.destination
     kind, reply_to = ("event", "") if request.event else ("call", results_routing_key(request.caller))
     body = encode_request(request)
-    publication = Publication(exchange, routing_key, body, request.id, kind, reply_to, None, message.priority)
+    publication = Publication(
+        exchange=exchange,
+        routing_key=routing_key,
+        body=body,
+        message_id=request.id,
+        kind=kind,
+        reply_to=reply_to,
+        expiration_ms=None,
+        priority=message.priority,
+    )
     return durable_sender.send(publication, request.key)

@@ -33,7 +33,7 @@ class RequireQueue:
 
     async def exists(self, topic: str, ordering_key: str) -> bool:
         """Return whether `topic` has a queue for a job. If the lookup fails, the queue is assumed to exist."""
-        queue = topology.key_queue(topic, 0) if ordering_key else topology.work_queue(topic)
+        queue = topology.key_queue(topic, partition=0) if ordering_key else topology.work_queue(topic)
         now = self._clock.monotonic()
         async with self._locks.hold(queue):  # the waiting jobs share one lookup, even a failed one
             if queue not in self._cache or self._cache[queue][0] <= now:

@@ -132,7 +132,9 @@ class DurableSender:
             with self._spool_time_limit:
                 outcome = await stored  # a late confirm may still arrive first
         except TimeoutError:
-            return self._unavailable("writing to the spool timed out; the outcome of the message is unknown", True)
+            return self._unavailable(
+                "writing to the spool timed out; the outcome of the message is unknown", may_be_delivered=True
+            )
         if outcome is SpoolOutcome.FULL:
             return self._unavailable("the spool has reached MESHQ_SPOOL_LIMIT", result.may_be_delivered)
         if outcome is SpoolOutcome.FAILED:
@@ -169,7 +171,7 @@ class DurableSender:
             cause = (
                 "rejected the message" if outcome is PublishOutcome.REJECTED else "did not confirm the message in time"
             )
-            return self._unavailable(f"the broker {cause}; its outcome is unknown", True)
+            return self._unavailable(f"the broker {cause}; its outcome is unknown", may_be_delivered=True)
         if outcome is PublishOutcome.EXPIRED:
             return Problem(Code.DEADLINE, DEADLINE_PASSED_DETAIL, retryable=False)
         if self._broker.state.can_publish:

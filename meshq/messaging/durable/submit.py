@@ -78,7 +78,15 @@ class JobSubmitter:
         if problem := sender.check_backlog(service, destination.queue):
             raise ProblemError(problem)
         request = build_request(message, sender.service, sender.clock.mesh_ms())
-        job = DurableMessage(request, topic, destination, call.priority, call.stream, service, message.mirror_topic)
+        job = DurableMessage(
+            request=request,
+            topic=topic,
+            destination=destination,
+            priority=call.priority,
+            stream=call.stream,
+            service=service,
+            mirror_topic=message.mirror_topic,
+        )
         if not options.wait_seconds:
             return self._respond_when_accepted(message, job)
         replies = self._client.inbox.expect_replies(message.id, service)

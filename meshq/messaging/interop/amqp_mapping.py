@@ -226,7 +226,7 @@ _STRING_PROPERTIES = frozenset(("content_type", "content_encoding", "correlation
 _INTEGER_PROPERTIES = {"delivery_mode": range(1, 3), "priority": range(256), "timestamp": range(2**63)}
 """Maps each integer property to its valid range."""
 _PROPERTIES_BY_HEADER = {
-    _property_header_name(name, "").lower(): name for name in (*_STRING_PROPERTIES, *_INTEGER_PROPERTIES)
+    _property_header_name(name, value="").lower(): name for name in (*_STRING_PROPERTIES, *_INTEGER_PROPERTIES)
 }
 _PROPERTIES_BY_HEADER[b"content-encoding"] = "content_encoding"
 _EXCLUDED_HEADERS = frozenset(

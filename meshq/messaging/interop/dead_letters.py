@@ -25,7 +25,17 @@ def to_replayable_body(publication: Publication, message_id: str, service: str, 
         return publication.body
     address = {"exchange": publication.exchange, "routing_key": publication.routing_key}
     headers = to_http_headers({**publication.native_properties, **address})
-    return encode_request(Request(message_id, "POST", b"/", headers, publication.body, service, accepted_ms=now_ms))
+    return encode_request(
+        Request(
+            id=message_id,
+            method="POST",
+            target=b"/",
+            headers=headers,
+            body=publication.body,
+            caller=service,
+            accepted_ms=now_ms,
+        )
+    )
 
 
 def to_native_dead_letter(

@@ -42,12 +42,12 @@ def to_request(delivery: Delivery, external_queue: str = "", error: str = "") ->
         else f"{NATIVE_ID_PREFIX}{_PROCESS_NONCE}{next(_id_counter)}"
     )
     return Request(
-        message_id,
-        "POST",
-        b"/",
-        headers,
-        delivery.body,
-        "",
+        id=message_id,
+        method="POST",
+        target=b"/",
+        headers=headers,
+        body=delivery.body,
+        caller="",
         native=NativeMessage(external_queue, encoded_properties, error),
     )
 

@@ -58,7 +58,12 @@ class AmqpFormat:
         if (destination := self._subscription.dead_letters) is None:
             return None
         message = to_native_dead_letter(
-            request, destination, decision.reason, decision.detail, decision.status, attempts
+            request=request,
+            destination=destination,
+            reason=decision.reason,
+            detail=decision.detail,
+            status=decision.status,
+            attempts=attempts,
         )
         if message is None:
             return None
@@ -100,7 +105,14 @@ class AmqpFormat:
         properties["headers"][STATUS_HEADER] = response.status
         if properties.get("content_type") == CONTENT_TYPE:  # a sidecar would decode the body as a mesh record
             properties["content_type"] = "application/octet-stream"
-        return Publication("", reply_to, response.body, request.id, "answer", native_properties=properties)
+        return Publication(
+            exchange="",
+            routing_key=reply_to,
+            body=response.body,
+            message_id=request.id,
+            kind="answer",
+            native_properties=properties,
+        )
 
 
 class CeleryFormat(AmqpFormat):

@@ -84,8 +84,8 @@ class DivertToWorkers:
         unroutable = explain_unroutable_worker_call(worker.service, destination.exchange, destination.key)
         external = ExternalCall(properties, partial(self._decode_reply, worker), unroutable)
         pending_call = PendingCall(
-            message.id, without_headers_and_body(message.call), message.route, destination, body, now_ms + timeout_ms,
-            timeout_ms, message.started_at, external,
+            id=message.id, call=without_headers_and_body(message.call), route=message.route, destination=destination, encoded_message=body, deadline_ms=now_ms + timeout_ms,
+            timeout_ms=timeout_ms, started_at=message.started_at, external=external,
         )  # fmt: skip
         return self._client.send(pending_call)
 
@@ -114,7 +114,16 @@ class DivertToWorkers:
         reply_to = "" if worker.celery else DISCARD_REPLY_TO
         properties.setdefault("correlation_id", message.id)
         publication = Publication(
-            exchange, routing_key, body, message_id, "call", reply_to, None, call.priority, properties, call.deadline_ms
+            exchange=exchange,
+            routing_key=routing_key,
+            body=body,
+            message_id=message_id,
+            kind="call",
+            reply_to=reply_to,
+            expiration_ms=None,
+            priority=call.priority,
+            native_properties=properties,
+            deadline_ms=call.deadline_ms,
         )
         acceptance = await _send(self._durable_sender, publication, call.key)
         if acceptance is Acceptance.UNROUTABLE:
@@ -174,7 +183,16 @@ class DivertToSinks:
         if request.key:
             properties["headers"][ORDERING_KEY_HEADER] = request.key
         publication = Publication(
-            sink.exchange, routing_key, body, message_id, "event", "", None, message.priority, properties, deadline_ms
+            exchange=sink.exchange,
+            routing_key=routing_key,
+            body=body,
+            message_id=message_id,
+            kind="event",
+            reply_to="",
+            expiration_ms=None,
+            priority=message.priority,
+            native_properties=properties,
+            deadline_ms=deadline_ms,
         )
         return _send(self._durable_sender, publication, request.key)
 

@@ -141,14 +141,14 @@ class EmbeddedRegistry:
         return self._set_pause(service, instance, Pause(reason, until_ms), generation)
 
     async def resume(self, service: str, instance: str, generation: int | None) -> bool:
-        return self._set_pause(service, instance, None, generation)
+        return self._set_pause(service, instance, pause=None, generation=generation)
 
     async def pause_service(self, service: str, selector: str, reason: str, duration_ms: int | None) -> None:
         until_ms = None if duration_ms is None else self._apply_due_changes() + duration_ms
         self._set_service_pause(service, selector, Pause(reason, until_ms))
 
     async def resume_service(self, service: str, selector: str) -> None:
-        self._set_service_pause(service, selector, None)
+        self._set_service_pause(service, selector, pause=None)
 
     async def get_service_pauses(self, service: str) -> Sequence[ServicePause]:
         self._apply_due_changes()
@@ -169,7 +169,7 @@ class EmbeddedRegistry:
         return min(ends, default=NEVER_MS)
 
     async def request_drain(self, service: str, instance: str) -> bool:
-        lease = self._get_lease(service, instance, None)
+        lease = self._get_lease(service, instance, generation=None)
         if lease is not None:
             self._update_record(lease, replace(lease.record, commands=lease.record.commands._replace(drain=True)))
         return lease is not None

@@ -204,7 +204,7 @@ class EmbeddedStore:
         self._tombstone_count = 0
         """The number of durable call records that are kept after their result expires, to report that it has expired.
         """
-        self._job_index = JobIndex(job_history_share(self._retention, 0))
+        self._job_index = JobIndex(job_history_share(self._retention, other_jobs=0))
         self._file = None if path is None else KeyStore(path)
         if self._file is not None:
             self._restore(self._file)
@@ -251,7 +251,12 @@ class EmbeddedStore:
             stored_response = (
                 response if is_storable(response) and self._has_quota_for(response, key.service, quota) else None
             )
-            self._put(name, _IdempotencyEntry(key.digest, "", status, stored_response), ttl_seconds, on_disk=True)
+            self._put(
+                name,
+                _IdempotencyEntry(key.digest, owner="", status=status, response=stored_response),
+                ttl_seconds,
+                on_disk=True,
+            )
         await self._sync()
 
     async def release_key(self, key: IdempotencyKey, owner: str, retry_state: str = "") -> None:
@@ -321,9 +326,9 @@ class EmbeddedStore:
         if existing_entry is None:
             return None
         if existing_entry.status is None:
-            return RequestRecord(None, existing_entry.callee)
+            return RequestRecord(result=None, callee=existing_entry.callee)
         if self._clock.mesh_ms() >= existing_entry.until_ms:
-            return RequestRecord(None, existing_entry.callee, expired=True)
+            return RequestRecord(result=None, callee=existing_entry.callee, expired=True)
         result = self._get(f"result:{caller}:{message_id}", bytes)
         return RequestRecord(result, existing_entry.callee, status=existing_entry.status if result is None else None)
 
@@ -456,7 +461,7 @@ class EmbeddedStore:
     def _put(self, name: str, value: Any, ttl_seconds: float | None, *, on_disk: bool = False) -> None:
         entry = _Entry(value, None if ttl_seconds is None else self._to_expiry_ms(ttl_seconds))
         self._drop(name)
-        self._update_usage(name, entry, 1)
+        self._update_usage(name, entry, sign=1)
         if on_disk and self._file is not None:
             self._file.put(name, entry)
             return
@@ -507,7 +512,7 @@ class EmbeddedStore:
             if entry is None:
                 log.warning("ignoring stored entry %s: this version of meshq cannot decode it", name)
             else:
-                self._update_usage(name, entry, 1)
+                self._update_usage(name, entry, sign=1)
                 if isinstance(entry.value, JobRecord):
                     _, service, caller, job_id = name.split(":", 3)
                     self._job_index.put(name, Job(job_id, service, caller, entry.value))

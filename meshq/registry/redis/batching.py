@@ -87,7 +87,7 @@ class RedisBatcher:
         """Log a warning if Redis is configured to evict keys, as some managed servers are by default."""
         with suppress(*REDIS_ERRORS):
             async with asyncio.timeout(self._round_trip_timeout):
-                (memory_info,) = await self._connection.execute([RedisCommand("", ("INFO", "memory"))])
+                (memory_info,) = await self._connection.execute([RedisCommand(key="", args=("INFO", "memory"))])
             if (
                 isinstance(memory_info, dict)
                 and memory_info["maxmemory"]
@@ -126,13 +126,17 @@ class RedisBatcher:
             StoreUnavailableError: Redis is marked unavailable, the queue is full, or the batcher is closed.
         """
         reply: asyncio.Future[list[Any]] = asyncio.get_running_loop().create_future()
-        self._enqueue(_PendingCall(script, slot, item_count, keys, args, reply))
+        self._enqueue(
+            _PendingCall(script=script, hash_tag=slot, item_count=item_count, keys=keys, args=args, reply_future=reply)
+        )
         return reply
 
     def call_nowait(self, script: str, slot: str, keys: Sequence[str], args: Sequence[Any]) -> None:
         """Queue a best-effort call with one item, ignoring its reply and any error."""
         with suppress(StoreUnavailableError):
-            self._enqueue(_PendingCall(script, slot, 1, keys, args, None))
+            self._enqueue(
+                _PendingCall(script=script, hash_tag=slot, item_count=1, keys=keys, args=args, reply_future=None)
+            )
 
     def _enqueue(self, call: _PendingCall) -> None:
         if self._unavailable_reason or self._closed:

@@ -124,15 +124,15 @@ class ChangeLog:
             can_sweep,
         ) = await self._run_script("read_changes", *args)
         return MeshState(
-            change_id.decode(),
-            epoch.decode(errors="replace"),
-            bool(self_preservation),
-            now,
-            None if next_sweep_in_ms < 0 else next_sweep_in_ms,
-            bool(listing_mode),
-            tuple(self._script_runner.filter_valid_subjects(subjects, self._keys.service_list_key)),
-            bool(can_sweep),
-            listing_mode == 2,
+            change_id=change_id.decode(),
+            epoch=epoch.decode(errors="replace"),
+            self_preservation=bool(self_preservation),
+            now_ms=now,
+            next_sweep_in_ms=None if next_sweep_in_ms < 0 else next_sweep_in_ms,
+            lists_all_services=bool(listing_mode),
+            subjects=tuple(self._script_runner.filter_valid_subjects(subjects, self._keys.service_list_key)),
+            can_evict_instances=bool(can_sweep),
+            is_service_list_truncated=listing_mode == 2,
         )
 
     async def poll_revision(self, previous_state: MeshState) -> MeshState:

@@ -125,10 +125,10 @@ class ServerConnection:
         return replies
 
     async def execute_on_masters(self, args: Sequence[Any]) -> None:
-        await self.execute([RedisCommand("", args)])
+        await self.execute([RedisCommand(key="", args=args)])
 
     async def check_health(self) -> None:
-        (reply,) = await self.execute([RedisCommand("", ("ROLE" if self._is_demoted else "PING",))])
+        (reply,) = await self.execute([RedisCommand(key="", args=("ROLE" if self._is_demoted else "PING",))])
         if isinstance(reply, ResponseError):
             raise reply
         if self._is_demoted and reply[0] != b"master":
@@ -138,7 +138,7 @@ class ServerConnection:
 
     async def get_slot_ranges(self) -> Any:
         """Return the reply to CLUSTER SLOTS. Raise `NotAClusterError` if the server is not in cluster mode."""
-        (slot_ranges,) = await self.execute([RedisCommand("", ("CLUSTER", "SLOTS"))])
+        (slot_ranges,) = await self.execute([RedisCommand(key="", args=("CLUSTER", "SLOTS"))])
         if isinstance(slot_ranges, Exception):
             raise NotAClusterError(str(slot_ranges)) if is_generic_error(slot_ranges) else slot_ranges
         return slot_ranges
@@ -294,7 +294,7 @@ class _RoutedCommand:
     reply: Any = None
 
 
-_ASKING_COMMAND = RedisCommand("", ("ASKING",))
+_ASKING_COMMAND = RedisCommand(key="", args=("ASKING",))
 
 
 class ClusterConnection:
@@ -379,7 +379,9 @@ class ClusterConnection:
         async with self._slot_map_lock:
             if not self._slot_owners:
                 addresses = dict.fromkeys((*self._url.hosts, *self._servers))
-                self._slot_owners = (await gather_fastest_results(map(self._fetch_slot_map, addresses), 0))[0]
+                self._slot_owners = (
+                    await gather_fastest_results(map(self._fetch_slot_map, addresses), grace_seconds=0)
+                )[0]
                 for address in self._servers.keys() - {*self._url.hosts, *self._slot_owners}:
                     await self._servers.pop(address).close()
             return self._slot_owners

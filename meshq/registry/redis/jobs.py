@@ -77,7 +77,7 @@ class RedisJobHistory:
         self, service: str, caller: str, updates: Mapping[str, JobUpdate], lost_until_ms: int
     ) -> dict[str, JobRecord]:
         name = f"{service}/{caller}"
-        limit, report_due_at = self._shares.get(name) or (job_history_share(self._retention, 0), 0.0)
+        limit, report_due_at = self._shares.get(name) or (job_history_share(self._retention, other_jobs=0), 0.0)
         keys = [self._index_key(name, kind) for kind in ("unfinished", "finished", "gaps")]
         args = (self._record_prefix(name), updates, _EMPTY_RECORD, limit, lost_until_ms, *self._ttls_ms)
         ((size, noteworthy),) = await self._batcher.call("update_jobs", name, keys, args)
@@ -119,7 +119,7 @@ class RedisJobHistory:
                     jobs.update((job.id, job) for job in found)
                     gaps.append(history_gaps)
                     if found and len(jobs) >= query.limit:  # only newer jobs can still enter the page
-                        page = build_listing(query, jobs.values(), ()).jobs
+                        page = build_listing(query, jobs.values(), gaps=()).jobs
                         jobs = {job.id: job for job in page}
                         remaining_query = query._replace(since_ms=page[-1].record.created_ms)
         return build_listing(query, jobs.values(), gaps)

@@ -87,7 +87,7 @@ class _RedisChecker:
         errors = await self._call_functions(library_name())
         # Both commands fail with ERR if the user may run them: the library is empty, and the name is unknown.
         load_reply, delete_reply = await self._execute(
-            [self._function_command("LOAD", ""), self._function_command("DELETE", self._random_name)]
+            [self._function_command("LOAD", argument=""), self._function_command("DELETE", self._random_name)]
         )
         denial_findings = []
         if isinstance(load_reply, NoPermissionError):
@@ -157,4 +157,4 @@ class _RedisChecker:
             hint = f"{hint.rstrip()}; {_SERVER_HINT}"
         elif isinstance(first_error, NoPermissionError):
             hint += "; `meshq check` needs the permissions of an administrator or of meshq-control"
-        return Finding(CheckStatus.FAILED, f"cannot {operation}: {abbreviate_list(errors, 10)} failed", hint)
+        return Finding(CheckStatus.FAILED, f"cannot {operation}: {abbreviate_list(errors, max_items=10)} failed", hint)

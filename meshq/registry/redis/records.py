@@ -197,28 +197,28 @@ def decode_instance(
     )
     packed_metadata = fields.get(_metadata_field(instance_id))
     instance = Instance(
-        service,
-        instance_id.decode(),
-        record.version,
-        record.majors,
-        visible_state(
+        service=service,
+        id=instance_id.decode(),
+        version=record.version,
+        majors=record.majors,
+        state=visible_state(
             InstanceState(reported_state.decode()), own_pause, commands, now_ms, expired=is_expired, evicted=is_evicted
         ),
-        record.address,
-        NO_METADATA
+        address=record.address,
+        metadata=NO_METADATA
         if packed_metadata is None
         else cache.get_or_parse(_metadata_field(instance_id), packed_metadata, _decode_string_map),
-        _share(InstanceLoad(in_flight, capacity)),
-        min(lease_expiry_ms - ttl, now_ms),
-        parse_int(generation),
-        record.endpoints,
-        record.ttl_ms,
-        own_pause,
-        commands,
-        record.workload,
-        record.inbox,
-        record.holds_policy,
-        record.requires_mesh,
+        load=_share(InstanceLoad(in_flight, capacity)),
+        last_seen_ms=min(lease_expiry_ms - ttl, now_ms),
+        generation=parse_int(generation),
+        endpoints=record.endpoints,
+        ttl_ms=record.ttl_ms,
+        pause=own_pause,
+        commands=commands,
+        workload=record.workload,
+        inbox=record.inbox,
+        holds_policy=record.holds_policy,
+        requires_mesh=record.requires_mesh,
     )
     has_unlogged_expiry = has_pause_ended or (is_expired and not is_evicted and expiry_marker == 0)
     return InstanceEntry(
@@ -254,15 +254,15 @@ def _decode_record(packed: bytes) -> InstanceRecord:
     if not is_valid:
         raise ValueError("a field of the instance record has an invalid type")
     return InstanceRecord(
-        _share(parse_version(version)),
-        _share(tuple(majors)) if len(majors) == 1 else tuple(majors),  # `_share` retains values beyond any quota
-        address,
-        _validate_string_map(endpoints),
-        _share(ttl),
-        _share(workload),
-        inbox,
-        bool(content.get("holds_policy")),
-        bool(content.get("requires_mesh")),
+        version=_share(parse_version(version)),
+        majors=_share(tuple(majors)) if len(majors) == 1 else tuple(majors),  # `_share` retains values beyond any quota
+        address=address,
+        endpoints=_validate_string_map(endpoints),
+        ttl_ms=_share(ttl),
+        workload=_share(workload),
+        inbox=inbox,
+        holds_policy=bool(content.get("holds_policy")),
+        requires_mesh=bool(content.get("requires_mesh")),
     )
 
 

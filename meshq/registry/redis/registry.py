@@ -191,7 +191,7 @@ class RedisRegistry:
         await self._put_pause(service, selector, Pause(reason), duration_ms=duration_ms)
 
     async def resume_service(self, service: str, selector: str) -> None:
-        await self._put_pause(service, selector, None)
+        await self._put_pause(service, selector, pause=None)
 
     async def get_service_pauses(self, service: str) -> Sequence[ServicePause]:
         return await self._snapshot_reader.read_pauses(service)
@@ -204,7 +204,7 @@ class RedisRegistry:
         await self._update_service("put_pause", service, self._keys.service_and_policy_keys(service), *args)
 
     async def request_drain(self, service: str, instance: str) -> bool:
-        return await self._update_instance("request_drain", service, instance, None)
+        return await self._update_instance("request_drain", service, instance, generation=None)
 
     async def _update_instance(
         self, script: str, service: str, instance: str, generation: int | None, *args: object
@@ -318,7 +318,7 @@ class RedisRegistry:
 
     async def list_subscriptions(self, services: Sequence[str]) -> Sequence[Sequence[SubscriptionRecord]]:
         calls = {
-            name: FunctionCall("service/read_subscriptions", self._keys.subscription_keys(name), ())
+            name: FunctionCall("service/read_subscriptions", self._keys.subscription_keys(name), args=())
             for name in services
         }
         replies = await read_within_quota(self._script_runner, calls)
@@ -351,7 +351,7 @@ class RedisRegistry:
         key = self._keys.service_list_key
         names = await self._script_runner.execute(RedisCommand(key, ("SRANDMEMBER", key, MAX_SERVICES)))
         services = sorted(self._script_runner.filter_valid_subjects(names, key))
-        calls = {name: FunctionCall("service/reports", self._keys.service_keys(name), ()) for name in services}
+        calls = {name: FunctionCall("service/reports", self._keys.service_keys(name), args=()) for name in services}
         replies = await read_within_quota(self._script_runner, calls)
         return [report for name, reply in replies.items() for report in self._decode_reports(name, reply)]
 

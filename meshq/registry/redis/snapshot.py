@@ -110,7 +110,16 @@ class ServiceDecoder:
         entries: list[records.InstanceEntry] = []
         for instance_id in (*lease_expiries, *evicted_entries[::2]):
             try:
-                entries.append(records.decode_instance(name, instance_id, instance_data, lease_expiries, now, cache))
+                entries.append(
+                    records.decode_instance(
+                        service=name,
+                        instance_id=instance_id,
+                        fields=instance_data,
+                        lease_expiries=lease_expiries,
+                        now_ms=now,
+                        cache=cache,
+                    )
+                )
             except Exception as error:  # noqa: BLE001 - an invalid record must not hide the others
                 self._warn_unreadable(
                     name, instance_id.decode(errors="replace"), instance_data.get(instance_id, b""), error
@@ -141,18 +150,18 @@ class ServiceDecoder:
                 size_bytes=size_bytes,
             )
         return ServiceSnapshot(
-            service,
-            policy,
-            policy_updated_ms,
-            len(lease_expiries),
-            sum(entry.is_expired for entry in entries),
-            any(entry.has_unlogged_expiry for entry in entries),
-            any(entry.is_evictable for entry in entries),
-            service_data.get(b"created", b""),
-            _parse_lease_recovery_time(service_data.get(b"returned", b""), now),
-            cache,
-            pauses,
-            size_bytes,
+            service=service,
+            policy=policy,
+            policy_updated_ms=policy_updated_ms,
+            lease_count=len(lease_expiries),
+            expired_lease_count=sum(entry.is_expired for entry in entries),
+            has_unlogged_expiry=any(entry.has_unlogged_expiry for entry in entries),
+            has_evictable_instance=any(entry.is_evictable for entry in entries),
+            created_at=service_data.get(b"created", b""),
+            lease_recovered_at_ms=_parse_lease_recovery_time(service_data.get(b"returned", b""), now),
+            cache=cache,
+            pauses=pauses,
+            size_bytes=size_bytes,
         )
 
     def _decode_policy(self, name: str, raw_policy: bytes, cache: records.RecordCache) -> tuple[int, Policy | None]:
@@ -323,7 +332,9 @@ class SnapshotReader:
             remaining_seconds = min(remaining_seconds, state.next_sweep_in_ms / 1000)
         with suppress(UnreadableReplyError):  # an oversized log entry also signals a change
             key = self._keys.change_log_key
-            entries = await self._blocking_runner.read_stream(key, state.change_id, 2, remaining_seconds)
+            entries = await self._blocking_runner.read_stream(
+                key, state.change_id, max_entries=2, timeout=remaining_seconds
+            )
             # Usually there is exactly one new change. Its ID then saves every watcher a call.
             if len(entries) == 1 and parse_revision(change_id := entries[0][0].decode()) == state.revision + 1:
                 return state._replace(change_id=change_id)
@@ -403,7 +414,7 @@ class SnapshotReader:
         return state, services
 
     def _build_policy_call(self, name: str) -> FunctionCall:
-        return FunctionCall("service/read_policy", self._keys.service_and_policy_keys(name), ())
+        return FunctionCall("service/read_policy", self._keys.service_and_policy_keys(name), args=())
 
     def _build_read_call(self, name: str, instance_ids: list[str] | None) -> FunctionCall:
         function = "service/snapshot" if instance_ids is None else "service/read_instances"

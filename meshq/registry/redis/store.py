@@ -132,7 +132,7 @@ class RedisStore:
             case ClaimState.DONE if details[0].startswith(LARGE_RESPONSE_REF_PREFIX):
                 status, _, response_id = details[0].removeprefix(LARGE_RESPONSE_REF_PREFIX).decode().partition(":")
                 (response,) = await self._call_for_large_value(
-                    "get", key.service, [self._response_key(key, response_id)], ()
+                    "get", key.service, [self._response_key(key, response_id)], args=()
                 )
                 return (
                     IdempotencyClaim(ClaimState.DONE, response)
@@ -255,7 +255,7 @@ class RedisStore:
         callee, status, is_expired, result = record
         if is_expired or result or status is False:
             return RequestRecord(result or None, callee.decode(), expired=is_expired)
-        return RequestRecord(None, callee.decode(), status=status)
+        return RequestRecord(result=None, callee=callee.decode(), status=status)
 
     async def update_jobs(
         self, service: str, caller: str, updates: Mapping[str, JobUpdate], lost_until_ms: int = 0

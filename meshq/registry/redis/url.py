@@ -105,15 +105,15 @@ def parse_redis_url(url: str, password: Password | None = None) -> RedisUrl:
         raise _invalid_host_error()
     query = _parse_query(parts.query, kind)
     return RedisUrl(
-        kind,
-        tls,
-        addresses,
-        unquote(user),
-        unquote(url_password) if password is None else password,
-        _parse_db(path, kind),
-        master,
-        query.get("sentinel_user", ""),
-        query.get("sentinel_password", ""),
+        kind=kind,
+        tls=tls,
+        hosts=addresses,
+        user=unquote(user),
+        password=unquote(url_password) if password is None else password,
+        db=_parse_db(path, kind),
+        master=master,
+        sentinel_user=query.get("sentinel_user", ""),
+        sentinel_password=query.get("sentinel_password", ""),
     )
 
 

@@ -63,18 +63,18 @@ def update_arrivals(arrivals: ArrivalHistory, sample: Sample) -> ArrivalHistory:
         arrival_count = dequeued_count + depth - arrivals.depth - arrivals.overcounted_arrivals
     start_index = bisect_left(arrivals.times, now - ARRIVAL_HISTORY_SECONDS)
     return ArrivalHistory(
-        (*arrivals.times[start_index:], now),
-        (*arrivals.totals[start_index:], arrivals.totals[-1] + max(0.0, arrival_count)),
+        times=(*arrivals.times[start_index:], now),
+        totals=(*arrivals.totals[start_index:], arrivals.totals[-1] + max(0.0, arrival_count)),
         # Only recently dequeued messages can have been counted twice. Any larger shortfall is due to expired or deleted
         # messages.
-        min(
+        overcounted_arrivals=min(
             max(0.0, -arrival_count),
             max(arrivals.overcounted_arrivals, arrivals.last_dequeued_increase + dequeued_count),
         ),
-        _smooth_rate(arrivals.smoothed_rate, max(0.0, arrival_count) / elapsed, elapsed),
-        sample.dequeued,
-        depth,
-        dequeued_count,
+        smoothed_rate=_smooth_rate(arrivals.smoothed_rate, max(0.0, arrival_count) / elapsed, elapsed),
+        dequeued_total=sample.dequeued,
+        depth=depth,
+        last_dequeued_increase=dequeued_count,
     )
 
 

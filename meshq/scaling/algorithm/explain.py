@@ -9,16 +9,16 @@ from meshq.core.scaling.model import Decision, Sample, ScalingPolicy
 from meshq.core.traffic.admission import ORDINARY_REASONS, describe_reasons
 from meshq.scaling.algorithm.queueing_model import ConsumerGroupLoad, ReplicaEstimates
 
-INITIAL_DECISION = Decision(None, "no statistics have been collected yet", stale=True)
+INITIAL_DECISION = Decision(desired=None, reason="no statistics have been collected yet", stale=True)
 
 
 def build_unknown_decision(sample: Sample) -> Decision:
     return Decision(
-        None,
-        f"{_describe_missing_data(sample)}, and there is no earlier decision",
-        "stale",
-        True,
-        _sample_terms(sample),
+        desired=None,
+        reason=f"{_describe_missing_data(sample)}, and there is no earlier decision",
+        limited_by="stale",
+        stale=True,
+        terms=_sample_terms(sample),
     )
 
 
@@ -27,8 +27,8 @@ def build_stale_decision(replicas: int, sample: Sample) -> Decision:
         replicas,
         f"{_describe_missing_data(sample)}: keeping the current replica count",
         "stale",
-        True,
-        _sample_terms(sample),
+        stale=True,
+        terms=_sample_terms(sample),
     )
 
 

@@ -210,18 +210,18 @@ def _estimate_load(history: ScalingHistory, sample: Sample, policy: ScalingPolic
     waiting_count = float(sample.waiting or 0) + sample.in_flight_without_streams - in_flight + sample.spooled
     age = _estimate_age(history, sample)
     return ConsumerGroupLoad(
-        rate,
-        service_seconds,
-        estimate_variation(history.service_times),
-        slots,
-        waiting_count,
-        in_flight,
-        math.inf if age is None else age,
-        ready_replicas,
-        max(0.0, current_replicas - ready_replicas),
-        max(SAMPLE_INTERVAL_SECONDS, startup_seconds),
-        policy.wait,
-        policy.quantile,
+        arrival_rate=rate,
+        service_seconds=service_seconds,
+        variation=estimate_variation(history.service_times),
+        slots=slots,
+        waiting=waiting_count,
+        in_flight=in_flight,
+        oldest_age=math.inf if age is None else age,
+        ready=ready_replicas,
+        pending=max(0.0, current_replicas - ready_replicas),
+        startup_seconds=max(SAMPLE_INTERVAL_SECONDS, startup_seconds),
+        target_wait=policy.wait,
+        quantile=policy.quantile,
     )
 
 
@@ -243,8 +243,12 @@ def _initial_estimates(sample: Sample, current_replicas: int) -> ReplicaEstimate
     If messages are pending, the existing replicas are kept, with a minimum of one to measure the service time.
     """
     if sample.waiting or sample.in_flight or sample.spooled:
-        return ReplicaEstimates(0, max(1, current_replicas), sample.replicas_for_open_streams)
-    return ReplicaEstimates(1 if sample.other_work else 0, 0, sample.replicas_for_open_streams)
+        return ReplicaEstimates(
+            for_arrivals=0, for_backlog=max(1, current_replicas), for_in_flight=sample.replicas_for_open_streams
+        )
+    return ReplicaEstimates(
+        1 if sample.other_work else 0, for_backlog=0, for_in_flight=sample.replicas_for_open_streams
+    )
 
 
 def _estimate_replicas(
@@ -360,7 +364,15 @@ def _decide(history: ScalingHistory, sample: Sample, policy: ScalingPolicy) -> t
         replicas = clamped_replicas
         limited_by = ""
     else:
-        replicas, limited_by = _scale_down(history, sample, policy, load, current_replicas, required_replicas, window)
+        replicas, limited_by = _scale_down(
+            history=history,
+            sample=sample,
+            policy=policy,
+            load=load,
+            current_replicas=current_replicas,
+            required_replicas=required_replicas,
+            window=window,
+        )
     if (
         not limited_by
         and load is not None
@@ -370,14 +382,14 @@ def _decide(history: ScalingHistory, sample: Sample, policy: ScalingPolicy) -> t
         limited_by = "failing"
     history = _record_decision(history, sample, current_replicas, replicas)
     return history, explain.build_decision(
-        replicas,
-        limited_by,
-        sample,
-        policy,
-        limiting_load,
-        estimates,
-        compute_failure_ratio(history.service_times),
-        not has_reports,
+        replicas=replicas,
+        limited_by=limited_by,
+        sample=sample,
+        policy=policy,
+        load=limiting_load,
+        estimates=estimates,
+        failure_ratio=compute_failure_ratio(history.service_times),
+        stale=not has_reports,
     )
 
 

@@ -37,7 +37,9 @@ def update_service_times(service_times: ServiceTimes, previous_sample: Sample | 
         if service_times.message_count > 0:
             return service_times
         weight = min(1.0, INITIAL_MESSAGE_WEIGHT / sample.handled) if sample.handled > 0 else 0.0
-        return _update_first_in_flight_at(_accumulate(ServiceTimes(), sample, 0.0, None, weight), sample)
+        return _update_first_in_flight_at(
+            _accumulate(ServiceTimes(), sample, decay=0.0, previous_sample=None, weight=weight), sample
+        )
     if sample.handled < previous_sample.handled or sample.busy_seconds < previous_sample.busy_seconds:
         return service_times
     decay = 1.0
@@ -46,7 +48,7 @@ def update_service_times(service_times: ServiceTimes, previous_sample: Sample | 
             MIN_MESSAGE_WEIGHT / service_times.message_count,
             math.exp(-max(0.0, sample.at - previous_sample.at) / DECAY_SECONDS),
         )
-    return _update_first_in_flight_at(_accumulate(service_times, sample, decay, previous_sample, 1.0), sample)
+    return _update_first_in_flight_at(_accumulate(service_times, sample, decay, previous_sample, weight=1.0), sample)
 
 
 def record_throughput(service_times: ServiceTimes, sample: Sample) -> ServiceTimes:
@@ -101,13 +103,13 @@ def _accumulate(
         return 0.0 if value is None or previous_value is None else max(0.0, value - previous_value) * weight
 
     return ServiceTimes(
-        service_times.message_count * decay + get_increase("handled"),
-        service_times.busy_seconds * decay + get_increase("busy_seconds"),
-        service_times.busy_squares * decay + get_increase("busy_squares"),
-        service_times.failed_count * decay + get_increase("failed"),
-        service_times.first_in_flight_at,
-        service_times.recent_samples,
-        service_times.stream_seconds * decay + get_increase("stream_seconds"),
+        message_count=service_times.message_count * decay + get_increase("handled"),
+        busy_seconds=service_times.busy_seconds * decay + get_increase("busy_seconds"),
+        busy_squares=service_times.busy_squares * decay + get_increase("busy_squares"),
+        failed_count=service_times.failed_count * decay + get_increase("failed"),
+        first_in_flight_at=service_times.first_in_flight_at,
+        recent_samples=service_times.recent_samples,
+        stream_seconds=service_times.stream_seconds * decay + get_increase("stream_seconds"),
     )
 
 

@@ -79,9 +79,9 @@ class SimulatedCluster:
         """Time that each message waited before processing began, in seconds."""
         self.startup_times: deque[float] = deque(maxlen=MAX_STARTUP_SAMPLES)
         for _ in range(trace.replicas):
-            pod = SimulatedPod(0.0)
+            pod = SimulatedPod(created_at=0.0)
             self.pods.append(pod)
-            self._mark_ready(pod, 0.0)
+            self._mark_ready(pod, now=0.0)
 
     def run_until(self, end: float) -> None:
         """Process all events up to and including time `end`."""
@@ -150,7 +150,7 @@ class SimulatedCluster:
             pod = SimulatedPod(now)
             self.pods.append(pod)
             startup_seconds = self._startup_random.lognormvariate(math.log(self._trace.startup), STARTUP_TIME_SIGMA)
-            self._schedule(now + startup_seconds, self._on_pod_started, pod, None, now)
+            self._schedule(now + startup_seconds, self._on_pod_started, pod, message=None, now=now)
 
     def _deletion_rank(self, pod: SimulatedPod) -> tuple[float, ...]:
         """Return the sort key that determines which replicas are removed first in a scale-down.

@@ -47,7 +47,7 @@ class SimulatedRun:
         self._last_busy_seconds = 0.0
         self._last_squared_service_seconds_sum = 0.0
         self._history = EMPTY_HISTORY
-        self._replica_changes = [ReplicaChange(0.0, trace.replicas)]
+        self._replica_changes = [ReplicaChange(at=0.0, replicas=trace.replicas)]
 
     def run(self) -> dict[str, Any]:
         cluster = self._cluster
@@ -139,8 +139,8 @@ def _summarize_run(trace: Trace, cluster: SimulatedCluster, changes: Sequence[Re
     min_pod_seconds = trace.total_work_seconds / trace.slots
     return {
         "missed": 100 * sum(wait > trace.policy.wait for wait in waits) / len(waits) if waits else 0.0,
-        "p50": _quantile(waits, 0.5),
-        "p99": _quantile(waits, 0.99),
+        "p50": _quantile(waits, quantile=0.5),
+        "p99": _quantile(waits, quantile=0.99),
         "podSeconds": cluster.pod_seconds,
         "overBound": cluster.pod_seconds / min_pod_seconds if min_pod_seconds else None,
         "reversals": count_reversals(changes) * 3600 / trace.duration,

@@ -89,7 +89,7 @@ class LinkConnection(asyncio.Protocol):
         head, separator, rest = self._upgrade_response_buffer.partition(b"\r\n\r\n")
         if not separator:
             if len(self._upgrade_response_buffer) > MAX_UPGRADE_RESPONSE_BYTES:
-                self._fail_handshake(_build_upgrade_error(self._address.url, ""))
+                self._fail_handshake(_build_upgrade_error(self._address.url, status=""))
             return
         status = head[:13].partition(b" ")[2][:3]
         if status != b"101":

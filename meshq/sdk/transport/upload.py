@@ -93,7 +93,7 @@ class Upload:
 
         task = self._fill_task = asyncio.create_task(fill(), name="upload")
         try:
-            async with TimeLimit(None) as waiting:
+            async with TimeLimit(seconds=None) as waiting:
                 response = await send(request._replace(stream=stream))
         except BaseException as error:
             stop()

@@ -163,7 +163,7 @@ class TapApi:
             self._authorizations_read_at = now
             with suppress(RegistryUnavailableError):
                 _, self._tap_authorizations = await self._registry.read_broadcasts(
-                    BroadcastChannel.TAP_PERMITS, BROADCAST_START, 0
+                    BroadcastChannel.TAP_PERMITS, BROADCAST_START, timeout=0
                 )
         if self._is_token_authorized(token):
             return await self._poll_tap(request.target)

@@ -41,7 +41,7 @@ class ProgressApi:
             progress = _parse_body(exchange.request.body or b"")
             if self.receiver.awaits_response(message_id):
                 self.receiver.jobs.on_progress(message_id, progress)
-                exchange.respond(HttpResponse(204, []))
+                exchange.respond(HttpResponse(204, headers=[]))
             else:
                 detail = (
                     f"the app is not processing the message {message_id[:64]!r}: the attempt has ended or was "

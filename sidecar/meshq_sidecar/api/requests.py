@@ -236,7 +236,7 @@ class RequestsApi:
             return await self._read_outcome(call_id, with_stored_body=with_stored_body)
         except StoreUnavailableError:
             if self.get_callee(call_id):
-                return _pending_response(call_id, {})  # its state is unknown
+                return _pending_response(call_id, job_fields={})  # its state is unknown
             raise
 
     async def _read_pending_job(self, call_id: str, callee: str, record: RequestRecord | None) -> JobRecord | None:
@@ -312,7 +312,7 @@ class RequestsApi:
             return json_response({"id": call_id, "status": "pending", "cancelRequested": True}, 202)
         if self._claim_check.is_enabled:  # the call may have a stored body
             self._claim_check.delete_soon(str(make_call_key(self._service, self._secret, callee, call_id)))
-        return HttpResponse(204, [])
+        return HttpResponse(204, headers=[])
 
     async def _flush(self) -> bool:
         """Write the accepted calls to the store. Return False if the store is unavailable."""

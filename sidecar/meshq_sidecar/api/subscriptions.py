@@ -131,7 +131,7 @@ class SubscriptionsApi:
         try:
             if (deleted_record := await self.subscription_manager.delete(name)) is not None:
                 await self.orphan_cleaner.on_subscription_removed(deleted_record)
-                return HttpResponse(204, [])
+                return HttpResponse(204, headers=[])
             remaining_event_count = await self.orphan_cleaner.remove(name)
         except RegistryUnavailableError:
             remaining_event_count = None
@@ -141,7 +141,7 @@ class SubscriptionsApi:
                 f"but its queue still holds events ({remaining_event_count} so far): "
                 "run `meshq subscriptions remove` to drop them"
             )
-        return _not_found_response(name) if remaining_event_count is None else HttpResponse(204, [])
+        return _not_found_response(name) if remaining_event_count is None else HttpResponse(204, headers=[])
 
 
 def _parse_subscription(name: str, body: bytes | None, namespace: str) -> Subscription:

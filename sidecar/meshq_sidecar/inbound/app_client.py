@@ -87,7 +87,7 @@ class AppClient:
         self._host_override = settings.app_host.encode()
         self._on_connection_refused = on_connection_refused
         self._on_unversioned_call = on_unversioned_call
-        self.last_crash = AppCrash(-CRASH_WINDOW_SECONDS, 0)
+        self.last_crash = AppCrash(-CRASH_WINDOW_SECONDS, in_flight_count=0)
         self._received_idempotency_keys = RecentKeys(clock)
         self._cancelled_requests: set[_AppRequest] = set()
 
@@ -117,7 +117,13 @@ class AppClient:
         )
         outcome = await done
         lease.abort = noop
-        return Attempt(message.request, None, outcome, started_at, self._clock.monotonic() - started_at)
+        return Attempt(
+            message.request,
+            decision=None,
+            outcome=outcome,
+            started_at=started_at,
+            duration_seconds=self._clock.monotonic() - started_at,
+        )
 
     async def has_process_crashed(self, outcome: HttpResponse | RequestFailure) -> bool:
         """Return whether a request has just failed together with others, after waiting briefly for their resets."""
@@ -154,7 +160,14 @@ class AppClient:
         )  # the call's stream has any configured one
         method = request.method.encode()
         http_request = HttpRequest(
-            method, target, headers, request.body, stream, accepts_stream, idle_timeout, request.protocol
+            method=method,
+            target=target,
+            headers=headers,
+            body=request.body,
+            stream=stream,
+            accepts_stream=accepts_stream,
+            idle_timeout=idle_timeout,
+            protocol=request.protocol,
         )
         timeout = source.get_timeout(request, self.timeouts)
         app_request = _AppRequest(request, on_done)

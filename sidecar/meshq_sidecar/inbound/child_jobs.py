@@ -44,7 +44,7 @@ class AdoptChildren:
         request = parent.message.request
         with as_problem_error(Code.BAD_HEADER, "Meshq-Label, with the parent's labels"):
             labels = inherit_labels(request.labels, options.labels)
-        _, root, depth = request.lineage or Lineage("", request.id, 0)
+        _, root, depth = request.lineage or Lineage(parent="", root=request.id, depth=0)
         child = message._replace(
             call=message.call._replace(durable=options._replace(labels=labels)),
             submission=message.submission and derive_child_submission(request, message.submission),

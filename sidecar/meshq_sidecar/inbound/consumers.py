@@ -47,7 +47,7 @@ class QueueConsumer:
         self._serve: Serve | None = None
         self._memory = context.admission.result_memory if source.holds_results else context.admission.memory
         self._subscription: ConsumerHandle | None = None
-        self._prefetch = Prefetch(0)
+        self._prefetch = Prefetch(limit=0)
         self._held: dict[Lease, tuple[Message, asyncio.Task[None] | None]] = {}
         """The unsettled messages, in arrival order."""
         self._by_fingerprint: dict[int, Lease] = {}
@@ -100,7 +100,7 @@ class QueueConsumer:
     def reconcile(self) -> None:
         """Bring the subscription in line with admission, and requeue the messages that should not wait here."""
         is_wanted = self._serve is not None and self._context.releases.should_consume(self._source)
-        prefetch = self._context.admission.get_prefetch(self._source) if is_wanted else Prefetch(0)
+        prefetch = self._context.admission.get_prefetch(self._source) if is_wanted else Prefetch(limit=0)
         waiting = self.list_waiting()
         cutoff = self._context.clock.monotonic() - MAX_UNSTARTED_SECONDS
         surplus = [message for message in waiting if message.received_at < cutoff]
@@ -166,7 +166,9 @@ class QueueConsumer:
 
     async def _receive_result(self, delivery: Delivery, result: Response | ErrorReply) -> None:
         key = result.id, 0, 0, 0
-        lease = Lease(delivery, key, get_fingerprint(self._source.queue, delivery, key), False, self._settled)
+        lease = Lease(
+            delivery, key, get_fingerprint(self._source.queue, delivery, key), is_unique=False, settled=self._settled
+        )
         if lease.ack_if_settled():
             return
         try:
@@ -177,7 +179,7 @@ class QueueConsumer:
         if callback is None:
             lease.ack()
         elif delivery.can_settle:
-            self._receive(delivery, callback, None, True)
+            self._receive(delivery, callback, selector=None, is_wanted=True)
 
     def _receive(self, delivery: Delivery, request: Request, selector: Selector | None, is_wanted: bool) -> None:
         context = self._context
@@ -186,7 +188,14 @@ class QueueConsumer:
         if request.accepted_ms is None and not (request.key and self._source.holds_calls):  # from an external client
             request = request._replace(id=get_stable_message_id(request), accepted_ms=context.clock.mesh_ms())
         fingerprint = get_fingerprint(self._source.queue, delivery, request.attempt_key)
-        lease = Lease(delivery, request.attempt_key, fingerprint, is_unique, self._settled, self._continue_handover)
+        lease = Lease(
+            delivery=delivery,
+            attempt_key=request.attempt_key,
+            fingerprint=fingerprint,
+            is_unique=is_unique,
+            settled=self._settled,
+            on_inactive=self._continue_handover,
+        )
         if delivery.redelivered and self._resume_lease(lease):
             return
         original = self._by_fingerprint.get(lease.fingerprint)
@@ -197,7 +206,15 @@ class QueueConsumer:
             self._by_fingerprint[lease.fingerprint] = lease
         sender = context.identify_sender(request, delivery)
         reply_to = "" if request.event or request.mirrored else sender.authorize_reply_to(delivery.reply_to)
-        message = Message(request, selector, sender, self._source, lease, context.clock.monotonic(), reply_to)
+        message = Message(
+            request=request,
+            selector=selector,
+            sender=sender,
+            source=self._source,
+            lease=lease,
+            received_at=context.clock.monotonic(),
+            reply_to=reply_to,
+        )
         if is_wanted and self._is_handing_over:  # the subscription remains, so a requeued message would come right back
             self._held[lease] = message, None
         elif not is_wanted or self._serve is None:

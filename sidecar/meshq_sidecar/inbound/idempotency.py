@@ -158,13 +158,13 @@ class IdempotencyGuard:
         """
         key = build_key(request, caller, topic, subscriber)
         token = ClaimToken(
-            key,
-            hash_credentials(request.headers),
-            next(self._claim_owner_name_generator),
-            request.id,
-            request.attempt,
-            request.durable,
-            is_long_job,
+            key=key,
+            credentials_hash=hash_credentials(request.headers),
+            owner=next(self._claim_owner_name_generator),
+            message_id=request.id,
+            attempt=request.attempt,
+            is_durable=request.durable,
+            is_long_job=is_long_job,
         )
         reprocess_reason = ""
         try:
@@ -230,7 +230,9 @@ class IdempotencyGuard:
 
     def release(self, token: ClaimToken, retry_state: str = "") -> asyncio.Future[None]:
         """Release the key of a message that did not complete. The next message with this key gets `retry_state`."""
-        return self._finish_claim(token, partial(self._store.release_key, token.key, token.owner, retry_state), None)
+        return self._finish_claim(
+            token, partial(self._store.release_key, token.key, token.owner, retry_state), delivery=None
+        )
 
     async def _wait_for_claim(self, token: ClaimToken) -> IdempotencyClaim:
         """Poll the store until no other delivery holds the idempotency key.
@@ -310,7 +312,9 @@ class IdempotencyGuard:
                 "but the stored response belongs to other credentials (Authorization, Cookie)"
             )
         _, status, headers, body, served_by, *_ = original_response
-        return StoredResponse(HttpResponse(status, headers, body, None, original_response.trailers), served_by)
+        return StoredResponse(
+            HttpResponse(status, headers, body, stream=None, trailers=original_response.trailers), served_by
+        )
 
     async def _renew_loop(self) -> None:
         try:
@@ -361,7 +365,7 @@ class IdempotencyGuard:
         written = await self._try_write(write)
         if not written:
             self._metrics.count("store_unavailable")
-        resolve_future(attempted, None)
+        resolve_future(attempted, result=None)
         while not written and self._clock.monotonic() < deadline:
             await asyncio.sleep(backoff_seconds)
             written = await self._try_write(write)

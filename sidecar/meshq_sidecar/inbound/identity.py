@@ -74,7 +74,7 @@ def identify_sender(request: Request, broker_user: str, own_service: str, verifi
         verifies_callers: Whether each service connects as a broker user with the service's name.
     """
     if broker_user and broker_user == request.caller:
-        return SenderIdentity(broker_user, True)
+        return SenderIdentity(broker_user, verified=True)
     if request.verified_caller and verifies_callers and broker_user in (own_service, OPERATOR_NAME):
-        return SenderIdentity(request.verified_caller, True)
-    return SenderIdentity(request.caller, False)
+        return SenderIdentity(request.verified_caller, verified=True)
+    return SenderIdentity(request.caller, verified=False)

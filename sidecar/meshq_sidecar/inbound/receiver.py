@@ -90,7 +90,7 @@ class Receiver:
 
         It only keeps a request open, so admission and the autoscaler treat it like a streamed response.
         """
-        self._context.add_open_streams(job.source.topic, 1)
+        self._context.add_open_streams(job.source.topic, count=1)
         try:
             with self.admission.park(job.lease), self._limiter.suspend(job.lease):
                 yield
@@ -104,9 +104,9 @@ class Receiver:
             is_streaming = call.is_streaming or (message.body_stream is not None and message.body_stream.is_started)
             yield HeldMessage(message.request, message.source.topic, since, is_running, is_streaming)
         for slot in self.admission.list_running():
-            yield HeldMessage(slot.message.request, slot.message.source.topic, slot.started_at, True)
+            yield HeldMessage(slot.message.request, slot.message.source.topic, slot.started_at, is_running=True)
         for message in self.consumers.list_waiting():
-            yield HeldMessage(message.request, message.source.topic, message.received_at, False)
+            yield HeldMessage(message.request, message.source.topic, message.received_at, is_running=False)
 
     async def wait_until_idle(self) -> None:
         """Wait until every message is settled or requeued. Admission must have stopped."""

@@ -64,7 +64,9 @@ class ReleaseRouter:
     def has_share(self, source: QueueSource) -> bool:
         instance = self._get_instance()
         split = self.split
-        return not split or self._get_peers(source).eligibility.may_take(instance, None, get_side(split, instance))
+        return not split or self._get_peers(source).eligibility.may_take(
+            instance, selector=None, side=get_side(split, instance)
+        )
 
     def should_consume(self, source: QueueSource) -> bool:
         if not self.split or source.holds_results or is_broadcast_queue(source.queue):
@@ -73,7 +75,7 @@ class ReleaseRouter:
         eligibility = self._get_peers(source).eligibility
         if source.queue == source.split_queue:  # a subset with weight 0 still takes the jobs that select it
             return get_side(eligibility.split, instance) == LIGHTER or not eligibility.is_active(LIGHTER)
-        return eligibility.may_take(instance, None, HEAVIER)
+        return eligibility.may_take(instance, selector=None, side=HEAVIER)
 
     def route(self, inner: Serve, message: Message) -> Awaitable[Attempt]:
         """The layer that passes on a message for other instances. This does not count as an attempt."""
@@ -102,7 +104,10 @@ class ReleaseRouter:
         if selector is not None and not takers and is_certain:
             detail = f"no instance satisfies {selector.text!r} any longer"
             return Attempt(
-                request, SendToDeadLetters(dead_letters.NO_SUCH_VERSION, detail), None, self._clock.monotonic()
+                request,
+                SendToDeadLetters(dead_letters.NO_SUCH_VERSION, detail),
+                outcome=None,
+                started_at=self._clock.monotonic(),
             )
         self._metrics.count("message_forwarded")
         # Each instance gets a chance before the message is slowed down.

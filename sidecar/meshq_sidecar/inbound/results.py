@@ -111,7 +111,13 @@ class ResultWriter:
         quota_factor = 1.0 if can_move else REFERENCE_QUOTA_FACTOR if has_object_store else None
         try:
             await self._store.put_result(
-                self._service, result.id, callee, encode(result), status, self._result_ttl, quota_factor
+                caller=self._service,
+                message_id=result.id,
+                callee=callee,
+                result=encode(result),
+                status=status,
+                ttl_seconds=self._result_ttl,
+                quota_factor=quota_factor,
             )
         except StoreFullError:
             if can_move:

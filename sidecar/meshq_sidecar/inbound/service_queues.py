@@ -101,7 +101,9 @@ class ServiceQueues:
 
         Waits until the broker is available. For ordered queues, only the first partition is checked.
         """
-        queues = [] if self.has_ordered_queues else [topology.key_queue(topic, 0) for topic in self.served_topics]
+        queues = (
+            [] if self.has_ordered_queues else [topology.key_queue(topic, partition=0) for topic in self.served_topics]
+        )
         if not self.has_durable_queues:
             queues += [topology.results_queue(self.service), *map(topology.work_queue, self.served_topics)]
         while True:

@@ -79,7 +79,7 @@ class Settlement:
     def send_result(self, message: Message, attempt: Attempt, response: HttpResponse | Problem) -> Awaitable[None]:
         served_by = attempt.served_by or self._identity
         return self._send_or_keep(
-            message, results.encode_result(attempt.request, response, served_by, "", attempt.result_blob)
+            message, results.encode_result(attempt.request, response, served_by, reason="", blob=attempt.result_blob)
         )
 
     def send_cancellation(self, message: Message, request: Request) -> Awaitable[None]:
@@ -184,7 +184,14 @@ class Settlement:
         routing_key = topology.delay_routing_key(delay_seconds, queue or delivery.queue)
         body = encode_request(request)
         retry = Publication(
-            topology.DELAY_EXCHANGE, routing_key, body, request.id, "retry", delivery.reply_to, None, delivery.priority
+            exchange=topology.DELAY_EXCHANGE,
+            routing_key=routing_key,
+            body=body,
+            message_id=request.id,
+            kind="retry",
+            reply_to=delivery.reply_to,
+            expiration_ms=None,
+            priority=delivery.priority,
         )
         if await self._publish(retry, PublishOutcome.TOO_LARGE) is PublishOutcome.CONFIRMED:
             return
@@ -192,7 +199,12 @@ class Settlement:
             await self.republish(message, smaller_request, delay_seconds, queue)
         else:
             record = self._build_dead_letter(
-                delivery, request.id, body, _RETRY_TOO_LARGE, message.request.attempt, request.verified_caller
+                delivery=delivery,
+                message_id=request.id,
+                body=body,
+                decision=_RETRY_TOO_LARGE,
+                attempts=message.request.attempt,
+                sender=request.verified_caller,
             )
             await self._publish_dead_letter(delivery, message.source, record)
 
@@ -201,7 +213,12 @@ class Settlement:
         self._metrics.count("unsupported_wire_version")
         now_ms = self._sender.clock.mesh_ms()
         deferral = build_deferral_publication(
-            delivery, _get_message_id(delivery), reason, since_ms, now_ms, self._identity
+            delivery=delivery,
+            message_id=_get_message_id(delivery),
+            detail=reason,
+            first_seen_ms=since_ms,
+            now_ms=now_ms,
+            identity=self._identity,
         )
         self.tasks.start(self._defer(delivery, source, deferral), "defer a message")
 
@@ -224,7 +241,14 @@ class Settlement:
         source = message.source
         attempts = request.attempt - (not has_run)
         body = _get_replayable_body(delivery, source, request)
-        record = self._build_dead_letter(delivery, request.id, body, decision, attempts, message.sender.verified_name)
+        record = self._build_dead_letter(
+            delivery=delivery,
+            message_id=request.id,
+            body=body,
+            decision=decision,
+            attempts=attempts,
+            sender=message.sender.verified_name,
+        )
         external = None if source.format is None else source.format.encode_dead_letter(request, decision, attempts)
         if external is None or not await self._dead_letter_externally(external, source):
             await self._publish_dead_letter(delivery, source, record, is_reported=True)
@@ -255,7 +279,9 @@ class Settlement:
         """Dead-letter and acknowledge a delivery that has no lease, in the background."""
         message_id = _get_message_id(delivery) if request is None else request.id
         body = delivery.body if request is None else _get_replayable_body(delivery, source, request)
-        record = self._build_dead_letter(delivery, message_id, body, decision, 0, sender)
+        record = self._build_dead_letter(
+            delivery=delivery, message_id=message_id, body=body, decision=decision, attempts=0, sender=sender
+        )
         self.tasks.start(self._reject(delivery, source, record), "dead-letter a message")
 
     async def _reject(self, delivery: Delivery, source: QueueSource, record: DeadLetter) -> None:
@@ -276,8 +302,8 @@ class Settlement:
         )
         self._metrics.count(f"dead_lettered:{decision.reason}")
         return DeadLetter(
-            message_id, decision.reason, decision.detail, delivery.queue, self._sender.clock.mesh_ms(), self._identity,
-            body, decision.status, decision.excerpt, attempts, sender, cause=decision.cause,
+            id=message_id, reason=decision.reason, detail=decision.detail, queue=delivery.queue, at_ms=self._sender.clock.mesh_ms(), instance=self._identity,
+            body=body, status=decision.status, excerpt=decision.excerpt, attempts=attempts, sender=sender, cause=decision.cause,
         )  # fmt: skip
 
     async def _publish_dead_letter(
@@ -289,7 +315,14 @@ class Settlement:
             if delivery.reply_to and topology.parse_job_service(delivery.queue) and not is_reported:
                 key = topology.unreported_dead_letter_key(source.topic)
             await self._publish(
-                Publication(exchange, key, encode_dead_letter(record), record.id, "dead", delivery.reply_to)
+                Publication(
+                    exchange=exchange,
+                    routing_key=key,
+                    body=encode_dead_letter(record),
+                    message_id=record.id,
+                    kind="dead",
+                    reply_to=delivery.reply_to,
+                )
             )
 
     async def _dead_letter_externally(self, publication: Publication, source: QueueSource) -> bool:

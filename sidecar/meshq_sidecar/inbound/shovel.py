@@ -207,10 +207,18 @@ class StoppedVersionShovel:
         request = request.republished_by(self._broker.user, sender.verified_name)
         if request.durable:
             return await self._republish_durable(request, target_topic, delivery)
-        remaining_ms = get_remaining_ms(request, self._clock.mesh_ms(), self._clock.is_synchronized, 0)
+        remaining_ms = get_remaining_ms(request, self._clock.mesh_ms(), self._clock.is_synchronized, local_wait_ms=0)
         exchange, key, _ = topology.call_destination(target_topic, request.key)
         body = encode_request(request._replace(remaining_ms=remaining_ms))
-        copy = Publication(exchange, key, body, request.id, "call", delivery.reply_to, remaining_ms)
+        copy = Publication(
+            exchange=exchange,
+            routing_key=key,
+            body=body,
+            message_id=request.id,
+            kind="call",
+            reply_to=delivery.reply_to,
+            expiration_ms=remaining_ms,
+        )
         if is_moved := is_expired(remaining_ms) or self._broker.send(copy):
             delivery.ack()
         return is_moved
@@ -222,7 +230,7 @@ class StoppedVersionShovel:
         """
         destination = work_destination(target_topic, request.key)
         publication = Publication(
-            destination.exchange, destination.key, encode_request(request), request.id, "call", delivery.reply_to,
+            exchange=destination.exchange, routing_key=destination.key, body=encode_request(request), message_id=request.id, kind="call", reply_to=delivery.reply_to,
             priority=delivery.priority,
         )  # fmt: skip
         with suppress(ProblemError):

@@ -68,7 +68,15 @@ class Telemetry:
         topic = source.topic
         now = self._clock.monotonic()
         if started_at is not None:
-            self._journal.record_attempt(request, topic, received_at, started_at, now, outcome, decision)
+            self._journal.record_attempt(
+                request=request,
+                topic=topic,
+                fetched_at=received_at,
+                started_at=started_at,
+                ended_at=now,
+                outcome=outcome,
+                decision=decision,
+            )
             self._record_golden_metrics(record, now)
         if outcome is not None:
             if isinstance(outcome, RequestFailure):

@@ -47,7 +47,7 @@ async def _try_report(
     now_ms = context.clock.mesh_ms()
     identity = context.identity
     report = JobUpdate(
-        JobState.FAILED, identity.instance, 0, "", created_ms=request.accepted_ms, path=get_job_path(request.target),
+        JobState.FAILED, identity.instance, lease_until_ms=0, cancelled_by="", created_ms=request.accepted_ms, path=get_job_path(request.target),
         reason=letter.reason, replays=request.replays, received_ms=now_ms, holder="dead-letter",
         submission=request.submission, finished_ms=now_ms,
     )  # fmt: skip

@@ -45,7 +45,14 @@ def build_deferral_publication(
     routing_key = topology.delay_routing_key(compute_deferral_delay(now_ms - first_seen_ms), delivery.queue)
     body = wrap_delivery(delivery, message_id, first_seen_ms, detail, identity)
     return Publication(
-        topology.DELAY_EXCHANGE, routing_key, body, message_id, "later", delivery.reply_to, None, delivery.priority
+        exchange=topology.DELAY_EXCHANGE,
+        routing_key=routing_key,
+        body=body,
+        message_id=message_id,
+        kind="later",
+        reply_to=delivery.reply_to,
+        expiration_ms=None,
+        priority=delivery.priority,
     )
 
 
@@ -56,13 +63,13 @@ def wrap_delivery(
     # truncated below to the maximum length of a service name
     user = delivery.user_id if is_valid_message_id(delivery.user_id) else ""
     record = DeadLetter(
-        message_id,
-        ENVELOPE_REASON,
-        detail,
-        delivery.queue,
-        first_seen_ms,
-        identity,
-        delivery.body,
+        id=message_id,
+        reason=ENVELOPE_REASON,
+        detail=detail,
+        queue=delivery.queue,
+        at_ms=first_seen_ms,
+        instance=identity,
+        body=delivery.body,
         sender=user[:MAX_SERVICE_ID_LENGTH],
     )
     return encode_dead_letter(record)

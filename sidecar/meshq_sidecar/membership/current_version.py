@@ -40,7 +40,7 @@ class CurrentVersionWriter:
             return
         policy = snapshot.get_policy(self._service)
         self._is_current_version_decided = (
-            bool(policy.weights) or get_first_call_record(service, policy.current, 0) is None
+            bool(policy.weights) or get_first_call_record(service, policy.current, major=0) is None
         )
         if self._is_current_version_decided:
             self._first_called_major = None

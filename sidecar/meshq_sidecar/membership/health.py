@@ -91,7 +91,7 @@ class AppHealthMonitor:
     def on_connection_refused(self) -> None:
         """Mark the app unhealthy immediately because a connection to it was refused."""
         self._consecutive_successes = 0
-        self._set_health(False, "the app refuses connections")
+        self._set_health(healthy=False, reason="the app refuses connections")
         self._probe_requested.set()
 
     @property
@@ -113,14 +113,14 @@ class AppHealthMonitor:
             self._is_app_throttled = self._adjust_capacity(result.overloaded)
             self._consecutive_successes += 1
             if self._consecutive_successes >= self._settings.app_health_successes:
-                self._set_health(True, "")
+                self._set_health(healthy=True, reason="")
             return
         self._consecutive_successes = 0
         self._consecutive_failures += 1
         if not self.is_healthy:
             self.unhealthy_reason = result.error
         elif self._consecutive_failures >= self._settings.app_health_failures:
-            self._set_health(False, result.error)
+            self._set_health(healthy=False, reason=result.error)
 
     def _set_health(self, healthy: bool, reason: str) -> None:
         self.unhealthy_reason = reason

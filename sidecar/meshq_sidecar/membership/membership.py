@@ -105,14 +105,14 @@ class Membership:
             registry, settings.service, settings.instance, lambda: self.registration.request_sync()
         )
         self.registration = Registration(
-            registry,
-            clock,
-            instance,
-            get_load,
-            build_load_report,
-            self.topic_usage,
-            self.current_version_writer,
-            lambda: self.state_machine.update(fenced=True),
+            registry=registry,
+            clock=clock,
+            instance=instance,
+            get_load=get_load,
+            build_load_report=build_load_report,
+            topic_usage=self.topic_usage,
+            current_version_writer=self.current_version_writer,
+            on_fenced=lambda: self.state_machine.update(fenced=True),
         )
         self.missing_dependencies = settings.wait_for
         """The services in MESHQ_WAIT_FOR that are not ready.

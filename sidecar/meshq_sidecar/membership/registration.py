@@ -209,7 +209,7 @@ class Registration:
         generation = self.generation = await self.registry.register(record)
         self._registered_record = desired_record
         self.was_registered = True
-        indefinite_pause = None if pause is None else ActivePause(pause.reason, None)
+        indefinite_pause = None if pause is None else ActivePause(pause.reason, ends_at=None)
         self._last_reported_values = (desired_record.state, indefinite_pause, desired_record.metadata)
         return generation
 

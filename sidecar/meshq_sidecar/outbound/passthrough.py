@@ -54,7 +54,14 @@ class PassthroughProxy:
             return
         request = exchange.request
         headers = split_headers(request.headers).headers
-        upstream_request = HttpRequest(request.method, target, headers, request.body, request.stream, True)
+        upstream_request = HttpRequest(
+            method=request.method,
+            target=target,
+            headers=headers,
+            body=request.body,
+            stream=request.stream,
+            accepts_stream=True,
+        )
 
         def on_outcome(outcome: HttpResponse | RequestFailure) -> None:
             _respond(exchange, _to_response(outcome, host))

@@ -171,7 +171,9 @@ class OutboundProxy:
         if not isinstance(destination, Address):
             return destination is HostKind.EXTERNAL  # the sidecar's own API needs complete bodies
         return self._caller.should_stream(
-            parse_call(request, _qualify(destination, self._namespace), target, b"", parsed_headers)
+            parse_call(
+                request, _qualify(destination, self._namespace), target, prefix=b"", presplit_headers=parsed_headers
+            )
         )
 
     def _route_by_host(self, exchange: HttpExchange, parsed_headers: SplitHeaders, target: bytes) -> None:
@@ -215,7 +217,14 @@ class OutboundProxy:
     def _handle_localhost_request(self, exchange: HttpExchange, parsed_headers: SplitHeaders, target: bytes) -> None:
         if target.startswith(PATH_PREFIX):
             address, path, prefix = split_path(target)
-            self._call(exchange, parsed_headers, address, path, BY_PATH, prefix)
+            self._call(
+                exchange=exchange,
+                parsed_headers=parsed_headers,
+                address=address,
+                target=path,
+                mode=BY_PATH,
+                prefix=prefix,
+            )
         elif exchange.request.protocol == GRPC:
             detail = f"set the channel's authority to <service>.{self._domain}, or connect to a port of MESHQ_INTERCEPT"
             raise problem_error(Code.BAD_ADDRESS, f"the gRPC call names no service: {detail}")
@@ -242,12 +251,12 @@ class OutboundProxy:
             and parsed_headers.inspected_headers.get(b"prefer") == get_header(inbound_request.headers, b"prefer")
         )
         call = parse_call(
-            exchange.request,
-            _qualify(address, self._namespace),
-            target,
-            prefix,
-            parsed_headers,
-            mode.metric_label,
+            request=exchange.request,
+            address=_qualify(address, self._namespace),
+            target=target,
+            prefix=prefix,
+            presplit_headers=parsed_headers,
+            route=mode.metric_label,
             transparent=transparent,
             accepts_stream=exchange.accepts_stream,
         )

@@ -364,13 +364,29 @@ class SpoolForwarder:
         reason = dead_letters.DEADLINE_EXCEEDED if detail == DEADLINE_PASSED_DETAIL else dead_letters.UNSENDABLE
         content = to_replayable_body(original, message_id, self._service, now_ms)
         queue = original.routing_key[:MAX_QUEUE_NAME_LENGTH]
-        letter = DeadLetter(message_id, reason, detail, queue, now_ms, self._identity, content, sender=self._service)
+        letter = DeadLetter(
+            id=message_id,
+            reason=reason,
+            detail=detail,
+            queue=queue,
+            at_ms=now_ms,
+            instance=self._identity,
+            body=content,
+            sender=self._service,
+        )
         body = encode_dead_letter(letter)
         max_bytes = self._publisher.broker.max_message_bytes
         if max_bytes is not None and len(body) > max_bytes:
             body = shrink_to_fit(body, max_bytes)
         key = self._unreported_key if original.reply_to else self._dead_letter_queue
-        publication = Publication(topology.DEAD_LETTER_EXCHANGE, key, body, message_id, "dead", original.reply_to)
+        publication = Publication(
+            exchange=topology.DEAD_LETTER_EXCHANGE,
+            routing_key=key,
+            body=body,
+            message_id=message_id,
+            kind="dead",
+            reply_to=original.reply_to,
+        )
         *_, outcome = await self._publisher.publish(publication, UNTIL_SENT, partial(self._remove, record))
         if outcome is PublishOutcome.CONFIRMED:
             logger.error("dead-lettered message %s for %s: %s", original.message_id, original.routing_key, detail)

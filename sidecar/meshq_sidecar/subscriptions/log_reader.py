@@ -70,7 +70,7 @@ class LogReader:
         self._replay_spec = replay_spec
         self._replay_started_ms = replay_started_ms
         self._progress_event = progress_event
-        self._routing_key = topology.delay_routing_key(0, replay_spec.queue)
+        self._routing_key = topology.delay_routing_key(seconds=0, destination=replay_spec.queue)
         self._unacked_copies: deque[_PendingCopy] = deque()
         """Messages that were read from the event log and are not yet acknowledged, in log order."""
         self._unsent_copies: deque[_PendingCopy] = deque()
@@ -128,12 +128,12 @@ class LogReader:
         offset = self._last_offset = _get_offset(delivery, self._last_offset + 1)
         message_id = delivery.message_id if is_valid_external_id(delivery.message_id) else f"log-{offset}"
         body = _build_copy_body(
-            delivery,
-            message_id,
-            self._replay_spec.event_topic,
-            self._clock.mesh_ms(),
-            self._replay_started_ms,
-            self._publisher.broker.user,
+            delivery=delivery,
+            message_id=message_id,
+            event_topic=self._replay_spec.event_topic,
+            now_ms=self._clock.mesh_ms(),
+            replay_started_ms=self._replay_started_ms,
+            user=self._publisher.broker.user,
         )
         pending_copy = _PendingCopy(
             delivery,

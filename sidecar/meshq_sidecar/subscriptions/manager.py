@@ -259,7 +259,13 @@ class SubscriptionManager:
     def _create_copier(self, replay_spec: ReplaySpec) -> ReplayCopier:
         on_progress = partial(self.registry.put_replay_progress, self.service)
         return ReplayCopier(
-            self.publisher, self.store, self.clock, replay_spec, self.identity.instance, on_progress, self.offset_cache
+            publisher=self.publisher,
+            store=self.store,
+            clock=self.clock,
+            replay_spec=replay_spec,
+            lease_owner=self.identity.instance,
+            on_progress=on_progress,
+            cache=self.offset_cache,
         )
 
     async def _remove(self, active: ActiveSubscription) -> None:

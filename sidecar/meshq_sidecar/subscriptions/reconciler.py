@@ -41,7 +41,7 @@ class QueueReconciler:
         """This service's record in the latest snapshot, with this instance's version added if it is missing."""
         name = self.identity.service
         version = self.identity.version
-        service = self.snapshot_source.snapshot.services.get(name) or ServiceRecord(name, {})
+        service = self.snapshot_source.snapshot.services.get(name) or ServiceRecord(name, majors={})
         return replace(service, majors={version.major: version, **service.majors})
 
     async def reconcile(self, subscriptions: Sequence[ActiveSubscription]) -> None:

@@ -246,7 +246,12 @@ class ReplayCopier:
         await self._report_progress(COPY_INCOMPLETE_MARKER if log_length is None else log_length)
         self._set_status("copying")
         reader = self._reader = LogReader(
-            self._publisher, self._clock, self._replay_spec, start_position, started_ms, self._changed_event
+            publisher=self._publisher,
+            clock=self._clock,
+            replay_spec=self._replay_spec,
+            start_position=start_position,
+            replay_started_ms=started_ms,
+            progress_event=self._changed_event,
         )
         try:
             await self._track_progress(reader, log_length)

@@ -45,6 +45,6 @@ class ReplaySpec(NamedTuple):
 def build_replay_spec(subscription: Subscription, queue: str, major: int) -> ReplaySpec:
     event_source = subscription.events
     if isinstance(event_source, ExternalSource):
-        return ReplaySpec(event_source.stream, queue, "", subscription.start, major)
+        return ReplaySpec(event_source.stream, queue, event_topic="", start_position=subscription.start, major=major)
     event_topic = event_source.binding_pattern  # a stream replay's event has no wildcards, so the pattern is its topic
     return ReplaySpec(topology.log_queue(event_topic), queue, event_topic, subscription.start, major)

@@ -12,8 +12,7 @@ from typing import Any, NamedTuple, TypeVar
 
 import uvloop
 
-from meshq import Mesh, ServiceView, SyncJob, SyncMesh
-from meshq import backends
+from meshq import Mesh, ServiceView, SyncJob, SyncMesh, backends
 from meshq.broker.embedded.broker import EmbeddedHub
 from meshq.control.dead_letters.manager import DeadLetterManager
 from meshq.control.dead_letters.views import DeadLetterFilter

@@ -133,7 +133,7 @@ class CallLine:
         self._slots.acquire()
         place.has_slot = True
         if place.changed is not None:
-            resolve_future(place.changed, None)
+            resolve_future(place.changed, result=None)
         return True
 
     def _admit_upcoming(self) -> None:
@@ -142,4 +142,4 @@ class CallLine:
             if self.is_open:
                 self.add(place)
             if place.changed is not None:
-                resolve_future(place.changed, None)
+                resolve_future(place.changed, result=None)

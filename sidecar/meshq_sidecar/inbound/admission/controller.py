@@ -124,7 +124,7 @@ class Admission:
         self._service_time = ServiceTime(counters, self.slots, clock, concurrency)
         self.stop_reason = AdmissionReason.NOT_READY
         self.call_line = CallLine(self.slots)
-        self._durable_prefetch = compute_prefetch(concurrency, None)
+        self._durable_prefetch = compute_prefetch(concurrency, service_time_seconds=None)
         self._waiting: OrderedDict[Slot, None] = OrderedDict()
         self._quarantined: OrderedDict[Slot, None] = OrderedDict()
         """Messages that were in flight when the app crashed. They run one at a time, which isolates the cause."""
@@ -215,7 +215,7 @@ class Admission:
         reason, limit, _ = min([row for row in limits if row[2]], key=lambda row: row[1])
         # These stop or slow the consumers, even if they do not lower the limit.
         if limit and circuit is CircuitState.HALF_OPEN:
-            return AdmissionStatus(AdmissionReason.CIRCUIT_HALF_OPEN, 1)
+            return AdmissionStatus(AdmissionReason.CIRCUIT_HALF_OPEN, limit=1)
         if limit and self.memory.is_full:
             return AdmissionStatus(AdmissionReason.MEMORY, 1 if self.memory.is_over_budget else limit)
         if limit and self.long_job_limit is not None and len(self._slow_jobs) >= self.long_job_limit:
@@ -226,11 +226,11 @@ class Admission:
         """Return how a durable queue is to be consumed, as long as its memory budget has room."""
         # For queues whose surplus no other instance could take. An ordered queue also needs it to keep its order: a
         # quorum queue moves requeued messages behind those that a consumer with a small prefetch has not fetched.
-        fixed_limit = compute_prefetch(self._max_concurrency, 0.0)
+        fixed_limit = compute_prefetch(self._max_concurrency, service_time_seconds=0.0)
         if source.holds_results:  # results do not depend on the app
             return Prefetch(0 if self.stop_reason is AdmissionReason.DRAINING else fixed_limit)
         if self.consumer_timeouts.is_too_short(source) or not self._is_taking_messages():
-            return Prefetch(0)
+            return Prefetch(limit=0)
         if source.is_shared:
             return Prefetch(self._get_shared_prefetch(), self._generation)
         return Prefetch(
@@ -358,7 +358,7 @@ class Admission:
             self.adaptive_limit.on_finish(slot.concurrency, seconds)
             self.memory.reserve_response(slot.message.lease.delivery, outcome)
         elif outcome is not None and outcome.kind is FailureKind.TIMEOUT:
-            self.adaptive_limit.on_finish(slot.concurrency, None)
+            self.adaptive_limit.on_finish(slot.concurrency, seconds=None)
         else:
             self.adaptive_limit.on_cancel()
         if outcome is not None and not is_deferral(slot.message.request, outcome, self._clock.mesh_ms()):
@@ -421,7 +421,7 @@ class Admission:
             for line in (self._waiting, self._quarantined):
                 while line:
                     if (decided := line.popitem(False)[0].decided) is not None:
-                        resolve_future(decided, None)
+                        resolve_future(decided, result=None)
         self._apply_concurrency_limit()
         self._update_prefetch()
         for listener in self._listeners:
@@ -438,7 +438,7 @@ class Admission:
         capacity = self.capacity.current_capacity
         seconds = self._service_time.seconds or 0.0
         desired = min(compute_prefetch(capacity, self._service_time.seconds), self.memory.max_prefetch)
-        maximum = compute_prefetch(self._max_concurrency, 0.0)
+        maximum = compute_prefetch(self._max_concurrency, service_time_seconds=0.0)
         if not self.memory.is_full and should_resubscribe(self._durable_prefetch, desired, maximum, seconds):
             self._durable_prefetch = desired
         if self._parked_in_prefetch and 2 * len(self._parked_in_prefetch) >= min(

@@ -37,7 +37,7 @@ class DeduplicateCalls:
 
     async def _run(self, inner: Serve, message: Message) -> Attempt:
         attempt = await inner(message)
-        self._try_record(message, attempt, 0, noop)
+        self._try_record(message, attempt, max_bytes=0, store=noop)
         return attempt
 
     async def _run_once(self, inner: Serve, message: Message) -> Attempt:

@@ -49,7 +49,7 @@ async def _free_slot_when_idle(
         received_bytes = upload.written_bytes
         await asyncio.sleep(STREAM_DELAY_SECONDS)
     call.idle_since = context.clock.monotonic()
-    context.add_open_streams(topic, 1)
+    context.add_open_streams(topic, count=1)
     call.place.leave()
     try:
         await asyncio.Event().wait()

@@ -51,7 +51,7 @@ async def decide(context: InboundContext, inner: Serve, message: Message) -> Att
         finally:
             call.task = None
     if attempt is None:
-        return Attempt(request, call.interruption, None, context.clock.monotonic())
+        return Attempt(request, call.interruption, outcome=None, started_at=context.clock.monotonic())
     outcome = attempt.outcome
     if attempt.decision is not None or outcome is None:
         return attempt
@@ -81,11 +81,11 @@ async def admit(context: InboundContext, inner: Serve, message: Message) -> Atte
     with call.place as place:
         # No other instance could take an ordered call.
         if not (place.has_slot or await place.acquire_slot(None if message.source.ordered else MAX_WAIT_SECONDS)):
-            return Attempt(request, NOT_READY, None, clock.monotonic())
+            return Attempt(request, NOT_READY, outcome=None, started_at=clock.monotonic())
         remaining_ms = context.get_remaining_ms(request, message.received_at)
         decision = decide_before_call(request, message.selector, context.identity.version, remaining_ms)
         if not isinstance(decision, StartAttempt):
-            return Attempt(request, decision, None, clock.monotonic())
+            return Attempt(request, decision, outcome=None, started_at=clock.monotonic())
         call.started_at = clock.monotonic()
         is_grpc = request.protocol == GRPC
         attempt = await (run_grpc_call(context, inner, message, remaining_ms) if is_grpc else inner(message))
@@ -94,7 +94,7 @@ async def admit(context: InboundContext, inner: Serve, message: Message) -> Atte
             if (body := outcome.stream) is not None:
                 call.app_body = body
                 topic = message.source.topic
-                context.add_open_streams(topic, 1)
+                context.add_open_streams(topic, count=1)
                 body.add_done_callback(lambda _: context.add_open_streams(topic, -1))
         return attempt
 
@@ -150,7 +150,12 @@ class IsolatePoisonRequests:
                 return await self._run(inner, message)
             message.call.place.leave()
             await asyncio.sleep(SUSPECT_POLL_SECONDS)
-        return Attempt(request, Problem(Code.BAD_GATEWAY, reason, retryable=False), None, self._clock.monotonic())
+        return Attempt(
+            request,
+            Problem(Code.BAD_GATEWAY, reason, retryable=False),
+            outcome=None,
+            started_at=self._clock.monotonic(),
+        )
 
     def _may_start_suspect(self, request: Request, arrived_at: float) -> bool:
         """A suspect runs alone if it can, so that a crash harms no other call and identifies its cause."""

@@ -83,7 +83,7 @@ class CallQueue:
         self._unsubscribe()
         if not self._is_full:
             self._is_full = True
-            self._tasks.start(self._ask_for_next_call(None, True), "resume consuming calls")
+            self._tasks.start(self._ask_for_next_call(delivery=None, has_backlog=True), "resume consuming calls")
 
     async def _ask_for_next_call(self, delivery: Delivery | None, has_backlog: bool) -> None:
         """Wait for room, and then acknowledge `delivery` or, without one, subscribe again."""

@@ -128,7 +128,7 @@ class CallReceiver:
         call = self._register(durable_message, Place(self._line))
         with _Registration(self._calls, call):
             await self._line.reserve(call.place, None)  # in turn with the call queues
-            await call.place.acquire_slot(None)
+            await call.place.acquire_slot(timeout=None)
             lease.activate()
             try:
                 hold = await self._claim(call)
@@ -215,7 +215,7 @@ class CallReceiver:
         else:
             problem = decision if isinstance(decision, Problem) else Problem(Code.UNAVAILABLE, "the call was cancelled")
             head = self._build_error_reply(request.id, problem)
-            body = BodyStream.from_bytes(b"")
+            body = BodyStream.from_bytes(body=b"")
         await self.holder.stream(hold, head, body)
         if call.app_body is not None:
             await wait_until_done(call.app_body)
@@ -257,7 +257,14 @@ class CallReceiver:
     def on_records(self, records: list[Record], delivery: Delivery) -> None:
         """Handle the calls or the frames that a caller has sent to this instance's reply queue."""
         if isinstance(records[0], StreamFrame):
-            claimed = Request("", "", b"", [], None, topology.parse_reply_service(delivery.reply_to))
+            claimed = Request(
+                id="",
+                method="",
+                target=b"",
+                headers=[],
+                body=None,
+                caller=topology.parse_reply_service(delivery.reply_to),
+            )
             sender = self._context.identify_sender(claimed, delivery)
             origin = Origin(sender.verified_name, delivery.user_id, sender.authorize_reply_to(delivery.reply_to))
             for frame in records:
@@ -325,7 +332,7 @@ class CallReceiver:
         reply_to = "" if request.mirrored else sender.authorize_reply_to(delivery.reply_to)
         accepts_stream = request.sent_ms is not None and request.number > 0 and reply_to != ""
         return Message(
-            request, selector, sender, source, call.lease, self._clock.monotonic(), reply_to, 0, None, accepts_stream, call
+            request=request, selector=selector, sender=sender, source=source, lease=call.lease, received_at=self._clock.monotonic(), reply_to=reply_to, backoff_seconds=0, body_stream=None, accepts_stream=accepts_stream, call=call
         )  # fmt: skip
 
     def _register(self, message: Message, place: Place) -> InboundCall:
@@ -374,7 +381,15 @@ class CallReceiver:
         exchange, key, _ = topology.call_destination(message.source.topic, request.key)
         self._context.counters.record_requeue(message.source.topic)
         return self._context.broker.send(
-            Publication(exchange, key, encode_request(copy), request.id, "call", delivery.reply_to, remaining_ms)
+            Publication(
+                exchange=exchange,
+                routing_key=key,
+                body=encode_request(copy),
+                message_id=request.id,
+                kind="call",
+                reply_to=delivery.reply_to,
+                expiration_ms=remaining_ms,
+            )
         )
 
     async def _dead_letter(self, message: Message, problem: Problem) -> None:
@@ -387,7 +402,7 @@ class CallReceiver:
         reply_to = delivery.reply_to
         call_id = delivery.message_id
         if self._context.verifies_callers:
-            reply_to = SenderIdentity(delivery.user_id, True).authorize_reply_to(reply_to)
+            reply_to = SenderIdentity(delivery.user_id, verified=True).authorize_reply_to(reply_to)
         if not (isinstance(error, UnsupportedWireVersionError) and reply_to and is_valid_message_id(call_id)):
             self._context.settlement.dead_letter_undecodable(delivery, source, error)
             return
@@ -418,7 +433,12 @@ class CallReceiver:
     def _build_response(self, request: Request, response: HttpResponse, served_by: str) -> Response:
         headers = filter_response_headers(response.headers, request.method == "HEAD" or response.status == 304)
         reply = Response(
-            request.id, response.status, headers, response.body, served_by or self._served_by, request.attempt
+            id=request.id,
+            status=response.status,
+            headers=headers,
+            body=response.body,
+            served_by=served_by or self._served_by,
+            attempt=request.attempt,
         )
         return reply._replace(trailers=response.trailers) if response.trailers else reply
 

@@ -87,7 +87,9 @@ class ResponseRecorder:
             self._on_done(RequestFailure(FailureKind.CONNECTION_BROKEN, "the response is incomplete"))
             self.forwarded_body.abort(self._source.error)
             return
-        whole = HttpResponse(response.status, response.headers, bytes(recording or b""), None, self._source.trailers)
+        whole = HttpResponse(
+            response.status, response.headers, bytes(recording or b""), stream=None, trailers=self._source.trailers
+        )
         self._on_done(
             RequestFailure(FailureKind.TOO_LARGE, "the response is too large to store", whole.effective_status)
             if recording is None

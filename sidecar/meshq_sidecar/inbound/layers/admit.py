@@ -39,4 +39,4 @@ def check_deadline(context: InboundContext, inner: Serve, message: Message) -> A
         return inner(message)
     detail = f"the deadline passed {-remaining_ms / 1000:g} s before processing could start"
     decision = SendToDeadLetters(dead_letters.DEADLINE_EXCEEDED, detail)
-    return asyncio.sleep(0, Attempt(request, decision, None, context.clock.monotonic()))
+    return asyncio.sleep(0, Attempt(request, decision, outcome=None, started_at=context.clock.monotonic()))

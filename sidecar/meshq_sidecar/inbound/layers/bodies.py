@@ -68,7 +68,7 @@ class StoredBodies:
 
     async def _mark_and_delete(self, key: BlobKey) -> None:
         with suppress(StoreUnavailableError):  # without the mark, a duplicate needs the object; the sweep deletes it
-            await self._store.put_offset(self._get_mark_name(key), 1, FINISHED_TTL_SECONDS)
+            await self._store.put_offset(self._get_mark_name(key), offset=1, ttl_seconds=FINISHED_TTL_SECONDS)
             if key.kind == BlobKind.RESULT or key.token.endswith(MIRRORED_SUFFIX):
                 self._claim_check.delete_later(str(key))
             else:
@@ -100,7 +100,7 @@ class StoredBodies:
         )
 
     async def _stream_body(self, inner: Serve, message: Message, ref: BlobRef) -> Attempt:
-        failure = Attempt(message.request, None, _BODY_FAILURE, self._clock.monotonic())
+        failure = Attempt(message.request, decision=None, outcome=_BODY_FAILURE, started_at=self._clock.monotonic())
         if self._authorize(message, ref) is None:
             failure.decision = SendToDeadLetters(dead_letters.BODY_DENIED, str(BlobDeniedError()))
             return failure

@@ -26,7 +26,14 @@ async def decide(context: InboundContext, inner: Serve, message: Message) -> Att
     is_shared_failure = await context.app_client.has_process_crashed(outcome)
     policy = context.policy.retry_policy
     now_ms = context.clock.mesh_ms()
-    decision = decide_after_durable(attempt.request, outcome, policy, context.rng(), now_ms, is_shared_failure)
+    decision = decide_after_durable(
+        request=attempt.request,
+        outcome=outcome,
+        retry_policy=policy,
+        jitter=context.rng(),
+        now_ms=now_ms,
+        shared_failure=is_shared_failure,
+    )
     attempt.decision = _explain_404(message, decision) if isinstance(decision, SendToDeadLetters) else decision
     return attempt
 

@@ -26,7 +26,7 @@ async def translate(context: InboundContext, message_format: Format, inner: Serv
     except ProblemError as error:
         return Attempt(message.request, decide_after_rejection(message.request, error.problem))
     if delay_seconds := message_format.get_delay_seconds(request, context.clock.mesh_ms()):
-        return Attempt(request, Forward("", delay_seconds))
+        return Attempt(request, Forward(queue="", delay_seconds=delay_seconds))
     attempt = await inner(message._replace(request=request))
     response = attempt.decision.response if isinstance(attempt.decision, Completion) else attempt.outcome
     # Such a client receives error responses too. But some publishers set `reply_to` without consuming replies, so the

@@ -175,9 +175,11 @@ class JobTracker:
             raise
         record = None if records is None else records.get(request.id)
         if record is not None and (record.holder != self._holder or not record.lease_until_ms or record.cancelled_by):
-            self._release(job, None)
+            self._release(job, report=None)
             refusal = self._refuse(job, request, record)  # None if the other lease has expired since
-            return self._turn_away(message, request, RetryAfterDelay(request, 1) if refusal is None else refusal)
+            return self._turn_away(
+                message, request, RetryAfterDelay(request, delay_seconds=1) if refusal is None else refusal
+            )
         job.report = JobUpdate(JobState.RUNNING, *claim[1:])
         if records is None:
             self._report(job, job.report)
@@ -265,7 +267,9 @@ class JobTracker:
                 f"the instance died during the last of {request.attempt - 1} attempts: check its memory and disk limits"
             )
             return SendToDeadLetters(dead_letters.DELIVERY_LIMIT, detail)
-        return None if request.crash_count else RetryAfterDelay(request._replace(crash_count=1), 0)  # into quarantine
+        return (
+            None if request.crash_count else RetryAfterDelay(request._replace(crash_count=1), delay_seconds=0)
+        )  # into quarantine
 
     # --- reports ------------------------------------------------------------------------------------------------------
 
@@ -278,9 +282,9 @@ class JobTracker:
         now_ms = self._clock.mesh_ms()
         # Positional, because `_replace` and keywords are much slower.
         return JobUpdate(
-            CLAIM, self._instance, now_ms + LEASE_MS, None, request.attempt, request.accepted_ms, None, None,
-            get_job_path(request.target), self._version, now_ms, 0, None, "", 0, request.replays, now_ms,
-            self._holder, request.submission, self._is_alone(request),
+            state=CLAIM, instance=self._instance, lease_until_ms=now_ms + LEASE_MS, cancelled_by=None, attempt=request.attempt, created_ms=request.accepted_ms, finished_ms=None, labels=None,
+            path=get_job_path(request.target), version=self._version, started_ms=now_ms, due_ms=0, status=None, reason="", progress=0, replays=request.replays, received_ms=now_ms,
+            holder=self._holder, submission=request.submission, is_alone=self._is_alone(request),
         )  # fmt: skip
 
     def _report_attempt(self, job: HeldJob, attempt: Attempt) -> None:
@@ -318,9 +322,9 @@ class JobTracker:
         last = job.report or self._build_claim(attempt.request)._replace(attempt=None, started_ms=None, progress=None)
         finished_ms = None if state is JobState.CANCELLED else now_ms  # a cancellation keeps the time of its request
         job.final_report = JobUpdate(
-            state, last.instance, 0, "", last.attempt, last.created_ms, finished_ms, None, last.path, last.version,
-            last.started_ms, 0, status, reason, last.progress, last.replays, last.received_ms,
-            "", last.submission, False, None, None, cause, None, None, None, last.has_children,
+            state=state, instance=last.instance, lease_until_ms=0, cancelled_by="", attempt=last.attempt, created_ms=last.created_ms, finished_ms=finished_ms, labels=None, path=last.path, version=last.version,
+            started_ms=last.started_ms, due_ms=0, status=status, reason=reason, progress=last.progress, replays=last.replays, received_ms=last.received_ms,
+            holder="", submission=last.submission, is_alone=False, next_attempt=None, crashes=None, cause=cause, restarts=None, resubmitted_ms=None, deferrals=None, has_children=last.has_children,
         )  # fmt: skip
 
     def _report(self, job: HeldJob, report: JobUpdate) -> None:
@@ -408,4 +412,4 @@ def _describe_cause(outcome: HttpResponse | RequestFailure | None) -> str | None
     if outcome is None:
         return None
     cause = parse_cause(outcome.headers) if isinstance(outcome, HttpResponse) else None
-    return "" if cause is None else truncate_middle(cause.summary, 100)
+    return "" if cause is None else truncate_middle(cause.summary, max_bytes=100)

@@ -10,9 +10,9 @@ from meshq_sidecar.inbound.telemetry import AttemptRecord
 async def observe(context: InboundContext, inner: Serve, message: Message) -> Attempt:
     attempt = await inner(message)
     record = AttemptRecord(
-        message.call or message.lease, attempt.request, message.source, message.sender, message.received_at, attempt.started_at,
-        attempt.duration_seconds, attempt.outcome, attempt.decision, attempt.served_by,
-        None if message.call is None else message.body_stream,
+        span_key=message.call or message.lease, request=attempt.request, source=message.source, sender=message.sender, received_at=message.received_at, started_at=attempt.started_at,
+        duration_seconds=attempt.duration_seconds, outcome=attempt.outcome, decision=attempt.decision, served_by=attempt.served_by,
+        upload=None if message.call is None else message.body_stream,
     )  # fmt: skip
     context.telemetry.emit(record)
     return attempt

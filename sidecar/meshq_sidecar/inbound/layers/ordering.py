@@ -41,13 +41,13 @@ async def resume_attempts(context: InboundContext, inner: Serve, message: Messag
     if isinstance(attempt.decision, Requeue):
         if attempt.outcome is not None:  # the app refused the connection. Retry until a health check stops the consumer
             _store_count(context, message, message.request, message.request.attempt - 1)
-            attempt.decision = RetryAfterDelay(attempt.request, 1)
+            attempt.decision = RetryAfterDelay(attempt.request, delay_seconds=1)
     elif isinstance(retry := attempt.decision, RetryAfterDelay):
         if retry.is_deferral:
             due_ms = context.clock.mesh_ms() + retry.delay_seconds * 1000
             _store_count(context, message, retry.request, message.request.attempt, due_ms)
     elif message.source.format is not None:  # an external client's next message may be identical
-        _store_count(context, message, message.request._replace(deferrals=0, first_deferred_ms=0), 0)
+        _store_count(context, message, message.request._replace(deferrals=0, first_deferred_ms=0), count=0)
     return attempt
 
 
