@@ -65,11 +65,11 @@ def build_stack(
         partial(check_deadline, context),
         limiter.enforce if source.holds_calls else None,
         jobs.claim if source.holds_calls else None,
-        partial(check_deadline, context) if source.holds_calls else None,  # again: the store may have been slow
         commit,
         partial(ordering.count_attempt, context) if source.ordered else None,
         partial(trace, context.tracer) if context.tracer else None,
         bodies.load_body,
+        partial(check_deadline, context) if source.holds_calls or bodies.is_enabled else None,  # a store may be slow
         bodies.store_response if bodies.is_enabled else None,
         to=context.app_client.deliver,
     )

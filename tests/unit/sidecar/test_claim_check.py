@@ -11,10 +11,12 @@ import fastapi
 import pytest
 
 from meshq import Service
+from meshq.broker.blobs import ObjectStore
 from meshq.core.blobs import BlobRef
 from meshq.core.protocol import topology
 from meshq.core.protocol.message import Request, Response
 from meshq.core.protocol.message_codec import decode, encode_request, encode_response
+from meshq.core.streams import BodyStream
 from meshq.interfaces import Publication, PublishOutcome
 from tests.support.harness import Harness, Pod
 
@@ -297,6 +299,25 @@ async def test_duplicate_of_a_finished_call_is_dropped(harness: Harness, store: 
     assert (await shop.result(call_id)).status == 201
     assert not await reasons(harness)
     assert await harness.depth("meshq.orders.v1.work") == (0, 0)
+
+
+async def test_job_does_not_start_if_its_deadline_passes_while_its_body_is_opened(
+    harness: Harness, store: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    open_blob = ObjectStore.open
+
+    async def open_slowly(blobs: ObjectStore, ref: BlobRef) -> BodyStream:
+        await asyncio.sleep(6)
+        return await open_blob(blobs, ref)
+
+    monkeypatch.setattr(ObjectStore, "open", open_slowly)
+    shop, orders = await start_pair(harness)
+
+    await shop.send("orders", body=BODY, headers={"Meshq-Deadline": str(harness.now_ms + 5000)})
+    await asyncio.sleep(7)
+
+    assert (await reasons(harness), orders.app.requests) == (["deadline"], [])
+    assert len(objects(store)) == 1, "a replay needs the body"
 
 
 # --- results ----------------------------------------------------------------------------------------------------------
