@@ -117,7 +117,7 @@ async def test_delayed_call_is_overtaken_by_immediate_calls(harness: Harness, he
     assert orders.app.requests[-1].received_at - started_at >= 2
 
 
-@all_brokers
+@all_brokers_in_gate
 async def test_no_accepted_call_is_lost_when_the_senders_connection_breaks(harness: Harness) -> None:
     orders = await harness.start("orders")
     orders.app.respond_with(200)
@@ -180,6 +180,34 @@ async def test_failing_call_is_retried_through_the_delay_queues_and_then_dead_le
     )
     await orders.terminate()
     await wait_for_depth(harness, WORK_QUEUE)
+
+
+@all_brokers_in_gate
+async def test_job_waits_for_the_trial_of_an_open_circuit(harness: Harness) -> None:
+    orders = await harness.start("orders", MESHQ_RETRY="2:1h", MESHQ_APP_CONCURRENCY="1")
+    await send_numbers(await harness.start_client("checkout"), 11)
+
+    for _ in range(10):
+        (await orders.app.next_request()).respond(503)
+
+    trial = await orders.app.next_request()
+    assert trial.received_at - orders.app.requests[9].received_at >= 0.9
+    assert (trial.attempt, (await orders.status())["circuit"]) == (1, "half-open")
+
+
+@all_brokers
+async def test_poison_job_does_not_use_up_the_attempts_of_another(harness: Harness) -> None:
+    orders = await harness.start("orders", MESHQ_RETRY="2:1s")
+    checkout = await harness.start_client("checkout")
+    poison_id, healthy_id = await send_numbers(checkout, 2)
+
+    for request in await orders.app.next_requests(2):
+        request.reset()
+    orders.app.handler = lambda request: request.reset() if request.id == poison_id else request.respond()
+
+    assert (await wait_for_result(harness, checkout, healthy_id)).status == 200
+    assert [request.attempt for request in orders.app.requests if request.id == healthy_id] == [1, 1]
+    assert [letter["id"] for letter in await wait_for_dead_letters(harness, "orders.v1")] == [poison_id]
 
 
 @all_brokers_in_gate

@@ -209,6 +209,7 @@ async def test_invalid_publish_request_is_rejected_and_publishes_nothing(harness
     assert shop.app.requests == []
 
 
+@all_brokers
 async def test_event_is_dead_lettered_if_its_deadline_passes_in_the_queue(harness: Harness) -> None:
     shop = await start_subscriber(harness, subscription())
     await pause(shop)
