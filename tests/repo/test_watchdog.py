@@ -37,19 +37,30 @@ def test_busy_task_is_a_livelock_in_a_test_mesh() -> None:
         asyncio.run(spin_in_mesh())
 
 
-def test_callback_that_never_returns_is_a_livelock(monkeypatch: pytest.MonkeyPatch) -> None:
+async def schedule_endless_callback() -> None:
     def retry_for_ever() -> None:
         while True:
             with suppress(Exception):
                 raise OSError
 
-    async def schedule() -> None:
-        asyncio.get_running_loop().call_soon(retry_for_ever)
-        await asyncio.sleep(1)
+    asyncio.get_running_loop().call_soon(retry_for_ever)
+    await asyncio.sleep(1)
 
+
+def test_callback_that_never_returns_is_a_livelock(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(watchdog, "MAX_BUSY_CPU_SECONDS", 0.1)
     with pytest.raises(StuckError, match=r"(?s)livelock.*retry_for_ever"):
-        virtual_time.run(ManualClock(), schedule())
+        virtual_time.run(ManualClock(), schedule_endless_callback())
+
+
+def test_callback_that_never_returns_is_a_livelock_in_a_test_mesh(monkeypatch: pytest.MonkeyPatch) -> None:
+    async def schedule_in_mesh() -> None:
+        async with TestMesh():
+            monkeypatch.setattr(watchdog, "MAX_BUSY_CPU_SECONDS", 2 * watchdog.CPU_TICK_SECONDS)
+            await schedule_endless_callback()
+
+    with pytest.raises(StuckError, match=r"(?s)livelock.*retry_for_ever"):
+        asyncio.run(schedule_in_mesh())
 
 
 @pytest.mark.parametrize("has_heartbeat", [False, True])

@@ -10,11 +10,11 @@ import threading
 import traceback
 from collections import Counter
 from collections.abc import Iterator
-from contextlib import contextmanager
+from contextlib import ExitStack, contextmanager
 from types import FrameType
 from typing import Any, NoReturn
-from weakref import WeakKeyDictionary
 
+from meshq.testing import mesh
 from meshq.testing.virtual_time import VirtualTime
 
 MAX_BUSY_ITERATIONS = 50_000
@@ -56,8 +56,7 @@ class Watchdog:
             self._count_busy_iteration(loop)
             return
         self._busy_since = now
-        self._busy_iterations = 0
-        self._busy_cpu_seconds = 0.0
+        self.record_progress()
         awaited = getattr(self.test, "_fut_waiter", None)
         if awaited is None or awaited is not self._awaited:
             self._awaited = awaited
@@ -66,6 +65,10 @@ class Watchdog:
             self._awaited_since = now
             if not any(frame.f_code is asyncio.sleep.__code__ for frame in _list_frames(self.test)):
                 self.report_endless_wait(f"the test has waited for {MAX_WAIT_SECONDS:g} s of virtual time")
+
+    def record_progress(self) -> None:
+        self._busy_iterations = 0
+        self._busy_cpu_seconds = 0.0
 
     def report_endless_wait(self, cause: str) -> NoReturn:
         stack = traceback.StackSummary.extract((frame, frame.f_lineno) for frame in _list_frames(self.test))
@@ -90,6 +93,7 @@ class Watchdog:
         if self._busy_cpu_seconds < MAX_BUSY_CPU_SECONDS:
             return
         stack = "".join(traceback.format_stack(frame, limit=15))
+        self._busy_cpu_seconds = 0.0  # the clean-up needs time too
         self._endless_loop = StuckError(f"livelock: time stands still while this code runs:\n{stack}")
         raise self._endless_loop
 
@@ -103,18 +107,27 @@ class Watchdog:
             raise StuckError(f"livelock: time has stood still for {MAX_BUSY_ITERATIONS} iterations, which ran:{code}")
 
 
+class _WatchedTime(VirtualTime):
+    def __init__(self, *args: Any, **kwargs: Any) -> None:
+        super().__init__(*args, **kwargs)
+        self._watchdog = Watchdog()
+        self._cpu_timer = ExitStack()
+        self._cpu_timer.enter_context(self._watchdog.watch_cpu_time())
+
+    def restore(self) -> None:
+        self._cpu_timer.close()
+        super().restore()
+
+    def _patched_select(self, timeout: float | None = None) -> list[Any]:
+        if timeout != 0:  # this clock stands still even while the loop is idle
+            self._watchdog.record_progress()
+        self._watchdog.check(self._loop)
+        return super()._patched_select(timeout)
+
+
 def watch_test_meshes() -> None:
     """Detect livelocks in every `TestMesh` too. It has a virtual clock of its own, and reports endless waits itself."""
-    select = VirtualTime._patched_select
-    watchdogs = WeakKeyDictionary[VirtualTime, Watchdog]()
-
-    def select_watched(time: VirtualTime, timeout: float | None = None) -> list[Any]:
-        if timeout != 0 or time not in watchdogs:  # its clock stands still even while the loop is idle
-            watchdogs[time] = Watchdog()
-        watchdogs[time].check(time._loop)
-        return select(time, timeout)
-
-    VirtualTime._patched_select = select_watched
+    mesh.VirtualTime = _WatchedTime
 
 
 def _list_frames(task: "asyncio.Task[Any] | None") -> list[FrameType]:
