@@ -65,9 +65,19 @@ def was_holder_lost(history: History, attempt: Attempt, until: float) -> bool:
     return replica.gone_at <= until and (was_cut_off or was_killed)
 
 
-def may_have_two_outcomes(history: History, job: Message) -> bool:
-    """Return whether a lost holder may have sent one outcome to the caller, before its successor recorded another."""
-    return any(attempt.status and was_holder_lost(history, attempt, until=NEVER) for attempt in job.attempts)
+def list_true_outcomes(history: History, job: Message) -> tuple[str, ...]:
+    """Return the outcome that a job's caller has, and that of a second delivery which invariant 2 allows.
+
+    A holder can die after sending its result, and before recording it. The redelivered job then ends a second time.
+    """
+    if not any(attempt.status and was_holder_lost(history, attempt, until=NEVER) for attempt in job.attempts):
+        return (job.final_state,)
+    has_happened = {
+        "succeeded": 200 in job.statuses,
+        "failed": job.is_dead,
+        "cancelled": may_be_cancelled(history, job),
+    }
+    return tuple(state for state in has_happened if has_happened[state] or state == job.final_state)
 
 
 def get_backoff(attempt: Attempt, *, counts_interruptions: bool) -> float:

@@ -14,7 +14,7 @@ from meshq.core.registry.route_policy import Policy
 from meshq.interfaces import RegistryUnavailableError
 from meshq.runtime.tasks import wait_for_event
 from meshq.scaling.keda import KedaScaler
-from tests.simulation.history import NEVER, History, Period, Replica
+from tests.simulation.history import NEVER, PERIOD_NAMES, History, Period, Replica
 from tests.support.harness import Harness, Pod
 from tests.support.harness.capture import CLUSTER_IP, ORDERS, WEB, CaptureRules
 from tests.support.harness.grpc import GrpcApp
@@ -56,6 +56,7 @@ class Cluster:
 
     @contextmanager
     def record_period(self, name: str, replica: Replica | None = None) -> Iterator[None]:
+        assert name in PERIOD_NAMES, f"add {name!r} to PERIOD_NAMES"
         period = Period(name, self.history.now, replica=replica)
         subject = f"{name} of {replica.name}" if replica else name
         self.history.periods.append(period)

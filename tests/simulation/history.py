@@ -4,7 +4,7 @@ Times are seconds of virtual time since the run began. `NEVER` is the time of so
 """
 
 import math
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import Callable, Collection, Iterator
 from dataclasses import dataclass, field
 from typing import Any, Literal, NamedTuple
 
@@ -14,6 +14,41 @@ from tests.simulation.scenario import Scenario
 NEVER = math.inf
 DEAD_LETTER_KINDS = ("dead", "lost")
 """The kinds of queue whose messages wait for an operator."""
+PERIOD_NAMES = {
+    "app-crash",
+    "autoscaler-restart",
+    "broker-alarm",
+    "broker-cut",
+    "broker-freeze",
+    "broker-outage",
+    "canary",
+    "confirmed-drain",
+    "confirmed-pause",
+    "drain",
+    "drop",
+    "failing-dependency",
+    "failing-instance",
+    "hanging-instance",
+    "kill",
+    "kill-client",
+    "major-rollout",
+    "nack",
+    "overload",
+    "pause",
+    "purge",
+    "redis-cut",
+    "redis-failover",
+    "redis-flush",
+    "redis-outage",
+    "replay",
+    "restart",
+    "retire",
+    "rollout",
+    "slow-confirms",
+    "slow-redis",
+    "statistics-outage",
+}
+"""The valid names of a `Period`. A misspelt one would silently disable a check or its exception."""
 
 Kind = Literal["job", "event", "call", "grpc", "captured"]
 
@@ -218,12 +253,13 @@ class History:
     def select_accepted(self, *kinds: Kind) -> list[Message]:
         return [message for message in self.select(*kinds) if message.id]
 
-    def find_periods(self, names: Iterable[str], since: float = 0.0, until: float = NEVER) -> Iterator[Period]:
+    def find_periods(self, names: Collection[str], since: float = 0.0, until: float = NEVER) -> Iterator[Period]:
+        assert PERIOD_NAMES.issuperset(names), f"unknown period in {names}"
         return (
             each for each in self.periods if each.name in names and each.started_at <= until and each.ended_at >= since
         )
 
-    def had(self, names: Iterable[str], since: float = 0.0, until: float = NEVER) -> bool:
+    def had(self, names: Collection[str], since: float = 0.0, until: float = NEVER) -> bool:
         """Return whether one of the named faults or operations was in effect at any time in an interval."""
         return any(self.find_periods(names, since, until))
 

@@ -432,9 +432,7 @@ def listed_state_is_true(history: History) -> Iterator[Finding]:
         expected |= {each.message: ("running",) for each in history.list_open(since) if each.is_open(at + 1)}
         if inspection is history.inspections[-1]:
             finished = [job for job in history.select("job") if job.final_state in ("succeeded", "failed", "cancelled")]
-            expected |= {
-                job: (job.final_state,) for job in finished if not analysis.may_have_two_outcomes(history, job)
-            }
+            expected |= {job: analysis.list_true_outcomes(history, job) for job in finished}
         for job, states in expected.items():
             state = inspection.job_states.get(job.id, "missing")
             excuses = REDIS_FAULTS if state == "cancelled" else REDIS_LOSS  # in an outage, a cancelled job can start

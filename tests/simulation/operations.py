@@ -159,7 +159,7 @@ async def pause(cluster: Cluster, rng: Random) -> None:
             if (await run_command(cluster, f"POST {path}/pause", json={})).status == 200:
                 with cluster.record_period("confirmed-pause"):
                     await asyncio.sleep(draw_duration(rng))
-                    if cluster.scenario.has("purge"):
+                    if "purge" in cluster.scenario.options:
                         await purge(cluster, rng)
                         await asyncio.sleep(2)
             while (await run_command(cluster, f"POST {path}/resume")).status != 200:

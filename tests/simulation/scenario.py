@@ -62,9 +62,10 @@ class Scenario:
     def parse(cls, seed: int, options: str) -> "Scenario":
         return cls(seed, frozenset(filter(None, options.split(","))))
 
-    def has(self, *options: str) -> bool:
-        """Return whether any of the options is on."""
-        return not self.options.isdisjoint(options)
+    def has(self, *features: str) -> bool:
+        """Return whether any of the features is on."""
+        assert FEATURES.keys() >= set(features), f"unknown feature in {features}"
+        return not self.options.isdisjoint(features)
 
     def without(self, option: str) -> "Scenario":
         return Scenario(self.seed, self.options - {option})

@@ -155,7 +155,7 @@ async def _perform_actions(cluster: Cluster) -> None:
         await ACTIONS[name](cluster, rng)
 
     async with asyncio.TaskGroup() as actions:
-        for name in filter(cluster.scenario.has, ACTIONS):
+        for name in [name for name in ACTIONS if name in cluster.scenario.options]:
             for number in range(cluster.scenario.get_random(name).randint(1, 2)):
                 actions.create_task(perform(name, number))
 
