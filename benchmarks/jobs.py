@@ -16,7 +16,8 @@ import uvloop
 from redis import Redis
 
 from meshq.control.app import ControlServer, build_mesh
-from meshq.core.jobs import JobState, JobUpdate
+from meshq.core.job_updates import Accept, Report
+from meshq.core.jobs import JobState
 from meshq.registry.redis.store import RedisStore
 from meshq.runtime.clock import SystemClock
 from tests.support.http_tools import RawPeer, connected
@@ -43,29 +44,33 @@ SCENARIOS = (
 )
 
 
-def build_update(state: JobState, number: int, created_ms: int) -> JobUpdate:
-    update = JobUpdate(
-        state,
+def build_acceptance(state: JobState, number: int, created_ms: int) -> Accept:
+    return Accept(
         created_ms=created_ms,
         labels=f",order={1_000_000 + number},tenant=customer-{number % 100},",
         path=f"/documents/{1_000_000 + number}/convert",
         due_ms=created_ms + 7 * 86_400_000 if state is JobState.SCHEDULED else 0,
-    )
-    if state is not JobState.SUCCEEDED:
-        return update
-    return update._replace(
-        instance="ocr-7d9f8b6c54-k3m2q-a1b2c3", version="1.4.2", attempt=1, started_ms=created_ms + 20, status=200
     )
 
 
 async def fill_history(store: RedisStore, scenario: Scenario, job_ids: Sequence[str], now_ms: int) -> None:
     """Record the jobs, of which the first is the oldest."""
     first_ms = now_ms - JOB_INTERVAL_MS * len(job_ids)
+    success = Report(
+        state=JobState.SUCCEEDED,
+        instance="ocr-7d9f8b6c54-k3m2q-a1b2c3",
+        version="1.4.2",
+        attempt=1,
+        claimed_ms=now_ms,
+        status=200,
+    )
     for service in range(scenario.services):
         numbers = iter(range(service, len(job_ids), scenario.services))
         while batch := list(islice(numbers, JOBS_PER_WRITE)):
-            updates = {job_ids[n]: build_update(scenario.state, n, first_ms + JOB_INTERVAL_MS * n) for n in batch}
+            updates = {job_ids[n]: build_acceptance(scenario.state, n, first_ms + JOB_INTERVAL_MS * n) for n in batch}
             await store.update_jobs(f"ocr-{service}", "storefront", updates)
+            if scenario.state is JobState.SUCCEEDED:
+                await store.update_jobs(f"ocr-{service}", "storefront", dict.fromkeys(updates, success))
 
 
 async def run_scenario(url: str, redis: Redis, scenario: Scenario, job_count: int, repetitions: int) -> float:

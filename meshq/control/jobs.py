@@ -6,6 +6,8 @@ from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from typing import Any
 
+from msgspec.structs import replace
+
 from meshq.control.dead_letters.views import MIN_ID_PREFIX_LENGTH, format_short_id_hint, shorten_id
 from meshq.control.errors import ConflictError, NotFoundError
 from meshq.core.delivery.idempotency import RetentionLimits
@@ -175,7 +177,8 @@ class JobAdmin:
         if not isinstance(result, Response | ErrorReply) or (result.failure_reason and job.record.is_reopened):
             return job
         states = {"": JobState.SUCCEEDED, CANCELLED_REASON: JobState.CANCELLED}
-        record = job.record._replace(
+        record = replace(
+            job.record,
             state=states.get(result.failure_reason, JobState.FAILED),
             lease_until_ms=0,
             status=result.status if isinstance(result, Response) else 0,

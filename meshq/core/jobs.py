@@ -1,16 +1,15 @@
 """The state of a job, which is a durable call as its caller and the operators see it (docs/concepts/jobs.md).
 
-Each job has one `JobRecord` in the store. Three parties change it, each with a `JobUpdate`: the caller's sidecar, which
-accepts the job; the instance that holds its message; and whoever requests its cancellation. Updates are written in the
-background and can arrive in any order, so `merge_update` decides which of them apply.
+Each job has one `JobRecord` in the store, which the commands in `job_updates` change.
 """
 
 import re
 from collections.abc import Iterable, Mapping
-from enum import Enum, StrEnum
-from typing import Any, NamedTuple
+from enum import StrEnum
+from typing import Annotated, Any, NamedTuple
 
-from meshq.core.delivery.idempotency import KEY_TTL_SECONDS
+from msgspec import Meta, Struct
+
 from meshq.core.names import get_namespace
 from meshq.core.protocol.message import Request
 from meshq.core.registry.views import format_unix_ms
@@ -21,6 +20,11 @@ MAX_PROGRESS_MESSAGE_LENGTH = 200
 """The number of characters of a progress message that are recorded."""
 MAX_JOBS_PER_PAGE = 1000
 """The largest page of jobs that the control API returns."""
+NO_PERCENT = -1
+"""Stands for an unreported percentage, because Lua cannot keep nil in an array."""
+CURSOR_TIME_DIGITS = 13
+RUN_DIGITS = 16
+"""The number of digits of a child's submission that identify the run of its parent."""
 
 CANCELLED_BY_CALLER = "caller"
 CANCELLED_BY_OPERATOR = "operator"
@@ -42,13 +46,13 @@ FINISHED_STATES = frozenset((JobState.SUCCEEDED, JobState.FAILED, JobState.CANCE
 UNFINISHED_STATES = frozenset(JobState) - FINISHED_STATES
 
 
-class JobRecord(NamedTuple):
+class JobRecord(Struct, frozen=True, kw_only=True, array_like=True):
     """The stored state of a job. Times are in mesh time (Unix milliseconds), and 0 if they do not apply.
 
-    The Redis store depends on the order of the fields (update_jobs.lua and scan_jobs.lua in lua/store/).
+    It is stored as an array. A scan in Redis decodes it only as far as the last field that it filters by.
     """
 
-    state: str = JobState.QUEUED
+    state: JobState = JobState.QUEUED
     """The state that was last reported. `get_state` returns the current one."""
     instance: str = ""
     """The instance that last claimed the job."""
@@ -74,11 +78,11 @@ class JobRecord(NamedTuple):
     """The HTTP status with which the latest finished attempt ended; 0 if the app did not respond."""
     reason: str = ""
     """The dead-letter reason of a failed job."""
-    progress: list[Any] | int = 0
-    """The latest attempt's progress as [percent or -1, message]; 0 if it has reported none."""
+    progress_percent: Annotated[int, Meta(le=100)] | Annotated[float, Meta(le=100)] = NO_PERCENT
+    progress_message: str = ""
     replays: int = 0
     """How often the job was replayed from the dead-letter queue."""
-    received_ms: int = 0
+    claimed_ms: int = 0
     """When `instance` claimed the job, which orders the reports of successive holders."""
     holder: str = ""
     """The process that has the lease. An instance's name can outlive its process."""
@@ -126,18 +130,18 @@ class JobRecord(NamedTuple):
 
     def get_state(self, now_ms: int) -> JobState:
         """Return the state at the mesh time `now_ms`. lua/store/scan_jobs.lua implements the same rule."""
-        if (self.state == JobState.SCHEDULED and self.due_ms <= now_ms) or (
-            self.state == JobState.RUNNING and self.is_stale(now_ms)
-        ):
-            return JobState.QUEUED
-        return JobState(self.state)
+        is_due = self.state == JobState.SCHEDULED and self.due_ms <= now_ms
+        is_abandoned = self.state == JobState.RUNNING and self.is_stale(now_ms)
+        return JobState.QUEUED if is_due or is_abandoned else self.state
 
     def describe_progress(self) -> dict[str, Any] | None:
         """Return the progress as `{"percent", "message"}` with the fields that the app reported, or None."""
-        if isinstance(self.progress, int):
-            return None
-        percent, message = self.progress
-        return ({"percent": percent} if percent >= 0 else {}) | ({"message": message} if message else {})
+        progress: dict[str, Any] = {}
+        if self.progress_percent >= 0:
+            progress["percent"] = self.progress_percent
+        if self.progress_message:
+            progress["message"] = self.progress_message
+        return progress or None
 
     def describe(self, now_ms: int) -> dict[str, Any]:
         """Return the JSON fields that the status URL and the operators' listings share."""
@@ -161,192 +165,9 @@ class JobRecord(NamedTuple):
         return fields
 
 
-class JobUpdate(NamedTuple):
-    """A change to a `JobRecord`, with the same fields. None leaves a field unchanged.
-
-    An update with a `state` is an instance's report if it has an `instance`, and otherwise the caller's acceptance.
-    The state `CLAIM` asks to start an attempt. A dead-letter replay is reported like an acceptance.
-    An update without a `state` requests a cancellation if it has `cancelled_by`, reports a deferral if it has `limit`,
-    and otherwise changes nothing.
-    """
-
-    state: str | None = None
-    instance: str | None = None
-    lease_until_ms: int | None = None
-    cancelled_by: str | None = None
-    attempt: int | None = None
-    created_ms: int | None = None
-    finished_ms: int | None = None
-    labels: str | None = None
-    path: str | None = None
-    version: str | None = None
-    started_ms: int | None = None
-    due_ms: int | None = None
-    status: int | None = None
-    reason: str | None = None
-    progress: list[Any] | int | None = None
-    replays: int | None = None
-    received_ms: int | None = None
-    holder: str | None = None
-    submission: str | None = None
-    is_alone: bool | None = None
-    next_attempt: int | None = None
-    crashes: int | None = None
-    cause: str | None = None
-    restarts: int | None = None
-    resubmitted_ms: int | None = None
-    deferrals: int | None = None
-    has_children: bool | None = None
-    limit: str | None = None
-    root: str | None = None
-    parent: str | None = None
-
-
-CLAIM = "claim"
-RUN_DIGITS = 16
-
-SUCCESSOR_GRACE_MS = 5000
-"""How long after a retry is due an outdated copy still yields to the retry's own message, which has the retry state."""
-
-CLOCK_TOLERANCE_MS = 1000
-"""How far a caller's mesh time may lag, without its reaction to a failure being dropped as an earlier submission."""
-
-
-class ClaimDecision(Enum):
-    """Whether an instance may start an attempt. Only a finished job's message may be dropped, so none can be lost."""
-
-    START = "start"
-    ELSEWHERE = "elsewhere"  # another message stands for the job: it is running, or waiting for its retry
-    FINISHED = "finished"
-    CANCELLED = "cancelled"
-
-
-def decide_claim(stored: JobRecord | None, claim: JobUpdate, now_ms: int) -> ClaimDecision:
-    """The state table that decides whether a job runs. lua/store/update_jobs.lua implements the same rules."""
-    if stored is None or _is_restart(stored, claim, now_ms):
-        return ClaimDecision.START
-    if stored.state in (JobState.SUCCEEDED, JobState.FAILED):
-        return ClaimDecision.FINISHED
-    if stored.lease_until_ms > now_ms and stored.holder != claim.holder:
-        return ClaimDecision.ELSEWHERE
-    if stored.cancelled_by or stored.state == JobState.CANCELLED:
-        return ClaimDecision.CANCELLED
-    if (claim.attempt or 0) < stored.next_attempt and now_ms < stored.due_ms + SUCCESSOR_GRACE_MS:
-        return ClaimDecision.ELSEWHERE
-    return ClaimDecision.START
-
-
-def _is_restart(stored: JobRecord, update: JobUpdate, now_ms: int) -> bool:
-    """Return whether a claim or an acceptance is for a replay, or for a submission made after the job had finished."""
-    # A dead letter can be replayed before its failure is recorded.
-    is_idle = not (stored.is_finished or stored.cancelled_by) and stored.lease_until_ms <= now_ms
-    if (stored.state == JobState.FAILED or is_idle) and (update.replays or 0) > stored.replays:
-        return True
-    if not stored.is_finished or not _is_new_submission(stored, update):
-        return False
-    elapsed_ms = (update.created_ms or 0) - stored.finished_ms
-    if stored.state == JobState.FAILED:
-        return bool(update.replays) or elapsed_ms >= (-CLOCK_TOLERANCE_MS if update.state == CLAIM else 0)
-    # A success or a cancellation covers later submissions while the key lasts. After a success, they get the stored
-    # response, so a claim shows that the key is gone.
-    return elapsed_ms >= (0 if (stored.state, update.state) == (JobState.SUCCEEDED, CLAIM) else KEY_TTL_SECONDS * 1000)
-
-
-def _is_new_submission(stored: JobRecord, update: JobUpdate) -> bool:
-    if stored.state == JobState.SUCCEEDED or not update.submission:
-        return update.submission not in (None, "", stored.submission)
-    return not is_same_run(update.submission, stored.submission)
-
-
 def is_same_run(submission: str, other: str) -> bool:
     """Return whether two submissions of a job share a failure: they are equal, or come from one run of its parent."""
     return submission[:RUN_DIGITS] == other[:RUN_DIGITS]
-
-
-def _reopen(record: JobRecord) -> JobRecord:
-    return JobRecord(
-        created_ms=record.created_ms, labels=record.labels, path=record.path, restarts=record.restarts + 1,
-        has_children=record.has_children, root=record.root, parent=record.parent,
-    )  # fmt: skip
-
-
-def _apply_claim(stored: JobRecord, claim: JobUpdate) -> JobUpdate:
-    has_crashed = stored.lease_until_ms > 0 and stored.holder != claim.holder
-    attempt = max(claim.attempt or 0, stored.next_attempt, stored.attempt + stored.is_alone if has_crashed else 0)
-    return claim._replace(
-        state=JobState.RUNNING, attempt=attempt, crashes=stored.crashes + has_crashed, resubmitted_ms=0, limit=""
-    )
-
-
-def is_noteworthy(record: JobRecord, update: JobUpdate) -> bool:
-    """Return whether the writer of `update` needs the resulting record, because it is not what the writer expects."""
-    if record.cancelled_by or record.state == JobState.CANCELLED or update.cancelled_by:
-        return True
-    granted = record.holder, record.lease_until_ms, record.attempt, record.crashes
-    return update.state == CLAIM and granted != (update.holder, update.lease_until_ms, update.attempt, 0)
-
-
-def merge_update(stored: JobRecord | None, update: JobUpdate, now_ms: int) -> JobRecord | None:
-    """Return the record that results from an update, or None if the update does not apply.
-
-    lua/store/update_jobs.lua implements the same rules.
-    """
-    if update.state is None:
-        if not (update.cancelled_by or update.limit) or (stored is not None and stored.is_finished):
-            return None
-        if update.limit and not (stored is not None and stored.lease_until_ms):
-            update = update._replace(state=JobState.QUEUED)
-    elif (
-        stored is not None
-        and (update.state == CLAIM or update.instance is None)
-        and _is_restart(stored, update, now_ms)
-    ):
-        stored = _reopen(stored)
-        update = _apply_claim(stored, update) if update.state == CLAIM else update
-    elif update.state == CLAIM:
-        if decide_claim(stored, update, now_ms) is not ClaimDecision.START:
-            return None
-        update = update._replace(state=JobState.RUNNING) if stored is None else _apply_claim(stored, update)
-    elif stored is not None:
-        if update.instance is None:  # an instance was faster than the caller, or the job was submitted again
-            if stored.lease_until_ms and _is_new_submission(stored, update):
-                stored = stored._replace(resubmitted_ms=max(stored.resubmitted_ms, update.created_ms or 0))
-            return stored._replace(
-                labels=update.labels or stored.labels,
-                path=update.path or stored.path,
-                root=stored.root or update.root or "",
-                parent=stored.parent or update.parent or "",
-            )
-        if _is_superseded(stored, update, now_ms):
-            return None
-    record = JobRecord(*(old if new is None else new for old, new in zip(stored or JobRecord(), update, strict=True)))  # type: ignore[arg-type]
-    if stored is not None and record.state == JobState.FAILED and 0 < record.finished_ms <= record.resubmitted_ms:
-        record = _reopen(record)._replace(cancelled_by=stored.cancelled_by)
-    if record.cancelled_by and not record.lease_until_ms and not record.is_finished:
-        record = record._replace(state=JobState.CANCELLED)
-    return record._replace(
-        created_ms=(stored or record).created_ms or now_ms,
-        finished_ms=(record.finished_ms or now_ms) if record.is_finished else 0,
-    )
-
-
-def _is_superseded(stored: JobRecord, report: JobUpdate, now_ms: int) -> bool:
-    if stored.state == JobState.SUCCEEDED:  # the report is about a duplicate delivery
-        return True
-    if stored.state == JobState.CANCELLED:
-        return report.state not in (JobState.CANCELLED, JobState.SUCCEEDED)
-    if stored.state == JobState.FAILED and report.holder and not _is_restart(stored, report, now_ms):
-        return True  # a copy has started without a claim, and its retry may have been dropped already
-    if report.holder:  # only its holder may renew a valid lease, or return a job to its queue
-        has_lease = stored.lease_until_ms > 0 and stored.holder == report.holder
-        if not has_lease and (report.state == JobState.QUEUED or stored.lease_until_ms > now_ms):
-            return True
-    if report.instance == stored.instance or report.state in (JobState.SUCCEEDED, JobState.CANCELLED):
-        return False
-    # The previous holder can report after the next one: its write was delayed, or it has lost its broker connection.
-    received_ms = report.received_ms or 0
-    is_earlier = received_ms < stored.received_ms or (received_ms == stored.received_ms and not report.lease_until_ms)
-    return is_earlier and (stored.lease_until_ms > now_ms or stored.state == JobState.FAILED)
 
 
 def derive_child_submission(parent: Request, submission: str) -> str:
@@ -369,8 +190,15 @@ def get_job_path(target: bytes) -> str:
 _CONTROL_CHARACTERS = re.compile("[\x00-\x1f\x7f-\x9f\ud800-\udfff]")
 
 
-def parse_progress(body: object) -> list[Any]:
-    """Convert the decoded JSON body of a progress report to `JobRecord.progress`.
+class Progress(NamedTuple):
+    """An app's progress report. Its `percent` is from 0 to 100, or `NO_PERCENT`."""
+
+    percent: float
+    message: str
+
+
+def parse_progress(body: object) -> Progress:
+    """Parse the decoded JSON body of a progress report.
 
     Raises:
         ValueError: The body is invalid.
@@ -384,7 +212,7 @@ def parse_progress(body: object) -> list[Any]:
     if message is not None and not isinstance(message, str):
         raise ValueError('"message" must be a string')
     text = _CONTROL_CHARACTERS.sub(" ", (message or "")[:MAX_PROGRESS_MESSAGE_LENGTH])  # terminals display it
-    return [-1 if percent is None else percent, text]
+    return Progress(NO_PERCENT if percent is None else percent, text)
 
 
 class Job(NamedTuple):
@@ -398,7 +226,7 @@ class Job(NamedTuple):
     @property
     def cursor(self) -> str:
         """A string that sorts jobs by creation time, for `JobQuery.before`."""
-        return f"{self.record.created_ms:013d}{self.id}"
+        return f"{self.record.created_ms:0{CURSOR_TIME_DIGITS}d}{self.id}"
 
 
 class JobQuery(NamedTuple):
@@ -473,4 +301,8 @@ def build_listing(query: JobQuery, jobs: Iterable[Job], gaps: Iterable[HistoryGa
     evicted_ms, missed_ms = (max(times) for times in zip(HistoryGaps(), *gaps, strict=True))
     if query.states and not query.states & FINISHED_STATES:
         evicted_ms = 0
-    return JobListing(page, HistoryGaps(*(time if time >= oldest_ms else 0 for time in (evicted_ms, missed_ms))))
+    page_gaps = HistoryGaps(
+        evicted_ms=evicted_ms if evicted_ms >= oldest_ms else 0,
+        missed_ms=missed_ms if missed_ms >= oldest_ms else 0,
+    )
+    return JobListing(page, page_gaps)

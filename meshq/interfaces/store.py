@@ -6,7 +6,8 @@ from typing import NamedTuple, Protocol
 
 from meshq.core.delivery.idempotency import IdempotencyKey
 from meshq.core.job_limits import Allowance, AllowanceAction
-from meshq.core.jobs import JobListing, JobQuery, JobRecord, JobState, JobUpdate
+from meshq.core.job_updates import JobUpdate
+from meshq.core.jobs import JobListing, JobQuery, JobRecord, JobState
 from meshq.core.protocol.message import Turn
 
 
@@ -137,7 +138,7 @@ class Store(Protocol):
     async def update_jobs(
         self, service: str, caller: str, updates: Mapping[str, JobUpdate], lost_until_ms: int = 0
     ) -> dict[str, JobRecord]:
-        """Apply updates to jobs, each atomically and by the rules of `meshq.core.jobs.merge_update`.
+        """Apply updates to jobs, each atomically and by the rules of `meshq.core.job_updates.apply_update`.
 
         If the history is full, the oldest finished jobs are evicted. If it holds only unfinished jobs, new ones are not
         listed. Neither affects a cancellation.
@@ -149,7 +150,7 @@ class Store(Protocol):
             lost_until_ms: The creation time of the newest job of which an update was lost, in mesh time; or 0.
 
         Returns:
-            The new record of each of these jobs for which `meshq.core.jobs.is_noteworthy` holds, by job ID.
+            The new record of each of these jobs for which `meshq.core.job_updates.is_noteworthy` holds, by job ID.
         """
 
     async def get_job(self, service: str, caller: str, job_id: str) -> JobRecord | None:

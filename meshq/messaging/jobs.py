@@ -9,17 +9,12 @@ from contextlib import suppress
 from enum import Enum
 from itertools import islice
 
+from msgspec.structs import replace
+
 from meshq.core.delivery.idempotency import RetentionLimits
 from meshq.core.delivery.results import make_cancelled_result
-from meshq.core.jobs import (
-    CANCELLED_BY_CALLER,
-    UNFINISHED_STATES,
-    JobQuery,
-    JobRecord,
-    JobState,
-    JobUpdate,
-    get_job_path,
-)
+from meshq.core.job_updates import Accept, Cancel, Claim, JobUpdate, Report
+from meshq.core.jobs import CANCELLED_BY_CALLER, UNFINISHED_STATES, JobQuery, JobRecord, JobState, get_job_path
 from meshq.core.names import SERVICE_ID_PATTERN
 from meshq.core.protocol.message import Request
 from meshq.core.protocol.message_codec import encode_error_reply
@@ -45,7 +40,7 @@ class JobWriter:
 
     def __init__(self, store: Store) -> None:
         self._store = store
-        self._unwritten: defaultdict[tuple[str, str], dict[str, JobUpdate]] = defaultdict(dict)
+        self._unwritten: defaultdict[tuple[str, str], dict[str, Accept | Report]] = defaultdict(dict)
         """Maps (service, caller) to the updates by job ID."""
         self._lost_until_ms: dict[tuple[str, str], int] = {}
         self._flush_loop = FlushLoop("write the job history", self._unwritten, self._flush, FLUSH_INTERVAL_SECONDS)
@@ -54,32 +49,32 @@ class JobWriter:
         """Write the remaining updates, unless the store is unavailable."""
         await self._flush_loop.close()
 
-    def put(self, service: str, caller: str, job_id: str, update: JobUpdate) -> None:
+    def put(self, service: str, caller: str, job_id: str, update: Accept | Report) -> None:
         """Queue an update, replacing an unwritten one for the same job unless that is a success."""
         history = service, caller
         updates = self._unwritten[history]
-        if job_id in updates and updates[job_id].state == JobState.SUCCEEDED:
+        earlier = updates.get(job_id)
+        if isinstance(earlier, Report) and earlier.state == JobState.SUCCEEDED:
             return
         if len(updates) < MAX_UNWRITTEN_UPDATES or job_id in updates:
             updates[job_id] = update
         else:
-            self._lost_until_ms[history] = max(self._lost_until_ms.get(history, 0), update.created_ms or 0)
+            self._lost_until_ms[history] = max(self._lost_until_ms.get(history, 0), update.created_ms)
         self._flush_loop.wake()
 
     def put_accepted(self, request: Request, callee: str) -> None:
         """Queue the caller's record of a durable call that the broker or the spool has accepted."""
         created_ms = request.accepted_ms or 0
         delay_ms = request.delay_seconds * 1000
-        acceptance = JobUpdate(
-            JobState.SCHEDULED if delay_ms else JobState.QUEUED,
+        acceptance = Accept(
             created_ms=created_ms,
             labels=request.labels,
             submission=request.submission,
             path=get_job_path(request.target),
-            due_ms=created_ms + delay_ms if delay_ms else None,
-            root=request.lineage and request.lineage.root,
-            parent=request.lineage and request.lineage.parent,
+            due_ms=created_ms + delay_ms if delay_ms else 0,
         )
+        if request.lineage is not None:
+            acceptance = replace(acceptance, root=request.lineage.root, parent=request.lineage.parent)
         self.put(callee, request.caller, request.id, acceptance)
 
     def get(self, service: str, caller: str, job_id: str) -> JobUpdate | None:
@@ -92,7 +87,8 @@ class JobWriter:
         Raises:
             StoreUnavailableError: The updates are not retried.
         """
-        await self.write_earlier(service, caller, [job_id for job_id, update in updates.items() if update.state])
+        job_ids = [job_id for job_id, update in updates.items() if isinstance(update, Claim | Report)]
+        await self.write_earlier(service, caller, job_ids)
         return await self._store.update_jobs(service, caller, updates)
 
     async def write_earlier(self, service: str, caller: str, job_ids: list[str]) -> None:
@@ -130,10 +126,9 @@ class JobWriter:
 
 
 def _split(updates: Mapping[str, JobUpdate]) -> Iterable[Mapping[str, JobUpdate]]:
-    if len(updates) <= MAX_UPDATES_PER_WRITE:
-        return (updates,)
     items = iter(updates.items())
-    return iter(lambda: dict(islice(items, MAX_UPDATES_PER_WRITE)), {})
+    while batch := dict(islice(items, MAX_UPDATES_PER_WRITE)):
+        yield batch
 
 
 class CancelOutcome(Enum):
@@ -157,7 +152,7 @@ async def cancel_job(store: Store, service: str, caller: str, job_id: str, cance
     Raises:
         StoreUnavailableError: The store is unavailable.
     """
-    records = await store.update_jobs(service, caller, {job_id: JobUpdate(cancelled_by=cancelled_by)})
+    records = await store.update_jobs(service, caller, {job_id: Cancel(cancelled_by=cancelled_by)})
     record = records.get(job_id)
     if record is None or not record.is_finished:
         return CancelOutcome.REQUESTED
@@ -189,7 +184,7 @@ async def cancel_jobs(store: Store, jobs: Iterable[tuple[str, str, str]], cancel
     """Cancel jobs, each given as its service, its caller and its ID, like `cancel_job`."""
     updates: defaultdict[tuple[str, str], dict[str, JobUpdate]] = defaultdict(dict)
     for service, caller, job_id in jobs:
-        updates[service, caller][job_id] = JobUpdate(cancelled_by=cancelled_by)
+        updates[service, caller][job_id] = Cancel(cancelled_by=cancelled_by)
     for history, history_updates in updates.items():
         for batch in _split(history_updates):
             await store.update_jobs(*history, batch)
@@ -211,12 +206,12 @@ async def record_purged(store: Store, callee: str, calls: Iterable[Request]) -> 
     updates: defaultdict[str, dict[str, JobUpdate]] = defaultdict(dict)
     for call in calls:
         if call.is_job and re.fullmatch(SERVICE_ID_PATTERN, call.caller):
-            updates[call.caller][call.id] = JobUpdate(
-                JobState.CANCELLED,
-                instance="",
-                lease_until_ms=0,
-                cancelled_by="",
-                created_ms=call.accepted_ms,
+            updates[call.caller][call.id] = Report(
+                state=JobState.CANCELLED,
+                overrides_lease=True,
+                created_ms=call.accepted_ms or 0,
+                submission=call.submission,
+                replays=call.replays,
                 path=get_job_path(call.target),
             )
     for caller, caller_updates in updates.items():

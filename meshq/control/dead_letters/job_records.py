@@ -6,7 +6,8 @@ from contextlib import suppress
 from dataclasses import dataclass
 
 from meshq.control.dead_letters.replay_plan import ReplayMessage, ReplaySkipped
-from meshq.core.jobs import JobState, JobUpdate, get_job_path
+from meshq.core.job_updates import Accept
+from meshq.core.jobs import JobState, get_job_path
 from meshq.core.names import OPERATOR_NAME, SERVICE_ID_PATTERN
 from meshq.core.protocol import topology
 from meshq.core.protocol.dead_letters import DeadLetterEntry
@@ -42,9 +43,7 @@ class DeadLetterJobs:
     async def record_replay(self, letter: DeadLetterEntry, replay: ReplayMessage) -> None:
         callee = topology.parse_job_service(replay.queue)
         if self.store and callee and replay.reply_to and (job := self._find_job(letter, decode(replay.body))):
-            acceptance = JobUpdate(
-                JobState.QUEUED, created_ms=job.accepted_ms, path=get_job_path(job.target), replays=job.replays
-            )
+            acceptance = Accept(created_ms=job.accepted_ms or 0, path=get_job_path(job.target), replays=job.replays)
             with suppress(StoreUnavailableError):  # the receiver's claim reopens the record too
                 await self.store.update_jobs(callee, job.caller, {job.id: acceptance})
 

@@ -24,7 +24,7 @@ from math import ceil
 from pathlib import Path
 from typing import Any, NamedTuple, TypeVar
 
-import msgpack
+import msgspec
 
 from meshq.broker.embedded.storage import SqliteFile, Statement
 from meshq.core.delivery.completion import is_completed
@@ -38,19 +38,8 @@ from meshq.core.delivery.idempotency import (
     response_quota,
 )
 from meshq.core.job_limits import Allowance, AllowanceAction, Bucket, use_allowances
-from meshq.core.jobs import (
-    FINISHED_STATES,
-    HistoryGaps,
-    Job,
-    JobListing,
-    JobQuery,
-    JobRecord,
-    JobState,
-    JobUpdate,
-    build_listing,
-    is_noteworthy,
-    merge_update,
-)
+from meshq.core.job_updates import Cancel, JobUpdate, Report, apply_update, is_noteworthy
+from meshq.core.jobs import FINISHED_STATES, HistoryGaps, Job, JobListing, JobQuery, JobRecord, JobState, build_listing
 from meshq.core.protocol.message import Turn
 from meshq.interfaces import ClaimState, Clock, IdempotencyClaim, RequestRecord, StoreFullError, StoreUnavailableError
 from meshq.registry.embedded.jobs import JobIndex
@@ -121,8 +110,8 @@ class KeyStore(SqliteFile):
         """Write the entry asynchronously, or delete the key if `entry` is None."""
         statement: Statement = ("DELETE FROM key WHERE name = ?", (name,))
         if entry is not None:
-            fields = entry.value if isinstance(entry.value, tuple) else (entry.value,)
-            statement = ("INSERT OR REPLACE INTO key VALUES (?, ?, ?)", (name, msgpack.packb(fields), entry.until_ms))
+            value = msgspec.msgpack.encode(entry.value)
+            statement = ("INSERT OR REPLACE INTO key VALUES (?, ?, ?)", (name, value, entry.until_ms))
         self._unwritten_entries[name] = entry
         with self._committer.start() as batch:
             batch.retryable_statements.append(statement)
@@ -151,6 +140,10 @@ class _IdempotencyEntry(NamedTuple):
     owner: str
     status: int | None = None
     response: bytes | None = None
+
+
+def _must_survive_crash(update: JobUpdate) -> bool:
+    return isinstance(update, Cancel) or (isinstance(update, Report) and update.state in FINISHED_STATES)
 
 
 class _CallEntry(NamedTuple):
@@ -342,7 +335,7 @@ class EmbeddedStore:
         for job_id, update in updates.items():
             name = f"job:{service}:{caller}:{job_id}"
             stored = self._get(name, JobRecord)
-            if (record := merge_update(stored, update, now_ms)) is not None:
+            if (record := apply_update(stored, update, now_ms)) is not None:
                 self._put_job(name, Job(job_id, service, caller, record), stored)
             record = record or stored
             if record and is_noteworthy(record, update):
@@ -351,7 +344,7 @@ class EmbeddedStore:
             self._add_gaps(job.service, job.caller, HistoryGaps(evicted_ms=job.record.created_ms))
             if not job.record.cancelled_by:
                 self._put(name, job.record, self._retention.evicted_job_ttl)
-        if any(update.cancelled_by or update.state in FINISHED_STATES for update in updates.values()):
+        if any(_must_survive_crash(update) for update in updates.values()):
             await self._sync()
         return noteworthy
 
@@ -526,6 +519,6 @@ def _decode_entry(name: str, value: bytes, until_ms: int | None) -> _Entry | Non
     """Decode a row. Return None if that fails, for example because another version of meshq wrote it."""
     value_type = _VALUE_TYPES.get(name.partition(":")[0])
     try:
-        return None if value_type is None else _Entry(value_type(*msgpack.unpackb(value)), until_ms)
-    except (ValueError, TypeError, msgpack.UnpackException):
+        return None if value_type is None else _Entry(msgspec.msgpack.decode(value, type=value_type), until_ms)
+    except msgspec.DecodeError:
         return None

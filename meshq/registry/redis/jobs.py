@@ -18,10 +18,12 @@ from collections.abc import AsyncIterator, Awaitable, Callable, Iterator, Mappin
 from contextlib import suppress
 from typing import Any
 
-import msgpack
+import msgspec
 
 from meshq.core.delivery.idempotency import RetentionLimits, job_history_share
+from meshq.core.job_updates import JobUpdate
 from meshq.core.jobs import (
+    CURSOR_TIME_DIGITS,
     FINISHED_STATES,
     HistoryGaps,
     Job,
@@ -29,7 +31,6 @@ from meshq.core.jobs import (
     JobQuery,
     JobRecord,
     JobState,
-    JobUpdate,
     build_listing,
 )
 from meshq.interfaces import StoreUnavailableError
@@ -42,7 +43,7 @@ REPORT_INTERVAL_SECONDS = 5.0
 """How often a writer reports the size of a history and learns its share of the mesh-wide limit."""
 MAX_REMEMBERED_SHARES = 1000
 
-_EMPTY_RECORD = JobRecord()
+_RECORD_DECODER = msgspec.msgpack.Decoder(JobRecord)
 
 FunctionCaller = Callable[[str, str, list[str], Sequence[Any]], Awaitable[list[Any]]]
 """Calls a function as `RedisBatcher.call` does."""
@@ -79,7 +80,7 @@ class RedisJobHistory:
         name = f"{service}/{caller}"
         limit, report_due_at = self._shares.get(name) or (job_history_share(self._retention, other_jobs=0), 0.0)
         keys = [self._index_key(name, kind) for kind in ("unfinished", "finished", "gaps")]
-        args = (self._record_prefix(name), updates, _EMPTY_RECORD, limit, lost_until_ms, *self._ttls_ms)
+        args = (self._record_prefix(name), msgspec.msgpack.encode(dict(updates)), limit, lost_until_ms, *self._ttls_ms)
         ((size, noteworthy),) = await self._batcher.call("update_jobs", name, keys, args)
         # A history that is no larger than this update may be new, because Redis has lost its data.
         if time.monotonic() >= report_due_at or size <= len(updates):
@@ -159,7 +160,7 @@ class RedisJobHistory:
         filters = (query.id_prefix, dict.fromkeys(query.states or JobState, True), now_ms, substrings, generation)
         before = query.before
         while True:
-            bounds = (f"({before}" if before else "+", f"[{query.since_ms:013d}")
+            bounds = (f"({before}" if before else "+", f"[{query.since_ms:0{CURSOR_TIME_DIGITS}d}")
             args = (self._record_prefix(name), *bounds, SCAN_PAGE_SIZE, query.limit, *filters)
             ((last_cursor, matches, gap_times),) = await self._call_for_scan("scan_jobs", name, keys, args)
             yield matches, gap_times
@@ -180,21 +181,9 @@ def _decode_records(ids_and_values: list[bytes]) -> Iterator[tuple[str, JobRecor
             yield job_id.decode(errors="replace"), record
 
 
-_FIELD_TYPES = [str if isinstance(default, str) else bool if default is False else int for default in _EMPTY_RECORD]
-_PROGRESS_INDEX = JobRecord._fields.index("progress")
-
-
 def _decode_record(value: bytes) -> JobRecord | None:
     """Decode a record, or return None if it is invalid, so that one service cannot break every listing."""
     try:
-        fields = msgpack.unpackb(value)[: len(_FIELD_TYPES)]  # a later version may append fields
-        record = JobRecord(*fields)
-        types = list(map(type, fields))
-        JobState(record.state)
-        progress = record.describe_progress() or {}
-        if not (progress.get("percent", 0) <= 100 and isinstance(progress.get("message", ""), str)):
-            return None
-        types[_PROGRESS_INDEX] = int
-    except (ValueError, TypeError, LookupError, msgpack.UnpackException):
+        return _RECORD_DECODER.decode(value)
+    except (msgspec.DecodeError, RecursionError):
         return None
-    return record if types == _FIELD_TYPES else None

@@ -27,6 +27,7 @@ from meshq.registry.redis.errors import (
     is_data_error,
     is_generic_error,
 )
+from meshq.registry.redis.job_prelude import JOB_SCRIPTS, build_job_prelude
 from meshq.registry.redis.keys import RegistryKeys
 from meshq.registry.redis.url import RedisUrl
 
@@ -98,6 +99,7 @@ def _read_sources() -> Iterator[tuple[str, str]]:
         folder = files(__package__) / "lua" / group
         sources = {file.name.removesuffix(".lua"): file.read_text("utf-8") for file in folder.iterdir()}
         prelude = sources.pop(prelude_name)
+        sources |= {name: build_job_prelude() + sources[name] for name in JOB_SCRIPTS if name in sources}
         sources |= {alias: sources[name] for alias, name in ALIASES.items() if name in sources}
         for name, source in sorted(sources.items()):
             yield f"{group}/{name}", (prelude + source).replace("redis.call(", "checked_call(")

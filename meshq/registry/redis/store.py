@@ -43,7 +43,8 @@ from meshq.core.delivery.idempotency import (
     response_quota,
 )
 from meshq.core.job_limits import Allowance, AllowanceAction
-from meshq.core.jobs import JobListing, JobQuery, JobRecord, JobState, JobUpdate
+from meshq.core.job_updates import JobUpdate
+from meshq.core.jobs import JobListing, JobQuery, JobRecord, JobState
 from meshq.core.protocol.message import Turn
 from meshq.interfaces import ClaimState, IdempotencyClaim, RequestRecord, StoreFullError, StoreUnavailableError
 from meshq.registry.redis.batching import RedisBatcher

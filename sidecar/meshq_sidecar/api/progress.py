@@ -2,11 +2,10 @@
 
 import json
 from dataclasses import dataclass
-from typing import Any
 
 from meshq.core.errors import Code, problem_error
 from meshq.core.http import HttpResponse, SplitHeaders, method_not_allowed_response, not_found_response
-from meshq.core.jobs import parse_progress
+from meshq.core.jobs import Progress, parse_progress
 from meshq.interfaces import HttpExchange
 from meshq_sidecar.inbound.receiver import Receiver
 
@@ -50,7 +49,7 @@ class ProgressApi:
                 exchange.respond(not_found_response(detail))
 
 
-def _parse_body(body: bytes) -> list[Any]:
+def _parse_body(body: bytes) -> Progress:
     try:
         if len(body) > MAX_BODY_BYTES:
             raise ValueError(f"the body exceeds {MAX_BODY_BYTES} bytes")

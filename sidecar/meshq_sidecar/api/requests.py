@@ -14,6 +14,8 @@ from contextlib import suppress
 from itertools import islice, takewhile
 from typing import Any
 
+from msgspec.structs import replace
+
 from meshq.core.blobs import BlobRef
 from meshq.core.delivery.claim_check import make_call_key
 from meshq.core.delivery.completion import is_completed
@@ -28,7 +30,8 @@ from meshq.core.http import (
     method_not_allowed_response,
     problem_response,
 )
-from meshq.core.jobs import CANCELLED_BY_CALLER, JobRecord, JobState, merge_update
+from meshq.core.job_updates import apply_update
+from meshq.core.jobs import CANCELLED_BY_CALLER, JobRecord, JobState
 from meshq.core.protocol.message import ErrorReply, Request, Response, is_valid_message_id
 from meshq.core.protocol.message_codec import DecodeError, decode
 from meshq.core.streams import BodyStream
@@ -253,7 +256,9 @@ class RequestsApi:
     async def _read_job(self, call_id: str, callee: str) -> JobRecord:
         acceptance = self._job_writer.get(callee, self._service, call_id)
         job = await self._store.get_job(callee, self._service, call_id)
-        return (acceptance and merge_update(job, acceptance, self._clock.mesh_ms())) or job or JobRecord()
+        if acceptance is not None:
+            job = apply_update(job, acceptance, self._clock.mesh_ms()) or job
+        return job or JobRecord()
 
     async def _read_outcome(self, call_id: str, *, with_stored_body: bool) -> HttpResponse:
         record = await self._look_up_record(call_id)
@@ -264,7 +269,7 @@ class RequestsApi:
             if job.state == JobState.CANCELLED:
                 return _cancelled_response()
             if job.is_finished:  # its result is on the way
-                job = job._replace(state=JobState.RUNNING)
+                job = replace(job, state=JobState.RUNNING)
             return _pending_response(call_id, job.describe(self._clock.mesh_ms()))
         assert record is not None
         self._recorded_calls.pop(call_id, None)

@@ -4,9 +4,12 @@ import asyncio
 import logging
 from contextlib import suppress
 
+from msgspec.structs import replace
+
 from meshq.core.delivery import results
 from meshq.core.delivery.decisions import SendToDeadLetters
-from meshq.core.jobs import CANCELLED_BY_OPERATOR, ClaimDecision, JobState, JobUpdate, decide_claim, get_job_path
+from meshq.core.job_updates import Report, StartDecision, decide_start
+from meshq.core.jobs import CANCELLED_BY_OPERATOR, JobState, get_job_path
 from meshq.core.protocol import topology
 from meshq.core.protocol.dead_letters import DeadLetterEntry
 from meshq.core.protocol.message import Request
@@ -46,23 +49,29 @@ async def _try_report(
     """Return False if the store is unavailable, or if the job's holder may be alive and still finish it."""
     now_ms = context.clock.mesh_ms()
     identity = context.identity
-    report = JobUpdate(
-        JobState.FAILED, identity.instance, lease_until_ms=0, cancelled_by="", created_ms=request.accepted_ms, path=get_job_path(request.target),
-        reason=letter.reason, replays=request.replays, received_ms=now_ms, holder="dead-letter",
-        submission=request.submission, finished_ms=now_ms,
-    )  # fmt: skip
+    report = Report(
+        state=JobState.FAILED,
+        created_ms=request.accepted_ms or 0,
+        path=get_job_path(request.target),
+        submission=request.submission,
+        replays=request.replays,
+        instance=identity.instance,
+        version=str(identity.version),
+        claimed_ms=now_ms,
+        finished_ms=now_ms,
+        reason=letter.reason,
+    )
     with suppress(StoreUnavailableError):
         record = await context.store.get_job(callee, caller, request.id)
-        claim_decision = decide_claim(record, report._replace(attempt=request.attempt), now_ms)
-        if claim_decision is ClaimDecision.ELSEWHERE and record and record.lease_until_ms:
+        decision = decide_start(record, report, request.attempt, now_ms)
+        if decision is StartDecision.ELSEWHERE and record and record.lease_until_ms:
             return False
-        if claim_decision in (ClaimDecision.FINISHED, ClaimDecision.ELSEWHERE) or (
-            record and record.replays > request.replays
-        ):
+        is_replayed = record is not None and record.replays > report.replays
+        if is_replayed or decision in (StartDecision.FINISHED, StartDecision.ELSEWHERE):
             return True  # the job has finished, or continues as a retry or a replay
         served_by = str(identity) if callee == identity.service else callee
-        if record and claim_decision is ClaimDecision.CANCELLED:
-            report = report._replace(state=JobState.CANCELLED, reason="")
+        if record and decision is StartDecision.CANCELLED:
+            report = replace(report, state=JobState.CANCELLED, reason="")
             request = request if record.cancelled_by == CANCELLED_BY_OPERATOR else request._replace(callback=b"")
             result = results.encode_result(request, results.CANCELLED_PROBLEM, served_by, results.CANCELLED_REASON)
         else:

@@ -3,18 +3,22 @@
 from asyncio import gather
 from random import Random
 
-from meshq.core.delivery.idempotency import KEY_TTL_SECONDS, RetentionLimits
-from meshq.core.jobs import (
-    CLAIM,
+from msgspec.structs import replace
+
+from meshq.core.delivery.idempotency import RetentionLimits
+from meshq.core.job_updates import (
     CLOCK_TOLERANCE_MS,
-    FINISHED_STATES,
-    RUN_DIGITS,
+    KEY_TTL_MS,
     SUCCESSOR_GRACE_MS,
-    JobQuery,
-    JobRecord,
-    JobState,
+    Accept,
+    Cancel,
+    Claim,
+    Defer,
     JobUpdate,
+    Read,
+    Report,
 )
+from meshq.core.jobs import FINISHED_STATES, RUN_DIGITS, JobQuery, JobRecord, JobState
 from tests.contract.differential.pair import Pair, Timeline
 
 LEASE_MS = 2000
@@ -32,40 +36,42 @@ def _draw_update(rng: Random, now_ms: int, stored: JobRecord | None) -> JobUpdat
         return rng.choice(times_ms) + rng.choice([-1, 0, 0, 1])
 
     ended_ms = stored.finished_ms or now_ms
-    message = JobUpdate(
-        created_ms=near(ended_ms, ended_ms - CLOCK_TOLERANCE_MS, ended_ms + round(KEY_TTL_SECONDS * 1000)),
-        path=rng.choice(["/a", "/running/,order=7,", ""]),
-        submission=rng.choice(SUBMISSIONS),
-        replays=rng.choice([0, 0, 0, stored.replays, stored.replays + 1]),
-    )
-    (kind,) = rng.choices(["accept", "cancel", "defer", "poll", "claim", "report"], weights=[8, 1, 2, 1, 10, 12])
+    created_ms = near(ended_ms, ended_ms - CLOCK_TOLERANCE_MS, ended_ms + KEY_TTL_MS)
+    message = {
+        "path": rng.choice(["/a", "/running/,order=7,", ""]),
+        "submission": rng.choice(SUBMISSIONS),
+        "replays": rng.choice([0, 0, 0, stored.replays, stored.replays + 1]),
+    }
+    (kind,) = rng.choices(["accept", "cancel", "defer", "read", "claim", "report"], weights=[8, 1, 2, 1, 10, 12])
     match kind:
         case "accept":
-            root, parent = rng.choice([(None, None), ("top", "top"), ("other", "middle")])
-            return message._replace(
-                state=rng.choice([JobState.QUEUED, JobState.SCHEDULED]),
-                created_ms=0 if rng.random() < 0.1 else message.created_ms,
+            root, parent = rng.choice([("", ""), ("top", "top"), ("other", "middle")])
+            return Accept(
+                **message,
+                created_ms=0 if rng.random() < 0.1 else created_ms,
                 labels=rng.choice(["", ",order=7,", ",order=7,tenant=acme,", ",order=77,tenant=acme,"]),
-                due_ms=near(now_ms, now_ms + LEASE_MS),
+                due_ms=rng.choice([0, near(now_ms, now_ms + LEASE_MS)]),
                 root=root,
                 parent=parent,
             )
         case "cancel":
-            return JobUpdate(cancelled_by=rng.choice(["caller", "operator"]))
+            return Cancel(cancelled_by=rng.choice(["caller", "operator"]))
         case "defer":
-            return JobUpdate(created_ms=message.created_ms, due_ms=now_ms + LEASE_MS, limit="rate 1/s")
-        case "poll":
-            return JobUpdate()
+            return Defer(created_ms=created_ms, due_ms=now_ms + LEASE_MS, limit="rate 1/s")
+        case "read":
+            return Read()
 
     instance, holder = rng.choice([("a", "a1"), ("a", "a1"), ("a", "a2"), ("b", "b1"), ("b", "b1")])
     attempt = rng.randint(1, 3)
-    claim = message._replace(
-        state=CLAIM,
+    claim = Claim(
+        **message,
+        created_ms=created_ms,
         instance=instance,
+        version=f"1.0.0-{instance}",
         holder=holder,
         attempt=attempt,
         lease_until_ms=near(now_ms, now_ms + LEASE_MS),
-        received_ms=near(stored.received_ms or now_ms),
+        claimed_ms=near(stored.claimed_ms or now_ms),
         is_alone=rng.random() < 0.5,
     )
     if kind == "claim":
@@ -73,14 +79,20 @@ def _draw_update(rng: Random, now_ms: int, stored: JobRecord | None) -> JobUpdat
 
     states = [JobState.RUNNING, JobState.QUEUED, JobState.RETRYING, JobState.FAILED, JobState.SUCCEEDED]
     (state,) = rng.choices([*states, JobState.CANCELLED], weights=[3, 2, 4, 5, 1, 1])
-    report = claim._replace(state=state, has_children=rng.choice([None, True]), progress=rng.choice([0, [12.5, "€"]]))
+    report = replace(claim.to_report(), state=state, has_children=rng.random() < 0.5)
+    if rng.random() < 0.5:
+        report = replace(report, progress_percent=rng.choice([0, 12.5, 33.3]), progress_message="€")
     if state is not JobState.RUNNING:
-        report = report._replace(lease_until_ms=0)
+        status, cause = rng.choice([(None, None), (0, ""), (500, "KeyError")])
+        report = replace(report, lease_until_ms=0, status=status, cause=cause)
     if state is JobState.RETRYING:
-        return report._replace(next_attempt=attempt + 1, due_ms=near(now_ms, now_ms - SUCCESSOR_GRACE_MS))
+        due_ms = near(now_ms, now_ms - SUCCESSOR_GRACE_MS)
+        return replace(report, next_attempt=attempt + 1, deferrals=attempt - 1, due_ms=due_ms)
     if state in FINISHED_STATES:
         finished_ms = None if state is JobState.CANCELLED else near(stored.resubmitted_ms or now_ms)
-        return report._replace(cancelled_by="", holder=rng.choice(["", "", "dead-letter"]), finished_ms=finished_ms)
+        report = replace(report, finished_ms=finished_ms, reason="attempts" if state is JobState.FAILED else "")
+        from_dead_letter = replace(report, holder="", attempt=None)
+        return from_dead_letter if rng.random() < 0.3 else replace(report, overrides_lease=True)
     return report
 
 
@@ -133,7 +145,8 @@ async def search_expiring_jobs(store: Pair, timeline: Timeline, rng: Random) -> 
 async def overflow_job_history(store: Pair, timeline: Timeline, rng: Random) -> None:
     """There is one history, because Redis limits each separately, and the embedded store limits their sum."""
     ids = [f"j{number}" for number in range(5)]
-    for update in (JobUpdate(CLAIM, "a", timeline.now_ms + LEASE_MS, attempt=1), JobUpdate(JobState.RETRYING, "a", 0)):
+    claim = Claim(instance="a", holder="a1", claimed_ms=0, lease_until_ms=timeline.now_ms + LEASE_MS, attempt=1)
+    for update in (claim, Report(state=JobState.RETRYING, instance="a", holder="a1")):
         for job_id in ids:  # start with a backlog of retries that does not fit
             await store.update_jobs("ocr", "shop", {job_id: update})
     timeline.advance(round(SMALL_HISTORY.evicted_job_ttl * 1000))
@@ -141,7 +154,7 @@ async def overflow_job_history(store: Pair, timeline: Timeline, rng: Random) -> 
         if rng.random() < 0.2:
             timeline.jump(far_probability=0.2)
         elif rng.random() < 0.15:
-            success = JobUpdate(JobState.SUCCEEDED, instance="a", lease_until_ms=0, cancelled_by="")
+            success = Report(state=JobState.SUCCEEDED, instance="a", overrides_lease=True)
             await store.update_jobs("ocr", "shop", {ids.pop(0): success})
             ids.append(f"k{step}")
         else:
@@ -154,15 +167,15 @@ async def overflow_job_history(store: Pair, timeline: Timeline, rng: Random) -> 
 
 async def reuse_id_of_expired_job(store: Pair, timeline: Timeline, rng: Random) -> None:
     """Redis still has the index entries of the expired jobs, which must not affect the new ones."""
-    failure = JobUpdate(JobState.FAILED, instance="a", created_ms=timeline.now_ms)
+    failure = Report(state=JobState.FAILED, instance="a", created_ms=timeline.now_ms)
     half_ttl_ms = round(SMALL_HISTORY.finished_job_ttl * 1000 / 2)
     await store.update_jobs("ocr", "shop", {"replayed": failure, "resubmitted": failure})
     timeline.advance(half_ttl_ms)
-    await store.update_jobs("ocr", "shop", {"other": failure._replace(created_ms=timeline.now_ms)})
+    await store.update_jobs("ocr", "shop", {"other": replace(failure, created_ms=timeline.now_ms)})
     timeline.advance(half_ttl_ms)
     updates = {
-        "replayed": JobUpdate(JobState.QUEUED, created_ms=failure.created_ms, replays=1),
-        "resubmitted": failure._replace(created_ms=timeline.now_ms),
+        "replayed": Accept(created_ms=failure.created_ms, replays=1),
+        "resubmitted": replace(failure, created_ms=timeline.now_ms),
     }
     for job_id, update in updates.items():
         await store.update_jobs("ocr", "shop", {job_id: update})
@@ -173,8 +186,8 @@ async def reuse_id_of_expired_job(store: Pair, timeline: Timeline, rng: Random) 
 async def replace_expired_jobs(store: Pair, timeline: Timeline, rng: Random) -> None:
     """Expired jobs take up no room in either index."""
     for step in range(30):
-        await store.update_jobs("ocr", "shop", {f"j{step}": JobUpdate(JobState.SUCCEEDED, instance="a")})
+        await store.update_jobs("ocr", "shop", {f"j{step}": Report(state=JobState.SUCCEEDED, instance="a")})
         if step % 5 == 0:
-            await store.update_jobs("ocr", "shop", {f"waiting{step}": JobUpdate(JobState.QUEUED)})
+            await store.update_jobs("ocr", "shop", {f"waiting{step}": Accept()})
         await store.list_jobs(JobQuery(), timeline.now_ms)
         timeline.advance(round(SMALL_HISTORY.finished_job_ttl * 1000 * rng.choice([0.5, 0.6])))

@@ -17,7 +17,8 @@ import redis
 from meshq.core.acl import permissions
 from meshq.core.delivery.idempotency import IdempotencyKey
 from meshq.core.job_limits import AllowanceAction, JobLimit, find_allowances
-from meshq.core.jobs import JobQuery, JobState, JobUpdate
+from meshq.core.job_updates import Accept, Cancel, Report
+from meshq.core.jobs import JobQuery, JobState
 from meshq.core.names import OPERATOR_NAME, InvalidNameError
 from meshq.core.registry.instances import CurrentVersionRecord, InstanceLoad, InstanceState
 from meshq.core.registry.load_reports import LoadReport
@@ -143,10 +144,12 @@ async def test_service_acl_allows_all_sidecar_operations(users: ServiceUsers) ->
             await store.complete_key(KEY, "a", b"yes", 200, LONG_TTL_SECONDS)
             assert await store.claim_key(KEY, "b", LONG_TTL_SECONDS) == IdempotencyClaim(ClaimState.DONE, b"yes")
             await callers_store.record_accepted("shop", "orders", ["r", "r2"], LONG_TTL_SECONDS)
-            await store.update_jobs("orders", "shop", {"r": JobUpdate(JobState.SUCCEEDED, "a")})
+            await store.update_jobs("orders", "shop", {"r": Report(state=JobState.SUCCEEDED, instance="a")})
             assert await callers_store.get_job("orders", "shop", "r") is not None
-            assert await callers_store.update_jobs("orders", "shop", {"r2": JobUpdate(cancelled_by="caller")})
-            assert await store.update_jobs("orders", "shop", {"r2": JobUpdate(JobState.QUEUED, "a", 1)})
+            assert await callers_store.update_jobs("orders", "shop", {"r2": Cancel(cancelled_by="caller")})
+            assert await store.update_jobs(
+                "orders", "shop", {"r2": Report(state=JobState.QUEUED, instance="a", lease_until_ms=1)}
+            )
             await callers_store.put_result("shop", "r", "orders", b"result", 200)
             assert await callers_store.get_request("shop", "r") == RequestRecord(b"result", "orders")
             replay = build_replay_spec(PAID.subscription, PAID_QUEUE, 2)
@@ -174,7 +177,7 @@ async def test_service_acl_denies_access_to_other_services_data(users: ServiceUs
         await store.claim_key(KEY, "a", LONG_TTL_SECONDS)
         await store.complete_key(KEY, "a", b"CARD 4111", 200, LONG_TTL_SECONDS)
         await store.record_accepted("orders", "shop", ["r"], LONG_TTL_SECONDS)
-        await store.update_jobs("orders", "billing", {"r": JobUpdate(JobState.QUEUED)})
+        await store.update_jobs("orders", "billing", {"r": Accept()})
         await store.put_result("orders", "r", "shop", b"result", 200)
         await store.add_usage("orders", {"ann": LONG_TTL_SECONDS})
     with redis.Redis.from_url(users.url) as admin, redis.Redis.from_url(users.url_for("evil")) as evil:

@@ -4,28 +4,28 @@ import asyncio
 from typing import Any
 
 from meshq.core.delivery.idempotency import RetentionLimits
-from meshq.core.jobs import HistoryGaps, JobQuery, JobRecord, JobState, JobUpdate
+from meshq.core.job_updates import Accept, Cancel, JobUpdate, Read, Report
+from meshq.core.jobs import HistoryGaps, JobQuery, JobRecord, JobState
 from meshq.interfaces import Store
 from tests.contract.store.backends import SHORT_TTL_SECONDS, StoreBackend
 
 NOW_MS = 4_000_000_000_000
 """Later than any store's clock, so that a lease is valid for all of them."""
 LEASE_MS = NOW_MS + 30_000
-CANCEL = JobUpdate(cancelled_by="caller")
+CANCEL = Cancel(cancelled_by="caller")
 SMALL_HISTORY = RetentionLimits(max_jobs=0, min_jobs_per_history=3, evicted_job_ttl=SHORT_TTL_SECONDS)
 
 
-def accepted(created_ms: int = 1, state: JobState = JobState.QUEUED, **fields: Any) -> JobUpdate:
-    return JobUpdate(state, created_ms=created_ms, **fields)
+def accepted(created_ms: int = 1, **fields: Any) -> Accept:
+    return Accept(created_ms=created_ms, **fields)
 
 
-def held(state: JobState = JobState.QUEUED, instance: str = "a", created_ms: int = 1, **fields: Any) -> JobUpdate:
-    return JobUpdate(state, instance, LEASE_MS, created_ms=created_ms, **fields)
+def held(state: JobState = JobState.QUEUED, instance: str = "a", created_ms: int = 1, **fields: Any) -> Report:
+    return released(state, instance, created_ms, lease_until_ms=LEASE_MS, **fields)
 
 
-def released(state: JobState, instance: str = "a", created_ms: int = 1, **fields: Any) -> JobUpdate:
-    cancelled_by = None if state in (JobState.QUEUED, JobState.RETRYING) else ""
-    return JobUpdate(state, instance, 0, cancelled_by, created_ms=created_ms, **fields)
+def released(state: JobState, instance: str = "a", created_ms: int = 1, **fields: Any) -> Report:
+    return Report(state=state, overrides_lease=True, instance=instance, created_ms=created_ms, **fields)
 
 
 async def apply(store: Store, job_id: str, *updates: JobUpdate) -> JobRecord | None:
@@ -42,8 +42,18 @@ async def find(store: Store, **filters: Any) -> list[str]:
 async def test_record_combines_the_updates_of_caller_and_instance_in_either_order(stores: StoreBackend) -> None:
     store = await stores.connect()
     acceptance = accepted(path="/read", labels=",order=7,")
-    start = held(JobState.RUNNING, attempt=1, progress=[12.5, "Seite 8 für €"])
-    expected = JobRecord("running", "a", LEASE_MS, "", 1, 1, 0, ",order=7,", "/read", progress=[12.5, "Seite 8 für €"])
+    start = held(JobState.RUNNING, attempt=1, progress_percent=12.5, progress_message="Seite 8 für €")
+    expected = JobRecord(
+        state=JobState.RUNNING,
+        instance="a",
+        lease_until_ms=LEASE_MS,
+        attempt=1,
+        created_ms=1,
+        labels=",order=7,",
+        path="/read",
+        progress_percent=12.5,
+        progress_message="Seite 8 für €",
+    )
     assert await apply(store, "j1", acceptance, start) == expected
     assert await apply(store, "j2", start, acceptance) == expected
     assert await store.get_job("ocr", "other", "j1") is None
@@ -63,7 +73,7 @@ async def test_either_cancellation_or_start_wins_when_they_race(stores: StoreBac
 async def test_cancellation_of_held_job_is_reported_to_its_instance_and_prevents_a_retry(stores: StoreBackend) -> None:
     store = await stores.connect()
     await apply(store, "j1", held(JobState.RUNNING), CANCEL)
-    reported = await store.update_jobs("ocr", "front", {"j1": JobUpdate(), "unknown": JobUpdate()})
+    reported = await store.update_jobs("ocr", "front", {"j1": Read(), "unknown": Read()})
     assert {job_id: record.state for job_id, record in reported.items()} == {"j1": JobState.RUNNING}
     record = await apply(store, "j1", released(JobState.RETRYING), held(instance="b"))
     assert record
@@ -81,7 +91,7 @@ async def test_success_is_final_but_a_failed_job_can_be_replayed(stores: StoreBa
 
 async def test_late_release_does_not_overwrite_the_next_holder(stores: StoreBackend) -> None:
     record = await apply(
-        await stores.connect(), "j1", held(), held(instance="b", received_ms=2), released(JobState.QUEUED)
+        await stores.connect(), "j1", held(), held(instance="b", claimed_ms=2), released(JobState.QUEUED)
     )
     assert record
     assert (record.instance, record.lease_until_ms) == ("b", LEASE_MS)
@@ -101,9 +111,9 @@ async def test_listing_filters_by_caller_parent_root_and_generation(stores: Stor
 async def test_listing_filters_by_service_state_label_time_and_id(stores: StoreBackend) -> None:
     store = await stores.connect()
     updates = {
-        "later": accepted(1, JobState.SCHEDULED, due_ms=NOW_MS + 1, labels=",order=7,tenant=acme,"),
-        "due": accepted(2, JobState.SCHEDULED, due_ms=NOW_MS, labels=",order=77,tenant=acme,"),
-        "lost": held(JobState.RUNNING, created_ms=3)._replace(lease_until_ms=NOW_MS - 1),
+        "later": accepted(1, due_ms=NOW_MS + 1, labels=",order=7,tenant=acme,"),
+        "due": accepted(2, due_ms=NOW_MS, labels=",order=77,tenant=acme,"),
+        "lost": released(JobState.RUNNING, created_ms=3, lease_until_ms=NOW_MS - 1),
         "done": released(JobState.SUCCEEDED, created_ms=5, path="/running/,order=7,"),
     }
     await store.update_jobs("ocr", "front", updates)
@@ -196,7 +206,7 @@ async def test_jobs_are_filtered_by_the_namespace_of_their_service(stores: Store
 async def test_matching_jobs_are_counted_by_their_current_state(stores: StoreBackend) -> None:
     store = await stores.connect()
     await store.update_jobs("mail", "front", {f"m{number}": accepted() for number in range(1001)})  # two scan pages
-    await apply(store, "due", accepted(state=JobState.SCHEDULED, due_ms=5, path="/,order=7,"))
+    await apply(store, "due", accepted(due_ms=5, path="/,order=7,"))
     await apply(store, "failed", accepted(9, labels=",order=7,"), released(JobState.FAILED, created_ms=9))
 
     for query, counts in (

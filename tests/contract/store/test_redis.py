@@ -9,7 +9,8 @@ from typing import Any
 import pytest
 
 from meshq.core.delivery.idempotency import LARGE_RESPONSE_BYTES, IdempotencyKey, RetentionLimits
-from meshq.core.jobs import JobQuery, JobState, JobUpdate
+from meshq.core.job_updates import Accept, Cancel, Read, Report
+from meshq.core.jobs import JobQuery, JobState
 from meshq.interfaces import ClaimState, IdempotencyClaim, RequestRecord, Store, StoreFullError, StoreUnavailableError
 from meshq.registry.redis.batching import MAX_ITEMS_PER_CALL, MAX_PENDING_BYTES
 from meshq.registry.redis.registry import RedisRegistry
@@ -38,7 +39,7 @@ def all_operations(store: Store) -> list[Callable[[], Awaitable[object]]]:
         lambda: store.record_accepted("shop", "orders", ["r"], LONG_TTL_SECONDS),
         lambda: store.put_result("shop", "r", "orders", b"result", 200),
         lambda: store.get_request("shop", "r"),
-        lambda: store.update_jobs("orders", "shop", {"r": JobUpdate(cancelled_by="caller")}),
+        lambda: store.update_jobs("orders", "shop", {"r": Cancel(cancelled_by="caller")}),
         lambda: store.get_job("orders", "shop", "r"),
         lambda: store.acquire_lease("copy", "a", LONG_TTL_SECONDS),
         lambda: store.put_offset("copy", 1),
@@ -207,11 +208,11 @@ async def test_full_redis_rejects_new_data_but_lets_work_finish(fault_redis: Red
             assert await store.get_request("shop", "r") == RequestRecord(b"result", "orders")
             assert await store.claim_key(key, "b", LONG_TTL_SECONDS) == IdempotencyClaim(ClaimState.DONE, b"yes")
 
-            await store.update_jobs("ocr", "shop", {f"j{n}": JobUpdate(JobState.QUEUED) for n in range(200)})
+            await store.update_jobs("ocr", "shop", {f"j{n}": Accept() for n in range(200)})
             assert sum((await store.count_jobs(JobQuery(service="ocr"), 0)).values()) == 100
-            running = {"held": JobUpdate(JobState.RUNNING, "a", 4_000_000_000_000)}
+            running = {"held": Report(state=JobState.RUNNING, instance="a", lease_until_ms=4_000_000_000_000)}
             await store.update_jobs("ocr", "shop", running)
-            await store.update_jobs("ocr", "shop", {"held": JobUpdate(cancelled_by="caller")})
+            await store.update_jobs("ocr", "shop", {"held": Cancel(cancelled_by="caller")})
             assert (await store.update_jobs("ocr", "shop", running))["held"].cancelled_by == "caller"
 
             await client.execute_command("ACL", "SETUSER", "default", "-info")
@@ -293,7 +294,7 @@ async def test_concurrent_operations_of_the_same_kind_are_batched_into_one_funct
     await asyncio.gather(*(operation() for operation in all_operations(store)))
     async with stores.redis() as client:
         await client.config_resetstat()
-        starts = (store.update_jobs("orders", "shop", {f"r{n}": JobUpdate()}) for n in range(100))
+        starts = (store.update_jobs("orders", "shop", {f"r{n}": Read()}) for n in range(100))
         accepts = (store.record_accepted("shop", "orders", [f"r{n}"], LONG_TTL_SECONDS) for n in range(100))
         results = (store.put_result("shop", f"t{n}", "orders", b"result", 200) for n in range(100))
         await asyncio.gather(*starts, *accepts, *results)
@@ -391,7 +392,7 @@ async def test_meshes_are_isolated(stores: RedisStoreBackend) -> None:
 async def test_corrupt_job_history_is_reported_as_a_gap_and_does_not_hide_the_others(stores: RedisStoreBackend) -> None:
     store = await stores.connect()
     for caller in ("evil", "shop"):
-        await store.update_jobs("orders", caller, {f"{caller}-1": JobUpdate("queued")})
+        await store.update_jobs("orders", caller, {f"{caller}-1": Accept()})
     async with stores.redis() as client:
         await client.set("meshq:test:jobs:{orders/evil}:unfinished", "not an index")
     jobs, gaps = await store.list_jobs(JobQuery(), 7)

@@ -6,7 +6,8 @@ from typing import Any
 import pytest
 
 from meshq.core.delivery.idempotency import RetentionLimits
-from meshq.core.jobs import JobState, JobUpdate
+from meshq.core.job_updates import Accept, Report
+from meshq.core.jobs import JobState
 from meshq.core.protocol.message import Response
 from meshq.core.protocol.message_codec import encode_response
 from meshq.registry.embedded.store import EmbeddedStore
@@ -18,8 +19,14 @@ SUCCEEDED = RUNNING | {"state": JobState.SUCCEEDED, "status": 200}
 
 async def add_job(harness: Harness, name: str, service: str = "ocr", age_ms: int = 0, **fields: Any) -> str:
     """Record a job whose ID starts with the hexadecimal digits `name`, and return that ID."""
-    job_id, fields = name.ljust(48, "0"), {"state": JobState.QUEUED, "path": "/scan", **fields}
-    await harness.store.update_jobs(service, "shop", {job_id: JobUpdate(created_ms=harness.now_ms - age_ms, **fields)})
+    job_id = name.ljust(48, "0")
+    accepted_fields = {"path": "/scan"} | {
+        key: fields.pop(key) for key in ("path", "labels", "due_ms") if key in fields
+    }
+    acceptance = Accept(created_ms=harness.now_ms - age_ms, **accepted_fields)
+    await harness.store.update_jobs(service, "shop", {job_id: acceptance})
+    if fields:
+        await harness.store.update_jobs(service, "shop", {job_id: Report(**fields)})
     return job_id
 
 
@@ -30,7 +37,7 @@ async def list_names(harness: Harness, query: str) -> str:
 async def test_listing_filters_by_service_state_label_and_time(harness: Harness) -> None:
     await add_job(harness, "a", age_ms=7_200_000, labels=",order=7,tenant=acme,", **SUCCEEDED)
     await add_job(harness, "b", age_ms=2000, labels=",tenant=acme,")
-    await add_job(harness, "c", "mail", state=JobState.SCHEDULED, due_ms=harness.now_ms + 60_000)
+    await add_job(harness, "c", "mail", due_ms=harness.now_ms + 60_000)
 
     for query, names in {
         "": "cba",
@@ -58,7 +65,9 @@ async def test_listing_has_a_cursor_only_if_more_jobs_exist(harness: Harness) ->
 
 
 async def test_job_is_found_by_a_unique_id_prefix(harness: Harness) -> None:
-    job_id = await add_job(harness, "abcd1", labels=",order=7,", progress=[40, "page 8"], **SUCCEEDED)
+    job_id = await add_job(
+        harness, "abcd1", labels=",order=7,", progress_percent=40, progress_message="page 8", **SUCCEEDED
+    )
     await add_job(harness, "abcd2", "mail")
 
     job = (await harness.control("GET /v1/jobs/abcd1")).json()
@@ -138,7 +147,7 @@ async def test_cli_explains_a_version_selector_and_an_unknown_service(harness: H
 async def test_cli_does_not_print_control_characters_from_a_record(harness: Harness) -> None:
     text = "\x1b[2J\x9b"
     fields = RUNNING | {"instance": text, "version": text, "path": text, "labels": f",{text}={text},"}
-    await add_job(harness, f"aaaa{text}", progress=[40, text], **fields)
+    await add_job(harness, f"aaaa{text}", progress_percent=40, progress_message=text, **fields)
 
     for arguments in (["list"], ["show", "aaaa"], ["cancel", "aaaa"]):
         output = (await harness.cli("jobs", *arguments)).out

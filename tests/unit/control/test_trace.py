@@ -20,7 +20,7 @@ from meshq.core.diagnostics.journal import (
     matches_id,
 )
 from meshq.core.http import FailureKind, HttpRequest, HttpResponse, RequestFailure, json_response
-from meshq.core.jobs import Job, JobRecord
+from meshq.core.jobs import Job, JobRecord, JobState
 from meshq.core.names import parse_version
 from meshq.core.protocol.message import Request
 from meshq.core.registry.instances import ADMIN_ENDPOINT, Instance, InstanceState, ServiceRecord, Snapshot
@@ -150,14 +150,14 @@ def test_trace_state_and_summary_are_derived_from_journal_entries_and_dead_lette
 @pytest.mark.parametrize(
     ("record", "last_attempt", "state"),
     [
-        (JobRecord("queued"), None, "waiting"),
-        (JobRecord("scheduled", due_ms=20_000), None, "waiting"),
-        (JobRecord("running", lease_until_ms=20_000), None, "running"),
-        (JobRecord("running", lease_until_ms=9000), None, "unknown"),
-        (JobRecord("running", lease_until_ms=20_000), attempt_step(code=200, decision="done"), "done"),
-        (JobRecord("cancelled"), attempt_step(code=500, decision="retry", retryAt=20_000), "cancelled"),
-        (JobRecord("succeeded", replays=1), attempt_step(), "done"),
-        (JobRecord("failed"), None, "failed"),
+        (JobRecord(state=JobState.QUEUED), None, "waiting"),
+        (JobRecord(state=JobState.SCHEDULED, due_ms=20_000), None, "waiting"),
+        (JobRecord(state=JobState.RUNNING, lease_until_ms=20_000), None, "running"),
+        (JobRecord(state=JobState.RUNNING, lease_until_ms=9000), None, "unknown"),
+        (JobRecord(state=JobState.RUNNING, lease_until_ms=20_000), attempt_step(code=200, decision="done"), "done"),
+        (JobRecord(state=JobState.CANCELLED), attempt_step(code=500, decision="retry", retryAt=20_000), "cancelled"),
+        (JobRecord(state=JobState.SUCCEEDED, replays=1), attempt_step(), "done"),
+        (JobRecord(state=JobState.FAILED), None, "failed"),
     ],
 )
 def test_trace_state_of_a_job_is_the_later_of_its_record_and_the_journals(

@@ -4,7 +4,8 @@ import asyncio
 
 import pytest
 
-from meshq.core.jobs import CLAIM, ClaimDecision, JobQuery, JobRecord, JobState, JobUpdate, decide_claim
+from meshq.core.job_updates import Accept, Claim, StartDecision, decide_start
+from meshq.core.jobs import JobQuery, JobRecord, JobState
 from meshq.core.protocol.message import Request
 from meshq.core.protocol.message_codec import encode
 from meshq.interfaces import Publication
@@ -79,10 +80,13 @@ async def test_submission_restarts_a_failed_job_at_once(
     assert await get_states(harness) == ["cancelled" if is_cancelled else "succeeded"]
 
 
-@pytest.mark.parametrize(("created_ms", "decision"), [(9_500, ClaimDecision.START), (5_000, ClaimDecision.FINISHED)])
-def test_restart_tolerates_a_caller_whose_clock_lags(created_ms: int, decision: ClaimDecision) -> None:
-    failed = JobRecord(JobState.FAILED, finished_ms=10_000, submission="a")
-    assert decide_claim(failed, JobUpdate(CLAIM, created_ms=created_ms, submission="b"), 11_000) is decision
+@pytest.mark.parametrize(("created_ms", "decision"), [(9_500, StartDecision.START), (5_000, StartDecision.FINISHED)])
+def test_restart_tolerates_a_caller_whose_clock_lags(created_ms: int, decision: StartDecision) -> None:
+    failed = JobRecord(state=JobState.FAILED, finished_ms=10_000, submission="a")
+    claim = Claim(
+        created_ms=created_ms, submission="b", instance="i", holder="h", claimed_ms=0, lease_until_ms=1, attempt=1
+    )
+    assert decide_start(failed, claim, attempt=1, now_ms=11_000) is decision
 
 
 async def test_submission_renews_an_expired_result(harness: Harness) -> None:
@@ -112,7 +116,7 @@ async def test_service_that_knows_a_jobs_id_can_neither_affect_nor_hide_the_job(
         await harness.publish_raw(message, "evil")
     await asyncio.sleep(1)
     for history in (("ocr", "evil"), ("evil", "shop")):
-        await harness.store.update_jobs(*history, dict.fromkeys([job_id, job_id + "0"], JobUpdate(JobState.QUEUED)))
+        await harness.store.update_jobs(*history, dict.fromkeys([job_id, job_id + "0"], Accept()))
 
     assert ((await shop.result(job_id)).json()["state"], ocr.app.requests, shop.app.requests) == ("scheduled", [], [])
     await harness.cli("jobs", "cancel", job_id[:12])

@@ -1,4 +1,4 @@
-"""Lets a job's record decide whether it runs (`meshq.core.jobs.decide_claim`), and keeps the record up to date.
+"""Lets a job's record decide whether it runs (`meshq.core.job_updates.decide_start`), and keeps it up to date.
 
 A job has no connected caller, and any replica of the caller or an operator can cancel it. So a cancellation travels
 through the job's record, where it also outlasts a retry or a crash, instead of through this instance's queue.
@@ -11,6 +11,8 @@ from dataclasses import dataclass
 from secrets import token_hex
 from typing import Any
 
+from msgspec.structs import replace
+
 from meshq.core.delivery.decisions import (
     DEFERRAL_SECONDS,
     CancelRequest,
@@ -21,17 +23,17 @@ from meshq.core.delivery.decisions import (
     SendToDeadLetters,
 )
 from meshq.core.http import HttpResponse, RequestFailure
-from meshq.core.jobs import (
-    CANCELLED_BY_CALLER,
-    CLAIM,
+from meshq.core.job_updates import (
     SUCCESSOR_GRACE_MS,
-    ClaimDecision,
-    JobRecord,
-    JobState,
+    Claim,
+    Defer,
     JobUpdate,
-    decide_claim,
-    get_job_path,
+    Read,
+    Report,
+    StartDecision,
+    decide_start,
 )
+from meshq.core.jobs import CANCELLED_BY_CALLER, JobRecord, JobState, Progress, get_job_path
 from meshq.core.protocol import dead_letters
 from meshq.core.protocol.cause import parse_cause, truncate_middle
 from meshq.core.protocol.message import Request
@@ -48,7 +50,7 @@ logger = logging.getLogger(__name__)
 LEASE_MS = 10_000
 """How long the job of a dead holder waits. A lease is renewed after a third of this time."""
 
-_NO_CHANGE = JobUpdate()
+_READ = Read()
 
 
 @dataclass(slots=True, eq=False)
@@ -58,9 +60,9 @@ class HeldJob:
     message: Message
     task: Any = None
     """The message's task, while `watch` can handle its interruption."""
-    report: JobUpdate | None = None
+    report: Report | None = None
     """The latest report, while this message has the record's lease."""
-    final_report: JobUpdate | None = None
+    final_report: Report | None = None
     cancelled_by: str = ""
     is_interrupted: bool = False
     children: dict[tuple[str, str], str] | None = None
@@ -107,7 +109,7 @@ class JobTracker:
         finally:
             del self._jobs[message.lease]
             if job.report is not None:
-                self._release(job, job.report._replace(state=JobState.QUEUED, lease_until_ms=0))
+                self._release(job, replace(job.report, state=JobState.QUEUED, lease_until_ms=0))
 
     async def record_outcome(self, message: Message) -> None:
         """Record a job as finished. Its result must have been confirmed, because its other messages are then dropped."""
@@ -168,10 +170,11 @@ class JobTracker:
         if self._claimed.setdefault((caller, request.id), job) is not job:
             return Attempt(request, RetryAfterDelay(request, DEFERRAL_SECONDS))
         claim = self._build_claim(request)
+        running = claim.to_report()
         try:
             records = await self._updates.submit(caller, (request.id, claim))
         except asyncio.CancelledError:  # the claim may have been granted, and must not look like a crash
-            self._release(job, claim._replace(state=JobState.QUEUED, lease_until_ms=0, attempt=request.attempt - 1))
+            self._release(job, replace(running, state=JobState.QUEUED, lease_until_ms=0, attempt=request.attempt - 1))
             raise
         record = None if records is None else records.get(request.id)
         if record is not None and (record.holder != self._holder or not record.lease_until_ms or record.cancelled_by):
@@ -180,16 +183,16 @@ class JobTracker:
             return self._turn_away(
                 message, request, RetryAfterDelay(request, delay_seconds=1) if refusal is None else refusal
             )
-        job.report = JobUpdate(JobState.RUNNING, *claim[1:])
+        job.report = running
         if records is None:
             self._report(job, job.report)
         elif record is not None:
             request = request._replace(attempt=record.attempt, deferrals=max(request.deferrals, record.deferrals))
             if record.crashes and (decision := self._decide_after_crash(request)) is not None:
-                job.report = job.report._replace(attempt=max(1, record.attempt - 1))
+                job.report = replace(job.report, attempt=max(1, record.attempt - 1))
                 return self._turn_away(message, request, decision)
             message = message._replace(request=request)
-            job.report = job.report._replace(attempt=record.attempt)
+            job.report = replace(job.report, attempt=record.attempt)
         return await inner(message)
 
     async def check(self, message: Message) -> Attempt | None:
@@ -205,23 +208,23 @@ class JobTracker:
     async def record_limit(self, message: Message, limit: str, due_ms: int) -> None:
         """Record which limit a job is waiting for, unless the store is unavailable."""
         if message.lease in self._jobs:
-            update = JobUpdate(created_ms=message.request.accepted_ms, due_ms=due_ms, limit=limit)
+            update = Defer(created_ms=message.request.accepted_ms or 0, due_ms=due_ms, limit=limit)
             await self._updates.submit(message.sender.name, (message.request.id, update))
 
     def find_running(self, job_id: str) -> HeldJob | None:
         return next((job for job in self._claimed.values() if job.message.request.id == job_id and job.report), None)
 
-    def on_progress(self, message_id: str, progress: list[Any]) -> None:
+    def on_progress(self, message_id: str, progress: Progress) -> None:
         """Record the progress of the running job with this ID, if there is one."""
         if (job := self.find_running(message_id)) and job.report:
-            self._report(job, job.report._replace(progress=progress))
+            self._report(job, replace(job.report, progress_percent=progress.percent, progress_message=progress.message))
 
     def add_child(self, job: HeldJob, service: str, child_id: str, submission: str) -> None:
         if job.children is None:
             job.children = {}
         job.children[service, child_id] = submission
         if job.report and not job.report.has_children:
-            self._report(job, job.report._replace(has_children=True))
+            self._report(job, replace(job.report, has_children=True))
 
     async def _cancel_children(self, job: HeldJob) -> None:
         job_id = job.message.request.id
@@ -244,15 +247,15 @@ class JobTracker:
         now_ms = self._clock.mesh_ms()
         if self._claimed.get((job.message.sender.name, request.id), job) is not job:
             return RetryAfterDelay(request, DEFERRAL_SECONDS)
-        claim_decision = decide_claim(record, self._build_claim(request), now_ms)
-        if record is None or claim_decision is ClaimDecision.START:
+        decision = decide_start(record, self._build_claim(request), request.attempt, now_ms)
+        if record is None or decision is StartDecision.START:
             return None
-        if claim_decision is ClaimDecision.CANCELLED:
+        if decision is StartDecision.CANCELLED:
             job.cancelled_by = record.cancelled_by or CANCELLED_BY_CALLER
             if (record.has_children or job.children) and job.cancellation_task is None:
                 job.cancellation_task = self._tasks.start(self._cancel_children(job), "cancel child jobs")
             return CancelRequest()
-        if claim_decision is ClaimDecision.FINISHED:
+        if decision is StartDecision.FINISHED:
             self._context.metrics.count("copy_dropped")
             return DropRequest()
         # The message must outlast the other one, whose holder may yet die. A job that has just started may end soon.
@@ -267,9 +270,9 @@ class JobTracker:
                 f"the instance died during the last of {request.attempt - 1} attempts: check its memory and disk limits"
             )
             return SendToDeadLetters(dead_letters.DELIVERY_LIMIT, detail)
-        return (
-            None if request.crash_count else RetryAfterDelay(request._replace(crash_count=1), delay_seconds=0)
-        )  # into quarantine
+        if request.crash_count:
+            return None
+        return RetryAfterDelay(request._replace(crash_count=1), delay_seconds=0)  # into quarantine
 
     # --- reports ------------------------------------------------------------------------------------------------------
 
@@ -278,60 +281,56 @@ class JobTracker:
         # Suspects run one at a time.
         return request.crash_count > 0 or admission.slots.in_flight + len(admission.parked) <= 1
 
-    def _build_claim(self, request: Request) -> JobUpdate:
+    def _build_claim(self, request: Request) -> Claim:
         now_ms = self._clock.mesh_ms()
-        # Positional, because `_replace` and keywords are much slower.
-        return JobUpdate(
-            state=CLAIM, instance=self._instance, lease_until_ms=now_ms + LEASE_MS, cancelled_by=None, attempt=request.attempt, created_ms=request.accepted_ms, finished_ms=None, labels=None,
-            path=get_job_path(request.target), version=self._version, started_ms=now_ms, due_ms=0, status=None, reason="", progress=0, replays=request.replays, received_ms=now_ms,
-            holder=self._holder, submission=request.submission, is_alone=self._is_alone(request),
-        )  # fmt: skip
+        return Claim(
+            created_ms=request.accepted_ms or 0,
+            path=get_job_path(request.target),
+            submission=request.submission,
+            replays=request.replays,
+            instance=self._instance,
+            version=self._version,
+            holder=self._holder,
+            claimed_ms=now_ms,
+            lease_until_ms=now_ms + LEASE_MS,
+            attempt=request.attempt,
+            is_alone=self._is_alone(request),
+        )
 
     def _report_attempt(self, job: HeldJob, attempt: Attempt) -> None:
-        decision = attempt.decision
-        outcome = attempt.outcome
+        """Give up the lease of a job that continues, or prepare the report that `record_outcome` writes."""
         now_ms = self._clock.mesh_ms()
-        status = None if outcome is None else outcome.status or 0
-        reason = ""
-        cause = None
-        if isinstance(decision, Completion):
-            state = JobState.SUCCEEDED
-            cause = ""
-            status = decision.response.status if isinstance(decision.response, HttpResponse) else 0
-        elif isinstance(decision, SendToDeadLetters):
-            state = JobState.FAILED
-            reason = decision.reason
-            cause = _describe_cause(outcome)
-        elif isinstance(decision, CancelRequest):
-            state = JobState.CANCELLED
-        elif job.report is None:
-            return
-        elif isinstance(decision, DropRequest):  # its stored body was deleted when an earlier copy succeeded
-            state = JobState.SUCCEEDED
-        else:
-            report = job.report._replace(
-                state=JobState.QUEUED, lease_until_ms=0, status=status, cause=_describe_cause(outcome)
-            )
-            if isinstance(decision, RetryAfterDelay):
-                report = report._replace(state=JobState.RETRYING, due_ms=now_ms + decision.delay_seconds * 1000)
+        report = job.report or replace(self._build_claim(attempt.request).to_report(), attempt=None)
+        status = None if attempt.outcome is None else attempt.outcome.status or 0
+        released = replace(report, lease_until_ms=0, status=status)
+        finished = replace(released, overrides_lease=True, finished_ms=now_ms)
+        match attempt.decision:
+            case Completion(response):
+                status = response.status if isinstance(response, HttpResponse) else 0
+                job.final_report = replace(finished, state=JobState.SUCCEEDED, status=status, cause="")
+            case SendToDeadLetters(reason):
+                cause = _describe_cause(attempt.outcome)
+                job.final_report = replace(finished, state=JobState.FAILED, reason=reason, cause=cause)
+            case CancelRequest():  # the record keeps the time at which the cancellation took effect
+                job.final_report = replace(finished, state=JobState.CANCELLED, finished_ms=None)
+            case _ if job.report is None:
+                return  # this message has no lease to give up
+            case DropRequest():  # its stored body was deleted when an earlier copy succeeded
+                job.final_report = replace(finished, state=JobState.SUCCEEDED)
+            case RetryAfterDelay(retry, delay_seconds):
                 if not job.message.source.ordered:
-                    retry = decision.request
-                    report = report._replace(next_attempt=retry.attempt, deferrals=retry.deferrals)
-            self._release(job, report)
-            return
-        last = job.report or self._build_claim(attempt.request)._replace(attempt=None, started_ms=None, progress=None)
-        finished_ms = None if state is JobState.CANCELLED else now_ms  # a cancellation keeps the time of its request
-        job.final_report = JobUpdate(
-            state=state, instance=last.instance, lease_until_ms=0, cancelled_by="", attempt=last.attempt, created_ms=last.created_ms, finished_ms=finished_ms, labels=None, path=last.path, version=last.version,
-            started_ms=last.started_ms, due_ms=0, status=status, reason=reason, progress=last.progress, replays=last.replays, received_ms=last.received_ms,
-            holder="", submission=last.submission, is_alone=False, next_attempt=None, crashes=None, cause=cause, restarts=None, resubmitted_ms=None, deferrals=None, has_children=last.has_children,
-        )  # fmt: skip
+                    released = replace(released, next_attempt=retry.attempt, deferrals=retry.deferrals)
+                due_ms = now_ms + delay_seconds * 1000
+                cause = _describe_cause(attempt.outcome)
+                self._release(job, replace(released, state=JobState.RETRYING, due_ms=due_ms, cause=cause))
+            case _:
+                self._release(job, replace(released, state=JobState.QUEUED, cause=_describe_cause(attempt.outcome)))
 
-    def _report(self, job: HeldJob, report: JobUpdate) -> None:
+    def _report(self, job: HeldJob, report: Report) -> None:
         job.report = report
         self._writer.put(self._service, job.message.sender.name, job.message.request.id, report)
 
-    def _release(self, job: HeldJob, report: JobUpdate | None) -> None:
+    def _release(self, job: HeldJob, report: Report | None) -> None:
         if report is not None:
             self._report(job, report)
         job.report = None
@@ -365,24 +364,21 @@ class JobTracker:
         for job in self._claimed.values():
             report = job.report
             is_alone = job.final_report is None and self._is_alone(job.message.request)
-            if report and (report.is_alone != is_alone or (report.lease_until_ms or 0) < now_ms + LEASE_MS * 2 // 3):
-                self._report(job, report._replace(lease_until_ms=now_ms + LEASE_MS, is_alone=is_alone))
+            if report and (report.is_alone != is_alone or report.lease_until_ms < now_ms + LEASE_MS * 2 // 3):
+                self._report(job, replace(report, lease_until_ms=now_ms + LEASE_MS, is_alone=is_alone))
 
     async def _interrupt_cancelled_jobs(self) -> None:
-        cutoff = (
-            self._clock.monotonic() - CANCELLATION_CHECK_SECONDS / 2
-        )  # a job that moves quickly needs only its claim
+        # A job that moves quickly needs only its claim.
+        cutoff = self._clock.monotonic() - CANCELLATION_CHECK_SECONDS / 2
         jobs = [job for job in self._jobs.values() if job.message.received_at <= cutoff]
-        reads = [self._reads.submit(job.message.sender.name, (job.message.request.id, _NO_CHANGE)) for job in jobs]
+        reads = [self._reads.submit(job.message.sender.name, (job.message.request.id, _READ)) for job in jobs]
         for job, read in zip(jobs, reads, strict=True):
             request = job.message.request
             lease = job.message.lease
             record = (await read or {}).get(request.id)
-            if (
-                record is None
-                or lease not in self._jobs
-                or not isinstance(self._refuse(job, request, record), CancelRequest)
-            ):
+            if record is None or lease not in self._jobs:
+                continue
+            if not isinstance(self._refuse(job, request, record), CancelRequest):
                 continue
             if lease.is_active:
                 lease.abort()

@@ -11,7 +11,8 @@ import pytest
 import uvloop
 
 from meshq.core.delivery.idempotency import DAY_SECONDS, IdempotencyKey, RetentionLimits
-from meshq.core.jobs import JobQuery, JobUpdate
+from meshq.core.job_updates import Cancel
+from meshq.core.jobs import JobQuery
 from meshq.interfaces import ClaimState, IdempotencyClaim, RequestRecord, Store, StoreUnavailableError
 from meshq.registry.embedded.store import EmbeddedStore
 from meshq.runtime.clock import ManualClock
@@ -57,7 +58,7 @@ def test_restart_keeps_all_entries_except_in_progress_claims_and_leases(store_ha
         await store.record_accepted("shop", "orders", ["pending", "completed"], DAY_SECONDS)
         await store.put_result("shop", "completed", "orders", b"result", 200)
         await store.put_result("shop", "not stored", "orders", b"", 202)
-        await store.update_jobs("orders", "shop", {"cancelled": JobUpdate(cancelled_by="caller")}, lost_until_ms=7)
+        await store.update_jobs("orders", "shop", {"cancelled": Cancel(cancelled_by="caller")}, lost_until_ms=7)
         await store.acquire_lease("copy", "a", HOUR)
         await store.put_offset("copy", 2**40)
 

@@ -5,8 +5,9 @@ import json
 from typing import Any
 
 import pytest
+from msgspec.structs import replace
 
-from meshq.core.jobs import CANCELLED_BY_OPERATOR, HistoryGaps, JobListing, JobQuery, JobRecord
+from meshq.core.jobs import CANCELLED_BY_OPERATOR, HistoryGaps, JobListing, JobQuery, JobRecord, JobState
 from meshq.core.traffic.adaptive_concurrency import INITIAL_LIMIT
 from meshq.interfaces import StoreUnavailableError
 from meshq.messaging import jobs
@@ -79,8 +80,8 @@ async def test_history_has_labels_path_and_times_after_both_services_have_stoppe
     ((_, service, caller, record),) = (await list_jobs(harness)).jobs
     times = [time_ms - created_ms for time_ms in (record.created_ms, record.started_ms, record.finished_ms)]
     assert (service, caller, times) == ("ocr", "front", pytest.approx([0, 0, 5000], abs=100))
-    assert record._replace(created_ms=0, started_ms=0, finished_ms=0, received_ms=0) == JobRecord(
-        "failed", "ocr-1", attempt=1, labels=",order=7,tenant=acme corp,k=a=b,", path="/read", version="1.0.0",
+    assert replace(record, created_ms=0, started_ms=0, finished_ms=0, claimed_ms=0) == JobRecord(
+        state=JobState.FAILED, instance="ocr-1", attempt=1, labels=",order=7,tenant=acme corp,k=a=b,", path="/read", version="1.0.0",
         status=422, reason="rejected",
     )  # fmt: skip
 

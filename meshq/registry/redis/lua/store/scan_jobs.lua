@@ -1,22 +1,21 @@
 -- Searches one page of a job index, from newer to older jobs. Decoding is slow, so a record must first pass substring
 -- tests on its encoded form. The caller checks the labels again, because their test can match too much.
+-- `read_summary` and CURSOR_TIME_DIGITS come from job_prelude.py.
 -- KEYS: the index, the hash of gaps (see update_jobs.lua).
 -- ARGS: key prefix of the records, the newest and the oldest cursor (ZRANGE BYLEX bounds), page size, maximum number of
 --   matches, ID prefix, set of states, the mesh time, substrings of which a record needs all,
 --   'top' for only top-level jobs, 'child' for only children, or ''.
 -- Returns: {the last cursor examined or false at the end, a flat list of ID and record, the two times of the gaps}.
 --   If the maximum is 0, the matches are only counted, and the flat list has each state and its count.
-local ARRAY_HEADER_BYTES = 3 -- for 16 or more fields
-local ID_START = 14 -- the position of the ID in a cursor
+local ID_START = CURSOR_TIME_DIGITS + 1 -- the position of the ID in a cursor
 local MAX_RECORD_BYTES = 4096 -- meshq writes none that is larger
 local EMPTY_STRING = 0xa0 -- in msgpack; the last byte of a record without a parent
-local find, sub = string.find, string.sub
+local find = string.find
+local sub = string.sub
 
 -- Follows `JobRecord.get_state` in core/jobs.py. Returns nil if the cursor is that of an expired job with the same ID.
 local function get_state(value, cursor, now)
-  -- Reading the fields one by one takes half as long as building a table.
-  local _, state, _, lease, _, _, created, _, labels, _, _, _, due =
-    cmsgpack.unpack_limit(value, 12, ARRAY_HEADER_BYTES)
+  local created, _, state, lease, due, labels = read_summary(value)
   if created ~= tonumber(sub(cursor, 1, ID_START - 1)) then
     return nil
   end
@@ -46,7 +45,8 @@ local function has_all(value, substrings)
 end
 
 local function count_states(values, cursors, now, labels)
-  local counts, result = {}, {}
+  local counts = {}
+  local result = {}
   for i = 1, #values do
     if values[i] and #values[i] <= MAX_RECORD_BYTES then
       local is_valid, state, job_labels = pcall(get_state, values[i], cursors[i], now)
@@ -70,7 +70,8 @@ return for_each_item(2, 10, function(key_offset, arg_offset)
     table.insert(stored_states, 1, state)
   end
   local page = redis.call('ZRANGE', KEYS[key_offset + 1], newest, oldest, 'BYLEX', 'REV', 'LIMIT', 0, page_size)
-  local cursors, keys = page, {}
+  local cursors = page
+  local keys = {}
   if id_prefix ~= '' then
     cursors = {}
     for i = 1, #page do
@@ -81,13 +82,16 @@ return for_each_item(2, 10, function(key_offset, arg_offset)
     keys[i] = prefix .. sub(cursors[i], ID_START)
   end
   local values = #keys > 0 and redis.call('MGET', unpack(keys)) or {}
-  local matches, last_cursor, any_labels = {}, page[page_size] or false, #labels == 0
+  local matches = {}
+  local last_cursor = page[page_size] or false
+  local any_labels = #labels == 0
   if limit == 0 then
     return {last_cursor, count_states(values, cursors, now, labels), {}}
   end
   for i = 1, #values do
     local value = values[i]
-    if value and #value <= MAX_RECORD_BYTES and (generation == '' or (generation == 'top') == (value:byte(-1) == EMPTY_STRING))
+    if value and #value <= MAX_RECORD_BYTES
+      and (generation == '' or (generation == 'top') == (value:byte(-1) == EMPTY_STRING))
       and (any_labels or has_all(value, labels)) and has_state(value, cursors[i], stored_states, states, now) then
       matches[#matches + 1] = sub(cursors[i], ID_START)
       matches[#matches + 1] = value

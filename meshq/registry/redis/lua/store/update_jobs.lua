@@ -1,146 +1,258 @@
--- Applies updates to the jobs that one service has sent to another, and evicts the oldest finished jobs.
+-- Applies commands to the jobs that one service has sent to another, and evicts the oldest finished jobs.
+-- The field indexes, `new_record`, `read_summary` and the shared constants come from job_prelude.py.
 -- KEYS: the index of unfinished jobs, the index of finished jobs, the hash of gaps (`HistoryGaps` in core/jobs.py).
 --   An index is a sorted set of `Job.cursor` values. The key of a record is in the same hash slot. A cursor can outlive
 --   its record, whose ID a later job can reuse, so it is valid only if the creation times match.
--- ARGS: key prefix of the records, map of job ID to `JobUpdate`, an empty `JobRecord`, maximum number of indexed jobs,
+-- ARGS: key prefix of the records, encoded map of job ID to `JobUpdate`, maximum number of indexed jobs,
 --   creation time up to which updates were lost (or 0), TTL of an unfinished, a finished and an evicted record.
 -- Returns: {number of indexed jobs, a flat list of ID and record for each job that `is_noteworthy`}.
-local STATE, INSTANCE, LEASE, CANCELLED_BY, CREATED, FINISHED, LABELS, PATH = 1, 2, 3, 4, 6, 7, 8, 9
-local ATTEMPT, DUE, REPLAYS, RECEIVED, HOLDER, SUBMISSION = 5, 12, 16, 17, 18, 19
-local IS_ALONE, NEXT_ATTEMPT, CRASHES, RESTARTS, RESUBMITTED = 20, 21, 22, 24, 25
-local HAS_CHILDREN, LIMIT, ROOT, PARENT = 27, 28, 29, 30
-local SUCCESSOR_GRACE_MS, CLOCK_TOLERANCE_MS, KEY_TTL_MS = 5000, 1000, 86400000
-local IS_FINISHED = {succeeded = true, failed = true, cancelled = true}
-local CURSOR_TIME_DIGITS, RUN_DIGITS = 13, 16
-local ARRAY_HEADER_BYTES = 3 -- in msgpack, for 16 or more fields
 local EXTRA_CLEANUP = 100 -- index entries removed per call beyond the number added, so that a lower limit takes effect
 local MIN_SCALED_LIMIT = 100
+local CURSOR_TIME_FORMAT = '%0' .. CURSOR_TIME_DIGITS .. 'd'
 local now = now_ms()
+
+-- The rules. They follow core/job_updates.py, which explains them, but they change `stored` in place.
+
+local function is_new_submission(stored, update)
+  if update.submission == '' then
+    return false
+  elseif stored[STATE] == 'succeeded' then
+    return update.submission ~= stored[SUBMISSION]
+  end
+  return update.submission:sub(1, RUN_DIGITS) ~= stored[SUBMISSION]:sub(1, RUN_DIGITS)
+end
+
+local function is_restart(stored, update)
+  local is_idle = not IS_FINISHED[stored[STATE]] and stored[CANCELLED_BY] == '' and stored[LEASE_UNTIL_MS] <= now
+  if (stored[STATE] == 'failed' or is_idle) and update.replays > stored[REPLAYS] then
+    return true
+  end
+  if not IS_FINISHED[stored[STATE]] or not is_new_submission(stored, update) then
+    return false
+  end
+  local elapsed_ms = update.created_ms - stored[FINISHED_MS]
+  if stored[STATE] == 'failed' then
+    local tolerance_ms = update.type == 'claim' and CLOCK_TOLERANCE_MS or 0
+    return update.replays > 0 or elapsed_ms >= -tolerance_ms
+  elseif stored[STATE] == 'succeeded' and update.type == 'claim' then
+    return elapsed_ms >= 0
+  end
+  return elapsed_ms >= KEY_TTL_MS
+end
+
+-- Whether `decide_start` returns START for a job that is not being restarted.
+local function may_start(stored, claim)
+  local is_over = IS_FINISHED[stored[STATE]] or stored[CANCELLED_BY] ~= ''
+  local is_running = stored[LEASE_UNTIL_MS] > now and stored[HOLDER] ~= claim.holder
+  local awaits_retry = claim.attempt < stored[NEXT_ATTEMPT] and now < stored[DUE_MS] + SUCCESSOR_GRACE_MS
+  return not (is_over or is_running or awaits_retry)
+end
+
+local function is_superseded(stored, report)
+  local is_final = report.state == 'succeeded' or report.state == 'cancelled'
+  local is_leased = stored[LEASE_UNTIL_MS] > now
+  if stored[STATE] == 'succeeded' then
+    return true
+  elseif stored[STATE] == 'cancelled' then
+    return not is_final
+  end
+  if not report.overrides_lease then
+    if stored[STATE] == 'failed' and not is_restart(stored, report) then
+      return true
+    end
+    local is_holder = stored[LEASE_UNTIL_MS] > 0 and stored[HOLDER] == report.holder
+    if not is_holder and (is_leased or report.state == 'queued') then
+      return true
+    end
+  end
+  if is_final or report.instance == stored[INSTANCE] then
+    return false
+  end
+  local is_earlier = report.claimed_ms < stored[CLAIMED_MS]
+  if report.claimed_ms == stored[CLAIMED_MS] then
+    is_earlier = report.lease_until_ms == 0
+  end
+  return is_earlier and (is_leased or stored[STATE] == 'failed')
+end
+
+local function create_record(created_ms)
+  local record = new_record()
+  record[CREATED_MS] = created_ms
+  return record
+end
+
+local function reopen(old)
+  local record = new_record()
+  for _, field in ipairs({CREATED_MS, LABELS, PATH, HAS_CHILDREN, ROOT, PARENT}) do
+    record[field] = old[field]
+  end
+  record[RESTARTS] = old[RESTARTS] + 1
+  return record
+end
+
+local function set_holder(record, update)
+  record[PATH] = update.path ~= '' and update.path or record[PATH]
+  record[SUBMISSION] = update.submission
+  record[REPLAYS] = update.replays
+  record[INSTANCE] = update.instance
+  record[VERSION] = update.version
+  record[HOLDER] = update.holder
+  record[CLAIMED_MS] = update.claimed_ms
+  record[LEASE_UNTIL_MS] = update.lease_until_ms
+  record[IS_ALONE] = update.is_alone
+end
+
+local apply = {}
+
+function apply.accept(stored, accept)
+  local record = stored
+  local may_set_parent = true
+  if not stored or is_restart(stored, accept) then
+    record = stored and reopen(stored) or create_record(accept.created_ms)
+    record[STATE] = accept.due_ms > 0 and 'scheduled' or 'queued'
+    record[DUE_MS] = accept.due_ms
+    record[SUBMISSION] = accept.submission
+    record[REPLAYS] = accept.replays
+  else
+    if stored[LEASE_UNTIL_MS] > 0 and is_new_submission(stored, accept) then
+      record[RESUBMITTED_MS] = math.max(stored[RESUBMITTED_MS], accept.created_ms)
+    end
+    may_set_parent = stored[PARENT] == ''
+  end
+  if accept.parent ~= '' and may_set_parent then
+    record[ROOT] = accept.root
+    record[PARENT] = accept.parent
+  end
+  record[LABELS] = accept.labels ~= '' and accept.labels or record[LABELS]
+  record[PATH] = accept.path ~= '' and accept.path or record[PATH]
+  return record
+end
+
+function apply.claim(stored, claim)
+  local record = stored or create_record(claim.created_ms)
+  if stored and is_restart(stored, claim) then
+    record = reopen(stored)
+  elseif not may_start(record, claim) then
+    return nil
+  end
+  local attempt = math.max(claim.attempt, record[NEXT_ATTEMPT])
+  if record[LEASE_UNTIL_MS] > 0 and record[HOLDER] ~= claim.holder then -- the holder has died
+    record[CRASHES] = record[CRASHES] + 1
+    attempt = math.max(attempt, record[IS_ALONE] and record[ATTEMPT] + 1 or record[ATTEMPT])
+  end
+  set_holder(record, claim)
+  record[STATE] = 'running'
+  record[ATTEMPT] = attempt
+  record[STARTED_MS] = claim.claimed_ms
+  record[PROGRESS_PERCENT] = NO_PERCENT
+  record[PROGRESS_MESSAGE] = ''
+  record[DUE_MS] = 0
+  record[REASON] = ''
+  record[RESUBMITTED_MS] = 0
+  record[LIMIT] = ''
+  return record
+end
+
+function apply.report(stored, report)
+  if stored and is_superseded(stored, report) then
+    return nil
+  end
+  local record = stored or create_record(report.created_ms)
+  set_holder(record, report)
+  record[STATE] = report.state
+  record[DUE_MS] = report.due_ms
+  record[REASON] = report.reason
+  record[HAS_CHILDREN] = record[HAS_CHILDREN] or report.has_children
+  record[STATUS] = report.status or record[STATUS]
+  record[CAUSE] = report.cause or record[CAUSE]
+  record[FINISHED_MS] = report.finished_ms or record[FINISHED_MS]
+  record[NEXT_ATTEMPT] = report.next_attempt or record[NEXT_ATTEMPT]
+  record[DEFERRALS] = report.deferrals or record[DEFERRALS]
+  if report.attempt then
+    record[ATTEMPT] = report.attempt
+    record[STARTED_MS] = report.claimed_ms
+    record[PROGRESS_PERCENT] = report.progress_percent
+    record[PROGRESS_MESSAGE] = report.progress_message
+  end
+  if report.state == 'failed' and 0 < record[FINISHED_MS] and record[FINISHED_MS] <= record[RESUBMITTED_MS] then
+    local reopened = reopen(record)
+    reopened[CANCELLED_BY] = record[CANCELLED_BY]
+    return reopened
+  end
+  if IS_FINISHED[report.state] then
+    record[CANCELLED_BY] = ''
+    record[HOLDER] = ''
+    record[IS_ALONE] = false
+  end
+  return record
+end
+
+function apply.cancel(stored, cancel)
+  local record = stored or new_record()
+  if IS_FINISHED[record[STATE]] then
+    return nil
+  end
+  record[CANCELLED_BY] = cancel.cancelled_by
+  return record
+end
+
+function apply.defer(stored, defer)
+  local record = stored or create_record(defer.created_ms)
+  if IS_FINISHED[record[STATE]] then
+    return nil
+  end
+  if record[LEASE_UNTIL_MS] == 0 then
+    record[STATE] = 'queued'
+  end
+  record[LIMIT] = defer.limit
+  record[DUE_MS] = defer.due_ms
+  return record
+end
+
+function apply.read()
+  return nil
+end
+
+local function apply_update(stored, update)
+  local record = apply[update.type](stored, update)
+  if not record then
+    return nil
+  end
+  if record[CANCELLED_BY] ~= '' and record[LEASE_UNTIL_MS] == 0 and not IS_FINISHED[record[STATE]] then
+    record[STATE] = 'cancelled'
+  end
+  if record[CREATED_MS] == 0 then
+    record[CREATED_MS] = now
+  end
+  if not IS_FINISHED[record[STATE]] then
+    record[FINISHED_MS] = 0
+  elseif record[FINISHED_MS] == 0 then
+    record[FINISHED_MS] = now
+  end
+  return record
+end
+
+local function is_noteworthy(record, update)
+  if record[CANCELLED_BY] ~= '' or record[STATE] == 'cancelled' or update.type == 'cancel' then
+    return true
+  elseif update.type ~= 'claim' then
+    return false
+  end
+  local is_granted = record[HOLDER] == update.holder and record[LEASE_UNTIL_MS] == update.lease_until_ms
+  return not is_granted or record[ATTEMPT] ~= update.attempt or record[CRASHES] > 0
+end
+
+-- The indexes.
+
+local function get_cursor(id, record)
+  return string.format(CURSOR_TIME_FORMAT, record[CREATED_MS]) .. id
+end
 
 -- Lowers the limit on a small server, and as memory fills up. It is never raised, because it bounds the cost of a scan.
 local function scale_limit(limit)
   local headroom = (RECORDS_FILL - get_memory().fill) / (RECORDS_FILL - HISTORY_FILL)
   local scaled = math.floor(limit * math.min(1, get_memory().scale) * math.min(1, headroom))
   return math.max(scaled, math.min(limit, MIN_SCALED_LIMIT))
-end
-
-local function is_new_submission(stored, update)
-  local digits = stored[STATE] == 'succeeded' and -1 or RUN_DIGITS
-  return (update[SUBMISSION] or '') ~= '' and update[SUBMISSION]:sub(1, digits) ~= stored[SUBMISSION]:sub(1, digits)
-end
-
-local function is_restart(stored, update)
-  local is_idle = not IS_FINISHED[stored[STATE]] and stored[CANCELLED_BY] == '' and stored[LEASE] <= now
-  if (stored[STATE] == 'failed' or is_idle) and (update[REPLAYS] or 0) > stored[REPLAYS] then
-    return true
-  end
-  if not IS_FINISHED[stored[STATE]] or not is_new_submission(stored, update) then
-    return false
-  end
-  local elapsed, is_claim = (update[CREATED] or 0) - stored[FINISHED], update[STATE] == 'claim'
-  if stored[STATE] == 'failed' then
-    return (update[REPLAYS] or 0) > 0 or elapsed >= (is_claim and -CLOCK_TOLERANCE_MS or 0)
-  end
-  return elapsed >= (stored[STATE] == 'succeeded' and is_claim and 0 or KEY_TTL_MS)
-end
-
-local function is_superseded(stored, report)
-  if stored[STATE] == 'succeeded' then
-    return true
-  end
-  if stored[STATE] == 'cancelled' then
-    return report[STATE] ~= 'cancelled' and report[STATE] ~= 'succeeded'
-  end
-  if stored[STATE] == 'failed' and (report[HOLDER] or '') ~= '' and not is_restart(stored, report) then
-    return true
-  end
-  if (report[HOLDER] or '') ~= '' and not (stored[LEASE] > 0 and stored[HOLDER] == report[HOLDER])
-    and (report[STATE] == 'queued' or stored[LEASE] > now) then
-    return true
-  end
-  if report[INSTANCE] == stored[INSTANCE] or report[STATE] == 'succeeded' or report[STATE] == 'cancelled' then
-    return false
-  end
-  local received = report[RECEIVED] or 0
-  local is_earlier = received < stored[RECEIVED] or (received == stored[RECEIVED] and (report[LEASE] or 0) == 0)
-  return is_earlier and (stored[LEASE] > now or stored[STATE] == 'failed')
-end
-
-local function reopen(old, empty_record)
-  local record = {unpack(empty_record)}
-  record[CREATED], record[LABELS], record[PATH], record[RESTARTS] = old[CREATED], old[LABELS], old[PATH], old[RESTARTS] + 1
-  record[HAS_CHILDREN], record[ROOT], record[PARENT] = old[HAS_CHILDREN], old[ROOT], old[PARENT]
-  return record
-end
-
--- Whether `decide_claim` in core/jobs.py returns START for a job that is not being restarted.
-local function may_start(stored, claim)
-  return not (IS_FINISHED[stored[STATE]] or stored[CANCELLED_BY] ~= ''
-    or (stored[LEASE] > now and stored[HOLDER] ~= claim[HOLDER])
-    or (claim[ATTEMPT] < stored[NEXT_ATTEMPT] and now < stored[DUE] + SUCCESSOR_GRACE_MS))
-end
-
-local function is_noteworthy(record, update)
-  return record[CANCELLED_BY] ~= '' or record[STATE] == 'cancelled' or (update[CANCELLED_BY] or '') ~= ''
-    or (update[STATE] == 'claim' and (record[HOLDER] ~= update[HOLDER] or record[LEASE] ~= update[LEASE]
-      or record[ATTEMPT] ~= update[ATTEMPT] or record[CRASHES] > 0))
-end
-
--- Follows `merge_update` in core/jobs.py, but changes `stored` in place.
-local function merge_update(stored, update, empty_record)
-  local is_claim = update[STATE] == 'claim'
-  if not update[STATE] then
-    if (update[CANCELLED_BY] or '') .. (update[LIMIT] or '') == '' or (stored and IS_FINISHED[stored[STATE]]) then
-      return nil
-    elseif (update[LIMIT] or '') ~= '' and stored and stored[LEASE] == 0 then
-      stored[STATE] = 'queued'
-    end
-  elseif stored and (is_claim or not update[INSTANCE]) and is_restart(stored, update) then
-    stored = reopen(stored, empty_record)
-  elseif is_claim then
-    if stored and not may_start(stored, update) then
-      return nil
-    end
-  elseif stored and not update[INSTANCE] then
-    if stored[LEASE] > 0 and is_new_submission(stored, update) then
-      stored[RESUBMITTED] = math.max(stored[RESUBMITTED], update[CREATED] or 0)
-    end
-    stored[LABELS], stored[PATH] = (update[LABELS] or '') ~= '' and update[LABELS] or stored[LABELS],
-      (update[PATH] or '') ~= '' and update[PATH] or stored[PATH]
-    if stored[PARENT] == '' and update[PARENT] then
-      stored[ROOT], stored[PARENT] = update[ROOT], update[PARENT]
-    end
-    return stored
-  elseif stored and is_superseded(stored, update) then
-    return nil
-  end
-  local record = stored or {unpack(empty_record)}
-  local created = stored and stored[CREATED] or update[CREATED] or 0
-  local min_attempt, cancelled_by = record[NEXT_ATTEMPT], record[CANCELLED_BY]
-  if is_claim and record[LEASE] > 0 and record[HOLDER] ~= update[HOLDER] then -- the holder has died
-    min_attempt = math.max(min_attempt, record[ATTEMPT] + (record[IS_ALONE] and 1 or 0))
-    record[CRASHES] = record[CRASHES] + 1
-  end
-  for field, value in pairs(update) do
-    record[field] = value
-  end
-  record[CREATED] = created > 0 and created or now
-  if is_claim then
-    record[STATE], record[ATTEMPT], record[RESUBMITTED] = 'running', math.max(update[ATTEMPT], min_attempt), 0
-    record[LIMIT] = ''
-  elseif record[STATE] == 'failed' and 0 < record[FINISHED] and record[FINISHED] <= record[RESUBMITTED] then
-    record = reopen(record, empty_record)
-    record[CANCELLED_BY] = cancelled_by
-  end
-  if record[CANCELLED_BY] ~= '' and record[LEASE] == 0 and not IS_FINISHED[record[STATE]] then
-    record[STATE] = 'cancelled'
-  end
-  if not IS_FINISHED[record[STATE]] then
-    record[FINISHED] = 0
-  elseif record[FINISHED] == 0 then
-    record[FINISHED] = now
-  end
-  return record
 end
 
 local function add_to_index(index, cursors)
@@ -177,13 +289,35 @@ local function remove_expired(index, prefix, max_count)
   end
 end
 
-return for_each_item(3, 8, function(key_offset, arg_offset)
+-- Removes the oldest finished jobs from their index, and returns their cursors.
+local function evict(index, prefix, count, ttl_ms)
+  local cursors = redis.call('ZRANGE', index, 0, count - 1)
+  for _, cursor in ipairs(cursors) do
+    local key = prefix .. cursor:sub(CURSOR_TIME_DIGITS + 1)
+    local value = redis.call('GET', key)
+    if value then
+      local created_ms, cancelled_by = read_summary(value)
+      -- The record stays for a moment, so that a late cancellation still fails.
+      if cancelled_by == '' and created_ms == tonumber(cursor:sub(1, CURSOR_TIME_DIGITS)) then
+        redis.call('PEXPIRE', key, ttl_ms, 'LT')
+      end
+    end
+  end
+  remove_from_index(index, cursors)
+  return cursors
+end
+
+return for_each_item(3, 7, function(key_offset, arg_offset)
   local unfinished_index, finished_index, gaps = unpack(KEYS, key_offset + 1, key_offset + 3)
-  local prefix, updates, empty_record, limit, missed_ms, unfinished_ttl, finished_ttl, evicted_ttl =
-    unpack(ARGS, arg_offset + 1, arg_offset + 8)
+  local prefix, updates, limit, missed_ms = unpack(ARGS, arg_offset + 1, arg_offset + 4)
   -- Redis converts a number argument to a string on every call, which is slow.
-  unfinished_ttl, finished_ttl, evicted_ttl = format_int(unfinished_ttl), format_int(finished_ttl), format_int(evicted_ttl)
-  local added, finished, opened, noteworthy = {}, {}, {}, {}
+  local unfinished_ttl = format_int(ARGS[arg_offset + 5])
+  local finished_ttl = format_int(ARGS[arg_offset + 6])
+  local evicted_ttl = format_int(ARGS[arg_offset + 7])
+  local opened = {} -- the cursors of new and reopened jobs
+  local added = {} -- the cursors in `opened` for which the index has room
+  local finished = {}
+  local noteworthy = {}
   local written_indexes = {}
   local room -- read on demand: a job waits for its claim, which does not need it, and INFO is slow
   local function has_room()
@@ -191,33 +325,36 @@ return for_each_item(3, 8, function(key_offset, arg_offset)
     return #added < room
   end
 
-  for id, update in pairs(updates) do
+  for id, update in pairs(cmsgpack.unpack(updates)) do
     local key = prefix .. id
     local value = redis.call('GET', key)
     local stored = value and cmsgpack.unpack(value)
     local was_finished = stored and IS_FINISHED[stored[STATE]]
-    local record = merge_update(stored, update, empty_record)
+    local record = apply_update(stored, update)
     if record then
-      local is_finished, must_store = IS_FINISHED[record[STATE]], true
+      local is_finished = IS_FINISHED[record[STATE]]
+      local must_store = true
       if is_finished then -- also if it was finished before: it may have been evicted, and gets a new TTL
-        finished[#finished + 1] = string.format('%013d', record[CREATED]) .. id
+        finished[#finished + 1] = get_cursor(id, record)
       elseif was_finished or not stored then
-        local cursor = string.format('%013d', record[CREATED]) .. id
+        local cursor = get_cursor(id, record)
         opened[#opened + 1] = cursor -- also without a record: a dead letter can be replayed after that has expired
         if has_room() then
           added[#added + 1] = cursor
         else -- a job that an instance holds needs its record, which receives cancellations
-          missed_ms, must_store = math.max(missed_ms, record[CREATED]), stored or record[LEASE] > 0
+          missed_ms = math.max(missed_ms, record[CREATED_MS])
+          must_store = stored or record[LEASE_UNTIL_MS] > 0
         end
       end
       if must_store then
         value = cmsgpack.pack(record)
         written_indexes[is_finished and finished_index or unfinished_index] = true
         -- A cancellation must last until the message is delivered.
-        redis.call('SET', key, value, 'PX', is_finished and record[CANCELLED_BY] == '' and finished_ttl or unfinished_ttl)
+        local is_settled = is_finished and record[CANCELLED_BY] == ''
+        redis.call('SET', key, value, 'PX', is_settled and finished_ttl or unfinished_ttl)
         -- A released job outside the index counts against no limit, so a backlog of retries could fill Redis.
-        if stored and not (is_finished or was_finished) and record[LEASE] == 0 and not has_room()
-          and not redis.call('ZSCORE', unfinished_index, string.format('%013d', record[CREATED]) .. id) then
+        if stored and not (is_finished or was_finished) and record[LEASE_UNTIL_MS] == 0 and not has_room()
+          and not redis.call('ZSCORE', unfinished_index, get_cursor(id, record)) then
           redis.call('PEXPIRE', key, evicted_ttl)
         end
       end
@@ -247,21 +384,9 @@ return for_each_item(3, 8, function(key_offset, arg_offset)
   if #added + #finished == 0 then
     return {size, noteworthy}
   end
-  limit = scale_limit(limit)
-  local evicted = size > limit and redis.call('ZRANGE', finished_index, 0, math.min(size - limit, max_removals) - 1) or {}
-  for _, cursor in ipairs(evicted) do
-    local key = prefix .. cursor:sub(CURSOR_TIME_DIGITS + 1)
-    local value = redis.call('GET', key)
-    if value then
-      local _, _, _, _, cancelled_by, _, created = cmsgpack.unpack_limit(value, CREATED, ARRAY_HEADER_BYTES)
-      -- The record stays for a moment, so that a late cancellation still fails.
-      if cancelled_by == '' and created == tonumber(cursor:sub(1, CURSOR_TIME_DIGITS)) then
-        redis.call('PEXPIRE', key, evicted_ttl, 'LT')
-      end
-    end
-  end
+  local excess = math.min(size - scale_limit(limit), max_removals)
+  local evicted = excess > 0 and evict(finished_index, prefix, excess, evicted_ttl) or {}
   if #evicted > 0 then
-    remove_from_index(finished_index, evicted)
     record_gap(gaps, 'evicted', tonumber(evicted[#evicted]:sub(1, CURSOR_TIME_DIGITS)), finished_ttl)
   end
   return {size - #evicted, noteworthy}

@@ -1,0 +1,45 @@
+"""Generates the Lua definitions that follow from `JobRecord` and from the constants of the job rules."""
+
+import json
+
+from msgspec.structs import astuple
+
+from meshq.core.job_updates import CLOCK_TOLERANCE_MS, KEY_TTL_MS, SUCCESSOR_GRACE_MS
+from meshq.core.jobs import CURSOR_TIME_DIGITS, FINISHED_STATES, NO_PERCENT, RUN_DIGITS, JobRecord
+
+JOB_SCRIPTS = ("update_jobs", "scan_jobs")
+_SUMMARY_FIELDS = ("created_ms", "cancelled_by", "state", "lease_until_ms", "due_ms", "labels")
+_ARRAY_HEADER_BYTES = 3
+"""The size of the header of a MessagePack array with 16 or more items."""
+
+
+def build_job_prelude() -> str:
+    """Return the Lua that precedes each of `JOB_SCRIPTS`.
+
+    A record is an array, and each field's upper-case name is its index. `new_record()` returns the default record.
+    `read_summary(value)` decodes only `_SUMMARY_FIELDS`, which takes half as long as building a table.
+    """
+    fields = JobRecord.__struct_fields__
+    constants = {name.upper(): index for index, name in enumerate(fields, start=1)} | {
+        "CLOCK_TOLERANCE_MS": CLOCK_TOLERANCE_MS,
+        "CURSOR_TIME_DIGITS": CURSOR_TIME_DIGITS,
+        "KEY_TTL_MS": KEY_TTL_MS,
+        "NO_PERCENT": NO_PERCENT,
+        "RUN_DIGITS": RUN_DIGITS,
+        "SUCCESSOR_GRACE_MS": SUCCESSOR_GRACE_MS,
+    }
+    definitions = "\n".join(f"local {name} = {value}" for name, value in constants.items())
+    finished_states = ", ".join(f"{state} = true" for state in sorted(FINISHED_STATES))
+    defaults = ", ".join(json.dumps(value) for value in astuple(JobRecord()))
+    decoded_count = 1 + max(fields.index(name) for name in _SUMMARY_FIELDS)
+    return f"""
+{definitions}
+local IS_FINISHED = {{{finished_states}}}
+local function new_record()
+  return {{{defaults}}}
+end
+local function read_summary(value)
+  local _, {", ".join(fields[:decoded_count])} = cmsgpack.unpack_limit(value, {decoded_count}, {_ARRAY_HEADER_BYTES})
+  return {", ".join(_SUMMARY_FIELDS)}
+end
+"""
