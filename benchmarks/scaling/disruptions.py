@@ -145,7 +145,9 @@ class DisruptedCluster(SimulatedCluster):
     def _kill(self, pod: SimulatedPod, _: None, terminated_at: float, now: float) -> None:
         """Kill a pod whose grace period has ended, and requeue its messages at the head of the queue."""
         if pod.state == DRAINING:
-            lost = sorted(event[4] for event in self._events if event[2] == self._finish_message and event[3] is pod)
+            lost = sorted(
+                event.message for event in self._events if event.handler == self._finish_message and event.pod is pod
+            )
             self.killed += len(lost)
             self.in_flight -= len(lost)
             self.queue.extendleft(reversed(lost))

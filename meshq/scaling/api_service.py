@@ -106,16 +106,17 @@ class AggregatedApi:
         bundle = b64encode(ca_pem).decode()
         service = spec.get("service") or {}
         owners = metadata.get("ownerReferences", [])
-        if (service.get("namespace"), service.get("name")) == (self._namespace, self._name):
-            if spec.get("caBundle") == bundle and owners:
-                return
-            # An APIService without a server blocks the deletion of every namespace. With an owner, Kubernetes deletes
-            # it when meshq is uninstalled, whoever created it.
-            role = await self._cluster.send("GET", f"/apis/{_RBAC_API}/clusterroles/{self._name}")
-            owner = {"apiVersion": _RBAC_API, "kind": "ClusterRole", "name": self._name, "uid": role["metadata"]["uid"]}
-            patch = {
-                "metadata": {"resourceVersion": metadata["resourceVersion"], "ownerReferences": owners or [owner]},
-                "spec": {"caBundle": bundle, "insecureSkipTLSVerify": None},
-            }
-            await self._cluster.send("PATCH", f"{_API_SERVICES_PATH}/{API_SERVICE}", patch, ignored_statuses={404, 409})
-            logger.info("set the CA bundle and the owner of APIService %s", API_SERVICE)
+        if (service.get("namespace"), service.get("name")) != (self._namespace, self._name):
+            return
+        if spec.get("caBundle") == bundle and owners:
+            return
+        # An APIService without a server blocks the deletion of every namespace. With an owner, Kubernetes deletes it
+        # when meshq is uninstalled, whoever created it.
+        role = await self._cluster.send("GET", f"/apis/{_RBAC_API}/clusterroles/{self._name}")
+        owner = {"apiVersion": _RBAC_API, "kind": "ClusterRole", "name": self._name, "uid": role["metadata"]["uid"]}
+        patch = {
+            "metadata": {"resourceVersion": metadata["resourceVersion"], "ownerReferences": owners or [owner]},
+            "spec": {"caBundle": bundle, "insecureSkipTLSVerify": None},
+        }
+        await self._cluster.send("PATCH", f"{_API_SERVICES_PATH}/{API_SERVICE}", patch, ignored_statuses={404, 409})
+        logger.info("set the CA bundle and the owner of APIService %s", API_SERVICE)

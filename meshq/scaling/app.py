@@ -87,19 +87,7 @@ def read_settings(environment: Mapping[str, str]) -> SignalsSettings:
     scales_mesh_services = False
     with collect_errors(errors, "MESHQ_SIGNALS_MESH_SERVICES"):
         scales_mesh_services = parse_flag(environment.get("MESHQ_SIGNALS_MESH_SERVICES") or "0")
-    tls_file_variables = ("MESHQ_SIGNALS_CERT", "MESHQ_SIGNALS_KEY", "MESHQ_SIGNALS_CLIENT_CA")
-    cert, key, client_ca = (Path(environment[name]) if environment.get(name) else None for name in tls_file_variables)
-    if (cert is None) != (key is None):
-        errors.append(
-            SettingError("MESHQ_SIGNALS_CERT", "set both MESHQ_SIGNALS_CERT and MESHQ_SIGNALS_KEY, or neither")
-        )
-    if client_ca is not None and cert is None:
-        errors.append(
-            SettingError(
-                "MESHQ_SIGNALS_CLIENT_CA",
-                "verifying client certificates requires TLS: set MESHQ_SIGNALS_CERT too",
-            )
-        )
+    tls = _read_tls_files(environment, errors)
     service = environment.get("MESHQ_SIGNALS_SERVICE", "")
     if service and _SERVICE_PATTERN.fullmatch(service) is None:
         errors.append(SettingError("MESHQ_SIGNALS_SERVICE", f"{service[:80]!r} is not of the form namespace/name"))
@@ -109,9 +97,24 @@ def read_settings(environment: Mapping[str, str]) -> SignalsSettings:
         prometheus_urls=environment.get("MESHQ_PROMETHEUS_URLS", ""),
         targets=targets,
         scales_mesh_services=scales_mesh_services,
-        tls=None if cert is None or key is None else ServerTlsFiles(cert, key, client_ca),
+        tls=tls,
         service=service,
     )
+
+
+def _read_tls_files(environment: Mapping[str, str], errors: list[SettingError]) -> ServerTlsFiles | None:
+    cert = environment.get("MESHQ_SIGNALS_CERT")
+    key = environment.get("MESHQ_SIGNALS_KEY")
+    client_ca = environment.get("MESHQ_SIGNALS_CLIENT_CA")
+    if cert and key:
+        return ServerTlsFiles(Path(cert), Path(key), Path(client_ca) if client_ca else None)
+    if cert or key:
+        message = "set both MESHQ_SIGNALS_CERT and MESHQ_SIGNALS_KEY, or neither"
+        errors.append(SettingError("MESHQ_SIGNALS_CERT", message))
+    if client_ca and not cert:
+        message = "verifying client certificates requires TLS: set MESHQ_SIGNALS_CERT too"
+        errors.append(SettingError("MESHQ_SIGNALS_CLIENT_CA", message))
+    return None
 
 
 def connect_in_cluster(environment: Mapping[str, str]) -> "KubernetesClient":
@@ -274,7 +277,10 @@ def get_topic_instances(snapshot: Snapshot, topic: str) -> Sequence[Instance]:
     service = snapshot.services.get(topic.partition(".")[0])
     if service is None:
         return []
-    return service.instances if topic == service.name else service.get_instances(parse_topic(topic)[1])
+    if topic == service.name:
+        return service.instances
+    _, major = parse_topic(topic)
+    return service.get_instances(major)
 
 
 def _create_stats_source(

@@ -124,7 +124,10 @@ class MeshStats:
         elif name is None or name.kind == "log":
             self.other_queues[queue.queue] = queue
         elif name.topic is not None and name.kind in SHARED_QUEUE_KINDS:
-            (self.instance_queues if is_broadcast_queue(queue.queue) else self.shared_queues)[name.topic].append(queue)
+            if is_broadcast_queue(queue.queue):
+                self.instance_queues[name.topic].append(queue)
+            else:
+                self.shared_queues[name.topic].append(queue)
 
 
 def count_shared_messages(
@@ -145,24 +148,29 @@ def count_shared_messages(
     if not queues and any(instance.state is InstanceState.READY for instance in workload.instances):
         return UNKNOWN_COUNTS
     queues += [mesh_stats.other_queues[name] for name in external_queues if name in mesh_stats.other_queues]
-    uncounted = [
+    uncounted_in_flight = sum(
         stats.uncounted_in_flight
         for name in workload.served_topics
         for stats in mesh_stats.inbound_stats_by_topic[name].values()
-    ]
+    )
     at_callers = sum(
         stats.waiting_calls
         for name in workload.served_topics
         for stats in mesh_stats.call_stats_by_topic[name].values()
     )
+    ready = _sum_if_known([queue.ready for queue in queues])
+    in_flight = _sum_if_known([queue.in_flight for queue in queues])
+    dequeued = None
+    if all(queue.dequeued_total is not None for queue in queues):
+        dequeued = {queue.queue: queue.dequeued_total or 0.0 for queue in queues}
     return SharedQueueCounts(
-        _sum_if_known([*(queue.ready for queue in queues), at_callers]),
-        _sum_if_known([*(queue.in_flight for queue in queues), *uncounted]),
-        None
-        if any(queue.dequeued_total is None for queue in queues)
-        else {queue.queue: queue.dequeued_total or 0.0 for queue in queues},
-        at_callers + sum(queue.ready or 0 for queue in queues if is_call_queue(queue.queue)),
-        {queue.queue: (queue.ready or 0) + (queue.in_flight or 0) for queue in queues if _is_single_consumer(queue)},
+        waiting=None if ready is None else ready + at_callers,
+        in_flight=None if in_flight is None else in_flight + uncounted_in_flight,
+        dequeued=dequeued,
+        waiting_calls=at_callers + sum(queue.ready or 0 for queue in queues if is_call_queue(queue.queue)),
+        single_consumer_depths={
+            queue.queue: (queue.ready or 0) + (queue.in_flight or 0) for queue in queues if _is_single_consumer(queue)
+        },
     )
 
 
@@ -183,38 +191,45 @@ def describe_other_work(workload: Workload, mesh_stats: MeshStats, external_queu
     for name in workload.served_topics:
         if service := mesh_stats.waiting_service_by_topic.get(name):
             return f"{format_service(service, get_namespace(name))} is waiting for it to start"
+    queued_work = _describe_queued_work(workload, mesh_stats)
+    if queued_work != "":
+        return queued_work
+    if any(instance.load.in_flight for instance in workload.instances):
+        return "its instances have messages in flight"
+    reports = [mesh_stats.reports.get((workload.service, instance.id), LoadReport()) for instance in workload.instances]
+    if any(any(report.spooled_counts.values()) for report in reports):
+        return "its instances have spooled messages to send"
+    if any(any(report.retrying_counts.values()) for report in reports):
+        return "messages are waiting for a retry"
+    if _must_serve_external_clients(workload, mesh_stats, reports):
+        return "it has clients outside the mesh, which cannot wake it (scale.min: 0 overrides this)"
+    return next((f"it consumes the external queue {name}" for name in external_queues), "")
+
+
+def _describe_queued_work(workload: Workload, mesh_stats: MeshStats) -> str | None:
+    """Describe the messages outside the workload's shared queues. Return "" if there are none, and None if unknown."""
     queues_by_description = {
         "events are waiting for individual instances": mesh_stats.instance_queues.get(workload.name, [])
     }
     if workload.is_primary and workload.service in mesh_stats.result_queues:
         queues_by_description["results of its calls are waiting"] = [mesh_stats.result_queues[workload.service]]
     for description, queues in queues_by_description.items():
-        count = _sum_if_known((*(queue.ready for queue in queues), *(queue.in_flight for queue in queues)))
+        count = _sum_if_known([queue.ready for queue in queues] + [queue.in_flight for queue in queues])
         if count != 0:
             return None if count is None else description
     for log_queue, copied_count in _iter_replay_progress(workload, mesh_stats):
-        if log_queue in mesh_stats.other_queues and mesh_stats.other_queues[log_queue].ready != copied_count:
-            return (
-                None
-                if mesh_stats.other_queues[log_queue].ready is None
-                else f"{log_queue} has events that were not replayed"
-            )
-    if any(item.load.in_flight for item in workload.instances):
-        return "its instances have messages in flight"
-    reports = [mesh_stats.reports.get((workload.service, item.id), LoadReport()) for item in workload.instances]
-    if any(any(item.spooled_counts.values()) for item in reports):
-        return "its instances have spooled messages to send"
-    if any(any(item.retrying_counts.values()) for item in reports):
-        return "messages are waiting for a retry"
-    if (
-        not (mesh_stats.snapshot.get_policy(workload.service).scale or ScalingPolicies())
-        .get_policy(workload.major)
-        .is_min_set
-    ):
-        is_public = workload.is_primary and workload.service in mesh_stats.public_services
-        if is_public or any(item.has_direct_traffic for item in reports):
-            return "it has clients outside the mesh, which cannot wake it (scale.min: 0 overrides this)"
-    return next((f"it consumes the external queue {name}" for name in external_queues), "")
+        log = mesh_stats.other_queues.get(log_queue)
+        if log is not None and log.ready != copied_count:
+            return None if log.ready is None else f"{log_queue} has events that were not replayed"
+    return ""
+
+
+def _must_serve_external_clients(workload: Workload, mesh_stats: MeshStats, reports: Iterable[LoadReport]) -> bool:
+    policies = mesh_stats.snapshot.get_policy(workload.service).scale or ScalingPolicies()
+    if policies.get_policy(workload.major).is_min_set:
+        return False
+    is_public = workload.is_primary and workload.service in mesh_stats.public_services
+    return is_public or any(report.has_direct_traffic for report in reports)
 
 
 def _iter_replay_progress(workload: Workload, mesh_stats: MeshStats) -> Iterable[tuple[str, int]]:
@@ -224,6 +239,7 @@ def _iter_replay_progress(workload: Workload, mesh_stats: MeshStats) -> Iterable
     """
     reports = mesh_stats.reports or {}
     for queue in mesh_stats.shared_queues.get(workload.name, ()):
+        # A subscription's progress is stored like an instance's report, with `:<queue>` as the instance ID.
         if (report := reports.get((workload.service, f":{queue.queue}"))) is not None:
             yield from report.replay_progress.items()
 
@@ -236,6 +252,5 @@ def _is_single_consumer(queue: QueueStats) -> bool:
     return is_partition_queue(queue.queue) if queue.single_active_consumer is None else queue.single_active_consumer
 
 
-def _sum_if_known(counts: Iterable[int | None]) -> int | None:
-    values: Sequence[int | None] = tuple(counts)
-    return None if None in values else sum(count or 0 for count in values)
+def _sum_if_known(counts: Sequence[int | None]) -> int | None:
+    return None if None in counts else sum(count or 0 for count in counts)

@@ -60,11 +60,9 @@ class DecisionTable:
             policy = self._get_policy(workload)
             row = self._rows.get(workload.name)
             if row is None:
-                history = (
-                    ScalingHistory(desired_replicas=0)
-                    if workload.name in self._initially_zero_topics
-                    else EMPTY_HISTORY
-                )
+                history = EMPTY_HISTORY
+                if workload.name in self._initially_zero_topics:
+                    history = ScalingHistory(desired_replicas=0)
                 row = _TopicState(workload, policy, sample, at_ms, history)
             row.workload = workload
             row.policy = policy
@@ -137,11 +135,9 @@ class DecisionTable:
         changed_topics = set()
         for name, desired_replicas in desired_by_topic.items():
             row = self._rows.get(name)
-            if (
-                row is not None
-                and not row.was_activated
-                and (row.decision.desired != desired_replicas or row.decision.stale)
-            ):
+            if row is None or row.was_activated:
+                continue
+            if row.decision.desired != desired_replicas or row.decision.stale:
                 row.history = replace(row.history, desired_replicas=desired_replicas)
                 row.decision = build_adopted_decision(row.decision, desired_replicas)
                 changed_topics.add(name)
@@ -153,6 +149,7 @@ class DecisionTable:
 
     def list_signals(self, service: str | None = None) -> list[ScalingSignal]:
         """Return one signal per major version of `service` (default: all services), sorted by service and version."""
+        # A row that is named after its service is the aggregate of several versions.
         rows = [row for name, row in self._rows.items() if name != row.workload.service]
         rows.sort(key=lambda row: (row.workload.service, row.workload.major))
         return [_to_signal(row) for row in rows if service in (None, row.workload.service)]

@@ -15,7 +15,6 @@ import logging
 import re
 from collections.abc import Sequence
 from enum import StrEnum
-from math import ceil
 from typing import NamedTuple, Protocol
 
 from meshq.core.names import InvalidNameError, format_topic, parse_major, topic_name, validate_service_name
@@ -29,7 +28,7 @@ from meshq.core.scaling.deployment import (
     plan_scaling,
     plan_without_drain,
 )
-from meshq.core.scaling.model import SAMPLE_INTERVAL_SECONDS
+from meshq.core.scaling.model import SAMPLE_INTERVAL_SECONDS, round_up
 from meshq.interfaces import RegistryUnavailableError
 from meshq.runtime.tasks import wait_for_event
 from meshq.scaling.drain_tracker import DrainTracker
@@ -40,6 +39,7 @@ logger = logging.getLogger(__name__)
 TARGET_FORMAT = "<namespace>/<deployment>=<service>@<major>"
 _TARGET_PATTERN = re.compile(r"([^/=\s]+)/([^/=\s]+)=([^/=:@\s]+)@([^/=:\s]+)", re.ASCII)
 _NAME_PATTERN = re.compile(r"[a-z0-9]([a-z0-9.-]*[a-z0-9])?", re.ASCII)
+_MAX_NAME_LENGTH = 253
 
 
 class ScalingState(StrEnum):
@@ -69,7 +69,7 @@ def parse_target(text: str) -> ScaleTarget:
         raise ValueError(f"{text[:120]!r} is not a valid scaling target: expected {TARGET_FORMAT}")
     namespace, deployment, service, major = match.groups()
     for name in (namespace, deployment):
-        if len(name) > 253 or _NAME_PATTERN.fullmatch(name) is None:
+        if len(name) > _MAX_NAME_LENGTH or _NAME_PATTERN.fullmatch(name) is None:
             raise ValueError(f"{name[:80]!r} is not a valid namespace or Deployment name")
     try:
         topic = topic_name(validate_service_name(service), parse_major(major))
@@ -86,9 +86,9 @@ def parse_targets(text: str) -> tuple[ScaleTarget, ...]:
     """
     targets = tuple(parse_target(part) for part in text.split(",") if part.strip())
     names = [f"{target.namespace}/{target.name}" for target in targets]
-    duplicate_name = next((name for name in names if names.count(name) > 1), None)
-    if duplicate_name is not None:
-        raise ValueError(f"{duplicate_name} is listed twice, but a Deployment can be scaled by only one topic")
+    for name in names:
+        if names.count(name) > 1:
+            raise ValueError(f"{name} is listed twice, but a Deployment can be scaled by only one topic")
     return targets
 
 
@@ -166,25 +166,32 @@ class DirectScaler:
         self._changed_topics = set()
         self._change_event.clear()
         for key, listed_target in self._targets.items():
-            topic = resolve_topic(self._signals, listed_target.topic, listed_target.namespace)
-            target = listed_target._replace(topic=topic)
             if not self._signals.is_leader:  # another leader may change the replica counts
                 self._last_replicas.clear()
                 self._outcomes.clear()
-            elif key in self._targets and (  # it may have been removed during this pass
-                not changed_topics or target.topic in changed_topics or self._signals.get_signal(target.topic) is None
-            ):
-                try:
-                    outcome = await self._reconcile_target(target)
-                except KubernetesApiError as error:
-                    message = f"failed to scale {key}: {error}; retrying every {SAMPLE_INTERVAL_SECONDS:g} s"
-                    outcome = Outcome(ScalingState.FAILED, message)
-                if outcome is not None and outcome != self._outcomes.get(key):
-                    self._outcomes[key] = outcome
-                    is_problem = outcome.state is ScalingState.FAILED or (
-                        outcome.state is ScalingState.DELEGATED and listed_target in self._explicit_targets
-                    )
-                    logger.log(logging.WARNING if is_problem else logging.INFO, "%s", outcome.message)
+                return
+            if key not in self._targets:  # it was removed during this pass
+                continue
+            topic = resolve_topic(self._signals, listed_target.topic, listed_target.namespace)
+            is_due = not changed_topics or topic in changed_topics or self._signals.get_signal(topic) is None
+            if not is_due:
+                continue
+            try:
+                outcome = await self._reconcile_target(listed_target._replace(topic=topic))
+            except KubernetesApiError as error:
+                message = f"failed to scale {key}: {error}; retrying every {SAMPLE_INTERVAL_SECONDS:g} s"
+                outcome = Outcome(ScalingState.FAILED, message)
+            if outcome is not None:
+                self._record_outcome(listed_target, outcome)
+
+    def _record_outcome(self, target: ScaleTarget, outcome: Outcome) -> None:
+        """Store the outcome, and log it if it has changed."""
+        if outcome == self.get_outcome(target):
+            return
+        self._outcomes[target.description] = outcome
+        is_conflict = outcome.state is ScalingState.DELEGATED and target in self._explicit_targets
+        is_problem = is_conflict or outcome.state is ScalingState.FAILED
+        logger.log(logging.WARNING if is_problem else logging.INFO, "%s", outcome.message)
 
     def _on_change(self, topic: str) -> None:
         self._changed_topics |= {topic, topic.partition(".")[0]}
@@ -194,31 +201,32 @@ class DirectScaler:
         """Apply the target's decision, or return None if there is none yet. Raises KubernetesApiError."""
         signal = self._signals.get_signal(target.topic)
         if signal is not None and signal.decision.desired is not None:
-            desired_replicas = ceil(round(signal.decision.desired * target.share, 6))
+            desired_replicas = round_up(signal.decision.desired * target.share)
             stale = signal.decision.stale
         elif signal is None and needs_first_start(self._signals, target.topic, only_from_zero=True):
             desired_replicas = 1
-            stale = True
+            stale = True  # so that it only scales up
         else:
             return None
         scale = await self._cluster.get_scale(target)
         expected_replicas = self._last_replicas.pop(target.description, None)
         is_steady = desired_replicas == scale.replicas == expected_replicas
-        if not is_steady and (autoscalers := ", ".join(await self._cluster.list_autoscalers(target))):
-            message = f"{target.description} is scaled by {autoscalers}, so meshq does not scale it directly"
-            return Outcome(ScalingState.DELEGATED, message)
+        if not is_steady:
+            autoscalers = ", ".join(await self._cluster.list_autoscalers(target))
+            if autoscalers:
+                message = f"{target.description} is scaled by {autoscalers}, so meshq does not scale it directly"
+                return Outcome(ScalingState.DELEGATED, message)
         if expected_replicas not in (None, scale.replicas):
             logger.warning(
                 "%s was scaled externally from %d to %d replicas", target.description, expected_replicas, scale.replicas
             )
         if not stale or desired_replicas > scale.replicas:
             await self._scale_to(target, scale, desired_replicas)
+        topic = format_topic(target.topic)
         if signal is None:
-            message = f"{target.description} keeps at least one replica until an instance registers as {format_topic(target.topic)}"
+            message = f"{target.description} keeps at least one replica until an instance registers as {topic}"
             return Outcome(ScalingState.PENDING, message)
-        return Outcome(
-            ScalingState.ACTIVE, f"meshq scales {target.description} by the load of {format_topic(target.topic)}"
-        )
+        return Outcome(ScalingState.ACTIVE, f"meshq scales {target.description} by the load of {topic}")
 
     async def _scale_to(self, target: ScaleTarget, scale: DeploymentScale, desired_replicas: int) -> None:
         plan = await self._plan_scaling_steps(target, scale, desired_replicas)

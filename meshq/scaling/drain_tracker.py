@@ -78,7 +78,7 @@ class DrainTracker:
     def get_pod_instances(self, topic: str) -> list[PodInstance]:
         previous_drains = self._drains.get(topic, {})
         now = self.clock.monotonic()
-        drains = self._drains[topic] = {}
+        drains: dict[tuple[str, int], _DrainProgress] = {}
         pod_instances = []
         for instance in self.get_instances(topic):
             if instance.state is InstanceState.DOWN:
@@ -98,6 +98,7 @@ class DrainTracker:
                     drained=is_drained,
                 )
             )
+        self._drains[topic] = drains
         return pod_instances
 
     async def start_drain(self, topic: str, pod_instance: PodInstance) -> None:

@@ -1,8 +1,8 @@
 """The Kubernetes External Metrics API, which an HPA without KEDA queries through the kube-apiserver.
 
-A namespace sees its own topics, under their bare names. An HPA sums the values that it receives, so a partial list would
-be too low. If the value of any matching topic is stale or unknown, the response is therefore a 503, and the HPA keeps the
-current replica count.
+A namespace sees its own topics, under their bare names. An HPA sums the values that it receives, so a partial list
+would be too low. If the value of any matching topic is stale or unknown, the response is therefore a 503, and the HPA
+keeps the current replica count.
 """
 
 import math
@@ -160,16 +160,14 @@ def get_metric_values(
             value = get_gauge_values(signal).get(GAUGE_BY_METRIC_NAME[metric])
             if value is None:
                 raise StatusError(503, f"{metric} is unknown for {describe_unknown_value(signals, signal)}")
-            items.append(
-                _build_metric_value(metric, metric_labels, datetime.fromtimestamp(signal.at_ms // 1000, UTC), value)
-            )
+            decided_at = datetime.fromtimestamp(signal.at_ms // 1000, UTC)
+            items.append(_build_metric_value(metric, metric_labels, decided_at, value))
     if not items and GAUGE_BY_METRIC_NAME[metric] == "desired_replicas":
         required_labels = _get_required_labels(selector)
         name = _topic_from_labels(required_labels)
         if name and needs_first_start(signals, resolve_topic(signals, name, namespace)):
-            items.append(
-                _build_metric_value(metric, required_labels, datetime.now(UTC).replace(microsecond=0), value=1)
-            )
+            now = datetime.now(UTC).replace(microsecond=0)
+            items.append(_build_metric_value(metric, required_labels, now, value=1))
     if not items and signals.error:
         raise StatusError(503, signals.error)
     return items
@@ -185,14 +183,13 @@ def _build_metric_value(
 
 def _get_required_labels(selector: Sequence[LabelRequirement]) -> dict[str, str]:
     """Return the selector's labels if it requires exactly one value for each key, otherwise an empty dict."""
-    required_labels = {
-        requirement.key: min(requirement.values)
-        for requirement in selector
-        if requirement.values and len(requirement.values) == 1
-    }
-    return (
-        required_labels if len(required_labels) == len(selector) and matches_selector(selector, required_labels) else {}
-    )
+    labels = {}
+    for requirement in selector:
+        values = list(requirement.values or ())
+        if requirement.negated or len(values) != 1 or requirement.key in labels:
+            return {}
+        labels[requirement.key] = values[0]
+    return labels
 
 
 def _topic_from_labels(required_labels: Mapping[str, str]) -> str:
@@ -203,12 +200,16 @@ def _topic_from_labels(required_labels: Mapping[str, str]) -> str:
         elif "version" in required_labels:
             service = required_labels.get("service", "")
             major = parse_major(required_labels["version"])
+        elif required_labels.keys() == {"service"}:
+            return validate_service_name(required_labels["service"])
         else:
-            return validate_service_name(required_labels["service"]) if required_labels.keys() == {"service"} else ""
+            return ""
         name = topic_name(validate_service_name(service), major)
     except InvalidNameError:
         return ""
-    return name if required_labels.items() <= set(zip(LABELS, (service, str(major), name), strict=True)) else ""
+    signal_labels = dict(zip(LABELS, (service, str(major), name), strict=True))
+    is_consistent = all(signal_labels.get(key) == value for key, value in required_labels.items())
+    return name if is_consistent else ""
 
 
 def format_quantity(value: float) -> str:

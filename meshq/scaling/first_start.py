@@ -25,14 +25,14 @@ def needs_first_start(signals: SignalSource, topic: str, *, only_from_zero: bool
         only_from_zero: True if the caller only ever scales up from zero. The replica is then requested without first
             waiting for running instances to register again.
     """
+    available_seconds = signals.registry_available_for
+    if available_seconds is None:
+        return False
     # A registry that has just become available may have lost its data, and instances need time to register again.
-    registry_available_seconds = signals.registry_available_for
-    is_needed = registry_available_seconds is not None and (
-        only_from_zero or registry_available_seconds >= REREGISTRATION_WINDOW_SECONDS
-    )
-    if is_needed:
-        _log_first_start_once(topic)
-    return is_needed
+    if available_seconds < REREGISTRATION_WINDOW_SECONDS and not only_from_zero:
+        return False
+    _log_first_start_once(topic)
+    return True
 
 
 @lru_cache(maxsize=1000)

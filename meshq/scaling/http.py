@@ -32,7 +32,7 @@ class Readiness(BaseModel):
 def create_app(
     signals: SignalSource, render_metrics: Callable[[], bytes], metrics_content_type: str, clock: Clock
 ) -> FastAPI:
-    """Create the application. `render_metrics` returns the body of `/metrics`, whose media type is `metrics_content_type`."""
+    """Create the application. `render_metrics` returns the body of `/metrics`, of type `metrics_content_type`."""
     app = apis.create_app("meshq signals", openapi_url="/openapi.json", dependencies=[Depends(apis.deny_by_default)])
     router = APIRouter(dependencies=[Depends(apis.allow_anonymous)])
     error_responses: dict[int | str, Any] = {
@@ -77,7 +77,9 @@ def create_app(
         """Report readiness: 503 until the first queue statistics have been collected or 30 s have passed, then 200."""
         # An outage must not keep this at 503: an APIService without endpoints blocks the deletion of namespaces.
         nonlocal is_ready
-        is_ready = is_ready or not signals.error or bool(signals.list_signals()) or clock.monotonic() >= ready_at
+        if not is_ready:
+            has_statistics = not signals.error or bool(signals.list_signals())
+            is_ready = has_statistics or clock.monotonic() >= ready_at
         response.status_code = 200 if is_ready else 503
         checks = {"statistics": signals.error or "ok"}
         return Readiness(ready=is_ready, checks=checks, leading=signals.is_leader, leader=signals.leader or None)

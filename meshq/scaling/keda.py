@@ -61,12 +61,17 @@ def parse_trigger(metadata: Mapping[str, str]) -> Trigger:
     Raises:
         ProblemError: The metadata is invalid (`bad-request`). The detail lists every error.
     """
-    values = {key.removesuffix(FROM_ENV_SUFFIX): text for key, value in metadata.items() if (text := value.strip())}
+    values = {key.removesuffix(FROM_ENV_SUFFIX): value.strip() for key, value in metadata.items() if value.strip()}
     reader = MappingReader(values, tuple(values), "{service: orders}")
-    reader.errors += [(key[:40], error) for key in metadata if (error := _describe_key_error(key))]
+    for key in metadata:
+        if error := _describe_key_error(key):
+            reader.errors.append((key[:40], error))
     if "service" not in values:
         reader.errors.append(("service", "is required: the name of a service, such as orders"))
-    trigger = Trigger(reader.get("service", _parse_service_name, ""), reader.get("version", _parse_major_version, None))
+    trigger = Trigger(
+        service=reader.get("service", _parse_service_name, default=""),
+        major=reader.get("version", _parse_major_version, default=None),
+    )
     if reader.errors:
         raise problem_error(Code.BAD_REQUEST, f"invalid trigger metadata: {MappingValidationError(reader.errors)}")
     return trigger
@@ -84,8 +89,8 @@ def _describe_key_error(key: str) -> str:
     if similar_keys[0] in TRIGGER_KEYS:
         return f"is not a key of this trigger; did you mean {similar_keys[0]}?"
     return (
-        f"belongs to the scaling policy. Remove it from the trigger and set scale.{similar_keys[0]} in the service's route "
-        "policy (`meshq route set SERVICE --file FILE`)"
+        f"belongs to the scaling policy. Remove it from the trigger and set scale.{similar_keys[0]} in the service's "
+        "route policy (`meshq route set SERVICE --file FILE`)"
     )
 
 
@@ -164,19 +169,18 @@ class KedaScaler:
             trigger = self._resolve(bare_trigger, namespace)  # each time, because the service may have registered
             # Get the event before reading the signal, so that a change in between is not missed.
             change_event = self._change_events.setdefault(trigger.service, asyncio.Event())
-            if (signal := self._signals.get_signal(trigger.topic)) is not None:
+            signal = self._signals.get_signal(trigger.topic)
+            if signal is not None:
                 is_active = _is_active(signal)
-                if is_active is not None and (
-                    is_active is not last_sent_is_active or _is_awaiting_first_replica(signal)
-                ):
+                must_send = is_active != last_sent_is_active or _is_awaiting_first_replica(signal)
+                if is_active is not None and must_send:
                     last_sent_is_active = is_active
                     yield is_active
             elif needs_first_start(self._signals, trigger.topic, only_from_zero=True):
                 last_sent_is_active = True
                 yield True
-            await wait_for_event(
-                change_event, SAMPLE_INTERVAL_SECONDS if signal is None else None
-            )  # a topic without a signal reports no changes
+            # A topic without a signal reports no changes, so it is polled.
+            await wait_for_event(change_event, SAMPLE_INTERVAL_SECONDS if signal is None else None)
 
     def _resolve(self, trigger: Trigger, namespace: str) -> Trigger:
         return trigger._replace(service=resolve_topic(self._signals, trigger.service, namespace))

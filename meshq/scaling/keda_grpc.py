@@ -73,13 +73,12 @@ class KedaServer:
         )
         address = format_host_port(host, port)
         try:
-            bound_port = (
-                server.add_insecure_port(address)
-                if tls is None
-                else server.add_secure_port(address, _build_credentials(tls))
-            )
+            if tls is None:
+                bound_port = server.add_insecure_port(address)
+            else:
+                bound_port = server.add_secure_port(address, _build_credentials(tls))
         except RuntimeError as error:
-            await server.stop(None)
+            await server.stop(grace=None)
             raise OSError(
                 f"{host} port {port} cannot be opened: is it in use by another process, or is {host!r} not an address "
                 "of this machine?"

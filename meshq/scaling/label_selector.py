@@ -9,10 +9,19 @@ MAX_SELECTOR_LENGTH = 4096
 _LABEL_KEY_REGEX = r"(?:[a-zA-Z0-9.-]{1,253}/)?[A-Za-z0-9](?:[A-Za-z0-9_.-]{0,61}[A-Za-z0-9])?"
 _LABEL_VALUE_REGEX = r"(?:[A-Za-z0-9](?:[A-Za-z0-9_.-]{0,61}[A-Za-z0-9])?)?"
 _REQUIREMENT_PATTERN = re.compile(
-    rf"\s*(?:(?P<absent>!)\s*(?P<missing>{_LABEL_KEY_REGEX})"
-    rf"|(?P<key>{_LABEL_KEY_REGEX})(?:\s*(?P<compare>==|!=|=)\s*(?P<value>{_LABEL_VALUE_REGEX})|\s+(?P<set>in|notin)\s*\((?P<values>[^()]*)\))?)"
-    r"\s*(?:,|\Z)",
-    re.ASCII,
+    rf"""
+    \s*
+    (?:
+        (?P<absent>!) \s* (?P<missing>{_LABEL_KEY_REGEX})                    # !key
+      | (?P<key>{_LABEL_KEY_REGEX})                                          # key
+        (?:
+            \s* (?P<compare>==|!=|=) \s* (?P<value>{_LABEL_VALUE_REGEX})     # key=value
+          | \s+ (?P<set>in|notin) \s* \( (?P<values>[^()]*) \)               # key in (a,b)
+        )?
+    )
+    \s* (?:,|\Z)
+    """,
+    re.ASCII | re.VERBOSE,
 )
 _VALUE_PATTERN = re.compile(_LABEL_VALUE_REGEX, re.ASCII)
 
@@ -30,7 +39,7 @@ class LabelRequirement(NamedTuple):
     def matches(self, labels: Mapping[str, str]) -> bool:
         value = labels.get(self.key)
         is_match = value is not None and (self.values is None or value in self.values)
-        return is_match is not self.negated
+        return not is_match if self.negated else is_match
 
 
 def matches_selector(selector: Sequence[LabelRequirement], labels: Mapping[str, str]) -> bool:
@@ -69,7 +78,7 @@ def _parse_requirement(match: "re.Match[str]") -> LabelRequirement:
         allowed_values = frozenset(value.strip() for value in match["values"].split(","))
         if invalid_values := [value for value in allowed_values if _VALUE_PATTERN.fullmatch(value) is None]:
             raise ValueError(f"{invalid_values[0][:60]!r} is not a valid label value")
-        return LabelRequirement(match["key"], allowed_values, match["set"] == "notin")
+        return LabelRequirement(match["key"], allowed_values, negated=match["set"] == "notin")
     if match["compare"]:
-        return LabelRequirement(match["key"], frozenset([match["value"]]), match["compare"] == "!=")
+        return LabelRequirement(match["key"], frozenset([match["value"]]), negated=match["compare"] == "!=")
     return LabelRequirement(match["key"], values=None, negated=False)

@@ -85,7 +85,10 @@ class ManifestOptions:
 
     @property
     def labels(self) -> dict[str, str]:
-        return {"service": self.service, **({} if self.major is None else {"version": str(self.major)})}
+        labels = {"service": self.service}
+        if self.major is not None:
+            labels["version"] = str(self.major)
+        return labels
 
     @property
     def max_replicas(self) -> int:
@@ -101,7 +104,8 @@ class ManifestOptions:
         name, _, domain = self.scaler_address.rpartition(":")[0].partition(".")
         if not _SERVICE_PATTERN.fullmatch(name):
             return DEFAULT_SERVER
-        if not (namespace := domain.partition(".")[0] or self.namespace):
+        namespace = domain.partition(".")[0] or self.namespace
+        if not namespace:
             raise ManifestOptionError("--address", f"add the namespace of {name}, as in {name}.meshq:{GRPC_PORT}")
         return ObjectRef(name, namespace)
 
@@ -200,6 +204,10 @@ def _render_direct_scaling_rbac(options: ManifestOptions) -> str:
 
 
 def _render_scaled_object(options: ManifestOptions) -> str:
+    version_note = (
+        "The trigger follows the current major version, and both versions during a rollout. If each version has its "
+        f"own Deployment, specify it, as in {options.service}@2."
+    )
     header = _format_header(
         f"KEDA scales {options.workload_description} to the replica count that meshq computes.",
         _policy_hint(options),
@@ -212,10 +220,7 @@ def _render_scaled_object(options: ManifestOptions) -> str:
         "unreachable (keda#8056, keda#5525) and does not scale from zero (keda#7239).",
         'If MESHQ_SIGNALS_CERT is set, add `enableTLS: "true"` to the trigger\'s metadata, and the CA certificate as '
         "`caCert` to a TriggerAuthentication.",
-        "The trigger follows the current major version, and both versions during a rollout. If each version has its "
-        f"own Deployment, specify it, as in {options.service}@2."
-        if options.major is None
-        else "",
+        version_note if options.major is None else "",
     )
     return f"""\
 {header}\
@@ -249,6 +254,9 @@ def _render_hpa(options: ManifestOptions) -> str:
     path = (
         f"/apis/external.metrics.k8s.io/v1beta1/namespaces/{options.namespace_text}/{METRIC}?labelSelector={selector}"
     )
+    version_note = (
+        f"The HPA adds up all major versions. If each has its own Deployment, specify it, as in {options.service}@2."
+    )
     header = _format_header(
         f"An HPA scales {options.workload_description} to the replica count that meshq computes.",
         _policy_hint(options),
@@ -257,9 +265,7 @@ def _render_hpa(options: ManifestOptions) -> str:
         "While its statistics are stale, meshq returns 503 and the HPA keeps the replica count.",
         f"To read the metric: kubectl get --raw '{path}'",
         _OMIT_REPLICAS_NOTE,
-        f"The HPA adds up all major versions. If each has its own Deployment, specify it, as in {options.service}@2."
-        if options.major is None
-        else "",
+        version_note if options.major is None else "",
     )
     return f"""\
 {header}\
@@ -317,8 +323,8 @@ def _render_behavior(options: ManifestOptions) -> str:
         )
     else:
         advice = (
-            f"WARNING: Kubernetes before 1.33 has no `tolerance`, so {tolerance_effect_text}. Run kube-controller-manager with "
-            "--horizontal-pod-autoscaler-tolerance=0, or use --for direct."
+            f"WARNING: Kubernetes before 1.33 has no `tolerance`, so {tolerance_effect_text}. Run "
+            "kube-controller-manager with --horizontal-pod-autoscaler-tolerance=0, or use --for direct."
         )
     tolerance_line = '  tolerance: "0"\n' if options.kubernetes >= TOLERANCE_ALPHA_VERSION else ""
     return f"""\
@@ -371,7 +377,8 @@ def _format_header(summary: str, *notes: str) -> str:
 
 def _format_comment(text: str, bullet: str = "") -> str:
     lines = wrap(text, COMMENT_WIDTH, break_long_words=False, break_on_hyphens=False)
-    return "".join(f"# {' ' * len(bullet) if number else bullet}{line}\n" for number, line in enumerate(lines))
+    line_break = "\n# " + " " * len(bullet)
+    return f"# {bullet}{line_break.join(lines)}\n"
 
 
 def _format_mapping(values: dict[str, str]) -> str:

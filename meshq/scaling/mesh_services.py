@@ -77,19 +77,7 @@ class MeshServiceScaling:
 
     async def _reconcile(self) -> None:
         scaled = [key for key, item in self._mesh_services.objects.items() if _asks_for_scaling(item)]
-        previous = self._workloads
-        self._workloads = {}
-        errors = {}
-        for namespace in {namespace for namespace, _ in scaled}:
-            try:
-                self._workloads[namespace] = await self._find_workloads(namespace)
-            except KubernetesApiError as error:
-                self._workloads[namespace] = previous.get(namespace, {})
-                errors[namespace] = Outcome(ScalingState.FAILED, f"failed to list the workloads: {error}")
-            except Exception as error:  # noqa: BLE001 - one tenant's workload must not stop the scaling of all others
-                self._workloads[namespace] = previous.get(namespace, {})
-                message = f"a workload in this namespace has an invalid pod template: {error!r:.200}"
-                errors[namespace] = Outcome(ScalingState.FAILED, message)
+        errors = await self._refresh_workloads({namespace for namespace, _ in scaled})
         targets = []
         statuses = {}
         for namespace, service in scaled:
@@ -102,6 +90,20 @@ class MeshServiceScaling:
             status = statuses.get((namespace, service))
             if status != resource.get("status", {}).get("scaling"):
                 await self._set_status(namespace, service, status)
+
+    async def _refresh_workloads(self, namespaces: set[str]) -> dict[str, Outcome]:
+        """List the workloads, and return the errors by namespace. A namespace that fails keeps its known workloads."""
+        self._workloads = {namespace: self._workloads.get(namespace, {}) for namespace in namespaces}
+        errors = {}
+        for namespace in namespaces:
+            try:
+                self._workloads[namespace] = await self._find_workloads(namespace)
+            except KubernetesApiError as error:
+                errors[namespace] = Outcome(ScalingState.FAILED, f"failed to list the workloads: {error}")
+            except Exception as error:  # noqa: BLE001 - one tenant's workload must not stop the scaling of all others
+                message = f"a workload in this namespace has an invalid pod template: {error!r:.200}"
+                errors[namespace] = Outcome(ScalingState.FAILED, message)
+        return errors
 
     def _select(self, namespace: str, service: str) -> tuple[list[ScaleTarget], list[Outcome]]:
         """Return those of a service's workloads that can be scaled, and the outcomes to report."""
@@ -119,21 +121,23 @@ class MeshServiceScaling:
         targets = []
         outcomes = []
         split = snapshot.get_policy(service_id).split
-        for target, instance in workloads.items():
-            side = get_side(split, instance)
-            peers = {other: get_side(split, each) for other, each in workloads.items() if other.topic == target.topic}
-            rivals = [other.description for other in peers if peers[other] == side]
-            share = order_by_weight(split)[side].weight / sum(each.weight for each in split) if split else 1.0
-            if len(rivals) > 1:
+        sides = {target: get_side(split, instance) for target, instance in workloads.items()}
+        for target, side in sides.items():
+            same_topic = [other for other in workloads if other.topic == target.topic]
+            same_side = [other.description for other in same_topic if sides[other] == side]
+            share = 1.0
+            if split:
+                share = order_by_weight(split)[side].weight / sum(entry.weight for entry in split)
+            if len(same_side) > 1:
                 message = (
-                    f"{' and '.join(rivals)} run {format_topic(target.topic)}, but meshq computes one replica count for each "
-                    "major version: remove all but one of them, or set a split between them"
+                    f"{' and '.join(same_side)} run {format_topic(target.topic)}, but meshq computes one replica count "
+                    "for each major version: remove all but one of them, or set a split between them"
                 )
                 outcomes.append(Outcome(ScalingState.FAILED, message))
             elif not share:  # whoever deploys the canary decides whether it runs
                 outcomes.append(Outcome(ScalingState.ACTIVE, f"{target.description} has weight 0, and is not scaled"))
             else:
-                targets.append(target._replace(share=share) if len(peers) > 1 else target)
+                targets.append(target._replace(share=share) if len(same_topic) > 1 else target)
                 waiting = Outcome(ScalingState.PENDING, f"{target.description} has no scaling decision yet")
                 outcomes.append(self._scaler.get_outcome(target) or waiting)
         return targets, outcomes
@@ -144,18 +148,19 @@ class MeshServiceScaling:
         injects_all = _has_inject_label(await self._cluster.send("GET", path))
         select = limit_total(MAX_WORKLOAD_BYTES)
         services, _ = await self._cluster.list_objects(f"{path}/services", select)
-        resources = {
-            Workload(kind, resource["metadata"]["name"]): resource
-            for kind in SCALABLE_KINDS
-            for resource in (await self._cluster.list_objects(get_workloads_path(kind, namespace), select))[0]
-        }
+        resources: dict[Workload, KubeObject] = {}
+        for kind in SCALABLE_KINDS:
+            listed, _ = await self._cluster.list_objects(get_workloads_path(kind, namespace), select)
+            resources |= {Workload(kind, resource["metadata"]["name"]): resource for resource in listed}
         found = defaultdict[str, dict[ScaleTarget, Instance]](dict)
         for workload, template in _get_templates(resources).items():
             is_meshed = injects_all or is_injected(template) or _has_inject_label(template)
-            if is_meshed and (identity := identify_service(workload, template, services)):
-                (service, version) = identity
+            identity = identify_service(workload, template, services) if is_meshed else None
+            if identity:
+                service, version = identity
                 labels = template.get("metadata", {}).get("labels") or {}
                 topic = topic_name(qualify(service, namespace), version.major)
+                # The instance that the template would start, which determines the workload's side of a split.
                 instance = Instance(
                     service, id="", version=version, majors=(), state=InstanceState.STARTING, metadata=labels
                 )
@@ -221,7 +226,8 @@ def _is_rolling_out(resource: KubeObject) -> bool:
 
 def _build_status(outcomes: Sequence[Outcome], targets: Sequence[ScaleTarget]) -> dict[str, Any]:
     """Combine the outcomes of a service's workloads into its `status.scaling`."""
-    state = min((outcome.state for outcome in outcomes), key=list(ScalingState).index)
+    states = {outcome.state for outcome in outcomes}
+    most_urgent_state = next(state for state in ScalingState if state in states)
     message = "; ".join(dict.fromkeys(outcome.message for outcome in outcomes))
     workloads = [{"kind": target.kind, "name": target.name} for target in targets]
-    return {"state": state.value, "message": message, "workloads": workloads}
+    return {"state": most_urgent_state.value, "message": message, "workloads": workloads}

@@ -84,16 +84,13 @@ def build_status(signal: ScalingSignal) -> ScaleStatus:
 def build_explanation(signal: ScalingSignal) -> ScaleExplanation:
     sample = signal.sample
     decision = signal.decision
-    arrival_count_parts = (sample.dequeued, sample.waiting, sample.in_flight)
     return ScaleExplanation(
         **dict(build_status(signal)),
         limited_by=decision.limited_by,
         oldest_age_is_bound=sample.age_is_upper_bound,
         policy=policy_as_json(signal.policy),
         counts=ScaleCounts(
-            arrived=None
-            if sample.counted_at is None or None in arrival_count_parts
-            else sum(part or 0 for part in arrival_count_parts),
+            arrived=_count_arrivals(sample),
             handled=sample.handled,
             busy_seconds=sample.busy_seconds,
             busy_squares=sample.busy_squares,
@@ -108,6 +105,12 @@ def build_explanation(signal: ScalingSignal) -> ScaleExplanation:
             for record in signal.past_decisions
         ],
     )
+
+
+def _count_arrivals(sample: Sample) -> float | None:
+    if sample.counted_at is None or sample.dequeued is None or sample.waiting is None or sample.in_flight is None:
+        return None
+    return sample.dequeued + sample.waiting + sample.in_flight
 
 
 def _decision_fields(sample: Sample, decision: Decision) -> dict[str, Any]:

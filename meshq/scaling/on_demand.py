@@ -44,7 +44,8 @@ class OnDemandSampler:
         self._last_request_at = self._clock.monotonic()
         if not self._already_running:
             if self._sampling_task is None or self._sampling_task.done():
-                self._samples_ready_event = samples_ready_event = asyncio.Event()
+                samples_ready_event = asyncio.Event()
+                self._samples_ready_event = samples_ready_event
                 self._sampling_task = self._tasks.start(self._sample_until_idle(), "sample the queues")
                 self._sampling_task.add_done_callback(lambda _: samples_ready_event.set())
             await self._samples_ready_event.wait()
@@ -52,7 +53,8 @@ class OnDemandSampler:
         signals = sampler.list_signals() if service is None else sampler.list_service_signals(service)
         if not signals and sampler.error:
             raise OSError(sampler.error)
-        return [(build_status if service is None else build_explanation)(signal).model_dump() for signal in signals]
+        build_row = build_status if service is None else build_explanation
+        return [build_row(signal).model_dump() for signal in signals]
 
     async def close(self) -> None:
         await self._tasks.close()

@@ -7,10 +7,11 @@ The oldest replica broadcasts its decisions through the registry after each eval
 stop following it when its broadcasts stop. A new replica starts from the last decisions that any replica broadcast.
 """
 
-import json
 import logging
 from collections.abc import Mapping
-from typing import NamedTuple
+from typing import Annotated
+
+import msgspec
 
 from meshq.core.scaling.model import STALE_AFTER_SECONDS
 from meshq.interfaces import BROADCAST_START, BroadcastChannel, Clock, Registry, RegistryUnavailableError
@@ -20,11 +21,11 @@ logger = logging.getLogger(__name__)
 MAX_INHERITED_AGE_SECONDS = 600.0
 """A new replica ignores broadcast decisions that are older than this."""
 
-DesiredReplicas = Mapping[str, int]
+DesiredReplicas = Mapping[str, Annotated[int, msgspec.Meta(ge=0)]]
 """Desired replicas by topic."""
 
 
-class DecisionBroadcast(NamedTuple):
+class DecisionBroadcast(msgspec.Struct, frozen=True, kw_only=True):
     """The scaling decisions of one autoscaler replica, as broadcast to the other replicas."""
 
     sampling_since_ms: int
@@ -75,21 +76,31 @@ class DecisionReplicator:
 
     @property
     def followed_broadcast(self) -> DecisionBroadcast | None:
+        """The broadcast whose decisions this replica serves, or None if it serves its own."""
         broadcast = self._last_broadcast
         if broadcast is None or self._sampling_since_ms is None:
             return None
         if self._sampling_since_ms == self._last_sample_ms:  # this is the first sample
-            return broadcast if self._clock.mesh_ms() - broadcast.at_ms <= MAX_INHERITED_AGE_SECONDS * 1000 else None
-        is_stale = self._clock.monotonic() - self._last_broadcast_at > STALE_AFTER_SECONDS
-        return None if is_stale or broadcast.seniority_rank > (self._sampling_since_ms, self._name) else broadcast
+            is_recent = self._clock.mesh_ms() - broadcast.at_ms <= MAX_INHERITED_AGE_SECONDS * 1000
+            return broadcast if is_recent else None
+        is_fresh = self._clock.monotonic() - self._last_broadcast_at <= STALE_AFTER_SECONDS
+        is_senior = broadcast.seniority_rank <= (self._sampling_since_ms, self._name)
+        return broadcast if is_fresh and is_senior else None
 
     async def publish(self, desired_by_topic: DesiredReplicas) -> None:
         """Broadcast the desired replica counts, unless this autoscaler replica is using another replica's decisions."""
         if not self._should_publish or self._sampling_since_ms is None or self.followed_broadcast is not None:
             return
-        broadcast = DecisionBroadcast(self._sampling_since_ms, self._name, self._clock.mesh_ms(), desired_by_topic)
+        broadcast = DecisionBroadcast(
+            sampling_since_ms=self._sampling_since_ms,
+            sender=self._name,
+            at_ms=self._clock.mesh_ms(),
+            desired_by_topic=desired_by_topic,
+        )
+        # A payload is text without spaces, so this record is compact JSON instead of MessagePack.
+        payload = msgspec.json.encode(broadcast).decode()
         try:
-            await self._registry.broadcast(BroadcastChannel.SCALING_DECISIONS, [_encode_broadcast(broadcast)])
+            await self._registry.broadcast(BroadcastChannel.SCALING_DECISIONS, [payload])
         except RegistryUnavailableError as error:
             logger.debug("failed to broadcast decisions to other replicas: %s", error)
 
@@ -113,17 +124,9 @@ class DecisionReplicator:
         return True
 
 
-def _encode_broadcast(broadcast: DecisionBroadcast) -> str:
-    """Encode as JSON without spaces, because the registry separates payloads with spaces."""
-    return json.dumps(broadcast, separators=(",", ":"))
-
-
 def _decode_broadcast(text: str) -> DecisionBroadcast | None:
     """Decode a broadcast, or return None if it is malformed or from another version of meshq."""
     try:
-        sampling_since_ms, sender, at_ms, desired_by_topic = json.loads(text)
-        return DecisionBroadcast(
-            sampling_since_ms, sender, at_ms, {topic: int(count) for topic, count in desired_by_topic.items()}
-        )
-    except (ValueError, TypeError, AttributeError):
+        return msgspec.json.decode(text, type=DecisionBroadcast)
+    except (msgspec.DecodeError, UnicodeError, RecursionError):
         return None

@@ -30,6 +30,21 @@ class Observation(NamedTuple):
     reports: Sequence[InstanceReport] | None
 
 
+class _LimitedReading(NamedTuple):
+    """One sample's counts for a service that has job limits."""
+
+    depth: int
+    throttled_total: float
+    handled_total: float
+
+
+class _ReportTime(NamedTuple):
+    """When an instance's latest load report was stored (mesh time) and first seen here (monotonic seconds)."""
+
+    stored_ms: int
+    first_seen_at: float
+
+
 @dataclass(slots=True)
 class _WorkloadTotals:
     """The running totals of one topic's counters, summed over all instances that report on that topic."""
@@ -52,8 +67,8 @@ class _WorkloadTotals:
     queues_changed: bool = False
     """Whether `counted_queues` has changed since the last sample in which all message counts were known."""
     throttled_counter: CounterSum = field(default_factory=CounterSum)
-    limited_readings: deque[tuple[int, float, float]] = field(default_factory=lambda: deque(maxlen=REPORT_LAG_SAMPLES))
-    """While the service has job limits, the queue depth and the throttled and handled totals of the latest samples."""
+    limited_readings: deque[_LimitedReading] = field(default_factory=lambda: deque(maxlen=REPORT_LAG_SAMPLES))
+    """The latest readings. Empty unless the service has job limits."""
 
 
 class SampleBuilder:
@@ -66,19 +81,18 @@ class SampleBuilder:
         self._totals: dict[str, _WorkloadTotals] = defaultdict(_WorkloadTotals)
         self.subscriptions = SubscriptionBacklogs()
         self._snapshot = EMPTY_SNAPSHOT
-        self._report_times: dict[tuple[str, str], tuple[int, float]] = {}
-        """Maps (service, instance ID) to its last report's registry timestamp and the local time it was first seen."""
+        self._report_times: dict[tuple[str, str], _ReportTime] = {}
+        """The time of the last report, by (service, instance ID)."""
 
     def build_samples(
         self, workloads: Sequence[Workload], observation: Observation, startup_times: Mapping[str, float | None]
     ) -> dict[str, Sample]:
+        """Return each workload's sample, by topic. `startup_times` has the measured startup seconds of each topic."""
         reports = self._index_reports(observation)
         self._snapshot = observation.snapshot or self._snapshot
-        subscription_stats = (
-            []
-            if observation.queues is None
-            else self.subscriptions.attribute(observation.queues, self._snapshot, observation.at)
-        )
+        subscription_stats = []
+        if observation.queues is not None:
+            subscription_stats = self.subscriptions.attribute(observation.queues, self._snapshot, observation.at)
         mesh_stats = MeshStats(observation.queues, reports, subscription_stats, self._snapshot)
         external_queues = self._assign_external_queues(workloads, mesh_stats)
         samples = {
@@ -103,6 +117,7 @@ class SampleBuilder:
         A queue that several major versions consume counts for only one: the primary workload, or else the newest.
         """
         owners: dict[tuple[str, str], str] = {}
+        # Later workloads overwrite earlier ones, so the preferred owner is sorted last.
         for workload in sorted(workloads, key=lambda item: (item.is_primary, bool(item.instances), item.major)):
             totals = self._totals[workload.name]
             if instance_reports := _get_instance_reports(workload, mesh_stats.reports or {}):
@@ -122,10 +137,10 @@ class SampleBuilder:
         self._report_times = {}
         for entry in observation.reports:
             key = (entry.service, entry.instance)
-            last_seen = previous_report_times.get(key)
-            self._report_times[key] = (
-                last_seen if last_seen is not None and last_seen[0] == entry.at_ms else (entry.at_ms, observation.at)
-            )
+            report_time = previous_report_times.get(key)
+            if report_time is None or report_time.stored_ms != entry.at_ms:
+                report_time = _ReportTime(entry.at_ms, observation.at)
+            self._report_times[key] = report_time
         return {(entry.service, entry.instance): entry.report for entry in observation.reports}
 
     def _build_sample(
@@ -136,80 +151,90 @@ class SampleBuilder:
         startup_seconds: float | None,
         external_queues: Sequence[str],
     ) -> Sample:
+        """Start with a sample in which nothing is known, and add the data of each source that responded."""
         totals = self._totals[workload.name]
-        instance_reports = None if mesh_stats.reports is None else _get_instance_reports(workload, mesh_stats.reports)
-        callers = {
-            key: calls for name in workload.served_topics for key, calls in mesh_stats.call_stats_by_topic[name].items()
-        }
-        if instance_reports is not None:
-            self._add_reports(workload, totals, instance_reports, callers, mesh_stats)
-        has_all_stats = self._update_counted_queues(totals, external_queues, mesh_stats)
-        counts = count_shared_messages(workload, mesh_stats, totals.counted_queues)
-        handled_count = None if instance_reports is None else totals.handled_counter.total
-        dequeued_count = (
-            self._count_dequeued(totals, counts, observation.at, handled_count)
-            if mesh_stats.has_queue_stats and has_all_stats
-            else None
-        )
-        reported_at = self._get_oldest_report_time(workload, instance_reports, observation.at)
-        if totals.fast_path_counter.total and (
-            reported_at is None or observation.at - reported_at > STALE_AFTER_SECONDS
-        ):
-            dequeued_count = None  # only the reports count direct calls, which would look like a burst when they resume
-        depth = (counts.waiting or 0) + (counts.in_flight or 0)
-        serial_queue_count, parallel_share = (
-            totals.distribution.update(depth, counts.dequeued, counts.single_consumer_depths)
-            if mesh_stats.has_queue_stats
-            else (0, 1.0)
-        )
-        has_only_calls_waiting = counts.waiting_calls > 0 and counts.waiting_calls == counts.waiting
-        calls = callers.values() if has_only_calls_waiting else ()
-        reports = (instance_reports or {}).values()
-        inbound_stats = [
-            report.inbound_stats.get(name, InboundStats()) for report in reports for name in workload.served_topics
-        ]
-        queues_changed = totals.queues_changed
-        if dequeued_count is not None and None not in (counts.waiting, counts.in_flight):
-            totals.queues_changed = False
         sample = Sample(
             at=observation.at,
-            counted_at=observation.at if mesh_stats.has_queue_stats else None,
+            slots=_mean([instance.load.capacity for instance in workload.instances]),
+            startup_seconds=startup_seconds,
+            other_work=describe_other_work(workload, mesh_stats, external_queues),
+            queues_changed=totals.queues_changed,
+            starting={instance.state for instance in workload.instances} == {InstanceState.STARTING},
+        )
+        if observation.snapshot is not None:
+            ready_count = sum(instance.state in LIVE_STATES for instance in workload.instances)
+            sample = replace(sample, replicas=len(workload.instances), ready=ready_count)
+        if mesh_stats.reports is not None:
+            instance_reports = _get_instance_reports(workload, mesh_stats.reports)
+            sample = self._add_load_reports(sample, workload, instance_reports, mesh_stats)
+        if mesh_stats.has_queue_stats:
+            sample = self._add_queue_counts(sample, workload, external_queues, mesh_stats)
+        if self._snapshot.get_policy(workload.service).limits:
+            return _exclude_throttled_jobs(sample, totals)
+        if totals.limited_readings:  # the limits were just removed, so the counts are no longer comparable
+            totals.limited_readings.clear()
+            return replace(sample, queues_changed=True)
+        return sample
+
+    def _add_load_reports(
+        self, sample: Sample, workload: Workload, instance_reports: Mapping[str, LoadReport], mesh_stats: MeshStats
+    ) -> Sample:
+        totals = self._totals[workload.name]
+        inbound_stats = {
+            f"{instance_id} {name}": report.inbound_stats.get(name, InboundStats())
+            for instance_id, report in instance_reports.items()
+            for name in workload.served_topics
+        }
+        self._update_totals(workload, inbound_stats, mesh_stats)
+        reports = instance_reports.values()
+        admission_limits = [get_admission_limit(InstanceState.READY, report) for report in reports]
+        return replace(
+            sample,
+            reported_at=self._get_oldest_report_time(workload, instance_reports, sample.at),
+            slots=_mean([report.slots for report in reports]) or sample.slots,
+            busy_seconds=totals.busy_seconds.total,
+            busy_squares=totals.busy_squares.total,
+            handled=totals.handled_counter.total,
+            failed=totals.failed_counter.total,
+            spooled=sum(mesh_stats.spooled_count_by_topic[name] for name in workload.served_topics),
+            open_streams=sum(stats.open_streams for stats in inbound_stats.values()),
+            unacked_streams=sum(stats.unacked_streams for stats in inbound_stats.values()),
+            stream_seconds=totals.stream_seconds.total,
+            max_open=_mean([report.max_open for report in reports]),
+            admission_reasons=frozenset(limit.reason for limit in admission_limits if limit),
+        )
+
+    def _add_queue_counts(
+        self, sample: Sample, workload: Workload, external_queues: Sequence[str], mesh_stats: MeshStats
+    ) -> Sample:
+        """Add the broker's counts. The load reports must be added first, because they correct these counts."""
+        totals = self._totals[workload.name]
+        has_all_stats = self._update_counted_queues(totals, external_queues, mesh_stats)
+        counts = count_shared_messages(workload, mesh_stats, totals.counted_queues)
+        dequeued_count = self._count_dequeued(totals, counts, sample) if has_all_stats else None
+        depth = (counts.waiting or 0) + (counts.in_flight or 0)
+        serial_queues, parallel_share = totals.distribution.update(
+            depth, counts.dequeued, counts.single_consumer_depths
+        )
+        oldest_call_seconds = None
+        if counts.waiting_calls > 0 and counts.waiting_calls == counts.waiting:
+            callers = _get_caller_stats(workload, mesh_stats).values()
+            oldest_call_seconds = max((caller.oldest_pending_seconds for caller in callers), default=None)
+        queues_changed = totals.queues_changed
+        if None not in (dequeued_count, counts.waiting, counts.in_flight):
+            totals.queues_changed = False
+        return replace(
+            sample,
+            counted_at=sample.at,
             waiting=counts.waiting,
             in_flight=counts.in_flight,
             dequeued=dequeued_count,
-            reported_at=reported_at,
-            replicas=None if observation.snapshot is None else len(workload.instances),
-            ready=None
-            if observation.snapshot is None
-            else sum(item.state in LIVE_STATES for item in workload.instances),
-            slots=_mean([report.slots for report in reports])
-            or _mean([item.load.capacity for item in workload.instances]),
-            busy_seconds=None if instance_reports is None else totals.busy_seconds.total,
-            busy_squares=None if instance_reports is None else totals.busy_squares.total,
-            handled=handled_count,
-            failed=None if instance_reports is None else totals.failed_counter.total,
-            spooled=sum(mesh_stats.spooled_count_by_topic[name] for name in workload.served_topics),
-            startup_seconds=startup_seconds,
-            other_work=describe_other_work(workload, mesh_stats, external_queues),
-            serial_queues=serial_queue_count,
+            serial_queues=serial_queues,
             parallel_share=parallel_share,
             age_is_upper_bound=counts.waiting_calls > 0,
-            oldest_call_seconds=max((item.oldest_pending_seconds for item in calls), default=None),
+            oldest_call_seconds=oldest_call_seconds,
             queues_changed=queues_changed,
-            starting={item.state for item in workload.instances} == {InstanceState.STARTING},
-            open_streams=sum(stats.open_streams for stats in inbound_stats),
-            unacked_streams=sum(stats.unacked_streams for stats in inbound_stats),
-            stream_seconds=None if instance_reports is None else totals.stream_seconds.total,
-            max_open=_mean([report.max_open for report in reports]),
-            admission_reasons=frozenset(
-                status.reason for report in reports if (status := get_admission_limit(InstanceState.READY, report))
-            ),
         )
-        if self._snapshot.get_policy(workload.service).limits:
-            return _exclude_throttled_jobs(sample, totals)
-        had_limits = bool(totals.limited_readings)
-        totals.limited_readings.clear()
-        return replace(sample, queues_changed=True) if had_limits else sample
 
     def _update_counted_queues(
         self, totals: _WorkloadTotals, external_queues: Sequence[str], mesh_stats: MeshStats
@@ -221,33 +246,28 @@ class SampleBuilder:
         """
         queues = [mesh_stats.other_queues[name] for name in external_queues if name in mesh_stats.other_queues]
         queues_with_stats = [queue.queue for queue in queues if None not in (queue.ready, queue.in_flight)]
-        if mesh_stats.has_queue_stats and queues_with_stats != totals.counted_queues:
+        if queues_with_stats != totals.counted_queues:
             # Restart the count: the past deliveries of these queues are not this service's work.
             totals.counted_queues = queues_with_stats
             totals.dequeue_counter = DequeueCounter()
             totals.queues_changed = True
         return len(queues_with_stats) == len(queues)
 
-    def _add_reports(
-        self,
-        workload: Workload,
-        totals: _WorkloadTotals,
-        instance_reports: Mapping[str, LoadReport],
-        callers: Mapping[str, OutboundStats],
-        mesh_stats: MeshStats,
+    def _update_totals(
+        self, workload: Workload, inbound_stats: Mapping[str, InboundStats], mesh_stats: MeshStats
     ) -> None:
-        inbound_stats = {
-            f"{key} {name}": report.inbound_stats.get(name, InboundStats())
-            for key, report in instance_reports.items()
-            for name in workload.served_topics
-        }
+        totals = self._totals[workload.name]
         totals.busy_seconds.add({key: stats.busy_seconds for key, stats in inbound_stats.items()})
         totals.busy_squares.add({key: stats.busy_squares for key, stats in inbound_stats.items()})
         totals.stream_seconds.add({key: stats.stream_seconds for key, stats in inbound_stats.items()})
         totals.handled_counter.add({key: float(stats.handled) for key, stats in inbound_stats.items()})
         totals.failed_counter.add({key: float(stats.failed) for key, stats in inbound_stats.items()})
         totals.throttled_counter.add({key: float(stats.throttled) for key, stats in inbound_stats.items()})
+
+        callers = _get_caller_stats(workload, mesh_stats)
         totals.expired_counter.add({key: float(stats.expired) for key, stats in callers.items()})
+
+        # These totals correct the broker's counts, so they include draining instances, as the broker does.
         all_stats = {
             key: stats
             for name in workload.served_topics
@@ -257,33 +277,34 @@ class SampleBuilder:
         totals.fast_path_counter.add({key: float(stats.fast_path_calls) for key, stats in all_stats.items()})
         totals.uncounted_in_flight = sum(stats.uncounted_in_flight for stats in all_stats.values())
 
-    def _count_dequeued(
-        self, totals: _WorkloadTotals, counts: SharedQueueCounts, at: float, handled_count: float | None
-    ) -> float | None:
+    def _count_dequeued(self, totals: _WorkloadTotals, counts: SharedQueueCounts, sample: Sample) -> float | None:
         """Return the cumulative number of dequeued messages: those acknowledged, minus requeued, plus expired calls.
 
         Expired and fast-path calls are added because they are never acknowledged, and a call counts only once it has
         finished. Returns None until their count is known, because adding them later would look like a burst of traffic.
         """
         fast_path_count = totals.fast_path_counter.total - totals.uncounted_in_flight
-        handled_from_queues = None if handled_count is None else handled_count - fast_path_count
-        dequeued_count = totals.dequeue_counter.update(at, counts.dequeued, handled_from_queues)
+        handled_from_queues = None if sample.handled is None else sample.handled - fast_path_count
+        dequeued_count = totals.dequeue_counter.update(sample.at, counts.dequeued, handled_from_queues)
         if dequeued_count is None or not totals.expired_counter.has_readings:
+            return None
+        are_reports_stale = sample.reported_at is None or sample.at - sample.reported_at > STALE_AFTER_SECONDS
+        if are_reports_stale and totals.fast_path_counter.total:
             return None
         return dequeued_count + fast_path_count + totals.expired_counter.total - totals.requeued_counter.total
 
     def _get_oldest_report_time(
-        self, workload: Workload, instance_reports: Mapping[str, LoadReport] | None, at: float
+        self, workload: Workload, instance_reports: Mapping[str, LoadReport], at: float
     ) -> float | None:
         """Return the time of the oldest report from a ready instance. Suspect instances do not report."""
-        if instance_reports is None:
-            return None
         ready_instance_ids = [instance.id for instance in workload.instances if instance.state is InstanceState.READY]
         if not ready_instance_ids:
             return at
         if any(instance_id not in instance_reports for instance_id in ready_instance_ids):
             return None
-        return min(self._report_times[workload.service, instance_id][1] for instance_id in ready_instance_ids)
+        return min(
+            self._report_times[workload.service, instance_id].first_seen_at for instance_id in ready_instance_ids
+        )
 
 
 def _exclude_throttled_jobs(sample: Sample, totals: _WorkloadTotals) -> Sample:
@@ -297,11 +318,14 @@ def _exclude_throttled_jobs(sample: Sample, totals: _WorkloadTotals) -> Sample:
     readings = totals.limited_readings
     is_first = not totals.limited_readings
     depth = sample.waiting + sample.in_flight_without_streams
-    readings.append((depth, totals.throttled_counter.total, totals.handled_counter.total))
-    throttled = readings[-1][1] - readings[0][1]
-    handled = readings[-1][2] - readings[0][2]
-    lasting_depth = min(reading[0] for reading in readings) if len(readings) == REPORT_LAG_SAMPLES else 0
-    count = max(min(depth, 1), ceil(lasting_depth * (handled / (handled + throttled) if throttled else 1)))
+    readings.append(_LimitedReading(depth, totals.throttled_counter.total, totals.handled_counter.total))
+    throttled = readings[-1].throttled_total - readings[0].throttled_total
+    handled = readings[-1].handled_total - readings[0].handled_total
+    runnable_share = handled / (handled + throttled) if throttled else 1
+    lasting_depth = min(reading.depth for reading in readings) if len(readings) == REPORT_LAG_SAMPLES else 0
+    count = ceil(lasting_depth * runnable_share)
+    if depth:
+        count = max(1, count)  # even deferring a job takes an instance
     in_flight = min(count, sample.in_flight_without_streams)
     return replace(
         sample,
@@ -315,6 +339,12 @@ def _exclude_throttled_jobs(sample: Sample, totals: _WorkloadTotals) -> Sample:
 def _get_instance_reports(workload: Workload, reports: Mapping[tuple[str, str], LoadReport]) -> dict[str, LoadReport]:
     pairs = ((instance.id, reports.get((workload.service, instance.id))) for instance in workload.instances)
     return {instance_id: report for instance_id, report in pairs if report is not None}
+
+
+def _get_caller_stats(workload: Workload, mesh_stats: MeshStats) -> dict[str, OutboundStats]:
+    return {
+        key: stats for name in workload.served_topics for key, stats in mesh_stats.call_stats_by_topic[name].items()
+    }
 
 
 def _mean(limits: Sequence[int]) -> float | None:

@@ -13,7 +13,6 @@ import secrets
 from collections.abc import Awaitable, Callable, Collection, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
-from functools import partial
 from typing import TypeVar
 
 from meshq.core import names
@@ -97,7 +96,9 @@ class Sampler:
     def error(self) -> str:
         if self.evaluation_seconds is None:
             return "no statistics have been collected yet: try again in a moment"
-        return "; ".join(dict.fromkeys(filter(None, (*self._errors.values(), self.get_stats_error()))))
+        errors = [*self._errors.values(), self.get_stats_error()]
+        distinct_errors = dict.fromkeys(error for error in errors if error)
+        return "; ".join(distinct_errors)
 
     @property
     def registry_available_for(self) -> float | None:
@@ -146,6 +147,7 @@ class Sampler:
             await asyncio.sleep(next_evaluation_at - self.clock.monotonic())
 
     async def evaluate(self) -> None:
+        """Take one sample of the mesh, decide on every topic's replica count, and notify the `on_change` callbacks."""
         started_at = self.clock.monotonic()
         self._replicator.on_sample()
         queues, snapshot, reports, _ = await asyncio.gather(
@@ -154,15 +156,16 @@ class Sampler:
             self._query("reports", self.registry.get_reports),
             self._poll_broadcasts(),
         )
-        if snapshot is not None:
+        if snapshot is None:
+            self._registry_available_since = None
+        else:
             self._recovery.on_snapshot(snapshot, self.clock.monotonic())
-        if snapshot is None or self._registry_available_since is None:
-            self._registry_available_since = None if snapshot is None else self.clock.monotonic()
+            if self._registry_available_since is None:
+                self._registry_available_since = self.clock.monotonic()
         self._compute_decisions(queues, snapshot, reports)
         if (broadcast := self._replicator.followed_broadcast) is not None:
-            self._decision_table.adopt(
-                broadcast.desired_by_topic
-            )  # before any await, so no client sees this replica's own decision
+            # Adopt them before any await, so that no client sees this replica's own decisions.
+            self._decision_table.adopt(broadcast.desired_by_topic)
         else:
             await run_with_timeout(
                 self._replicator.publish(self._decision_table.get_fresh_decisions()), QUERY_TIMEOUT_SECONDS
@@ -180,26 +183,23 @@ class Sampler:
         self, queues: Sequence[QueueStats] | None, snapshot: Snapshot | None, reports: Sequence[InstanceReport] | None
     ) -> None:
         workloads = list_workloads(self.snapshot)
-        observation = Observation(self.clock.monotonic(), queues, snapshot and self.snapshot, reports)
-        samples = self._sample_builder.build_samples(
-            workloads,
-            observation,
-            {workload.name: self._decision_table.get_startup_seconds(workload.name) for workload in workloads},
-        )
+        recovered_snapshot = None if snapshot is None else self.snapshot
+        observation = Observation(self.clock.monotonic(), queues, recovered_snapshot, reports)
+        startup_times = {
+            workload.name: self._decision_table.get_startup_seconds(workload.name) for workload in workloads
+        }
+        samples = self._sample_builder.build_samples(workloads, observation, startup_times)
         aggregates = list_aggregate_workloads(self.snapshot, workloads)
         samples |= self._aggregator.aggregate(aggregates, samples)
-        self._decision_table.update(
-            [*workloads, *(aggregate for aggregate, _ in aggregates)], samples, self.clock.mesh_ms()
-        )
+        workloads += [aggregate for aggregate, _ in aggregates]
+        self._decision_table.update(workloads, samples, self.clock.mesh_ms())
 
     async def _update_scaled_to_zero(self) -> None:
         now = self.clock.monotonic()
         for name, service in self.snapshot.services.items():
-            desired_replicas = (
-                None
-                if service.current is None
-                else self._decision_table.get_desired_replicas(names.topic_name(name, service.current.major))
-            )
+            if service.current is None:
+                continue
+            desired_replicas = self._decision_table.get_desired_replicas(names.topic_name(name, service.current.major))
             record = self._scale_to_zero_tracker.get_record_update(service, desired_replicas, now)
             if record is not None:
                 with suppress(RegistryUnavailableError):  # retried in the next evaluation
@@ -244,21 +244,19 @@ class Sampler:
             except RegistryUnavailableError:
                 await asyncio.sleep(RETRY_INTERVAL_SECONDS)
                 continue
-            get_subscriber_topics = partial(
-                self._sample_builder.subscriptions.topics_to_activate, snapshot=self.snapshot
-            )
-            for topic in (
-                subscriber for name in requested_names for subscriber in get_subscriber_topics(name) or [name]
-            ):
-                if await self._is_paused(topic):
-                    continue
-                activated_workload_name = self._decision_table.activate(
-                    topic, self.clock.monotonic(), self.clock.mesh_ms()
-                )
-                if activated_workload_name is not None:
-                    logger.info("scaling %s from zero because a message arrived", names.format_topic(topic))
-                    self._notify(activated_workload_name)
-                    await self._replicator.publish(self._decision_table.get_fresh_decisions())
+            for name in requested_names:  # a subscription queue for an event, and otherwise a topic
+                subscriber_topics = self._sample_builder.subscriptions.topics_to_activate(name, self.snapshot)
+                for topic in subscriber_topics or [name]:
+                    await self._scale_from_zero(topic)
+
+    async def _scale_from_zero(self, topic: str) -> None:
+        if await self._is_paused(topic):
+            return
+        workload_name = self._decision_table.activate(topic, self.clock.monotonic(), self.clock.mesh_ms())
+        if workload_name is not None:
+            logger.info("scaling %s from zero because a message arrived", names.format_topic(topic))
+            self._notify(workload_name)
+            await self._replicator.publish(self._decision_table.get_fresh_decisions())
 
     async def _is_paused(self, topic: str) -> bool:
         """Query the registry, because the pause may be newer than the last sample. Return False if that fails."""

@@ -15,8 +15,7 @@ class ScaleToZeroTracker:
 
     def __init__(self) -> None:
         self._activated_at: dict[str, float] = {}
-        """Maps each service to the monotonic time since which its current major version has been waiting for a replica.
-        """
+        """For each service, the monotonic time since which its current major version has waited for a replica."""
 
     def get_record_update(
         self, service: ServiceRecord, desired_replicas: int | None, now: float
@@ -41,11 +40,8 @@ class ScaleToZeroTracker:
         else:
             elapsed = now - self._activated_at.setdefault(service.name, now)
             has_ready_instances = any(instance.state is InstanceState.READY for instance in service.instances)
-            scaled_to_zero = current_version.scaled_to_zero and not (
-                has_ready_instances and elapsed >= ACTIVATION_TIMEOUT_SECONDS
-            )
-        return (
-            None
-            if scaled_to_zero == current_version.scaled_to_zero
-            else current_version._replace(revision=current_version.revision + 1, scaled_to_zero=scaled_to_zero)
-        )
+            should_fail_over = has_ready_instances and elapsed >= ACTIVATION_TIMEOUT_SECONDS
+            scaled_to_zero = current_version.scaled_to_zero and not should_fail_over
+        if scaled_to_zero == current_version.scaled_to_zero:
+            return None
+        return current_version._replace(revision=current_version.revision + 1, scaled_to_zero=scaled_to_zero)

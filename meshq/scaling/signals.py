@@ -11,6 +11,11 @@ from typing import NamedTuple, Protocol
 from meshq.core.names import format_service, format_topic, qualify
 from meshq.core.scaling.model import Decision, Sample, ScalingPolicy
 
+# Keys of `Decision.terms`.
+ARRIVAL_RATE_KEY = "arrivalRate"
+SERVICE_SECONDS_KEY = "serviceSeconds"
+OLDEST_AGE_KEY = "oldestAgeSeconds"
+
 
 class DecisionRecord(NamedTuple):
     """A past scaling decision, with the sample that it was based on and the mesh time at which it was made."""
@@ -136,21 +141,14 @@ def get_gauge_values(signal: ScalingSignal) -> dict[str, float]:
     return {name: float(value) for name, value in gauges.items() if value is not None and math.isfinite(value)}
 
 
-ARRIVAL_RATE_KEY = "arrivalRate"
-SERVICE_SECONDS_KEY = "serviceSeconds"
-OLDEST_AGE_KEY = "oldestAgeSeconds"
-"""The key of the oldest waiting message's age in `Decision.terms`, like the two keys above."""
-
-
 def get_desired_replicas(signal: ScalingSignal) -> int | None:
     """Return the desired replica count, or None if the decision is stale or unknown."""
     return None if signal.decision.stale else signal.decision.desired
 
 
 def describe_unknown_value(signals: SignalSource, signal: ScalingSignal) -> str:
-    return ". ".join(
-        part for part in (f"{format_topic(signal.topic)}: {signal.decision.reason}", signals.error) if part
-    )
+    description = f"{format_topic(signal.topic)}: {signal.decision.reason}"
+    return f"{description}. {signals.error}" if signals.error else description
 
 
 def describe_missing_signal(signals: SignalSource, service: str, major: int | None) -> str:

@@ -6,13 +6,13 @@ because more replicas would not consume them either.
 
 from collections import Counter, defaultdict
 from collections.abc import Iterator, Sequence
-from math import ceil
 
 from meshq.core import names
 from meshq.core.protocol import topology
 from meshq.core.protocol.topology import SubscriptionQueue
 from meshq.core.registry.instances import Snapshot
 from meshq.core.scaling.counters import COUNTER_TTL_SECONDS, CounterSet
+from meshq.core.scaling.model import round_up
 from meshq.core.subscriptions.routing import EventRoutes, StoppedVersions, Weights
 from meshq.interfaces import QueueStats
 
@@ -57,18 +57,9 @@ class SubscriptionBacklogs:
         `now` is monotonic time, in seconds.
         """
         queues_by_service: dict[str, dict[str, tuple[SubscriptionQueue, QueueStats]]] = defaultdict(dict)
-        consuming_topics = set()
-        saturated_topics = set()
         for stats in queues:
             if (subscription_queue := topology.parse_subscription_queue(stats.queue)) is not None:
                 queues_by_service[subscription_queue.service][stats.queue] = subscription_queue, stats
-            elif (name := topology.parse_queue_name(stats.queue)) and name.kind in ("call", "work"):
-                if stats.consumers:
-                    consuming_topics.add(name.topic)
-                elif stats.consumers == 0 and name.kind == "work":
-                    saturated_topics.add(name.topic)
-        # Instances that are full of long jobs may still consume calls, but no durable queue.
-        consuming_topics -= saturated_topics
         attributed_stats: list[AttributedStats] = []
         for service, service_queues in queues_by_service.items():
             if service in snapshot.services:
@@ -81,6 +72,11 @@ class SubscriptionBacklogs:
             for queue, (_, stats) in service_queues.items()
         }
         self._forget_deleted_queues({(topic, stats.queue) for topic, stats in attributed_stats}, now)
+        return self._drop_abandoned(attributed_stats, _find_consuming_topics(queues))
+
+    def _drop_abandoned(
+        self, attributed_stats: list[AttributedStats], consuming_topics: set[str]
+    ) -> list[AttributedStats]:
         for topic, stats in attributed_stats:
             if stats.consumers:
                 del self._samples_without_consumer[topic, stats.queue]
@@ -99,15 +95,13 @@ class SubscriptionBacklogs:
         start.
         """
         subscription_queue = topology.parse_subscription_queue(queue)
-        if subscription_queue is None or (service := snapshot.services.get(subscription_queue.service)) is None:
+        if subscription_queue is None or subscription_queue.service not in snapshot.services:
             return []
+        service = snapshot.services[subscription_queue.service]
         policy = snapshot.get_policy(service.name)
         stopped_versions = self._stopped_versions_by_service[service.name].majors
-        majors = {
-            major
-            for excluded_majors in ((), stopped_versions)
-            for major in EventRoutes(service, policy, excluded_majors).consumers(queue)
-        }
+        majors = set(EventRoutes(service, policy, ()).consumers(queue))
+        majors.update(EventRoutes(service, policy, stopped_versions).consumers(queue))
         topics = (names.topic_name(service.name, major) for major in sorted(majors))
         return [topic for topic in topics if self._samples_without_consumer[topic, queue] < ABANDONED_AFTER_SAMPLES]
 
@@ -116,9 +110,8 @@ class SubscriptionBacklogs:
         policy = snapshot.get_policy(name)
         stopped_versions = self._stopped_versions_by_service[name]
         routes = EventRoutes(service, policy, stopped_versions.majors)
-        stopped_versions.update(
-            service, {m for stats in queues if stats.ready for m in routes.absent_consumers(stats.queue)}, now
-        )
+        awaited_majors = {major for stats in queues if stats.ready for major in routes.absent_consumers(stats.queue)}
+        stopped_versions.update(service, awaited_majors, now)
         return EventRoutes(service, policy, stopped_versions.majors)
 
     def _split_by_major(
@@ -130,9 +123,8 @@ class SubscriptionBacklogs:
         now: float,
     ) -> Iterator[AttributedStats]:
         weights: Weights = routes.consumers(stats.queue)
-        dequeue_delta = self._counters[stats.queue].update(
-            now, None if stats.dequeued_total is None else {"": stats.dequeued_total}
-        )
+        counters = None if stats.dequeued_total is None else {stats.queue: stats.dequeued_total}
+        dequeue_delta = self._counters[stats.queue].update(now, counters)
         is_total_known = stats.dequeued_total is not None and (dequeue_delta is None or dequeue_delta.is_exact)
         is_counted_in_base_queue = subscription_queue.major in routes.consumers(subscription_queue.base_name)
         for major, weight in weights.items():
@@ -142,19 +134,17 @@ class SubscriptionBacklogs:
             # Events that were forwarded to another queue count as consumed only when they leave that queue.
             version_queue = topology.version_queue(stats.queue, major)
             for queue in service_queues.keys() & {version_queue, topology.split_queue(version_queue)}:
-                depth = _depth(service_queues[queue][1])
+                _, forwarded_stats = service_queues[queue]
+                depth = _depth(forwarded_stats)
                 consumed_count -= depth - self._depths.get(queue, depth)
             total = self._consumed_totals.get((topic, stats.queue), 0.0) + max(0.0, consumed_count)
             self._consumed_totals[topic, stats.queue] = total
-            ready_count, in_flight = (
-                None if n is None else ceil(round(share * n, 6)) for n in (stats.ready, stats.in_flight)
+            topic_stats = stats._replace(
+                ready=None if stats.ready is None else round_up(share * stats.ready),
+                in_flight=None if stats.in_flight is None else round_up(share * stats.in_flight),
+                dequeued_total=total if is_total_known else None,
             )
-            yield (
-                topic,
-                stats._replace(
-                    ready=ready_count, in_flight=in_flight, dequeued_total=total if is_total_known else None
-                ),
-            )
+            yield topic, topic_stats
 
     def _forget_deleted_queues(self, assigned_queues: set[tuple[str, str]], now: float) -> None:
         """Drop the state of queues that have been absent for `COUNTER_TTL_SECONDS`.
@@ -162,16 +152,34 @@ class SubscriptionBacklogs:
         A queue can be missing from a few samples without being deleted, for example while its node restarts.
         """
         self._sampled_at |= {queue: now for _, queue in assigned_queues}
-        queues = self._sampled_at = {
-            queue: at for queue, at in self._sampled_at.items() if now - at <= COUNTER_TTL_SECONDS
+        self._sampled_at = {queue: at for queue, at in self._sampled_at.items() if now - at <= COUNTER_TTL_SECONDS}
+        known_queues = self._sampled_at.keys()
+        self._depths = {queue: depth for queue, depth in self._depths.items() if queue in known_queues}
+        self._consumed_totals = {
+            (topic, queue): total for (topic, queue), total in self._consumed_totals.items() if queue in known_queues
         }
-        self._depths = {queue: depth for queue, depth in self._depths.items() if queue in queues}
-        self._consumed_totals = {key: total for key, total in self._consumed_totals.items() if key[1] in queues}
-        for key in self._samples_without_consumer.keys() - assigned_queues:
-            if queues.get(key[1], now) == now:  # deleted, or assigned to another topic
-                del self._samples_without_consumer[key]
-        for queue in self._counters.keys() - queues.keys():
+        for topic, queue in self._samples_without_consumer.keys() - assigned_queues:
+            is_assigned_elsewhere = self._sampled_at.get(queue) == now
+            if is_assigned_elsewhere or queue not in known_queues:
+                del self._samples_without_consumer[topic, queue]
+        for queue in self._counters.keys() - known_queues:
             del self._counters[queue]
+
+
+def _find_consuming_topics(queues: Sequence[QueueStats]) -> set[str]:
+    """Return the topics whose instances would consume their subscription queues now."""
+    consuming_topics = set()
+    saturated_topics = set()
+    for stats in queues:
+        name = topology.parse_queue_name(stats.queue)
+        if name is None or name.topic is None or name.kind not in ("call", "work"):
+            continue
+        if stats.consumers:
+            consuming_topics.add(name.topic)
+        elif stats.consumers == 0 and name.kind == "work":
+            saturated_topics.add(name.topic)
+    # Instances that are full of long jobs may still consume calls, but no durable queue.
+    return consuming_topics - saturated_topics
 
 
 def _depth(stats: QueueStats) -> int:

@@ -51,31 +51,31 @@ def _list_service_workloads(
     """Yield the workloads of a service. `pinned_major` is the route policy's `current`, if set."""
     replicas = [instance for instance in service.instances if instance.state in REPLICA_STATES and instance.majors]
     serving_majors = {major: _get_serving_major(service, major, replicas) for major in sorted(service.majors)}
-    current_major_version = current_major(service, pinned_major) if service.majors else 0
+    primary_major = current_major(service, pinned_major) if service.majors else 0
     running_majors = {get_workload_major(instance) for instance in replicas}
-    primary_major = (
-        current_major_version if current_major_version in running_majors or not running_majors else max(running_majors)
-    )
+    if running_majors and primary_major not in running_majors:
+        primary_major = max(running_majors)
     for major, lowest_version in sorted(service.majors.items()):
         instances = tuple(instance for instance in replicas if get_workload_major(instance) == major)
         version = str(max((instance.version for instance in instances), key=Version.sort_key, default=lowest_version))
-        served_topics = tuple(
-            names.topic_name(service.name, served_major)
-            for served_major, serving_major in serving_majors.items()
-            if serving_major == major
-        )
-        majors = {major, *(served for served, serving in serving_majors.items() if serving == major)}
-        is_paused = bool(select_pauses(pauses, majors.union(*(instance.majors for instance in instances))))
+        served_majors = [served for served, serving in serving_majors.items() if serving == major]
         yield Workload(
             service=service.name,
             major=major,
             name=names.topic_name(service.name, major),
             version=version,
             instances=instances,
-            served_topics=served_topics,
+            served_topics=tuple(names.topic_name(service.name, served) for served in served_majors),
             is_primary=major == primary_major,
-            is_paused=is_paused or (bool(instances) and all(instance.select_pauses(pauses) for instance in instances)),
+            is_paused=_is_paused({major, *served_majors}, instances, pauses),
         )
+
+
+def _is_paused(majors: set[int], instances: Sequence[Instance], pauses: Sequence[ServicePause]) -> bool:
+    instance_majors = {major for instance in instances for major in instance.majors}
+    if select_pauses(pauses, majors | instance_majors):
+        return True
+    return bool(instances) and all(instance.select_pauses(pauses) for instance in instances)
 
 
 def get_workload_major(instance: Instance) -> int:
@@ -125,7 +125,7 @@ def _build_aggregate(snapshot: Snapshot, name: str, workloads: list[Workload]) -
     parts = [workload for workload in workloads if workload.major in rollout_majors]
     (current_workload,) = (workload for workload in parts if workload.major == current_major_version)
     instances = tuple(instance for part in parts for instance in part.instances)
-    served_topics = tuple(workload for part in parts for workload in part.served_topics)
+    served_topics = tuple(topic for part in parts for topic in part.served_topics)
     is_paused = any(part.is_paused for part in parts)
     aggregate = current_workload._replace(
         name=name, instances=instances, served_topics=served_topics, is_paused=is_paused
@@ -165,7 +165,8 @@ class SampleAggregator:
         values: dict[str, float | None] = {name: getattr(sample, counter) for name, sample in parts.items()}
         for name, value in values.items():
             if value is not None:
-                self._totals[service, counter] += max(0.0, value - self._last_values.get(name, {}).get(counter, value))
+                last_value = self._last_values.get(name, {}).get(counter, value)
+                self._totals[service, counter] += max(0.0, value - last_value)
         return None if None in values.values() else self._totals[service, counter]
 
 
@@ -177,7 +178,6 @@ def _get_counters(sample: Sample) -> dict[str, float]:
 def _merge_samples(version_samples: Sequence[Sample], counters: Mapping[str, Any]) -> Sample:
     """Merge the samples of topics that are scaled together. A value is unknown if it is unknown for any part."""
     samples_with_backlog = [sample for sample in version_samples if sample.waiting]
-    other_work = [sample.other_work for sample in version_samples]
     slots = [sample.slots for sample in version_samples if sample.slots]
     return replace(
         version_samples[0],
@@ -193,7 +193,7 @@ def _merge_samples(version_samples: Sequence[Sample], counters: Mapping[str, Any
         startup_seconds=max(
             (sample.startup_seconds for sample in version_samples if sample.startup_seconds is not None), default=None
         ),
-        other_work=next((description for description in other_work if description), None if None in other_work else ""),
+        other_work=_merge_other_work([sample.other_work for sample in version_samples]),
         serial_queues=sum(sample.serial_queues for sample in version_samples),
         parallel_share=min(sample.parallel_share for sample in version_samples),
         age_is_upper_bound=any(sample.age_is_upper_bound for sample in version_samples),
@@ -205,6 +205,14 @@ def _merge_samples(version_samples: Sequence[Sample], counters: Mapping[str, Any
         max_open=min((sample.max_open for sample in version_samples if sample.max_open), default=None),
         admission_reasons=frozenset(reason for sample in version_samples for reason in sample.admission_reasons),
     )
+
+
+def _merge_other_work(descriptions: Sequence[str | None]) -> str | None:
+    """Return the first description of work; otherwise None if any is unknown, and "" if there is no work."""
+    for description in descriptions:
+        if description:
+            return description
+    return None if None in descriptions else ""
 
 
 def _combine_if_known(combine: Callable[[list[T]], T], values: Iterable[T | None]) -> T | None:

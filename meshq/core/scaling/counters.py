@@ -81,11 +81,10 @@ class CounterSet:
         self._counters = {
             name: counter for name, counter in self._counters.items() if now - counter.updated_at <= COUNTER_TTL_SECONDS
         }
-        return (
-            None
-            if previous_at is None
-            else CounterIncrease(sum(filter(None, increases)), is_exact and None not in increases)
-        )
+        if previous_at is None:
+            return None
+        amount = sum(increase for increase in increases if increase is not None)
+        return CounterIncrease(amount, is_exact=is_exact and None not in increases)
 
 
 MAX_MISSED_READINGS = 200
@@ -117,7 +116,9 @@ class CounterSum:
             self._last_values[name] = (value, self._reading_count)
         if len(self._last_values) > len(counter_values):
             cutoff = self._reading_count - MAX_MISSED_READINGS
-            self._last_values = {name: entry for name, entry in self._last_values.items() if entry[1] > cutoff}
+            self._last_values = {
+                name: (value, reading) for name, (value, reading) in self._last_values.items() if reading > cutoff
+            }
 
 
 class DequeueCounter:
@@ -150,27 +151,27 @@ class DequeueCounter:
         """
         increase = self._queue_counters.update(now, broker_counts)
         previous_handled_total = self._handled_total
-        self._handled_total = previous_handled_total if handled_total is None else handled_total
+        if handled_total is not None:
+            self._handled_total = handled_total
         if broker_counts is None:
             return self._update_from_instances(now, previous_handled_total, handled_total)
         self._broker_counted_at = now
         if self._uses_instance_counts:  # the instances have already counted this interval
             self._uses_instance_counts = False
             return None
-        if increase is not None:
-            self._total += increase.amount
-        return None if increase is not None and not increase.is_exact else self._total
+        if increase is None:
+            return self._total
+        self._total += increase.amount
+        return self._total if increase.is_exact else None
 
     def _update_from_instances(
         self, now: float, previous_handled_total: float | None, handled_total: float | None
     ) -> float | None:
         if self._broker_counted_at is None:
             self._broker_counted_at = now
-        if (
-            now - self._broker_counted_at < STALE_AFTER_SECONDS
-            or previous_handled_total is None
-            or handled_total is None
-        ):
+        if now - self._broker_counted_at < STALE_AFTER_SECONDS:
+            return None  # the broker's counts may only be late
+        if previous_handled_total is None or handled_total is None:
             return None
         self._uses_instance_counts = True
         self._total += handled_total - previous_handled_total

@@ -26,6 +26,8 @@ SCALABLE_KINDS = MappingProxyType(
     {"Deployment": "apps/v1", "StatefulSet": "apps/v1", "Rollout": "argoproj.io/v1alpha1"}
 )
 """The API group and version of each workload kind that direct scaling supports."""
+_SUFFIX_PLACEHOLDER = "aaaaaa"
+"""A dummy value with the same length as the random suffix of an instance ID."""
 
 
 class KubernetesApiError(Exception):
@@ -128,35 +130,40 @@ def plan_scaling(
     instances_by_pod = _group_instances_by_pod(live_pods, instances)
     if not any(instances_by_pod.values()):
         return plan_without_drain(desired_replicas)
-    drained_pod_names = {
-        name
-        for name, pod_instances in instances_by_pod.items()
-        if pod_instances and all(instance.drained for instance in pod_instances)
-    }
-    draining_pod_names = {
-        name
-        for name, pod_instances in instances_by_pod.items()
-        if pod_instances and all(instance.draining for instance in pod_instances)
-    } - drained_pod_names
+    registered = {name: pod_instances for name, pod_instances in instances_by_pod.items() if pod_instances}
+    drained_pod_names = set()
+    draining_pod_names = set()
+    for name, pod_instances in registered.items():
+        if all(instance.drained for instance in pod_instances):
+            drained_pod_names.add(name)
+        elif all(instance.draining for instance in pod_instances):
+            draining_pod_names.add(name)
+
     active_pods = [pod for pod in live_pods if pod.name not in drained_pod_names | draining_pod_names]
-    surplus_count = max(0, min(current_replicas - len(draining_pod_names), len(active_pods)) - desired_replicas)
-    pods_to_remove = sorted(
-        active_pods, key=lambda pod: (pod.ready, _count_in_flight(instances_by_pod[pod.name]), pod.name)
-    )[:surplus_count]
-    pod_names_to_drain = {pod.name for pod in pods_to_remove if instances_by_pod[pod.name]}
-    deletable_pod_names = drained_pod_names | {pod.name for pod in pods_to_remove} - pod_names_to_drain
-    retained_pods = [pod for pod in active_pods if pod.name not in deletable_pod_names | pod_names_to_drain]
+    active_pods = _sort_least_busy_first(active_pods, instances_by_pod)
+    active_count = min(current_replicas - len(draining_pod_names), len(active_pods))
+    surplus_count = max(0, active_count - desired_replicas)
+    retained_pods = active_pods[surplus_count:]
+
+    deletable_pod_names = set(drained_pod_names)
+    instances_to_drain = []
+    for pod in active_pods[:surplus_count]:
+        if pod.name in registered:
+            draining_pod_names.add(pod.name)
+            instances_to_drain += [instance for instance in registered[pod.name] if not instance.draining]
+        else:
+            deletable_pod_names.add(pod.name)
     return ScalingSteps(
-        tuple(instance for pod in pods_to_remove for instance in instances_by_pod[pod.name] if not instance.draining),
-        _compute_deletion_costs(live_pods, deletable_pod_names, instances_by_pod),
-        _compute_replicas(
-            live_pods,
-            retained_pods,
-            deletable_pod_names,
-            len(draining_pod_names) + len(pod_names_to_drain),
-            desired_replicas,
+        instances_to_drain=tuple(instances_to_drain),
+        deletion_costs=_compute_deletion_costs(live_pods, deletable_pod_names, instances_by_pod),
+        replicas=_compute_replicas(
+            live_pods, retained_pods, deletable_pod_names, len(draining_pod_names), desired_replicas
         ),
     )
+
+
+def _sort_least_busy_first(pods: Sequence[Pod], instances_by_pod: Mapping[str, Sequence[PodInstance]]) -> list[Pod]:
+    return sorted(pods, key=lambda pod: (pod.ready, _count_in_flight(instances_by_pod[pod.name]), pod.name))
 
 
 def _compute_replicas(
@@ -172,17 +179,14 @@ def _compute_replicas(
     that a deletion frees, so they are deleted too and requested again afterwards.
     """
     unschedulable_pod_names = {pod.name for pod in retained_pods if pod.unschedulable}
-    if (
-        deletable_pod_names
-        and _count_deleted_first(live_pods, deletable_pod_names | unschedulable_pod_names)
-        > len(unschedulable_pod_names)
-        > 0
-    ):
-        return len(live_pods) - _count_deleted_first(live_pods, deletable_pod_names | unschedulable_pod_names)
-    immediate_deletion_count = (
-        _count_deleted_first(live_pods, deletable_pod_names) if len(retained_pods) >= desired_replicas else 0
-    )
-    return desired_replicas + draining_count + len(deletable_pod_names) - immediate_deletion_count
+    if deletable_pod_names and unschedulable_pod_names:
+        deleted_count = _count_deleted_first(live_pods, deletable_pod_names | unschedulable_pod_names)
+        if deleted_count > len(unschedulable_pod_names):
+            return len(live_pods) - deleted_count
+    replicas = desired_replicas + draining_count + len(deletable_pod_names)
+    if len(retained_pods) >= desired_replicas:
+        replicas -= _count_deleted_first(live_pods, deletable_pod_names)
+    return replicas
 
 
 def _count_deleted_first(live_pods: Sequence[Pod], deletable_pod_names: set[str]) -> int:
@@ -205,7 +209,7 @@ def _compute_deletion_costs(
     """
     retained_ranks = {_deletion_rank(pod) for pod in live_pods if pod.name not in deletable_pod_names}
     costs: dict[str, int] = {}
-    for pod in sorted(live_pods, key=lambda pod: (pod.ready, _count_in_flight(instances_by_pod[pod.name]), pod.name)):
+    for pod in _sort_least_busy_first(live_pods, instances_by_pod):
         if pod.name not in deletable_pod_names:
             if pod.deletion_cost is not None and pod.deletion_cost < DEFAULT_DELETION_COST:
                 costs[pod.name] = DEFAULT_DELETION_COST
@@ -217,7 +221,9 @@ def _compute_deletion_costs(
 
 
 def _count_in_flight(instances: Sequence[PodInstance]) -> int:
-    return min(ASSUMED_IN_FLIGHT, sum(instance.in_flight for instance in instances)) if instances else ASSUMED_IN_FLIGHT
+    if not instances:
+        return ASSUMED_IN_FLIGHT
+    return min(ASSUMED_IN_FLIGHT, sum(instance.in_flight for instance in instances))
 
 
 def _group_instances_by_pod(
@@ -233,8 +239,10 @@ def _group_instances_by_pod(
     instances_by_pod: dict[str, Sequence[PodInstance]] = {}
     for pod in pods:
         has_unique_address = pod.address != "" and address_counts[pod.address] == 1
-        matched_by_name = instances_by_name[pod.name] or instances_by_name[instance_prefix_for_pod(pod.name)]
-        instances_by_pod[pod.name] = matched_by_name or (instances_by_host[pod.address] if has_unique_address else ())
+        matches = instances_by_name[pod.name] or instances_by_name[instance_prefix_for_pod(pod.name)]
+        if not matches and has_unique_address:
+            matches = instances_by_host[pod.address]
+        instances_by_pod[pod.name] = matches
     return instances_by_pod
 
 
@@ -246,7 +254,3 @@ def instance_prefix_for_pod(pod: str) -> str:
 def strip_instance_suffix(instance: str) -> str:
     """Return an instance ID without its random suffix, for comparison with `instance_prefix_for_pod`."""
     return instance[: -len(_SUFFIX_PLACEHOLDER) - 1]
-
-
-_SUFFIX_PLACEHOLDER = "aaaaaa"
-"""A dummy value with the same length as the random suffix of an instance ID."""

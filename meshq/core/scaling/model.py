@@ -22,6 +22,11 @@ DEFAULT_STARTUP_SECONDS = 12.0
 """Startup time assumed for a replica until one has been measured."""
 
 
+def round_up(replicas: float) -> int:
+    """Round up to whole replicas, ignoring floating-point error: 3.0000000001 is 3."""
+    return math.ceil(replicas - 1e-9)
+
+
 @dataclass(frozen=True, slots=True)
 class ScalingPolicy:
     """The scaling targets of one version of a service.
@@ -67,30 +72,30 @@ class Sample:
     """The statistics of one consumer group at time `at`."""
 
     at: float
-    counted_at: float | None
+    counted_at: float | None = None
     """Time at which the broker's message counts were taken.
 
     None if they are unavailable; `waiting`, `in_flight` and `dequeued` must then be ignored.
     """
-    waiting: int | None
+    waiting: int | None = None
     """The number of messages that are ready for delivery, across all queues and broker nodes."""
-    in_flight: int | None
+    in_flight: int | None = None
     """Messages delivered to consumers and not yet settled."""
-    dequeued: float | None
+    dequeued: float | None = None
     """Cumulative messages that left the queues (acknowledged, dead-lettered or expired). May reset."""
-    reported_at: float | None
+    reported_at: float | None = None
     """Time of the oldest load report included in this sample, or None if it includes none."""
-    replicas: int | None
+    replicas: int | None = None
     """Existing and requested instances, excluding draining ones."""
-    ready: int | None
+    ready: int | None = None
     """Instances that are consuming messages."""
-    slots: float | None
+    slots: float | None = None
     """Number of messages that one instance processes concurrently."""
-    busy_seconds: float | None
+    busy_seconds: float | None = None
     """Cumulative time that all instances spent processing messages."""
-    busy_squares: float | None
+    busy_squares: float | None = None
     """Cumulative sum of the squared service times, in seconds squared."""
-    handled: float | None
+    handled: float | None = None
     """Cumulative number of processed messages."""
     failed: float | None = None
     """Cumulative number of processed messages that failed."""
@@ -132,7 +137,9 @@ class Sample:
 
     @property
     def replicas_for_open_streams(self) -> int:
-        return math.ceil(self.open_streams / (self.max_open or self.open_streams or 1) - 1e-9)
+        if not self.max_open:
+            return min(1, self.open_streams)
+        return round_up(self.open_streams / self.max_open)
 
 
 @dataclass(frozen=True, slots=True)

@@ -21,10 +21,16 @@ def scaling_as_json(scaling: ScalingPolicies) -> dict[str, Any]:
 
 def policy_as_json(policy: ScalingPolicy, defaults: ScalingPolicy | None = None) -> dict[str, Any]:
     """Serialize one version's policy, omitting keys that are unset or equal to those in `defaults`."""
-    is_min_new = defaults is not None and policy.is_min_set and not defaults.is_min_set
-    return {
-        key: format_duration_ms(round(value * 1000)) if key in DURATION_FIELDS else value
-        for key in POLICY_KEYS
-        if (value := getattr(policy, key)) is not None
-        and (defaults is None or value != getattr(defaults, key) or (key == "min" and is_min_new))
-    }
+    document = {}
+    for key in POLICY_KEYS:
+        value = getattr(policy, key)
+        if value is None or (defaults is not None and _is_inherited(key, policy, defaults)):
+            continue
+        document[key] = format_duration_ms(round(value * 1000)) if key in DURATION_FIELDS else value
+    return document
+
+
+def _is_inherited(key: str, policy: ScalingPolicy, defaults: ScalingPolicy) -> bool:
+    if key == "min" and policy.is_min_set and not defaults.is_min_set:
+        return False  # an explicit `min: 0` differs from the default of 0: see `ScalingPolicy.is_min_set`
+    return bool(getattr(policy, key) == getattr(defaults, key))

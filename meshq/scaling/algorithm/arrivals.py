@@ -51,7 +51,7 @@ def update_arrivals(arrivals: ArrivalHistory, sample: Sample) -> ArrivalHistory:
     now = sample.at if sample.counted_at is None else sample.counted_at
     depth = (sample.waiting or 0) + (sample.in_flight or 0)
     if not arrivals.times:
-        return ArrivalHistory((now,), (0.0,), dequeued_total=sample.dequeued, depth=depth)
+        return ArrivalHistory(times=(now,), totals=(0.0,), dequeued_total=sample.dequeued, depth=depth)
     elapsed = now - arrivals.times[-1]
     if elapsed <= 0:
         return arrivals
@@ -81,9 +81,9 @@ def update_arrivals(arrivals: ArrivalHistory, sample: Sample) -> ArrivalHistory:
 def _smooth_rate(smoothed_rate: float | None, rate: float, elapsed: float) -> float:
     if smoothed_rate is None:
         return rate
-    time_constant = (
-        max(SMOOTHING_SECONDS, SMOOTHING_MESSAGES / smoothed_rate) if smoothed_rate > 0 else SMOOTHING_SECONDS
-    )
+    time_constant = SMOOTHING_SECONDS
+    if smoothed_rate > 0:
+        time_constant = max(time_constant, SMOOTHING_MESSAGES / smoothed_rate)
     return smoothed_rate + (1 - math.exp(-elapsed / time_constant)) * (rate - smoothed_rate)
 
 
@@ -122,29 +122,28 @@ def forecast_rate(arrivals: ArrivalHistory, horizon_seconds: float, target_wait:
     if smoothed_rate is None or len(arrivals.times) < 2:
         return None
     now = arrivals.times[-1]
-    window = max(
-        MIN_RECENT_WINDOW_SECONDS,
-        target_wait * RECENT_WINDOW_WAIT_FRACTION,
-        MIN_RECENT_WINDOW_MESSAGES / smoothed_rate if smoothed_rate > 0 else MIN_RECENT_WINDOW_SECONDS,
-    )
+    window = max(MIN_RECENT_WINDOW_SECONDS, target_wait * RECENT_WINDOW_WAIT_FRACTION)
+    if smoothed_rate > 0:
+        window = max(window, MIN_RECENT_WINDOW_MESSAGES / smoothed_rate)
     window = min(window, now - arrivals.times[0])
     if window <= 0:
         return smoothed_rate
     recent_rate = _mean_rate(arrivals, now, window)
     z_score = _z_score(recent_rate, smoothed_rate, window)
-    if z_score < -Z_SCORE_THRESHOLD:
+    if z_score < -Z_SCORE_THRESHOLD:  # the rate has fallen
         return max(recent_rate, smoothed_rate / 2)
-    if z_score <= Z_SCORE_THRESHOLD:
+    if z_score <= Z_SCORE_THRESHOLD:  # the difference may be noise
         return max(smoothed_rate, forecast_rising_rate(arrivals, now, horizon_seconds) or 0.0)
-    latest_rate = _mean_rate(arrivals, now, min(MIN_RECENT_WINDOW_SECONDS, window))
-    if _z_score(latest_rate, recent_rate, min(MIN_RECENT_WINDOW_SECONDS, window)) < -Z_SCORE_THRESHOLD:
+
+    latest_window = min(MIN_RECENT_WINDOW_SECONDS, window)
+    latest_rate = _mean_rate(arrivals, now, latest_window)
+    if _z_score(latest_rate, recent_rate, latest_window) < -Z_SCORE_THRESHOLD:
         return max(latest_rate, smoothed_rate)  # the burst is over, and its messages are already in the backlog
     if target_wait >= LONG_WAIT_FACTOR * horizon_seconds or _is_repeat_of_earlier_burst(arrivals, now, window):
-        return max(
-            smoothed_rate,
-            recent_rate * (window + horizon_seconds) / (window + horizon_seconds + target_wait * BURST_WAIT_FRACTION),
-        )
-    if z_score < 2 * Z_SCORE_THRESHOLD:
+        burst_seconds = window + horizon_seconds
+        allowed_seconds = burst_seconds + target_wait * BURST_WAIT_FRACTION
+        return max(smoothed_rate, recent_rate * burst_seconds / allowed_seconds)
+    if z_score < 2 * Z_SCORE_THRESHOLD:  # too gentle a rise to extrapolate
         return recent_rate
     slope = (recent_rate - _mean_rate(arrivals, now - window, window)) / window
     return min(recent_rate + max(0.0, slope) * horizon_seconds, MAX_EXTRAPOLATION_FACTOR * recent_rate)
@@ -161,15 +160,15 @@ def forecast_rising_rate(arrivals: ArrivalHistory, now: float, horizon_seconds: 
     last_sample_at = arrivals.times[-1]
     rate = _mean_rate(arrivals, last_sample_at, TREND_WINDOW_SECONDS)
     previous_rate = _mean_rate(arrivals, last_sample_at - TREND_WINDOW_SECONDS, TREND_WINDOW_SECONDS)
-    if (
-        _z_score(rate, previous_rate, TREND_WINDOW_SECONDS) < Z_SCORE_THRESHOLD
-        or _z_score(_mean_rate(arrivals, last_sample_at, MIN_RECENT_WINDOW_SECONDS), rate, MIN_RECENT_WINDOW_SECONDS)
-        < -Z_SCORE_THRESHOLD
-    ):
+    if _z_score(rate, previous_rate, TREND_WINDOW_SECONDS) < Z_SCORE_THRESHOLD:
         return None
-    return rate + (rate - previous_rate) / TREND_WINDOW_SECONDS * (
-        TREND_WINDOW_SECONDS / 2 + now - last_sample_at + horizon_seconds
-    )
+    latest_rate = _mean_rate(arrivals, last_sample_at, MIN_RECENT_WINDOW_SECONDS)
+    if _z_score(latest_rate, rate, MIN_RECENT_WINDOW_SECONDS) < -Z_SCORE_THRESHOLD:
+        return None  # the rise has ended
+    slope = (rate - previous_rate) / TREND_WINDOW_SECONDS
+    # A window's mean rate is the rate at its midpoint, so the extrapolation starts there.
+    seconds_ahead = TREND_WINDOW_SECONDS / 2 + now - last_sample_at + horizon_seconds
+    return rate + slope * seconds_ahead
 
 
 def _is_repeat_of_earlier_burst(arrivals: ArrivalHistory, now: float, window: float) -> bool:
@@ -183,9 +182,8 @@ def _is_repeat_of_earlier_burst(arrivals: ArrivalHistory, now: float, window: fl
     for seconds in spans:
         end_index = bisect_right(arrivals.times, now - seconds)
         earlier_history = replace(arrivals, times=arrivals.times[:end_index], totals=arrivals.totals[:end_index])
-        if _mean_rate(arrivals, now, seconds) * seconds > REPEATED_BURST_SIZE_FACTOR * count_peak_arrivals(
-            earlier_history, seconds
-        ):
+        recent_count = _mean_rate(arrivals, now, seconds) * seconds
+        if recent_count > REPEATED_BURST_SIZE_FACTOR * count_peak_arrivals(earlier_history, seconds):
             return False
     return bool(spans)
 
@@ -200,7 +198,7 @@ def _z_score(rate: float, expected_rate: float, seconds: float) -> float:
 
 
 def estimate_oldest_age(arrivals: ArrivalHistory, waiting_count: int, now: float) -> float | None:
-    """Estimate how long the oldest of the `waiting` messages has been queued, assuming FIFO order.
+    """Estimate how long the oldest of `waiting_count` messages has been queued, assuming FIFO order.
 
     Returns:
         The age in seconds, or None if the message arrived before the start of the history.
@@ -219,10 +217,9 @@ def estimate_oldest_age(arrivals: ArrivalHistory, waiting_count: int, now: float
     lower_total = arrivals.totals[index - 1]
     upper_total = arrivals.totals[index]
     start = arrivals.times[index - 1]
-    return max(
-        0.0,
-        now - (start + (head_position - lower_total) / (upper_total - lower_total) * (arrivals.times[index] - start)),
-    )
+    fraction = (head_position - lower_total) / (upper_total - lower_total)
+    arrived_at = start + fraction * (arrivals.times[index] - start)
+    return max(0.0, now - arrived_at)
 
 
 def count_peak_arrivals(arrivals: ArrivalHistory, seconds: float) -> float:

@@ -24,9 +24,9 @@ def build_unknown_decision(sample: Sample) -> Decision:
 
 def build_stale_decision(replicas: int, sample: Sample) -> Decision:
     return Decision(
-        replicas,
-        f"{_describe_missing_data(sample)}: keeping the current replica count",
-        "stale",
+        desired=replicas,
+        reason=f"{_describe_missing_data(sample)}: keeping the current replica count",
+        limited_by="stale",
         stale=True,
         terms=_sample_terms(sample),
     )
@@ -34,7 +34,7 @@ def build_stale_decision(replicas: int, sample: Sample) -> Decision:
 
 def build_paused_decision(replicas: int, sample: Sample) -> Decision:
     reason = "paused by an operator: keeping the current replica count"
-    return Decision(replicas, reason, "paused", terms=_sample_terms(sample))
+    return Decision(replicas, reason, limited_by="paused", terms=_sample_terms(sample))
 
 
 def build_activation_decision(replicas: int) -> Decision:
@@ -85,7 +85,8 @@ def build_decision(
     reason = _describe_demand(estimates, load, sample)
     if limited_by:
         reason = f"{reason}; {_LIMIT_DESCRIPTIONS[limited_by]}"
-    if sample.waiting and (admission_reasons := sample.admission_reasons - ORDINARY_REASONS):
+    admission_reasons = sample.admission_reasons - ORDINARY_REASONS
+    if sample.waiting and admission_reasons:
         reason = f"{reason}; {describe_reasons(admission_reasons)}"
     return Decision(replicas, reason, limited_by, stale, MappingProxyType(terms))
 
@@ -93,7 +94,9 @@ def build_decision(
 def _find_limiting_rule(replicas: int, required_replicas: int, sample: Sample, policy: ScalingPolicy) -> str:
     if required_replicas > replicas:
         return "single" if sample.serial_queues and replicas < policy.max else "max"
-    return "min" if required_replicas < replicas == policy.min else ""
+    if required_replicas < replicas and replicas == policy.min:
+        return "min"
+    return ""
 
 
 def _sample_terms(sample: Sample) -> Mapping[str, float | None]:
@@ -129,7 +132,8 @@ def _describe_demand(estimates: ReplicaEstimates, load: ConsumerGroupLoad | None
     depth = (sample.waiting or 0) + (sample.in_flight or 0) + sample.spooled
     if sample.other_work and not depth and estimates.required_replicas <= 1:
         return sample.other_work
-    if (load is None or load.includes_streams) and sample.replicas_for_open_streams >= max(1, *estimates):
+    streams_need_most = sample.replicas_for_open_streams >= max(1, estimates.required_replicas)
+    if streams_need_most and (load is None or load.includes_streams):
         subject = "1 open stream keeps" if sample.open_streams == 1 else f"{sample.open_streams} open streams keep"
         return f"{subject} {_format_replicas(sample.replicas_for_open_streams)} busy"
     if load is None:
@@ -172,8 +176,10 @@ def _format_replicas(replicas: int) -> str:
 
 
 def _format_messages(count: float) -> str:
-    return f"{count:.3g} {'message' if f'{count:.3g}' == '1' else 'messages'}"
+    number = f"{count:.3g}"
+    return "1 message" if number == "1" else f"{number} messages"
 
 
 def _format_arrival_rate(rate: float) -> str:
-    return f"{rate:.3g} {'arrives' if f'{rate:.3g}' == '1' else 'arrive'} per second"
+    number = f"{rate:.3g}"
+    return "1 arrives per second" if number == "1" else f"{number} arrive per second"

@@ -4,6 +4,7 @@
 """
 
 from dataclasses import dataclass, field
+from typing import NamedTuple
 
 from meshq.core.scaling.model import Sample
 
@@ -35,6 +36,21 @@ class ArrivalHistory:
     """The increase of `dequeued_total` between the last two samples."""
 
 
+class ThroughputSample(NamedTuple):
+    """The counts from which a slowdown of the app is detected."""
+
+    at: float
+    in_flight: float
+    dequeued_total: float
+
+
+class Recommendation(NamedTuple):
+    """The replica count that the load required at one time."""
+
+    at: float
+    replicas: int
+
+
 @dataclass(frozen=True, slots=True)
 class ServiceTimes:
     """Exponentially decaying sums of the service times that the instances measured."""
@@ -47,8 +63,8 @@ class ServiceTimes:
     failed_count: float = 0.0
     first_in_flight_at: float | None = None
     """When messages were first seen in flight. Set only until the first message completes."""
-    recent_samples: tuple[tuple[float, float, float], ...] = ()
-    """(Time, in-flight messages, cumulative dequeued messages) of the recent samples that had a backlog."""
+    recent_samples: tuple[ThroughputSample, ...] = ()
+    """The recent samples that had a backlog."""
     stream_seconds: float = 0.0
     """Sum of the times for which streamed responses were open, in seconds."""
 
@@ -75,12 +91,12 @@ class ScalingHistory:
     service_times: ServiceTimes = field(default_factory=ServiceTimes)
     first_sample_at: float | None = None
     """The time of the first sample that included the broker's message counts."""
-    rate_recommendations: tuple[tuple[float, int], ...] = ()
-    """The (time, replica count) estimates for arrivals and in-flight work within the stabilization window.
+    rate_recommendations: tuple[Recommendation, ...] = ()
+    """The estimates for arrivals and in-flight work within the stabilization window.
 
     An entry is dropped when a later one equals or exceeds it, so the first entry is the window's maximum.
     """
-    backlog_recommendations: tuple[tuple[float, int], ...] = ()
+    backlog_recommendations: tuple[Recommendation, ...] = ()
     """Like `rate_recommendations`, for the replicas needed to clear the backlog."""
     desired_replicas: int | None = None
     """The replica count of the last decision."""

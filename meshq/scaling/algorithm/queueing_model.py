@@ -17,6 +17,7 @@ The thresholds are heuristics; benchmarks/scaling evaluates them on simulated tr
 import math
 from typing import NamedTuple
 
+from meshq.core.scaling.model import round_up
 from meshq.scaling.algorithm.arrivals import count_peak_arrivals
 from meshq.scaling.algorithm.history import ArrivalHistory
 
@@ -88,7 +89,7 @@ def replicas_for_arrival_rate(load: ConsumerGroupLoad) -> int:
     offered_load = load.arrival_rate * load.service_seconds
     if offered_load <= 0:
         return 0
-    return math.ceil(_required_slots(offered_load, load) / load.slots - 1e-9)
+    return round_up(_required_slots(offered_load, load) / load.slots)
 
 
 def _required_slots(offered_load: float, load: ConsumerGroupLoad) -> float:
@@ -106,11 +107,8 @@ def _required_slots(offered_load: float, load: ConsumerGroupLoad) -> float:
             continue
         utilization = offered_load / slots
         wait_probability = blocking_probability / (1 - utilization + utilization * blocking_probability)
-        if (
-            wait_probability
-            * math.exp(-(slots - offered_load) * variability_factor * load.target_wait / load.service_seconds)
-            <= miss_probability
-        ):
+        decay = (slots - offered_load) * variability_factor * load.target_wait / load.service_seconds
+        if wait_probability * math.exp(-decay) <= miss_probability:
             return float(slots)
 
 
@@ -126,19 +124,19 @@ def replicas_for_backlog(load: ConsumerGroupLoad) -> int:
         return 0
     if load.service_seconds > load.startup_seconds:
         return _replicas_for_long_messages(load)
+    # On average, a pending replica is ready for half of the next startup time.
     expected_throughput = load.rate_per_replica * (load.ready + load.pending / 2)
     backlog = load.waiting + (load.arrival_rate - expected_throughput) * load.startup_seconds
-    drain_seconds = (
-        max(load.startup_seconds, load.target_wait - load.oldest_age)
-        if load.oldest_age < load.target_wait
-        else max(2 * load.startup_seconds, load.target_wait)
-    )
-    # The acceptable queue is capped at the arrivals within `max_drain_seconds`. Otherwise a higher arrival rate could
+    if load.oldest_age < load.target_wait:
+        drain_seconds = max(load.startup_seconds, load.target_wait - load.oldest_age)
+    else:
+        drain_seconds = max(2 * load.startup_seconds, load.target_wait)
+    # The acceptable queue is capped at the arrivals within `drain_seconds`. Otherwise a higher arrival rate could
     # require fewer replicas.
     excess_backlog = backlog - load.arrival_rate * min(load.target_wait / 2, drain_seconds)
     if excess_backlog <= 0:
         return 0
-    return math.ceil((load.arrival_rate + excess_backlog / drain_seconds) / load.rate_per_replica - 1e-9)
+    return round_up((load.arrival_rate + excess_backlog / drain_seconds) / load.rate_per_replica)
 
 
 def _replicas_for_long_messages(load: ConsumerGroupLoad) -> int:
@@ -148,7 +146,7 @@ def _replicas_for_long_messages(load: ConsumerGroupLoad) -> int:
     """
     remaining_wait = max(0.0, load.target_wait - load.oldest_age - load.startup_seconds)
     freed_slots = load.in_flight * remaining_wait / load.service_seconds
-    return math.ceil((load.in_flight + max(0.0, load.waiting - freed_slots)) / load.slots - 1e-9)
+    return round_up((load.in_flight + max(0.0, load.waiting - freed_slots)) / load.slots)
 
 
 def replicas_for_past_bursts(arrivals: ArrivalHistory, load: ConsumerGroupLoad, max_replicas: int) -> int:
@@ -160,15 +158,13 @@ def replicas_for_past_bursts(arrivals: ArrivalHistory, load: ConsumerGroupLoad, 
     if not arrivals.totals:
         return 0
     required_replicas = 0.0
+    # Work and capacity are in replica-seconds.
     total_work = (arrivals.totals[-1] - arrivals.totals[0]) / load.rate_per_replica
     for window in BURST_WINDOWS_SECONDS:
         scale_up_capacity = max_replicas * max(0.0, window + load.target_wait - load.startup_seconds)
         uncovered_seconds = min(load.startup_seconds, window + load.target_wait)
-        if (
-            total_work - scale_up_capacity
-        ) / uncovered_seconds > required_replicas:  # skip if even a single burst of all arrivals would not raise it
-            required_replicas = max(
-                required_replicas,
-                (count_peak_arrivals(arrivals, window) / load.rate_per_replica - scale_up_capacity) / uncovered_seconds,
-            )
-    return math.ceil(BURST_CAPACITY_MARGIN * required_replicas) if required_replicas > 0 else 0
+        if (total_work - scale_up_capacity) / uncovered_seconds <= required_replicas:
+            continue  # even one burst of all arrivals would not raise the result, so skip the costly search
+        burst_work = count_peak_arrivals(arrivals, window) / load.rate_per_replica
+        required_replicas = max(required_replicas, (burst_work - scale_up_capacity) / uncovered_seconds)
+    return math.ceil(BURST_CAPACITY_MARGIN * required_replicas)

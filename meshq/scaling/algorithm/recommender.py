@@ -21,10 +21,11 @@ from meshq.core.scaling.model import (
     Decision,
     Sample,
     ScalingPolicy,
+    round_up,
 )
 from meshq.scaling.algorithm import explain, queueing_model
 from meshq.scaling.algorithm.arrivals import estimate_oldest_age, forecast_rate, forecast_rising_rate, update_arrivals
-from meshq.scaling.algorithm.history import ARRIVAL_HISTORY_SECONDS, ScalingHistory
+from meshq.scaling.algorithm.history import ARRIVAL_HISTORY_SECONDS, Recommendation, ScalingHistory
 from meshq.scaling.algorithm.queueing_model import ConsumerGroupLoad, ReplicaEstimates
 from meshq.scaling.algorithm.saturation import update_scale_up_trial
 from meshq.scaling.algorithm.service_time import (
@@ -138,12 +139,12 @@ def _replicas_for_trend(history: ScalingHistory, sample: Sample, policy: Scaling
     if history.last_sample is None or sample.at - history.last_sample.at > MAX_TREND_AGE_SECONDS:
         return 0
     rate = forecast_rising_rate(history.arrivals, sample.at, get_startup_seconds(sample, policy))
-    load = None if rate is None else _estimate_load(history, replace(history.last_sample, at=sample.at), policy)
-    return (
-        0
-        if load is None or rate is None
-        else queueing_model.replicas_for_arrival_rate(load._replace(arrival_rate=rate))
-    )
+    if rate is None:
+        return 0
+    load = _estimate_load(history, replace(history.last_sample, at=sample.at), policy)
+    if load is None:
+        return 0
+    return queueing_model.replicas_for_arrival_rate(load._replace(arrival_rate=rate))
 
 
 def _get_current_replicas(history: ScalingHistory, sample: Sample) -> int | None:
@@ -156,15 +157,14 @@ def _get_current_replicas(history: ScalingHistory, sample: Sample) -> int | None
 
 
 def _add_sample(history: ScalingHistory, sample: Sample) -> ScalingHistory:
-    last_busy_at = (
-        sample.at if history.last_busy_at is None or _was_busy(history.last_sample, sample) else history.last_busy_at
-    )
+    last_busy_at = history.last_busy_at
+    if last_busy_at is None or _was_busy(history.last_sample, sample):
+        last_busy_at = sample.at
+    service_times = update_service_times(history.service_times, history.last_sample, sample)
     return replace(
         update_scale_up_trial(history, sample),
         arrivals=update_arrivals(history.arrivals, sample),
-        service_times=record_throughput(
-            update_service_times(history.service_times, history.last_sample, sample), sample
-        ),
+        service_times=record_throughput(service_times, sample),
         last_sample=sample,
         last_busy_at=last_busy_at,
         last_empty_at=history.last_empty_at if sample.waiting else sample.at,
@@ -191,9 +191,8 @@ def get_startup_seconds(sample: Sample, policy: ScalingPolicy) -> float:
     """
     if policy.lead is not None:
         return policy.lead
-    return SAMPLE_INTERVAL_SECONDS + (
-        DEFAULT_STARTUP_SECONDS if sample.startup_seconds is None else sample.startup_seconds
-    )
+    startup_seconds = DEFAULT_STARTUP_SECONDS if sample.startup_seconds is None else sample.startup_seconds
+    return SAMPLE_INTERVAL_SECONDS + startup_seconds
 
 
 def _estimate_load(history: ScalingHistory, sample: Sample, policy: ScalingPolicy) -> ConsumerGroupLoad | None:
@@ -206,6 +205,7 @@ def _estimate_load(history: ScalingHistory, sample: Sample, policy: ScalingPolic
     slots = max(1.0, sample.slots or 1.0)
     ready_replicas = float(sample.ready or 0)
     current_replicas = _get_current_replicas(history, sample) or 0
+    # Messages that were delivered beyond the replicas' slots are only prefetched, so they count as waiting.
     in_flight = min(float(sample.in_flight_without_streams), slots * max(1.0, ready_replicas))
     waiting_count = float(sample.waiting or 0) + sample.in_flight_without_streams - in_flight + sample.spooled
     age = _estimate_age(history, sample)
@@ -247,7 +247,7 @@ def _initial_estimates(sample: Sample, current_replicas: int) -> ReplicaEstimate
             for_arrivals=0, for_backlog=max(1, current_replicas), for_in_flight=sample.replicas_for_open_streams
         )
     return ReplicaEstimates(
-        1 if sample.other_work else 0, for_backlog=0, for_in_flight=sample.replicas_for_open_streams
+        for_arrivals=1 if sample.other_work else 0, for_backlog=0, for_in_flight=sample.replicas_for_open_streams
     )
 
 
@@ -257,13 +257,11 @@ def _estimate_replicas(
     replicas_for_arrivals = queueing_model.replicas_for_arrival_rate(load)
     replicas_for_backlog = queueing_model.replicas_for_backlog(load)
     if _is_failing(history):
-        replicas_for_backlog = min(
-            replicas_for_backlog,
-            max(replicas_for_arrivals + 1, math.ceil(MAX_SCALE_FACTOR_WHILE_FAILING * replicas_for_arrivals)),
-        )
-    replicas_for_in_flight = (
-        math.ceil(load.in_flight / load.slots) if load.service_seconds >= LONG_SERVICE_SECONDS else 0
-    )
+        cap = max(replicas_for_arrivals + 1, math.ceil(MAX_SCALE_FACTOR_WHILE_FAILING * replicas_for_arrivals))
+        replicas_for_backlog = min(replicas_for_backlog, cap)
+    replicas_for_in_flight = 0
+    if load.service_seconds >= LONG_SERVICE_SECONDS:
+        replicas_for_in_flight = math.ceil(load.in_flight / load.slots)
     if load.waiting > 0 or load.in_flight > 0 or sample.other_work:
         replicas_for_arrivals = max(1, replicas_for_arrivals)
     elif _is_idle(history, sample, policy, load.service_seconds):
@@ -281,10 +279,12 @@ def _add_streams(
     """
     stream_seconds = estimate_stream_seconds(history.service_times)
     max_open = sample.max_open or sample.open_streams
-    if not (max_open and (stream_seconds or sample.open_streams)):
+    has_streams = stream_seconds > 0 or sample.open_streams > 0
+    if not has_streams or not max_open:
         return load, estimates
     demand = load.waiting + load.in_flight + sample.open_streams
-    open_count = max(sample.open_streams, min(load.in_flight + sample.open_streams, max_open * max(1.0, load.ready)))
+    capacity = max_open * max(1.0, load.ready)
+    open_count = max(sample.open_streams, min(load.in_flight + sample.open_streams, capacity))
     open_load = load._replace(
         service_seconds=load.service_seconds + stream_seconds,
         variation=1.0,
@@ -294,15 +294,21 @@ def _add_streams(
         includes_streams=True,
     )
     # A stream can last for hours, so rate x duration can be far more than a burst of arrivals will ever occupy.
-    max_replicas = math.ceil(demand / max_open - 1e-9)
+    max_replicas = round_up(demand / max_open)
     uncapped = _estimate_replicas(open_load, history, sample, policy)
     open_estimates = ReplicaEstimates(
-        min(uncapped.for_arrivals, max_replicas),
-        min(uncapped.for_backlog, max_replicas),
-        sample.replicas_for_open_streams,
+        for_arrivals=min(uncapped.for_arrivals, max_replicas),
+        for_backlog=min(uncapped.for_backlog, max_replicas),
+        for_in_flight=sample.replicas_for_open_streams,
     )
-    is_binding = sample.open_streams and open_estimates.required_replicas >= estimates.required_replicas
-    return open_load if is_binding else load, ReplicaEstimates(*map(max, estimates, open_estimates))
+    combined = ReplicaEstimates(
+        for_arrivals=max(estimates.for_arrivals, open_estimates.for_arrivals),
+        for_backlog=max(estimates.for_backlog, open_estimates.for_backlog),
+        for_in_flight=max(estimates.for_in_flight, open_estimates.for_in_flight),
+    )
+    if sample.open_streams and open_estimates.required_replicas >= estimates.required_replicas:
+        return open_load, combined
+    return load, combined
 
 
 def _is_failing(history: ScalingHistory) -> bool:
@@ -312,9 +318,9 @@ def _is_failing(history: ScalingHistory) -> bool:
 def _is_idle(history: ScalingHistory, sample: Sample, policy: ScalingPolicy, service_seconds: float) -> bool:
     if history.last_busy_at is None or history.last_busy_at >= sample.at:
         return False
-    idle_timeout = (
-        max(IDLE_TIMEOUT_SECONDS, IDLE_SERVICE_TIME_FACTOR * service_seconds) if policy.idle is None else policy.idle
-    )
+    idle_timeout = policy.idle
+    if idle_timeout is None:
+        idle_timeout = max(IDLE_TIMEOUT_SECONDS, IDLE_SERVICE_TIME_FACTOR * service_seconds)
     return sample.at - history.last_busy_at >= idle_timeout
 
 
@@ -333,6 +339,7 @@ def _clamp_replicas(replicas: int, policy: ScalingPolicy) -> int:
 
 
 def _cap_for_serial_queues(replicas: int, sample: Sample) -> int:
+    """Leave out replicas that would have no work, because a single-consumer queue occupies only one."""
     usable_replicas = math.ceil(sample.parallel_share * replicas) + sample.serial_queues
     return min(replicas, max(usable_replicas, sample.replicas_for_open_streams))
 
@@ -342,17 +349,19 @@ def _decide(history: ScalingHistory, sample: Sample, policy: ScalingPolicy) -> t
     if current_replicas is None:
         return history, explain.build_unknown_decision(sample)
     has_reports = _has_fresh_reports(sample)
-    load = limiting_load = _estimate_load(history, sample, policy)
+    load = _estimate_load(history, sample, policy)
     if load is None:
+        limiting_load = None
         estimates = _initial_estimates(sample, current_replicas)
     else:
         estimates = _estimate_replicas(load, history, sample, policy)
         limiting_load, estimates = _add_streams(load, estimates, history, sample, policy)
     required_replicas = _clamp_replicas(_cap_for_serial_queues(estimates.required_replicas, sample), policy)
+
     history = _expire_flap_penalty(history, sample)
-    default_window = max(STABILIZATION_SECONDS, 2 * get_startup_seconds(sample, policy))
-    window = history.stabilization_factor * (default_window if policy.stabilization is None else policy.stabilization)
+    window = _get_stabilization_seconds(history, sample, policy)
     history = _record_recommendations(history, sample, policy, estimates, window)
+
     clamped_replicas = _clamp_replicas(current_replicas, policy)
     if required_replicas > current_replicas:
         replicas, limited_by = _scale_up(history, sample, current_replicas, required_replicas, estimates)
@@ -373,13 +382,11 @@ def _decide(history: ScalingHistory, sample: Sample, policy: ScalingPolicy) -> t
             required_replicas=required_replicas,
             window=window,
         )
-    if (
-        not limited_by
-        and load is not None
-        and estimates.required_replicas <= replicas < queueing_model.replicas_for_backlog(load)
-        and _is_failing(history)
-    ):
-        limited_by = "failing"
+    if not limited_by and load is not None and _is_failing(history):
+        replicas_if_healthy = queueing_model.replicas_for_backlog(load)
+        if estimates.required_replicas <= replicas < replicas_if_healthy:
+            limited_by = "failing"
+
     history = _record_decision(history, sample, current_replicas, replicas)
     return history, explain.build_decision(
         replicas=replicas,
@@ -391,6 +398,13 @@ def _decide(history: ScalingHistory, sample: Sample, policy: ScalingPolicy) -> t
         failure_ratio=compute_failure_ratio(history.service_times),
         stale=not has_reports,
     )
+
+
+def _get_stabilization_seconds(history: ScalingHistory, sample: Sample, policy: ScalingPolicy) -> float:
+    window = policy.stabilization
+    if window is None:
+        window = max(STABILIZATION_SECONDS, 2 * get_startup_seconds(sample, policy))
+    return history.stabilization_factor * window
 
 
 def _record_recommendations(
@@ -412,25 +426,25 @@ def _record_recommendations(
 
 
 def _append_recommendation(
-    recommendations: tuple[tuple[float, int], ...], now: float, required_replicas: int, window: float
-) -> tuple[tuple[float, int], ...]:
+    recommendations: tuple[Recommendation, ...], now: float, required_replicas: int, window: float
+) -> tuple[Recommendation, ...]:
     """Append a replica count, dropping entries that are older than `window` seconds or not larger than the new one.
 
     The first entry is therefore the window's maximum.
     """
-    return (
-        *(entry for entry in recommendations if entry[0] > now - window and entry[1] > required_replicas),
-        (now, required_replicas),
-    )
+    retained = [entry for entry in recommendations if entry.at > now - window and entry.replicas > required_replicas]
+    return (*retained, Recommendation(now, required_replicas))
 
 
 def _record_decision(history: ScalingHistory, sample: Sample, current_replicas: int, replicas: int) -> ScalingHistory:
+    """Store the decision, and extend the stabilization window if it is the first to reverse a recent scale-down."""
     if replicas < current_replicas and replicas != history.desired_replicas:
         return replace(history, desired_replicas=replicas, scaled_down_at=sample.at)
     within_flap_window = (
         history.scaled_down_at is not None and sample.at - history.scaled_down_at <= FLAP_WINDOW_SECONDS
     )
-    if replicas <= current_replicas or not within_flap_window or history.flapped_at == history.scaled_down_at:
+    is_reversal = replicas > current_replicas and within_flap_window
+    if not is_reversal or history.flapped_at == history.scaled_down_at:
         return replace(history, desired_replicas=replicas)
     factor = min(MAX_STABILIZATION_FACTOR, history.stabilization_factor + 1.0)
     return replace(history, desired_replicas=replicas, flapped_at=history.scaled_down_at, stabilization_factor=factor)
@@ -445,13 +459,12 @@ def _expire_flap_penalty(history: ScalingHistory, sample: Sample) -> ScalingHist
 def _scale_up(
     history: ScalingHistory, sample: Sample, current_replicas: int, required_replicas: int, estimates: ReplicaEstimates
 ) -> tuple[int, str]:
+    """Return the next replica count, and the rule that keeps it below `required_replicas` or ""."""
     if sample.at < history.saturated_until:
         return current_replicas, "saturated"
-    if (
-        current_replicas == 0
-        or max(estimates.for_backlog, estimates.for_in_flight) > current_replicas
-        or required_replicas - current_replicas >= SCALING_TOLERANCE * current_replicas
-    ):
+    is_urgent = current_replicas == 0 or max(estimates.for_backlog, estimates.for_in_flight) > current_replicas
+    exceeds_tolerance = required_replicas - current_replicas >= SCALING_TOLERANCE * current_replicas
+    if is_urgent or exceeds_tolerance:
         return required_replicas, ""
     return current_replicas, "stabilization"
 
@@ -465,16 +478,48 @@ def _scale_down(
     required_replicas: int,
     window: float,
 ) -> tuple[int, str]:
+    """Return the next replica count, and the rule that keeps it above `required_replicas` or ""."""
     if _is_idle(history, sample, policy, 0.0 if load is None else load.service_seconds):
         return required_replicas, ""
-    if (
-        history.arrivals.smoothed_rate is None
-        or history.first_sample_at is None
-        or history.first_sample_at > sample.at - window
-    ):
+    covers_window = history.first_sample_at is not None and history.first_sample_at <= sample.at - window
+    if not covers_window or history.arrivals.smoothed_rate is None:
         return current_replicas, "stabilization"  # the history is still too short
-    min_replicas, limited_by = (required_replicas, "") if required_replicas else (1, "not-idle")
-    max_recent_replicas = max(history.rate_recommendations[0][1], history.backlog_recommendations[0][1])
+    min_replicas, limited_by = _find_safe_minimum(
+        history=history,
+        sample=sample,
+        policy=policy,
+        load=load,
+        current_replicas=current_replicas,
+        required_replicas=required_replicas,
+    )
+    if min_replicas >= current_replicas:
+        return current_replicas, limited_by
+
+    # Approach the minimum in steps that are neither too small, too frequent nor too large.
+    if current_replicas - min_replicas < SCALING_TOLERANCE * current_replicas:
+        return current_replicas, limited_by or "stabilization"
+    if sample.replicas is not None and sample.replicas > current_replicas:
+        return current_replicas, "stabilization"  # removed replicas still exist, or a rollout is in progress
+    if history.scaled_down_at is not None and sample.at - history.scaled_down_at < SCALE_DOWN_INTERVAL_SECONDS:
+        return current_replicas, "stabilization"
+    min_replicas_this_step = current_replicas - max(1, math.floor(MAX_SCALE_DOWN_FRACTION * current_replicas))
+    if min_replicas_this_step > min_replicas:
+        return min_replicas_this_step, "stabilization"
+    return min_replicas, limited_by
+
+
+def _find_safe_minimum(
+    history: ScalingHistory,
+    sample: Sample,
+    policy: ScalingPolicy,
+    load: ConsumerGroupLoad | None,
+    current_replicas: int,
+    required_replicas: int,
+) -> tuple[int, str]:
+    """Return the fewest replicas that the recent load allows, and the rule that sets this minimum or ""."""
+    min_replicas = max(1, required_replicas)
+    limited_by = "" if required_replicas else "not-idle"
+    max_recent_replicas = max(history.rate_recommendations[0].replicas, history.backlog_recommendations[0].replicas)
     if max_recent_replicas > min_replicas:
         min_replicas = max_recent_replicas
         limited_by = "stabilization"
@@ -485,15 +530,4 @@ def _scale_down(
         if replicas_for_bursts > min_replicas:
             min_replicas = replicas_for_bursts
             limited_by = "burst-memory"
-    if current_replicas - min_replicas < max(1.0, SCALING_TOLERANCE * current_replicas):
-        return current_replicas, limited_by or ("stabilization" if min_replicas < current_replicas else "")
-    if sample.replicas is not None and sample.replicas > current_replicas:
-        return current_replicas, "stabilization"  # removed replicas still exist, or a rollout is in progress
-    if history.scaled_down_at is not None and sample.at - history.scaled_down_at < SCALE_DOWN_INTERVAL_SECONDS:
-        return current_replicas, "stabilization"
-    min_replicas_this_step = current_replicas - max(1, math.floor(MAX_SCALE_DOWN_FRACTION * current_replicas))
-    return (
-        (min_replicas_this_step, "stabilization")
-        if min_replicas_this_step > min_replicas
-        else (min_replicas, limited_by)
-    )
+    return min_replicas, limited_by

@@ -21,12 +21,9 @@ SATURATION_HOLD_SECONDS = 300.0
 def update_scale_up_trial(history: ScalingHistory, sample: Sample) -> ScalingHistory:
     """Update the measured throughput, and start or finish checking whether a scale-up has raised it."""
     previous_sample = history.last_sample
-    if (
-        previous_sample is None
-        or sample.dequeued is None
-        or previous_sample.dequeued is None
-        or sample.at <= previous_sample.at
-    ):
+    if previous_sample is None or sample.at <= previous_sample.at:
+        return history
+    if sample.dequeued is None or previous_sample.dequeued is None:
         return history
     seconds = sample.at - previous_sample.at
     rate = max(0.0, sample.dequeued - previous_sample.dequeued) / seconds
@@ -37,17 +34,14 @@ def update_scale_up_trial(history: ScalingHistory, sample: Sample) -> ScalingHis
         return replace(history, scale_up_trial=None, saturated_until=0.0)
     ready_replicas = sample.ready or 0
     ready_replicas_before = previous_sample.ready or 0
-    if history.scale_up_trial is None:
-        return (
-            replace(history, scale_up_trial=ScaleUpTrial(sample.at, ready_replicas_before, throughput))
-            if ready_replicas > ready_replicas_before > 0
-            else history
-        )
-    trial = (
-        replace(history.scale_up_trial, ready_at=sample.at)
-        if ready_replicas > ready_replicas_before
-        else history.scale_up_trial
-    )
+    has_scaled_up = ready_replicas > ready_replicas_before
+    trial = history.scale_up_trial
+    if trial is None:
+        if has_scaled_up and ready_replicas_before > 0:
+            return replace(history, scale_up_trial=ScaleUpTrial(sample.at, ready_replicas_before, throughput))
+        return history
+    if has_scaled_up:
+        trial = replace(trial, ready_at=sample.at)
     return _evaluate_scale_up_trial(replace(history, scale_up_trial=trial), trial, sample, throughput, ready_replicas)
 
 

@@ -9,7 +9,7 @@ import math
 from dataclasses import replace
 
 from meshq.core.scaling.model import Sample
-from meshq.scaling.algorithm.history import ServiceTimes
+from meshq.scaling.algorithm.history import ServiceTimes, ThroughputSample
 
 DECAY_SECONDS = 60.0
 """The time constant with which older service time measurements lose weight.
@@ -21,12 +21,15 @@ INITIAL_MESSAGE_WEIGHT = 50.0
 """Maximum weight, in messages, of everything that the instances processed before the first sample."""
 SLOWDOWN_WINDOW_SECONDS = 10.0
 """Window over which a sudden increase in service time is detected."""
+MIN_SLOWDOWN_SAMPLES = 3
 Z_SCORE_THRESHOLD = 3.0
 """A throughput shortfall of this many Poisson standard deviations means that the app has slowed down."""
 MAX_SLOWDOWN_FACTOR = 5.0
 """The largest slowdown of the app that is compensated. A slower app is probably hung, so more replicas won't help."""
 MIN_SERVICE_SECONDS = 1e-4
 """Lower bound of the service time, so that a measured 0 does not make a replica infinitely fast."""
+MAX_VARIATION = 10.0
+"""Upper bound of the squared coefficient of variation, which a single outlier can inflate."""
 
 
 def update_service_times(service_times: ServiceTimes, previous_sample: Sample | None, sample: Sample) -> ServiceTimes:
@@ -61,9 +64,10 @@ def record_throughput(service_times: ServiceTimes, sample: Sample) -> ServiceTim
         return replace(service_times, recent_samples=())
     in_flight = min(float(sample.in_flight_without_streams), (sample.slots or 1.0) * (sample.ready or 0))
     retained_samples = [
-        entry for entry in service_times.recent_samples if entry[0] >= sample.at - 2 * SLOWDOWN_WINDOW_SECONDS
+        entry for entry in service_times.recent_samples if entry.at >= sample.at - 2 * SLOWDOWN_WINDOW_SECONDS
     ]
-    return replace(service_times, recent_samples=(*retained_samples, (sample.at, in_flight, sample.dequeued)))
+    retained_samples.append(ThroughputSample(sample.at, in_flight, sample.dequeued))
+    return replace(service_times, recent_samples=tuple(retained_samples))
 
 
 def _adjust_for_slowdown(service_times: ServiceTimes, mean_seconds: float) -> float:
@@ -71,25 +75,18 @@ def _adjust_for_slowdown(service_times: ServiceTimes, mean_seconds: float) -> fl
 
     The mean covers only completed messages, so it reflects a slowdown too late.
     """
-    recent_samples = [
-        entry
-        for entry in service_times.recent_samples
-        if entry[0] >= service_times.recent_samples[-1][0] - SLOWDOWN_WINDOW_SECONDS
-    ]
-    if len(recent_samples) < 3:
+    samples = service_times.recent_samples
+    window = [entry for entry in samples if entry.at >= samples[-1].at - SLOWDOWN_WINDOW_SECONDS]
+    if len(window) < MIN_SLOWDOWN_SAMPLES or window[-1].at <= window[0].at:
         return mean_seconds
-    seconds = recent_samples[-1][0] - recent_samples[0][0]
-    settled_count = recent_samples[-1][2] - recent_samples[0][2]
+    settled_count = window[-1].dequeued_total - window[0].dequeued_total
     in_flight_seconds = sum(
-        min(earlier_sample[1], later_sample[1]) * (later_sample[0] - earlier_sample[0])
-        for earlier_sample, later_sample in itertools.pairwise(recent_samples)
+        min(earlier.in_flight, later.in_flight) * (later.at - earlier.at)
+        for earlier, later in itertools.pairwise(window)
     )
     expected_count = in_flight_seconds / mean_seconds
-    if (
-        expected_count <= 0
-        or (expected_count - settled_count) / math.sqrt(max(1.0, expected_count)) < Z_SCORE_THRESHOLD
-        or seconds <= 0
-    ):
+    shortfall_z_score = (expected_count - settled_count) / math.sqrt(max(1.0, expected_count))
+    if expected_count <= 0 or shortfall_z_score < Z_SCORE_THRESHOLD:
         return mean_seconds
     return min(MAX_SLOWDOWN_FACTOR * mean_seconds, in_flight_seconds / max(1.0, settled_count))
 
@@ -97,6 +94,8 @@ def _adjust_for_slowdown(service_times: ServiceTimes, mean_seconds: float) -> fl
 def _accumulate(
     service_times: ServiceTimes, sample: Sample, decay: float, previous_sample: Sample | None, weight: float
 ) -> ServiceTimes:
+    """Multiply the sums by `decay`, and add `weight` times the counters' increase since `previous_sample`."""
+
     def get_increase(name: str) -> float:
         value = getattr(sample, name)
         previous_value = 0.0 if previous_sample is None else getattr(previous_sample, name)
@@ -116,11 +115,9 @@ def _accumulate(
 def _update_first_in_flight_at(service_times: ServiceTimes, sample: Sample) -> ServiceTimes:
     if service_times.message_count > 0 or not sample.in_flight:
         return replace(service_times, first_in_flight_at=None)
-    return (
-        service_times
-        if service_times.first_in_flight_at is not None
-        else replace(service_times, first_in_flight_at=sample.at)
-    )
+    if service_times.first_in_flight_at is None:
+        return replace(service_times, first_in_flight_at=sample.at)
+    return service_times
 
 
 def estimate_service_seconds(service_times: ServiceTimes, now: float) -> float | None:
@@ -129,14 +126,11 @@ def estimate_service_seconds(service_times: ServiceTimes, now: float) -> float |
     Until the first message completes, its elapsed processing time is used.
     """
     if service_times.message_count > 0:
-        return _adjust_for_slowdown(
-            service_times, max(MIN_SERVICE_SECONDS, service_times.busy_seconds / service_times.message_count)
-        )
-    return (
-        None
-        if service_times.first_in_flight_at is None or now <= service_times.first_in_flight_at
-        else now - service_times.first_in_flight_at
-    )
+        mean_seconds = max(MIN_SERVICE_SECONDS, service_times.busy_seconds / service_times.message_count)
+        return _adjust_for_slowdown(service_times, mean_seconds)
+    if service_times.first_in_flight_at is None or now <= service_times.first_in_flight_at:
+        return None
+    return now - service_times.first_in_flight_at
 
 
 def estimate_stream_seconds(service_times: ServiceTimes) -> float:
@@ -145,7 +139,7 @@ def estimate_stream_seconds(service_times: ServiceTimes) -> float:
 
 
 def estimate_variation(service_times: ServiceTimes) -> float:
-    """Return the squared coefficient of variation of the service time, capped at 10.
+    """Return the squared coefficient of variation of the service time, capped at `MAX_VARIATION`.
 
     With too little data, returns 1, the value for an exponential distribution.
     """
@@ -156,7 +150,8 @@ def estimate_variation(service_times: ServiceTimes) -> float:
     ):
         return 1.0
     mean = service_times.busy_seconds / service_times.message_count
-    return min(10.0, max(0.0, service_times.busy_squares / service_times.message_count / mean**2 - 1.0))
+    mean_square = service_times.busy_squares / service_times.message_count
+    return min(MAX_VARIATION, max(0.0, mean_square / mean**2 - 1.0))
 
 
 def compute_failure_ratio(service_times: ServiceTimes) -> float:

@@ -31,13 +31,17 @@ class StartupTimeTracker:
         while self._request_times and now - self._request_times[0] > STARTUP_TIMEOUT_SECONDS:
             self._request_times.popleft()
         if ready_replicas is not None:
-            for _ in range(min(ready_replicas - self._ready_replicas, len(self._request_times))):
+            started_count = ready_replicas - self._ready_replicas
+            for _ in range(min(started_count, len(self._request_times))):
                 self._durations.append(now - self._request_times.popleft())
             self._ready_replicas = ready_replicas
         if desired_replicas is not None:
-            self._request_times.extend([now] * (desired_replicas - self._desired_replicas))
-            for _ in range(min(self._desired_replicas - desired_replicas, len(self._request_times))):
-                self._request_times.pop()
+            if desired_replicas > self._desired_replicas:
+                self._request_times.extend([now] * (desired_replicas - self._desired_replicas))
+            else:
+                withdrawn_count = self._desired_replicas - desired_replicas
+                for _ in range(min(withdrawn_count, len(self._request_times))):
+                    self._request_times.pop()
             self._desired_replicas = desired_replicas
         if self._ready_replicas >= self._desired_replicas:
             self._request_times.clear()  # a start is missed if another replica stops simultaneously, as in a rollout
@@ -45,6 +49,7 @@ class StartupTimeTracker:
     @property
     def startup_seconds(self) -> float | None:
         """The 90th percentile of recent startup times, or None if none has been measured."""
-        return (
-            sorted(self._durations)[math.ceil(STARTUP_QUANTILE * len(self._durations)) - 1] if self._durations else None
-        )
+        if not self._durations:
+            return None
+        rank = math.ceil(STARTUP_QUANTILE * len(self._durations))
+        return sorted(self._durations)[rank - 1]

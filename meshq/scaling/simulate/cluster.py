@@ -11,7 +11,7 @@ from collections.abc import Callable
 from dataclasses import dataclass
 from heapq import heappop, heappush
 from random import Random
-from typing import Any
+from typing import Any, NamedTuple
 
 from meshq.scaling.simulate.traces import Trace
 
@@ -43,6 +43,17 @@ class SimulatedPod:
     state: int = STARTING
 
 
+class _Event(NamedTuple):
+    """A scheduled call of `handler(pod, message, scheduled_at, at)`. Events sort by time, and then by sequence."""
+
+    at: float
+    sequence: int
+    handler: Callable[..., None]
+    pod: Any
+    message: Any
+    scheduled_at: float
+
+
 class SimulatedCluster:
     """The queue and replicas of a simulated service.
 
@@ -55,8 +66,8 @@ class SimulatedCluster:
         self._trace = trace
         self._next_arrival_index = 0
         self._startup_random = Random(f"leads:{trace.name}:{seed}")
-        self._events: list[tuple[float, int, Callable[..., None], Any, Any, float]] = []
-        """A heap of (time, sequence number, method, replica, message, time of scheduling)."""
+        self._events: list[_Event] = []
+        """A heap, with the next event first."""
         self._sequence = 0
         self._free_slots: deque[SimulatedPod] = deque()
         """The replicas that can take a message, each listed once per free concurrency slot.
@@ -91,17 +102,16 @@ class SimulatedCluster:
         index = self._next_arrival_index
         while True:
             arrival_at = arrivals[index][0] if index < count else math.inf
-            if not events or arrival_at <= events[0][0]:
-                if arrival_at > end:
-                    break
+            event_at = events[0].at if events else math.inf
+            if arrival_at > end and event_at > end:
+                break
+            if arrival_at <= event_at:
                 self.queue.append(arrivals[index])
                 index += 1
                 self._dispatch(arrival_at)
-            elif events[0][0] > end:
-                break
             else:
-                now, _, handler, pod, message, scheduled_at = heappop(events)
-                handler(pod, message, scheduled_at, now)
+                event = heappop(events)
+                event.handler(event.pod, event.message, event.scheduled_at, event.at)
         self._next_arrival_index = index
 
     def _dispatch(self, now: float) -> None:
@@ -120,10 +130,10 @@ class SimulatedCluster:
         return message[1]
 
     def _schedule(
-        self, at: float, method: Callable[..., None], pod: SimulatedPod | None, message: Message | None, now: float
+        self, at: float, handler: Callable[..., None], pod: SimulatedPod | None, message: Message | None, now: float
     ) -> None:
         self._sequence += 1
-        heappush(self._events, (at, self._sequence, method, pod, message, now))
+        heappush(self._events, _Event(at, self._sequence, handler, pod=pod, message=message, scheduled_at=now))
 
     def _finish_message(self, pod: SimulatedPod, message: Message, started_at: float, now: float) -> None:
         duration = now - started_at
@@ -132,7 +142,8 @@ class SimulatedCluster:
         self.dequeued_count += 1
         self.busy_seconds += duration
         self.squared_service_seconds_sum += duration * duration
-        self.wait_times.append(started_at - message[0])
+        arrived_at = message[0]
+        self.wait_times.append(started_at - arrived_at)
         if pod.state == READY:
             if self.queue:
                 self._start_message(pod, self.queue.popleft(), now)
@@ -142,7 +153,8 @@ class SimulatedCluster:
     def scale(self, desired_replicas: int, now: float) -> None:
         self.desired = desired_replicas
         self._create_pods(desired_replicas - len(self.pods), now)
-        for pod in sorted(self.pods, key=self._deletion_rank)[: max(0, len(self.pods) - desired_replicas)]:
+        surplus_count = max(0, len(self.pods) - desired_replicas)
+        for pod in sorted(self.pods, key=self._deletion_rank)[:surplus_count]:
             self._terminate(pod, now)
 
     def _create_pods(self, count: int, now: float) -> None:
@@ -200,7 +212,7 @@ class SimulatedCluster:
         self.pod_seconds += sum(now - pod.created_at for pod in (*self.pods, *self._terminating_pods))
         self.wait_times += [now - message[0] for message in self.queue]
         self.wait_times += [
-            started_at - message[0]
-            for _, _, method, pod, message, started_at in self._events
-            if method == self._finish_message and pod.state != TERMINATED
+            event.scheduled_at - event.message[0]
+            for event in self._events
+            if event.handler == self._finish_message and event.pod.state != TERMINATED
         ]

@@ -37,9 +37,9 @@ class SimulatedRun:
         self._trace = trace
         self._random = Random(f"controller:{trace.name}:{seed}")
         self._cluster = SimulatedCluster(trace, seed)
-        self._queue_stats_offset_seconds, self._report_offset_seconds, self._decision_offset_seconds = (
-            offset_random.randrange(int(SAMPLE_INTERVAL_SECONDS)) for _ in range(3)
-        )
+        self._queue_stats_offset_seconds = offset_random.randrange(int(SAMPLE_INTERVAL_SECONDS))
+        self._report_offset_seconds = offset_random.randrange(int(SAMPLE_INTERVAL_SECONDS))
+        self._decision_offset_seconds = offset_random.randrange(int(SAMPLE_INTERVAL_SECONDS))
         self._queue_stats_fields = UNKNOWN_QUEUE_STATS_FIELDS
         """The simulated broker's latest queue statistics, as keyword arguments for `Sample`."""
         self._report_fields = UNKNOWN_REPORT_FIELDS
@@ -66,8 +66,12 @@ class SimulatedRun:
         cluster = self._cluster
         self._queue_stats_fields = UNKNOWN_QUEUE_STATS_FIELDS
         if not any(outage.time_range.contains(second) for outage in self._trace.outages):
-            counts = (second, len(cluster.queue), cluster.in_flight, cluster.dequeued_count)
-            self._queue_stats_fields = dict(zip(UNKNOWN_QUEUE_STATS_FIELDS, counts, strict=True))
+            self._queue_stats_fields = {
+                "counted_at": second,
+                "waiting": len(cluster.queue),
+                "in_flight": cluster.in_flight,
+                "dequeued": cluster.dequeued_count,
+            }
 
     def _update_reports(self, second: int) -> None:
         cluster = self._cluster
@@ -76,13 +80,13 @@ class SimulatedRun:
             return
         cluster.report(second)
         noise_factor = 1 + self._random.uniform(-MEASUREMENT_NOISE, MEASUREMENT_NOISE)
+        new_seconds = cluster.busy_seconds - self._last_busy_seconds
+        new_squares = cluster.squared_service_seconds_sum - self._last_squared_service_seconds_sum
         self._report_fields = {
             "reported_at": second,
             "slots": self._trace.slots,
-            "busy_seconds": (last_report["busy_seconds"] or 0.0)
-            + noise_factor * (cluster.busy_seconds - self._last_busy_seconds),
-            "busy_squares": (last_report["busy_squares"] or 0.0)
-            + noise_factor**2 * (cluster.squared_service_seconds_sum - self._last_squared_service_seconds_sum),
+            "busy_seconds": (last_report["busy_seconds"] or 0.0) + noise_factor * new_seconds,
+            "busy_squares": (last_report["busy_squares"] or 0.0) + noise_factor**2 * new_squares,
             "handled": cluster.dequeued_count,
             "failed": 0,
         }

@@ -1,7 +1,7 @@
 """Traffic traces, which record each message's arrival and service time, and their CSV format.
 
 A file starts with `# key: value` lines (see `KEYS`), followed by the header `at,service` and one row per message. `at`
-is the arrival time in seconds from the start of the trace, and `service_seconds` is the processing time in seconds. `# note:`
+is the arrival time in seconds from the start of the trace, and `service` is the processing time in seconds. `# note:`
 lines are comments.
 """
 
@@ -18,6 +18,8 @@ from meshq.policies.scaling_policy import parse_text_settings
 COLUMNS = ("at", "service")
 CSV_HEADER = ",".join(COLUMNS)
 MAX_MESSAGES = 1_000_000
+MAX_NAME_LENGTH = 80
+INVALID_KEY_LINE_MESSAGE = "{!r} is not a `# key: value` line before the header"
 TAIL_SECONDS = 60.0
 """How long the simulation continues after the last message if the trace file does not set its duration (`lasts`)."""
 
@@ -126,7 +128,7 @@ def _parse_lines(lines: Iterator[str], name: str) -> Trace:
             raise ValueError(INVALID_KEY_LINE_MESSAGE.format(line[:40]))
         if key in scaling_policy.POLICY_KEYS:
             policy[key] = text
-            # validate for the line number; `max` may follow
+            # Validate it now, so that an error has this line's number. A higher `max` may follow a `min`.
             parse_text_settings({key: text}, ScalingPolicy(max=MAX_REPLICAS))
         elif key == "outage":
             outages.append(_parse_outage(text))
@@ -170,9 +172,6 @@ def _parse_arrivals(lines: Iterable[str]) -> list[tuple[float, float]]:
     return arrivals
 
 
-INVALID_KEY_LINE_MESSAGE = "{!r} is not a `# key: value` line before the header"
-
-
 def parse_seconds(text: str) -> float:
     try:
         value = float(text)
@@ -202,7 +201,8 @@ def parse_positive_seconds(text: str) -> float:
 
 
 def _parse_name(text: str) -> str:
-    if not text or not all(char.isalnum() or char in "-_." for char in text) or text.startswith(".") or len(text) > 80:
+    has_valid_characters = all(char.isalnum() or char in "-_." for char in text)
+    if not has_valid_characters or text.startswith(".") or not 0 < len(text) <= MAX_NAME_LENGTH:
         raise ValueError(f"{text[:40]!r} is not a valid name: use letters, digits, `-`, `_` and `.`")
     return text
 
@@ -212,7 +212,9 @@ def _parse_outage(text: str) -> Outage:
     start_text, dash, end_text = span.partition("-")
     if not dash:
         raise ValueError(f"{span[:40]!r} is not a range of seconds such as 600-660")
-    if (start := parse_seconds(start_text)) >= (end := parse_seconds(end_text)):
+    start = parse_seconds(start_text)
+    end = parse_seconds(end_text)
+    if start >= end:
         raise ValueError(f"{span[:40]!r} ends before it begins")
     if kind not in ("", "missing"):
         raise ValueError(f"{kind[:40]!r} is invalid: only `missing` can follow an outage's range")

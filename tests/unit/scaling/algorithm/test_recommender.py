@@ -337,10 +337,13 @@ def test_replicas_recommended_for_a_backlog_expire_sooner_than_those_for_arrival
             BACKLOG_STABILIZATION_SECONDS - 2 * SAMPLE_INTERVAL_SECONDS, dequeued=BUSY_RATE * SAMPLE_INTERVAL_SECONDS
         )
     ) == (decision.desired, "stabilization")
-    assert (group.history.backlog_recommendations[0][1], group.history.rate_recommendations[0][1]) == (drain, flow)
+    assert (group.history.backlog_recommendations[0].replicas, group.history.rate_recommendations[0].replicas) == (
+        drain,
+        flow,
+    )
     group.pass_time(3 * SAMPLE_INTERVAL_SECONDS, dequeued=BUSY_RATE * SAMPLE_INTERVAL_SECONDS)
-    assert group.history.backlog_recommendations[0][1] == 0
-    assert group.history.rate_recommendations[0][1] == flow, "a rate may come again"
+    assert group.history.backlog_recommendations[0].replicas == 0
+    assert group.history.rate_recommendations[0].replicas == flow, "a rate may come again"
 
 
 def test_scale_down_decision_is_stable_while_surplus_replicas_still_exist() -> None:
