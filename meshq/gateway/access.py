@@ -14,7 +14,7 @@ from weakref import WeakValueDictionary
 from meshq.core.errors import Code, Problem
 from meshq.core.http import Headers, HttpResponse, get_header, problem_response
 from meshq.core.ip import get_client_id
-from meshq.gateway.api_keys import parse_api_keys
+from meshq.gateway.api_keys import ApiKeys, parse_api_keys
 from meshq.gateway.config.access import AccessRules, AttachedAccess, TokenRules
 from meshq.gateway.external_auth import ExternalAuthorizer
 from meshq.gateway.forwarded_headers import build_network_matcher
@@ -63,25 +63,26 @@ class AccessGuard:
         name: str = "",
         shared_limits: SharedRateLimits | None = None,
     ) -> None:
-        self._display_name = name = name or location
+        name = name or location
+        self._display_name = name
         self._clock = clock
         self._is_allowed_address = build_network_matcher(access.networks) if access.networks else None
-        self._api_keys = None
-        if access.clients is not None:
-            file = access.clients if isinstance(access, AttachedAccess) else config_dir / access.clients
-            document = access.clients_document if isinstance(access, AttachedAccess) else file.read_bytes()
-            self._api_keys = parse_api_keys(document, file)
+
+        self._api_keys = _load_api_keys(access, config_dir)
         self.key_set = key_set
         self.authorizer = None if access.external_auth is None else ExternalAuthorizer(access.external_auth)
         """The check that a request must pass after `admit`, if any."""
-        self._verify_token = (
-            None if key_set is None or access.tokens is None else partial(key_set.verify_token, rules=access.tokens)
-        )
+        self._verify_token = None
+        if key_set is not None and access.tokens is not None:
+            self._verify_token = partial(key_set.verify_token, rules=access.tokens)
         self._claim_headers = {} if access.tokens is None else access.tokens.claims
         self._identity_headers = identity_headers | access.identity_headers
         self._requires_credentials = self._api_keys is not None or key_set is not None
         if self._requires_credentials or self.authorizer is not None:
             self._identity_headers |= {b"x-forwarded-user"}
+        self.auth_realm = _describe_realm(access)
+        """The sources of client identities, such as the token issuer; empty if no authentication is required."""
+
         self._rate_limit_claim = "sub" if access.rate is None else access.rate.claim
         self._client_limiter = None
         self._address_limiter = None
@@ -95,14 +96,6 @@ class AccessGuard:
             # A separate limiter, so that a client that guesses keys on a status URL does not use up the limit for
             # ordinary requests from its address.
             self._status_url_limiter = get_limiter(access.address_rate, f"{location} status URLs", limit_name)
-        sources = (
-            access.clients,
-            access.tokens and (access.tokens.issuer, access.tokens.audiences),
-            access.external_auth and (str(access.external_auth.backend_ref.name), access.external_auth.http),
-        )
-        namespace = access.namespace if isinstance(access, AttachedAccess) else ""
-        self.auth_realm = f"{namespace} {sources}" if any(sources) else ""
-        """The sources of client identities, such as the token issuer; empty if no authentication is required."""
 
     def get_principal(self, headers: Headers) -> str | HttpResponse:
         """Authenticate a request and return its principal: the client's identity, qualified by `auth_realm`.
@@ -110,16 +103,26 @@ class AccessGuard:
         Returns:
             The principal, an empty string if no authentication is required, or a rejection.
         """
-        identity = self._authenticate(headers) if self._requires_credentials else ("", headers)
-        # An authorization server may decide by host, so a result must not be available on a more permissive one.
-        host = "" if self.authorizer is None else (get_header(headers, b"host") or b"").decode("latin-1").lower()
-        return identity if isinstance(identity, HttpResponse) else f"{identity[0]} {self.auth_realm} {host}".strip()
+        identity = ""
+        if self._requires_credentials:
+            outcome = self._authenticate(headers)
+            if isinstance(outcome, HttpResponse):
+                return outcome
+            identity, _ = outcome
+        host = ""
+        if self.authorizer is not None:
+            # An authorization server may decide by host, so a result must not be available on a more permissive one.
+            host = (get_header(headers, b"host") or b"").decode("latin-1").lower()
+        return f"{identity} {self.auth_realm} {host}".strip()
 
     def set_identity_headers(self, headers: Headers) -> Headers:
         """Return a request's headers as `admit` would forward them, without checking addresses or rate limits."""
         headers = self._strip_identity_headers(headers)
-        identity = self._authenticate(headers) if self._requires_credentials else None
-        return headers if identity is None or isinstance(identity, HttpResponse) else identity[1]
+        if self._requires_credentials:
+            outcome = self._authenticate(headers)
+            if not isinstance(outcome, HttpResponse):
+                _, headers = outcome
+        return headers
 
     def _strip_identity_headers(self, headers: Headers) -> Headers:
         names = self._identity_headers
@@ -145,11 +148,9 @@ class AccessGuard:
         Returns:
             A 429 response if the address has exceeded `access.addressRate`, otherwise None.
         """
-        return (
-            None
-            if self._status_url_limiter is None
-            else self._status_url_limiter.check(client_id, self._clock(), consume=record_attempt)
-        )
+        if self._status_url_limiter is None:
+            return None
+        return self._status_url_limiter.check(client_id, self._clock(), consume=record_attempt)
 
     def admit(self, headers: Headers, address: str) -> Headers | HttpResponse:
         """Check a request against the allow list, address rate limit, authentication and client rate limit.
@@ -183,25 +184,27 @@ class AccessGuard:
 
         With `rate_limit_claim`, the identity is that of the client's rate limit, which several users may share.
         """
-        if self._api_keys is not None and (name := self._api_keys.authenticate(headers)) is not None:
+        name = None if self._api_keys is None else self._api_keys.authenticate(headers)
+        if name is not None:
             headers = [pair for pair in headers if pair[0].lower() not in _CREDENTIAL_HEADERS]
             return f"client {name}", [*headers, (b"X-Forwarded-User", name.encode())]
+        if self._verify_token is None:
+            return self._build_challenge(token_error=None)
+        authorization = get_header(headers, b"authorization") or b""
+        scheme, _, token = authorization.partition(b" ")
+        outcome = self._verify_token(token.strip()) if scheme.lower() == b"bearer" else _NO_TOKEN
+        if isinstance(outcome, Problem):
+            return self._build_challenge(outcome) if outcome.code is Code.DENIED else outcome.as_response()
+        # Drop any other Authorization header: the app could read one that was not checked.
+        headers = [pair for pair in headers if pair[0].lower() != b"authorization" or pair[1] == authorization]
+        return _identify_token(outcome, rate_limit_claim), headers + self._build_claim_headers(outcome)
+
+    def _build_challenge(self, token_error: Problem | None) -> HttpResponse:
+        """Build the 401 response, which lists each way to authenticate."""
         unmet_requirements = []
-        if self._verify_token is not None:
-            authorization = get_header(headers, b"authorization") or b""
-            scheme, _, token = authorization.partition(b" ")
-            claims_or_error = self._verify_token(token.strip()) if scheme.lower() == b"bearer" else _NO_TOKEN
-            if not isinstance(claims_or_error, Problem):
-                # Drop any other Authorization header: the app could read one that was not checked.
-                headers = [pair for pair in headers if pair[0].lower() != b"authorization" or pair[1] == authorization]
-                return (
-                    _identify_token(claims_or_error, rate_limit_claim),
-                    headers + self._build_claim_headers(claims_or_error),
-                )
-            if claims_or_error.code is not Code.DENIED:
-                return claims_or_error.as_response()
+        if token_error is not None:
             unmet_requirements.append(
-                f"access.tokens of {self._display_name} requires a valid bearer token ({claims_or_error.detail})"
+                f"access.tokens of {self._display_name} requires a valid bearer token ({token_error.detail})"
             )
         if self._api_keys is not None:
             unmet_requirements.append(
@@ -224,6 +227,28 @@ class AccessGuard:
         ]
 
 
+def _load_api_keys(access: AccessRules, config_dir: Path) -> ApiKeys | None:
+    if access.clients is None:
+        return None
+    if isinstance(access, AttachedAccess):
+        return parse_api_keys(access.clients_document, access.clients)
+    file = config_dir / access.clients
+    return parse_api_keys(file.read_bytes(), file)
+
+
+def _describe_realm(access: AccessRules) -> str:
+    """Return a string that is equal for sections whose identities mean the same users, or "" without authentication."""
+    tokens = access.tokens
+    external_auth = access.external_auth
+    sources = (
+        access.clients,
+        None if tokens is None else (tokens.issuer, tokens.audiences),
+        None if external_auth is None else (str(external_auth.backend_ref.name), external_auth.http),
+    )
+    namespace = access.namespace if isinstance(access, AttachedAccess) else ""
+    return f"{namespace} {sources}" if any(sources) else ""
+
+
 def _identify_token(claims: Mapping[str, Any], rate_limit_claim: str) -> str:
     if rate_limit_claim:
         name = "sub" if _get_claim(claims, rate_limit_claim) is None else rate_limit_claim
@@ -238,9 +263,10 @@ def _get_claim(claims: Mapping[str, Any], name: str) -> Any:
     if name in claims:
         return claims[name]
     for key, nested_claims in claims.items():
-        is_parent = name.startswith(f"{key}.") and isinstance(nested_claims, dict)
-        if is_parent and (value := _get_claim(nested_claims, name[len(key) + 1 :])) is not None:
-            return value
+        if name.startswith(f"{key}.") and isinstance(nested_claims, dict):
+            value = _get_claim(nested_claims, name.removeprefix(f"{key}."))
+            if value is not None:
+                return value
     return None
 
 
@@ -267,6 +293,11 @@ class AccessGuardFactory:
         self._clock = clock
         self._shared_limits = shared_limits
         self._key_sets_by_url: WeakValueDictionary[str, JwksKeySet] = WeakValueDictionary()
+
+    @classmethod
+    def for_validation(cls) -> "AccessGuardFactory":
+        """Return a factory that only checks a configuration. Its guards serve no requests, so they need no clock."""
+        return cls(clock=lambda: 0.0)
 
     def create(
         self,
@@ -308,7 +339,8 @@ class AccessGuardFactory:
         key_set = JwksKeySet(tokens.jwks, self._clock)
         if tokens.is_remote:
             return self._key_sets_by_url.setdefault(tokens.jwks, key_set)
-        key_set.load(
-            access.jwks_document if isinstance(access, AttachedAccess) else (config_dir / tokens.jwks).read_bytes()
-        )
+        if isinstance(access, AttachedAccess):
+            key_set.load(access.jwks_document)
+        else:
+            key_set.load((config_dir / tokens.jwks).read_bytes())
         return key_set

@@ -61,13 +61,37 @@ MAX_BUFFERED_RESPONSE_BYTES = 128 * 1024
 
 
 SIDECAR_ONLY_SETTINGS = (
-    "api_token", "app_concurrency", "app_grpc_port", "app_health", "app_health_headers",
-    "app_health_failures", "app_health_interval", "app_health_successes", "app_health_timeout", "app_loopback",
-    "capture", "pod_ips", "pod_ports",
-    "app_host", "app_max_open", "app_port", "app_timeout", "app_token", "broker_consumer_timeout",
-    "dns_port", "domain", "host_ports", "intercept", "origins", "passthrough", "path_timeouts", "port", "publish",
-    "serves", "subscribe",
-)  # fmt: skip
+    "api_token",
+    "app_concurrency",
+    "app_grpc_port",
+    "app_health",
+    "app_health_headers",
+    "app_health_failures",
+    "app_health_interval",
+    "app_health_successes",
+    "app_health_timeout",
+    "app_loopback",
+    "capture",
+    "pod_ips",
+    "pod_ports",
+    "app_host",
+    "app_max_open",
+    "app_port",
+    "app_timeout",
+    "app_token",
+    "broker_consumer_timeout",
+    "dns_port",
+    "domain",
+    "host_ports",
+    "intercept",
+    "origins",
+    "passthrough",
+    "path_timeouts",
+    "port",
+    "publish",
+    "serves",
+    "subscribe",
+)
 """Settings for a sidecar's app or its loopback ports. A gateway has neither, so it ignores them."""
 
 
@@ -79,7 +103,7 @@ def load_valid_config(file: Path) -> LoadedConfig:
     """
     loaded_config = load_config(file)
     load_tls_contexts(loaded_config)
-    compile_config(loaded_config, AccessGuardFactory(float))
+    compile_config(loaded_config, AccessGuardFactory.for_validation())
     return loaded_config
 
 
@@ -117,9 +141,9 @@ class Gateway:
     ) -> None:
         _check_against_settings(loaded_config, settings)
         self._loaded_config = loaded_config
-        # Fingerprint the files now, not when `_watch_config` starts: they may change during startup, which takes
-        # seconds.
+        # Fingerprint the files now, because they may change during startup, which takes seconds.
         self._file_fingerprints = _get_file_fingerprints(loaded_config.files)
+        self._reload_error = ""
         self._certificate_validities = read_certificate_validities(loaded_config)
         self._service_account = account
         self._kubernetes_client: KubernetesClient | None = None
@@ -131,13 +155,14 @@ class Gateway:
             SettingError(variable_name(name), "is ignored, because it configures a sidecar and not a gateway")
             for name in find_non_default_fields(settings, SIDECAR_ONLY_SETTINGS)
         )
-        self._settings = settings = replace(
+        settings = replace(
             settings,
             app_port=None,
             subscribe=(),
             port=loaded_config.config.listeners[0].port,
             app_concurrency=ASYNC_RESULT_CONCURRENCY,
         )
+        self._settings = settings
         self._max_pending_bytes = settings.max_memory // 2
         limits = HttpLimits(
             max_body=settings.max_body,
@@ -153,7 +178,7 @@ class Gateway:
             loaded_config,
             limits,
             settings.max_memory,
-            lambda port, peer: self._proxy.get_handlers(port, peer),
+            handler_factory=lambda port, peer: self._proxy.get_handlers(port, peer),  # the proxy is created below
         )
         self.sidecar = Sidecar(settings, broker, registry, store, clock, listeners=self._listeners, tracer=tracer)
         self.sidecar.caller.sender.claim_check.min_upload_rate = MIN_UPLOAD_RATE_UNDER_MEMORY_PRESSURE
@@ -216,7 +241,7 @@ class Gateway:
         await self.sidecar.start()
         if self._controller is not None:
             self._controller.start(self._get_replica_state)
-        self._tasks.start(self._watch_config(), "watch the configuration file")
+        self._tasks.start(self._run_maintenance(), "watch the configuration file")
 
     async def drain(self) -> None:
         await self.sidecar.drain()
@@ -273,30 +298,28 @@ class Gateway:
         ]
         return f"renew the certificates of {abbreviate_list(overdue_certificates)}" if overdue_certificates else ""
 
-    def _report_errors(self, *messages: str) -> None:
+    def _report_errors(self, expiry_warning: str) -> None:
         """Publish this replica's errors in its instance metadata, for `meshq check` and the dashboard."""
-        errors = [*messages, *self._listeners.port_errors.values()]
+        errors = []
+        if self._reload_error:
+            errors.append(f"failed to reload {self._loaded_config.file}: {self._reload_error}")
+        errors += [expiry_warning, *self._listeners.port_errors.values()]
         watcher = self.sidecar.watcher
         errors += sorted(keys.error for keys in self._proxy.rules.key_sets)
         services = {qualify(service, self._settings.namespace) for service in self._proxy.rules.backend_services}
-        if watcher.has_snapshot and (unknown_services := services - watcher.snapshot.services.keys()):
+        unknown_services = services - watcher.snapshot.services.keys()
+        if watcher.has_snapshot and unknown_services:
             names = abbreviate_list(sorted(map(format_service, unknown_services)))
             errors.append(f"routes refer to services that are not in the registry: {names}")
         summary = "; ".join(filter(None, errors))[:MAX_REPORTED_ERROR_CHARS]
         registration = self.sidecar.registration
         labels = {name: value for name, value in registration.instance.metadata.items() if name != "error"}
-        registration.set_metadata(labels | {"error": summary} if summary else labels)
+        if summary:
+            labels["error"] = summary
+        registration.set_metadata(labels)
 
-    async def _watch_config(self) -> None:
-        """Reload the configuration when its files change, and run other periodic maintenance.
-
-        An invalid configuration is reported, and the previous one stays in effect. Each poll also refreshes stale JWKS
-        key sets, retries ports that failed to open, and checks for expiring certificates.
-        """
-        file = self._loaded_config.file
-        files = self._loaded_config.files
-        last_fingerprints = self._file_fingerprints
-        last_error = ""
+    async def _run_maintenance(self) -> None:
+        """Refresh stale JWKS key sets, retry failed ports, check certificate expiry and reload the configuration."""
         port_errors: Mapping[int, str] = {}
         expiry_warning = ""
         while True:
@@ -311,29 +334,36 @@ class Gateway:
             expiry_warning = self._format_expiry_warning()
             if expiry_warning and expiry_warning != previous_warning:
                 logger.warning("%s", expiry_warning)
-            self._report_errors(last_error and f"failed to reload {file}: {last_error}", expiry_warning)
-            fingerprints = _get_file_fingerprints(files)
-            if fingerprints == last_fingerprints:
-                continue
-            try:
-                loaded_config = await asyncio.to_thread(load_config, file)
-                files = loaded_config.files
-                _check_against_settings(loaded_config, self._settings)
-                error_message = ""
-                if (loaded_config.config.kubernetes is None) is not (self._controller is None):
-                    error_message = "the `kubernetes` section was added or removed, which requires a restart"
-                elif self._controller is not None:
-                    self._controller.set_base_config(loaded_config)
-                else:
-                    await self._apply_config(loaded_config)
-            except InvalidSettingsError as error:
-                error_message = "; ".join(map(str, error.errors))
-            last_fingerprints = {path: fingerprints.get(path) or get_file_fingerprint(path) for path in files}
-            if error_message and error_message != last_error:
-                logger.error("failed to reload %s: %s; keeping the previous configuration", file, error_message)
-            elif not error_message:
-                logger.info("reloaded configuration from %s", file)
-            last_error = error_message
+            self._report_errors(expiry_warning)
+            await self._reload_if_changed()
+
+    async def _reload_if_changed(self) -> None:
+        """Reload the configuration if one of its files has changed. If it is invalid, the previous one stays."""
+        file = self._loaded_config.file
+        files = list(self._file_fingerprints)
+        fingerprints = _get_file_fingerprints(files)
+        if fingerprints == self._file_fingerprints:
+            return
+        error_message = ""
+        try:
+            loaded_config = await asyncio.to_thread(load_config, file)
+            files = loaded_config.files
+            _check_against_settings(loaded_config, self._settings)
+            if (loaded_config.config.kubernetes is None) != (self._controller is None):
+                error_message = "the `kubernetes` section was added or removed, which requires a restart"
+            elif self._controller is not None:
+                self._controller.set_base_config(loaded_config)
+            else:
+                await self._apply_config(loaded_config)
+        except InvalidSettingsError as error:
+            error_message = "; ".join(map(str, error.errors))
+        # Keep the fingerprints from before the reload, so that a change during it causes another.
+        self._file_fingerprints = {path: fingerprints.get(path) or get_file_fingerprint(path) for path in files}
+        if not error_message:
+            logger.info("reloaded configuration from %s", file)
+        elif error_message != self._reload_error:
+            logger.error("failed to reload %s: %s; keeping the previous configuration", file, error_message)
+        self._reload_error = error_message
 
 
 def _check_against_settings(loaded_config: LoadedConfig, settings: Settings) -> None:

@@ -17,6 +17,8 @@ from html import escape
 from pathlib import Path
 from typing import Any, NamedTuple
 
+import msgspec
+
 from meshq.core.errors import Code, Problem, ProblemError
 from meshq.core.http import (
     READ_METHODS,
@@ -43,6 +45,7 @@ from meshq.runtime.tasks import BackgroundTasks
 logger = logging.getLogger(__name__)
 
 SIGNATURE_BYTES = 16
+_SIGNATURE_CHARS = 2 * SIGNATURE_BYTES  # in hexadecimal
 PRINCIPAL_HASH_BYTES = 8
 UNKNOWN_REQUEST_MESSAGE = "the job is unknown or its result has expired"
 MAX_EVENT_STREAMS_PER_CLIENT = 50
@@ -50,7 +53,7 @@ MAX_EVENT_STREAMS_PER_CLIENT = 50
 
 _NO_IDENTITY = "0"
 _IP_RESTRICTED_SUFFIX = "n"
-"""Ends the token of a request to a rule with `access.networks`. A backend ID is hexadecimal, so it never ends this way."""
+"""A backend ID is hexadecimal, so it never ends this way."""
 
 ResultFetcher = Callable[[str, bytes], Awaitable[HttpResponse]]
 """Returns a durable call's response, pending status or status events, given its message ID and an Accept header.
@@ -98,6 +101,42 @@ class Principal(NamedTuple):
 ANONYMOUS = Principal(client="", external="")
 
 
+class _StatusToken(msgspec.Struct, frozen=True, kw_only=True):
+    """The signed part of a status URL: `<message ID>[.<client hash>.<external hash>]-<backend ID>[n]`.
+
+    It is text instead of MessagePack, so that the URL stays short and shows the message ID.
+    """
+
+    message_id: str
+    client_hash: str
+    """The keyed hash of `Principal.client`, or `_NO_IDENTITY`."""
+    external_hash: str
+    """The keyed hash of `Principal.external`, or `_NO_IDENTITY`."""
+    backend_id: str
+    restricts_addresses: bool
+    """Whether the request's rule had `access.networks`."""
+
+    def format(self) -> str:
+        is_anonymous = self.client_hash == self.external_hash == _NO_IDENTITY
+        hashes = "" if is_anonymous else f".{self.client_hash}.{self.external_hash}"
+        suffix = _IP_RESTRICTED_SUFFIX if self.restricts_addresses else ""
+        return f"{self.message_id}{hashes}-{self.backend_id}{suffix}"
+
+    @classmethod
+    def parse(cls, text: str) -> "_StatusToken":
+        """Parse any text without failing. Only the signature shows whether it is a valid token."""
+        job, _, backend = text.partition("-")
+        message_id, _, hashes = job.partition(".")
+        client_hash, _, external_hash = hashes.partition(".")
+        return cls(
+            message_id=message_id,
+            client_hash=client_hash or _NO_IDENTITY,
+            external_hash=external_hash or _NO_IDENTITY,
+            backend_id=backend.removesuffix(_IP_RESTRICTED_SUFFIX),
+            restricts_addresses=backend.endswith(_IP_RESTRICTED_SUFFIX),
+        )
+
+
 class AsyncResults:
     """Issues status URLs for `mode: async` requests and serves their results.
 
@@ -137,8 +176,13 @@ class AsyncResults:
             restricts_addresses: Whether the rule has `access.networks`. The URL then fails once the rule is gone.
         """
         message_id = (get_header(mesh_response.headers, b"meshq-message-id") or b"").decode()
-        token = ".".join([message_id, *map(self._hash_identity, principal)]) if any(principal) else message_id
-        token += f"-{backend_id}{_IP_RESTRICTED_SUFFIX if restricts_addresses else ''}"
+        token = _StatusToken(
+            message_id=message_id,
+            client_hash=self._hash_identity(principal.client),
+            external_hash=self._hash_identity(principal.external),
+            backend_id=backend_id,
+            restricts_addresses=restricts_addresses,
+        ).format()
         url = f"{status_path.decode()}{token}{self._sign(token)}"
         headers = [
             (b"Location", url.encode()),
@@ -185,18 +229,15 @@ class AsyncResults:
                 ProblemError at a limit.
         """
         request = exchange.request
-        path_suffix = path[len(config.status_path) :]
-        token = path_suffix[: -2 * SIGNATURE_BYTES].decode("latin-1")
-        signature = path_suffix[-2 * SIGNATURE_BYTES :]
-        call_ref, _, backend_id = token.partition("-")
-        message_id, principal_hash, external_hash, *_ = *call_ref.split("."), _NO_IDENTITY, _NO_IDENTITY
-        rule, backend = config.async_backends.get(backend_id.removesuffix(_IP_RESTRICTED_SUFFIX), (None, None))
+        path_suffix = path.removeprefix(config.status_path)
+        token_text = path_suffix[:-_SIGNATURE_CHARS].decode("latin-1")
+        signature = path_suffix[-_SIGNATURE_CHARS:]
+        token = _StatusToken.parse(token_text)
+        rule, backend = config.async_backends.get(token.backend_id, (None, None))
+        header_changes = []
         # A route must not set headers, such as cookies, on a host that belongs to others.
-        header_changes = (
-            (backend.response_header_change, rule.response_header_change)
-            if rule and backend and is_rule_on_host(rule)
-            else ()
-        )
+        if rule and backend and is_rule_on_host(rule):
+            header_changes = [backend.response_header_change, rule.response_header_change]
         respond = partial(_respond, exchange, header_changes, None if rule is None else rule.cors)
         address = forwarding.client_address
         client_id = get_client_id(address)
@@ -205,20 +246,26 @@ class AsyncResults:
         except ProblemError as error:
             respond(error.problem.as_response())
             return
+        early_response = self._check_request(request, token_text, signature)
+        if early_response is None:
+            early_response = _check_address(token, rule, address)
+        if early_response is not None:
+            respond(early_response)
+            return
 
         def finish(decision: Approval | HttpResponse | None = None) -> None:
             if isinstance(decision, HttpResponse):
                 respond(decision)
                 return
-            identity = get_external_identity(forwarding.headers, decision)
-            if external_hash != _NO_IDENTITY and not compare_digest(external_hash, self._hash_identity(identity)):
+            external_hash = self._hash_identity(get_external_identity(forwarding.headers, decision))
+            if token.external_hash != _NO_IDENTITY and not compare_digest(token.external_hash, external_hash):
                 respond(not_found_response(UNKNOWN_REQUEST_MESSAGE))
                 return
             self._tasks.start(
                 self._respond_with_result(
                     request=request,
                     respond=partial(respond, cookies=decision.cookies if decision else []),
-                    message_id=message_id,
+                    message_id=token.message_id,
                     url=path.decode("latin-1"),
                     client_id=client_id,
                     reservation=reservation,
@@ -226,34 +273,34 @@ class AsyncResults:
                 "serve the result of an async request",
             )
 
-        if _is_preflight(request):
-            respond(HttpResponse(204, headers=[]))
-        elif request.method not in READ_METHODS:
-            respond(method_not_allowed_response(b"GET, HEAD", "use GET to fetch the result of a request"))
-        elif not compare_digest(signature, self._sign(token).encode()):
-            respond(not_found_response(UNKNOWN_REQUEST_MESSAGE))
-        elif rule and rule.access_guard and (rejection := rule.access_guard.check_address(address)) is not None:
-            respond(rejection)
-        elif rule is None and backend_id.endswith(_IP_RESTRICTED_SUFFIX):
-            detail = "this URL is restricted by the access.networks of a rule that has changed or is invalid"
-            respond(Problem(Code.DENIED, detail).as_response())
-        elif principal_hash == _NO_IDENTITY:
+        if token.client_hash == _NO_IDENTITY:
             finish()
-        elif isinstance(
-            guard := self._authenticate(principal_hash, request.headers, config, rule, client_id), HttpResponse
-        ):
-            respond(guard)
-        elif guard.authorizer is None:
+            return
+        guard_or_rejection = self._authenticate(token.client_hash, request.headers, config, rule, client_id)
+        if isinstance(guard_or_rejection, HttpResponse):
+            respond(guard_or_rejection)
+        elif guard_or_rejection.authorizer is None:
             finish()
         else:
-            authorize(guard, finish)
+            authorize(guard_or_rejection, finish)
+
+    def _check_request(self, request: HttpRequest, token_text: str, signature: bytes) -> HttpResponse | None:
+        """Return the response to any request that is not a GET or HEAD of a correctly signed URL."""
+        if _is_preflight(request):
+            return HttpResponse(204, headers=[])
+        if request.method not in READ_METHODS:
+            return method_not_allowed_response(b"GET, HEAD", "use GET to fetch the result of a request")
+        if not compare_digest(signature, self._sign(token_text).encode()):
+            return not_found_response(UNKNOWN_REQUEST_MESSAGE)
+        return None
 
     def _authenticate(
         self, principal_hash: str, headers: Headers, config: CompiledConfig, rule: CompiledRule | None, client_id: str
     ) -> AccessGuard | HttpResponse:
         """Return the guard with which the request authenticates as the principal in the URL, or a rejection."""
         own_guard = None if rule is None else rule.access_guard
-        if own_guard is not None and (limit_response := own_guard.check_failed_attempts(client_id)) is not None:
+        limit_response = None if own_guard is None else own_guard.check_failed_attempts(client_id)
+        if limit_response is not None:
             return limit_response
         rejection = not_found_response(UNKNOWN_REQUEST_MESSAGE)
         # The URL outlives changes to its rule for as long as any rule has the same source of identities.
@@ -320,6 +367,16 @@ class AsyncResults:
         return response._replace(
             headers=[pair for pair in response.headers if pair not in _PRIVACY_HEADERS], stream=events
         )
+
+
+def _check_address(token: _StatusToken, rule: CompiledRule | None, address: str) -> HttpResponse | None:
+    """Return a rejection unless the `access.networks` of the token's rule is known to allow the address."""
+    if rule is not None and rule.access_guard is not None:
+        return rule.access_guard.check_address(address)
+    if rule is None and token.restricts_addresses:
+        detail = "this URL is restricted by the access.networks of a rule that has changed or is invalid"
+        return Problem(Code.DENIED, detail).as_response()
+    return None
 
 
 def _is_preflight(request: HttpRequest) -> bool:

@@ -41,7 +41,7 @@ class BackendClient:
         self._mirror_count = 0
 
     def resolve(self, backend: Address | ServicePort) -> Address | ServicePort | None:
-        """Return the backend's current destination, or None if it is invalid. A bare name is in the gateway's namespace.
+        """Return the current destination, or None if it is invalid. A bare name is in the gateway's namespace.
 
         The registry is checked for each request, so that a service is never proxied directly once it has registered.
         """
@@ -61,9 +61,9 @@ class BackendClient:
     ) -> Callable[[], None]:
         """Send a call to a destination from `resolve`, like `Caller.call`."""
         if isinstance(destination, Address):
-            return self._caller.call(
-                call if call.address is destination else call._replace(address=destination), on_response
-            )
+            if call.address is not destination:
+                call = call._replace(address=destination)
+            return self._caller.call(call, on_response)
         direct_call = _DirectCall(
             pool=self._pool,
             sender=self.sender,
@@ -116,7 +116,8 @@ class _DirectCall:
 
     @property
     def _remaining_seconds(self) -> float:
-        return self._started_at + (self._call.timeout_ms or DEFAULT_TIMEOUT_MS) / 1000 - self._sender.clock.monotonic()
+        timeout_seconds = (self._call.timeout_ms or DEFAULT_TIMEOUT_MS) / 1000
+        return self._started_at + timeout_seconds - self._sender.clock.monotonic()
 
     def send(self) -> None:
         if not self._untried_endpoints:
@@ -163,7 +164,10 @@ class _DirectCall:
         call_id = secrets.token_hex(16)
         name = str(self._backend)
         now = self._sender.clock.monotonic()
-        code = "client-closed" if self._is_cancelled else get_error_code(response) or str(response.status)
+        if self._is_cancelled:
+            code = "client-closed"
+        else:
+            code = get_error_code(response) or str(response.status)
         self._sender.metrics.record_call(name, call.route, code, now - self._started_at)
         self._sender.journal.record_send(
             message_id=call_id,

@@ -20,13 +20,13 @@ class CorsPolicy:
 
     def _is_allowed_origin(self, origin: bytes) -> bool:
         """Return whether `origin` is allowed. `*` does not match `null`, the origin of files and sandboxed frames."""
-        return (
-            (self._allow_any_origin and origin.startswith((b"http://", b"https://")))
-            or origin in self._exact_origins
-            or any(
-                origin.startswith(prefix) and origin.endswith(suffix) and len(origin) > len(prefix) + len(suffix)
-                for prefix, suffix in self._wildcard_origins
-            )
+        if self._allow_any_origin and origin.startswith((b"http://", b"https://")):
+            return True
+        if origin in self._exact_origins:
+            return True
+        return any(
+            origin.startswith(prefix) and origin.endswith(suffix) and len(origin) > len(prefix) + len(suffix)
+            for prefix, suffix in self._wildcard_origins
         )
 
     def build_headers(self, origin: bytes | None) -> Headers:
@@ -49,20 +49,16 @@ class CorsPolicy:
     def build_preflight_response(self, headers: Headers) -> HttpResponse:
         """Build the response to a preflight request. A `*` allows whichever method or headers were requested."""
         cors_headers = self.build_headers(get_header(headers, b"origin"))
-        if cors_headers[0][0] == b"Vary":
+        if get_header(cors_headers, b"access-control-allow-origin") is None:
             return HttpResponse(204, cors_headers)
-        methods = (
-            get_header(headers, b"access-control-request-method")
-            if self._allow_methods == b"*"
-            else self._allow_methods
-        )
-        allowed_headers = (
-            get_header(headers, b"access-control-request-headers")
-            if self._allow_headers == b"*"
-            else self._allow_headers
-        )
+        methods = self._allow_methods
+        if methods == b"*":
+            methods = get_header(headers, b"access-control-request-method") or b""
+        allowed_headers = self._allow_headers
+        if allowed_headers == b"*":
+            allowed_headers = get_header(headers, b"access-control-request-headers") or b""
         cors_headers += [
-            (b"Access-Control-Allow-Methods", methods or b""),
+            (b"Access-Control-Allow-Methods", methods),
             (b"Access-Control-Max-Age", self._max_age_seconds),
         ]
         if allowed_headers:

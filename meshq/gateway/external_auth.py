@@ -22,8 +22,17 @@ logger = logging.getLogger(__name__)
 
 DEFAULT_TIMEOUT_MS = 10_000
 _ALWAYS_SENT_HEADERS = frozenset(
-    {b"host", b"authorization", b"cookie", b"accept", b"traceparent", b"forwarded"}
-    | {b"x-forwarded-for", b"x-forwarded-port", b"x-forwarded-proto"}
+    {
+        b"host",
+        b"authorization",
+        b"cookie",
+        b"accept",
+        b"traceparent",
+        b"forwarded",
+        b"x-forwarded-for",
+        b"x-forwarded-port",
+        b"x-forwarded-proto",
+    }
 )
 """User-Agent is not among them, because oauth2-proxy can be configured to return 200 to that of a health check."""
 _JWT = re.compile(rb"(?i:bearer +)?([\w-]+\.[\w-]+\.[\w-]+)")
@@ -53,9 +62,11 @@ def get_external_identity(headers: Headers, approval: Approval | None) -> str:
     evidence = select_headers(headers, {b"client-cert"})
     if approval is not None:
         names_user = any(_USER_HEADER.fullmatch(name) for name, _ in approval.identity_headers)
-        for name, value in approval.identity_headers + ([] if names_user else approval.credentials):
-            token = _JWT.fullmatch(value)  # a refreshed token is the same user
-            evidence.append((name, (get_jwt_subject(token[1]) if token else None) or value))
+        user_headers = approval.identity_headers if names_user else approval.identity_headers + approval.credentials
+        for name, value in user_headers:
+            token = _JWT.fullmatch(value)
+            subject = get_jwt_subject(token[1]) if token else None  # a refreshed token is the same user
+            evidence.append((name, subject or value))
     return repr(evidence) if evidence else ""
 
 
@@ -97,7 +108,7 @@ class ExternalAuthorizer:
             b"x-original-url": b"%b://%b%b" % (b"https" if proto == b"https" else b"http", host, target),
         }
         names = self._sent_headers - generated.keys()
-        headers = [*generated.items(), *(pair for pair in headers if pair[0].lower() in names)]
+        headers = list(generated.items()) + [pair for pair in headers if pair[0].lower() in names]
         target = http.path_override.encode() if http.path_override else http.path.rstrip("/").encode() + target
         address = Address(self.backend.service)
         timeout_ms = self._config.timeout or DEFAULT_TIMEOUT_MS
@@ -127,8 +138,8 @@ class ExternalAuthorizer:
         headers = [pair for pair in request_headers if pair[0].lower() not in self._copied_headers]
         headers += [pair for pair in response.headers if pair[0].lower() in self._copied_headers]
         return Approval(
-            headers,
-            [pair for pair in response.headers if pair[0].lower() == b"set-cookie"],
-            select_headers(request_headers, self._credential_headers),
-            select_headers(response.headers, self._copied_headers),
+            request_headers=headers,
+            cookies=[pair for pair in response.headers if pair[0].lower() == b"set-cookie"],
+            credentials=select_headers(request_headers, self._credential_headers),
+            identity_headers=select_headers(response.headers, self._copied_headers),
         )

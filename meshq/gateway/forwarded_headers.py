@@ -94,28 +94,29 @@ def set_forwarded_headers(
             previous_value = received_headers.get(forwarding_name)
             received_headers[forwarding_name] = pair[1] if previous_value is None else previous_value + b", " + pair[1]
     if not received_headers or peer.is_client_unknown or not is_trusted_proxy(peer.address):
-        build_headers = (
-            _build_first_hop_headers if len(host) <= MAX_CACHED_HOST_BYTES else _build_first_hop_headers.__wrapped__
-        )
-        new_headers += build_headers(peer, host)
+        if len(host) <= MAX_CACHED_HOST_BYTES:
+            new_headers += _get_cached_first_hop_headers(peer, host)
+        else:
+            new_headers += _build_first_hop_headers(peer, host)
         return ForwardingInfo(new_headers, peer.address, b"https" if peer.is_tls else b"http")
+
+    # The peer is a trusted proxy, so its headers describe the client, and the peer is one more hop.
     address = peer.address.encode()
     proto = received_headers.get(b"x-forwarded-proto") or (b"https" if peer.is_tls else b"http")
-    name = received_headers.get(b"x-forwarded-host") or host
-    port = received_headers.get(b"x-forwarded-port") or _get_port(name, proto)
+    client_host = received_headers.get(b"x-forwarded-host") or host
+    port = received_headers.get(b"x-forwarded-port") or _get_port(client_host, proto)
     hops = [hop.strip() for hop in received_headers.get(b"x-forwarded-for", b"").split(b",") if hop.strip()]
     hops.append(address)
     if b"forwarded" in received_headers:
         forwarded_header = received_headers[b"forwarded"] + b", for=" + _format_forwarded_node(address)
     else:
         first_hop, *later_hops = [b"for=" + _format_forwarded_node(hop) for hop in hops]
-        forwarded_header = b", ".join([b'%b;host="%b";proto=%b' % (first_hop, name, proto), *later_hops])
+        forwarded_header = b", ".join([b'%b;host="%b";proto=%b' % (first_hop, client_host, proto), *later_hops])
     new_headers += [(name, value) for name, value in received_headers.items() if name not in _GENERATED_HEADERS]
-    new_headers += _build_forwarded_headers(b", ".join(hops), name, port, proto, forwarded_header)
+    new_headers += _build_forwarded_headers(b", ".join(hops), client_host, port, proto, forwarded_header)
     return ForwardingInfo(new_headers, _find_client_address(hops, is_trusted_proxy), proto)
 
 
-@lru_cache(maxsize=1024)
 def _build_first_hop_headers(peer: Peer, host: bytes) -> tuple[tuple[bytes, bytes], ...]:
     """Build the forwarding headers for a client that is connected directly.
 
@@ -126,6 +127,9 @@ def _build_first_hop_headers(peer: Peer, host: bytes) -> tuple[tuple[bytes, byte
     forwarded_header = b'for=%b;host="%b";proto=%b' % (_format_forwarded_node(address), host, proto)
     cert_headers = ((b"Client-Cert", peer.certificate),) if peer.certificate else ()
     return (*cert_headers, *_build_forwarded_headers(address, host, _get_port(host, proto), proto, forwarded_header))
+
+
+_get_cached_first_hop_headers = lru_cache(maxsize=1024)(_build_first_hop_headers)
 
 
 def _build_forwarded_headers(
@@ -156,7 +160,8 @@ def _find_client_address(hops: list[bytes], is_trusted_proxy: Callable[[str], bo
 def _classify_header(name: bytes) -> bytes | None:
     """Return the lower-case name for a forwarding header, b"" for a header to drop, and None otherwise."""
     lower_name = name.lower()
-    if lower_name.translate(None, _SAFE_HEADER_NAME_CHARS) or lower_name in (b"x-real-ip", PRINCIPAL_HEADER):
+    unsafe_characters = lower_name.translate(None, delete=_SAFE_HEADER_NAME_CHARS)
+    if unsafe_characters or lower_name in (b"x-real-ip", PRINCIPAL_HEADER):
         return b""
     is_forwarding = (
         lower_name.startswith(b"x-forwarded-") or lower_name == b"forwarded" or lower_name in _CLIENT_CERT_HEADERS

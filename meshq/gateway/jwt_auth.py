@@ -23,12 +23,15 @@ logger = logging.getLogger(__name__)
 
 CLOCK_LEEWAY_SECONDS = 30
 """Allowed clock skew between the token issuer and the gateway."""
-REFRESH_INTERVAL_SECONDS, UNKNOWN_KEY_REFRESH_INTERVAL_SECONDS = 300.0, 5.0
-"""Seconds between JWKS downloads. The shorter interval applies after an unknown key ID or a failed download."""
+REFRESH_INTERVAL_SECONDS = 300.0
+"""The usual time between JWKS downloads."""
+UNKNOWN_KEY_REFRESH_INTERVAL_SECONDS = 5.0
+"""The time between JWKS downloads after an unknown key ID or a failed download."""
 FETCH_TIMEOUT_SECONDS = 5.0
 """The time allowed for a whole download, including its redirects."""
 MAX_JWKS_BYTES = 2**20
 MAX_REDIRECTS = 5
+_GZIP_WBITS = 16 + zlib.MAX_WBITS  # selects the gzip format in zlib
 _REQUEST_HEADERS = {"User-Agent": f"meshq/{__version__}", "Accept-Encoding": "identity"}
 """Web application firewalls block the default User-Agent of HTTP libraries."""
 _RSA_ALGORITHMS = ("RS256", "RS384", "RS512", "PS256", "PS384", "PS512")
@@ -80,7 +83,9 @@ class JwksKeySet:
             ValueError: The document is invalid or has no usable key. The previous keys stay in use.
         """
         try:
-            if not (keys := [key for entry in json.loads(document)["keys"] if (key := _parse_key(entry))]):
+            parsed_keys = [_parse_key(entry) for entry in json.loads(document)["keys"]]
+            keys = [key for key in parsed_keys if key is not None]
+            if not keys:
                 raise ValueError("it has no public key for verifying signatures")
         except (LookupError, RuntimeError, TypeError, ValueError) as error:
             raise ValueError(f"{self._source} is not a valid JSON Web Key Set (JWKS): {error}") from error
@@ -110,8 +115,8 @@ class JwksKeySet:
         """Verify a token's signature, expiry, issuer and audience.
 
         Returns:
-            The token's claims, or a `denied` error if it is invalid. If its key is unknown and the key set may be out of
-            date, the error is `unavailable`, because a 401 would make the client discard a token that may be valid.
+            The token's claims, or a `denied` error if it is invalid. If its key is unknown and the key set may be out
+            of date, the error is `unavailable`, because a 401 would make the client discard a token that may be valid.
         """
         try:
             key_id = jwt.get_unverified_header(token).get("kid")
@@ -168,7 +173,7 @@ def _parse_key(entry: Any) -> _SigningKey | None:
 
 
 async def _download(url: str) -> bytes:
-    """Return the document at `url`. Redirects are followed here, so that each one is checked and its body is not read."""
+    """Return the document at `url`. Redirects are followed here, to check each one and to skip its body."""
     tls = await asyncio.to_thread(ssl.create_default_context)
     is_https = url.startswith("https://")
     async with httpx2.AsyncClient(verify=tls, headers=_REQUEST_HEADERS, trust_env=is_https) as client:
@@ -179,22 +184,25 @@ async def _download(url: str) -> bytes:
                     raise ValueError(f"it redirects to {location}, which is not an https URL")
                 await _check_internal_host(location.host)
             async with client.stream("GET", location) as response:
-                if response.next_request is not None:
-                    location = response.next_request.url
-                    continue
-                if response.status_code != 200:
-                    raise ValueError(f"the server returned status {response.status_code}")
-                document = b""
-                async for chunk in response.aiter_raw():
-                    document += chunk
-                    if len(document) > MAX_JWKS_BYTES:
-                        break
-                if response.headers.get("content-encoding") == "gzip":  # S3 serves an object as it was uploaded
-                    document = zlib.decompressobj(16 + zlib.MAX_WBITS).decompress(document, MAX_JWKS_BYTES + 1)
-                if len(document) > MAX_JWKS_BYTES:
-                    raise ValueError(f"the document exceeds {MAX_JWKS_BYTES} bytes")
-                return document
+                if response.next_request is None:
+                    return await _read_document(response)
+                location = response.next_request.url
     raise ValueError("there are too many redirects")
+
+
+async def _read_document(response: httpx2.Response) -> bytes:
+    if response.status_code != 200:
+        raise ValueError(f"the server returned status {response.status_code}")
+    document = b""
+    async for chunk in response.aiter_raw():
+        document += chunk
+        if len(document) > MAX_JWKS_BYTES:
+            break
+    if response.headers.get("content-encoding") == "gzip":  # S3 serves an object as it was uploaded
+        document = zlib.decompressobj(_GZIP_WBITS).decompress(document, MAX_JWKS_BYTES + 1)
+    if len(document) > MAX_JWKS_BYTES:
+        raise ValueError(f"the document exceeds {MAX_JWKS_BYTES} bytes")
+    return document
 
 
 async def _check_internal_host(host: str) -> None:

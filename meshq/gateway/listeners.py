@@ -2,6 +2,7 @@
 
 import asyncio
 import logging
+import ssl
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import replace
 from functools import partial
@@ -114,7 +115,7 @@ class GatewayListeners:
             if self.port_errors and not self._is_kubernetes_managed:
                 raise PortUnavailableError("; ".join(self.port_errors.values()))
         except PortUnavailableError:
-            await self.close(0)
+            await self.close(timeout=0)
             raise
 
     async def reconfigure(self, loaded_config: LoadedConfig, tls_contexts: TlsContexts) -> None:
@@ -156,15 +157,19 @@ class GatewayListeners:
     async def _open_port(self, port_spec: PortSpec) -> None:
         """Listen on one port at every address, or raise PortUnavailableError."""
         http2_connection_class = Http2Connection if port_spec.http2 else None
-        server = self._servers[port_spec] = Server(
+        server = Server(
             self._configured_limits, self._response_budget, self._connection_tracker, http2_connection_class
         )
         server.body_budget = self._body_budget
-        get_tls_context = partial(self._tls_contexts.__getitem__, port_spec.port) if port_spec.is_tls else None
+        self._servers[port_spec] = server
+
+        def get_tls_context() -> ssl.SSLContext:  # called for each connection, so that reloaded certificates apply
+            return self._tls_contexts[port_spec.port]
+
         listen = partial(
             server.listen_with_context,
             identify_client=partial(self._on_connection, port_spec),
-            tls=get_tls_context,
+            tls=get_tls_context if port_spec.is_tls else None,
             proxy_protocol=port_spec.proxy_protocol,
         )
         setting_description = "the Service's targetPort" if self._is_kubernetes_managed else "the listener's port"
@@ -172,7 +177,7 @@ class GatewayListeners:
             for address in self._addresses:
                 await listen_at(listen, address, port_spec.port, setting_description)
         except PortUnavailableError:
-            await self._servers.pop(port_spec).close(0)
+            await self._servers.pop(port_spec).close(timeout=0)
             raise
 
     def _on_connection(
@@ -192,8 +197,10 @@ class GatewayListeners:
         # A load balancer has many clients, so the per-client connection limit does not apply to it.
         client_id = "" if proxied_address is None and is_trusted_proxy else get_client_id(address)
         ssl_object = transport.get_extra_info("ssl_object")
-        tls_info = () if ssl_object is None else (format_client_certificate(ssl_object), ssl_object.sni_hostname)
-        client = Peer(address, port_spec.is_tls, *tls_info)
+        if ssl_object is None:
+            client = Peer(address, port_spec.is_tls)
+        else:
+            client = Peer(address, port_spec.is_tls, format_client_certificate(ssl_object), ssl_object.sni_hostname)
         if port_spec.proxy_protocol and proxied_address is None:
             client = client._replace(is_client_unknown=True)
         handler, rejection_filter, stream_filter = self._handler_factory(port_spec.port, client)
@@ -205,8 +212,8 @@ class GatewayListeners:
         if not self._has_logged_untrusted_proxy:
             self._has_logged_untrusted_proxy = True
             logger.warning(
-                "rejecting requests with a PROXY header from %s, which is not in trustedProxies: add it if it is a load "
-                "balancer, or set the Service's externalTrafficPolicy to Local if it is a node",
+                "rejecting requests with a PROXY header from %s, which is not in trustedProxies: add it if it is a "
+                "load balancer, or set the Service's externalTrafficPolicy to Local if it is a node",
                 address,
             )
         exchange.respond(UNTRUSTED_PROXY_PROBLEM.as_response())

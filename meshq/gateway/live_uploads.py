@@ -34,12 +34,13 @@ class LiveUploads:
                 self._sender.metrics.count("live_upload_buffered")
                 return False
             reservations.append(MemoryReservation(slots, size=1, client=client_id))
-        upload.add_done_callback(lambda _: reservations)
+        upload.add_done_callback(lambda _: reservations)  # keeps them alive: they are released when garbage-collected
         return True
 
     def _get_limit(self, service: str) -> int:
         if self.limit is not None:
             return self.limit
         record = self._sender.snapshots.snapshot.services.get(service)
-        concurrency = 0 if record is None else sum(i.load.capacity for i in record.instances if i.state in LIVE_STATES)
+        instances = () if record is None else record.instances
+        concurrency = sum(instance.load.capacity for instance in instances if instance.state in LIVE_STATES)
         return min(DEFAULT_MAX_LIVE_UPLOADS, concurrency // 2) if concurrency else DEFAULT_MAX_LIVE_UPLOADS

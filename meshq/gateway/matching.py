@@ -68,6 +68,7 @@ def strip_prefix(path: bytes, prefix: bytes) -> bytes:
     """Return the rest of the raw `path` after `prefix`, a normalised prefix that matches it."""
     if path.startswith(prefix) and _NON_CANONICAL_PATH_PATTERN.search(path) is None:
         return path[len(prefix) :]
+    # The raw prefix may have another length, but it has as many segments. The rest starts at the next separator.
     slashes = islice(_RAW_SLASHES.finditer(path), prefix.count(b"/"), None)
     match = next(slashes, None)
     return b"" if match is None else path[match.start() :]
@@ -112,38 +113,43 @@ class MatchConditions(NamedTuple):
 class RequestAttributes:
     """The parts of a request that rules match on. `path` must already be normalised."""
 
-    __slots__ = ("_header_map", "_headers", "_query", "_query_params", "method", "path")
+    __slots__ = ("_header_map", "_query_params", "headers", "method", "path", "query")
 
     def __init__(self, method: bytes, path: bytes, query: bytes, headers: Headers) -> None:
         self.method = method
         self.path = path
-        self._query = query
-        self._headers = headers
+        self.query = query
+        self.headers = headers
         self._header_map: dict[bytes, bytes] | None = None
         self._query_params: dict[bytes, bytes] | None = None
 
     def matches(self, conditions: MatchConditions) -> bool:
         """Return whether the method, headers, query and patterns match. The caller checks `conditions.path`."""
-        _, _, method, headers, query_params, patterns = conditions
-        if method and method != self.method:
+        if conditions.method and conditions.method != self.method:
             return False
-        if headers and any(self.header_map.get(name) != value for name, value in headers):
-            return False
-        if patterns and not all(map(self._matches_regex, patterns)):
-            return False
-        return not query_params or all(self.query_params.get(name) == value for name, value in query_params)
+        for name, value in conditions.headers:
+            if self.header_map.get(name) != value:
+                return False
+        for name, value in conditions.query_params:
+            if self.query_params.get(name) != value:
+                return False
+        return not conditions.patterns or all(map(self._matches_regex, conditions.patterns))
 
     def _matches_regex(self, pattern: RegexMatch) -> bool:
-        part, name, expression = pattern
-        value = self.path if part == "path" else (self.header_map if part == "header" else self.query_params).get(name)
-        return value is not None and _compile_regex(expression)(value.decode(errors="replace"))
+        if pattern.request_part == "header":
+            value = self.header_map.get(pattern.name)
+        elif pattern.request_part == "query":
+            value = self.query_params.get(pattern.name)
+        else:
+            value = self.path
+        return value is not None and _compile_regex(pattern.expression)(value.decode(errors="replace"))
 
     @property
     def header_map(self) -> dict[bytes, bytes]:
         """The headers by lower-case name. Repeated headers are joined with commas (RFC 9110 section 5.3)."""
         if self._header_map is None:
             self._header_map = {}
-            for name, value in self._headers:
+            for name, value in self.headers:
                 lower_name = name.lower()
                 previous_value = self._header_map.get(lower_name)
                 self._header_map[lower_name] = value if previous_value is None else previous_value + b"," + value
@@ -154,7 +160,7 @@ class RequestAttributes:
         """The first value of each query parameter, by name."""
         if self._query_params is None:
             self._query_params = {}
-            for pair in self._query.split(b"&"):
+            for pair in self.query.split(b"&"):
                 name, _, value = pair.replace(b"+", b" ").partition(b"=")
                 self._query_params.setdefault(unquote_to_bytes(name), unquote_to_bytes(value))
         return self._query_params
@@ -181,10 +187,10 @@ class PathTable(Generic[T]):
             entry = conditions, MatchedRule(rule, conditions.path)
             if any(pattern.request_part == "path" for pattern in conditions.patterns):
                 self._pattern_rules.append(entry)
+            elif conditions.is_exact:
+                self._rules_by_exact_path.setdefault(conditions.path, []).append(entry)
             else:
-                (self._rules_by_exact_path if conditions.is_exact else self._rules_by_prefix).setdefault(
-                    conditions.path, []
-                ).append(entry)
+                self._rules_by_prefix.setdefault(conditions.path, []).append(entry)
         self._prefix_lengths = sorted({len(prefix) for prefix in self._rules_by_prefix}, reverse=True)
 
     def find(self, request: RequestAttributes) -> MatchedRule[T] | None:
@@ -206,8 +212,9 @@ class PathTable(Generic[T]):
 
 
 def _precedence_key(entry: tuple[MatchConditions, object]) -> tuple[bool, bool, int, int]:
-    _, _, method, headers, query_params, patterns = entry[0]
-    return not patterns, not method, -len(headers), -len(query_params)
+    """Sort the most specific conditions first: with patterns, with a method, with most headers, and so on."""
+    conditions, _ = entry
+    return not conditions.patterns, not conditions.method, -len(conditions.headers), -len(conditions.query_params)
 
 
 class HostnameMap(Generic[T]):
@@ -231,7 +238,7 @@ class HostnameMap(Generic[T]):
             yield values[""]
 
 
-class RouteTable(Generic[T]):
+class RuleTable(Generic[T]):
     """All rules of a gateway, indexed by port, listener hostname, route hostname and path.
 
     Args:
@@ -241,15 +248,13 @@ class RouteTable(Generic[T]):
     def __init__(
         self, rules_by_port: Mapping[int, Mapping[str, Mapping[str, Iterable[tuple[MatchConditions, T]]]]]
     ) -> None:
-        self._listeners_by_port = {
-            port: HostnameMap(
-                {
-                    name: HostnameMap({host: PathTable(rules) for host, rules in hosts.items()})
-                    for name, hosts in listeners.items()
-                }
-            )
-            for port, listeners in rules_by_port.items()
-        }
+        self._listeners_by_port: dict[int, HostnameMap[HostnameMap[PathTable[T]]]] = {}
+        for port, listeners in rules_by_port.items():
+            tables_by_listener = {
+                name: HostnameMap({host: PathTable(rules) for host, rules in hosts.items()})
+                for name, hosts in listeners.items()
+            }
+            self._listeners_by_port[port] = HostnameMap(tables_by_listener)
         self._get_path_tables = lru_cache(maxsize=1024)(partial(_find_path_tables, self._listeners_by_port))
 
     def is_misdirected(self, port: int, sni_hostname: str, host: str) -> bool:

@@ -11,7 +11,9 @@ from collections.abc import Callable
 from dataclasses import dataclass
 from functools import lru_cache, partial
 from math import ceil
-from typing import TYPE_CHECKING, NamedTuple
+from typing import TYPE_CHECKING
+
+import msgspec
 
 from meshq.core.delivery.idempotency import build_principal_header
 from meshq.core.errors import Code, Problem, ProblemError, problem_error
@@ -69,7 +71,7 @@ REQUEST_OVERHEAD_BYTES = 8 * 1024
 """Memory that a pending request uses besides its headers and body: its connection and its call state."""
 
 
-class _RoutedRequest(NamedTuple):
+class _RoutedRequest(msgspec.Struct, frozen=True, kw_only=True):
     """A request that matches a rule and has passed the gateway's own access checks."""
 
     exchange: HttpExchange
@@ -108,15 +110,7 @@ class GatewayProxy:
         self._request_slots = MemoryBudget(max_bytes=0)  # counts requests instead of bytes
         self._slots_by_service: dict[str, MemoryBudget] = {}
         """Limits pending requests per service, so that one service or client cannot use the gateway's whole limit."""
-        self.get_handlers: Callable[[int, Peer], tuple[HttpHandler, RejectionFilter, StreamFilter]] = lru_cache(
-            maxsize=1024
-        )(
-            lambda port, peer: (
-                partial(self._handle, port, peer),
-                partial(self._filter_rejection, port),
-                partial(self._should_stream, port, peer),
-            )
-        )
+        self.get_handlers = lru_cache(maxsize=1024)(self._create_handlers)
         """Returns the handlers for a port and peer. Cached, so a load balancer's connections share them."""
         self._tasks = BackgroundTasks()
 
@@ -129,6 +123,13 @@ class GatewayProxy:
         self._slots_by_service = {name: slots for name, slots in self._slots_by_service.items() if slots.reserved_bytes}
         for slots in self._slots_by_service.values():
             slots.max_bytes = ceil(max_pending_requests * MAX_SHARE_PER_SERVICE)
+
+    def _create_handlers(self, port: int, peer: Peer) -> tuple[HttpHandler, RejectionFilter, StreamFilter]:
+        return (
+            partial(self._handle, port, peer),
+            partial(self._filter_rejection, port),
+            partial(self._should_stream, port, peer),
+        )
 
     def _handle(self, port: int, peer: Peer, exchange: HttpExchange) -> None:
         try:
@@ -149,7 +150,7 @@ class GatewayProxy:
         path, _, query = to_origin_form(request.target).partition(b"?")
         hostname = bare_host((get_header(request.headers, b"host") or b"localhost").decode("latin-1")) or ""
         attributes = RequestAttributes(request.method, normalize_path(path) or path, query, request.headers)
-        match = self.rules.route_table.find(port, hostname, attributes)
+        match = self.rules.rule_table.find(port, hostname, attributes)
         return None if match is None else match.rule
 
     def _should_stream(self, port: int, peer: Peer, request: HttpRequest) -> bool:
@@ -181,6 +182,7 @@ class GatewayProxy:
         self._backend_client.sender.metrics.record_call("unknown", "gateway", code, seconds=0.0)
 
     def _route_request(self, port: int, peer: Peer, exchange: HttpExchange) -> None:
+        """Find the request's rule, check its access, and forward or reject it. Raises ProblemError."""
         request = exchange.request
         config = self.rules
         if request.method == b"CONNECT":
@@ -196,73 +198,51 @@ class GatewayProxy:
         forwarding = set_forwarded_headers(parsed_headers.headers, peer, host, config.is_trusted_proxy)
         client_id = get_client_id(forwarding.client_address)
         hostname = bare_host(host.decode("latin-1")) or ""
+
         if normalized_path.startswith(config.status_path):
             self.async_results.handle_status_request(
                 exchange=exchange,
                 config=config,
                 path=normalized_path,
                 forwarding=forwarding,
-                is_rule_on_host=partial(config.route_table.has_rule, port, hostname),
+                is_rule_on_host=partial(config.rule_table.has_rule, port, hostname),
                 authorize=partial(self._authorize_status_request, exchange, forwarding),
-                reserve=partial(self._reserve, _measure_headers(request.headers), client_id, ""),
+                reserve=partial(self._reserve, _measure_headers(request.headers), client_id, service=""),
             )
             return
-        if (
-            peer.sni_hostname
-            and config.route_table.is_misdirected(port, peer.sni_hostname, hostname)
-            and not config.is_trusted_proxy(peer.address)
-        ):
-            self._count_rejection(Code.MISDIRECTED.value)
-            detail = f"this connection was opened for {peer.sni_hostname}: open a new connection for this host"
-            response = problem_response(421, "Misdirected request", detail, Code.MISDIRECTED, retryable=True)
-            exchange.respond(self._filter_rejection(port, request, response))
+        is_misdirected = peer.sni_hostname != "" and config.rule_table.is_misdirected(port, peer.sni_hostname, hostname)
+        if is_misdirected and not config.is_trusted_proxy(peer.address):
+            self._reject_misdirected(exchange, port, peer)
             return
+
         attributes = RequestAttributes(request.method, normalized_path, query, parsed_headers.headers)
-        if request.method == b"OPTIONS" and (method := attributes.header_map.get(b"access-control-request-method")):
-            preflight_match = config.route_table.find(
-                port, hostname, RequestAttributes(method, normalized_path, query, parsed_headers.headers)
-            )
-            if preflight_match is not None and preflight_match.rule.cors is not None:
-                response = preflight_match.rule.cors.build_preflight_response(parsed_headers.headers)
-                headers = preflight_match.rule.response_header_change.apply(response.headers)
-                exchange.respond(response._replace(headers=headers))
+        if request.method == b"OPTIONS":
+            response = self._build_preflight_response(port, hostname, attributes)
+            if response is not None:
+                exchange.respond(response)
                 return
-        matched_rule = config.route_table.find(port, hostname, attributes)
-        if matched_rule is None:
-            raise problem_error(Code.UNKNOWN_SERVICE, "no route matches this host, path and method")
-        if config.lenient_route_table is not None:
-            lenient_path = normalize_path_leniently(path)
-            if lenient_path is None or _is_access_bypass(
-                matched_rule,
-                config.lenient_route_table.find(
-                    port, hostname, RequestAttributes(request.method, lenient_path, query, parsed_headers.headers)
-                ),
-            ):
-                raise problem_error(
-                    Code.BAD_REQUEST, "the path is a non-canonical form of a restricted path: use the exact path"
-                )
-        rule, prefix = matched_rule
-        headers, client, proto = forwarding
+        rule, prefix = self._match_rule(port, hostname, attributes, raw_path=path)
         if rule.redirect is not None:
-            redirect_url = build_redirect_url(
-                rule.redirect, host, proto, rewrite_path(rule.redirect.path, path, prefix), separator + query
-            )
+            new_path = rewrite_path(rule.redirect.path, path, prefix)
+            redirect_url = build_redirect_url(rule.redirect, host, forwarding.proto, new_path, separator + query)
             response = HttpResponse(rule.redirect.status_code, [(b"Location", redirect_url)])
             exchange.respond(rule.apply_response_policy(response, request.headers))
             return
+
+        headers = forwarding.headers
         if rule.access_guard is not None:
-            headers_or_rejection = rule.access_guard.admit(headers, client)
+            headers_or_rejection = rule.access_guard.admit(headers, forwarding.client_address)
             if isinstance(headers_or_rejection, HttpResponse):
                 keys = rule.access_guard.key_set
                 if headers_or_rejection.status == 503 and keys is not None and keys.may_have_new_key:
-                    reservation = self._reserve(
-                        len(request.body or b"") + _measure_headers(headers), client_id, service=""
-                    )
+                    size = len(request.body or b"") + _measure_headers(headers)
+                    reservation = self._reserve(size, client_id, service="")
                     self._handle_after_refresh(keys, exchange, reservation, partial(self._handle, port, peer))
                 else:
                     self._reject(exchange, rule, headers_or_rejection)
                 return
             headers = headers_or_rejection
+
         max_body_bytes = self.max_body_bytes if rule.max_body_bytes is None else rule.max_body_bytes
         size = _admit_body(request, rule, max_body_bytes) + _measure_headers(headers)
         routed = _RoutedRequest(
@@ -284,6 +264,43 @@ class GatewayProxy:
             on_decision = partial(self._on_authorization, routed, reservation)
             self._authorize(exchange, forwarding._replace(headers=headers), authorizer, on_decision)
 
+    def _build_preflight_response(self, port: int, hostname: str, request: RequestAttributes) -> HttpResponse | None:
+        """Return the response to a CORS preflight, or None unless the announced request's rule has a CORS policy."""
+        method = request.header_map.get(b"access-control-request-method")
+        if not method:
+            return None
+        announced_request = RequestAttributes(method, request.path, request.query, request.headers)
+        match = self.rules.rule_table.find(port, hostname, announced_request)
+        if match is None or match.rule.cors is None:
+            return None
+        response = match.rule.cors.build_preflight_response(request.headers)
+        return response._replace(headers=match.rule.response_header_change.apply(response.headers))
+
+    def _match_rule(
+        self, port: int, hostname: str, request: RequestAttributes, raw_path: bytes
+    ) -> MatchedRule[CompiledRule]:
+        """Return the request's rule. Raise ProblemError if there is none, or if the path may bypass another rule."""
+        match = self.rules.rule_table.find(port, hostname, request)
+        if match is None:
+            raise problem_error(Code.UNKNOWN_SERVICE, "no route matches this host, path and method")
+        lenient_table = self.rules.lenient_rule_table
+        if lenient_table is None:
+            return match
+        lenient_path = normalize_path_leniently(raw_path)
+        if lenient_path is not None:
+            lenient_request = RequestAttributes(request.method, lenient_path, request.query, request.headers)
+            if not _is_access_bypass(match, lenient_table.find(port, hostname, lenient_request)):
+                return match
+        raise problem_error(
+            Code.BAD_REQUEST, "the path is a non-canonical form of a restricted path: use the exact path"
+        )
+
+    def _reject_misdirected(self, exchange: HttpExchange, port: int, peer: Peer) -> None:
+        self._count_rejection(Code.MISDIRECTED.value)
+        detail = f"this connection was opened for {peer.sni_hostname}: open a new connection for this host"
+        response = problem_response(421, "Misdirected request", detail, Code.MISDIRECTED, retryable=True)
+        exchange.respond(self._filter_rejection(port, exchange.request, response))
+
     def _reject(self, exchange: HttpExchange, rule: CompiledRule, response: HttpResponse) -> None:
         self._count_rejection(str(response.status))
         exchange.respond(rule.apply_response_policy(response, exchange.request.headers))
@@ -291,7 +308,10 @@ class GatewayProxy:
     def _handle_after_refresh(
         self, keys: "JwksKeySet", exchange: HttpExchange, reservation: object, handle: HttpHandler
     ) -> None:
-        """Download the issuer's keys, and then handle the request again. Keycloak, for one, signs with a new key at once."""
+        """Download the issuer's keys, and then handle the request again, holding `reservation` until then.
+
+        Some issuers, such as Keycloak, sign with a new key as soon as they publish it.
+        """
         disconnected = asyncio.Event()
         exchange.on_disconnect(disconnected.set)
 
@@ -320,7 +340,7 @@ class GatewayProxy:
         authorizer: ExternalAuthorizer,
         on_decision: Callable[[Approval | HttpResponse], None],
     ) -> None:
-        """Query the authorization server. `on_decision` gets its approval or a rejection, unless the client has left."""
+        """Query the authorization server. `on_decision` is not called if the client disconnects first."""
         request = exchange.request
         destination = self._backend_client.resolve(authorizer.backend)
         # The server might check one of two credentials, and the app read the other.
@@ -353,7 +373,9 @@ class GatewayProxy:
             self._reject(routed.exchange, routed.rule, response._replace(headers=response.headers + decision.cookies))
 
     def _forward(self, routed: _RoutedRequest, parsed_headers: SplitHeaders, approval: Approval | None = None) -> None:
-        exchange, rule, path, prefix, query, client_id, size = routed
+        """Choose a backend, apply the rule's filters, and send the call. Raises ProblemError."""
+        exchange = routed.exchange
+        rule = routed.rule
         request = exchange.request
         backend = rule.choose_backend(random.random)
         destination = None if backend is None else self._backend_client.resolve(backend.address)
@@ -362,17 +384,20 @@ class GatewayProxy:
             self._reject(exchange, rule, problem_response(500, "No service", detail, "internal"))
             return
         address = Address(str(destination)) if isinstance(destination, ServicePort) else destination
-        reservation = self._reserve(size, client_id, address.service)
+        reservation = self._reserve(routed.size, routed.client_id, address.service)
+
         admitted_headers = parsed_headers.headers
-        upstream_path = path
+        upstream_path = routed.path
         stripped_prefix = b""
         if rule.rewrite is not None:
-            upstream_path = rewrite_path(rule.rewrite.path, path, prefix)
-            stripped_prefix = get_forwarded_prefix(rule.rewrite.path, prefix)
+            upstream_path = rewrite_path(rule.rewrite.path, routed.path, routed.prefix)
+            stripped_prefix = get_forwarded_prefix(rule.rewrite.path, routed.prefix)
             parsed_headers = _with_host(parsed_headers, rule.rewrite.hostname.encode())
         headers = backend.request_header_change.apply(rule.request_header_change.apply(parsed_headers.headers))
         if headers is not parsed_headers.headers:
             parsed_headers = split_headers(headers)
+
+        # Idempotency keys and status URLs belong to the client that created them.
         principal = ANONYMOUS
         has_key = b"idempotency-key" in parsed_headers.inspected_headers
         if has_key or rule.is_durable:
@@ -385,16 +410,17 @@ class GatewayProxy:
             # The sidecar cannot derive this: it does not know which headers count, and a filter may have removed them.
             credentials = approval.credentials if approval else select_headers(admitted_headers, {b"authorization"})
             parsed_headers.headers.append(build_principal_header("\n".join(principal), credentials))
+
         call = parse_call(
             request=request,
             address=address,
-            target=upstream_path + query,
+            target=upstream_path + routed.query,
             prefix=stripped_prefix,
             presplit_headers=parsed_headers,
             route=rule.name,
             transparent=True,
             accepts_stream=not rule.is_durable,
-            client=client_id,
+            client=routed.client_id,
         )
         clock = self._backend_client.sender.clock
         timeout_ms = rule.timeout_ms
@@ -406,6 +432,7 @@ class GatewayProxy:
         for mirror in rule.mirrors:
             if random.random() < mirror.ratio:
                 self._backend_client.mirror(mirror.backend_ref.name, call)
+
         retained_headers = request.headers if rule.is_durable or rule.cors is not None else []
         cookies = None if approval is None else approval.cookies
         pending_request = _PendingRequest(
@@ -431,13 +458,13 @@ class GatewayProxy:
         slots = self._request_slots
         service_slots = self._slots_by_service.get(service)
         if service_slots is None:
-            service_slots = self._slots_by_service[service] = MemoryBudget(
-                ceil(slots.max_bytes * MAX_SHARE_PER_SERVICE)
-            )
+            service_slots = MemoryBudget(ceil(slots.max_bytes * MAX_SHARE_PER_SERVICE))
+            self._slots_by_service[service] = service_slots
         has_slot = slots.has_capacity(1, client_id) and service_slots.has_capacity(1, client_id)
         if has_slot and self._memory_budget.has_capacity(size, client_id):
             return _RequestReservation(slots, service_slots, self._memory_budget, size, client_id)
-        if not (slots.has_capacity(1) and service_slots.has_capacity(1) and self._memory_budget.has_capacity(size)):
+        has_slot_for_others = slots.has_capacity(1) and service_slots.has_capacity(1)
+        if not has_slot_for_others or not self._memory_budget.has_capacity(size):
             raise problem_error(Code.UNAVAILABLE, "too many pending requests: retry later")
         code = Code.UNAVAILABLE if has_slot else Code.OVERLOADED
         raise problem_error(code, "too many pending requests from this client: retry later")
@@ -468,7 +495,7 @@ class _RequestReservation:
     def hold_for(self, stream: BodyStream) -> None:
         """Release the memory of the request's headers and body, and keep the rest until `stream` has ended."""
         self.release_request()
-        stream.add_done_callback(lambda _: self)
+        stream.add_done_callback(lambda _: self)  # the reference delays `__del__`
 
     def __del__(self) -> None:
         self._gateway_slots.release(1, self._client_id)
@@ -527,7 +554,8 @@ def _admit_body(request: HttpRequest, rule: CompiledRule, max_body_bytes: int) -
     """
     upload = request.stream
     if upload is None:
-        if (size := len(request.body or b"")) > max_body_bytes:
+        size = len(request.body or b"")
+        if size > max_body_bytes:
             raise ProblemError(_too_large_problem(max_body_bytes))
         return size
     if upload.is_tunnel:

@@ -51,8 +51,7 @@ class RateLimiter:
         self._key_prefix = f"{location} {limit}"
         self._shared_limits = shared_limits
         self._refill_times_by_client: dict[str, float] = {}
-        """Maps each client to the time at which its token bucket is full again. Least recently seen clients come first.
-        """
+        """The time at which each client's token bucket is full again. The least recently seen client comes first."""
 
     def check(self, client: str, now: float, consume: bool = True) -> HttpResponse | None:
         """Check a request against the limit.
@@ -69,19 +68,15 @@ class RateLimiter:
         if not wait_seconds:
             return None
         retry_after_seconds = math.ceil(wait_seconds)
-        return Problem(
-            Code.OVERLOADED, f"{self._description}: retry in {retry_after_seconds} s", retry_after=retry_after_seconds
-        ).as_response()
+        detail = f"{self._description}: retry in {retry_after_seconds} s"
+        return Problem(Code.OVERLOADED, detail, retry_after=retry_after_seconds).as_response()
 
     def _get_wait_seconds(self, client: str, now: float) -> float:
         """Return the time until the client's next request is allowed; 0 if it is allowed now."""
-        wait_seconds = (
-            max(self._refill_times_by_client.get(client, now), now)
-            + self._seconds_per_request
-            - now
-            - self._period_seconds
-        )
-        return wait_seconds if wait_seconds > 1e-9 else 0.0
+        refilled_at = max(self._refill_times_by_client.get(client, now), now) + self._seconds_per_request
+        # An empty bucket takes one period to refill. Any longer means that this request would overdraw it.
+        wait_seconds = refilled_at - now - self._period_seconds
+        return wait_seconds if wait_seconds > 1e-9 else 0.0  # ignore floating-point error
 
     def _consume(self, client: str, now: float) -> float:
         wait_seconds = self._get_wait_seconds(client, now)
@@ -91,11 +86,12 @@ class RateLimiter:
             if self._shared_limits is not None:
                 self._shared_limits.record_usage(self, client, self._seconds_per_request)
         self._refill_times_by_client[client] = refilled_at
-        while self._refill_times_by_client and (
-            len(self._refill_times_by_client) > MAX_TRACKED_CLIENTS
-            or next(iter(self._refill_times_by_client.values())) <= now
-        ):
-            del self._refill_times_by_client[next(iter(self._refill_times_by_client))]
+        while self._refill_times_by_client:  # evict clients whose bucket is full, and those beyond the limit
+            oldest_client = next(iter(self._refill_times_by_client))
+            is_refilling = self._refill_times_by_client[oldest_client] > now
+            if is_refilling and len(self._refill_times_by_client) <= MAX_TRACKED_CLIENTS:
+                break
+            del self._refill_times_by_client[oldest_client]
         return wait_seconds
 
     def store_key(self, client: str) -> str:
@@ -127,8 +123,7 @@ class SharedRateLimits:
         self._service = service
         self._clock = clock
         self._unsynced_usage: dict[tuple[RateLimiter, str], float] = {}
-        """Usage not yet reported to the store, by (limiter, client), as the seconds needed to refill the used tokens.
-        """
+        """Usage not yet reported to the store, by (limiter, client), as the seconds needed to refill its tokens."""
         self._limiters: WeakValueDictionary[tuple[str, str, str], RateLimiter] = WeakValueDictionary()
         self._is_syncing = False
         self._last_error = ""
@@ -175,6 +170,5 @@ class SharedRateLimits:
             self._last_error = ""
         now = self._clock()
         for store_key, (limiter, client) in clients_by_store_key.items():
-            limiter.merge_usage(
-                client, now + usage_totals[store_key] + self._unsynced_usage.get((limiter, client), 0.0)
-            )
+            usage_since_batch = self._unsynced_usage.get((limiter, client), 0.0)
+            limiter.merge_usage(client, refilled_at=now + usage_totals[store_key] + usage_since_batch)

@@ -1,6 +1,7 @@
 """Compiles the gateway configuration into the lookup tables and rules that serve requests."""
 
 from bisect import bisect_right
+from collections import defaultdict
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass
 from hashlib import sha256
@@ -16,6 +17,7 @@ from meshq.gateway.config.fields import ServicePort
 from meshq.gateway.config.model import LoadedConfig
 from meshq.gateway.config.routes import (
     BackendFilter,
+    BackendRef,
     HeaderModifier,
     HttpRoute,
     Match,
@@ -27,7 +29,7 @@ from meshq.gateway.config.routes import (
 )
 from meshq.gateway.cors import CorsPolicy, strip_cors_headers
 from meshq.gateway.forwarded_headers import build_network_matcher, split_port
-from meshq.gateway.matching import MatchConditions, RouteTable, fold_path, normalize_path, strip_prefix
+from meshq.gateway.matching import MatchConditions, RuleTable, fold_path, normalize_path, strip_prefix
 from meshq.settings import InvalidSettingsError, SettingError
 
 if TYPE_CHECKING:
@@ -63,7 +65,8 @@ def _compile_header_filters(filters: Sequence[BackendFilter]) -> tuple[HeaderCha
 def _compile_header_modifier(modifier: HeaderModifier | None) -> HeaderChange:
     if modifier is None:
         return HeaderChange()
-    names_to_remove = {name.lower().encode() for name in (*modifier.remove, *(header.name for header in modifier.set))}
+    names_to_remove = {name.lower().encode() for name in modifier.remove}
+    names_to_remove |= {header.name.lower().encode() for header in modifier.set}
     headers_to_add = tuple((header.name.encode(), header.value.encode()) for header in (*modifier.set, *modifier.add))
     return HeaderChange(frozenset(names_to_remove), headers_to_add)
 
@@ -79,6 +82,14 @@ class Backend:
     response_header_change: HeaderChange
 
 
+def _compile_backend(ref: BackendRef, rule_key: str) -> Backend | None:
+    if ref.name is None:
+        return None
+    request_header_change, response_header_change = _compile_header_filters(ref.filters)
+    backend_id = sha256(f"{rule_key} {ref.name}".encode()).hexdigest()[:16]
+    return Backend(backend_id, ref.name, request_header_change, response_header_change)
+
+
 class CompiledRule:
     """A routing rule prepared for serving requests.
 
@@ -92,6 +103,10 @@ class CompiledRule:
         self.access_guard = guard
         self.name = "/".join(name for name in (route.name, rule.name) if name) or "gateway"
         """The rule's name in metrics."""
+        if isinstance(rule, RejectingRule):
+            self.conditions = rule.conditions
+        else:
+            self.conditions = tuple(_compile_match(match) for match in rule.matches)
         access = route.access if rule.access is None else rule.access
         self.access_restriction: AccessRules | Rule | None = None if access.is_unrestricted else access
         """Identifies how the rule restricts access, so that rules can be compared.
@@ -111,16 +126,8 @@ class CompiledRule:
         self.mirrors = [entry.request_mirror for entry in rule.filters if entry.request_mirror]
         weighted_backends = [entry for entry in rule.backend_refs or () if entry.weight]
         rule_key = f"{route.name} {route.hostnames} {route.listeners} {rule.matches}" if self.is_durable else ""
-        self.backends = [
-            None
-            if entry.name is None
-            else Backend(
-                sha256(f"{rule_key} {entry.name}".encode()).hexdigest()[:16],
-                entry.name,
-                *_compile_header_filters(entry.filters),
-            )
-            for entry in weighted_backends
-        ]
+        self.backends = [_compile_backend(entry, rule_key) for entry in weighted_backends]
+        """The backends that have a weight. An unresolved one is None."""
         self._cumulative_weights = list(accumulate(entry.weight for entry in weighted_backends))
 
     def apply_response_policy(self, response: HttpResponse, request_headers: Headers) -> HttpResponse:
@@ -197,7 +204,7 @@ def build_redirect_url(redirect: Redirect, host: bytes, proto: bytes, path: byte
 class CompiledConfig:
     """One version of the gateway configuration, prepared for serving requests."""
 
-    route_table: RouteTable[CompiledRule]
+    rule_table: RuleTable[CompiledRule]
     is_trusted_proxy: Callable[[str], bool]
     """Tests whether an IP address belongs to a trusted proxy."""
     status_path: bytes
@@ -207,8 +214,8 @@ class CompiledConfig:
     """The access guards that authenticate requests for async results, one for each `AccessGuard.auth_realm`."""
     backend_services: frozenset[str] = frozenset()
     """The names of all backend services in the mesh."""
-    lenient_route_table: RouteTable[CompiledRule] | None = None
-    """A variant of `route_table` for paths from `normalize_path_leniently`, used to detect access control bypasses.
+    lenient_rule_table: RuleTable[CompiledRule] | None = None
+    """A variant of `rule_table` for paths from `normalize_path_leniently`, used to detect access control bypasses.
 
     None if all rules have the same restriction, because there is then nothing to bypass.
     """
@@ -220,94 +227,117 @@ _RulesByPort = dict[int, dict[str, dict[str, list[tuple[MatchConditions, Compile
 
 
 def compile_config(loaded_config: LoadedConfig, guard_factory: AccessGuardFactory) -> CompiledConfig:
-    """Build the route table and the access guards for a configuration.
+    """Build the rule table and the access guards for a configuration.
 
     Raises:
         InvalidSettingsError: An `access` section references an unreadable or invalid file.
     """
     config = loaded_config.config
-    errors = list[SettingError]()
-    guards: dict[str, AccessGuard | None] = {}
+    guards = _GuardBuilder(loaded_config, guard_factory)
+    rules_by_route = [_compile_route(route, f"routes[{index}]", guards) for index, route in enumerate(config.routes)]
+    if guards.errors:
+        raise InvalidSettingsError(guards.errors)
+    rules_by_port = _attach_to_listeners(loaded_config, rules_by_route)
+    rules = [rule for route_rules in rules_by_route for rule in route_rules]
+    async_rules = [rule for rule in rules if rule.is_durable]
+    has_mixed_restrictions = any(rule.access_restriction != rules[0].access_restriction for rule in rules)
+    return CompiledConfig(
+        rule_table=RuleTable(rules_by_port),
+        is_trusted_proxy=build_network_matcher(config.trusted_proxies),
+        status_path=config.status_path.encode(),
+        async_backends={backend.id: (rule, backend) for rule in async_rules for backend in rule.backends if backend},
+        auth_guards=_select_guard_per_realm(async_rules),
+        backend_services=_list_backend_services(config.routes),
+        lenient_rule_table=_build_lenient_table(rules_by_port) if has_mixed_restrictions else None,
+        key_sets=guards.key_sets,
+    )
 
-    def get_namespace(route: HttpRoute) -> str:
-        return "" if config.kubernetes is None else route.name.partition("/")[0]
 
-    # A policy must not be able to remove headers from the requests of other namespaces.
-    identity_headers: dict[str, set[bytes]] = {}
-    for namespace, header in loaded_config.identity_headers:
-        identity_headers.setdefault(namespace, set()).add(header)
-    for route in config.routes:
-        for section in (route.access, *(rule.access for rule in route.rules if rule.access is not None)):
-            identity_headers.setdefault(get_namespace(route), set()).update(section.identity_headers)
+class _GuardBuilder:
+    """Creates the access guards of one configuration, and collects the errors in their `access` sections."""
 
-    def create_guard(route: HttpRoute, access: AccessRules, location: str, name: str) -> AccessGuard | None:
+    def __init__(self, loaded_config: LoadedConfig, factory: AccessGuardFactory) -> None:
+        self.errors: list[SettingError] = []
+        self._factory = factory
+        self._config_dir = loaded_config.file.parent
+        self._is_kubernetes = loaded_config.config.kubernetes is not None
+        self._guards_by_location: dict[str, AccessGuard | None] = {}
+        self._identity_headers: dict[str, set[bytes]] = defaultdict(set)
+        """By namespace, because a policy must not be able to remove headers from the requests of other namespaces."""
+        for namespace, header in loaded_config.identity_headers:
+            self._identity_headers[namespace].add(header)
+        for route in loaded_config.config.routes:
+            for section in route.access_rules:
+                self._identity_headers[self._get_namespace(route)].update(section.identity_headers)
+
+    @property
+    def key_sets(self) -> "frozenset[JwksKeySet]":
+        return frozenset(guard.key_set for guard in self._guards_by_location.values() if guard and guard.key_set)
+
+    def build(self, route: HttpRoute, access: AccessRules, location: str, name: str) -> AccessGuard | None:
+        """Return the guard of a section, or None if there is nothing to enforce or an error was added to `errors`."""
         if isinstance(access, AttachedAccess):  # all targets of a policy share its rate limits
-            location = name = f"GatewayPolicy {access.namespace}/{access.policy_name}"
-        if location not in guards:
-            headers = frozenset(identity_headers[get_namespace(route)])
+            name = f"GatewayPolicy {access.namespace}/{access.policy_name}"
+            location = name
+        if location not in self._guards_by_location:
+            headers = frozenset(self._identity_headers[self._get_namespace(route)])
             try:
-                guards[location] = guard_factory.create(access, location, loaded_config.file.parent, headers, name)
+                guard = self._factory.create(access, location, self._config_dir, headers, name)
             except (OSError, ValueError) as error:
-                errors.append(SettingError(f"{location}.access", str(error)))
-        return guards.get(location)
+                self.errors.append(SettingError(f"{location}.access", str(error)))
+                return None
+            self._guards_by_location[location] = guard
+        return self._guards_by_location[location]
 
-    guards_by_realm: dict[str, AccessGuard] = {}
-    async_backends: dict[str, tuple[CompiledRule, Backend]] = {}
-    rules_by_port: _RulesByPort = {}
-    for port, hostname in (*((item.port, item.hostname) for item in config.listeners), *loaded_config.reserved_hosts):
-        rules_by_port.setdefault(port, {})[hostname] = {}
-    restrictions: list[AccessRules | Rule | None] = []
-    for route_index, route in enumerate(config.routes):
-        location = f"routes[{route_index}]"
-        rules = []
-        route_guard = create_guard(route, route.access, location, route.name)
-        for rule_index, rule in enumerate(route.rules):
-            rule_guard = (
-                route_guard
-                if rule.access is None
-                else create_guard(route, rule.access, f"{location}.rules[{rule_index}]", rule.name)
-            )
-            compiled_rule = CompiledRule(route, rule, rule_guard)
-            if compiled_rule.is_durable:
-                async_backends |= {item.id: (compiled_rule, item) for item in compiled_rule.backends if item}
-                if rule_guard is not None and rule_guard.auth_realm:
-                    guards_by_realm[rule_guard.auth_realm] = rule_guard
-            restrictions.append(compiled_rule.access_restriction)
-            matches = rule.conditions if isinstance(rule, RejectingRule) else map(_compile_match, rule.matches)
-            rules += [(conditions, compiled_rule) for conditions in matches]
+    def _get_namespace(self, route: HttpRoute) -> str:
+        return route.name.partition("/")[0] if self._is_kubernetes else ""
+
+
+def _compile_route(route: HttpRoute, location: str, guards: _GuardBuilder) -> list[CompiledRule]:
+    route_guard = guards.build(route, route.access, location, route.name)
+    compiled_rules = []
+    for index, rule in enumerate(route.rules):
+        guard = route_guard
+        if rule.access is not None:
+            guard = guards.build(route, rule.access, f"{location}.rules[{index}]", rule.name)
+        compiled_rules.append(CompiledRule(route, rule, guard))
+    return compiled_rules
+
+
+def _attach_to_listeners(loaded_config: LoadedConfig, rules_by_route: Sequence[Sequence[CompiledRule]]) -> _RulesByPort:
+    config = loaded_config.config
+    rules_by_port: _RulesByPort = defaultdict(dict)
+    # A hostname without rules has an entry too, so that no wildcard listener serves its requests.
+    for listener in config.listeners:
+        rules_by_port[listener.port][listener.hostname] = {}
+    for port, hostname in loaded_config.reserved_hosts:
+        rules_by_port[port][hostname] = {}
+    for route, rules in zip(config.routes, rules_by_route, strict=True):
+        entries = [(conditions, rule) for rule in rules for conditions in rule.conditions]
         for listener in config.listeners:
             if not route.listeners or listener.name in route.listeners:
                 hosts = rules_by_port[listener.port][listener.hostname]
                 for hostname in route.hostnames or ("",):
-                    hosts.setdefault(hostname, []).extend(rules)
-    if errors:
-        raise InvalidSettingsError(errors)
-    status_path = config.status_path.encode()
-    is_trusted_proxy = build_network_matcher(config.trusted_proxies)
-    backends = (item for route in config.routes for rule in route.rules for item in rule.backend_refs or ())
-    services = frozenset(item.name.service for item in backends if isinstance(item.name, Address))
-    lenient_table = (
-        _build_lenient_table(rules_by_port) if any(item != restrictions[0] for item in restrictions) else None
-    )
-    return CompiledConfig(
-        route_table=RouteTable(rules_by_port),
-        is_trusted_proxy=is_trusted_proxy,
-        status_path=status_path,
-        async_backends=async_backends,
-        auth_guards=tuple(guards_by_realm.values()),
-        backend_services=services,
-        lenient_route_table=lenient_table,
-        key_sets=frozenset(
-            guard.key_set for guard in guards.values() if guard is not None and guard.key_set is not None
-        ),
-    )
+                    hosts.setdefault(hostname, []).extend(entries)
+    return rules_by_port
 
 
-def _build_lenient_table(rules_by_port: _RulesByPort) -> RouteTable[CompiledRule]:
+def _select_guard_per_realm(rules: Sequence[CompiledRule]) -> tuple[AccessGuard, ...]:
+    guards = [rule.access_guard for rule in rules if rule.access_guard is not None]
+    guards_by_realm = {guard.auth_realm: guard for guard in guards if guard.auth_realm}
+    return tuple(guards_by_realm.values())
+
+
+def _list_backend_services(routes: Sequence[HttpRoute]) -> frozenset[str]:
+    refs = [ref for route in routes for rule in route.rules for ref in rule.backend_refs or ()]
+    return frozenset(ref.name.service for ref in refs if isinstance(ref.name, Address))
+
+
+def _build_lenient_table(rules_by_port: _RulesByPort) -> RuleTable[CompiledRule]:
     def fold(rules: Sequence[tuple[MatchConditions, CompiledRule]]) -> list[tuple[MatchConditions, CompiledRule]]:
         return [(conditions._replace(path=fold_path(conditions.path)), rule) for conditions, rule in rules]
 
-    return RouteTable(
+    return RuleTable(
         {
             port: {name: {host: fold(rules) for host, rules in hosts.items()} for name, hosts in listeners.items()}
             for port, listeners in rules_by_port.items()
@@ -320,9 +350,9 @@ def _compile_match(match: Match) -> MatchConditions:
     assert path is not None, "the path was validated when the configuration was parsed"
     is_exact = match.path.type == "Exact"
     return MatchConditions(
-        path if is_exact else path.rstrip(b"/"),
-        is_exact,
-        match.method.encode(),
-        tuple((value_match.name.lower().encode(), value_match.value.encode()) for value_match in match.headers),
-        tuple((value_match.name.encode(), value_match.value.encode()) for value_match in match.query_params),
+        path=path if is_exact else path.rstrip(b"/"),
+        is_exact=is_exact,
+        method=match.method.encode(),
+        headers=tuple((header.name.lower().encode(), header.value.encode()) for header in match.headers),
+        query_params=tuple((param.name.encode(), param.value.encode()) for param in match.query_params),
     )

@@ -37,6 +37,12 @@ def redact_status(status_json: bytes) -> bytes:
     return json.dumps({name: value for name, value in fields.items() if name in _PUBLIC_STATUS_FIELDS}).encode()
 
 
+def _redact_event_line(line: bytes) -> bytes:
+    if not line.startswith(b"data:"):
+        return line
+    return b"data: " + redact_status(line.removeprefix(b"data:"))
+
+
 async def redact_status_events(source: BodyStream, target: BodyStream) -> None:
     """Copy the server-sent events of a job's status through `redact_status`, until either stream ends."""
 
@@ -44,9 +50,7 @@ async def redact_status_events(source: BodyStream, target: BodyStream) -> None:
         partial_line = b""
         async for chunk in iterate_stream(source):
             *lines, partial_line = (partial_line + chunk).split(b"\n")
-            yield b"".join(
-                b"data: %b\n" % redact_status(line[5:]) if line.startswith(b"data:") else line + b"\n" for line in lines
-            )
+            yield b"".join(_redact_event_line(line) + b"\n" for line in lines)
 
     target.add_done_callback(lambda _: source.cancel())
     try:
@@ -74,8 +78,7 @@ def redact_error(response: HttpResponse, code: Code, *, is_final: bool = False) 
     public_code = code if is_final else _PUBLIC_ERROR_CODES.get(code, code)
     detail = f"the cause is in the gateway's log under the id {message_id}"
     retry_after = int(get_header(response.headers, b"retry-after") or 1)
-    redacted_response = Problem(
-        public_code, detail, body["retryable"] if public_code is code else None, retry_after
-    ).as_response()
+    retryable = body["retryable"] if public_code is code else None  # None selects the new code's default
+    redacted_response = Problem(public_code, detail, retryable, retry_after).as_response()
     redacted_response.headers.extend(pair for pair in response.headers if pair[0].startswith(_OUTCOME_HEADER_PREFIXES))
     return redacted_response

@@ -49,7 +49,12 @@ def load_tls_contexts(loaded_config: LoadedConfig) -> TlsContexts:
     errors = []
     for index, listener in enumerate(loaded_config.config.listeners):
         if listener.tls is not None:
-            files = ServerTlsFiles(*map(loaded_config.resolve_path, listener.tls.files))
+            client_ca = listener.tls.client_ca
+            files = ServerTlsFiles(
+                cert=loaded_config.resolve_path(listener.tls.cert),
+                key=loaded_config.resolve_path(listener.tls.key),
+                client_ca=None if client_ca is None else loaded_config.resolve_path(client_ca),
+            )
             try:
                 contexts_by_port.setdefault(listener.port, {})[listener.hostname] = load_server_files(files).context
             except OSError as error:
@@ -85,7 +90,8 @@ def _create_sni_context(contexts: Mapping[str, ssl.SSLContext], http2: bool) -> 
 
     def select_context(connection: ssl.SSLObject, name: str | None, _: ssl.SSLContext) -> int | None:
         assert isinstance(connection, _SniSslObject), "guaranteed by sslobject_class below"
-        name = connection.sni_hostname = _normalize_server_name(name or "")
+        name = _normalize_server_name(name or "")
+        connection.sni_hostname = name
         selected_context = next(contexts_by_hostname.find(name), None if name else default_context)
         if selected_context is None:
             return ssl.ALERT_DESCRIPTION_UNRECOGNIZED_NAME
@@ -99,12 +105,12 @@ def _create_sni_context(contexts: Mapping[str, ssl.SSLContext], http2: bool) -> 
     sni_context.sni_callback = select_context
     # OpenSSL takes the CAs from the selected context, but the verify mode from this one. All listeners on a port have
     # the same verify mode.
-    sni_context.verify_mode = next(iter(contexts.values())).verify_mode
+    sni_context.verify_mode = default_context.verify_mode
     return sni_context
 
 
 def _normalize_server_name(name: str) -> str:
-    """Return the host name in lower case. Some clients send an IP address, which RFC 6066 forbids: it counts as none."""
+    """Return the host name in lower case. An IP address, which RFC 6066 forbids, counts as no name."""
     with suppress(ValueError):
         ip_address(name)
         return ""

@@ -52,7 +52,8 @@ class TokenRules(StrictModel):
 
     @model_validator(mode="after")
     def _check_scheme(self) -> Self:
-        if self.is_remote and not self.jwks.startswith(("https://", "http://") if self.allow_http else "https://"):
+        allowed_schemes = ("https://", "http://") if self.allow_http else ("https://",)
+        if self.is_remote and not self.jwks.startswith(allowed_schemes):
             raise ValueError("jwks must be an https URL; for plain http inside the cluster, set allowHttp: true")
         return self
 
@@ -124,7 +125,7 @@ class AccessSettings(StrictModel):
 
 
 def to_identity_headers(has_api_keys: bool, names: list[str]) -> frozenset[bytes]:
-    """Return the lower-case names of the headers that clients must not set. Credentials and Host are never among them."""
+    """Return the lower-case names of the headers that clients must not set, except for credentials and Host."""
     lower_names = frozenset(str(name).lower().encode() for name in names) - {b"authorization", b"cookie", b"host"}
     return lower_names | {b"x-forwarded-user"} if has_api_keys else lower_names
 
@@ -142,17 +143,22 @@ class AccessRules(AccessSettings):
     @property
     def identity_headers(self) -> frozenset[bytes]:
         """The lower-case names of the headers in which this section passes a client's identity to the app."""
-        names = [
-            *(self.tokens.claims.values() if self.tokens else ()),
-            *(self.external_auth.http.allowed_response_headers if self.external_auth else ()),
-        ]
-        return to_identity_headers(self.clients is not None, names)
+        names: list[str] = []
+        if self.tokens is not None:
+            names += self.tokens.claims.values()
+        if self.external_auth is not None:
+            names += self.external_auth.http.allowed_response_headers
+        return to_identity_headers(has_api_keys=self.clients is not None, names=names)
 
     @property
     def files(self) -> list[Path]:
         """The API key file and JWKS file that this section references."""
-        jwks_files = [] if self.tokens is None or self.tokens.is_remote else [Path(self.tokens.jwks)]
-        return jwks_files if self.clients is None else [self.clients, *jwks_files]
+        files = []
+        if self.clients is not None:
+            files.append(self.clients)
+        if self.tokens is not None and not self.tokens.is_remote:
+            files.append(Path(self.tokens.jwks))
+        return files
 
 
 class AttachedAccess(AccessRules):

@@ -9,15 +9,16 @@ from pydantic import AfterValidator, BeforeValidator, WrapValidator
 
 from meshq.core.http import has_control_chars, is_valid_path, split_headers
 from meshq.core.selectors import Address
-from meshq.gateway.matching import normalize_path
+from meshq.gateway.matching import MAX_HOST_CHARS, normalize_path
 from meshq.policies.model import StrictModel
 from meshq.policies.types import ADDRESS_ANNOTATION, Text, duration, matching_pattern, parsed_by
 
 _HOSTNAME = re.compile(r"(\*\.)?[a-z0-9]([a-z0-9-]*[a-z0-9])?(\.[a-z0-9]([a-z0-9-]*[a-z0-9])?)*", re.ASCII)
+_HEADER_NAME = re.compile(r"[!#$%&'*+.^_`|~0-9A-Za-z-]{1,256}", re.ASCII)
 
 
 def _validate_hostname(text: str) -> str:
-    if len(text) > 253 or _HOSTNAME.fullmatch(text) is None:
+    if len(text) > MAX_HOST_CHARS or _HOSTNAME.fullmatch(text) is None:
         raise ValueError(f"{text[:80]!r} is not a lower-case hostname such as shop.example or *.shop.example")
     return text
 
@@ -35,16 +36,16 @@ def _validate_path(text: str) -> str:
 
 
 def _validate_path_replacement(text: str) -> str:
-    return text and _validate_path(text)
+    return _validate_path(text) if text else ""
+
+
+def _is_forwarded(header_name: str) -> bool:
+    return bool(split_headers([(header_name.encode(), b"")]).headers)
 
 
 def _validate_header_name(text: str) -> str:
     """Reject header names that a filter may not change: Host, and headers that are not forwarded to the app."""
-    name = text.encode()
-    if (
-        not re.fullmatch(r"[!#$%&'*+.^_`|~0-9A-Za-z-]{1,256}", text, re.ASCII)
-        or not split_headers([(name, b"")]).headers
-    ):
+    if not _HEADER_NAME.fullmatch(text) or not _is_forwarded(text):
         raise ValueError(f"{text[:80]!r} is not a header that a gateway may set")
     if text.lower() == "host":
         raise ValueError("use urlRewrite with a hostname to change Host")

@@ -4,7 +4,7 @@ from collections.abc import Iterator
 from pathlib import Path
 
 from meshq.gateway.config.access import AccessRules
-from meshq.gateway.config.model import GatewayFile, LoadedConfig
+from meshq.gateway.config.model import GatewayFile, Listener, LoadedConfig
 from meshq.gateway.config.routes import ResponseMode, Rule
 from meshq.policies import yaml_file
 from meshq.policies.yaml_file import YamlDocument
@@ -35,10 +35,13 @@ def parse_config(text: str) -> GatewayFile:
     """
     document = YamlDocument(text, "listeners: and routes:")
     config = document.validate(GatewayFile, document.get(), strict=False)
-    errors = [
-        document.error_at(location, message)
-        for location, message in (*find_empty_values(document.get()), *_find_conflicts(config))
+    problems = [
+        *find_empty_values(document.get()),
+        *_find_kubernetes_conflicts(config),
+        *_find_listener_conflicts(config),
+        *_find_route_conflicts(config),
     ]
+    errors = [document.error_at(location, message) for location, message in problems]
     if errors:
         raise InvalidSettingsError(errors)
     return config
@@ -51,36 +54,36 @@ def find_empty_values(value: object, location: yaml_file.Location = ()) -> Itera
     """
     if value is None or (value == [] and location[-1] in ("networks", "audiences", "hostnames", "listeners")):
         yield location, "is empty: set a value, or remove the key"
-    elif isinstance(value, dict | list):
-        for key, item in value.items() if isinstance(value, dict) else enumerate(value):
+    elif isinstance(value, dict):
+        for key, item in value.items():
             yield from find_empty_values(item, (*location, key))
+    elif isinstance(value, list):
+        for index, item in enumerate(value):
+            yield from find_empty_values(item, (*location, index))
 
 
-def _find_conflicts(config: GatewayFile) -> Iterator[tuple[yaml_file.Location, str]]:
-    """Yield an error for each conflict between settings that are valid on their own."""
+def _find_kubernetes_conflicts(config: GatewayFile) -> Iterator[tuple[yaml_file.Location, str]]:
     if config.kubernetes is None and not config.routes:
         yield ("routes",), "is required"
     if config.kubernetes is not None and config.model_fields_set & {"listeners", "routes"}:
-        yield (
-            ("kubernetes",),
-            "listeners and routes come from Kubernetes when this is set, so remove them from the file",
-        )
+        message = "listeners and routes come from Kubernetes when this is set, so remove them from the file"
+        yield ("kubernetes",), message
     if config.kubernetes is not None and config.kubernetes.proxy_protocol and not config.trusted_proxies:
         yield ("kubernetes",), _NO_TRUSTED_PROXIES_MESSAGE
-    first_index_by_address: dict[tuple[int, str], int] = {}
-    first_listener_by_port = {entry.port: entry for entry in reversed(config.listeners)}
+
+
+def _find_listener_conflicts(config: GatewayFile) -> Iterator[tuple[yaml_file.Location, str]]:
+    seen_addresses = set()
+    first_listener_by_port: dict[int, Listener] = {}
     for index, listener in enumerate(config.listeners):
         location = ("listeners", index)
-        if first_index_by_address.setdefault((listener.port, listener.hostname), index) != index:
+        if (listener.port, listener.hostname) in seen_addresses:
             yield location, f"another listener has port {listener.port} and the same hostname"
-        first_on_port = first_listener_by_port[listener.port]
-        if (listener.tls is None) is not (first_on_port.tls is None):
+        seen_addresses.add((listener.port, listener.hostname))
+        first_on_port = first_listener_by_port.setdefault(listener.port, listener)
+        if (listener.tls is None) != (first_on_port.tls is None):
             yield location, f"either all listeners on port {listener.port} must set tls, or none"
-        elif (
-            listener.tls is not None
-            and first_on_port.tls is not None
-            and listener.tls.client_ca != first_on_port.tls.client_ca
-        ):
+        elif listener.tls and first_on_port.tls and listener.tls.client_ca != first_on_port.tls.client_ca:
             # Otherwise a client could pass the handshake for one host and then request another.
             yield location, f"all listeners on port {listener.port} must have the same clientCa"
         if listener.proxy_protocol is not first_on_port.proxy_protocol:
@@ -89,6 +92,9 @@ def _find_conflicts(config: GatewayFile) -> Iterator[tuple[yaml_file.Location, s
             yield location, f"all listeners on port {listener.port} must have the same http2 setting"
         if listener.proxy_protocol and not config.trusted_proxies:
             yield location, _NO_TRUSTED_PROXIES_MESSAGE
+
+
+def _find_route_conflicts(config: GatewayFile) -> Iterator[tuple[yaml_file.Location, str]]:
     listener_names = {entry.name for entry in config.listeners if entry.name}
     for index, route in enumerate(config.routes):
         for name in route.listeners:

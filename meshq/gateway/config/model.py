@@ -28,7 +28,7 @@ class Certificate(StrictModel):
 
     @property
     def files(self) -> list[Path]:
-        return [self.cert, self.key, *([] if self.client_ca is None else [self.client_ca])]
+        return [file for file in (self.cert, self.key, self.client_ca) if file is not None]
 
 
 class Listener(StrictModel):
@@ -53,7 +53,9 @@ class Listener(StrictModel):
     @property
     def is_http2_enabled(self) -> bool:
         """Whether the listener serves HTTP/2. Unless `http2` is set, only TLS listeners do."""
-        return self.tls is not None if self.http2 is None else self.http2
+        if self.http2 is not None:
+            return self.http2
+        return self.tls is not None
 
 
 class GatewayLimits(StrictModel):
@@ -129,20 +131,18 @@ class GatewayFile(StrictModel):
     @property
     def access_rules(self) -> list[AccessRules]:
         """Every `access` section in the configuration, at both route and rule level."""
-        sections = (
-            section for route in self.routes for section in (route.access, *(rule.access for rule in route.rules))
-        )
-        return [section for section in sections if section is not None]
+        return [section for route in self.routes for section in route.access_rules]
 
     @property
     def backends(self) -> list[Address | ServicePort | None]:
         """Every backend in the configuration, including mirrors and authorization servers."""
         rules = [rule for route in self.routes for rule in route.rules]
-        return [
-            *(ref.name for rule in rules for ref in rule.backend_refs or ()),
-            *(item.request_mirror.backend_ref.name for rule in rules for item in rule.filters if item.request_mirror),
-            *(access.external_auth.backend_ref.name for access in self.access_rules if access.external_auth),
+        backends = [ref.name for rule in rules for ref in rule.backend_refs or ()]
+        backends += [
+            item.request_mirror.backend_ref.name for rule in rules for item in rule.filters if item.request_mirror
         ]
+        backends += [access.external_auth.backend_ref.name for access in self.access_rules if access.external_auth]
+        return backends
 
 
 @dataclass(frozen=True, slots=True)

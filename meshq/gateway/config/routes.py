@@ -1,7 +1,7 @@
 """Schema of the gateway's routes: matches, filters, backends and rules."""
 
 import re
-from collections.abc import Iterator, Sequence
+from collections.abc import Sequence
 from enum import Enum
 from typing import Annotated, Any, Literal, Self
 
@@ -106,12 +106,10 @@ class PathModifier(StrictModel):
 
     @model_validator(mode="after")
     def _check_single_modifier(self) -> Self:
-        configured_keys = [
-            key for key in ("replace_full_path", "replace_prefix_match") if getattr(self, key) is not None
-        ]
-        if len(configured_keys) != 1:
+        if (self.replace_full_path is None) == (self.replace_prefix_match is None):
             raise ValueError("set exactly one of replaceFullPath and replacePrefixMatch")
-        if self.type is not None and self.type.lower() != configured_keys[0].replace("_", ""):
+        implied_type = "ReplacePrefixMatch" if self.replace_full_path is None else "ReplaceFullPath"
+        if self.type not in (None, implied_type):
             raise ValueError(f"type {self.type} does not match the replacement key that is set")
         return self
 
@@ -315,15 +313,16 @@ class Rule(StrictModel):
             raise ValueError("requestRedirect cannot be combined with backendRefs or urlRewrite: remove them")
         if not has_redirect and self.backend_refs is None:
             raise ValueError("list the services to forward requests to, as in backendRefs: [orders]")
-        if any(match.path.type == "Exact" for match in self.matches) and any(self._iter_prefix_replacements()):
+        if any(match.path.type == "Exact" for match in self.matches) and self._replaces_prefix():
             raise ValueError("replacePrefixMatch requires every match to have the path type PathPrefix")
         return self
 
-    def _iter_prefix_replacements(self) -> Iterator[bool]:
+    def _replaces_prefix(self) -> bool:
         for rule_filter in self.filters:
             modifier = rule_filter.request_redirect or rule_filter.url_rewrite
-            if modifier is not None and modifier.path is not None:
-                yield modifier.path.replace_prefix_match is not None
+            if modifier and modifier.path and modifier.path.replace_prefix_match is not None:
+                return True
+        return False
 
 
 class RejectingRule(Rule):
@@ -350,3 +349,8 @@ class HttpRoute(StrictModel):
     """The names of the listeners that serve the route. Default: all listeners."""
     rules: Annotated[tuple[Rule, ...], Field(min_length=1)]
     """The rules that map requests to services."""
+
+    @property
+    def access_rules(self) -> list[AccessRules]:
+        """The `access` sections of the route and of its rules."""
+        return [self.access] + [rule.access for rule in self.rules if rule.access is not None]

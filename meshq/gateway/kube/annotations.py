@@ -13,6 +13,7 @@ from typing import NamedTuple
 
 
 def _join_alternatives(patterns: str) -> str:
+    """Return a regular expression that matches any of the whitespace-separated `patterns`."""
     return f"(?:{'|'.join(patterns.split())})"
 
 

@@ -5,7 +5,7 @@ refers to a mesh service directly, with an optional selector (`orders@2`), and n
 """
 
 import re
-from collections.abc import Iterable
+from collections.abc import Iterable, Iterator
 from fnmatch import fnmatchcase
 from functools import cached_property
 
@@ -15,7 +15,14 @@ from meshq.core.selectors import parse_address
 from meshq.gateway.config.fields import ServicePort
 from meshq.gateway.config.model import KubernetesSettings
 from meshq.gateway.kube.annotations import review_annotations
-from meshq.gateway.kube.objects import GATEWAY_API_GROUP, MESH_API_GROUP, Kind, ObjectSnapshot, get_annotations
+from meshq.gateway.kube.objects import (
+    GATEWAY_API_GROUP,
+    MESH_API_GROUP,
+    Kind,
+    ObjectSnapshot,
+    Referrer,
+    get_annotations,
+)
 from meshq.gateway.kube.sidecars import Injection, find_sidecar_evidence, list_selected
 from meshq.http.client_pool import Endpoint
 from meshq.kube.gateway_api import Condition, unresolved_condition
@@ -64,9 +71,9 @@ class BackendResolver:
         return [prefix + message for message in review.errors], [prefix + message for message in warnings]
 
     def resolve(
-        self, ref: KubeObject, namespace: str, referrer: tuple[str, str] = (GATEWAY_API_GROUP, "HTTPRoute")
+        self, ref: KubeObject, namespace: str, referrer_group: str = GATEWAY_API_GROUP, referrer_kind: str = "HTTPRoute"
     ) -> ResolvedBackend:
-        """Resolve a backend reference of an object in `namespace`, whose group and kind are `referrer`."""
+        """Resolve a backend reference of an object in `namespace`."""
         group = ref.get("group") or ""
         kind = ref.get("kind") or "Service"
         name = ref["name"]
@@ -78,11 +85,12 @@ class BackendResolver:
         if group == MESH_API_GROUP and not self._has_namespaces:
             return self._resolve_mesh_address(name, namespace)
         target_namespace = ref.get("namespace") or namespace
-        target = target_namespace, name.partition("@")[0]
-        if not self._objects.is_reference_allowed((*referrer, namespace), "Service", target, group):
+        target_name = name.partition("@")[0]
+        referrer = Referrer(referrer_group, referrer_kind, namespace)
+        if not self._objects.is_reference_allowed(referrer, "Service", (target_namespace, target_name), group):
             message = (
-                f"no ReferenceGrant in {target_namespace} allows the kind {referrer[1]} in {namespace} "
-                f"to reference {qualified_kind} {target[1]}"
+                f"no ReferenceGrant in {target_namespace} allows the kind {referrer_kind} in {namespace} "
+                f"to reference {qualified_kind} {target_name}"
             )
             return None, unresolved_condition("RefNotPermitted", message)
         if group == MESH_API_GROUP:
@@ -104,7 +112,9 @@ class BackendResolver:
     def _get_mesh_service(self, service: KubeObject) -> str:
         """Return the identifier that a Service has once it is in the mesh, or "" if its name is invalid there."""
         namespace, name = get_namespaced_name(service)
-        return qualify(name, namespace if self._has_namespaces else "") if re.fullmatch(SERVICE_PATTERN, name) else ""
+        if not re.fullmatch(SERVICE_PATTERN, name):
+            return ""
+        return qualify(name, namespace if self._has_namespaces else "")
 
     def _may_have_endpoints(self, service: KubeObject) -> bool:
         name = "/".join(get_namespaced_name(service))
@@ -156,27 +166,33 @@ class BackendResolver:
         endpoints = set[Endpoint]()
         errors = set[str]()
         pod_ips = {ip for pod in list_selected(service, self._objects, Kind.POD) for ip in pod["ips"]}
-        # A pod of a dual-stack Service appears once for each family, and the gateway may have only the primary one.
-        families = (spec.get("ipFamilies") or ())[:1] if spec.get("selector") else ()
         meshed_endpoints = self._get_meshed_endpoints(backend.namespace)
-        for item in self._find_slices(service):
-            numbers = {entry.get("name") or "": entry.get("port") for entry in item.get("ports") or ()}
-            number = numbers.get(port.get("name") or "")
-            if not number or (families and item["addressType"] not in families):
+        for (address, number), target in self._iter_ready_endpoints(service, port.get("name") or ""):
+            error = self._check_endpoint(address, target, service, pod_ips)
+            if (address, number) in meshed_endpoints:
+                error = "it also belongs to a Service in the mesh"
+            if error:
+                errors.add(f"endpoint {address} of Service {backend} is not used, because {error}")
+            else:
+                endpoints.add((address, number))
+        self.endpoints[backend] = sorted(endpoints)
+        return unresolved_condition("RefNotPermitted", "; ".join(sorted(errors))) if errors else None
+
+    def _iter_ready_endpoints(self, service: KubeObject, port_name: str) -> Iterator[tuple[Endpoint, KubeObject]]:
+        """Yield each ready endpoint of one of the Service's ports, with its `targetRef`."""
+        spec = service["spec"]
+        # A pod of a dual-stack Service appears once for each family, and the gateway may have only the primary one.
+        primary_family = spec["ipFamilies"][0] if spec.get("selector") and spec.get("ipFamilies") else None
+        for endpoint_slice in self._find_slices(service):
+            numbers = {entry.get("name") or "": entry.get("port") for entry in endpoint_slice.get("ports") or ()}
+            number = numbers.get(port_name)
+            if not number or (primary_family and endpoint_slice["addressType"] != primary_family):
                 continue
-            for endpoint in item.get("endpoints") or ():
+            for endpoint in endpoint_slice.get("endpoints") or ():
                 if (endpoint.get("conditions") or {}).get("ready") is False:  # the API defines a missing value as ready
                     continue
                 address = endpoint["addresses"][0]  # the API defines no meaning for further addresses
-                error = self._check_endpoint(address, endpoint.get("targetRef") or {}, service, pod_ips)
-                if (address, number) in meshed_endpoints:
-                    error = "it also belongs to a Service in the mesh"
-                if error:
-                    errors.add(f"endpoint {address} of Service {backend} is not used, because {error}")
-                else:
-                    endpoints.add((address, number))
-        self.endpoints[backend] = sorted(endpoints)
-        return unresolved_condition("RefNotPermitted", "; ".join(sorted(errors))) if errors else None
+                yield (address, number), endpoint.get("targetRef") or {}
 
     def _find_slices(self, service: KubeObject) -> Iterable[KubeObject]:
         namespace, name = get_namespaced_name(service)
@@ -202,33 +218,35 @@ class BackendResolver:
                 return "its address is link-local or reserved"
         except ValueError:
             return "it is not an IP address"
-        if (ip := str(parse_ip_address(address))) in pod_ips:
+        ip = str(parse_ip_address(address))
+        if ip in pod_ips:
             return ""
-        namespace = get_namespaced_name(service)[0]
+        namespace, _ = get_namespaced_name(service)
         pods = list(self._pods_by_ip.get(ip, ()))
         if target.get("kind") == "Pod":
-            if (
-                pod := self._objects.get(Kind.POD, target.get("namespace") or namespace, target.get("name", ""))
-            ) is None:
+            pod = self._objects.get(Kind.POD, target.get("namespace") or namespace, target.get("name", ""))
+            if pod is None:
                 return "its pod is not known yet"
             pods.append(pod)
         if any(pod["injection"] is Injection.ENABLED for pod in pods):
             return "its pod has a sidecar"
         if service["spec"].get("selector") and any(pod["metadata"]["namespace"] != namespace for pod in pods):
             return "its pod is in another namespace"
-        return "it is another Service" if ip in self._cluster_ips and ip not in _get_cluster_ips(service) else ""
+        if ip in self._cluster_ips and ip not in _get_cluster_ips(service):
+            return "it is another Service"
+        return ""
 
     @cached_property
     def _pods_by_ip(self) -> dict[str, list[KubeObject]]:
         pods: dict[str, list[KubeObject]] = {}
-        for pod in self._objects.find(Kind.POD, None):
+        for pod in self._objects.find(Kind.POD, namespace=None):
             for ip in pod["ips"]:
                 pods.setdefault(ip, []).append(pod)
         return pods
 
     @cached_property
     def _cluster_ips(self) -> set[str]:
-        return {ip for service in self._objects.find(Kind.SERVICE, None) for ip in _get_cluster_ips(service)}
+        return {ip for service in self._objects.find(Kind.SERVICE, namespace=None) for ip in _get_cluster_ips(service)}
 
 
 def _get_cluster_ips(service: KubeObject) -> set[str]:

@@ -86,7 +86,7 @@ class FailedWrite(NamedTuple):
     """The last error and the backoff state of a write to the Kubernetes API."""
 
     error: str = ""
-    backoff_seconds: float = RETRY_DELAY_SECONDS / 2
+    backoff_seconds: float = RETRY_DELAY_SECONDS / 2  # the first failure doubles it
     retry_at: float = 0.0
     """Event loop time of the next retry, in seconds."""
 
@@ -161,10 +161,11 @@ class KubernetesController:
             KubernetesApiError: The objects cannot be listed, or the resulting configuration is invalid.
         """
         # The CRD affects only the GatewayClass status, so startup does not require permission to read it.
-        caches = (cache for kind, cache in self._caches.items() if kind is not Kind.DEFINITION)
-        await asyncio.gather(*(cache.refresh() for cache in (*caches, *self._secret_caches.values())))
+        caches = [cache for kind, cache in self._caches.items() if kind is not Kind.DEFINITION]
+        caches += self._secret_caches.values()
+        await asyncio.gather(*(cache.refresh() for cache in caches))
         try:
-            await self._reconcile(ReplicaState(frozenset(), port_errors={}, is_leader=False))
+            await self._reconcile(ReplicaState(mesh_services=frozenset(), port_errors={}, is_leader=False))
         except InvalidSettingsError as error:
             raise KubernetesApiError(str(error)) from error
 
@@ -197,10 +198,11 @@ class KubernetesController:
     def _update_secret_caches(self) -> None:
         settings = self._base_config.config.kubernetes
         assert settings is not None
+        own_namespace = settings.service.partition("/")[0]
         self._secret_caches = {
             (kind, namespace): self._secret_caches.get((kind, namespace)) or self._create_cache(kind, namespace)
             for kind in SECRET_TYPES
-            for namespace in settings.secret_namespaces or (settings.service.partition("/")[0],)
+            for namespace in settings.secret_namespaces or [own_namespace]
         }
 
     def _watch_secrets(self) -> None:
@@ -281,18 +283,18 @@ class KubernetesController:
         now = datetime.fromtimestamp(self._clock.mesh_ms() // 1000, UTC).strftime("%Y-%m-%dT%H:%M:%SZ")
         with TemporaryDirectory(prefix="meshq-", dir=TMPFS_DIR) as temp_dir:
             store_certificate = partial(_store_certificate, Path(temp_dir), self._is_valid_key_pair)
-            future = asyncio.get_running_loop().run_in_executor(
-                None,
+            translate = partial(
                 translate_objects,
-                objects,
-                settings,
-                state.mesh_services,
-                state.port_errors,
-                store_certificate,
-                now,
-                self._max_body_bytes,
-                self._has_namespaces,
+                objects=objects,
+                settings=settings,
+                mesh_services=state.mesh_services,
+                port_errors=state.port_errors,
+                store_certificate=store_certificate,
+                now=now,
+                max_body_bytes=self._max_body_bytes,
+                has_namespaces=self._has_namespaces,
             )
+            future = asyncio.get_running_loop().run_in_executor(None, translate)
             try:
                 translation = await asyncio.shield(future)
             finally:
@@ -323,13 +325,14 @@ class KubernetesController:
         failed_writes: dict[tuple[str, str], FailedWrite] = {}
         while True:
             next_retry_at = min((failure.retry_at for failure in failed_writes.values()), default=None)
-            await wait_for_event(
-                self._write_needed, None if next_retry_at is None else max(0.0, next_retry_at - clock())
-            )
+            timeout = None if next_retry_at is None else max(0.0, next_retry_at - clock())
+            await wait_for_event(self._write_needed, timeout)
             self._write_needed.clear()
             previous_failed_writes = failed_writes
             failed_writes = {}
-            for key, write in () if self._translation is None else self._iter_pending_writes(self._translation):
+            if self._translation is None:
+                continue
+            for key, write in self._iter_pending_writes(self._translation):
                 last_failure = previous_failed_writes.get(key, FailedWrite())
                 if clock() < last_failure.retry_at:
                     failed_writes[key] = last_failure
@@ -339,10 +342,9 @@ class KubernetesController:
                 except KubernetesApiError as error:
                     backoff = min(2 * last_failure.backoff_seconds, MAX_BACKOFF_SECONDS)
                     failed_writes[key] = FailedWrite(str(error), backoff, clock() + backoff)
-            for message in sorted(
-                {failure.error for failure in failed_writes.values()}
-                - {failure.error for failure in previous_failed_writes.values()}
-            ):
+            errors = {failure.error for failure in failed_writes.values()}
+            logged_errors = {failure.error for failure in previous_failed_writes.values()}
+            for message in sorted(errors - logged_errors):
                 logger.warning("failed to update a Kubernetes object: %s; retrying", message)
 
     async def _refresh_events(self) -> None:
@@ -384,13 +386,13 @@ def _store_certificate(temp_dir: Path, is_valid_key_pair: KeyPairValidator, secr
     The file names are content digests, so a renewed certificate changes the configuration.
     """
     data = secret.get("data") or {}
-    cert_and_key = [b64decode(data.get(key) or "") for key in ("tls.crt", "tls.key")]
-    name = sha256(b"\0".join(cert_and_key)).hexdigest()
-    file_names = {"cert": f"{name}.crt", "key": f"{name}.key"}
-    for file_name, content in zip(file_names.values(), cert_and_key, strict=True):
-        (temp_dir / file_name).write_bytes(content)
-    return (
-        Certificate.model_validate(file_names)
-        if is_valid_key_pair(*(temp_dir / file_name for file_name in file_names.values()))
-        else None
-    )
+    cert = b64decode(data.get("tls.crt") or "")
+    key = b64decode(data.get("tls.key") or "")
+    digest = sha256(cert + b"\0" + key).hexdigest()
+    cert_file = temp_dir / f"{digest}.crt"
+    key_file = temp_dir / f"{digest}.key"
+    cert_file.write_bytes(cert)
+    key_file.write_bytes(key)
+    if not is_valid_key_pair(cert_file, key_file):
+        return None
+    return Certificate.model_validate({"cert": cert_file.name, "key": key_file.name})

@@ -16,6 +16,7 @@ from meshq.gateway.kube.objects import (
     GATEWAY_CLASS_CRD,
     Kind,
     ObjectSnapshot,
+    Referrer,
     StatusUpdate,
     get_annotations,
 )
@@ -35,26 +36,44 @@ CertificateWriter = Callable[[KubeObject], Certificate | None]
 """Stores a Secret's certificate where a listener can load it. Returns None if the certificate is invalid."""
 HTTP_ROUTE_KIND = {"group": GATEWAY_API_GROUP, "kind": "HTTPRoute"}
 SUPPORTED_FEATURES = (
-    *(
-        "Gateway",
-        "GatewayAddressEmpty",
-        "GatewayHTTPListenerIsolation",
-        "GatewayHTTPSListenerDetectMisdirectedRequests",
-    ),
-    *("GatewayPort8080", "HTTPRoute"),
-    *("HTTPRoute303RedirectStatusCode", "HTTPRoute307RedirectStatusCode", "HTTPRoute308RedirectStatusCode"),
-    *("HTTPRouteBackendRequestHeaderModification", "HTTPRouteBackendTimeout", "HTTPRouteCORS", "HTTPRouteHostRewrite"),
-    *("HTTPRouteMethodMatching", "HTTPRouteNamedRouteRule", "HTTPRouteParentRefPort", "HTTPRoutePathRedirect"),
-    *("HTTPRoutePathRewrite", "HTTPRoutePortRedirect", "HTTPRouteQueryParamMatching", "HTTPRouteRequestMirror"),
-    *("HTTPRouteRequestMultipleMirrors", "HTTPRouteRequestPercentageMirror", "HTTPRouteRequestTimeout"),
-    *("HTTPRouteResponseHeaderModification", "HTTPRouteSchemeRedirect", "ReferenceGrant"),
+    "Gateway",
+    "GatewayAddressEmpty",
+    "GatewayHTTPListenerIsolation",
+    "GatewayHTTPSListenerDetectMisdirectedRequests",
+    "GatewayPort8080",
+    "HTTPRoute",
+    "HTTPRoute303RedirectStatusCode",
+    "HTTPRoute307RedirectStatusCode",
+    "HTTPRoute308RedirectStatusCode",
+    "HTTPRouteBackendRequestHeaderModification",
+    "HTTPRouteBackendTimeout",
+    "HTTPRouteCORS",
+    "HTTPRouteHostRewrite",
+    "HTTPRouteMethodMatching",
+    "HTTPRouteNamedRouteRule",
+    "HTTPRouteParentRefPort",
+    "HTTPRoutePathRedirect",
+    "HTTPRoutePathRewrite",
+    "HTTPRoutePortRedirect",
+    "HTTPRouteQueryParamMatching",
+    "HTTPRouteRequestMirror",
+    "HTTPRouteRequestMultipleMirrors",
+    "HTTPRouteRequestPercentageMirror",
+    "HTTPRouteRequestTimeout",
+    "HTTPRouteResponseHeaderModification",
+    "HTTPRouteSchemeRedirect",
+    "ReferenceGrant",
 )
 """The supported Gateway API features, sorted as the API requires. `make conformance` tests each of them."""
 MAX_STATUS_ADDRESSES = 16
 """The Gateway API's limit on the number of addresses in a status."""
 NO_PARAMETERS_MESSAGE = "remove {}: this gateway does not support parameters"
-
 UNUSABLE_ADDRESSES_MESSAGE = "the gateway can use only the addresses of Service {}: remove `addresses`"
+_PROGRAMMED_CONDITION = Condition("Programmed", is_true=True, reason="Programmed")
+
+
+def _unprogrammed_condition(reason: str, message: str) -> Condition:
+    return Condition("Programmed", is_true=False, reason=reason, message=message)
 
 
 @dataclass(frozen=True, slots=True)
@@ -86,7 +105,8 @@ class GatewayListener:
             case "Selector":
                 selector = allowed_namespaces.get("selector")
                 return selector is not None and matches_selector(selector, labels)
-        return namespace == self.gateway_name[0]
+        gateway_namespace, _ = self.gateway_name
+        return namespace == gateway_namespace
 
 
 def list_managed_gateway_classes(objects: ObjectSnapshot) -> Sequence[KubeObject]:
@@ -98,7 +118,7 @@ def list_managed_gateway_classes(objects: ObjectSnapshot) -> Sequence[KubeObject
 
 
 def list_managed_gateways(objects: ObjectSnapshot) -> Sequence[KubeObject]:
-    class_names = {get_namespaced_name(obj)[1] for obj in list_managed_gateway_classes(objects)}
+    class_names = {obj["metadata"]["name"] for obj in list_managed_gateway_classes(objects)}
     return [obj for obj in objects.list_objects(Kind.GATEWAY) if obj["spec"]["gatewayClassName"] in class_names]
 
 
@@ -122,19 +142,19 @@ def _get_supported_features(objects: ObjectSnapshot) -> KubeObject:
     Some releases lack the field. The experimental channels of 1.0 and 1.1 expect strings, and 1.0 accepts only the
     feature names in its own schema.
     """
-    crd = objects.get(Kind.DEFINITION, "", GATEWAY_CLASS_CRD)
+    crd = objects.get(Kind.DEFINITION, namespace="", name=GATEWAY_CLASS_CRD)
     versions = () if crd is None else crd["spec"]["versions"]
     schema = next((item["schema"]["openAPIV3Schema"] for item in versions if item["name"] == "v1"), None)
-    field_schema = schema and schema["properties"]["status"]["properties"].get("supportedFeatures")
+    if not schema:
+        return {}
+    field_schema = schema["properties"]["status"]["properties"].get("supportedFeatures")
     if not field_schema:
         return {}
-    is_string_list = field_schema["items"]["type"] == "string"
     allowed_features = field_schema["items"].get("enum", SUPPORTED_FEATURES)
-    return {
-        "supportedFeatures": [
-            item if is_string_list else {"name": item} for item in SUPPORTED_FEATURES if item in allowed_features
-        ]
-    }
+    features = [feature for feature in SUPPORTED_FEATURES if feature in allowed_features]
+    if field_schema["items"]["type"] == "string":
+        return {"supportedFeatures": features}
+    return {"supportedFeatures": [{"name": feature} for feature in features]}
 
 
 # --- Listeners --------------------------------------------------------------------------------------------------------
@@ -146,7 +166,7 @@ def review_gateway(gateway: KubeObject, objects: ObjectSnapshot, settings: Kuber
     If the Gateway is accepted, the condition's message lists the settings that are ignored.
     """
     spec = gateway["spec"]
-    gateway_class = objects.get(Kind.GATEWAY_CLASS, "", spec["gatewayClassName"])
+    gateway_class = objects.get(Kind.GATEWAY_CLASS, namespace="", name=spec["gatewayClassName"])
     if has_parameters_ref(gateway):
         return rejected_condition("InvalidParameters", NO_PARAMETERS_MESSAGE.format("infrastructure.parametersRef"))
     if gateway_class is not None and gateway_class["spec"].get("parametersRef"):
@@ -162,9 +182,9 @@ def review_gateway(gateway: KubeObject, objects: ObjectSnapshot, settings: Kuber
         *check_unknown_fields(spec, known_fields, "spec"),
         *check_unknown_fields(tls, "frontend backend", "tls"),
     ]
+    listener_namespaces = (spec.get("allowedListeners") or {}).get("namespaces") or {}
     ignored_fields = {
-        "allowedListeners": ((spec.get("allowedListeners") or {}).get("namespaces") or {}).get("from", "None")
-        != "None",
+        "allowedListeners": listener_namespaces.get("from", "None") != "None",
         "defaultScope": spec.get("defaultScope", "None") != "None",
         "backendTLS": spec.get("backendTLS"),
         "tls.backend": tls.get("backend"),
@@ -176,11 +196,9 @@ def review_gateway(gateway: KubeObject, objects: ObjectSnapshot, settings: Kuber
         errors += [f"infrastructure requires servicePerGateway: {error}" for error in annotation_review.errors]
         ignored_fields |= {f"infrastructure.{key}": infrastructure.get(key) for key in ("annotations", "labels")}
     warnings += [f"{name} is not supported and is ignored" for name, value in ignored_fields.items() if value]
-    return (
-        rejected_condition("Invalid", "; ".join(errors))
-        if errors
-        else ACCEPTED_CONDITION._replace(message="; ".join(warnings))
-    )
+    if errors:
+        return rejected_condition("Invalid", "; ".join(errors))
+    return ACCEPTED_CONDITION._replace(message="; ".join(warnings))
 
 
 def translate_listeners(
@@ -191,7 +209,7 @@ def translate_listeners(
     port_owners: PortOwners,
     store_certificate: CertificateWriter,
 ) -> Sequence[GatewayListener]:
-    """Translate each listener of a Gateway. `review` is the condition returned by `review_gateway`."""
+    """Translate each listener of a Gateway. `gateway_accepted` is the condition returned by `review_gateway`."""
     return [
         _translate_listener(
             gateway=gateway,
@@ -215,49 +233,50 @@ def _translate_listener(
     port_owners: PortOwners,
     store_certificate: CertificateWriter,
 ) -> GatewayListener:
-    owner = "/".join((*get_namespaced_name(gateway), listener_spec["name"]))
+    namespace, gateway_name = get_namespaced_name(gateway)
+    owner = f"{namespace}/{gateway_name}/{listener_spec['name']}"
+    port = listener_spec["port"]
     hostname = listener_spec.get("hostname") or ""
     is_tls = listener_spec["protocol"] == "HTTPS"
-    accepted_condition = (
-        _check_listener(gateway, listener_spec, frontend)
-        if gateway_accepted.is_true
-        else rejected_condition("Invalid", gateway_accepted.message)
-    )
-    conflict = None
-    if accepted_condition.is_true:
-        conflict = _find_protocol_conflict(gateway, listener_spec) or port_owners.claim(
-            frontend.ports[listener_spec["port"]], hostname, is_tls, owner
-        )
-    if listener_spec["protocol"] in ("HTTP", "HTTPS", "TLS") and listener_spec["port"] in frontend.ports:
-        port_owners.reserve(frontend.ports[listener_spec["port"]], hostname, owner)
-    conflicted_condition = Condition("Conflicted", is_true=False, reason="NoConflicts")
-    if conflict is not None:
-        accepted_condition = conflict
-        conflicted_condition = Condition("Conflicted", is_true=True, reason=conflict.reason, message=conflict.message)
-    route_kinds, resolved_refs_condition = _resolve_route_kinds(listener_spec)
+    if gateway_accepted.is_true:
+        accepted = _check_listener(gateway, listener_spec, frontend)
+    else:
+        accepted = rejected_condition("Invalid", gateway_accepted.message)
+
+    conflicted = Condition("Conflicted", is_true=False, reason="NoConflicts")
+    if accepted.is_true:
+        conflict = _find_protocol_conflict(gateway, listener_spec)
+        if conflict is None:
+            conflict = port_owners.claim(frontend.ports[port], hostname, is_tls, owner)
+        if conflict is not None:
+            accepted = conflict
+            conflicted = Condition("Conflicted", is_true=True, reason=conflict.reason, message=conflict.message)
+    if listener_spec["protocol"] in ("HTTP", "HTTPS", "TLS") and port in frontend.ports:
+        port_owners.reserve(frontend.ports[port], hostname, owner)
+
+    route_kinds, resolved_refs = _resolve_route_kinds(listener_spec)
     certificate = None
     if is_tls:
-        certificate, certificate_condition = _resolve_certificate_ref(
-            gateway, listener_spec, objects, store_certificate
-        )
-        resolved_refs_condition = resolved_refs_condition if certificate_condition.is_true else certificate_condition
+        certificate, resolved_certificate = _resolve_certificate_ref(gateway, listener_spec, objects, store_certificate)
+        if not resolved_certificate.is_true:
+            resolved_refs = resolved_certificate
+
     config = None
-    if accepted_condition.is_true and (certificate is not None or not is_tls):
-        config = build_listener(owner, frontend.ports[listener_spec["port"]], hostname, certificate)
-    if accepted_condition.is_true and listener_spec["port"] in frontend.port_errors:
-        accepted_condition = rejected_condition("PortUnavailable", frontend.port_errors[listener_spec["port"]])
-    message = "; ".join(
-        condition.message for condition in (accepted_condition, resolved_refs_condition) if not condition.is_true
-    )
-    programmed_condition = Condition("Programmed", is_true=False, reason="Invalid", message=message)
-    if config is not None and accepted_condition.is_true:
-        programmed_condition = Condition("Programmed", is_true=True, reason="Programmed")
+    if accepted.is_true and (certificate is not None or not is_tls):
+        config = build_listener(owner, frontend.ports[port], hostname, certificate)
+    if accepted.is_true and port in frontend.port_errors:
+        accepted = rejected_condition("PortUnavailable", frontend.port_errors[port])
+
+    programmed = _PROGRAMMED_CONDITION
+    if config is None or not accepted.is_true:
+        message = "; ".join(condition.message for condition in (accepted, resolved_refs) if not condition.is_true)
+        programmed = _unprogrammed_condition("Invalid", message)
     return GatewayListener(
-        get_namespaced_name(gateway),
-        listener_spec,
-        route_kinds,
-        config,
-        (accepted_condition, conflicted_condition, resolved_refs_condition, programmed_condition),
+        gateway_name=(namespace, gateway_name),
+        spec=listener_spec,
+        route_kinds=route_kinds,
+        config=config,
+        conditions=(accepted, conflicted, resolved_refs, programmed),
     )
 
 
@@ -299,7 +318,8 @@ def _has_unusable_addresses(gateway: KubeObject, frontend: FrontendService) -> b
     requested_addresses = {
         address["value"] for address in gateway["spec"].get("addresses") or () if address.get("value")
     }
-    return not requested_addresses <= {value for _, value in frontend.addresses}
+    service_addresses = {value for _, value in frontend.addresses}
+    return not requested_addresses.issubset(service_addresses)
 
 
 def _find_protocol_conflict(gateway: KubeObject, listener_spec: KubeObject) -> Condition | None:
@@ -310,7 +330,7 @@ def _find_protocol_conflict(gateway: KubeObject, listener_spec: KubeObject) -> C
     protocols = {
         sibling["protocol"] for sibling in gateway["spec"]["listeners"] if sibling["port"] == listener_spec["port"]
     }
-    if not protocols >= {"HTTP", "HTTPS"}:
+    if not protocols.issuperset({"HTTP", "HTTPS"}):
         return None
     detail = f"the Gateway has both HTTP and HTTPS on port {listener_spec['port']}: move one listener to another port"
     return rejected_condition("ProtocolConflict", detail)
@@ -323,7 +343,9 @@ def has_parameters_ref(gateway: KubeObject) -> bool:
 def _requires_client_certificates(gateway: KubeObject, port: int) -> bool:
     frontend_tls = (gateway["spec"].get("tls") or {}).get("frontend") or {}
     port_settings = [entry.get("tls") or {} for entry in frontend_tls.get("perPort") or () if entry["port"] == port]
-    return any(entry.get("validation") for entry in port_settings or [frontend_tls.get("default") or {}])
+    if not port_settings:
+        port_settings = [frontend_tls.get("default") or {}]
+    return any(entry.get("validation") for entry in port_settings)
 
 
 def _resolve_route_kinds(listener_spec: KubeObject) -> tuple[Sequence[KubeObject], Condition]:
@@ -349,10 +371,11 @@ def _resolve_certificate_ref(
         return None, unresolved_condition(
             "InvalidCertificateRef", "tls.certificateRefs must contain exactly one Secret"
         )
-    gateway_namespace = get_namespaced_name(gateway)[0]
+    gateway_namespace, _ = get_namespaced_name(gateway)
     name = refs[0]["name"]
     namespace = refs[0].get("namespace") or gateway_namespace
-    if not objects.is_reference_allowed((GATEWAY_API_GROUP, "Gateway", gateway_namespace), "Secret", (namespace, name)):
+    referrer = Referrer(GATEWAY_API_GROUP, "Gateway", gateway_namespace)
+    if not objects.is_reference_allowed(referrer, "Secret", (namespace, name)):
         message = f"no ReferenceGrant in {namespace} allows Gateways in {gateway_namespace} to reference Secret {name}"
         return None, unresolved_condition("RefNotPermitted", message)
     certificate, error = load_secret_certificate(objects, namespace, name, store_certificate)
@@ -370,7 +393,9 @@ def load_secret_certificate(
     except ValueError as error:
         return None, str(error)
     certificate = store_certificate(secret)
-    return certificate, "" if certificate else f"Secret {name} in {namespace} has no valid certificate and key"
+    if certificate is None:
+        return None, f"Secret {name} in {namespace} has no valid certificate and key"
+    return certificate, ""
 
 
 # --- Status -----------------------------------------------------------------------------------------------------------
@@ -387,41 +412,25 @@ def build_gateway_status(
     accepted_condition = gateway_accepted
     if invalid_names and gateway_accepted.is_true:
         message = "; ".join(filter(None, [f"invalid listeners: {', '.join(invalid_names)}", gateway_accepted.message]))
+        has_valid_listener = len(invalid_names) < len(gateway_listeners)
         accepted_condition = Condition(
-            "Accepted", len(invalid_names) < len(gateway_listeners), "ListenersNotValid", message
+            "Accepted", is_true=has_valid_listener, reason="ListenersNotValid", message=message
         )
-    programmed_condition = Condition("Programmed", is_true=True, reason="Programmed")
-    if frontend.addresses and _has_unusable_addresses(gateway, frontend):
-        programmed_condition = Condition(
-            "Programmed",
-            is_true=False,
-            reason="AddressNotUsable",
-            message=UNUSABLE_ADDRESSES_MESSAGE.format(frontend.name),
-        )
-    elif not accepted_condition.is_true:
-        programmed_condition = Condition(
-            "Programmed", is_true=False, reason="Invalid", message=accepted_condition.message
-        )
-    elif not frontend.addresses:
-        programmed_condition = Condition(
-            "Programmed",
-            is_true=False,
-            reason="AddressNotAssigned",
-            message=f"Service {frontend.name} has no address yet",
-        )
+    programmed_condition = _check_programmed(gateway, accepted_condition, frontend)
     current_status = gateway.get("status") or {}
     previous_conditions = {
         listener["name"]: listener.get("conditions") or () for listener in current_status.get("listeners") or ()
     }
-    listeners = [
-        {
-            "name": (name := listener.spec["name"]),
+    listeners = []
+    for listener in gateway_listeners:
+        name = listener.spec["name"]
+        listener_status = {
+            "name": name,
             "supportedKinds": list(listener.route_kinds),
             "attachedRoutes": len(listener.attached_routes),
             "conditions": serialize_conditions(listener.conditions, gateway, previous_conditions.get(name, ()), now),
         }
-        for listener in gateway_listeners
-    ]
+        listeners.append(listener_status)
     status = {
         "addresses": [{"type": kind, "value": value} for kind, value in frontend.addresses[:MAX_STATUS_ADDRESSES]],
         "conditions": serialize_conditions(
@@ -430,3 +439,13 @@ def build_gateway_status(
         "listeners": listeners,
     }
     return StatusUpdate(Kind.GATEWAY, gateway, status)
+
+
+def _check_programmed(gateway: KubeObject, accepted: Condition, frontend: FrontendService) -> Condition:
+    if frontend.addresses and _has_unusable_addresses(gateway, frontend):
+        return _unprogrammed_condition("AddressNotUsable", UNUSABLE_ADDRESSES_MESSAGE.format(frontend.name))
+    if not accepted.is_true:
+        return _unprogrammed_condition("Invalid", accepted.message)
+    if not frontend.addresses:
+        return _unprogrammed_condition("AddressNotAssigned", f"Service {frontend.name} has no address yet")
+    return _PROGRAMMED_CONDITION

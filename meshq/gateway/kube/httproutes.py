@@ -7,6 +7,7 @@ import re
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, field
+from functools import partial
 from typing import Literal
 
 from pydantic import ValidationError
@@ -81,12 +82,13 @@ def parse_rules(
     """
     parsed_rules = ParsedRules(errors=list(route_errors))
 
-    def resolve(ref: KubeObject) -> str | ServicePort | None:
+    def resolve(ref: KubeObject, errors: list[str]) -> str | ServicePort | None:
         address, problem = backend_resolver.resolve(ref, namespace)
         if problem is not None:
             parsed_rules.unresolved_refs.append(problem)
         if address is not None:
-            service_errors, warnings = backend_resolver.review_service(ref, namespace, isinstance(address, str))
+            is_meshed = isinstance(address, str)
+            service_errors, warnings = backend_resolver.review_service(ref, namespace, is_meshed)
             errors.extend(service_errors)
             parsed_rules.warnings += warnings
         return address
@@ -96,7 +98,7 @@ def parse_rules(
         rule = None
         errors = list[str]()
         try:
-            rule, policy_errors = policies.apply(_parse_rule(rule_spec, resolve), rule_names)
+            rule, policy_errors = policies.apply(_parse_rule(rule_spec, partial(resolve, errors=errors)), rule_names)
             errors += policy_errors
         except ValidationError as error:
             validation_errors = YamlDocument({"rules": list(rule_specs)}).convert_errors(error, ("rules", index))
@@ -147,17 +149,17 @@ def _build_covering_conditions(match: KubeObject) -> MatchConditions:
     path = match.get("path") or {}
     kind = path.get("type", "PathPrefix")
     value = path.get("value", "/")
-    normalized_path = (
-        normalize_path(value.encode()) if kind in ("Exact", "PathPrefix") and value.startswith("/") else None
-    )
+    normalized_path = None
+    if kind in ("Exact", "PathPrefix") and value.startswith("/"):
+        normalized_path = normalize_path(value.encode())
     if normalized_path is None:
         # Patterns are matched against normalised paths, in which `%20`, `;` and `//` do not occur.
         is_usable_regex = kind == REGEX_MATCH_TYPE and not re.search("[%;]|//", value)
         patterns.append(RegexMatch("path", name=b"", expression=value if is_usable_regex else ""))
+        normalized_path = b""
     is_exact = kind == "Exact"
-    prefix = (normalized_path or b"") if is_exact else (normalized_path or b"").rstrip(b"/")
     return MatchConditions(
-        path=prefix,
+        path=normalized_path if is_exact else normalized_path.rstrip(b"/"),
         is_exact=is_exact,
         method=(match.get("method") or "").encode(),
         headers=headers,
@@ -171,11 +173,10 @@ def _parse_rule(rule_spec: KubeObject, resolve: Callable[[KubeObject], str | Ser
     refs = rule_spec.get("backendRefs") or ()
     addresses = [resolve(ref) for ref in refs]
     data = {key: value for key, value in rule_spec.items() if is_set(value)}
-    data["backendRefs"] = [
-        {key: value for key, value in ref.items() if key not in _REFERENCE_KEYS and is_set(value)}
-        | {"name": address or UNRESOLVED_BACKEND_PLACEHOLDER}
-        for address, ref in zip(addresses, refs, strict=True)
-    ]
+    data["backendRefs"] = []
+    for address, ref in zip(addresses, refs, strict=True):
+        options = {key: value for key, value in ref.items() if key not in _REFERENCE_KEYS and is_set(value)}
+        data["backendRefs"].append({**options, "name": address or UNRESOLVED_BACKEND_PLACEHOLDER})
     data["filters"] = list(_resolve_filters(rule_spec.get("filters") or (), resolve))
     data["timeouts"] = {key: _convert_duration(value) for key, value in (rule_spec.get("timeouts") or {}).items()}
     rule = Rule.model_validate(data)
@@ -200,7 +201,8 @@ def _resolve_filters(
 
 def _convert_duration(text: str) -> str:
     """Convert a Gateway API duration to milliseconds: `1h30m` becomes `5400000ms`."""
-    return f"{sum(int(number) * _MS_PER_UNIT[unit] for number, unit in _DURATION_PART.findall(text))}ms"
+    total_ms = sum(int(number) * _MS_PER_UNIT[unit] for number, unit in _DURATION_PART.findall(text))
+    return f"{total_ms}ms"
 
 
 # --- Attaching routes to listeners ------------------------------------------------------------------------------------
@@ -268,9 +270,8 @@ def translate_route(
 
 
 def _build_route_conditions(accepted_condition: Condition, parsed_rules: ParsedRules) -> Iterator[Condition]:
-    yield accepted_condition._replace(
-        message="; ".join(filter(None, dict.fromkeys([accepted_condition.message, *parsed_rules.warnings])))
-    )
+    distinct_messages = dict.fromkeys([accepted_condition.message, *parsed_rules.warnings])
+    yield accepted_condition._replace(message="; ".join(text for text in distinct_messages if text))
     if parsed_rules.unresolved_refs:
         message = "; ".join(dict.fromkeys(condition.message for condition in parsed_rules.unresolved_refs))
         yield unresolved_condition(parsed_rules.unresolved_refs[0].reason, message)
@@ -320,6 +321,8 @@ def _hostnames_overlap(first: str, second: str) -> bool:
     """Return whether any host matches both patterns. An empty pattern matches every host."""
     if not first or not second or first == second:
         return True
-    return (first.startswith("*") and second.endswith(first[1:])) or (
-        second.startswith("*") and first.endswith(second[1:])
-    )
+    return _is_covered_by_wildcard(first, second) or _is_covered_by_wildcard(second, first)
+
+
+def _is_covered_by_wildcard(hostname: str, pattern: str) -> bool:
+    return pattern.startswith("*") and hostname.endswith(pattern.removeprefix("*"))

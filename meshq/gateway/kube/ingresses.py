@@ -42,10 +42,8 @@ _HTTPS_REDIRECT_FILTER = Filter.model_validate({"requestRedirect": {"scheme": "h
 
 def list_managed_ingresses(objects: ObjectSnapshot) -> Sequence[KubeObject]:
     classes = objects.list_objects(Kind.INGRESS_CLASS)
-    class_names = {
-        INGRESS_CLASS_NAME,
-        *(get_namespaced_name(obj)[1] for obj in classes if obj["spec"].get("controller") == CONTROLLER_NAME),
-    }
+    class_names = {obj["metadata"]["name"] for obj in classes if obj["spec"].get("controller") == CONTROLLER_NAME}
+    class_names.add(INGRESS_CLASS_NAME)
     return [obj for obj in objects.list_objects(Kind.INGRESS) if _get_class_name(obj) in class_names]
 
 
@@ -56,7 +54,7 @@ def _get_class_name(ingress: KubeObject) -> str:
 class IngressTranslator:
     """Collects the listeners, routes, statuses and warnings of Ingresses, which are added one at a time.
 
-    `ports` is shared with the Gateway translation, so that the older object wins a conflict.
+    `port_owners` is shared with the Gateway translation, so that the older object wins a conflict.
     """
 
     def __init__(
@@ -81,14 +79,17 @@ class IngressTranslator:
         """Routes to default backends. They must be ordered after `routes`, so as not to shadow a `/` path."""
         self.statuses: list[StatusUpdate] = []
         self.warnings: list[ObjectWarning] = []
-        self._host_errors = {
-            host: f"requests for host {host or '*'} are rejected, because annotation {key} of Ingress "
-            f"{'/'.join(get_namespaced_name(ingress))} applies to the whole host"
-            for ingress in list_managed_ingresses(objects)
-            for key in self._review_annotations(ingress).unsupported_keys
-            if _HOST_WIDE_ANNOTATION.search(key)
-            for host in _group_paths_by_host(ingress["spec"])
-        }
+        self._host_errors = dict(self._iter_host_errors())
+
+    def _iter_host_errors(self) -> Iterator[tuple[str, str]]:
+        """Yield (host, error) for each host that an unsupported annotation closes for all Ingresses."""
+        for ingress in list_managed_ingresses(self._objects):
+            namespace, name = get_namespaced_name(ingress)
+            for key in self._review_annotations(ingress).unsupported_keys:
+                if _HOST_WIDE_ANNOTATION.search(key):
+                    cause = f"annotation {key} of Ingress {namespace}/{name} applies to the whole host"
+                    for host in _group_paths_by_host(ingress["spec"]):
+                        yield host, f"requests for host {host or '*'} are rejected, because {cause}"
 
     def add(self, ingress: KubeObject) -> None:
         """Translate one Ingress. Add Ingresses oldest first, because the first one wins a conflict."""
@@ -111,13 +112,17 @@ class IngressTranslator:
                 ]
             warnings += host_errors
             self._add_listener(HTTP_PORT, host, certificate=None, warnings=warnings)
-            is_secure = tls is not None and self._add_tls_listener(ingress, host, tls, warnings)
-            default_paths = [{"path": "/", "backend": spec["defaultBackend"]}] if spec.get("defaultBackend") else []
-            for routes, path_group in ((self.routes, paths), (self.default_routes, default_paths)):
-                rules = [
-                    self._translate_path(ingress, path, bool(errors or host_errors), warnings) for path in path_group
-                ]
-                routes += _build_routes(ingress, host, rules, is_secure, bool(annotation_review.https_only_keys))
+            is_secure = False
+            if tls is not None:
+                is_secure = self._add_tls_listener(ingress, host, tls, warnings)
+            is_rejected = bool(errors or host_errors)
+            https_only = bool(annotation_review.https_only_keys)
+            rules = [self._translate_path(ingress, path, is_rejected, warnings) for path in paths]
+            self.routes += _build_routes(ingress, host, rules, is_secure, https_only)
+            if spec.get("defaultBackend"):
+                default_path = {"path": "/", "backend": spec["defaultBackend"]}
+                default_rule = self._translate_path(ingress, default_path, is_rejected, warnings)
+                self.default_routes += _build_routes(ingress, host, [default_rule], is_secure, https_only)
         addresses = [{"ip" if kind == "IPAddress" else "hostname": value} for kind, value in self._frontend.addresses]
         status = {"loadBalancer": {"ingress": addresses} if addresses else None}
         self.statuses.append(StatusUpdate(Kind.INGRESS, ingress, status))
@@ -131,16 +136,17 @@ class IngressTranslator:
 
     def _check_ingress_class(self, ingress: KubeObject) -> Iterator[str]:
         name = _get_class_name(ingress)
-        ingress_class = self._objects.get(Kind.INGRESS_CLASS, "", name)
+        ingress_class = self._objects.get(Kind.INGRESS_CLASS, namespace="", name=name)
         if ingress_class is not None and ingress_class["spec"].get("parameters"):
             yield "requests are rejected: " + NO_PARAMETERS_MESSAGE.format(f"the parameters of IngressClass {name}")
 
     def _translate_path(self, ingress: KubeObject, path: KubeObject, is_rejected: bool, warnings: list[str]) -> Rule:
         path_text = path.get("path") or "/"
         rule = _to_http_route_rule(path)
-        # Unsupported annotations can turn a path of any type into a regular expression.
         is_literal = path.get("pathType") in ("Exact", "Prefix")
-        if _PATTERN_SYNTAX.search(path_text) and (is_rejected or not is_literal or "*" in path_text):
+        # Unsupported annotations can turn a path of any type into a regular expression.
+        may_be_pattern = is_rejected or not is_literal or "*" in path_text
+        if may_be_pattern and _PATTERN_SYNTAX.search(path_text):
             warnings.append(
                 f"path {path_text} is a pattern, which is not supported, so its requests are rejected: "
                 "use a plain path with pathType Prefix or Exact"
@@ -152,7 +158,8 @@ class IngressTranslator:
             policies = self._policies.get("Ingress", ingress)
             parsed_rules = parse_rules([rule], get_namespaced_name(ingress)[0], self._backend_resolver, policies)
             warnings += [f"requests for path {path_text} are rejected: {item}" for item in parsed_rules.errors]
-            warnings += [*(item.message for item in parsed_rules.unresolved_refs), *parsed_rules.warnings]
+            warnings += [condition.message for condition in parsed_rules.unresolved_refs]
+            warnings += parsed_rules.warnings
             if parsed_rules.valid_rule_count:
                 return parsed_rules.rules[0]
         has_regex = any(key.endswith(("/use-regex", "/rewrite-target")) for key in get_annotations(ingress))
@@ -188,14 +195,16 @@ class IngressTranslator:
         if name in self.listeners:
             if self.listeners[name].tls != certificate:
                 warnings.append(f"the certificate for host {host or '*'} is ignored: an older Ingress provides another")
-        elif port not in self._frontend.ports:
+            return
+        target_port = self._frontend.ports.get(port)
+        if target_port is None:
             warnings.append(f"the gateway's Service {self._frontend.name} has no port {port}")
-        elif conflict := self._port_owners.claim(
-            self._frontend.ports[port], host, certificate is not None, INGRESS_OWNER
-        ):
+            return
+        conflict = self._port_owners.claim(target_port, host, is_tls=certificate is not None, owner=INGRESS_OWNER)
+        if conflict is not None:
             warnings.append(f"port {port}: {conflict.message}")
-        else:
-            self.listeners[name] = build_listener(name, self._frontend.ports[port], host, certificate)
+            return
+        self.listeners[name] = build_listener(name, target_port, host, certificate)
 
 
 def _listener_name(port: int, host: str) -> str:
@@ -222,12 +231,15 @@ def _build_routes(
     # Even if this Ingress does not serve the host over HTTPS, another one may, possibly through a wildcard.
     wildcards = [f"*{host[dot.start() :]}" for dot in re.finditer(r"\.", host)]
     wildcard_listeners = [_listener_name(HTTPS_PORT, hostname) for hostname in (*wildcards, "")]
-    for rule_group, listeners in (
+    groups: list[tuple[Sequence[Rule], tuple[str, ...]]] = [
         (rejecting_rules, (http_listener, https_listener, *wildcard_listeners)),
         (redirect_rules if https_only else served_rules, (http_listener,)),
-        (served_rules if is_secure else (), (https_listener,)),
-        (() if is_secure else closed_rules, (https_listener, *wildcard_listeners)),
-    ):
+    ]
+    if is_secure:
+        groups.append((served_rules, (https_listener,)))
+    else:
+        groups.append((closed_rules, (https_listener, *wildcard_listeners)))
+    for rule_group, listeners in groups:
         if rule_group:
             name = "/".join(get_namespaced_name(ingress))
             yield HttpRoute(name=name, hostnames=(host,) if host else (), listeners=listeners, rules=tuple(rule_group))
@@ -242,7 +254,8 @@ def _group_paths_by_host(spec: KubeObject) -> dict[str, list[KubeObject]]:
     """Group an Ingress's paths by host. A default backend adds the catch-all host ""."""
     paths: dict[str, list[KubeObject]] = {"": []} if spec.get("defaultBackend") else {}
     for rule in spec.get("rules") or ():
-        paths.setdefault(rule.get("host") or "", []).extend((rule.get("http") or {}).get("paths") or ())
+        http = rule.get("http") or {}
+        paths.setdefault(rule.get("host") or "", []).extend(http.get("paths") or ())
     return paths
 
 
@@ -257,23 +270,34 @@ def _to_http_route_rule(path: KubeObject) -> KubeObject:
     resource = backend.get("resource")
     ref = backend["service"] if resource is None else {**resource, "group": resource.get("apiGroup")}
     port = ref.get("port") or {}
+    backend_ref = {key: ref.get(key) for key in ("group", "kind", "name")}
+    backend_ref["port"] = port.get("number") or port.get("name")
     return {
         "matches": [{"path": {"type": kind, "value": path.get("path") or "/"}}],
-        "backendRefs": [
-            {key: ref.get(key) for key in ("group", "kind", "name")} | {"port": port.get("number") or port.get("name")}
-        ],
+        "backendRefs": [backend_ref],
     }
 
 
 def _find_tls_entry(spec: KubeObject, host: str) -> KubeObject | None:
     """Return the `tls` entry for a host, preferring one that names a Secret."""
-    names = (host, f"*.{host.partition('.')[2]}")
-    entries = [entry for name in names for entry in spec.get("tls") or () if name in (entry.get("hosts") or [name])]
-    return min(entries, key=lambda entry: not entry.get("secretName"), default=None)
+    entries = [
+        entry
+        for name in _list_certificate_names(host)
+        for entry in spec.get("tls") or ()
+        if not entry.get("hosts") or name in entry["hosts"]
+    ]
+    entries_with_secret = [entry for entry in entries if entry.get("secretName")]
+    return next(iter(entries_with_secret or entries), None)
+
+
+def _list_certificate_names(host: str) -> list[str]:
+    """Return the names in `tls.hosts` that cover a host: itself and its wildcard."""
+    _, _, domain = host.partition(".")
+    return [host, f"*.{domain}"]
 
 
 def _check_unused_tls_hosts(spec: KubeObject) -> Iterator[str]:
-    used_hosts = {name for host in _group_paths_by_host(spec) for name in (host, f"*.{host.partition('.')[2]}")}
+    used_hosts = {name for host in _group_paths_by_host(spec) for name in _list_certificate_names(host)}
     for entry in spec.get("tls") or ():
         for host in entry.get("hosts") or ():
             if host not in used_hosts:

@@ -51,20 +51,18 @@ class Kind(Enum):
     def object_path(self, name: NamespacedName) -> str:
         """Return the API path of one object of this kind."""
         group_path, _, plural = self.value.partition("?")[0].rpartition("/")
-        namespace = f"/namespaces/{name[0]}" if name[0] else ""
-        return f"{group_path}{namespace}/{plural}/{name[1]}"
+        namespace, object_name = name
+        scope = f"/namespaces/{namespace}" if namespace else ""
+        return f"{group_path}{scope}/{plural}/{object_name}"
 
 
 WORKLOAD_KINDS = (Kind.DEPLOYMENT, Kind.STATEFUL_SET, Kind.DAEMON_SET)
 SECRET_TYPES = {Kind.SECRET: "kubernetes.io/tls", Kind.POLICY_SECRET: POLICY_SECRET_TYPE}
 OBJECT_TYPES = {
-    kind: {"apiVersion": kind.value.removeprefix("/apis/").rpartition("/")[0], "kind": name}
-    for kind, name in (
-        (Kind.GATEWAY, "Gateway"),
-        (Kind.HTTP_ROUTE, "HTTPRoute"),
-        (Kind.INGRESS, "Ingress"),
-        (Kind.POLICY, "GatewayPolicy"),
-    )
+    Kind.GATEWAY: {"apiVersion": f"{GATEWAY_API_GROUP}/v1", "kind": "Gateway"},
+    Kind.HTTP_ROUTE: {"apiVersion": f"{GATEWAY_API_GROUP}/v1", "kind": "HTTPRoute"},
+    Kind.INGRESS: {"apiVersion": "networking.k8s.io/v1", "kind": "Ingress"},
+    Kind.POLICY: {"apiVersion": f"{MESH_API_GROUP}/v1alpha1", "kind": "GatewayPolicy"},
 }
 """The kinds that decide how requests are served, with the fields that identify their type in an Event."""
 _ROUTING_KINDS = (
@@ -86,6 +84,26 @@ def get_labels(obj: KubeObject) -> Mapping[str, str]:
     return obj["metadata"].get("labels") or {}
 
 
+class Referrer(NamedTuple):
+    """The type and namespace of an object that refers to another, as in the `from` list of a ReferenceGrant."""
+
+    group: str
+    kind: str
+    namespace: str
+
+
+_LabelIndex = dict[tuple[str, tuple[str, str] | None], list[KubeObject]]
+"""Objects by namespace and label, which is a (key, value) pair. The label None lists the whole namespace."""
+
+
+def _build_label_index(objects: Mapping[NamespacedName, KubeObject]) -> _LabelIndex:
+    index: _LabelIndex = {}
+    for (namespace, _), obj in objects.items():
+        for label in (None, *get_labels(obj).items()):
+            index.setdefault((namespace, label), []).append(obj)
+    return index
+
+
 class ObjectSnapshot:
     """A snapshot of the watched Kubernetes objects. It records lookups, to track which objects are dependencies.
 
@@ -104,18 +122,15 @@ class ObjectSnapshot:
         self._objects_by_kind = objects_by_kind
         self._secret_namespaces = secret_namespaces
         self.rejected_by_kind = rejected_by_kind
-        self._rejections = {
-            (
-                kind,
-                namespace,
-            ): f"{OBJECT_TYPES.get(kind, {}).get('kind', 'the object')} {name} is ignored, because {item.reason}"
-            for kind, rejected in rejected_by_kind.items()
-            for (namespace, name), item in sorted(rejected.items())
-        }
+        self._rejections: dict[tuple[Kind, str], str] = {}
+        """The description of one rejected object, by kind and namespace."""
+        for kind, rejected in rejected_by_kind.items():
+            kind_name = OBJECT_TYPES[kind]["kind"] if kind in OBJECT_TYPES else "the object"
+            for (namespace, name), item in sorted(rejected.items()):
+                self._rejections[kind, namespace] = f"{kind_name} {name} is ignored, because {item.reason}"
         self._accessed_objects: set[tuple[Kind, NamespacedName | str | None]] = set()
         """The lookups by name, by namespace, and (None) in all namespaces."""
-        self._label_indexes: dict[Kind, dict[tuple[str, tuple[str, str] | None], list[KubeObject]]] = {}
-        """The objects by namespace and label. The label None lists the whole namespace."""
+        self._label_indexes: dict[Kind, _LabelIndex] = {}
 
     def has_kind(self, kind: Kind) -> bool:
         return kind in self._objects_by_kind
@@ -141,7 +156,10 @@ class ObjectSnapshot:
     def describe_rejection(self, namespace: str, *kinds: Kind) -> str:
         """Describe one of the namespace's rejected objects of these kinds, or return "" if there is none."""
         self._accessed_objects.update((kind, namespace) for kind in kinds)
-        return next(filter(None, (self._rejections.get((kind, namespace)) for kind in kinds)), "")
+        for kind in kinds:
+            if (kind, namespace) in self._rejections:
+                return self._rejections[kind, namespace]
+        return ""
 
     def find(self, kind: Kind, namespace: str | None, labels: Mapping[str, str] | None = None) -> Iterable[KubeObject]:
         """Return the objects in a namespace that have these labels or, if `namespace` is None, all objects."""
@@ -150,12 +168,10 @@ class ObjectSnapshot:
         if namespace is None:
             return objects.values()
         if kind not in self._label_indexes:
-            index = self._label_indexes[kind] = {}
-            for name, obj in objects.items():
-                for label in (None, *get_labels(obj).items()):
-                    index.setdefault((name[0], label), []).append(obj)
+            self._label_indexes[kind] = _build_label_index(objects)
         index = self._label_indexes[kind]
         required = (labels or {}).items()
+        # Only the objects with the rarest of the labels need to be checked.
         candidates = min((index.get((namespace, label), []) for label in (None, *required)), key=len)
         return [obj for obj in candidates if required <= get_labels(obj).items()]
 
@@ -164,43 +180,44 @@ class ObjectSnapshot:
 
         A cluster has many pods, Services and Secrets, so those count only if they were looked up with `get` or `find`.
         """
-        return kind in _ROUTING_KINDS or any((kind, key) in self._accessed_objects for key in (name, name[0], None))
+        namespace, _ = name
+        was_looked_up = any((kind, key) in self._accessed_objects for key in (name, namespace, None))
+        return was_looked_up or kind in _ROUTING_KINDS
 
     def list_objects(self, kind: Kind) -> Sequence[KubeObject]:
         """Return the objects of a kind, oldest first, because the older object wins a conflict."""
         return sorted(self._objects_by_kind.get(kind, {}).values(), key=creation_order_key)
 
     def get_namespace_labels(self, namespace: str) -> Mapping[str, str]:
-        namespace_object = self.get(Kind.NAMESPACE, "", namespace)
+        namespace_object = self.get(Kind.NAMESPACE, namespace="", name=namespace)
         return {} if namespace_object is None else get_labels(namespace_object)
 
     def is_reference_allowed(
-        self, referrer: tuple[str, str, str], kind: str, target: NamespacedName, target_group: str = ""
+        self, referrer: Referrer, kind: str, target: NamespacedName, target_group: str = ""
     ) -> bool:
         """Return whether an object may refer to `target`.
 
         A cross-namespace reference requires a ReferenceGrant in the target's namespace.
 
         Args:
-            referrer: The referring object's (group, kind, namespace).
+            referrer: The referring object.
             kind: The target's kind, `Service` or `Secret`.
             target: The target's namespace and name.
             target_group: The target's API group.
         """
-        group, referrer_kind, namespace = referrer
-        if namespace == target[0]:
+        target_namespace, target_name = target
+        if referrer.namespace == target_namespace:
             return True
-        return any(
-            {"group": group, "kind": referrer_kind, "namespace": namespace} in grant["spec"]["from"]
-            and any(
-                grant_target["kind"] == kind
-                and (grant_target.get("group") or "") == target_group
-                and grant_target.get("name") in (None, "", target[1])
-                for grant_target in grant["spec"]["to"]
-            )
-            for grant in self.list_objects(Kind.REFERENCE_GRANT)
-            if get_namespaced_name(grant)[0] == target[0] and "spec" in grant  # `spec` is optional before release 1.6
-        )
+        for grant in self.list_objects(Kind.REFERENCE_GRANT):
+            grant_namespace, _ = get_namespaced_name(grant)
+            spec = grant.get("spec")  # optional before release 1.6
+            if grant_namespace != target_namespace or spec is None or referrer._asdict() not in spec["from"]:
+                continue
+            for allowed in spec["to"]:
+                has_type = allowed["kind"] == kind and (allowed.get("group") or "") == target_group
+                if has_type and allowed.get("name") in (None, "", target_name):
+                    return True
+        return False
 
 
 # --- Statuses ---------------------------------------------------------------------------------------------------------
@@ -215,6 +232,7 @@ class StatusUpdate(NamedTuple):
 
     @property
     def has_changes(self) -> bool:
+        """Whether the status differs from the object's. An empty field equals a missing one."""
         current_status = self.obj.get("status") or {}
         return any(
             current_status.get(key) != value for key, value in self.status.items() if value or current_status.get(key)

@@ -12,11 +12,11 @@ from typing import Any
 from pydantic import ValidationError
 
 from meshq.gateway.access import AccessGuardFactory
-from meshq.gateway.config.access import AttachedAccess, ExternalAuth, to_identity_headers
+from meshq.gateway.config.access import AttachedAccess, ExternalAuth, TokenRules, to_identity_headers
 from meshq.gateway.config.fields import BackendName, ServicePort
 from meshq.gateway.config.loader import find_empty_values
 from meshq.gateway.config.model import KubernetesSettings
-from meshq.gateway.config.policy import GatewayPolicySpec, PolicyAccess
+from meshq.gateway.config.policy import GatewayPolicySpec, PolicyAccess, PolicyExternalAuth
 from meshq.gateway.config.routes import ResponseMode, Rule
 from meshq.gateway.kube.backends import BackendResolver
 from meshq.gateway.kube.objects import (
@@ -89,7 +89,8 @@ class RoutePolicies:
             if attachment.error is not None and not errors:  # each policy's own status has the other errors
                 errors.append(f"GatewayPolicy {attachment.policy_name} cannot be applied: {attachment.error.message}")
             settings |= attachment.settings
-            mode_source = attachment if "mode" in attachment.settings else mode_source
+            if "mode" in attachment.settings:
+                mode_source = attachment
         outside = [ref.name for ref in rule.backend_refs or () if isinstance(ref.name, ServicePort)]
         if outside and mode_source is not None and settings["mode"] is ResponseMode.ASYNC:
             mode_source.rule_error = f"`mode: async` needs a queue, but Service {outside[0]} is not in the mesh"
@@ -123,6 +124,7 @@ class PolicyIndex:
         self._backend_resolver = backend_resolver
         self._max_body_bytes = max_body_bytes
         self._by_target: dict[tuple[str, str, str], RoutePolicies] = {}
+        """The policies by their target's kind, namespace and name."""
         self._key_owners: dict[tuple[str, ...], str] = {}
         """The oldest policy that sets a key, by target, section and key."""
         self.identity_headers: set[tuple[str, bytes]] = set()
@@ -149,7 +151,8 @@ class PolicyIndex:
             attachment = _Attachment(name, ref, settings, error)
             target = (ref["kind"], namespace, ref["name"])
             for key in settings:
-                if (owner := self._key_owners.setdefault((*target, attachment.section, key), name)) != name:
+                owner = self._key_owners.setdefault((*target, attachment.section, key), name)
+                if owner != name:
                     attachment.reject(
                         "Conflicted", f"GatewayPolicy {owner} sets the same key for this target: merge the two"
                     )
@@ -165,13 +168,20 @@ class PolicyIndex:
         except ValidationError as error:
             problems += document.convert_errors(error, ("spec",))
         errors = check_unknown_fields(policy, "metadata spec status", "GatewayPolicy")
-        if errors := errors + [f"{problem.location}: {problem.message}" for problem in problems]:
+        errors += [f"{problem.location}: {problem.message}" for problem in problems]
+        if errors:
             raise ValueError("; ".join(errors))
         if spec.max_body is not None and spec.max_body > self._max_body_bytes:
             raise ValueError(f"spec.maxBody exceeds the gateway's MESHQ_MAX_STREAM_BODY ({self._max_body_bytes} bytes)")
-        access = None if spec.access is None else self._resolve_access(spec.access, *get_namespaced_name(policy))
-        settings = {"access": access, "mode": spec.mode, "max_body": spec.max_body}
-        if not (settings := {key: value for key, value in settings.items() if value is not None}):
+        settings: dict[str, Any] = {}
+        if spec.access is not None:
+            namespace, name = get_namespaced_name(policy)
+            settings["access"] = self._resolve_access(spec.access, namespace, name)
+        if spec.mode is not None:
+            settings["mode"] = spec.mode
+        if spec.max_body is not None:
+            settings["max_body"] = spec.max_body
+        if not settings:
             raise ValueError("the policy has no effect: set access, mode or maxBody")
         return settings
 
@@ -182,29 +192,35 @@ class PolicyIndex:
             fields["clients_document"] = b"".join(
                 b"%b: %b\n" % (key.encode(), keys[key].strip()) for key in sorted(keys)
             )
-        if (
-            access.tokens
-            and access.tokens.jwks.startswith("http://")
-            and access.tokens.jwks not in self._http_jwks_urls
-        ):
-            raise ValueError(
-                f"{access.tokens.jwks} is plain HTTP: ask an operator to add it to the gateway's httpJwksUrls"
-            )
-        if access.tokens is not None and not access.tokens.is_remote:
-            fields["jwks_document"] = self._read_secret(namespace, access.tokens.jwks).get(JWKS_SECRET_KEY)
-            if fields["jwks_document"] is None:
-                raise ValueError(f"Secret {access.tokens.jwks} has no key {JWKS_SECRET_KEY}")
-        if (auth := access.external_auth) is not None:
-            referrer = MESH_API_GROUP, "GatewayPolicy"
-            backend, problem = self._backend_resolver.resolve(dict(auth.backend_ref), namespace, referrer)
-            # A server that is merely not running yet gives 503, and so does not close the route.
-            if problem is not None and not (isinstance(backend, str) or backend in self._backend_resolver.endpoints):
-                raise ValueError(f"spec.access.externalAuth.backendRef: {problem.message}")
-            backend_ref = BackendName.model_validate({"name": backend})
-            fields["external_auth"] = ExternalAuth.model_construct(**dict(auth, backend_ref=backend_ref))
+        if access.tokens is not None:
+            fields["jwks_document"] = self._resolve_jwks(access.tokens, namespace)
+        if access.external_auth is not None:
+            fields["external_auth"] = self._resolve_external_auth(access.external_auth, namespace)
         attached = AttachedAccess.model_construct(namespace=namespace, policy_name=name, **fields)
-        AccessGuardFactory(float).create(attached, name, Path())  # validates the contents of the Secrets
+        AccessGuardFactory.for_validation().create(attached, name, Path())  # validates the contents of the Secrets
         return attached
+
+    def _resolve_jwks(self, tokens: TokenRules, namespace: str) -> bytes:
+        """Return the JWKS document from its Secret, or b"" if it is downloaded from a permitted URL."""
+        if tokens.jwks.startswith("http://") and tokens.jwks not in self._http_jwks_urls:
+            raise ValueError(f"{tokens.jwks} is plain HTTP: ask an operator to add it to the gateway's httpJwksUrls")
+        if tokens.is_remote:
+            return b""
+        secret = self._read_secret(namespace, tokens.jwks)
+        if JWKS_SECRET_KEY not in secret:
+            raise ValueError(f"Secret {tokens.jwks} has no key {JWKS_SECRET_KEY}")
+        return secret[JWKS_SECRET_KEY]
+
+    def _resolve_external_auth(self, auth: PolicyExternalAuth, namespace: str) -> ExternalAuth:
+        backend, problem = self._backend_resolver.resolve(
+            dict(auth.backend_ref), namespace, referrer_group=MESH_API_GROUP, referrer_kind="GatewayPolicy"
+        )
+        # A server that is merely not running yet gives 503, and so does not close the route.
+        is_routable = isinstance(backend, str) or backend in self._backend_resolver.endpoints
+        if problem is not None and not is_routable:
+            raise ValueError(f"spec.access.externalAuth.backendRef: {problem.message}")
+        backend_ref = BackendName.model_validate({"name": backend})
+        return ExternalAuth.model_construct(**dict(auth, backend_ref=backend_ref))
 
     def _read_secret(self, namespace: str, name: str) -> dict[str, bytes]:
         secret = self._objects.get_secret(Kind.POLICY_SECRET, namespace, name)
@@ -222,19 +238,26 @@ class PolicyIndex:
                     attachment.reject("Invalid", attachment.rule_error)
                 if not attachment.is_served:
                     attachment.reject("TargetNotFound", f"this gateway serves no {kind} {name} in this namespace")
-                ref = {"group": GATEWAY_API_GROUP if kind == "HTTPRoute" else "networking.k8s.io", "kind": kind}
-                ref |= {"name": name, **({"sectionName": attachment.section} if attachment.section else {})}
+                group = GATEWAY_API_GROUP if kind == "HTTPRoute" else "networking.k8s.io"
+                ref = {"group": group, "kind": kind, "name": name}
+                if attachment.section:
+                    ref["sectionName"] = attachment.section
                 previous = next((entry.get("conditions") for entry in current if entry.get("ancestorRef") == ref), None)
                 conditions = serialize_conditions([attachment.error or ACCEPTED_CONDITION], policy, previous or (), now)
                 ancestors.append({"ancestorRef": ref, "controllerName": CONTROLLER_NAME, "conditions": conditions})
-            # `kubectl get` shows only the first ancestor.
+            # Rejections come first, because `kubectl get` shows only the first ancestor.
             ancestors.sort(key=lambda entry: entry["conditions"][0]["status"] == "True")
             yield StatusUpdate(Kind.POLICY, policy, {"ancestors": ancestors})
 
 
 def _list_identity_headers(spec: KubeObject) -> frozenset[bytes]:
-    """Return the identity headers of an unvalidated spec. The app trusts them on other routes even while this one is closed."""
+    """Return the identity headers of an unvalidated spec.
+
+    The app trusts them on other routes even while this one is closed.
+    """
     access = spec.get("access") or {}
     claims = (access.get("tokens") or {}).get("claims") or {}
     http = (access.get("externalAuth") or {}).get("http") or {}
-    return to_identity_headers("clients" in access, [*claims.values(), *(http.get("allowedResponseHeaders") or ())])
+    names = list(claims.values())
+    names += http.get("allowedResponseHeaders") or ()
+    return to_identity_headers(has_api_keys="clients" in access, names=names)

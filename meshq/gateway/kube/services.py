@@ -17,6 +17,8 @@ from meshq.kube.watch import KubeObject, NamespacedName, get_namespaced_name
 
 POD_PORT_RANGE = range(10_000, 32_768)
 """The pod ports that can be assigned to Gateways. They are below the ephemeral port range."""
+MAX_NAME_LENGTH = 63
+"""The Kubernetes limit for Service names and label values."""
 MANAGED_BY_LABELS = {"app.kubernetes.io/managed-by": "meshq-gateway"}
 GATEWAY_NAME_LABEL = "gateway.networking.k8s.io/gateway-name"
 """A label that the Gateway API requires on generated resources."""
@@ -61,13 +63,11 @@ class ServiceProvisioner:
             get_annotations(service)[OWNER_ANNOTATION]: get_namespaced_name(service)[1]
             for service in self._existing_services
         }
-        """Maps each Gateway to the name of its existing Service, which is kept even if the template Service is renamed.
-        """
+        """The name of each Gateway's existing Service, which is kept even if the template Service is renamed."""
         self._assigned_ports = set(build_frontend(template_name, self._template_service, port_errors={}).ports.values())
         """The pod ports assigned so far."""
-        self._reserved_ports = self._assigned_ports.union(
-            *(_get_target_ports(service).values() for service in self._existing_services)
-        )
+        existing_ports = {port for service in self._existing_services for port in _get_target_ports(service).values()}
+        self._reserved_ports = self._assigned_ports | existing_ports
         """The pod ports that are not free: those assigned so far, and those that existing Services use."""
         self.services_to_apply: list[KubeObject] = []
         """Services to create or update."""
@@ -79,23 +79,16 @@ class ServiceProvisioner:
         """
         listeners = () if has_parameters_ref(gateway) else gateway["spec"]["listeners"]
         ports = {listener["port"] for listener in listeners if listener["protocol"] in ("HTTP", "HTTPS")}
-        name = self._service_names.get("/".join(get_namespaced_name(gateway))) or _service_name(
-            self._name_prefix, get_namespaced_name(gateway)
-        )
+        gateway_name = get_namespaced_name(gateway)
+        name = self._service_names.get("/".join(gateway_name)) or _service_name(self._name_prefix, gateway_name)
         existing_service = self._objects.get(Kind.SERVICE, self._namespace, name)
         if self._template_service is None or not ports:
             return build_frontend(self._template_name, existing_service, self._port_errors)
         existing_service = existing_service or {"metadata": {}, "spec": {}}
-        desired_service = self._build_service(
-            gateway,
-            name,
-            self._assign_pod_ports(ports, _get_target_ports(existing_service)),
-            self._template_service["spec"],
-        )
-        if (
-            get_annotations(existing_service).get(DIGEST_ANNOTATION)
-            != get_annotations(desired_service)[DIGEST_ANNOTATION]
-        ):
+        pod_ports = self._assign_pod_ports(ports, _get_target_ports(existing_service))
+        desired_service = self._build_service(gateway, name, pod_ports, self._template_service["spec"])
+        applied_digest = get_annotations(existing_service).get(DIGEST_ANNOTATION)
+        if applied_digest != get_annotations(desired_service)[DIGEST_ANNOTATION]:
             self.services_to_apply.append(desired_service)
         merged_service = {**existing_service, "spec": {**existing_service["spec"], **desired_service["spec"]}}
         return build_frontend(f"{self._namespace}/{name}", merged_service, self._port_errors)
@@ -123,7 +116,7 @@ class ServiceProvisioner:
         labels = {
             **(infrastructure.get("labels") or {}),
             **MANAGED_BY_LABELS,
-            GATEWAY_NAME_LABEL: gateway_name[:63].rstrip("-."),
+            GATEWAY_NAME_LABEL: gateway_name[:MAX_NAME_LENGTH].rstrip("-."),
         }
         annotations = {**(infrastructure.get("annotations") or {}), OWNER_ANNOTATION: f"{namespace}/{gateway_name}"}
         service_ports = [
@@ -157,7 +150,7 @@ class ServiceProvisioner:
         gateway = self._objects.get(Kind.GATEWAY, namespace, name)
         if gateway is None:
             return False
-        gateway_class = self._objects.get(Kind.GATEWAY_CLASS, "", gateway["spec"]["gatewayClassName"])
+        gateway_class = self._objects.get(Kind.GATEWAY_CLASS, namespace="", name=gateway["spec"]["gatewayClassName"])
         return gateway_class is None or gateway_class["spec"]["controllerName"] == CONTROLLER_NAME
 
 
@@ -166,7 +159,8 @@ def _get_target_ports(service: KubeObject) -> Mapping[int, int]:
 
 
 def _service_name(prefix: str, gateway: NamespacedName) -> str:
-    """Return a Service name of at most 63 characters that is unique to the Gateway."""
-    digest = sha256("/".join(gateway).encode()).hexdigest()[:10]
-    readable_name = re.sub("[^a-z0-9-]", "-", f"{prefix}-{gateway[1]}")[:52].rstrip("-")
-    return f"{readable_name}-{digest}"
+    """Return a valid Service name that is unique to the Gateway."""
+    namespace, name = gateway
+    suffix = "-" + sha256(f"{namespace}/{name}".encode()).hexdigest()[:10]
+    readable_name = re.sub("[^a-z0-9-]", "-", f"{prefix}-{name}")
+    return readable_name[: MAX_NAME_LENGTH - len(suffix)].rstrip("-") + suffix

@@ -26,15 +26,18 @@ def summarize_pod(obj: KubeObject) -> KubeObject:
     status = obj.get("status") or {}
     pod = {"metadata": template.get("metadata") or {}, "spec": template.get("spec") or {}}
     namespace, name = get_namespaced_name(obj)
+    ips = {entry["ip"] for entry in status.get("podIPs") or ()}
+    if status.get("podIP") is not None:
+        ips.add(status["podIP"])
     return {
         "metadata": {"namespace": namespace, "name": name, "labels": get_labels(pod)},
-        "ips": {status.get("podIP"), *(entry["ip"] for entry in status.get("podIPs") or ())} - {None},
+        "ips": ips,
         "injection": _classify(pod),
     }
 
 
 def _classify(pod: dict[str, KubeObject]) -> Injection:
-    containers = [*(pod["spec"].get("initContainers") or ()), *(pod["spec"].get("containers") or ())]
+    containers = [container for key in ("initContainers", "containers") for container in pod["spec"].get(key) or ()]
     if is_injected(pod) or any(map(_is_sidecar, containers)):
         return Injection.ENABLED
     if is_disabled(pod):
@@ -49,14 +52,15 @@ def _is_sidecar(container: KubeObject) -> bool:
     """Recognize an injected sidecar, and one that was added to the manifest by hand."""
     return (
         container.get("name") == SIDECAR_CONTAINER
-        or any("meshq-sidecar" in text for text in (container.get("image") or "", *(container.get("command") or ())))
+        or "meshq-sidecar" in (container.get("image") or "")
+        or any("meshq-sidecar" in word for word in container.get("command") or ())
         or any(variable["name"] in ("MESHQ_SERVICE", "MESHQ_CONFIG") for variable in container.get("env") or ())
     )
 
 
 def list_selected(service: KubeObject, objects: ObjectSnapshot, *kinds: Kind) -> list[KubeObject]:
     """Return the summaries of the pods or pod templates that a Service selects."""
-    namespace = get_namespaced_name(service)[0]
+    namespace, _ = get_namespaced_name(service)
     selector = service["spec"].get("selector")
     return [pod for kind in kinds for pod in objects.find(kind, namespace, selector)] if selector else []
 
@@ -74,11 +78,12 @@ def find_sidecar_evidence(service: KubeObject, objects: ObjectSnapshot) -> str:
     future = {template["injection"] for template in list_selected(service, objects, *WORKLOAD_KINDS)}
     if Injection.SKIPPED in current:  # the injector records this in the pods, but not in their template
         future.discard(Injection.BY_NAMESPACE)
-    # Even without a pod or a workload, the selector shows some labels of the future pods.
-    injections = current | future or {_classify({"metadata": {"labels": selector}, "spec": {}})}
+    injections = current | future
+    if not injections:  # even without a pod or a workload, the selector shows some labels of the future pods
+        injections = {_classify({"metadata": {"labels": selector}, "spec": {}})}
     if Injection.ENABLED in injections:
         return "its pods have or request sidecars"
-    namespace_object = objects.get(Kind.NAMESPACE, "", namespace)
+    namespace_object = objects.get(Kind.NAMESPACE, namespace="", name=namespace)
     if namespace_object is None:
         return f"namespace {namespace} is not known yet"
     namespace_settings = {**get_annotations(namespace_object), **objects.get_namespace_labels(namespace)}

@@ -80,10 +80,10 @@ def translate_objects(
         backend_resolver=backend_resolver,
         policies=policies,
     )
+
     # Oldest first, so that a newer object cannot take over a port and hostname.
-    for item in sorted(
-        [*gateways.list_managed_gateways(objects), *ingresses.list_managed_ingresses(objects)], key=creation_order_key
-    ):
+    listener_owners = [*gateways.list_managed_gateways(objects), *ingresses.list_managed_ingresses(objects)]
+    for item in sorted(listener_owners, key=creation_order_key):
         with _skip_on_error(item):
             if "gatewayClassName" in item["spec"]:
                 name = get_namespaced_name(item)
@@ -99,21 +99,24 @@ def translate_objects(
                 )
             else:
                 ingress_translator.add(item)
-    routes: list[tuple[HttpRoute | None, StatusUpdate]] = []
+
+    routes: list[HttpRoute] = []
+    route_statuses: list[StatusUpdate] = []
     for item in objects.list_objects(Kind.HTTP_ROUTE):
         with _skip_on_error(item):
-            route_policies = policies.get("HTTPRoute", item)
-            routes.append(
-                httproutes.translate_route(
-                    route_object=item,
-                    gateways=gateway_listeners,
-                    objects=objects,
-                    backend_resolver=backend_resolver,
-                    policies=route_policies,
-                    now=now,
-                )
+            route, status = httproutes.translate_route(
+                route_object=item,
+                gateways=gateway_listeners,
+                objects=objects,
+                backend_resolver=backend_resolver,
+                policies=policies.get("HTTPRoute", item),
+                now=now,
             )
+            route_statuses.append(status)
+            if route is not None:
+                routes.append(route)
 
+    # The statuses of Gateways and policies depend on the routes that were attached above.
     statuses: list[StatusUpdate] = []
     for item in gateways.list_managed_gateway_classes(objects):
         with _skip_on_error(item):
@@ -126,17 +129,13 @@ def translate_objects(
                     item, accepted_conditions[name], gateway_listeners[name], frontends[name], now
                 )
             )
-    statuses += [*(status for _, status in routes), *ingress_translator.statuses, *policies.build_statuses(now)]
+    statuses += [*route_statuses, *ingress_translator.statuses, *policies.build_statuses(now)]
 
-    listener_configs = (listener.config for item in gateway_listeners.values() for listener in item)
-    listeners = [*(item for item in listener_configs if item is not None), *ingress_translator.listeners.values()]
+    listeners = [listener.config for group in gateway_listeners.values() for listener in group if listener.config]
+    listeners += ingress_translator.listeners.values()
     return Translation(
         listeners=[listener.model_copy(update={"proxy_protocol": settings.proxy_protocol}) for listener in listeners],
-        routes=[
-            *(route for route, _ in routes if route is not None),
-            *ingress_translator.routes,
-            *ingress_translator.default_routes,
-        ],
+        routes=routes + ingress_translator.routes + ingress_translator.default_routes,
         statuses=[item for item in statuses if item.has_changes],
         warnings=[*ingress_translator.warnings, *_iter_rejections(objects)],
         services_to_apply=() if provisioner is None else provisioner.services_to_apply,

@@ -7,7 +7,7 @@ from meshq.gateway.matching import (
     MatchConditions,
     MatchedRule,
     RequestAttributes,
-    RouteTable,
+    RuleTable,
     normalize_path,
     strip_prefix,
 )
@@ -51,7 +51,7 @@ def matches_rule(
 
 
 @given(rules, st.sampled_from(HOSTS[2::2]), paths, st.sampled_from((b"GET", b"POST")), PAIRS, PAIRS)
-def test_route_table_returns_matching_rule_with_highest_precedence(rules, host, sent, method, headers, queries) -> None:
+def test_rule_table_returns_matching_rule_with_highest_precedence(rules, host, sent, method, headers, queries) -> None:
     path = normalize_path(sent) or b""
     header_map, query = dict(reversed(headers)), dict(reversed(queries))
     good = [
@@ -74,7 +74,7 @@ def test_route_table_returns_matching_rule_with_highest_precedence(rules, host, 
     for number, (name, c) in enumerate(rules):
         by_host.setdefault(name, []).append((c, number))
     text = b"&".join(b"%b=%b" % pair for pair in query.items())
-    found = RouteTable({80: {"": by_host}}).find(
+    found = RuleTable({80: {"": by_host}}).find(
         80, host, RequestAttributes(method, path, text, list(header_map.items()))
     )
     expected = min(good)[1] if good else None
@@ -89,7 +89,7 @@ def test_strip_prefix_preserves_raw_remainder_of_path(prefix: bytes, rest: list[
 
 
 def test_only_listener_with_most_specific_hostname_matches_request() -> None:
-    table = RouteTable({80: {"": {"": [(MatchConditions(b""), 1)]}, "*.example": {"": [(MatchConditions(b"/a"), 2)]}}})
+    table = RuleTable({80: {"": {"": [(MatchConditions(b""), 1)]}, "*.example": {"": [(MatchConditions(b"/a"), 2)]}}})
 
     def find(host: str, path: bytes, port: int = 80) -> MatchedRule[int] | None:
         return table.find(port, host, RequestAttributes(b"GET", path, b"", []))

@@ -422,7 +422,7 @@ def test_jwks_download_rejects_unsafe_redirect(
 def test_claims_are_forwarded_as_json_and_can_be_nested(tmp_path: Path, claim: str, value: bytes | None) -> None:
     write_keys(tmp_path / "jwks.json", k1=(key := ec.generate_private_key(ec.SECP256R1())))
     tokens = {"issuer": "https://login.example/", "jwks": "jwks.json", "claims": {claim: "X-Claim"}}
-    guard = AccessGuardFactory(float).create(AccessRules.model_validate({"tokens": tokens}), "shop", tmp_path)
+    guard = AccessGuardFactory.for_validation().create(AccessRules.model_validate({"tokens": tokens}), "shop", tmp_path)
     assert guard is not None
     realm = {"verified": False, "roles": ["a", "b"], "groups": [{"id": 1}]}
     claims = {"https://shop.example/user": {"plan": "gold"}, "padded": " admin", "lines": ["a\nb"]}
@@ -442,7 +442,7 @@ routes:
       - {matches: [{path: /open}], access: {}, backendRefs: [orders]}
 """)
     rules = compile_config(load_config(tmp_path / "gateway.yaml"), AccessGuardFactory(lambda: FakeTime.now))
-    found = rules.route_table.find(8080, "shop.example", RequestAttributes(b"GET", b"/open", b"", []))
+    found = rules.rule_table.find(8080, "shop.example", RequestAttributes(b"GET", b"/open", b"", []))
     assert found is not None
     assert found.rule.access_guard is not None
     assert found.rule.access_guard.admit([(b"x-user", b"root"), (b"Accept", b"*/*")], "::1") == [(b"Accept", b"*/*")]
@@ -457,7 +457,7 @@ routes:
   - {access: {clients: clients}, rules: [{backendRefs: [orders]}]}
 """)
     rules = compile_config(load_config(tmp_path / "gateway.yaml"), AccessGuardFactory(lambda: FakeTime.now))
-    found = rules.route_table.find(8080, "shop.example", RequestAttributes(b"GET", b"/open", b"", []))
+    found = rules.rule_table.find(8080, "shop.example", RequestAttributes(b"GET", b"/open", b"", []))
     assert found is not None
     assert found.rule.access_guard is not None
     assert found.rule.access_guard.admit([(b"X-Forwarded-User", b"acme"), (b"Accept", b"*/*")], "::1") == [

@@ -15,7 +15,7 @@ from meshq.core.jobs import JobQuery
 from meshq.core.protocol.message import ErrorReply
 from meshq.gateway.async_results import ANONYMOUS, AsyncResults, ResultFetcher
 from meshq.gateway.forwarded_headers import ForwardingInfo
-from meshq.gateway.matching import RouteTable
+from meshq.gateway.matching import RuleTable
 from meshq.gateway.rules import CompiledConfig
 from meshq.interfaces import HttpExchange
 from tests.support.fakes.doubles import until
@@ -79,7 +79,7 @@ async def fetch_status_url(outcome: ResultFetcher) -> HttpResponse:
     exchange = FakeHttpExchange("GET", url)
     async_results.handle_status_request(
         cast(HttpExchange, exchange),
-        CompiledConfig(RouteTable({}), lambda address: False, b"/jobs/", {}),
+        CompiledConfig(RuleTable({}), lambda address: False, b"/jobs/", {}),
         url.encode(),
         ForwardingInfo([], "", b"http"),
         lambda _: True,

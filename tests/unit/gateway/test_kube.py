@@ -121,8 +121,8 @@ def outcome(
     """Return the service that receives a GET request, or the status with which the gateway responds."""
     file = GatewayFile().model_copy(update={"listeners": result.listeners, "routes": result.routes})
     table = compile_config(
-        LoadedConfig(Path("gateway.yaml"), file, result.reserved_hosts), AccessGuardFactory(float)
-    ).route_table
+        LoadedConfig(Path("gateway.yaml"), file, result.reserved_hosts), AccessGuardFactory.for_validation()
+    ).rule_table
     path, _, query = target.encode().partition(b"?")
     matched = table.find(
         port, host, RequestAttributes(b"GET", path, query, [(k.encode(), v.encode()) for k, v in headers.items()])

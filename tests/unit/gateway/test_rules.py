@@ -8,7 +8,7 @@ from meshq.core.http import get_header
 from meshq.gateway.config.loader import parse_config
 from meshq.gateway.config.routes import HttpRoute, PathModifier, Redirect
 from meshq.gateway.forwarded_headers import Peer, build_network_matcher, set_forwarded_headers
-from meshq.gateway.matching import RouteTable, normalize_path
+from meshq.gateway.matching import RuleTable, normalize_path
 from meshq.gateway.rules import CompiledRule, build_redirect_url, get_forwarded_prefix, rewrite_path
 from meshq.settings import InvalidSettingsError
 from tests.support import ROOT
@@ -234,8 +234,8 @@ def test_request_is_misdirected_when_host_and_sni_select_different_listeners(
     sni_hostname: str, host: str, misdirected: bool
 ) -> None:
     hosts = ("a.example", "b.example", "*.wild.example", "one.wild.example")
-    some = RouteTable[int]({443: {host: {} for host in hosts}})
-    table = RouteTable[int]({443: {host: {} for host in (*hosts, "")}})
+    some = RuleTable[int]({443: {host: {} for host in hosts}})
+    table = RuleTable[int]({443: {host: {} for host in (*hosts, "")}})
     assert table.is_misdirected(443, sni_hostname, host) is misdirected
     known = {"elsewhere", "nowhere"}
     assert some.is_misdirected(443, sni_hostname, host) is (misdirected and host not in known), "then no route takes it"
