@@ -37,6 +37,8 @@ MAX_CALL_BODY_BYTES = 10 * 2**30
 """The limit for the streamed body of an operator's call or event. It is the default of MESHQ_MAX_STREAM_BODY."""
 MAX_CONNECTIONS = 1000
 """Any pod can connect, and each connection can buffer about 0.3 MiB before its request is authenticated."""
+SHUTDOWN_TIMEOUT_SECONDS = 0.5
+"""Time allowed for in-flight requests to complete at shutdown."""
 
 
 def build_mesh_from_urls(
@@ -184,7 +186,7 @@ class ControlServer:
 
     async def close(self) -> None:
         self._api.overview.end_streams()
-        await self._server.close(0.5)
+        await self._server.close(SHUTDOWN_TIMEOUT_SECONDS)
         await self._api.overview.close()
         await self._mesh.close()
 

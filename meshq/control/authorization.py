@@ -100,7 +100,9 @@ class ApiAccessRules:
 
     def _is_allowed_host(self, host: str) -> bool:
         name = bare_host(host)
-        if name is not None and (name in self.hosts or (self.beyond_loopback and is_ip_address(name))):
+        if name in self.hosts:
+            return True
+        if self.beyond_loopback and name is not None and is_ip_address(name):
             return True  # DNS rebinding puts the attacker's name in Host, never an address
         return classify_host(host, self.domain) is HostKind.LOCAL
 

@@ -94,8 +94,11 @@ def _check_yaml_structure(events: Iterable[object]) -> None:
 
     depth = 0
     for event in events:
-        depth += isinstance(event, CollectionStartEvent) - isinstance(event, CollectionEndEvent)
-        if isinstance(event, AliasEvent):
+        if isinstance(event, CollectionStartEvent):
+            depth += 1
+        elif isinstance(event, CollectionEndEvent):
+            depth -= 1
+        elif isinstance(event, AliasEvent):
             raise problem_error(
                 Code.BAD_REQUEST, "YAML aliases (*name) are not allowed: replace the alias with its value"
             )

@@ -42,6 +42,7 @@ Calls that pass through to `unmeshed-pods` get a warning of their own.
 """
 LENGTH_LIMIT_KEYS = ("max-length", "max-length-bytes")
 REDIS_CONNECTIONS_PER_SIDECAR = 5
+DEFAULT_REDIS_MAX_CLIENTS = 10_000
 MAX_CLOCK_SKEW_SECONDS = 30
 """The maximum difference between the clocks of Redis and this machine."""
 MAX_NET_TICKTIME_SECONDS = 10
@@ -108,18 +109,17 @@ def check_broker(info: BrokerInfo, vhost: str, mesh_size: MeshSize) -> Iterator[
     elif not has_message_stats(info.overview):
         hint = "rates are missing or estimated: set management.rates_mode = basic and enable the metrics collector"
         yield Finding(CheckStatus.WARNING, "the management API reports no message rates", hint)
-    queues_without_quorum = [
-        queue["name"]
-        for queue in info.queues
-        if queue.get("members") and "online" in queue and 2 * len(queue["online"] or ()) <= len(queue["members"])
-    ]
+    queues_without_quorum = [queue["name"] for queue in info.queues if _has_lost_quorum(queue)]
     yield from _check_nodes(info.nodes, queues_without_quorum)
     if vhost not in {entry["name"] for entry in info.vhosts}:
         hint = "`meshq policy apply` or `rabbitmqctl add_vhost` creates it"
         yield Finding(CheckStatus.FAILED, f"virtual host {vhost} does not exist", hint)
         return
     yield ok_finding(f"virtual host {vhost} exists")
-    yield from list(_check_policies(info.policies, vhost)) or [ok_finding("no policy limits the mesh's queues")]
+    policy_findings = list(_check_policies(info.policies, vhost))
+    yield from policy_findings
+    if not policy_findings:
+        yield ok_finding("no policy limits the mesh's queues")
     yield from _check_consumer_timeouts(info.queues)
     yield from _check_vhost_limits(info.limits, vhost, mesh_size)
     if info.overview.get("disable_stats") and not any("online" in queue for queue in info.queues):
@@ -132,18 +132,20 @@ def check_broker(info: BrokerInfo, vhost: str, mesh_size: MeshSize) -> Iterator[
         yield Finding(CheckStatus.FAILED, f"{pluralize(len(queues_without_quorum), 'queue')} without a quorum", hint)
 
 
+def _has_lost_quorum(queue: Mapping[str, Any]) -> bool:
+    if not queue.get("members") or "online" not in queue:
+        return False
+    return len(queue["online"] or ()) <= len(queue["members"]) / 2
+
+
 def _check_nodes(nodes: list[dict[str, Any]], queues_without_quorum: list[str]) -> Iterator[Finding]:
     down_nodes = [node["name"] for node in nodes if not node.get("running")]
     effect = f"; queues without a quorum: {abbreviate_list(queues_without_quorum)}" if queues_without_quorum else ""
-    yield finding_for_problem(
-        down_nodes,
-        f"{len(nodes)} of {len(nodes)} nodes are running",
-        Finding(
-            CheckStatus.FAILED,
-            f"{len(nodes) - len(down_nodes)} of {len(nodes)} nodes are running",
-            f"start {abbreviate_list(down_nodes)}{effect}",
-        ),
-    )
+    summary = f"{len(nodes) - len(down_nodes)} of {len(nodes)} nodes are running"
+    if down_nodes:
+        yield Finding(CheckStatus.FAILED, summary, f"start {abbreviate_list(down_nodes)}{effect}")
+    else:
+        yield ok_finding(summary)
     if len(nodes) < 3:
         yield Finding(
             CheckStatus.WARNING, "there are fewer than three nodes", "the mesh stops when one node fails: add nodes"
@@ -166,8 +168,9 @@ def _check_nodes(nodes: list[dict[str, Any]], queues_without_quorum: list[str]) 
         yield Finding(
             CheckStatus.WARNING,
             f"net_ticktime is {net_ticktime} s",
-            f"calls can stall for that long when a node becomes unreachable: set net_ticktime = "
-            f'{MAX_NET_TICKTIME_SECONDS} on all nodes (docs/how-to/configure-rabbitmq-and-redis.md, "Shorten the failover")',
+            "calls can stall for that long when a node becomes unreachable: "
+            f"set net_ticktime = {MAX_NET_TICKTIME_SECONDS} on all nodes "
+            '(docs/how-to/configure-rabbitmq-and-redis.md, "Shorten the failover")',
         )
     partitioned_nodes = [node["name"] for node in nodes if node.get("partitions")]
     if partitioned_nodes:
@@ -188,6 +191,7 @@ def _check_policies(policies: list[dict[str, Any]], vhost: str) -> Iterator[Find
         "give the mesh a policy of its own with a higher priority: "
         'docs/how-to/configure-rabbitmq-and-redis.md, "Queue length limits"'
     )
+    _, consumer_timeout_ms = declarations.CONSUMER_TIMEOUT
     for is_operator_policy in (False, True):
         matching_policies = [
             policy
@@ -207,7 +211,7 @@ def _check_policies(policies: list[dict[str, Any]], vhost: str) -> Iterator[Find
                     f"the policy {policy['name']} {DESTRUCTIVE_POLICY_KEYS[name]} of the mesh ({name})",
                     hint,
                 )
-            elif name == "consumer-timeout" and policy["definition"][name] < declarations.CONSUMER_TIMEOUT[1]:
+            elif name == "consumer-timeout" and policy["definition"][name] < consumer_timeout_ms:
                 message = f"the policy {policy['name']} makes the broker redeliver long jobs that are running ({name})"
                 yield Finding(CheckStatus.WARNING, message, hint)
             elif name in LENGTH_LIMIT_KEYS:
@@ -225,10 +229,7 @@ def _check_consumer_timeouts(queues: list[dict[str, Any]]) -> Iterator[Finding]:
         if "arguments" in queue
         and argument not in as_object(queue["arguments"])
         and "consumer-timeout" not in as_object(queue.get("effective_policy_definition"))
-        and (
-            topology.parse_subscription_queue(queue["name"])
-            or ((name := topology.parse_queue_name(queue["name"])) and name.kind in ("work", "key"))
-        )
+        and _may_hold_long_jobs(queue["name"])
     ]
     if names:
         yield Finding(
@@ -239,6 +240,13 @@ def _check_consumer_timeouts(queues: list[dict[str, Any]]) -> Iterator[Finding]:
         )
 
 
+def _may_hold_long_jobs(queue: str) -> bool:
+    if topology.parse_subscription_queue(queue):
+        return True
+    name = topology.parse_queue_name(queue)
+    return name is not None and name.kind in ("work", "key")
+
+
 def _matches_work_queues(pattern: str) -> bool:
     try:
         return re.search(pattern, topology.work_queue("orders.v1")) is not None
@@ -247,10 +255,10 @@ def _matches_work_queues(pattern: str) -> bool:
 
 
 def _check_vhost_limits(limits: list[dict[str, Any]], vhost: str, mesh_size: MeshSize) -> Iterator[Finding]:
-    (vhost_limits,) = [as_object(entry.get("value")) for entry in limits if entry.get("vhost") == vhost] or [{}]
+    vhost_limits = as_object(next((entry.get("value") for entry in limits if entry.get("vhost") == vhost), {}))
     requirements = {"max-queues": mesh_size.queue_count, "max-connections": CONNECTIONS_PER_SIDECAR * mesh_size.pods}
     for name, required_count in requirements.items():
-        limit = vhost_limits.get(name, -1)
+        limit = vhost_limits.get(name, -1)  # negative means unlimited
         resource = name.removeprefix("max-")
         text = f"the mesh needs about {required_count} {resource} for {mesh_size.description}"
         hint = f"raise it: rabbitmqctl set_vhost_limits -p {vhost} '{{\"{name}\": {2 * required_count}}}'"
@@ -285,17 +293,19 @@ def check_redis(
     hint = "set maxmemory-policy noeviction: an evicted key removes an instance from the registry"
     yield _check_info_field(
         info,
-        "maxmemory_policy",
-        max_memory and eviction_policy != "noeviction",
-        "key eviction is off",
-        Finding(CheckStatus.FAILED, f"keys are evicted when memory is full ({eviction_policy})", hint),
+        field="maxmemory_policy",
+        has_problem=max_memory > 0 and eviction_policy != "noeviction",
+        ok_message="key eviction is off",
+        failure=Finding(CheckStatus.FAILED, f"keys are evicted when memory is full ({eviction_policy})", hint),
     )
     yield _check_info_field(
         info,
-        "aof_enabled",
-        not info.get("aof_enabled"),
-        "AOF persistence is on",
-        Finding(CheckStatus.WARNING, "AOF persistence is off: a restart loses recent changes", "set appendonly yes"),
+        field="aof_enabled",
+        has_problem=not info.get("aof_enabled"),
+        ok_message="AOF persistence is on",
+        failure=Finding(
+            CheckStatus.WARNING, "AOF persistence is off: a restart loses recent changes", "set appendonly yes"
+        ),
     )
     hint = "give the default user a password: ACL SETUSER default resetpass >PASSWORD"
     yield finding_for_problem(
@@ -304,7 +314,7 @@ def check_redis(
         Finding(CheckStatus.WARNING, "clients can connect without a password", hint),
     )
     required_connections = REDIS_CONNECTIONS_PER_SIDECAR * mesh_size.pods
-    max_clients = int(info.get("maxclients", 10_000))
+    max_clients = int(info.get("maxclients", DEFAULT_REDIS_MAX_CLIENTS))
     text = f"{mesh_size.pods} pods need up to {required_connections} connections"
     yield finding_for_problem(
         max_clients < required_connections,
@@ -318,20 +328,22 @@ def check_redis(
     hint = "synchronise both with NTP: all times that the mesh shows come from Redis's clock"
     yield _check_info_field(
         info,
-        "server_time_usec",
-        abs(clock_skew_seconds) > MAX_CLOCK_SKEW_SECONDS,
-        "its clock is in sync with this machine's",
-        Finding(CheckStatus.WARNING, f"its clock is {abs(clock_skew_seconds):.0f} s {direction} this machine's", hint),
+        field="server_time_usec",
+        has_problem=abs(clock_skew_seconds) > MAX_CLOCK_SKEW_SECONDS,
+        ok_message="its clock is in sync with this machine's",
+        failure=Finding(
+            CheckStatus.WARNING, f"its clock is {abs(clock_skew_seconds):.0f} s {direction} this machine's", hint
+        ),
     )
 
 
 def _check_info_field(
-    info: Mapping[str, Any], field: str, problem: object, ok_message: str, failure: Finding
+    info: Mapping[str, Any], field: str, has_problem: bool, ok_message: str, failure: Finding
 ) -> Finding:
     """Like `finding_for_problem`, for a check that needs a field of INFO. Managed Redis services omit some fields."""
     if field not in info:
         return _unchecked(f"whether {ok_message}", f"INFO has no {field}: check the server's configuration")
-    return finding_for_problem(problem, ok_message, failure)
+    return finding_for_problem(has_problem, ok_message, failure)
 
 
 def check_mesh(overview: Overview) -> Iterator[Finding]:
@@ -350,8 +362,9 @@ def check_mesh(overview: Overview) -> Iterator[Finding]:
 
 def check_capture(overview: Overview) -> Iterator[Finding]:
     """List each Service port of the labelled namespaces, and then the captured calls that did not use the mesh."""
-    for name, record in sorted(overview["capture"].items(), key=lambda item: (item[1]["namespace"], item[0])):
-        yield _check_capture_record(name, record)
+    records = overview["capture"]
+    for name in sorted(records, key=lambda name: (records[name]["namespace"], name)):
+        yield _check_capture_record(name, records[name])
     for row in overview["captureStats"].values():
         callers = abbreviate_list([caller["caller"] for caller in row["callers"]])
         subject = f"{pluralize(row['requests'], 'call')} from {callers} to {row['destination']}"

@@ -27,17 +27,18 @@ def is_orphaned(queue: str, name: QueueName, snapshot: Snapshot) -> bool:
         return owner not in snapshot.services
     if (subscription_queue := parse_subscription_queue(queue)) is not None:
         record = snapshot.services.get(subscription_queue.service)
-        return record is None or (
-            subscription_queue.major is not None and subscription_queue.major not in record.majors
-        )
+        if record is None:
+            return True
+        return subscription_queue.major is not None and subscription_queue.major not in record.majors
     if name.topic is None or name.kind not in VERSION_QUEUE_KINDS:
         return False
     service, major = parse_topic(name.topic)
     service_record = snapshot.services.get(service)
+    if service_record is None:
+        return True
     # A client-only app serves no major version, but still has a dead-letter queue.
-    return service_record is None or (
-        major not in service_record.majors and all(i.version.major != major for i in service_record.instances)
-    )
+    has_instance = any(instance.version.major == major for instance in service_record.instances)
+    return major not in service_record.majors and not has_instance
 
 
 def select_orphans(all_queues: Sequence[QueueStats], snapshot: Snapshot) -> list[QueueStats]:
@@ -89,7 +90,8 @@ async def delete_orphans(retirer: VersionRetirer, queues: Sequence[str], *, forc
         A JSON row with the outcome for each of `queues` that is orphaned.
     """
     rows = {row["queue"]: row for row in await find_orphans(retirer, force=force) if row["queue"] in queues}
-    undeleted_queues = await retirer.delete_queues([queue for queue, row in rows.items() if not row["detail"]])
+    deletable_queues = [queue for queue, row in rows.items() if row["outcome"] == "deleted"]
+    undeleted_queues = await retirer.delete_queues(deletable_queues)
     for queue, reason in undeleted_queues.items():
         rows[queue].update(outcome="kept", detail=reason)
     return list(rows.values())

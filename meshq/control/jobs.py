@@ -28,6 +28,7 @@ MAX_RESULT_LOOKUPS = 50
 """The number of stale jobs per page whose result is looked up. Each lookup transfers the whole result."""
 MAX_DESCRIBED_DESCENDANTS = 100
 CHILD_CURSOR_PREFIX = "c"
+"""Starts the cursor of a page that continues among the children, after all top-level jobs."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -47,30 +48,44 @@ class JobAdmin:
         `query.parent` may be an ID prefix, in which case this raises like `find`.
         """
         now_ms = self.clock.mesh_ms()
-        jobs = list[Job]()
-        notices = list[str]()
         if query.parent:
             parent = await self.find(query.parent)
             query = query._replace(parent=parent.id, caller=parent.service)
-        before = query.before.removeprefix(CHILD_CURSOR_PREFIX)
-        for is_child in (True,) if query.parent or before != query.before else (False, True):
-            if len(jobs) <= query.limit:
-                part = query._replace(is_child=is_child, before=before, limit=query.limit + 1 - len(jobs))
-                listing = await self.get_store().list_jobs(part, now_ms)
-                jobs = jobs + listing.jobs
-                notices = notices + _describe_gaps(listing.gaps)
-                before = ""
+        jobs, notices = await self._list_jobs(
+            query._replace(limit=query.limit + 1), now_ms
+        )  # one more shows a next page
         page = jobs[: query.limit]
         query = query._replace(before="")
-        notices = list(dict.fromkeys(notices))
         rows = [describe_job(job, now_ms) for job in await self._resolve_stale(page) if query.matches(job, now_ms)]
         if stale_count := sum("stale" in row for row in rows):
             notices.append(
                 f"The state of {pluralize(stale_count, 'stale job')} is unconfirmed: the instance that held such a job "
-                "has stopped reporting. The job is probably back in its queue, but it may still be running or have finished."
+                "has stopped reporting. The job is probably back in its queue, but it may still be running or have "
+                "finished."
             )
-        cursor = CHILD_CURSOR_PREFIX * bool(page[-1].record.parent) + page[-1].cursor if len(jobs) > len(page) else None
+        cursor = None
+        if len(jobs) > len(page):
+            last_job = page[-1]
+            cursor = CHILD_CURSOR_PREFIX + last_job.cursor if last_job.record.parent else last_job.cursor
         return {"jobs": rows, "next": cursor, "incomplete": notices}
+
+    async def _list_jobs(self, query: JobQuery, now_ms: int) -> tuple[list[Job], list[str]]:
+        """Return the top-level jobs followed by the children, and the notices about gaps in the history."""
+        jobs: list[Job] = []
+        notices: list[str] = []
+        child_cursor = ""
+        if query.parent or query.before.startswith(CHILD_CURSOR_PREFIX):
+            child_cursor = query.before.removeprefix(CHILD_CURSOR_PREFIX)
+        else:
+            top_level = await self.get_store().list_jobs(query._replace(is_child=False), now_ms)
+            jobs += top_level.jobs
+            notices += _describe_gaps(top_level.gaps)
+        if len(jobs) < query.limit:
+            child_query = query._replace(is_child=True, before=child_cursor, limit=query.limit - len(jobs))
+            children = await self.get_store().list_jobs(child_query, now_ms)
+            jobs += children.jobs
+            notices += _describe_gaps(children.gaps)
+        return jobs, list(dict.fromkeys(notices))
 
     async def describe_tree(self, job: Job) -> dict[str, Any]:
         """Return the JSON of a job, with its descendants if it has any."""
@@ -93,11 +108,11 @@ class JobAdmin:
             return []
         query = JobQuery(root=job.record.root or job.id, limit=RetentionLimits().max_jobs)
         tree = (await self.get_store().list_jobs(query, self.clock.mesh_ms())).jobs
+        # Reversed, because the stack below reverses the order again.
+        tree = sorted(tree, key=lambda child: (child.record.state == JobState.SUCCEEDED, child.cursor), reverse=True)
         # The caller writes `parent`, so it counts only if the caller is the service that has run the parent.
         children: defaultdict[tuple[str, str], list[Job]] = defaultdict(list)
-        for child in sorted(
-            tree, key=lambda child: (child.record.state == JobState.SUCCEEDED, child.cursor), reverse=True
-        ):
+        for child in tree:
             children[child.caller, child.record.parent].append(child)
         descendants = []
         pending = [(0, job)]
@@ -105,7 +120,7 @@ class JobAdmin:
             depth, parent = pending.pop()
             descendants.append((depth, parent))
             pending += [(depth + 1, child) for child in children.pop((parent.service, parent.id), ())]
-        return descendants[1:]
+        return descendants[1:]  # the first is `job` itself
 
     async def find(self, id_or_prefix: str) -> Job:
         """Return the job with this ID or unique ID prefix.
@@ -119,7 +134,8 @@ class JobAdmin:
         # A service can put any ID into its own histories, any number of times.
         query = JobQuery(id_prefix=id_or_prefix, limit=RetentionLimits().max_jobs)
         jobs, gaps = await self.get_store().list_jobs(query, self.clock.mesh_ms())
-        jobs = [job for job in jobs if is_job_between(job.id, job.caller, job.service)] or jobs
+        if genuine_jobs := [job for job in jobs if is_job_between(job.id, job.caller, job.service)]:
+            jobs = genuine_jobs
         if not jobs:
             message = f"job {id_or_prefix} is not in the job history, which holds no calls or events."
             raise NotFoundError(" ".join([message, *_describe_gaps(gaps)]))
@@ -159,9 +175,8 @@ class JobAdmin:
     async def _resolve_stale(self, jobs: Sequence[Job]) -> list[Job]:
         now_ms = self.clock.mesh_ms()
         stale_jobs = [job for job in jobs if job.record.is_stale(now_ms)][:MAX_RESULT_LOOKUPS]
-        resolved = {
-            (job.id, job.service, job.caller): job for job in await asyncio.gather(*map(self._apply_result, stale_jobs))
-        }
+        updated_jobs = await asyncio.gather(*map(self._apply_result, stale_jobs))
+        resolved = {(job.id, job.service, job.caller): job for job in updated_jobs}
         return [resolved.get((job.id, job.service, job.caller), job) for job in jobs]
 
     async def _apply_result(self, job: Job) -> Job:
@@ -190,11 +205,13 @@ class JobAdmin:
 def describe_job(job: Job, now_ms: int) -> dict[str, Any]:
     """Return the JSON of a job at the mesh time `now_ms`."""
     record = job.record
-    optional_fields = {
-        "status": record.state in (JobState.SUCCEEDED, JobState.FAILED) and record.status,
-        "reason": record.state == JobState.FAILED and record.reason,
-        "stale": not record.is_finished and record.is_stale(now_ms),
-    }
+    optional_fields: dict[str, Any] = {}
+    if record.status and record.state in (JobState.SUCCEEDED, JobState.FAILED):
+        optional_fields["status"] = record.status
+    if record.reason and record.state == JobState.FAILED:
+        optional_fields["reason"] = record.reason
+    if not record.is_finished and record.is_stale(now_ms):
+        optional_fields["stale"] = True
     return {
         "id": job.id,
         **service_as_fields(job.service),
@@ -207,7 +224,7 @@ def describe_job(job: Job, now_ms: int) -> dict[str, Any]:
         "createdAt": format_unix_ms(record.created_ms),
         "startedAt": format_unix_ms(record.started_ms),
         "finishedAt": format_unix_ms(record.finished_ms),
-        **{name: value for name, value in optional_fields.items() if value},
+        **optional_fields,
     }
 
 

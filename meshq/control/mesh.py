@@ -128,55 +128,54 @@ class ControlledMesh:
         )
         self.tap_collector = TapCollector(send_request, self.registry_cache, clock)
         if broker is not None:
-            instance_id = names.make_instance_id(socket.gethostname(), secrets.token_hex(3))
-            activate = noop if registry is None else Activator(registry, clock, self._tasks).activate
-            sender = Sender(
-                service=SERVICE,
-                instance=instance_id,
-                broker=broker,
-                snapshots=self.registry_cache,
-                clock=clock,
-                metrics=metrics,
-                journal=journal,
-                claim_check=self._claim_check,
-                activate=activate,
-            )
-            durable_sender = DurableSender(sender.publisher)
-            client = RequestReplyClient(sender)
-            client.open()
-            # The control API has no result store, so a job returns its receipt but never its result.
-            self._sender = sender
-            record_job = None if self._job_writer is None else self._job_writer.put_accepted
-            send_call = build_call_stack(
-                sender=sender,
-                client=client,
-                durable_sender=durable_sender,
-                tasks=self._tasks,
-                get_queue_stats=broker.stats,
-                record=record_job,
-            )
-            self._caller = Caller(sender, client, send_call, self._tasks)
-            self._event_publisher = EventPublisher(sender, build_event_stack(sender, durable_sender), self._tasks)
+            self._set_up_sending(broker, metrics, journal)
 
-            async def replay(publication: Publication) -> Acceptance:
-                # A dead letter returned to an external queue leaves the mesh, so it is neither journaled nor traced.
-                if publication.native_properties is None:
-                    journal.record_event(publication.message_id, clock.monotonic(), "replayed", "", "")
-                    if sender.tracer is not None:
-                        for record in decode(publication.body):
-                            if isinstance(record, Request):
-                                sender.tracer.record_event(record.headers, "replay", "", record.id)
-                return await durable_sender.send(publication)
+    def _set_up_sending(self, broker: Broker, metrics: Metrics, journal: Journal) -> None:
+        """Create the parts that send the operator's calls, events and replays."""
+        activate = noop if self._registry is None else Activator(self._registry, self.clock, self._tasks).activate
+        sender = Sender(
+            service=SERVICE,
+            instance=names.make_instance_id(socket.gethostname(), secrets.token_hex(3)),
+            broker=broker,
+            snapshots=self.registry_cache,
+            clock=self.clock,
+            metrics=metrics,
+            journal=journal,
+            claim_check=self._claim_check,
+            activate=activate,
+        )
+        self._sender = sender
+        durable_sender = DurableSender(sender.publisher)
+        client = RequestReplyClient(sender)
+        client.open()
+        # The control API has no result store, so a job returns its receipt but never its result.
+        record_job = None if self._job_writer is None else self._job_writer.put_accepted
+        send_call = build_call_stack(
+            sender=sender,
+            client=client,
+            durable_sender=durable_sender,
+            tasks=self._tasks,
+            get_queue_stats=broker.stats,
+            record=record_job,
+        )
+        self._caller = Caller(sender, client, send_call, self._tasks)
+        self._event_publisher = EventPublisher(sender, build_event_stack(sender, durable_sender), self._tasks)
 
-            self._dead_letter_manager = DeadLetterManager(
-                broker=broker,
-                clock=clock,
-                publish=replay,
-                get_snapshot=self.registry_cache.fetch,
-                list_queues=self._list_queues_or_empty,
-                claim_check=self._claim_check,
-                store=store,
-            )
+        async def replay(publication: Publication) -> Acceptance:
+            # A dead letter returned to an external queue leaves the mesh, so it is neither journaled nor traced.
+            if publication.native_properties is None:
+                _record_replay(sender, publication)
+            return await durable_sender.send(publication)
+
+        self._dead_letter_manager = DeadLetterManager(
+            broker=broker,
+            clock=self.clock,
+            publish=replay,
+            get_snapshot=self.registry_cache.fetch,
+            list_queues=self._list_queues_or_empty,
+            claim_check=self._claim_check,
+            store=self._store,
+        )
 
     def set_tracer(self, tracer: Tracer | None) -> None:
         """Set the tracer that records spans for the operator's messages. `close` also closes the tracer."""
@@ -285,8 +284,10 @@ class ControlledMesh:
         majors = resolve_majors(snapshot, service, major)
         record = snapshot.services[service]
         # Heartbeat times correct a local clock that is behind the mesh's, as an operator's machine may be.
-        heartbeat_times = (i.last_seen_ms for other in snapshot.services.values() for i in other.instances)
-        started_ms = max(self.clock.mesh_ms(), max(heartbeat_times, default=0))
+        heartbeat_times = [
+            instance.last_seen_ms for other in snapshot.services.values() for instance in other.instances
+        ]
+        started_ms = max([self.clock.mesh_ms(), *heartbeat_times])
         purge = Purge(
             service=service,
             broker=broker,
@@ -300,7 +301,9 @@ class ControlledMesh:
     @property
     def queue_listing_warning(self) -> str:
         """A warning with the cause and the remedy if the last attempt to list the broker's queues failed, else ""."""
-        return self._queue_listing_error and (
+        if not self._queue_listing_error:
+            return ""
+        return (
             f"{self._queue_listing_error}, or enable the plugin there (rabbitmq-plugins enable rabbitmq_management). "
             "Without it, only the queues of registered services are shown, with their ready message counts"
         )
@@ -340,7 +343,8 @@ class ControlledMesh:
             response = await responses.get()
         except asyncio.CancelledError:
             abandon_call()
-            if not responses.empty() and (stream := responses.get_nowait().stream) is not None:
+            stream = None if responses.empty() else responses.get_nowait().stream
+            if stream is not None:
                 stream.cancel()
             raise
         return response if call.durable is None else _remove_location_header(response)
@@ -445,10 +449,20 @@ class ControlledMesh:
         return all_queues
 
 
+def _record_replay(sender: Sender, publication: Publication) -> None:
+    sender.journal.record_event(publication.message_id, sender.clock.monotonic(), "replayed", topic="", detail="")
+    if sender.tracer is not None:
+        for record in decode(publication.body):
+            if isinstance(record, Request):
+                sender.tracer.record_event(record.headers, "replay", topic="", message_id=record.id)
+
+
 def _list_event_namespaces(snapshot: Snapshot) -> set[str]:
     """Return the namespaces of all services and of the events that they subscribe to. "" stands for no namespace."""
     sources = (item.source for service in snapshot.services.values() for item in service.subscriptions)
-    return {*map(names.get_namespace, snapshot.services), *filter(None, map(names.get_namespace, sources))}
+    service_namespaces = {names.get_namespace(service) for service in snapshot.services}
+    source_namespaces = {names.get_namespace(source) for source in sources} - {""}
+    return service_namespaces | source_namespaces
 
 
 def _remove_location_header(response: HttpResponse) -> HttpResponse:

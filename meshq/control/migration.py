@@ -43,16 +43,15 @@ def check_queue(queue: QueueInfo) -> Iterator[Finding]:
     if queue.get("auto_delete"):
         hint = "declare it without auto_delete, or subscribe to the exchange that it is bound to"
         yield Finding(CheckStatus.WARNING, "the broker deletes it, with its messages, when it has no consumer", hint)
+    unlimited_count = sum(
+        not consumer.get("ack_required") or not consumer.get("prefetch_count") for consumer in consumers
+    )
     if has_single_active_consumer(queue) and consumers:
         hint = "stop the old consumers: the sidecar then becomes the active consumer"
         yield Finding(CheckStatus.WARNING, "it has a single active consumer, and the others are on standby", hint)
-    elif unlimited_prefetch_consumers := [
-        consumer for consumer in consumers if not consumer.get("ack_required") or not consumer.get("prefetch_count")
-    ]:
+    elif unlimited_count:
         hint = "use a prefetch limit and manual acks: otherwise they take the whole backlog and the sidecar gets none"
-        yield Finding(
-            CheckStatus.WARNING, f"consumers with unlimited prefetch: {len(unlimited_prefetch_consumers)}", hint
-        )
+        yield Finding(CheckStatus.WARNING, f"consumers with unlimited prefetch: {unlimited_count}", hint)
 
 
 def check_sidecar_traffic_share(queue: QueueInfo, percent: int) -> Finding:
@@ -73,22 +72,17 @@ def check_sidecar_traffic_share(queue: QueueInfo, percent: int) -> Finding:
             CheckStatus.WARNING, "it has no old consumer, so the sidecars get all messages", "start one first"
         )
     sidecar_count = max(1, round(old_consumer_count * percent / (100 - percent)))
-    required_old_consumers = (
-        max(old_consumer_count, round(sidecar_count * (100 - percent) / percent))
-        if sidecar_count == 1
-        else old_consumer_count
-    )
+    required_old_consumers = old_consumer_count
+    if sidecar_count == 1:  # a smaller share is possible only with more old consumers
+        required_old_consumers = max(old_consumer_count, round((100 - percent) / percent))
     summary = (
         f"for about {sidecar_count / (sidecar_count + required_old_consumers):.0%} of the messages: "
         f"{sidecar_count} with a sidecar beside {required_old_consumers} of the old consumers"
     )
-    return (
-        ok_finding(summary)
-        if required_old_consumers == old_consumer_count
-        else Finding(
-            CheckStatus.WARNING, summary, f"start {required_old_consumers - old_consumer_count} more of the old ones"
-        )
-    )
+    if required_old_consumers == old_consumer_count:
+        return ok_finding(summary)
+    hint = f"start {required_old_consumers - old_consumer_count} more of the old ones"
+    return Finding(CheckStatus.WARNING, summary, hint)
 
 
 def _get_dead_letter_destination(queue: QueueInfo) -> ExternalSource | None:
@@ -97,9 +91,13 @@ def _get_dead_letter_destination(queue: QueueInfo) -> ExternalSource | None:
     arguments |= {name.removeprefix("x-"): value for name, value in as_object(queue.get("arguments")).items()}
     exchange = arguments.get("dead-letter-exchange")
     key = arguments.get("dead-letter-routing-key", "")
-    if queue.get("type") == "stream" or not (exchange or (exchange == "" and key not in ("", queue["name"]))):
+    if queue.get("type") == "stream":
         return None
-    return ExternalSource(exchange=exchange, key=key) if exchange else ExternalSource(key)
+    if exchange:
+        return ExternalSource(exchange=exchange, key=key)
+    if exchange == "" and key not in ("", queue["name"]):  # the default exchange routes to the queue named by the key
+        return ExternalSource(queue=key)
+    return None
 
 
 def has_single_active_consumer(queue: QueueInfo) -> bool:
@@ -127,11 +125,6 @@ def compute_shares(
     By default, RabbitMQ has rates per queue and per channel, but not per consumer. A sidecar uses one channel for each
     queue. A user without the `monitoring` tag cannot see that channel, and the rates are then unknown.
 
-    An old consumer requeues a failed message. A sidecar moves it to its own retry queue or its service's dead-letter
-    queue, unless a client is waiting for a reply: then the client gets the error, and only the sidecar's load reports
-    count the failure. The reports omit messages that never reached the app, so the larger of the two failure rates is
-    used.
-
     Args:
         queue: The queue that is being migrated.
         all_queues: All queues of the virtual host, with their rates.
@@ -142,22 +135,50 @@ def compute_shares(
         One row for the old consumers and one for the sidecars. Rates are in messages per second.
     """
     consumers = queue.get("consumer_details", [])
-    sidecar_channels = {_get_channel_name(item) for item in consumers if item.get("consumer_tag") == CONSUMER_TAG} - {
-        ""
-    }
-    rate_by_channel = {item["name"]: _get_consume_rate(item) for item in channels if "name" in item}
-    sidecar_rate = (
-        sum(rate_by_channel[item] for item in sidecar_channels) if sidecar_channels <= rate_by_channel.keys() else None
-    )
-    old_consumer_rate = None if sidecar_rate is None else max(0.0, _get_consume_rate(queue) - sidecar_rate)
+    sidecars = [consumer for consumer in consumers if consumer.get("consumer_tag") == CONSUMER_TAG]
+    sidecar_channels = {_get_channel_name(consumer) for consumer in sidecars} - {""}
+    rate_by_channel = {channel["name"]: _get_consume_rate(channel) for channel in channels if "name" in channel}
+    sidecar_rate = None
+    old_consumer_rate = None
+    if sidecar_channels.issubset(rate_by_channel):
+        sidecar_rate = sum(rate_by_channel[channel] for channel in sidecar_channels)
+        old_consumer_rate = max(0.0, _get_consume_rate(queue) - sidecar_rate)
     total_rate = (sidecar_rate or 0.0) + (old_consumer_rate or 0.0)
+    has_rates = "message_stats" in queue  # absent with management.rates_mode = none
+
+    def build_row(label: str, consumer_count: int, rate: float | None, failed_rate: float) -> dict[str, Any]:
+        return {
+            "by": label,
+            "consumers": consumer_count,
+            "rate": rate if has_rates else None,
+            "share": rate / total_rate if rate is not None and total_rate else None,
+            "failedRate": failed_rate if has_rates else None,
+        }
+
+    requeue_rate = _get_rate(queue, "redeliver")  # an old consumer requeues a failed message
+    return [
+        build_row("old consumers", len(consumers) - len(sidecars), old_consumer_rate, requeue_rate),
+        build_row("sidecars", len(sidecars), sidecar_rate, _estimate_sidecar_failure_rate(queue, all_queues, services)),
+    ]
+
+
+def _estimate_sidecar_failure_rate(
+    queue: QueueInfo, all_queues: Iterable[QueueInfo], services: Mapping[str, Any]
+) -> float:
+    """Return the messages per second that fail in the sidecars which consume `queue`.
+
+    A sidecar moves a failed message to its own retry queue or its service's dead-letter queue, unless a client is
+    waiting for a reply: then the client gets the error, and only the sidecar's load reports count the failure. The
+    reports omit messages that never reached the app, so the larger of the two failure rates is used.
+    """
     publish_rates = {item["name"]: _get_rate(item, "publish") for item in all_queues}
-    name = default_subscription_name(ExternalSource(queue["name"]))
-    service_by_queue = {
-        item: subscription[0]
-        for item in publish_rates
-        if (subscription := parse_subscription_name(item)) is not None and subscription[1] == name
-    }
+    subscription_name = default_subscription_name(ExternalSource(queue=queue["name"]))
+    service_by_queue = {}
+    for queue_name in publish_rates:
+        if subscription := parse_subscription_name(queue_name):
+            owner, name = subscription
+            if name == subscription_name:
+                service_by_queue[queue_name] = owner
     topics = {
         version["topic"]
         for service in service_by_queue.values()
@@ -174,26 +195,16 @@ def compute_shares(
     retried_or_dead_lettered_rate = sum(publish_rates[item] for item in (*retry_queues, *dead_letter_queues))
     versions = [version for service in services.values() for version in service["versions"]]
     reported_failure_rate = sum(version["failedRate"] or 0.0 for version in versions if version["topic"] in topics)
-    has_rates = "message_stats" in queue  # absent with management.rates_mode = none
-    return [
-        {
-            "by": label,
-            "consumers": sum((item.get("consumer_tag") == CONSUMER_TAG) is is_sidecar for item in consumers),
-            "rate": rate if has_rates else None,
-            "share": rate / total_rate if rate is not None and total_rate else None,
-            "failedRate": failed_rate if has_rates else None,
-        }
-        for label, is_sidecar, rate, failed_rate in (
-            ("old consumers", False, old_consumer_rate, _get_rate(queue, "redeliver")),
-            ("sidecars", True, sidecar_rate, max(retried_or_dead_lettered_rate, reported_failure_rate)),
-        )
-    ]
+    return float(max(retried_or_dead_lettered_rate, reported_failure_rate))
 
 
 def _get_dead_letter_owner(queue: str) -> str | None:
     """Return the service that owns a dead-letter queue, or None for any other queue."""
     name = parse_queue_name(queue)
-    return parse_topic(name.topic)[0] if name is not None and name.kind == "dead" and name.topic else None
+    if name is None or name.kind != "dead" or not name.topic:
+        return None
+    service, _ = parse_topic(name.topic)
+    return service
 
 
 def _get_channel_name(consumer: Mapping[str, Any]) -> str:
@@ -207,4 +218,6 @@ def _get_consume_rate(resource: Mapping[str, Any]) -> float:
 
 
 def _get_rate(resource: Mapping[str, Any], stat: str) -> float:
-    return float(as_object(as_object(resource.get("message_stats")).get(f"{stat}_details")).get("rate", 0.0))
+    message_stats = as_object(resource.get("message_stats"))
+    details = as_object(message_stats.get(f"{stat}_details"))
+    return float(details.get("rate", 0.0))

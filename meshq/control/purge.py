@@ -35,7 +35,8 @@ def list_purgeable_queues(service: ServiceRecord, majors: Sequence[int]) -> dict
     The queue of a subscription that another major version also declares is omitted.
     """
     queues: dict[str, bool] = {}
-    for topic in (names.topic_name(service.name, major) for major in majors):
+    for major in majors:
+        topic = names.topic_name(service.name, major)
         work_queue = topology.work_queue(topic)
         queues |= dict.fromkeys((topology.call_queue(topic), work_queue, topology.split_queue(work_queue)), False)
         queues |= {topology.key_queue(topic, partition): True for partition in range(topology.PARTITION_COUNT)}
@@ -74,8 +75,10 @@ class Purge:
         A dry run reads only the queue statistics. A failure is reported in `errors`, next to the partial result.
         """
         deadline = self.clock.monotonic() + BUDGET_SECONDS
-        initial_stats = await self.broker.stats(list(queues))
-        counts = {stats.queue: count for stats in initial_stats if (count := self._count(stats, queues[stats.queue]))}
+        counts = {}
+        for stats in await self.broker.stats(list(queues)):
+            if count := self._count(stats, has_single_consumer=queues[stats.queue]):
+                counts[stats.queue] = count
         if dry_run:
             self._removed = counts
         else:
@@ -99,7 +102,8 @@ class Purge:
         elif stats.ready and stats.consumers and has_single_consumer:
             self._errors.append(
                 f"cannot purge {stats.queue} ({stats.ready} waiting), which delivers only to its active consumer: "
-                f"run `meshq pause {names.format_service(self.service)}`, wait for its in-flight messages, and purge again"
+                f"run `meshq pause {names.format_service(self.service)}`, wait for its in-flight messages, "
+                "and purge again"
             )
         else:
             return stats.ready

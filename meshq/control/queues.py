@@ -52,10 +52,10 @@ def count_pending_retries(reports: Iterable[InstanceReport]) -> Mapping[str, Pen
             if topic.startswith(f"{instance_report.service}.v"):
                 topic_retries = retries.get(topic, PendingRetries())
                 last_failure = instance_report.report.inbound_stats.get(topic, InboundStats()).last_failure
-                retries[topic] = PendingRetries(
-                    topic_retries.message_count + count,
-                    topic_retries.failures | ({last_failure} if last_failure else set()),
-                )
+                failures = topic_retries.failures
+                if last_failure:
+                    failures |= {last_failure}
+                retries[topic] = PendingRetries(topic_retries.message_count + count, failures)
     return retries
 
 
@@ -81,16 +81,16 @@ def build_rows(
         named_stats, {topic: retries.message_count for topic, retries in pending_retries.items()}
     )
     dead_letter_counts = {name.topic: _count_messages(stats) for name, stats in named_stats if name.kind == "dead"}
-    visible_queues = [(name, stats) for name, stats in named_stats if include_all or not _is_hidden(name, stats)]
-    visible_queues.sort(key=lambda row: (row[0].topic is None, row[0].topic or "", row[1].queue))
-    result = [
-        _queue_row(name, stats, None if name.topic is None else dead_letter_counts.get(name.topic))
-        for name, stats in visible_queues
-    ]
-    for row in result:
-        if row["kind"] == "delay" and (failures := pending_retries.get(row["topic"], PendingRetries()).failures):
+    rows = []
+    for name, stats in named_stats:
+        if not include_all and _is_hidden(name, stats):
+            continue
+        row = _queue_row(name, stats, None if name.topic is None else dead_letter_counts.get(name.topic))
+        failures = pending_retries.get(row["topic"], PendingRetries()).failures
+        if name.kind == "delay" and failures:
             row["failures"] = sorted(failures)[:MAX_FAILURES_PER_TOPIC]
-    return result
+        rows.append(row)
+    return sorted(rows, key=lambda row: (row["topic"] is None, row["topic"] or "", row["queue"]))
 
 
 def add_unqueued_calls(all_stats: Iterable[QueueStats], reports: Iterable[InstanceReport]) -> list[QueueStats]:
@@ -105,8 +105,8 @@ def add_unqueued_calls(all_stats: Iterable[QueueStats], reports: Iterable[Instan
                 reported[topology.call_queue(topic)].append(inbound_stats)
 
     def add(stats: QueueStats) -> QueueStats:
-        count = sum(each.uncounted_in_flight for each in reported[stats.queue])
-        rate = sum(each.fast_path_rate for each in reported[stats.queue])
+        count = sum(inbound.uncounted_in_flight for inbound in reported[stats.queue])
+        rate = sum(inbound.fast_path_rate for inbound in reported[stats.queue])
         return stats._replace(
             ready=None if stats.ready is None else stats.ready + waiting_counts[stats.queue],
             in_flight=None if stats.in_flight is None else stats.in_flight + count,
@@ -125,21 +125,28 @@ def add_admission_reasons(
     statuses_by_topic = defaultdict[str, set[AdmissionStatus | None]](set)
     for service in snapshot.services.values():
         for instance in service.instances:
+            if instance.state is not InstanceState.READY:
+                continue
             status = get_admission_limit(instance.state, reports_by_instance.get((service.name, instance.id)))
-            for major in instance.majors if instance.state is InstanceState.READY else ():
+            for major in instance.majors:
                 statuses_by_topic[names.topic_name(service.name, major)].add(status)
     for row in rows:
-        statuses = statuses_by_topic[row["topic"]]
+        statuses = statuses_by_topic[row["topic"]]  # None stands for an instance without a limit
         limits = {status for status in statuses if status and (row["kind"] != "call" or status.affects_calls)}
-        have_all_stopped = limits == statuses and all(status.can_stop_consumers for status in limits)
-        if limits and row["kind"] in WORK_QUEUE_KINDS and (have_all_stopped if row["consumers"] == 0 else row["ready"]):
+        if row["consumers"] == 0:  # explained only if every instance has a reason to stop consuming
+            is_explained = limits == statuses and all(status.can_stop_consumers for status in limits)
+        else:
+            is_explained = bool(row["ready"])
+        if limits and is_explained and row["kind"] in WORK_QUEUE_KINDS:
             row["limitedBy"] = sorted({status.reason for status in limits})
 
 
 def _classify_queue(queue: str, snapshot: Snapshot) -> QueueName | None:
     subscription_queue = topology.parse_subscription_queue(queue)
-    if subscription_queue is not None and (weights := get_queue_consumers(queue, snapshot)):
-        return QueueName(names.topic_name(subscription_queue.service, primary_major(weights)), "event")
+    if subscription_queue is not None:
+        weights = get_queue_consumers(queue, snapshot)
+        if weights:
+            return QueueName(names.topic_name(subscription_queue.service, primary_major(weights)), "event")
     return parse_queue_name(queue)
 
 

@@ -50,18 +50,12 @@ async def register(cache: RegistryCache, requested_instance: Instance) -> Regist
     existing_instance = _find_instance(snapshot, requested_instance.service, requested_instance.id)
     if existing_instance is not None and existing_instance.state is not InstanceState.DOWN:
         _check_no_sidecar(existing_instance)
-        if (
-            _can_renew(existing_instance, requested_instance)
-            and (renewal_result := await _renew_lease(cache, existing_instance, requested_instance)) is not None
-        ):
-            return renewal_result
+        if _can_renew(existing_instance, requested_instance):
+            renewal_result = await _renew_lease(cache, existing_instance, requested_instance)
+            if renewal_result is not None:
+                return renewal_result
     elif existing_instance is None:
-        record = snapshot.services.get(requested_instance.service)
-        if record is not None and len(record.instances) >= MAX_INSTANCES_PER_SERVICE:
-            raise problem_error(
-                Code.OVERLOADED,
-                f"{format_service(requested_instance.service)} has reached the limit of registered instances ({len(record.instances):,})",
-            )
+        _check_instance_limit(snapshot, requested_instance.service)
     await cache.registry.register(requested_instance)
     registered_instance = (
         _find_instance(await cache.fetch(), requested_instance.service, requested_instance.id) or requested_instance
@@ -74,6 +68,7 @@ async def register(cache: RegistryCache, requested_instance: Instance) -> Regist
 
 
 async def deregister(cache: RegistryCache, service: str, instance_id: str) -> None:
+    """Remove an instance that has no sidecar. If the cached snapshot proves outdated, try again with a new one."""
     for get_snapshot in (cache.fetch_if_changed, cache.fetch):
         existing_instance = _find_instance(await get_snapshot(), service, instance_id)
         if existing_instance is None:
@@ -131,7 +126,16 @@ async def _renew_lease(
 
 def _find_instance(snapshot: Snapshot, service: str, instance_id: str) -> Instance | None:
     record = snapshot.services.get(service)
-    return None if record is None else next((i for i in record.instances if i.id == instance_id), None)
+    if record is None:
+        return None
+    return next((instance for instance in record.instances if instance.id == instance_id), None)
+
+
+def _check_instance_limit(snapshot: Snapshot, service: str) -> None:
+    record = snapshot.services.get(service)
+    if record is not None and len(record.instances) >= MAX_INSTANCES_PER_SERVICE:
+        detail = f"{format_service(service)} has reached the limit of registered instances ({len(record.instances):,})"
+        raise problem_error(Code.OVERLOADED, detail)
 
 
 def _can_renew(existing_instance: Instance, requested_instance: Instance) -> bool:

@@ -59,8 +59,10 @@ class SingleFlight:
     def __init__(self, request: Callable[[], Awaitable[None]]) -> None:
         self._request = request
         self._lock = asyncio.Lock()
-        self._last_started_sequence = self._last_finished_sequence = 0
-        """The sequence numbers of the most recently started and finished requests."""
+        self._last_started_sequence = 0
+        """The sequence number of the most recently started request."""
+        self._last_finished_sequence = 0
+        """The sequence number of the most recent request that has succeeded or failed. A cancelled one has not."""
         self._error = ""
         """The error message of the last request, or "" if it succeeded."""
 
@@ -85,10 +87,8 @@ class SingleFlight:
                     self._last_finished_sequence = self._last_started_sequence
                     self._error = str(error) or "the registry is unavailable"
                     raise
-                self._last_finished_sequence, self._error = (
-                    self._last_started_sequence,
-                    "",
-                )  # not reached if the caller was cancelled
+                self._last_finished_sequence = self._last_started_sequence
+                self._error = ""
 
 
 class RegistryCache:
@@ -197,11 +197,9 @@ class RegistryCache:
             UnavailableError: The registry is unavailable.
         """
         with translate_registry_errors():
-            revision = (
-                await self.registry.wait_for_change(self.snapshot.revision, timeout=0)
-                if self._has_fresh_snapshot()
-                else None
-            )
+            revision = None
+            if self._has_fresh_snapshot():
+                revision = await self.registry.wait_for_change(self.snapshot.revision, timeout=0)
             await self._refresh(revision)
         return self.snapshot
 
@@ -284,7 +282,8 @@ def resolve_majors(snapshot: Snapshot, service: str, major: int | None) -> list[
     if record is None:
         suggestion = suggest_name(name, map(format_service, snapshot.services))
         raise NotFoundError(f"no service named {name} is registered{suggestion}")
-    majors = sorted({*record.majors, *(instance.version.major for instance in record.instances)})
+    running_majors = {instance.version.major for instance in record.instances}
+    majors = sorted(running_majors.union(record.majors))
     if major is not None and major not in majors:
         raise NotFoundError(f"{name} has no v{major}; it has {', '.join(f'v{known}' for known in majors)}")
     return majors if major is None else [major]

@@ -33,11 +33,9 @@ from meshq.interfaces import Broker, Clock, QueueStats
 
 DEFAULT_IDLE_MS = 3_600_000
 """The default time for which a version must have received no calls before it can be retired."""
-MAX_DELETION_POLLS, DELETION_POLL_INTERVAL_SECONDS = 10, 0.5
-"""How many times, and at what interval, to check that deleted queues are gone.
-
-The management API may still list a queue shortly after its deletion.
-"""
+MAX_DELETION_POLLS = 10
+"""How many times to check that deleted queues are gone. The management API may list them for a short time."""
+DELETION_POLL_INTERVAL_SECONDS = 0.5
 
 NOT_DELETED_MESSAGE = "was not deleted: it got a message, it has a consumer, or this user may not delete it. Try again"
 DELETION_UNKNOWN_MESSAGE = "may still exist: the broker did not respond. Try again"
@@ -136,7 +134,8 @@ class VersionRetirer:
             force: Override the obstacles that are `forcible`.
         """
         preview = await self.preview(version, min_idle_ms)
-        if any(not (force and reason.forcible) for reason in preview.reasons):
+        is_overridden = force and all(reason.forcible for reason in preview.reasons)
+        if preview.reasons and not is_overridden:
             return preview
         is_unused = await self.registry_cache.registry.retire(version.service, version.major)
         if not is_unused:
@@ -150,7 +149,11 @@ class VersionRetirer:
             if subscription.major == version.major and not undeleted_queues:
                 await self.registry_cache.registry.remove_subscription(version.service, subscription)
         return Retirement(
-            version, not undeleted_queues, [*preview.reasons, *undeleted_queues], preview.queues, preview.warning
+            version,
+            retired=not undeleted_queues,
+            reasons=[*preview.reasons, *undeleted_queues],
+            queues=preview.queues,
+            warning=preview.warning,
         )
 
     async def require_queue_list(self) -> Sequence[QueueStats]:
@@ -170,10 +173,8 @@ class VersionRetirer:
         await self._require_broker().undeclare(Topology(queues=tuple(QueueSpec(name, arguments=()) for name in queues)))
         queues_to_verify = [name for name in queues if not _is_shared_queue(name)]
         for _ in range(MAX_DELETION_POLLS - 1):
-            if (
-                DELETION_UNKNOWN_MESSAGE
-                not in (undeleted_queues := await self._find_undeleted_queues(queues_to_verify)).values()
-            ):
+            undeleted_queues = await self._find_undeleted_queues(queues_to_verify)
+            if DELETION_UNKNOWN_MESSAGE not in undeleted_queues.values():
                 return undeleted_queues
             await asyncio.sleep(DELETION_POLL_INTERVAL_SECONDS)
         return await self._find_undeleted_queues(queues_to_verify)
@@ -188,14 +189,14 @@ class VersionRetirer:
         existing_queues = {
             stats.queue for stats in await self._require_broker().stats(queues) if stats.ready is not None
         }
-        possibly_existing_queues = (
-            set(queues) if all_queues is None else existing_queues | {stats.queue for stats in all_queues}
-        )
-        return {
-            name: NOT_DELETED_MESSAGE if name in existing_queues else DELETION_UNKNOWN_MESSAGE
-            for name in queues
-            if name in possibly_existing_queues
-        }
+        listed_queues = {stats.queue for stats in all_queues or ()}
+        undeleted_queues = {}
+        for name in queues:
+            if name in existing_queues:
+                undeleted_queues[name] = NOT_DELETED_MESSAGE
+            elif all_queues is None or name in listed_queues:
+                undeleted_queues[name] = DELETION_UNKNOWN_MESSAGE
+        return undeleted_queues
 
     def _require_broker(self) -> Broker:
         broker = self.get_broker()
@@ -207,7 +208,9 @@ class VersionRetirer:
 def _is_shared_queue(queue: str) -> bool:
     """Return whether instances of other versions may still consume the queue."""
     subscription_queue = parse_subscription_queue(queue)
-    return queue.endswith(".results") if subscription_queue is None else subscription_queue.major is not None
+    if subscription_queue is not None:
+        return subscription_queue.major is not None
+    return queue.endswith(".results")
 
 
 def _estimate_registry_time_ms(snapshot: Snapshot, clock: Clock) -> int:
@@ -216,7 +219,10 @@ def _estimate_registry_time_ms(snapshot: Snapshot, clock: Clock) -> int:
     This machine's clock may be wrong, whereas the last heartbeat of a ready instance is only seconds old.
     """
     last_seen_times = [
-        i.last_seen_ms for s in snapshot.services.values() for i in s.instances if i.state is InstanceState.READY
+        instance.last_seen_ms
+        for service in snapshot.services.values()
+        for instance in service.instances
+        if instance.state is InstanceState.READY
     ]
     return max(last_seen_times, default=clock.mesh_ms())
 
@@ -225,10 +231,11 @@ def _select_results_queue(
     version: ServiceMajor, service: ServiceRecord | None, all_queues: Sequence[QueueStats]
 ) -> list[str]:
     """Return a list with the service's results queue if `version` is the service's last version, else an empty list."""
-    if service is not None and (
-        set(service.majors) - {version.major} or any(item.state is not InstanceState.DOWN for item in service.instances)
-    ):
-        return []
+    if service is not None:
+        has_other_majors = any(major != version.major for major in service.majors)
+        has_instances = any(instance.state is not InstanceState.DOWN for instance in service.instances)
+        if has_other_majors or has_instances:
+            return []
     name = topology.results_queue(version.service)
     return [name] if any(item.queue == name for item in all_queues) else []
 

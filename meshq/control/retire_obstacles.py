@@ -28,11 +28,11 @@ class Obstacle(NamedTuple):
 
 
 def select_topic_queues(topic: str, all_queues: Sequence[QueueStats]) -> list[QueueStats]:
-    topic_queues = [
-        stats
-        for stats in all_queues
-        if (name := parse_queue_name(stats.queue)) and name.topic == topic and name.kind in VERSION_QUEUE_KINDS
-    ]
+    topic_queues = []
+    for stats in all_queues:
+        name = parse_queue_name(stats.queue)
+        if name is not None and name.topic == topic and name.kind in VERSION_QUEUE_KINDS:
+            topic_queues.append(stats)
     return sorted(topic_queues, key=lambda stats: stats.queue)
 
 
@@ -40,25 +40,24 @@ def select_subscription_queues(
     major: int, service: ServiceRecord, all_queues: Sequence[QueueStats]
 ) -> list[QueueStats]:
     """Return the subscription queues that no other major version of the service declares or could consume."""
-    is_last_major_version = service.majors.keys() <= {major}
+    remaining_majors = service.majors.keys() - {major}
     retired_queues = set[str]()
     remaining_queues = set[str]()
-    for item in service.subscriptions:
-        is_of_remaining_version = item.major != major and item.major in service.majors
-        (remaining_queues if is_of_remaining_version else retired_queues).update(item.queues(service.name))
-    parsed_queues = (
-        (item, parse_subscription_queue(item.queue)) for item in sorted(all_queues, key=lambda item: item.queue)
-    )
-    return [
-        item
-        for item, parsed_name in parsed_queues
-        if parsed_name is not None
-        and parsed_name.service == service.name
-        and (
-            is_last_major_version
-            or (item.queue if parsed_name.major is None else parsed_name.base_name) in retired_queues - remaining_queues
-        )
-    ]
+    for subscription in service.subscriptions:
+        if subscription.major in remaining_majors:
+            remaining_queues.update(subscription.queues(service.name))
+        else:
+            retired_queues.update(subscription.queues(service.name))
+    retired_queues -= remaining_queues
+    selected = []
+    for stats in all_queues:
+        name = parse_subscription_queue(stats.queue)
+        if name is None or name.service != service.name:
+            continue
+        declared_queue = stats.queue if name.major is None else name.base_name
+        if not remaining_majors or declared_queue in retired_queues:
+            selected.append(stats)
+    return sorted(selected, key=lambda stats: stats.queue)
 
 
 def select_forwarding_queues(major: int, service: ServiceRecord, all_queues: Sequence[QueueStats]) -> list[QueueStats]:
@@ -67,7 +66,8 @@ def select_forwarding_queues(major: int, service: ServiceRecord, all_queues: Seq
     These are the queues of `major`. If at most one major version remains, they also include that version's queues.
     """
     parsed_queues = ((stats, parse_subscription_queue(stats.queue)) for stats in all_queues)
-    majors = {major, *service.majors} if len(service.majors.keys() - {major}) <= 1 else {major}
+    remaining_majors = service.majors.keys() - {major}
+    majors = {major, *remaining_majors} if len(remaining_majors) <= 1 else {major}
     return [
         stats
         for stats, parsed_name in parsed_queues
@@ -84,14 +84,17 @@ def find_forwarding_obstacles(
     """
     ready_count_by_queue = {stats.queue: stats.ready for stats in live_stats}
     for stats in listed_stats:
-        if (message_count := ready_count_by_queue.get(stats.queue, 0)) is None:
+        ready_count = ready_count_by_queue.get(stats.queue, 0)
+        if ready_count is None:
             yield Obstacle("messages", stats.queue, f"the number of messages in {stats.queue} is currently unknown")
-        elif message_count := message_count + (stats.in_flight or 0):
+        elif message_count := ready_count + (stats.in_flight or 0):
             yield Obstacle("messages", stats.queue, f"{pluralize(message_count, 'event')} in {stats.queue}")
 
 
 def find_instance_obstacles(major: int, service: ServiceRecord | None) -> Iterator[Obstacle]:
-    for instance in service.get_instances(major) if service is not None else ():
+    if service is None:
+        return
+    for instance in service.get_instances(major):
         if instance.state is not InstanceState.DOWN:
             yield Obstacle(
                 "instances", instance.id, f"instance {instance.id} ({instance.version}) is {instance.state.value}"
@@ -142,9 +145,12 @@ def find_queue_obstacles(listed_stats: Sequence[QueueStats], live_stats: Sequenc
             yield Obstacle("messages", stats.queue, f"the number of messages in {stats.queue} is currently unknown")
             continue
         # A client that holds an unacknowledged message of a quorum queue counts as one of its consumers.
-        message_count = ready_count + ((stats.in_flight or 0) if consumers else 0)
+        message_count = ready_count
+        if consumers:
+            message_count += stats.in_flight or 0
         if (owner_and_name := parse_subscription_name(stats.queue)) is not None:
-            subscriptions.setdefault(owner_and_name[1], []).append(message_count + consumers)
+            _, subscription = owner_and_name
+            subscriptions.setdefault(subscription, []).append(message_count + consumers)
         if message_count and name.kind == "dead":
             yield Obstacle("deadLetters", stats.queue, f"{pluralize(message_count, 'dead letter')} in {stats.queue}")
         elif message_count:
@@ -166,7 +172,8 @@ def format_delay_warning(all_queues: Sequence[QueueStats]) -> str:
     message_count = None if None in counts else sum(count or 0 for count in counts)
     if message_count == 0:
         return ""
+    verb = "is" if message_count == 1 else "are"
     return (
-        f"{pluralize(message_count, 'message')} in the mesh {'is' if message_count == 1 else 'are'} delayed or awaiting a retry; "
+        f"{pluralize(message_count, 'message')} in the mesh {verb} delayed or awaiting a retry; "
         "any that are addressed to this version will end up in meshq.lost (`meshq dead list lost`)"
     )

@@ -80,4 +80,6 @@ def has_fields(record: Any, fields: Mapping[str, tuple[type, ...]]) -> bool:
 
 def _has_valid_type(value: Any, types: tuple[type, ...]) -> bool:
     """Return whether `value` has one of `types`. NaN, infinities and huge numbers, which `json.loads` accepts, fail."""
-    return type(value) in types and (type(value) not in (int, float) or abs(value) < MAX_JSON_NUMBER)
+    if type(value) in (int, float):
+        return type(value) in types and abs(value) < MAX_JSON_NUMBER
+    return type(value) in types

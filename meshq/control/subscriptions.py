@@ -26,13 +26,12 @@ from meshq.core.subscriptions.records import SubscriptionRecord
 from meshq.core.subscriptions.routing import get_queue_consumers
 from meshq.interfaces import Broker, QueueStats
 
-ACTIVE, WAITING, ORPHANED = "active", "waiting", "orphaned"
-"""The states of a subscription.
-
-- Active: it has a consumer.
-- Waiting: the instances that declare it are not consuming at the moment.
-- Orphaned: the service is running, but no instance declares the subscription.
-"""
+ACTIVE = "active"
+"""The state of a subscription that has a consumer."""
+WAITING = "waiting"
+"""The state of a subscription whose instances are not consuming at the moment."""
+ORPHANED = "orphaned"
+"""The state of a subscription that no instance declares, although its service is running."""
 
 
 class SubscriptionState(NamedTuple):
@@ -54,7 +53,7 @@ class SubscriptionState(NamedTuple):
     @property
     def ready_count(self) -> int | None:
         counts = [stats.ready for stats in self.queues if stats.ready is not None]
-        return sum(counts) if len(counts) == len(self.queues) > 0 else None
+        return sum(counts) if counts and len(counts) == len(self.queues) else None
 
     @property
     def consumer_count(self) -> int | None:
@@ -63,9 +62,8 @@ class SubscriptionState(NamedTuple):
     @property
     def is_used(self) -> bool:
         """Whether an instance is consuming the subscription or still declares it."""
-        return self.state == ACTIVE or (
-            self.state == WAITING and not all(record.is_orphaned for record in self.records)
-        )
+        is_declared = any(not record.is_orphaned for record in self.records)
+        return self.state == ACTIVE or (self.state == WAITING and is_declared)
 
 
 @dataclass(frozen=True, slots=True)
@@ -115,11 +113,14 @@ class SubscriptionAdmin:
         unused_subscriptions = await self._find_unused_subscriptions(service, name)
         queue_names = sorted({queue.queue for subscription in unused_subscriptions for queue in subscription.queues})
         broker = self.get_broker()
-        dropped_count = sum([await broker.delete_queue(queue) or 0 for queue in queue_names])
+        dropped_count = 0
+        for queue_name in queue_names:
+            dropped_count += await broker.delete_queue(queue_name) or 0
         if undeleted_queues := await broker.stats(queue_names):
             raise ConflictError(f"{undeleted_queues[0].queue} was not deleted: stop its consumer and try again")
-        for record in (record for subscription in unused_subscriptions for record in subscription.records):
-            await self.registry_cache.registry.remove_subscription(service, record)
+        for subscription in unused_subscriptions:
+            for record in subscription.records:
+                await self.registry_cache.registry.remove_subscription(service, record)
         return {**names.service_as_fields(service), "name": name, "queues": queue_names, "dropped": dropped_count}
 
     async def _find_unused_subscriptions(self, service: str, name: str) -> list[SubscriptionState]:
@@ -131,8 +132,8 @@ class SubscriptionAdmin:
         unused_subscriptions = [subscription for subscription in matches if not subscription.is_used]
         if not unused_subscriptions:
             raise ConflictError(
-                f"instances of {names.format_service(service)} still use {name}: remove it from their settings (MESHQ_SUBSCRIBE), "
-                f"or have the app delete it (DELETE /v1/subscriptions/{name} at its sidecar)"
+                f"instances of {names.format_service(service)} still use {name}: remove it from their settings "
+                f"(MESHQ_SUBSCRIBE), or have the app delete it (DELETE /v1/subscriptions/{name} at its sidecar)"
             )
         return unused_subscriptions
 
@@ -143,11 +144,11 @@ class SubscriptionAdmin:
             for item in await self.list_queues() or ()
             if parse_subscription_name(item.queue) is not None
         }
-        services = (
-            sorted({*snapshot.services, *(_subscription_key(queue).service for queue in listed_stats_by_queue)})
-            if service is None
-            else [service]
-        )
+        if service is None:
+            queue_owners = {_subscription_key(queue).service for queue in listed_stats_by_queue}
+            services = sorted(queue_owners.union(snapshot.services))
+        else:
+            services = [service]
         with translate_registry_errors():
             records = dict(zip(services, await self.registry_cache.registry.list_subscriptions(services), strict=True))
         records_by_key: defaultdict[_SubscriptionKey, list[SubscriptionRecord]] = defaultdict(list)
@@ -159,23 +160,24 @@ class SubscriptionAdmin:
         for owner, service_records in records.items():
             for record in sorted(service_records, key=lambda item: item.major):
                 queues = record.declaration.queues(owner)
-                records_by_key[
-                    _subscription_key(queues[0]) if queues else _SubscriptionKey(owner, record.subscription.name)
-                ].append(record)
+                key = _subscription_key(queues[0]) if queues else _SubscriptionKey(owner, record.subscription.name)
+                records_by_key[key].append(record)
                 queue_names.update(queues)
+        stats_by_key: defaultdict[_SubscriptionKey, list[QueueStats]] = defaultdict(list)
+        for stats in await self._fetch_stats(queue_names, listed_stats_by_queue):
+            stats_by_key[_subscription_key(stats.queue)].append(stats)
+        keys = sorted(records_by_key.keys() | stats_by_key.keys())
+        return [_build_state(key, records_by_key[key], stats_by_key[key], snapshot) for key in keys]
+
+    async def _fetch_stats(self, queues: set[str], listed_stats: Mapping[str, QueueStats]) -> list[QueueStats]:
         # The listing is a few seconds old, so a queue without consumers is checked again.
-        queues_with_reliable_stats = {
-            queue
-            for queue in queue_names & listed_stats_by_queue.keys()
-            if listed_stats_by_queue[queue].consumers or is_broadcast_queue(queue)
+        reliable_stats = {
+            queue: stats
+            for queue, stats in listed_stats.items()
+            if queue in queues and (stats.consumers or is_broadcast_queue(queue))
         }
-        live_stats = await self.get_broker().stats(sorted(queue_names - queues_with_reliable_stats))
-        stats: defaultdict[_SubscriptionKey, list[QueueStats]] = defaultdict(list)
-        for item in [*(listed_stats_by_queue[queue] for queue in queues_with_reliable_stats), *live_stats]:
-            stats[_subscription_key(item.queue)].append(item)
-        return [
-            _build_state(key, records_by_key[key], stats[key], snapshot) for key in sorted({*records_by_key, *stats})
-        ]
+        live_stats = await self.get_broker().stats(sorted(queues.difference(reliable_stats)))
+        return [*reliable_stats.values(), *live_stats]
 
 
 def get_subscription_queues(snapshot: Snapshot) -> list[str]:
@@ -183,16 +185,16 @@ def get_subscription_queues(snapshot: Snapshot) -> list[str]:
     queues: list[str] = []
     for name, service in snapshot.services.items():
         for subscription in service.subscriptions:
-            queues += subscription.queues(name) + subscription.version_queues(
-                name, service.majors if len(service.majors) > 1 else ()
-            )
+            queues += subscription.queues(name)
+            if len(service.majors) > 1:
+                queues += subscription.version_queues(name, service.majors)
     return list(dict.fromkeys(queues))
 
 
 class _SubscriptionKey(NamedTuple):
     """The key that groups the queues of one subscription.
 
-    `base` is the queue name without a partition or version suffix, or "" for a broadcast subscription.
+    `base_queue_name` has no partition or version suffix, and is "" for a broadcast subscription.
     """
 
     service: str
@@ -207,19 +209,19 @@ def _subscription_key(queue: str) -> _SubscriptionKey:
             subscription_queue.service,
             subscription_queue.name,
             subscription_queue.base_name,
-            subscription_queue.partition is not None,
+            is_partitioned=subscription_queue.partition is not None,
         )
-    return _SubscriptionKey(*parse_subscription_name(queue) or ("", ""))
+    service, name = parse_subscription_name(queue) or ("", "")
+    return _SubscriptionKey(service, name)
 
 
 def _build_state(
     key: _SubscriptionKey, records: Sequence[SubscriptionRecord], stats: Sequence[QueueStats], snapshot: Snapshot
 ) -> SubscriptionState:
-    shares = (
-        _compute_shares(key, snapshot)
-        if key.base_queue_name
-        else dict.fromkeys((record.major for record in records), 1.0)
-    )
+    if key.base_queue_name:
+        shares = _compute_shares(key, snapshot)
+    else:  # every version gets all events of a broadcast subscription
+        shares = {record.major: 1.0 for record in records}
     state = _classify_state(key.service, shares, records, _count_consumers(stats), snapshot)
     return SubscriptionState(
         service=key.service, name=key.name, records=records, shares=shares, queues=stats, state=state
@@ -227,11 +229,9 @@ def _build_state(
 
 
 def _compute_shares(key: _SubscriptionKey, snapshot: Snapshot) -> dict[int, float]:
-    queues = (
-        [partition_queue(key.base_queue_name, p) for p in range(PARTITION_COUNT)]
-        if key.is_partitioned
-        else [key.base_queue_name]
-    )
+    queues = [key.base_queue_name]
+    if key.is_partitioned:
+        queues = [partition_queue(key.base_queue_name, partition) for partition in range(PARTITION_COUNT)]
     weights = Counter[int]()
     for queue in queues:
         weights.update(get_queue_consumers(queue, snapshot))
@@ -250,7 +250,7 @@ def _classify_state(
     service = snapshot.services.get(owner)
     if consumers is None or service is None:  # an unknown count must not be treated as 0
         return WAITING
-    states = {item.state for item in service.instances if item.version.major in majors} - {InstanceState.DOWN}
+    states = {instance.state for instance in service.instances if instance.version.major in majors}
     # An instance that is not ready, or whose slots are full, consumes nothing but may still declare the subscription.
     if InstanceState.READY in states and all(item.is_orphaned for item in records):
         return ORPHANED
@@ -276,7 +276,8 @@ def _format_events(subscription: Subscription, service: str) -> str:
 
 
 def _subscription_row(subscription: SubscriptionState) -> dict[str, Any]:
-    majors = sorted({*subscription.shares, *(record.major for record in subscription.records)})
+    declaring_majors = {record.major for record in subscription.records}
+    majors = sorted(declaring_majors.union(subscription.shares))
     primary_major = max(majors, key=lambda major: (subscription.shares.get(major, 0.0), major), default=None)
     definition = next((record.subscription for record in subscription.records if record.major == primary_major), None)
     return {

@@ -91,7 +91,7 @@ class TapCollector:
             tap_filter = parse_tap_filter(query)
 
         def rank(instance: Instance) -> tuple[bool, bool, str]:
-            """Put the tapped namespace's and service's instances first. The id keeps the sample of the others stable."""
+            """Put the tapped namespace and service first. The id keeps the sample of the other instances stable."""
             name, namespace = split_namespace(instance.service)
             return tap_filter.namespace not in ("", namespace), name != tap_filter.name, instance.id
 
@@ -112,7 +112,10 @@ class TapCollector:
             else:
                 unresponsive_instances.append(format_instance_name(instance))
         # A sidecar cannot filter the calls that it did not route, which belong to the caller's namespace.
-        messages = [each for each in messages if each["to"] or tap_filter.namespace in ("", each.get("namespace"))]
+        if tap_filter.namespace:
+            messages = [
+                message for message in messages if message["to"] or message.get("namespace") == tap_filter.namespace
+            ]
         messages.sort(key=lambda message: message["at"] + 1000 * message["seconds"])
         return {
             "messages": [{**message, "at": format_unix_ms(message["at"])} for message in messages],
@@ -150,16 +153,21 @@ def _is_valid_response(response: Any) -> bool:
 
 
 def _is_valid_payload(payload: Any) -> bool:
-    return payload is None or (
-        has_fields(payload, {"query": _OPTIONAL_STR, "request": (dict,), "response": (dict, NoneType)})
-        and all(part is None or _is_valid_payload_part(part) for part in (payload["request"], payload["response"]))
-    )
+    if payload is None:
+        return True
+    if not has_fields(payload, {"query": _OPTIONAL_STR, "request": (dict,), "response": (dict, NoneType)}):
+        return False
+    return all(_is_valid_payload_part(part) for part in (payload["request"], payload["response"]) if part is not None)
 
 
 def _is_valid_payload_part(part: Mapping[str, Any]) -> bool:
-    return has_fields(part, {"headers": (list,), "body": _OPTIONAL_STR, "size": (int,)}) and all(
-        isinstance(header, list) and [type(text) for text in header] == [str, str] for header in part["headers"]
-    )
+    if not has_fields(part, {"headers": (list,), "body": _OPTIONAL_STR, "size": (int,)}):
+        return False
+    return all(_is_header(header) for header in part["headers"])
+
+
+def _is_header(value: Any) -> bool:
+    return isinstance(value, list) and len(value) == 2 and all(isinstance(text, str) for text in value)
 
 
 def _extract_messages(instance: Instance, messages: Sequence[Any]) -> list[dict[str, Any]]:

@@ -1,8 +1,8 @@
 """Traces one message for `meshq trace` and the dashboard, through `GET /v1/trace/<id>`.
 
 The sources are the job history, every sidecar's journal (its in-memory record of recent messages; see
-core/diagnostics/journal.py), the dead letters, and the broker's queue statistics. trace_timeline.py merges them into one
-timeline.
+core/diagnostics/journal.py), the dead letters, and the broker's queue statistics. trace_timeline.py merges them into
+one timeline.
 """
 
 from collections.abc import Awaitable, Callable
@@ -58,6 +58,12 @@ class TraceCollector:
     clock: Clock
 
     async def get_trace(self, message_id: str) -> dict[str, Any]:
+        """Return the JSON trace of the message with this ID or unique ID prefix.
+
+        Raises:
+            NotFoundError: No source has a record of the message.
+            ProblemError: The ID is invalid or ambiguous.
+        """
         if not is_valid_message_id(message_id):
             raise problem_error(
                 Code.BAD_REQUEST, f"{message_id[:80]!r} is not a valid message id (see the Meshq-Message-Id header)"
@@ -75,19 +81,9 @@ class TraceCollector:
         journal_steps.unresponsive_instances.extend(unresponsive)
         has_succeeded = job is not None and job.record.state == JobState.SUCCEEDED
         dead_letters = [] if has_succeeded else await self._find_dead_letters(message_id, journal_steps)
-        candidate_ids = {_strip_callback_suffix(entry["id"]) for entry in (*journal_steps.steps, *dead_letters)}
-        if job is not None:
-            candidate_ids = {job.id}
-        if not candidate_ids:
-            raise NotFoundError(_format_not_found(message_id, journal_steps.unresponsive_instances))
-        if message_id not in candidate_ids and len(candidate_ids) > 1:
-            raise problem_error(
-                Code.BAD_REQUEST, f"the id prefix {message_id} matches several messages: use a longer prefix"
-            )
-        full_id = message_id if message_id in candidate_ids else candidate_ids.pop()
-        if (
-            len(message_id) < MIN_ID_PREFIX_LENGTH < len(full_id)
-        ):  # a dead letter matches a shorter prefix than a journal
+        full_id = _resolve_id(message_id, journal_steps, dead_letters) if job is None else job.id
+        # A prefix that is too short for the journals can still have matched a dead letter.
+        if len(message_id) < MIN_ID_PREFIX_LENGTH < len(full_id):
             journal_steps = await self._collect_steps(full_id)
         steps = [step for step in journal_steps.steps if _strip_callback_suffix(step["id"]) == full_id]
         dead_letters = [
@@ -98,12 +94,10 @@ class TraceCollector:
         except UnavailableError:
             queues = ()
         now_ms = self.clock.mesh_ms()
-        return {
-            **build_trace(
-                message_id=full_id, steps=steps, dead_letters=dead_letters, queues=queues, now_ms=now_ms, job=job
-            ),
-            "unresponsive": journal_steps.unresponsive_instances,
-        }
+        trace = build_trace(
+            message_id=full_id, steps=steps, dead_letters=dead_letters, queues=queues, now_ms=now_ms, job=job
+        )
+        return {**trace, "unresponsive": journal_steps.unresponsive_instances}
 
     async def _collect_steps(self, message_id: str) -> JournalSteps:
         """Collect the message's steps from the journals of this process and of all sidecars."""
@@ -133,19 +127,15 @@ class TraceCollector:
             (step for step in journal_steps.steps if step["step"] in ("tried", "dead")), key=lambda step: step["at"]
         )
         last_decisions = {step["topic"]: step.get("decision") for step in attempts}
-        topics = (
-            [topic for topic, decision in last_decisions.items() if decision not in ("done", "responded")]
-            if last_decisions
-            else [None]
-        )
+        topics = [topic for topic, decision in last_decisions.items() if decision not in ("done", "responded")]
+        if not last_decisions:
+            topics = [None]  # search all topics
+        selection = DeadLetterFilter(ids=frozenset([message_id]))
         rows = []
         for topic in topics:
             try:
-                rows += (
-                    await self.get_dead_letters().list_details(
-                        topic, DeadLetterFilter(frozenset([message_id])), full_body=False
-                    )
-                ).rows
+                listing = await self.get_dead_letters().list_details(topic, selection, full_body=False)
+                rows += listing.rows
             except UnavailableError:
                 journal_steps.unresponsive_instances.append("the broker (dead letters)")
                 break
@@ -214,16 +204,27 @@ def _strip_callback_suffix(message_id: str) -> str:
     return message_id.removesuffix("-callback").removesuffix("-failed")
 
 
+def _resolve_id(id_or_prefix: str, journal_steps: JournalSteps, dead_letters: Rows) -> str:
+    """Return the full ID of the one message that the steps and dead letters are about."""
+    candidate_ids = {_strip_callback_suffix(entry["id"]) for entry in (*journal_steps.steps, *dead_letters)}
+    if id_or_prefix in candidate_ids:
+        return id_or_prefix
+    if not candidate_ids:
+        raise NotFoundError(_format_not_found(id_or_prefix, journal_steps.unresponsive_instances))
+    if len(candidate_ids) > 1:
+        raise problem_error(
+            Code.BAD_REQUEST, f"the id prefix {id_or_prefix} matches several messages: use a longer prefix"
+        )
+    return candidate_ids.pop()
+
+
 def _format_not_found(message_id: str, unresponsive_instances: list[str]) -> str:
-    length_hint = (
-        f"; an id prefix needs at least {MIN_ID_PREFIX_LENGTH} characters"
-        if len(message_id) < MIN_ID_PREFIX_LENGTH
-        else ""
-    )
-    unresponsive_hint = (
-        f"; no response from {abbreviate_list(unresponsive_instances)}" if unresponsive_instances else ""
-    )
-    return (
+    text = (
         f"message {message_id} not found: a sidecar keeps only its last few thousand messages, and neither the job "
-        f"history nor a dead letter has this id{length_hint}{unresponsive_hint}"
+        "history nor a dead letter has this id"
     )
+    if len(message_id) < MIN_ID_PREFIX_LENGTH:
+        text += f"; an id prefix needs at least {MIN_ID_PREFIX_LENGTH} characters"
+    if unresponsive_instances:
+        text += f"; no response from {abbreviate_list(unresponsive_instances)}"
+    return text

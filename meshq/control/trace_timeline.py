@@ -5,9 +5,7 @@ from typing import Any, NamedTuple
 
 from meshq.control.dead_letters.views import shorten_id
 from meshq.control.overview.state import collect_admission_reasons
-from meshq.control.sidecar_client import (
-    has_fields,
-)
+from meshq.control.sidecar_client import has_fields
 from meshq.core.jobs import Job, JobState
 from meshq.core.names import format_service, format_topic, namespace_as_field
 from meshq.core.protocol.dead_letters import LOST_TOPIC
@@ -101,11 +99,12 @@ def build_trace(
         topic = dead_letters[0]["topic"]
     elif job is not None:
         request = job.record.path
+    service = None if job is None else job.service
     return {
         "id": message_id,
         "request": request or None,
         "topic": topic or None,
-        **namespace_as_field(topic or (job and job.service)),
+        **namespace_as_field(topic or service),
         "state": outcomes[0].state,
         "summary": "; ".join(dict.fromkeys(outcome.text for outcome in outcomes)),
         "steps": [
@@ -138,24 +137,17 @@ def _derive_job_steps(data: _TraceData) -> Iterable[Step]:
         return
     record = data.job.record
     step = {"id": data.id, "step": "job"}
-    attempts = [each for each in data.history if each["step"] == "tried" and each["id"] == data.id]
+    service = format_service(data.job.service)
+    attempts = [entry for entry in data.history if entry["step"] == "tried" and entry["id"] == data.id]
     if data.sent_step is None:
         yield step | {"at": record.created_ms, "by": format_service(data.job.caller), "step": "accepted"}
-    if record.started_ms and not any(
-        (each["attempt"], each["replays"]) == (record.attempt, record.replays) for each in attempts
-    ):
-        instance = f"{format_service(data.job.service)}/{record.version}/{record.instance}"
+    journaled_attempts = {(entry["attempt"], entry["replays"]) for entry in attempts}
+    if record.started_ms and (record.attempt, record.replays) not in journaled_attempts:
+        instance = f"{service}/{record.version}/{record.instance}"
         yield step | {"at": record.started_ms, "by": instance, "detail": f"attempt {record.attempt} started"}
-    if (
-        record.is_finished
-        and record.finished_ms
-        and not (attempts and attempts[-1]["decision"] == _FINAL_DECISIONS[record.state])
-    ):
-        yield step | {
-            "at": record.finished_ms,
-            "by": format_service(data.job.service),
-            "detail": _describe_job_end(data.job),
-        }
+    last_decision = attempts[-1]["decision"] if attempts else None
+    if record.is_finished and record.finished_ms and last_decision != _FINAL_DECISIONS[record.state]:
+        yield step | {"at": record.finished_ms, "by": service, "detail": _describe_job_end(data.job)}
 
 
 _FINAL_DECISIONS: dict[str, str] = {
@@ -169,7 +161,8 @@ _FINAL_DECISIONS: dict[str, str] = {
 def _describe_job_end(job: Job) -> str:
     if job.record.state == JobState.CANCELLED:
         return "the job was cancelled"
-    details = ", ".join(filter(None, (job.record.reason, f"status {job.record.status}" if job.record.status else "")))
+    status = f"status {job.record.status}" if job.record.status else ""
+    details = ", ".join(text for text in (job.record.reason, status) if text)
     return f"the job {job.record.state}" + (f" ({details})" if details else "")
 
 
@@ -178,8 +171,8 @@ def _derive_queue_waits(history: Iterable[Step], message_id: str) -> Iterable[St
 
     Time spent in a dead-letter queue does not count.
     """
+    # Maps each topic to the message's replay count and the time at which it last re-entered that topic's queue.
     last_enqueue_by_topic: dict[str, tuple[int, int]] = {}
-    """Maps each topic to the message's replay count and the time at which it last re-entered that topic's queue."""
     for step in history:
         if step["step"] == "replayed":
             last_enqueue_by_topic = {
@@ -189,7 +182,7 @@ def _derive_queue_waits(history: Iterable[Step], message_id: str) -> Iterable[St
             continue
         topic = step["topic"]
         replays = step["replays"]
-        first_enqueued_ms = step["fetchedAt"] if replays else step["sentAt"] or step["fetchedAt"]
+        first_enqueued_ms = step["sentAt"] if step["sentAt"] and not replays else step["fetchedAt"]
         previous_replays, started_ms = last_enqueue_by_topic.get(topic, (replays, first_enqueued_ms))
         if previous_replays != replays:
             started_ms = step["fetchedAt"]
@@ -241,9 +234,8 @@ def _describe_step(step: Step, message_id: str) -> str:
 def _describe_stream(step: Step) -> str:
     sizes = f"{step['requestBytes']:,} request bytes and " if step["requestBytes"] else ""
     outcome = "cancelled by the caller" if step["outcome"] == "cancelled" else step["outcome"]
-    return (
-        f"streamed {sizes}{step['responseBytes']:,} response bytes; {outcome}{step['detail'] and ': '}{step['detail']}"
-    )
+    detail = f": {step['detail']}" if step["detail"] else ""
+    return f"streamed {sizes}{step['responseBytes']:,} response bytes; {outcome}{detail}"
 
 
 def _describe_send(step: Step) -> str:
@@ -253,7 +245,8 @@ def _describe_send(step: Step) -> str:
         return f"{subject} was cancelled: the client disconnected"
     if code == "withdrawn":
         return f"{subject} was withdrawn from the mesh, so that the caller's sidecar could choose another path"
-    if not step["topic"] or (step["durable"] and not code.isdigit() and code != "no-subscriber"):
+    is_mesh_error = not code.isdigit() and code != "no-subscriber"
+    if not step["topic"] or (step["durable"] and is_mesh_error):
         return f"{subject} was rejected: {code}"
     if not step["durable"]:
         return f"{subject} returned {code}"
@@ -291,7 +284,8 @@ def _derive_outcomes(data: _TraceData) -> list[_Outcome]:
         )
         if not has_later_step:
             return [_outcome_from_job(data.job, data)]
-    if not in_flight_steps and (interruption := _outcome_from_interruption(data)):
+    interruption = _outcome_from_interruption(data)
+    if interruption is not None and not in_flight_steps:
         return [interruption]
     dead_lettered_topics = {dead_letter["topic"] for dead_letter in data.dead_letters}
     outcomes = [_outcome_from_dead_letter(data.id, dead_letter) for dead_letter in data.dead_letters]
@@ -310,8 +304,9 @@ def _outcome_from_interruption(data: _TraceData) -> _Outcome | None:
     history = data.history
     if sent_step is not None and sent_step["code"] == "withdrawn":
         return _Outcome("cancelled", _describe_send(sent_step))
-    if aborted_step := next((step for step in history if step.get("outcome") == "aborted"), None):
-        return _Outcome("failed", f"the stream was aborted: {aborted_step['detail']}")
+    for step in history:
+        if step.get("outcome") == "aborted":
+            return _Outcome("failed", f"the stream was aborted: {step['detail']}")
     if any(step.get("outcome") == "cancelled" or step.get("decision") == "cancelled" for step in history):
         if sent_step is not None and not (sent_step["code"].isdigit() or sent_step["code"] == "client-closed"):
             return _Outcome("failed", _describe_send(sent_step))  # a timeout cancels the call too
@@ -343,7 +338,8 @@ def _outcome_from_last_step(step: Step, data: _TraceData) -> _Outcome:
     if step["step"] == "dead" or decision == "dead":
         return _Outcome(
             "unknown",
-            f"dead-lettered at {format_topic(step['topic'])}, but not found among its dead letters: it may have been replayed or dropped",
+            f"dead-lettered at {format_topic(step['topic'])}, but not found among its dead letters: "
+            "it may have been replayed or dropped",
         )
     if step["step"] == "repeated" or decision in ("done", "responded"):
         return _Outcome("done", f"{step['by']} has handled it")
@@ -397,7 +393,7 @@ def _outcome_without_delivery(data: _TraceData) -> _Outcome:
     if not sent_step["durable"] and sent_step["code"] == "client-closed":
         return _Outcome("cancelled", _describe_send(sent_step))
     if not sent_step["durable"] or not sent_step["code"].isdigit():
-        succeeded = sent_step["code"] < "4" or sent_step["code"] == "no-subscriber"
+        succeeded = sent_step["code"].startswith(("1", "2", "3")) or sent_step["code"] == "no-subscriber"
         return _Outcome("done" if succeeded else "failed", _describe_send(sent_step))
     if sent_step["dueAt"] > data.now_ms:
         return _Outcome("waiting", f"delayed until {format_unix_ms(sent_step['dueAt'])}, as requested by the sender")

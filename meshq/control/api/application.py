@@ -58,26 +58,27 @@ are a PUT of JSON or YAML. Every GET route also serves HEAD. An unknown number i
 services, instances and routes have the headers `Meshq-Index`, for blocking queries, and `Meshq-Stale`, which is `true`
 while the registry is unavailable."""
 
+
+def _unavailable_response(cause: Exception | str) -> HttpResponse:
+    return Problem(Code.UNAVAILABLE, str(cause)).as_response()
+
+
 _ERROR_RESPONSES: dict[type[Exception], Callable[[Any], HttpResponse]] = {
     NotFoundError: lambda error: problem_response(404, "Not found", str(error)),
     ConflictError: lambda error: conflict_response(str(error)),
-    UnavailableError: lambda error: Problem(Code.UNAVAILABLE, str(error)).as_response(),
-    RegistryUnavailableError: lambda error: Problem(
-        Code.UNAVAILABLE, str(registry_unavailable_error(error))
-    ).as_response(),
-    StoreUnavailableError: lambda error: Problem(
-        Code.UNAVAILABLE,
+    UnavailableError: _unavailable_response,
+    RegistryUnavailableError: lambda error: _unavailable_response(registry_unavailable_error(error)),
+    StoreUnavailableError: lambda error: _unavailable_response(
         "the job history is unavailable, so any listing would be incomplete. Jobs with an idempotency key, which the "
         "SDK adds to those that a job or event handler sends, wait for Redis and can delay other jobs. Try again once "
         f"this is resolved: {error}",
-    ).as_response(),
+    ),
 }
 
 
 async def _handle_mesh_error(_: Request, error: Exception) -> Response:
-    return to_response(
-        next(convert(error) for error_type, convert in _ERROR_RESPONSES.items() if isinstance(error, error_type))
-    )
+    convert = next(convert for error_type, convert in _ERROR_RESPONSES.items() if isinstance(error, error_type))
+    return to_response(convert(error))
 
 
 async def _handle_unmatched_route(request: Request, error: HTTPException) -> Response:
@@ -111,17 +112,23 @@ def _build_openapi_document() -> bytes:
     schemas = document["components"]["schemas"]
     schemas["Problem"] = models.Problem.model_json_schema()
     del schemas["HTTPValidationError"], schemas["ValidationError"]
-    for operation in (operation for path in document["paths"].values() for operation in path.values()):
-        operation["responses"].pop("422", None)  # invalid requests get 400
-        if operation["security"] != [{auth.registration_permission.scheme_name: []}]:
-            operation["security"].append({})  # the token is required only if one is configured
-        if "application/yaml" in (content := operation.get("requestBody", {}).get("content", {})):
-            content["application/yaml"] = content["application/json"]
-        for request_part in (*operation.get("parameters", ()), *content.values()):
-            match request_part.get("schema", {}).get("anyOf"):
-                case [schema, {"type": "null"}]:  # an optional parameter or body can be omitted, but cannot be null
-                    request_part["schema"] = schema
+    for path in document["paths"].values():
+        for operation in path.values():
+            _amend_operation(operation)
     return bytes(JSONResponse(document).body)
+
+
+def _amend_operation(operation: dict[str, Any]) -> None:
+    operation["responses"].pop("422", None)  # invalid requests get 400
+    if operation["security"] != [{auth.registration_permission.scheme_name: []}]:
+        operation["security"].append({})  # the token is required only if one is configured
+    content = operation.get("requestBody", {}).get("content", {})
+    if "application/yaml" in content:
+        content["application/yaml"] = content["application/json"]
+    for request_part in (*operation.get("parameters", ()), *content.values()):
+        match request_part.get("schema", {}).get("anyOf"):
+            case [schema, {"type": "null"}]:  # an optional parameter or body can be omitted, but cannot be null
+                request_part["schema"] = schema
 
 
 def build_app() -> FastAPI:
@@ -224,5 +231,6 @@ class ControlApplication:
 
 
 def _write_audit_log(request: HttpRequest, status_code: int) -> None:
-    body = " ".join((request.body or b"")[:MAX_LOGGED_BODY_BYTES].decode("ascii", "backslashreplace").split())
+    excerpt = (request.body or b"")[:MAX_LOGGED_BODY_BYTES].decode("ascii", "backslashreplace")
+    body = " ".join(excerpt.split())  # on one line
     logger.info("operator: %s %s %s: %d", request.method.decode(), request.target.decode("latin-1"), body, status_code)

@@ -15,6 +15,7 @@ from meshq.core.registry.instances import Snapshot
 from meshq.core.registry.views import MAX_BLOCKING_WAIT_SECONDS
 
 DEFAULT_WAIT_MS = 30_000
+MAX_INDEX = 10**18 - 1
 
 
 async def _get_snapshot(
@@ -23,7 +24,7 @@ async def _get_snapshot(
     mesh: Mesh,
     index: Annotated[
         int | None,
-        integer_param(-1, 10**18 - 1),
+        integer_param(minimum=-1, maximum=MAX_INDEX),
         Query(description="The `Meshq-Index` of an earlier response. The request waits until the index has changed."),
     ] = None,
     wait: Annotated[DurationMs, Query(description="The maximum time to wait. Default: 30s. Capped at 10m.")] = None,
@@ -31,7 +32,8 @@ async def _get_snapshot(
     if index is None:
         snapshot = await mesh.registry_cache.fetch()
     else:
-        timeout = min((DEFAULT_WAIT_MS if wait is None else wait) / 1000, MAX_BLOCKING_WAIT_SECONDS)
+        wait_ms = DEFAULT_WAIT_MS if wait is None else wait
+        timeout = min(wait_ms / 1000, MAX_BLOCKING_WAIT_SECONDS)
         # The number of blocking queries is limited, so a client that disconnects must release its slot.
         change_task = asyncio.ensure_future(mesh.registry_cache.wait_for_change(index, timeout))
         disconnect_task = asyncio.ensure_future(_wait_for_disconnect(request))

@@ -113,11 +113,11 @@ class Selection(StrictModel):
 
     def to_filter(self, mesh: ControlledMesh) -> DeadLetterFilter:
         selection_filter = DeadLetterFilter(
-            frozenset(self.ids or ()),
-            self.reason or "",
-            parse_since_ms(self.since, mesh.clock),
-            self.limit,
-            self.namespace or "",
+            ids=frozenset(self.ids or ()),
+            reason=self.reason or "",
+            since_ms=parse_since_ms(self.since, mesh.clock),
+            limit=self.limit,
+            namespace=self.namespace or "",
         )
         if selection_filter.matches_all and not self.all:
             raise problem_error(
@@ -159,13 +159,16 @@ async def _list_dead_letters(
     topic: str | None, query: DeadLetterQuery, mesh: ControlledMesh, response: Response
 ) -> Any:
     selection_filter = DeadLetterFilter(
-        frozenset(query.id), query.reason, parse_since_ms(query.since, mesh.clock), query.limit, query.namespace or ""
+        ids=frozenset(query.id),
+        reason=query.reason,
+        since_ms=parse_since_ms(query.since, mesh.clock),
+        limit=query.limit,
+        namespace=query.namespace or "",
     )
-    listing = await (
-        mesh.dead_letters.list_details(topic, selection_filter, query.all)
-        if query.full
-        else mesh.dead_letters.list_summaries(topic, selection_filter)
-    )
+    if query.full:
+        listing = await mesh.dead_letters.list_details(topic, selection_filter, full_body=query.all)
+    else:
+        listing = await mesh.dead_letters.list_summaries(topic, selection_filter)
     response.headers["Meshq-Remaining"] = str(listing.remaining)
     return listing.rows
 
@@ -185,8 +188,9 @@ async def get_dead_letter(
     """
     listing = await mesh.dead_letters.list_details(topic, DeadLetterFilter(frozenset([letter])), full_body)
     if not listing.rows:
-        unread_note = f"; {listing.remaining} more dead letters were not searched" if listing.remaining else ""
-        detail = f"{names.format_topic(topic)} has no dead letter {letter[:80]!r}{format_short_id_hint([letter])}{unread_note}"
+        detail = f"{names.format_topic(topic)} has no dead letter {letter[:80]!r}{format_short_id_hint([letter])}"
+        if listing.remaining:
+            detail += f"; {listing.remaining} more dead letters were not searched"
         return to_response(problem_response(404, "No such dead letter", detail))
     return {**listing.rows[0], "copies": len(listing.rows)}
 
@@ -195,7 +199,8 @@ async def get_dead_letter(
 async def replay_dead_letters(topic: Topic, body: Replay, mesh: Mesh) -> Any:
     target_address = None if body.to is None else parse_call_address(body.to)
     selection_filter = body.to_filter(mesh)
-    if target_address is not None and (namespace := names.get_namespace(topic) or body.namespace):
+    namespace = names.get_namespace(topic) or body.namespace
+    if target_address is not None and namespace:
         target_address = target_address.qualify(namespace)
     result = await mesh.dead_letters.replay(
         topic, selection_filter, target_address, dry_run=bool(body.dry_run), force=bool(body.force)
@@ -214,9 +219,8 @@ async def return_dead_letters(topic: Topic, body: Return, mesh: Mesh) -> Any:
 
 @change_router.post("/v1/dead/{topic}/drop", response_model=models.DeadLetterChange, responses=error_responses(404))
 async def drop_dead_letters(topic: Topic, body: Selection, mesh: Mesh) -> Any:
-    return _summarize_change(
-        await mesh.dead_letters.drop(topic, body.to_filter(mesh), dry_run=bool(body.dry_run)), body
-    )
+    result = await mesh.dead_letters.drop(topic, body.to_filter(mesh), dry_run=bool(body.dry_run))
+    return _summarize_change(result, body)
 
 
 def _summarize_change(result: ChangeResult, selection: Selection) -> dict[str, Any]:

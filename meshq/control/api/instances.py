@@ -78,7 +78,8 @@ async def get_service(service: ServiceName, snapshot: WatchedSnapshot, mesh: Mes
     "/v1/services/{service}/instances", response_model=list[models.Instance], responses=error_responses(404, 429)
 )
 async def list_service_instances(service: ServiceName, snapshot: WatchedSnapshot, paging: Paging, mesh: Mesh) -> Any:
-    return paging.paginate((await get_service(service, snapshot, mesh))["instances"], "service", "id")
+    service_json = await get_service(service, snapshot, mesh)
+    return paging.paginate(service_json["instances"], "service", "id")
 
 
 @read_router.get(
@@ -90,42 +91,46 @@ async def get_service_instance(service: ServiceName, instance: str, mesh: Mesh) 
 
 @read_router.get("/v1/instances", response_model=list[models.Instance], responses=error_responses(429))
 async def list_instances(snapshot: WatchedSnapshot, paging: Paging, mesh: Mesh, service: ServiceFilter = None) -> Any:
-    return paging.paginate(
-        await _add_reported_status(mesh, views.instances_as_json(snapshot, service)), "service", "id"
-    )
+    instances = views.instances_as_json(snapshot, service)
+    await _add_reported_status(mesh, instances)
+    return paging.paginate(instances, "service", "id")
 
 
 @read_router.get("/v1/instances/{instance}", response_model=models.Instance, responses=error_responses(404))
 async def get_instance(instance: str, mesh: Mesh, service: ServiceFilter = None) -> Any:
-    return (await _add_reported_status(mesh, [await _fetch_instance_json(mesh, instance, service)]))[0]
+    instance_json = await _fetch_instance_json(mesh, instance, service)
+    await _add_reported_status(mesh, [instance_json])
+    return instance_json
 
 
 @change_router.post("/v1/services/{address}/pause", response_model=models.PauseStatus, responses=error_responses(404))
 async def pause_service(address: ServiceOrRelease, mesh: Mesh, options: PauseOptions | None = None) -> Any:
     """Pause a service, a major version or a release, including instances that start later. Replaces its earlier pause."""
-    (service, major, _) = parse_service_or_release(address)
+    target = parse_service_or_release(address)
     options = options or PauseOptions.model_validate({})
-    resolve_majors(await mesh.registry_cache.fetch(), service, major)
-    selector = address.partition("@")[2]
-    await mesh.registry_cache.registry.pause_service(service, selector, options.reason or "", options.for_ms)
+    resolve_majors(await mesh.registry_cache.fetch(), target.service, target.major)  # raises if it is unknown
+    await mesh.registry_cache.registry.pause_service(
+        target.service, target.selector, options.reason or "", options.for_ms
+    )
     return await _fetch_pause_status(mesh, address)
 
 
 @change_router.post("/v1/services/{address}/resume", response_model=models.PauseStatus, responses=error_responses(404))
 async def resume_service(address: ServiceOrRelease, mesh: Mesh, _: NoOptions | None = None) -> Any:
     """End the pause of exactly this address. The response lists the pauses that still apply."""
-    (service, major, _release), snapshot = parse_service_or_release(address), await mesh.registry_cache.fetch()
-    selector = address.partition("@")[2]
-    if selector not in select_pauses(snapshot.pauses.get(service, ())):
-        resolve_majors(snapshot, service, major)
-    await mesh.registry_cache.registry.resume_service(service, selector)
+    target = parse_service_or_release(address)
+    snapshot = await mesh.registry_cache.fetch()
+    if target.selector not in select_pauses(snapshot.pauses.get(target.service, ())):
+        resolve_majors(snapshot, target.service, target.major)  # raises if it is unknown
+    await mesh.registry_cache.registry.resume_service(target.service, target.selector)
     return await _fetch_pause_status(mesh, address)
 
 
 async def _fetch_pause_status(mesh: ControlledMesh, address: str) -> dict[str, Any]:
-    (service, major, release), snapshot = parse_service_or_release(address), await mesh.registry_cache.fetch()
+    service, selector, major, release = parse_service_or_release(address)
+    snapshot = await mesh.registry_cache.fetch()
     pauses = snapshot.pauses.get(service, ())
-    scope = ServicePause(address.partition("@")[2], pause=None, updated_ms=0)
+    scope = ServicePause(selector=selector, pause=None, updated_ms=0)
     return {
         "address": address,
         "pauses": views.service_pauses_as_json(
@@ -155,22 +160,18 @@ async def pause_instance(
 async def resume_instance(instance: str, mesh: Mesh, service: ServiceFilter = None, _: NoOptions | None = None) -> Any:
     """End an operator's pause of this instance. A pause of its version or its service stays in effect."""
     target_instance = await _find_instance(mesh, instance, service)
-    return await _fetch_updated_instance_json(
-        mesh,
-        target_instance,
-        await mesh.registry_cache.registry.resume(target_instance.service, target_instance.id, generation=None),
+    is_registered = await mesh.registry_cache.registry.resume(
+        target_instance.service, target_instance.id, generation=None
     )
+    return await _fetch_updated_instance_json(mesh, target_instance, is_registered)
 
 
 @change_router.post("/v1/instances/{instance}/drain", response_model=models.Instance, responses=error_responses(404))
 async def drain_instance(instance: str, mesh: Mesh, service: ServiceFilter = None, _: NoOptions | None = None) -> Any:
     """Drain the instance: it finishes its in-flight messages and accepts no new ones."""
     target_instance = await _find_instance(mesh, instance, service)
-    return await _fetch_updated_instance_json(
-        mesh,
-        target_instance,
-        await mesh.registry_cache.registry.request_drain(target_instance.service, target_instance.id),
-    )
+    is_registered = await mesh.registry_cache.registry.request_drain(target_instance.service, target_instance.id)
+    return await _fetch_updated_instance_json(mesh, target_instance, is_registered)
 
 
 async def _fetch_updated_instance_json(mesh: ControlledMesh, instance: Instance, is_registered: bool) -> dict[str, Any]:
@@ -184,27 +185,31 @@ async def _fetch_instance_json(mesh: ControlledMesh, instance_id: str, service: 
     return views.instance_as_json(instance, mesh.registry_cache.snapshot.pauses.get(instance.service, ()))
 
 
-async def _add_reported_status(mesh: ControlledMesh, instances: list[dict[str, Any]]) -> list[dict[str, Any]]:
+async def _add_reported_status(mesh: ControlledMesh, instances: list[dict[str, Any]]) -> None:
     if not mesh.registry_cache.snapshot.stale:
         with suppress(UnavailableError):
             views.add_reported_status(instances, await mesh.get_reports(MAX_REPORT_AGE_SECONDS), mesh.clock.mesh_ms())
-    return instances
 
 
 async def _find_instance(mesh: ControlledMesh, instance_id: str, service: str | None) -> Instance:
     """Return the instance with this id. `service` is required if the id exists in several services."""
     snapshot = await mesh.registry_cache.fetch()
-    candidates = [i for record in snapshot.services.values() for i in record.instances if service in (None, i.service)]
-    matches = [i for i in candidates if i.id == instance_id]
+    candidates = [
+        instance
+        for record in snapshot.services.values()
+        for instance in record.instances
+        if service in (None, instance.service)
+    ]
+    matches = [instance for instance in candidates if instance.id == instance_id]
     if len(matches) > 1:
-        services = ", ".join(sorted(format_service(i.service) for i in matches))
+        services = ", ".join(sorted(format_service(instance.service) for instance in matches))
         raise problem_error(
             Code.BAD_REQUEST,
             f"several services have an instance {instance_id}: {services}. Choose one with ?service= (--service)",
         )
     if not matches:
         service_suffix = f" of {format_service(service)}" if service is not None else ""
-        suggestion = suggest_name(instance_id, (i.id for i in candidates))
+        suggestion = suggest_name(instance_id, (instance.id for instance in candidates))
         raise NotFoundError(f"there is no instance {instance_id[:80]!r}{service_suffix}{suggestion}")
     return matches[0]
 

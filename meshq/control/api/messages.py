@@ -41,7 +41,8 @@ async def call(request: Request, mesh: Mesh) -> Response:
     """
     # An HTTP/1.0 client could not tell a truncated stream from a complete one.
     raw_request = get_raw_request(request)._replace(accepts_stream=request.scope.get("http_version") == "1.1")
-    response = asyncio.get_running_loop().create_task(mesh.call(raw_request, *split_path(raw_request.target)))
+    address, target, prefix = split_path(raw_request.target)
+    response = asyncio.get_running_loop().create_task(mesh.call(raw_request, address, target, prefix))
     disconnect = asyncio.get_running_loop().create_task(wait_for_disconnect(request.receive))
     try:
         await asyncio.wait((response, disconnect), return_when=asyncio.FIRST_COMPLETED)

@@ -3,7 +3,7 @@
 import re
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
-from typing import Annotated, Any
+from typing import Annotated, Any, NamedTuple
 from urllib.parse import urlencode
 
 from fastapi import Depends, Query, Request, Response
@@ -106,7 +106,7 @@ def parse_since_ms(since: str | None, clock: Clock) -> int | None:
 
 
 def _parse_flag(value: Any) -> bool:
-    if value not in ("true", "false", False):
+    if value not in ("true", "false", False):  # FastAPI also validates the default
         raise ValueError(f"{value[:40]!r} is neither true nor false")
     return bool(value == "true")
 
@@ -155,7 +155,7 @@ class Paginator:
             return rows
 
         def key(row: dict[str, Any]) -> str:
-            values = [*(row.get(field, "") for field in key_fields), row.get("namespace", "")]
+            values = [row.get(field, "") for field in (*key_fields, "namespace")]
             return " ".join("~" if value is None else value for value in values).rstrip()  # null sorts last
 
         remaining_rows = sorted((row for row in rows if key(row) > self.after_key), key=key)
@@ -193,12 +193,24 @@ ServiceOrRelease = Annotated[
 ]
 
 
-def parse_service_or_release(text: str) -> tuple[str, int | None, names.Version | None]:
-    """Return the service, the major version and the release of `orders`, `orders@2` or `orders@2.4.3`."""
+class PauseTarget(NamedTuple):
+    """A service, one of its major versions, or one of its releases."""
+
+    service: str
+    selector: str = ""
+    """The text after the `@`."""
+    major: int | None = None
+    release: names.Version | None = None
+
+
+def parse_service_or_release(text: str) -> PauseTarget:
+    """Parse `orders`, `orders@2` or `orders@2.4.3`."""
     service, at_sign, selector = text.partition("@")
     with as_problem_error(Code.BAD_ADDRESS):
-        major, release = names.parse_major_or_release(selector) if at_sign else (None, None)
-        return names.parse_service(service), major, release
+        if not at_sign:
+            return PauseTarget(names.parse_service(service))
+        major, release = names.parse_major_or_release(selector)
+        return PauseTarget(names.parse_service(service), selector, major, release)
 
 
 def parse_service_or_version(text: str) -> tuple[str, int | None]:

@@ -60,7 +60,9 @@ async def list_queues(
 @read_router.get("/v1/purge/{address}", response_model=models.Purge, responses=error_responses(404))
 async def preview_purge(address: ServiceOrVersion, mesh: Mesh) -> Any:
     """Count the messages that a purge would remove. This reads only the queue statistics."""
-    return {"address": address, "dryRun": True, **await mesh.purge(*parse_service_or_version(address), dry_run=True)}
+    service, major = parse_service_or_version(address)
+    result = await mesh.purge(service, major, dry_run=True)
+    return {"address": address, "dryRun": True, **result}
 
 
 @change_router.post("/v1/purge/{address}", response_model=models.Purge, responses=error_responses(404))
@@ -69,7 +71,9 @@ async def purge_queues(address: ServiceOrVersion, mesh: Mesh, _: NoOptions | Non
 
     Delayed, retrying, prefetched and running messages are not in the queues, so they stay.
     """
-    return {"address": address, "dryRun": False, **await mesh.purge(*parse_service_or_version(address), dry_run=False)}
+    service, major = parse_service_or_version(address)
+    result = await mesh.purge(service, major, dry_run=False)
+    return {"address": address, "dryRun": False, **result}
 
 
 @read_router.get("/v1/subscriptions", response_model=list[models.Subscription])
@@ -153,7 +157,8 @@ def _parse_major_version(text: str) -> ServiceMajor:
     if address.selector is None or address.selector.major is None:
         raise problem_error(
             Code.BAD_ADDRESS,
-            f"{address} does not name a single major version: use an address such as {format_service(address.service)}@1",
+            f"{address} does not name a single major version: "
+            f"use an address such as {format_service(address.service)}@1",
         )
     return ServiceMajor(address.service, address.selector.major)
 
@@ -185,7 +190,8 @@ async def retire_version(address: MajorVersion, mesh: Mesh, options: RetireOptio
     outcome = await mesh.retirer.retire(_parse_major_version(address), idle_ms, force=bool(options.force))
     if outcome.retired:
         return _retirement_as_json(outcome)
-    detail = f"{format_topic(outcome.version.topic)} is not retired: {'; '.join(reason.detail for reason in outcome.reasons)}"
+    reasons = "; ".join(reason.detail for reason in outcome.reasons)
+    detail = f"{format_topic(outcome.version.topic)} is not retired: {reasons}"
     return to_response(problem_response(409, "Still in use", detail, **_retirement_as_json(outcome)))
 
 

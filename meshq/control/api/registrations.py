@@ -52,14 +52,16 @@ def _split_endpoint(endpoint: Any) -> tuple[str, str]:
     match = re.fullmatch(_ENDPOINT_PATTERN, endpoint) if is_text else None
     if match is None:
         raise ValueError(f"{str(endpoint)[:80]!r} is not an endpoint such as 10.0.0.7:8080 or http://10.0.0.7")
-    return match[1] or "http", match[2] or match[3]
+    scheme, host_in_url, bare_host = match.groups()
+    return scheme or "http", host_in_url or bare_host
 
 
 def _parse_endpoints(value: Any) -> dict[str, str]:
     if isinstance(value, dict):
         named_endpoints = list(value.items())
     elif isinstance(value, list | str):
-        named_endpoints = [(_split_endpoint(url)[0], url) for url in ([value] if isinstance(value, str) else value)]
+        urls = [value] if isinstance(value, str) else value
+        named_endpoints = [(_split_endpoint(url)[0], url) for url in urls]
     else:
         raise ValueError('expected a map such as {"http": "10.0.0.7:8080"}, or a list of URLs')  # noqa: TRY004
     if len(named_endpoints) > MAX_ENDPOINTS:
@@ -70,7 +72,7 @@ def _parse_endpoints(value: Any) -> dict[str, str]:
             raise ValueError(f"{name[:40]!r} is not a protocol name: up to 15 lower-case letters, digits and hyphens")
         if name in endpoints:
             raise ValueError(f"two endpoints are named {name}: use a map with a distinct name for each")
-        _split_endpoint(endpoint)
+        _split_endpoint(endpoint)  # validates it
         endpoints[name] = endpoint
     return endpoints
 
@@ -145,6 +147,10 @@ async def register_instance(
     The token may also be sent as `Authorization: Bearer`.
     """
     endpoints = body.endpoints or {}
+    address = ""
+    if endpoints:
+        first_endpoint = next(iter(endpoints.values()))
+        _, address = _split_endpoint(first_endpoint)
     ttl_ms = body.ttl or LEASE_TTL_MS
     requested_instance = Instance(
         service,
@@ -152,7 +158,7 @@ async def register_instance(
         body.version,
         majors=(),
         state=InstanceState(body.state or "ready"),
-        address=_split_endpoint(next(iter(endpoints.values())))[1] if endpoints else "",
+        address=address,
         metadata=body.metadata or {},
         load=InstanceLoad(body.in_flight or 0, body.capacity or 0),
         endpoints=endpoints,

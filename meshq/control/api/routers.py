@@ -63,25 +63,27 @@ class _DecodingRoute(APIRoute):
                 return await default_handler(request)
             # Authorise first: FastAPI parses the body before it runs dependencies, and YAML parsing is too expensive to
             # allow for unauthorised clients.
-            await (get_auth_dependency(self) or deny_by_default)(request)
-            document = (
-                bodies.parse_json_or_yaml(raw_request)
-                if self.openapi_extra == YAML_BODY
-                else bodies.parse_json(raw_request)
-            )
+            authorize = get_auth_dependency(self) or deny_by_default
+            await authorize(request)
+            if self.openapi_extra == YAML_BODY:
+                document = bodies.parse_json_or_yaml(raw_request)
+            else:
+                document = bodies.parse_json(raw_request)
             return await default_handler(_ParsedRequest(request, document))
 
         return handle_decoded
 
 
-def _build_router(permission: Callable[..., Any], *statuses: int) -> APIRouter:
-    responses = error_responses(400, 403, 413, 421, 500, *statuses)
+def _build_router(permission: Callable[..., Any], *, uses_mesh: bool = True) -> APIRouter:
+    responses = error_responses(400, 403, 413, 421, 500)
+    if uses_mesh:
+        responses |= error_responses(503)
     return APIRouter(dependencies=[Depends(permission)], responses=responses, route_class=_DecodingRoute)
 
 
-public_router = _build_router(allow_anonymous)
-read_router = _build_router(auth.read_permission, 503)
-operator_router = _build_router(auth.operator_permission, 503)
+public_router = _build_router(allow_anonymous, uses_mesh=False)
+read_router = _build_router(auth.read_permission)
+operator_router = _build_router(auth.operator_permission)
 """The router for endpoints that send or read messages, which need the operator's permission."""
-change_router = _build_router(auth.change_permission, 503)
-registration_router = _build_router(auth.registration_permission, 503)
+change_router = _build_router(auth.change_permission)
+registration_router = _build_router(auth.registration_permission)

@@ -27,7 +27,10 @@ class DeadLetterJobs:
     async def prepare_replay(self, letter: DeadLetterEntry, replay: ReplayMessage) -> ReplayMessage | ReplaySkipped:
         """Number the replay after the job's latest one, or skip it, so that its receiver does not drop it as a copy."""
         callee = topology.parse_job_service(replay.queue)
-        if not (self.store and callee and replay.reply_to and (job := self._find_job(letter, decode(replay.body)))):
+        if self.store is None or not callee or not replay.reply_to:
+            return replay
+        job = self._find_job(letter, decode(replay.body))
+        if job is None:
             return replay
         try:
             record = await self.store.get_job(callee, job.caller, job.id)

@@ -122,8 +122,9 @@ class DeadLetterManager:
         self._get_snapshot = get_snapshot
         self._list_queues = list_queues
         self._publish = publish
-        self._bodies = DeadLetterBodies(claim_check or ClaimCheck(), broker.user == names.OPERATOR_NAME)
-        self._jobs = DeadLetterJobs(store, broker.user == names.OPERATOR_NAME)
+        self._is_operator = broker.user == names.OPERATOR_NAME
+        self._bodies = DeadLetterBodies(claim_check or ClaimCheck(), is_trusted=self._is_operator)
+        self._jobs = DeadLetterJobs(store, verifies_senders=self._is_operator)
         self._lock = asyncio.Lock()
 
     async def list_summaries(self, topic: str | None, selection: DeadLetterFilter) -> DeadLetterListing:
@@ -142,12 +143,11 @@ class DeadLetterManager:
             queues = await self._resolve_queues(topic, selection.namespace)
             for start in range(0, len(queues.names), MAX_CONCURRENT_QUEUES):
                 queue_batch = queues.names[start : start + MAX_CONCURRENT_QUEUES]
-                queue_selection = (
-                    selection if self._clock.monotonic() < budget_deadline else selection._replace(limit=0)
-                )
-                for listing in await _gather_listings(
-                    self._read_queue(queue, topic, queue_selection, to_row) for queue in queue_batch
-                ):
+                queue_selection = selection
+                if self._clock.monotonic() >= budget_deadline:
+                    queue_selection = selection._replace(limit=0)  # only count them
+                reads = [self._read_queue(queue, topic, queue_selection, to_row) for queue in queue_batch]
+                for listing in await _gather_listings(reads):
                     rows += listing.rows
                     remaining_count += listing.remaining
             if queues.unknown_topic and not rows:
@@ -176,18 +176,13 @@ class DeadLetterManager:
             BrokerUnavailableError: The connection to the broker was lost.
         """
         if selection.limit == 0:
-            yield (
-                DeadLetterListing(
-                    rows=[], remaining=sum(stats.ready or 0 for stats in await self._broker.stats([queue]))
-                ),
-                [],
-            )
+            ready_count = sum(stats.ready or 0 for stats in await self._broker.stats([queue]))
+            yield DeadLetterListing(rows=[], remaining=ready_count), []
             return
-        max_messages = (
-            min(selection.limit or MAX_FETCHED_MESSAGES, MAX_FETCHED_MESSAGES)
-            if selection.matches_all and not (selection.namespace and queue == topology.LOST_QUEUE)
-            else MAX_FETCHED_MESSAGES
-        )
+        max_messages = MAX_FETCHED_MESSAGES
+        has_other_namespaces = bool(selection.namespace) and queue == topology.LOST_QUEUE
+        if selection.limit and selection.matches_all and not has_other_namespaces:
+            max_messages = min(selection.limit, max_messages)
         browse_result = await self._broker.browse(queue, max_messages)
         try:
             rows = []
@@ -220,19 +215,11 @@ class DeadLetterManager:
         See `plan_replay` for the meaning of `force`.
         """
         target_route = None if target_address is None else await self._resolve_route(target_address)
-        return await self._republish(
-            topic,
-            selection,
-            lambda dead_letter: plan_replay(
-                dead_letter,
-                target_route,
-                self._clock.mesh_ms(),
-                force,
-                is_operator=self._broker.user == names.OPERATOR_NAME,
-            ),
-            dry_run,
-            force,
-        )
+
+        def plan(dead_letter: DeadLetterEntry) -> ReplayMessage | ReplaySkipped:
+            return plan_replay(dead_letter, target_route, self._clock.mesh_ms(), force, is_operator=self._is_operator)
+
+        return await self._republish(topic, selection, plan, dry_run, force)
 
     async def return_to_queue(
         self, topic: str | None, selection: DeadLetterFilter, queue: str, *, dry_run: bool = False
@@ -288,9 +275,9 @@ class DeadLetterManager:
         async with self._exclusive_access(CHANGE_TIMEOUT_SECONDS):
             queues = await self._resolve_queues(topic, selection.namespace)
             for queue in queues.names:
-                queue_selection = (
-                    selection if selection.limit is None else selection._replace(limit=selection.limit - len(outcomes))
-                )
+                queue_selection = selection
+                if selection.limit is not None:
+                    queue_selection = selection._replace(limit=selection.limit - len(outcomes))
                 try:
                     async with self._browse(queue, topic, queue_selection, summary_row) as (listing, deliveries):
                         _check_unambiguous_ids(selection, [entry["id"] for entry in (*outcomes, *listing.rows)])
@@ -303,9 +290,8 @@ class DeadLetterManager:
                 remaining_count += listing.remaining
             if queues.unknown_topic and not outcomes:
                 raise await self._unknown_topic_error(queues.unknown_topic)
-        return ChangeResult(
-            outcomes, remaining_count, selection.find_missing_ids(entry["id"] for entry in outcomes), error
-        )
+        missing_ids = selection.find_missing_ids(entry["id"] for entry in outcomes)
+        return ChangeResult(outcomes, remaining_count, missing_ids, error)
 
     async def _resolve_queues(self, topic: str | None, namespace: str) -> TopicQueues:
         """Return the queues to search for `topic`, or if it is None, for all topics of `namespace` or of the mesh.

@@ -73,14 +73,14 @@ def plan_replay(
         target_route: The route to another address, or None for the message's original queue.
         now_ms: The current mesh time, in Unix milliseconds.
         force: Replay even if the message has reached `MAX_REPLAYS` or names a queue of another topic.
-        is_operator: Whether the operator's broker user publishes the replay, so that services will trust it. It does not
+        is_operator: Whether the operator's broker user publishes the replay, so that services trust it. It does not
             if all services share one user, and no dead letter then shows which of them sent it.
     """
     if dead_letter.truncated:
         return ReplaySkipped(
             "cannot replay: the message was too large for the broker and was truncated. You can show or drop it"
         )
-    if (native_message := dead_letter.native) is not None and native_message.error:
+    if dead_letter.native is not None and dead_letter.native.error:
         return ReplaySkipped(
             "cannot replay: its AMQP properties cannot be decoded. `meshq dead return` sends it back to its queue",
             UNDECODABLE,
@@ -114,9 +114,10 @@ def _plan_request_replay(
         return ReplaySkipped(
             "an event can only go to its subscription, for which the route policy selects the version: omit --to"
         )
-    destination = (
-        _find_destination(dead_letter, force) if target_route is None else _work_destination(target_route.topic)
-    )
+    if target_route is None:
+        destination = _find_destination(dead_letter, force)
+    else:
+        destination = _work_destination(target_route.topic)
     if isinstance(destination, ReplaySkipped):
         return destination
     exchange, routing_key, queue = destination
@@ -167,7 +168,12 @@ def _plan_callback_replay(
 
 def _get_owner(dead_letter: DeadLetterEntry) -> str | None:
     """Return the service whose dead-letter queue holds the dead letter, or None for an unroutable message."""
-    return None if dead_letter.stored_in == topology.LOST_QUEUE else dead_letter.stored_in.split(".")[1]
+    return None if dead_letter.stored_in == topology.LOST_QUEUE else get_queue_service(dead_letter.stored_in)
+
+
+def get_queue_service(queue: str) -> str:
+    """Return the service in a queue name of the form `meshq.<service>.…`."""
+    return queue.split(".")[1]
 
 
 def _has_same_owner(dead_letter_queue: str, queue: str) -> bool:
@@ -177,9 +183,10 @@ def _has_same_owner(dead_letter_queue: str, queue: str) -> bool:
     """
     source = parse_queue_name(dead_letter_queue)
     target = parse_queue_name(queue)
-    if source is None or target is None or not (target.topic or target.kind == "event") or target.kind == "log":
+    if source is None or target is None or source.kind != "dead":
         return False
-    return source.kind == "dead" and dead_letter_queue.split(".")[1] == queue.split(".")[1]
+    is_service_queue = target.kind == "event" or (bool(target.topic) and target.kind != "log")
+    return is_service_queue and get_queue_service(dead_letter_queue) == get_queue_service(queue)
 
 
 def _reset_request(request: Request, target_route: Route | None, now_ms: int, sender: str) -> Request:
@@ -220,12 +227,25 @@ def _get_reply_to(dead_letter: DeadLetterEntry, request: Request) -> str:
     return dead_letter.reply_to or topology.results_routing_key(caller)
 
 
-_Destination = tuple[str, str, str]
-"""The destination of a replay: its exchange, its routing key, and the queue to which they route."""
+class _Destination(NamedTuple):
+    """Where a replay is published, and the queue to which the broker routes it."""
+
+    exchange: str
+    routing_key: str
+    queue: str
 
 
 def _work_destination(topic: str) -> _Destination:
-    return topology.CALLS_EXCHANGE, topology.work_routing_key(topic), topology.work_queue(topic)
+    return _Destination(topology.CALLS_EXCHANGE, topology.work_routing_key(topic), topology.work_queue(topic))
+
+
+def _subscription_destination(queue: str) -> _Destination:
+    subscription_queue = topology.parse_subscription_queue(queue)
+    if subscription_queue is not None and subscription_queue.major is not None:
+        queue = subscription_queue.base_name  # the route policy selects the version again
+    # Only the delay queues can route to a single subscription. The delay must not be zero: if the subscription's queue
+    # is deleted just now, only the x-death header of the last delay queue records the intended destination.
+    return _Destination(topology.DELAY_EXCHANGE, topology.delay_routing_key(1, queue), queue)
 
 
 def _find_destination(dead_letter: DeadLetterEntry, force: bool) -> _Destination | ReplaySkipped:
@@ -242,26 +262,15 @@ def _find_destination(dead_letter: DeadLetterEntry, force: bool) -> _Destination
     if not (is_same_owner or force or dead_letter.stored_in == topology.LOST_QUEUE):
         return _skip_foreign_queue(dead_letter)
     if event is not None:
-        return topology.EVENTS_EXCHANGE, event, dead_letter.queue
+        return _Destination(topology.EVENTS_EXCHANGE, event, dead_letter.queue)
     assert parsed_queue is not None
     if parsed_queue.kind == "event":
-        subscription_queue = topology.parse_subscription_queue(dead_letter.queue)
-        queue = (
-            dead_letter.queue
-            if subscription_queue is None or subscription_queue.major is None
-            else subscription_queue.base_name
-        )
-        # Only the delay queues can route to a single subscription. The delay must not be zero: if the subscription's
-        # queue is deleted just now, only the x-death header of the last delay queue records the intended destination.
-        return topology.DELAY_EXCHANGE, topology.delay_routing_key(1, queue), queue
+        return _subscription_destination(dead_letter.queue)
     assert parsed_queue.topic is not None
     partition_index = parse_partition(dead_letter.queue)
     if partition_index is not None:
-        return (
-            topology.CALLS_EXCHANGE,
-            topology.partition_routing_key(parsed_queue.topic, partition_index),
-            dead_letter.queue,
-        )
+        routing_key = topology.partition_routing_key(parsed_queue.topic, partition_index)
+        return _Destination(topology.CALLS_EXCHANGE, routing_key, dead_letter.queue)
     return _work_destination(parsed_queue.topic)
 
 

@@ -105,6 +105,7 @@ class DeadLetterReplayer:
 
     @asynccontextmanager
     async def _bind_fanout_exchanges(self, plans: Sequence[_ReplayPlan]) -> AsyncIterator[None]:
+        """Bind the exchanges through which native messages return to their queues, for the duration of the block."""
         return_messages = [
             plan.action for plan in plans if isinstance(plan.action, ReplayMessage) and plan.action.kind == KIND_RETURN
         ]
@@ -124,7 +125,8 @@ class DeadLetterReplayer:
             await self.broker.undeclare(fanout_topology)
 
     async def _build_plan(self, delivery: Delivery) -> _ReplayPlan:
-        action = self.plan_action(dead_letter := decode_delivery(delivery))
+        dead_letter = decode_delivery(delivery)
+        action = self.plan_action(dead_letter)
         if isinstance(action, ReplayMessage):
             action = await self.jobs.prepare_replay(dead_letter, action)
         return _ReplayPlan(dead_letter, delivery, action)
@@ -133,31 +135,21 @@ class DeadLetterReplayer:
         plans = await asyncio.gather(*map(self._build_plan, deliveries))
         # The broker confirms a delayed message even if its target queue does not exist, and the message would then be
         # dead-lettered again. So check those targets first.
-        delayed_targets = {
-            p.action.queue
-            for p in plans
-            if isinstance(p.action, ReplayMessage) and p.action.exchange == topology.DELAY_EXCHANGE
-        }
-        missing_queues = (
-            delayed_targets - await self._find_existing_queues(delayed_targets) if delayed_targets else delayed_targets
-        )
-        return [
-            plan._replace(
-                action=ReplaySkipped(
-                    f"{plan.action.queue} does not exist: create it again, or send a call to another address with --to"
-                )
-            )
-            if isinstance(plan.action, ReplayMessage) and plan.action.queue in missing_queues
-            else plan
-            for plan in plans
-        ]
+        replays = [plan.action for plan in plans if isinstance(plan.action, ReplayMessage)]
+        delayed_targets = {replay.queue for replay in replays if replay.exchange == topology.DELAY_EXCHANGE}
+        if not delayed_targets:
+            return plans
+        missing_queues = delayed_targets - await self._find_existing_queues(delayed_targets)
+        return [_skip_if_missing(plan, missing_queues) for plan in plans]
 
     async def _find_existing_queues(self, queues: set[str]) -> set[str]:
         """Return a set of queue names that includes every existing queue in `queues`.
 
         `Broker.stats` misses the exclusive queues of other connections, so the broker's queue list is added.
         """
-        return {stats.queue for stats in [*await self.broker.stats(sorted(queues)), *await self.list_queues()]}
+        queried_stats = await self.broker.stats(sorted(queues))
+        listed_stats = await self.list_queues()
+        return {stats.queue for stats in [*queried_stats, *listed_stats]}
 
     async def _publish(self, plan: _ReplayPlan) -> Acceptance | Problem | None:
         """Publish the planned message and return the outcome, or None if nothing is published."""
@@ -181,6 +173,13 @@ class DeadLetterReplayer:
         if acceptance is not Acceptance.UNROUTABLE:
             await self.jobs.record_replay(plan.dead_letter, action)
         return acceptance
+
+
+def _skip_if_missing(plan: _ReplayPlan, missing_queues: set[str]) -> _ReplayPlan:
+    if isinstance(plan.action, ReplayMessage) and plan.action.queue in missing_queues:
+        detail = f"{plan.action.queue} does not exist: create it again, or send a call to another address with --to"
+        return plan._replace(action=ReplaySkipped(detail))
+    return plan
 
 
 def outcome_row(

@@ -4,6 +4,7 @@ Keys are in camelCase. Unknown values are None, never 0 or an empty string.
 """
 
 import base64
+import codecs
 import re
 from collections.abc import Iterable
 from datetime import UTC, datetime
@@ -48,7 +49,8 @@ class DeadLetterFilter(NamedTuple):
         return not self.ids and not self.reason and self.since_ms is None
 
     def find_missing_ids(self, matched_ids: Iterable[str]) -> list[str]:
-        return sorted(self.ids.difference(*map(_id_prefixes, matched_ids)))
+        matched_prefixes = {prefix for message_id in matched_ids for prefix in _id_prefixes(message_id)}
+        return sorted(self.ids - matched_prefixes)
 
     def find_ambiguous_ids(self, matched_ids: Iterable[str]) -> list[str]:
         """Return the prefixes in `ids` that match more than one of `matched_ids`."""
@@ -80,19 +82,15 @@ def shorten_id(message_id: str) -> str:
 
 def format_short_id_hint(ids: Iterable[str]) -> str:
     """Return a suffix for an error message if any of `ids` is too short to match as a prefix, else ""."""
-    return (
-        f"; an id prefix needs at least {MIN_ID_PREFIX_LENGTH} characters"
-        if any(len(i) < MIN_ID_PREFIX_LENGTH for i in ids)
-        else ""
-    )
+    if any(len(prefix) < MIN_ID_PREFIX_LENGTH for prefix in ids):
+        return f"; an id prefix needs at least {MIN_ID_PREFIX_LENGTH} characters"
+    return ""
 
 
 def _id_prefixes(message_id: str) -> list[str]:
-    return (
-        [message_id[:size] for size in range(MIN_ID_PREFIX_LENGTH, len(message_id) + 1)]
-        if _GENERATED_ID.fullmatch(message_id)
-        else [message_id]
-    )
+    if not _GENERATED_ID.fullmatch(message_id):
+        return [message_id]
+    return [message_id[:size] for size in range(MIN_ID_PREFIX_LENGTH, len(message_id) + 1)]
 
 
 def matches_topic(dead_letter: DeadLetterEntry, topic: str | None) -> bool:
@@ -112,7 +110,9 @@ def parse_since(text: str, now_ms: int) -> int:
         pass
     try:
         timestamp = datetime.fromisoformat(text.strip().upper())
-        return int((timestamp if timestamp.tzinfo is not None else timestamp.replace(tzinfo=UTC)).timestamp() * 1000)
+        if timestamp.tzinfo is None:
+            timestamp = timestamp.replace(tzinfo=UTC)
+        return int(timestamp.timestamp() * 1000)
     except (ValueError, OverflowError):
         raise ValueError(
             f"{text[:40]!r} is neither an age (30m, 2h, 1d) nor a timestamp such as 2026-11-01T10:00:00Z"
@@ -122,12 +122,15 @@ def parse_since(text: str, now_ms: int) -> int:
 def summary_row(dead_letter: DeadLetterEntry) -> dict[str, Any]:
     """Return the JSON row for `meshq dead list`. `path` is the request path with its query, or an event's topic."""
     blob = _get_blob(dead_letter)
-    cause = dead_letter.cause
+    cause_json = None
+    if cause := dead_letter.cause:
+        cause_json = {"type": cause.type, "message": cause.message or None, "location": cause.location or None}
     namespace = _get_namespace(dead_letter)
+    namespace_field = {"namespace": namespace} if namespace else {}
     return {
         "id": dead_letter.id,
         "topic": dead_letter.topic,
-        **({"namespace": namespace} if namespace else {}),
+        **namespace_field,
         "at": format_unix_ms(dead_letter.at_ms),
         "reason": dead_letter.reason,
         "status": dead_letter.status,
@@ -135,7 +138,7 @@ def summary_row(dead_letter: DeadLetterEntry) -> dict[str, Any]:
         "instance": dead_letter.instance,
         "path": _get_path(dead_letter),
         "size": len(_get_payload(dead_letter)) if blob is None else blob.size,
-        "cause": cause and {"type": cause.type, "message": cause.message or None, "location": cause.location or None},
+        "cause": cause_json,
     }
 
 
@@ -148,13 +151,15 @@ def detail_row(dead_letter: DeadLetterEntry, full_body: bool) -> dict[str, Any]:
     request = dead_letter.request
     blob = _get_blob(dead_letter)
     request_fields = {} if request is None else _request_fields(request)
+    traceback = dead_letter.cause.traceback if dead_letter.cause else ""
+    external_queue = dead_letter.native.queue if dead_letter.native else ""
     return {
         **summary_row(dead_letter),
         "detail": dead_letter.detail,
-        "traceback": (dead_letter.cause and dead_letter.cause.traceback) or None,
+        "traceback": traceback or None,
         "excerpt": _decode_for_display(dead_letter.excerpt),
         "queue": dead_letter.queue or None,
-        "externalQueue": (dead_letter.native and dead_letter.native.queue) or None,
+        "externalQueue": external_queue or None,
         "storedIn": dead_letter.stored_in,
         "servedBy": format_instance(dead_letter.served_by) or None,
         "sender": format_sender(dead_letter.sender, _get_namespace(dead_letter)) or None,
@@ -198,7 +203,9 @@ def _get_payload(dead_letter: DeadLetterEntry) -> bytes:
     record = dead_letter.records[0] if len(dead_letter.records) == 1 else None
     if isinstance(record, ErrorReply):
         return record.detail.encode()
-    return record.body or b"" if isinstance(record, Request | Response | DeadLetter) else dead_letter.body
+    if isinstance(record, Request | Response | DeadLetter):
+        return record.body or b""
+    return dead_letter.body
 
 
 def _body_fields(content: bytes, full_body: bool, is_truncated: bool) -> dict[str, Any]:
@@ -214,13 +221,12 @@ def _body_fields(content: bytes, full_body: bool, is_truncated: bool) -> dict[st
 
 def _decode_if_text(data: bytes, is_truncated: bool) -> str | None:
     """Decode UTF-8 text, or return None for binary data. Truncated data may end in the middle of a character."""
-    for end in range(len(data), len(data) - (4 if is_truncated else 1), -1):
-        try:
-            text = data[: max(end, 0)].decode()
-        except UnicodeDecodeError:
-            continue
-        return None if _CONTROL_CHARS.search(text) else text
-    return None
+    decoder = codecs.getincrementaldecoder("utf-8")()
+    try:
+        text = decoder.decode(data, final=not is_truncated)
+    except UnicodeDecodeError:
+        return None
+    return None if _CONTROL_CHARS.search(text) else text
 
 
 def _decode_for_display(data: bytes) -> str | None:

@@ -5,7 +5,6 @@ after a subscriber has handled one of its events.
 """
 
 from collections import defaultdict
-from collections.abc import Sequence
 from typing import Any
 
 from meshq.control.overview.state import Overview, Records, sum_if_all_known, sum_known
@@ -42,25 +41,24 @@ class EventTracker:
             for row in version["callers"]
             if row["event"] and row["caller"]
         }
-        self._last_seen_ms = {
-            source: {
-                publisher: seen_ms
-                for publisher, seen_ms in self._last_seen_ms.get(source, {}).items()
-                if now_ms - seen_ms <= self._publisher_ttl_ms
-            }
-            | {publisher: now_ms for event, publisher in deliveries if matches_binding_pattern(source, event)}
-            for source in subscribers_by_source
-        }
-        return {
-            source: {
-                "publishers": [
-                    {"service": publisher, "active": seen_ms == now_ms}
-                    for publisher, seen_ms in sorted(self._last_seen_ms[source].items())
-                ],
+        records = {}
+        last_seen_ms = {}
+        for source, subscribers in sorted(subscribers_by_source.items()):
+            publishers = self._get_recent_publishers(source, now_ms)
+            for event, publisher in deliveries:
+                if matches_binding_pattern(source, event):
+                    publishers[publisher] = now_ms
+            last_seen_ms[source] = publishers
+            records[source] = {
+                "publishers": [{"service": name, "active": publishers[name] == now_ms} for name in sorted(publishers)],
                 "subscribers": subscribers,
             }
-            for source, subscribers in sorted(subscribers_by_source.items())
-        }
+        self._last_seen_ms = last_seen_ms
+        return records
+
+    def _get_recent_publishers(self, source: str, now_ms: int) -> dict[str, int]:
+        publishers = self._last_seen_ms.get(source, {})
+        return {name: seen_ms for name, seen_ms in publishers.items() if now_ms - seen_ms <= self._publisher_ttl_ms}
 
 
 def _find_subscribers(snapshot: Snapshot, topics: Records) -> dict[str, list[dict[str, Any]]]:
@@ -77,18 +75,20 @@ def _find_subscribers(snapshot: Snapshot, topics: Records) -> dict[str, list[dic
         }
         for (source, subscription), major in sorted(majors.items()):
             queues = queues_by_subscription[name, subscription]
+            # The events in a traffic split's queues were already counted in the subscription's main queue.
+            main_queues = [row for row in queues if not _is_version_queue(row["queue"])]
             subscribers_by_source[source].append(
                 {
                     "service": names.format_service(name),
                     "subscription": subscription,
                     "topic": names.topic_name(name, major),
                     "waiting": sum_if_all_known(queues, "ready"),
-                    "rate": sum_known(_without_version_queues(queues), "inRate"),
+                    "rate": sum_known(main_queues, "inRate"),
                 }
             )
     return subscribers_by_source
 
 
-def _without_version_queues(queues: Sequence[dict[str, Any]]) -> list[dict[str, Any]]:
-    """Omit the queues of a traffic split: their events were already counted in the subscription's main queue."""
-    return [row for row in queues if (name := parse_subscription_queue(row["queue"])) is None or name.major is None]
+def _is_version_queue(queue: str) -> bool:
+    name = parse_subscription_queue(queue)
+    return name is not None and name.major is not None

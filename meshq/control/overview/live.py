@@ -45,6 +45,8 @@ CALLER_TTL_MS = 3_600_000
 HISTORY_FIELDS = ("waiting", "inRate", "outRate")
 KEEP_ALIVE_SECONDS = 15.0
 """The idle time after which an event stream sends an SSE comment, so that proxies keep the connection open."""
+RECONNECT_DELAY_MS = 2000
+"""How long a client waits before it reopens an event stream that has ended."""
 
 
 class LiveOverview:
@@ -83,6 +85,7 @@ class LiveOverview:
         self._history: deque[tuple[int, dict[str, tuple[Any, ...]]]] = deque(
             maxlen=round(RETENTION_SECONDS / refresh_interval)
         )
+        """For each refresh, its mesh time and each topic's values of `HISTORY_FIELDS`."""
 
     async def close(self) -> None:
         await self._tasks.close()
@@ -126,9 +129,8 @@ class LiveOverview:
             if has_previous_revision:
                 yield self._change_event
             else:
-                self._overview_event = self._overview_event or _encode_event(
-                    "overview", self._build_payload(), retry_ms=2000
-                )
+                if not self._overview_event:
+                    self._overview_event = _encode_event("overview", self._build_payload(), RECONNECT_DELAY_MS)
                 yield self._overview_event
 
     def _build_payload(self) -> dict[str, Any]:
@@ -196,7 +198,7 @@ class LiveOverview:
         try:
             rows = await mesh.get_queue_rows(include_all=False)
         except UnavailableError:
-            with suppress(UnavailableError):
+            with suppress(UnavailableError):  # `get_queue_rows` would have refreshed the snapshot
                 await mesh.registry_cache.fetch()
         try:
             await self._refresh_callers()
@@ -220,7 +222,7 @@ class LiveOverview:
         return {**overview, "problems": self._track_problems(overview)}
 
     async def _refresh_callers(self) -> None:
-        """Read the callers of the next batch of services from the registry. Services take turns, in `_callers_by_service` order.
+        """Read the callers of new services, and then of the services that were read least recently.
 
         Raises:
             UnavailableError: The registry is unavailable.
@@ -229,15 +231,13 @@ class LiveOverview:
         self._callers_by_service = {
             service: callers for service, callers in self._callers_by_service.items() if service in services
         }
-        batch = [
-            *(service for service in services if service not in self._callers_by_service),
-            *self._callers_by_service,
-        ][:MAX_CALLER_QUERIES_PER_REFRESH]
+        new_services = [service for service in services if service not in self._callers_by_service]
+        batch = [*new_services, *self._callers_by_service][:MAX_CALLER_QUERIES_PER_REFRESH]
         since_ms = self._mesh.clock.mesh_ms() - CALLER_TTL_MS
         with translate_registry_errors():
             results = await asyncio.gather(*map(self._mesh.registry_cache.registry.get_callers, batch))
         for service, callers in zip(batch, results, strict=True):
-            self._callers_by_service.pop(service, None)
+            self._callers_by_service.pop(service, None)  # moves it to the end
             self._callers_by_service[service] = {
                 f"{caller}>{names.topic_name(service, major)}"
                 for (major, caller), called_at_ms in callers.items()
@@ -254,7 +254,8 @@ class LiveOverview:
         for problem in detected_problems:
             if now - self._problem_started_ms[problem.name] >= 1000 * problem.after:
                 record = {key: value for key, value in problem._asdict().items() if key not in ("name", "after")}
-                record |= {"namespace": problem.namespace} if problem.namespace else {}
+                if problem.namespace:
+                    record["namespace"] = problem.namespace
                 records[problem.name] = {**record, "since": format_unix_ms(self._problem_started_ms[problem.name])}
         return records
 

@@ -15,15 +15,21 @@ from meshq.core.protocol.topology import LOST_QUEUE, NAME_PREFIX, parse_subscrip
 from meshq.core.traffic.admission import ORDINARY_REASONS, AdmissionReason, describe_reasons
 from meshq.core.units import pluralize
 
-CRITICAL, WARNING = "bad", "warning"
-"""The severity levels of a problem. Critical means that messages are stuck, are failing, or cannot be sent."""
+CRITICAL = "bad"
+"""The severity of a problem for which messages are stuck, are failing, or cannot be sent. It sorts first."""
+WARNING = "warning"
+"""The severity of all other problems."""
 
 STARTUP_GRACE_SECONDS = 30.0
 """How long a version may take to start, or to scale from zero."""
+REPORTED_ERROR_GRACE_SECONDS = 10.0
+"""How long an instance must report an error before it counts as a problem."""
 MAX_BACKLOG_AGE_SECONDS = 30.0
-"""A service is reported as falling behind if it has a ready instance and its oldest queued message is older than this."""
-CRITICAL_FAILURE_RATIO, WARNING_FAILURE_RATIO = 0.1, 0.01
-"""The fractions of failed or timed-out messages from which a critical problem and a warning are reported."""
+"""A service is falling behind if it has a ready instance and its oldest queued message is older than this."""
+CRITICAL_FAILURE_RATIO = 0.1
+"""The fraction of failed or timed-out messages from which a problem is critical."""
+WARNING_FAILURE_RATIO = 0.01
+"""The fraction of failed or timed-out messages from which a problem is reported."""
 SLOW_VERSION_FACTOR = 5.0
 """A version is reported as slow if its median service time is at least this many times that of the fastest version."""
 SLOW_VERSION_MIN_SECONDS = 0.1
@@ -68,10 +74,13 @@ class MeshProblem(NamedTuple):
 
     @property
     def namespace(self) -> str:
-        return (self.service or "").partition(".")[2] or get_namespace((self.topic or "").removeprefix(NAME_PREFIX))
+        _, _, service_namespace = (self.service or "").partition(".")
+        topic = (self.topic or "").removeprefix(NAME_PREFIX)
+        return service_namespace or get_namespace(topic)
 
 
 def find_problems(overview: Overview) -> list[MeshProblem]:
+    """Return the mesh's problems. One that another problem explains is merged into that cause."""
     finders = (_find_server_problems, _find_topic_problems, _find_service_problems, _find_call_problems)
     ranks = {kind: rank for rank, kind in enumerate(_EFFECTS)}
     found = [problem for finder in finders for problem in finder(overview)]
@@ -100,12 +109,11 @@ def _add_effect(cause: MeshProblem, effect: MeshProblem) -> MeshProblem:
     if cause.kind == "paused" and effect.kind != "timeouts":
         return cause  # the operator intends messages to wait
     has_new_detail = effect.kind == "failures" or (cause.kind, effect.kind) == ("failures", "not-consuming")
+    needs_remedy = not cause.remedy and cause.kind != "unavailable"
     return cause._replace(
         severity=CRITICAL if effect.severity == CRITICAL else cause.severity,
         detail=_join_sentences(cause.detail, effect.summary, effect.detail if has_new_detail else ""),
-        remedy=effect.remedy
-        if effect.kind == "dead" or not (cause.remedy or cause.kind == "unavailable")
-        else cause.remedy,
+        remedy=effect.remedy if needs_remedy or effect.kind == "dead" else cause.remedy,
         after=min(cause.after, effect.after),
     )
 
@@ -178,7 +186,7 @@ def _find_topic_problems(overview: Overview) -> Iterator[MeshProblem]:
         elif any("ready" in version["states"] for version in versions):
             yield from _find_delivery_problems(name, topic, unconsumed)
         else:
-            yield from _find_unavailable(name, topic, versions, bool(unconsumed))
+            yield from _find_unavailable(name, topic, versions, has_unconsumed=bool(unconsumed))
         if topic["retrying"] and topic["failures"]:  # without a failure, the messages are deferred
             summary = f"{_format_waiting(topic['retrying'], 'message')} for a retry at {format_topic(name)}."
             yield MeshProblem(f"retrying:{name}", WARNING, summary, _describe_failures(topic["failures"]), topic=name)
@@ -190,14 +198,22 @@ def _find_unavailable(
     name: str, topic: Record, versions: Sequence[Record], has_unconsumed: bool
 ) -> Iterator[MeshProblem]:
     """Yield the problem of a topic without a ready instance, unless it has stopped and nothing waits for it."""
-    states = sum((Counter(version["states"]) for version in versions), Counter[str]())
-    if not (has_unconsumed or states.keys() & {"starting", "unhealthy", "paused"}):
+    states = Counter[str]()
+    for version in versions:
+        states += Counter(version["states"])
+    if not has_unconsumed and states.keys().isdisjoint({"starting", "unhealthy", "paused"}):
         return
     is_at_zero = any(version.get("scaledToZero") for version in versions)
-    status = "has no ready instance" if states else "has not scaled up from zero" if is_at_zero else "has no instances"
+    if states:
+        status = "has no ready instance"
+    elif is_at_zero:
+        status = "has not scaled up from zero"
+    else:
+        status = "has no instances"
     grace_seconds = STARTUP_GRACE_SECONDS if is_at_zero or set(states) == {"starting"} else 0.0
     age = topic["oldestAgeSeconds"]
-    known_seconds = max([age or 0, *(version.get("notReadySeconds", 0) for version in versions)])
+    not_ready_seconds = max((version.get("notReadySeconds", 0) for version in versions), default=0)
+    known_seconds = max(age or 0, not_ready_seconds)
     label = format_topic(name)
     remedy = ""
     if is_at_zero:
@@ -331,12 +347,20 @@ def _find_service_problems(overview: Overview) -> Iterator[MeshProblem]:
             topic = overview["topics"].get(version["topic"], {})
             yield from _find_failures(service, version, topic)
             yield from _find_admission_problems(service, version, topic)
-        yield from (_pause_problem(name, pause, overview) for pause in service.get("pauses", ()))
+        for pause in service.get("pauses", ()):
+            yield _pause_problem(name, pause, overview)
         yield from _find_slow_version(service)
         # A gateway reports errors in its configuration and its ports. An app can report its own with `PATCH /v1/self`.
         if errors := service.get("errors"):
             summary = f"{name} reports an error."
-            yield MeshProblem(f"error:{name}", WARNING, summary, _join_sentences(*errors), service=name, after=10.0)
+            yield MeshProblem(
+                f"error:{name}",
+                WARNING,
+                summary,
+                _join_sentences(*errors),
+                service=name,
+                after=REPORTED_ERROR_GRACE_SECONDS,
+            )
 
 
 def _is_paused(topic: str, pause_address: str) -> bool:
@@ -347,7 +371,7 @@ def _pause_problem(service: str, pause: Record, overview: Overview) -> MeshProbl
     address = pause["address"]
     counts = [topic["waiting"] for name, topic in overview["topics"].items() if _is_paused(name, address)]
     sentences = (
-        pause["reason"] and f"Reason: {pause['reason']}",
+        f"Reason: {pause['reason']}" if pause["reason"] else "",
         f"The pause ends at {pause['until']}" if pause["until"] else "The pause has no time limit",
         "" if None in counts or not counts else _format_waiting(sum(counts), "message"),
     )
@@ -403,7 +427,9 @@ def _find_admission_problems(service: Record, version: Record, topic: Record) ->
             severity=WARNING,
             summary=f"The circuit breaker has paused jobs and events on {pluralize(count, 'instance')} of {label}.",
             detail=_describe_failures(version.get("failures", ())),
-            remedy=f"Fix the app or its dependency. `meshq instances {_get_name(service)}` shows the affected instances.",
+            remedy=(
+                f"Fix the app or its dependency. `meshq instances {_get_name(service)}` shows the affected instances."
+            ),
             service=_get_name(service),
             topic=version["topic"],
         )
@@ -421,9 +447,10 @@ def _find_admission_problems(service: Record, version: Record, topic: Record) ->
 def _find_failures(service: Record, version: Record, topic: Record) -> Iterator[MeshProblem]:
     label = _format_version(service, version)
     ratio = _ratio(version["failedRate"], version["rate"])
+    has_work = bool(topic.get("inFlight") or topic.get("waiting"))
     if ratio >= WARNING_FAILURE_RATIO:
         summary = f"{label} failed {_format_percent(ratio)} of its attempts in the last minute."
-    elif version.get("lastAttemptFailed") and not version["rate"] and (topic.get("inFlight") or topic.get("waiting")):
+    elif has_work and version.get("lastAttemptFailed") and not version["rate"]:
         summary = f"The last attempt on an instance of {label} failed, and none has finished in the past minute."
     else:
         return
@@ -490,7 +517,7 @@ def _format_version(service: Record, version: Record) -> str:
 
 
 def _join_sentences(*texts: str) -> str:
-    return " ".join(map(_as_sentence, filter(None, texts)))
+    return " ".join(_as_sentence(text) for text in texts if text)
 
 
 def _as_sentence(text: str) -> str:
@@ -503,7 +530,9 @@ def _format_waiting(count: int, noun: str) -> str:
 
 
 def _format_rate(rate: float | None) -> str:
-    return "unknown" if rate is None else f"{rate:,.1f}" if rate < 10 else f"{rate:,.0f}"
+    if rate is None:
+        return "unknown"
+    return f"{rate:,.1f}" if rate < 10 else f"{rate:,.0f}"
 
 
 def _format_percent(share: float) -> str:

@@ -26,6 +26,17 @@ MAX_ERRORS_PER_VERSION = 3
 WORK_QUEUE_KINDS = ("call", "work", "key", "event")
 """The kinds of queues that hold the calls and events which a service must handle."""
 _BACKLOG_QUEUE_KINDS = (*WORK_QUEUE_KINDS, "results", "log")
+_QUEUE_FIELDS = (
+    "queue",
+    "kind",
+    "ready",
+    "inFlight",
+    "consumers",
+    "oldestAgeSeconds",
+    "inRate",
+    "outRate",
+    "limitedBy",
+)
 
 
 def build_overview(
@@ -66,7 +77,8 @@ def diff_overviews(old_overview: Overview, new_overview: Overview) -> dict[str, 
         changed_records: dict[str, dict[str, Any] | None] = {
             name: record for name, record in records.items() if old_records.get(name) != record
         }
-        changed_records.update(dict.fromkeys(old_records.keys() - records.keys()))
+        for removed_name in old_records.keys() - records.keys():
+            changed_records[removed_name] = None
         if changed_records:
             changes[kind] = changed_records
     return changes
@@ -91,10 +103,9 @@ def _service_record(service: ServiceRecord, snapshot: Snapshot, stats: GoldenMet
         if statuses := stats.not_ready.get((service.name, version["version"])):
             version["notReadyReasons"] = sorted({status.reason_line for status in statuses})[:MAX_ERRORS_PER_VERSION]
             version["notReadySeconds"] = round(max(status.seconds for status in statuses), 0)
-    if reported_errors := sorted(
-        {instance.metadata["error"] for instance in service.instances if instance.metadata.get("error")}
-    ):
-        service_json["errors"] = reported_errors
+    reported_errors = {instance.metadata["error"] for instance in service.instances if instance.metadata.get("error")}
+    if reported_errors:
+        service_json["errors"] = sorted(reported_errors)
     return service_json
 
 
@@ -117,8 +128,9 @@ def collect_admission_reasons(queues: Iterable[Mapping[str, Any]]) -> set[str]:
 def summarize_backlog(queues: Sequence[Mapping[str, Any]]) -> dict[str, Any]:
     backlog_queues = [row for row in queues if row["kind"] in _BACKLOG_QUEUE_KINDS]
     ages = [row["oldestAgeSeconds"] for row in backlog_queues if row["ready"] != 0]
+    has_only_other_queues = bool(queues) and not backlog_queues
     return {
-        "waiting": sum_if_all_known(backlog_queues, "ready") if backlog_queues or not queues else 0,
+        "waiting": 0 if has_only_other_queues else sum_if_all_known(backlog_queues, "ready"),
         "inFlight": sum_if_all_known(backlog_queues, "inFlight"),
         "consumers": max((row["consumers"] for row in backlog_queues if row["consumers"] is not None), default=None),
         "oldestAgeSeconds": None if None in ages else max(ages, default=None),
@@ -136,11 +148,8 @@ def _topic_record(name: str, queues: Sequence[Mapping[str, Any]], snapshot: Snap
         "retrying": sum(row["ready"] or 0 for row in queues if row["kind"] == "delay"),
         "failures": [failure for row in queues for failure in row.get("failures", ())],
         "dead": _count_dead_letters(queues),
-        "queues": [{key: row[key] for key in (*_QUEUE_FIELDS, "limitedBy") if key in row} for row in queues],
+        "queues": [{key: row[key] for key in _QUEUE_FIELDS if key in row} for row in queues],
     }
-
-
-_QUEUE_FIELDS = ("queue", "kind", "ready", "inFlight", "consumers", "oldestAgeSeconds", "inRate", "outRate")
 
 
 def sum_if_all_known(rows: Sequence[Mapping[str, Any]], field: str) -> int | None:

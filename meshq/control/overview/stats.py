@@ -12,7 +12,7 @@ from typing import Any, NamedTuple
 from meshq.control import SERVICE
 from meshq.core import names
 from meshq.core.registry.instances import Instance, Snapshot
-from meshq.core.registry.load_reports import InstanceReport, NotReadyStatus
+from meshq.core.registry.load_reports import InstanceReport, LoadReport, NotReadyStatus
 from meshq.core.registry.request_stats import Histogram, RequestStats, StatsWindow, decode_window, estimate_percentile
 from meshq.core.registry.views import (
     MAX_REPORT_AGE_MS,
@@ -26,6 +26,7 @@ from meshq.core.units import round_finite
 MIN_WINDOW_SECONDS = 1.0
 """Rates are averaged over at least this time, so that the first request of a new instance does not cause a spike."""
 PERCENTILES = (50, 95, 99)
+_RELEASE_FIELDS: tuple[str, ...] = ("instances", "ready", "subsets", "share")
 
 
 @dataclass(slots=True)
@@ -126,6 +127,7 @@ class GoldenMetrics:
         self._by_caller: defaultdict[VersionKey, defaultdict[tuple[str, str], Traffic]] = defaultdict(
             lambda: defaultdict(Traffic)
         )
+        """The requests to each version, by (caller, event)."""
         self._versions_by_topic: dict[str, set[str]] = {
             names.topic_name(service.name, major): set()
             for service in snapshot.services.values()
@@ -138,15 +140,11 @@ class GoldenMetrics:
         }
         ejections = count_ejections(reports, now_ms)
         self.ejected = Counter(
-            (i.service, str(i.version)) for i in instances.values() if ejections[f"{i.service}/{i.id}"]
+            (service, str(instance.version))
+            for (service, instance_id), instance in instances.items()
+            if ejections[f"{service}/{instance_id}"]
         )
-        self._release_fields = {
-            (name, row["version"]): {key: row[key] for key in ("instances", "ready", "subsets", "share") if key in row}
-            | {"ejected": self.ejected[name, row["version"]]}
-            for name, service in snapshot.services.items()
-            for row in versions_as_json(service, snapshot.get_policy(name).split)
-            if row["instances"]
-        }
+        self._release_fields = self._build_release_fields(snapshot)
         for instance in instances.values():
             for key in _get_version_keys(instance):
                 self._versions_by_topic.setdefault(key.topic, set()).add(key.version)
@@ -154,28 +152,41 @@ class GoldenMetrics:
         for report in reports:
             reporter = instances.get((report.service, report.instance))
             if reporter is not None and now_ms - report.at_ms <= MAX_REPORT_AGE_MS:
-                self._add_report(reporter, report)
+                self._add_status(reporter, report.report)
+                self._add_traffic(reporter, report.report)
         self._add_window(SERVICE, version="", window=own_window)
 
-    def _add_report(self, instance: Instance, instance_report: InstanceReport) -> None:
-        report = instance_report.report
+    def _build_release_fields(self, snapshot: Snapshot) -> dict[tuple[str, str], dict[str, Any]]:
+        """Return the JSON fields that describe the instances of each running version, by (service, version)."""
+        fields_by_release = {}
+        for name, service in snapshot.services.items():
+            for row in versions_as_json(service, snapshot.get_policy(name).split):
+                if row["instances"]:
+                    fields = {key: row[key] for key in _RELEASE_FIELDS if key in row}
+                    fields["ejected"] = self.ejected[name, row["version"]]
+                    fields_by_release[name, row["version"]] = fields
+        return fields_by_release
+
+    def _add_status(self, instance: Instance, report: LoadReport) -> None:
         if report.capture_problem:
             self.capture_problems[instance.service] = report.capture_problem
-        if report.capture_stats:
-            with suppress(ValueError):
-                self._add_capture_window(instance.service, decode_window(report.capture_stats))
         if report.not_ready_status is not None and instance.state in NOT_READY_STATES:
             self.not_ready[instance.service, str(instance.version)].add(report.not_ready_status)
         if admission := get_admission_limit(instance.state, report):
             self.admission_reasons[instance.service, str(instance.version)][admission.reason.value] += 1
-        for topic, outbound_stats in report.outbound_stats.items():
-            self.pending_calls[instance.service, topic] += outbound_stats.pending_calls
         for topic, inbound_stats in report.inbound_stats.items():
             if inbound_stats.last_failure:
                 key = VersionKey(topic, str(instance.version))
                 self.last_failures[key].add(inbound_stats.last_failure)
                 if inbound_stats.handled_at_last_failure == inbound_stats.handled:
                     self.last_attempt_failed.add(key)
+
+    def _add_traffic(self, instance: Instance, report: LoadReport) -> None:
+        for topic, outbound_stats in report.outbound_stats.items():
+            self.pending_calls[instance.service, topic] += outbound_stats.pending_calls
+        if report.capture_stats:
+            with suppress(ValueError):
+                self._add_capture_window(instance.service, decode_window(report.capture_stats))
         try:
             window = decode_window(report.request_stats)
         except ValueError:  # also for an instance that reports no statistics; its rates remain unknown
@@ -215,24 +226,23 @@ class GoldenMetrics:
 
     def build_rows(self) -> list[dict[str, Any]]:
         """Return the JSON rows of `GET /v1/stats`: one per service version, each with a row per caller."""
-        return [
-            {
-                **names.service_as_fields(key.topic.rpartition(".v")[0]),
-                "topic": key.topic,
-                "version": key.version or None,
-                **self._release_fields.get((key.topic.rpartition(".v")[0], key.version), {}),
-                **traffic.as_json(),
-                "callers": [
-                    {
-                        "caller": names.format_sender(caller, names.get_namespace(key.topic)) or None,
-                        "event": event or None,
-                        **caller_traffic.as_json(),
-                    }
-                    for (caller, event), caller_traffic in sorted(self._by_caller.get(key, {}).items())
-                ],
-            }
-            for key, traffic in sorted(self.by_version.items())
+        return [self._build_row(key) for key in sorted(self.by_version)]
+
+    def _build_row(self, key: VersionKey) -> dict[str, Any]:
+        service = key.topic.rpartition(".v")[0]
+        namespace = names.get_namespace(key.topic)
+        callers = [
+            {"caller": names.format_sender(caller, namespace) or None, "event": event or None, **traffic.as_json()}
+            for (caller, event), traffic in sorted(self._by_caller.get(key, {}).items())
         ]
+        return {
+            **names.service_as_fields(service),
+            "topic": key.topic,
+            "version": key.version or None,
+            **self._release_fields.get((service, key.version), {}),
+            **self.by_version[key].as_json(),
+            "callers": callers,
+        }
 
 
 def _get_version_keys(instance: Instance) -> Iterator[VersionKey]:
