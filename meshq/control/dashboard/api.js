@@ -27,13 +27,13 @@ export function buildHeaders(extraHeaders) {
 
 // Resolves to the response's JSON body and headers. After a 403, prompts the user for a token and retries.
 export async function request(method, path, body, contentType = "application/json") {
+  const payload = contentType === "application/json" ? JSON.stringify(body) : body;
+  const relativeUrl = path.slice(1); // so that the dashboard also works below a proxy's path prefix
   for (;;) {
-    const bodyOption =
-      body === undefined ? {} : { body: contentType === "application/json" ? JSON.stringify(body) : body };
     const headers = buildHeaders(body === undefined ? {} : { "Content-Type": contentType });
     let response;
     try {
-      response = await fetch(path.slice(1), { method, headers, cache: "no-store", ...bodyOption });
+      response = await fetch(relativeUrl, { method, headers, cache: "no-store", body: payload });
     } catch {
       throw new ApiError(0, "The control API is unreachable.");
     }

@@ -132,9 +132,10 @@ byId("search").addEventListener("submit", (event) => {
   if (!query) return;
   const topic = Object.keys(live.state?.topics ?? {}).find((name) => [name, formatTopic(name)].includes(query));
   const service = findService(query);
-  const kind = service ? "service" : topic ? "topic" : "message";
   event.target.reset();
-  location.hash = `#/${kind}/${encodeURIComponent(service ?? topic ?? query)}`;
+  if (service) location.hash = `#/service/${encodeURIComponent(service)}`;
+  else if (topic) location.hash = `#/topic/${encodeURIComponent(topic)}`;
+  else location.hash = `#/message/${encodeURIComponent(query)}`;
 });
 
 openPage();

@@ -38,6 +38,11 @@ export function createCauseList(render, topic, runAction) {
   const tracebacks = new Map(); // by cause key. The list of dead letters omits them, because they are large.
   let showAll = false;
 
+  function expand() {
+    showAll = true;
+    render();
+  }
+
   async function loadTraceback(key, id) {
     const path = `/v1/dead/${encodeURIComponent(topic)}?id=${encodeURIComponent(id)}&full=true`;
     const text = await getJson(path).then(
@@ -93,11 +98,7 @@ export function createCauseList(render, topic, runAction) {
         visibleGroups.map(([key, group]) => drawGroup(key, group, deadLetters)),
       ),
       visibleGroups.length < groups.length &&
-        h(
-          "button.link",
-          { type: "button", onclick: () => ((showAll = true), render()) },
-          `Show all ${formatCount(groups.length)} causes`,
-        ),
+        h("button.link", { type: "button", onclick: expand }, `Show all ${formatCount(groups.length)} causes`),
     );
   };
 }
@@ -106,7 +107,8 @@ export function createCauseList(render, topic, runAction) {
 // dead letter. `draw` shows their progress.
 export function deadLetterActions(render) {
   let status = "";
-  let isStopRequested = null; // null while no action is running
+  let isRunning = false;
+  let isStopRequested = false;
   const setStatus = (text) => {
     status = text;
     render();
@@ -152,6 +154,7 @@ export function deadLetterActions(render) {
     const batchSize = rateLimit || MAX_IDS_PER_REQUEST;
     const skippedByReason = new Map();
     let doneCount = 0;
+    isRunning = true;
     isStopRequested = false;
     try {
       for (let start = 0; start < ids.length && !isStopRequested; start += batchSize) {
@@ -176,7 +179,7 @@ export function deadLetterActions(render) {
     } catch (error) {
       setStatus(`${formatCount(doneCount)} ${verb}. ${error.message}`);
     }
-    isStopRequested = null;
+    isRunning = false;
     render();
     return doneCount > 0;
   }
@@ -186,7 +189,7 @@ export function deadLetterActions(render) {
     drop,
     draw: () => [
       h("p.result", { id: "result", role: "status" }, status),
-      isStopRequested === false && h("button", { type: "button", onclick: () => (isStopRequested = true) }, "Stop"),
+      isRunning && !isStopRequested && h("button", { type: "button", onclick: () => (isStopRequested = true) }, "Stop"),
     ],
   };
 }

@@ -15,8 +15,10 @@ const HEADER_HEIGHT = 34;
 const ROW_HEIGHT = 26;
 const BOTTOM_PADDING = 6;
 const BACKWARD_EDGE_OFFSET = 9;
+const LABEL_HEIGHT = 13;
 
 const MAX_INITIAL_SERVICES = 40;
+const TIMEOUT_WARNING_RATIO = 0.01;
 
 export function serviceGraph(showAll, onShowAll) {
   const allEdges = buildEdges();
@@ -80,15 +82,20 @@ function selectMostImportant(cards, edges) {
   for (const { from, to, rate } of edges) {
     for (const name of [from, to]) rates.set(name, (rates.get(name) ?? 0) + (rate ?? 0));
   }
-  const scores = new Map(
-    cards.map(({ name }) => [name, (["bad", "warning"].includes(getHealth(name)) ? 1e9 : 0) + (rates.get(name) ?? 0)]),
-  );
-  return [...cards].sort((a, b) => scores.get(b.name) - scores.get(a.name)).slice(0, MAX_INITIAL_SERVICES);
+  const byTraffic = [...cards].sort((a, b) => (rates.get(b.name) ?? 0) - (rates.get(a.name) ?? 0));
+  const hasProblem = ({ name }) => ["bad", "warning"].includes(getHealth(name));
+  const ranked = [...byTraffic.filter(hasProblem), ...byTraffic.filter((card) => !hasProblem(card))];
+  return ranked.slice(0, MAX_INITIAL_SERVICES);
 }
 
 // An event can have the same name as a service, but a service name has no colon.
 const getEventNodeName = (source) => `event:${encodeURIComponent(source)}`;
 const getSubscriptionRowKey = (source, subscription) => `${subscription}:${encodeURIComponent(source)}`;
+
+function getCallClass(rate, timeoutRate) {
+  if (!rate) return "idle";
+  return timeoutRate / rate >= TIMEOUT_WARNING_RATIO ? "timing-out" : "";
+}
 
 // Returns {from, to, rowKey, label, rate, classes} for each edge. `from` and `to` are node names, `rowKey` selects a row
 // of the target, and `label` names the origin in text.
@@ -99,7 +106,7 @@ function buildEdges() {
     rowKey: to,
     label: from,
     rate,
-    classes: rate ? (timeoutRate / rate >= 0.01 ? "timing-out" : "") : "idle",
+    classes: getCallClass(rate, timeoutRate),
   }));
   const events = getRecords("events").flatMap(([source, { publishers, subscribers }]) => [
     // These have no rate, because only deliveries are counted, and one event can have any number of them.
@@ -260,7 +267,7 @@ function placeLabels(edgePoints) {
   });
   const lastYByX = new Map();
   for (const label of [...labels].sort((a, b) => a.y - b.y)) {
-    label.y = Math.max(label.y, (lastYByX.get(label.x) ?? -Infinity) + 13);
+    label.y = Math.max(label.y, (lastYByX.get(label.x) ?? -Infinity) + LABEL_HEIGHT);
     lastYByX.set(label.x, label.y);
   }
   return labels;
@@ -269,9 +276,11 @@ function placeLabels(edgePoints) {
 function drawEdge(edge, points, labelPosition) {
   let pathData = `M${points[0].x} ${points[0].y}`;
   for (let index = 1; index < points.length; index++) {
-    const [a, b] = [points[index - 1], points[index]];
+    const a = points[index - 1];
+    const b = points[index];
     const middleX = (a.x + b.x) / 2;
-    pathData += index % 2 ? `C${middleX} ${a.y} ${middleX} ${b.y} ${b.x} ${b.y}` : `L${b.x} ${b.y}`;
+    const isBetweenColumns = index % 2 === 1; // the other segments pass straight through a column
+    pathData += isBetweenColumns ? `C${middleX} ${a.y} ${middleX} ${b.y} ${b.x} ${b.y}` : `L${b.x} ${b.y}`;
   }
   const [a, b] = points.slice(-2);
   const arrowDirection = b.x > a.x ? -1 : 1;

@@ -55,7 +55,11 @@ function createPoller(render) {
 
   // Returns {body, error}. After an error, `body` is that of the last successful request.
   function poll(currentPath) {
-    if (currentPath !== path) [path, result, nextPollAt] = [currentPath, {}, 0];
+    if (currentPath !== path) {
+      path = currentPath;
+      result = {};
+      nextPollAt = 0;
+    }
     if (performance.now() >= nextPollAt) reload();
     return result;
   }
@@ -144,10 +148,14 @@ export function jobsPage(render) {
 
   const drawTable = createJobTable(render, "Jobs");
 
-  const getParameters = () =>
-    [...getFilters(), ["namespace", query.get("service") ? "" : live.namespace]].flatMap(([name, value]) =>
-      (name === "label" ? value.split(",") : [value]).filter((item) => item.trim()).map((item) => [name, item.trim()]),
-    );
+  function getParameters() {
+    const filters = getFilters();
+    if (!query.get("service")) filters.push(["namespace", live.namespace]);
+    return filters.flatMap(([name, value]) => {
+      const items = name === "label" ? value.split(",") : [value];
+      return items.filter((item) => item.trim()).map((item) => [name, item.trim()]);
+    });
+  }
 
   // The counts are also the filter by state.
   function drawCounts() {
@@ -274,7 +282,7 @@ export function jobPage(render, id) {
 
 function drawTree({ id, descendants, descendantCounts }, drawTable) {
   const counts = Object.entries(descendantCounts);
-  const hiddenCount = counts.reduce((sum, [, count]) => sum + count, -descendants.length);
+  const hiddenCount = counts.reduce((sum, [, count]) => sum + count, 0) - descendants.length;
   const drawCount = ([state, count]) =>
     h("span", null, h("b.job-state", { "data-state": state }, formatCount(count)), ` ${state}`);
   return h(

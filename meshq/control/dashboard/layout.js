@@ -7,6 +7,9 @@ const COLUMN_GAP = 92; // leaves space for the rate labels
 const NODE_GAP = 18;
 const DUMMY_NODE_HEIGHT = 14; // the space for an edge that passes through a column
 
+const ORDERING_SWEEPS = 8;
+const PLACEMENT_SWEEPS = 12;
+
 // `cards` is [{name, height}], and `edges` is [[from, to], ...]. In a cycle, the last edge points backwards.
 //
 // Returns {width, height, positions, waypoints}. `positions` maps each card's name to {x, y}. `waypoints` has, for each
@@ -102,7 +105,7 @@ const mean = (numbers) => numbers.reduce((sum, number) => sum + number, 0) / num
 // Sorts each column in place by the mean rank of each node's neighbours (the barycentre heuristic).
 function reduceCrossings(columns, segments) {
   const getNeighbours = buildNeighbourLookup(segments);
-  for (let sweep = 0; sweep < 8; sweep++) {
+  for (let sweep = 0; sweep < ORDERING_SWEEPS; sweep++) {
     for (const column of sweep % 2 ? [...columns].reverse() : columns) {
       const rank = new Map(columns.flatMap((nodes) => nodes.map(({ name }, index) => [name, index / nodes.length])));
       const namesInColumn = new Set(column.map(({ name }) => name));
@@ -128,7 +131,7 @@ function assignYCoordinates(columns, segments) {
   const getTargetY = ({ name, height }) =>
     getNeighbours(name).length ? mean(getNeighbours(name).map(getCentre)) - height / 2 : y.get(name);
   for (const column of columns) stackColumn(column, () => 0, y);
-  for (let sweep = 0; sweep < 12; sweep++) {
+  for (let sweep = 0; sweep < PLACEMENT_SWEEPS; sweep++) {
     for (const column of sweep % 2 ? [...columns].reverse() : columns) stackColumn(column, getTargetY, y);
   }
   const top = Math.min(...y.values());

@@ -88,13 +88,14 @@ function applyChanges({ at, changes }) {
 }
 
 function appendSample(at) {
+  const previousSampleCount = live.times.length;
   live.times.push(at);
   const isFull = live.times.length > live.maxSamples;
   if (isFull) live.times.shift();
   for (const topic of live.history.keys()) if (!(topic in live.state.topics)) live.history.delete(topic);
   for (const [topic, record] of Object.entries(live.state.topics)) {
     if (!live.history.has(topic)) {
-      const padding = Array(live.times.length - 1 + isFull).fill(null);
+      const padding = Array(previousSampleCount).fill(null);
       live.history.set(topic, Object.fromEntries(HISTORY_FIELDS.map((field) => [field, [...padding]])));
     }
     const series = live.history.get(topic);

@@ -11,6 +11,14 @@ const MAX_INITIAL_PROBLEMS = 6;
 export function overviewPage(render) {
   let showAllProblems = false;
   let showAllServices = false;
+  const expandProblems = () => {
+    showAllProblems = true;
+    render();
+  };
+  const expandServices = () => {
+    showAllServices = true;
+    render();
+  };
   const title = () => {
     const count = getProblems().length;
     return count ? pluralize(count, "problem") : "No problems detected";
@@ -26,12 +34,12 @@ export function overviewPage(render) {
         !showAllProblems &&
         h(
           "button.link",
-          { type: "button", onclick: () => ((showAllProblems = true), render()) },
+          { type: "button", onclick: expandProblems },
           `Show ${getProblems().length - MAX_INITIAL_PROBLEMS} more`,
         ),
       h("h2", null, "Service graph"),
       getRecords("services").length
-        ? serviceGraph(showAllServices, () => ((showAllServices = true), render()))
+        ? serviceGraph(showAllServices, expandServices)
         : h(
             "p.empty",
             null,
@@ -60,11 +68,12 @@ function formatTotals() {
     .map(([, call]) => call.rate)
     .filter((rate) => rate !== null);
   const sum = (numbers) => numbers.reduce((total, number) => total + number, 0);
+  const backlog = sum(backlogs) ? `${formatCount(sum(backlogs))} queued` : "no backlog";
   return [
     pluralize(getRecords("services").length, "service"),
     pluralize(sum(versions.map(({ instances }) => instances)), "instance"),
     rates.length > 0 && `${formatRate(sum(rates))} calls per second`,
-    backlogs.includes(null) ? "backlog unknown" : sum(backlogs) ? `${formatCount(sum(backlogs))} queued` : "no backlog",
+    backlogs.includes(null) ? "backlog unknown" : backlog,
   ]
     .filter(Boolean)
     .join(" · ");

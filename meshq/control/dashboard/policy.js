@@ -56,6 +56,24 @@ export function policyEditor(render, service) {
     status = "Saved. Every sidecar applies it within two seconds.";
   });
 
+  function onEdit() {
+    isEditing = true;
+    status = "";
+    render();
+  }
+
+  function onInput() {
+    if (!preview) return;
+    preview = null;
+    render();
+  }
+
+  function onCancel() {
+    isEditing = false;
+    preview = null;
+    render();
+  }
+
   function drawDiff() {
     const keys = [...new Set([...Object.keys(savedPolicy), ...Object.keys(preview.policy)])].filter(
       (key) => key !== "service",
@@ -89,7 +107,7 @@ export function policyEditor(render, service) {
           toYaml(savedPolicy) && h("pre", null, toYaml(savedPolicy)),
           savedPolicy.managedBy
             ? h("p", null, `Managed by ${savedPolicy.managedBy}. To change the policy, edit that resource.`)
-            : h("button", { type: "button", onclick: () => ((isEditing = true), (status = ""), render()) }, "Edit"),
+            : h("button", { type: "button", onclick: onEdit }, "Edit"),
         ],
       isEditing &&
         h(
@@ -103,7 +121,7 @@ export function policyEditor(render, service) {
               rows: "8",
               spellcheck: "false",
               placeholder: EXAMPLE_POLICY,
-              oninput: () => preview && ((preview = null), render()),
+              oninput: onInput,
             },
             toYaml(savedPolicy),
           ),
@@ -117,7 +135,7 @@ export function policyEditor(render, service) {
           h(
             "p.buttons",
             null,
-            h("button", { type: "button", onclick: () => ((isEditing = false), (preview = null), render()) }, "Cancel"),
+            h("button", { type: "button", onclick: onCancel }, "Cancel"),
             preview
               ? h("button.primary", { type: "button", id: "save", onclick: onSave }, "Save")
               : h("button.primary", { type: "button", id: "preview", onclick: onPreview }, "Preview changes"),

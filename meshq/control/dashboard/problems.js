@@ -19,7 +19,8 @@ function getProblemIndex() {
       if (name && !worstSeverity.has(name)) worstSeverity.set(name, severity);
     }
   }
-  return (cachedIndex = { at: live.at, namespace: live.namespace, sorted, worstSeverity });
+  cachedIndex = { at: live.at, namespace: live.namespace, sorted, worstSeverity };
+  return cachedIndex;
 }
 
 // Returns [name, problem] pairs: critical problems first, and the oldest first within each severity.

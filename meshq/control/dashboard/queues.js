@@ -16,6 +16,10 @@ import {
 
 export function queuesPage(render) {
   let filter = "";
+  const onFilterInput = (event) => {
+    filter = event.target.value.trim().toLowerCase();
+    render();
+  };
   const drawTable = createTable(
     render,
     "Topics and their queues",
@@ -58,7 +62,7 @@ export function queuesPage(render) {
             type: "search",
             placeholder: "Topic name",
             value: filter,
-            oninput: (event) => ((filter = event.target.value.trim().toLowerCase()), render()),
+            oninput: onFilterInput,
           }),
           ` ${matches.length} of ${pluralize(topics.length, "topic")}`,
           h("span.wide-only", null, `. The trends cover the last ${formatDuration(timeSpanMs() / 1000)}.`),

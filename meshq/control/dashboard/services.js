@@ -249,12 +249,13 @@ function instancesSection(render, name) {
   const poller = createPoller(render, `/v1/instances?service=${name}`);
   let status = "";
   const sendCommand = async (instance, command) => {
-    const options =
-      command === "pause"
-        ? await promptForPauseOptions(instance.id, "The instance finishes its in-flight messages and accepts no new ones.")
-        : command === "drain"
-          ? await confirmDrain(instance)
-          : {};
+    let options = {};
+    if (command === "pause") {
+      const text = "The instance finishes its in-flight messages and accepts no new ones.";
+      options = await promptForPauseOptions(instance.id, text);
+    } else if (command === "drain") {
+      options = await confirmDrain(instance);
+    }
     if (options === null) return;
     try {
       await request("POST", `/v1/instances/${encodeURIComponent(instance.id)}/${command}?service=${name}`, options);
@@ -359,7 +360,8 @@ async function promptForPauseOptions(name, text) {
 // Resolves to the (empty) body of the drain request, or to null if the user cancels.
 async function confirmDrain(instance) {
   const text = "The instance finishes its in-flight messages and accepts no new ones until it is restarted.";
-  return (await openDialog({ title: `Drain ${instance.id}`, text, confirmLabel: "Drain", isDestructive: true })) && {};
+  const formData = await openDialog({ title: `Drain ${instance.id}`, text, confirmLabel: "Drain", isDestructive: true });
+  return formData === null ? null : {};
 }
 
 // --- Scaling ---

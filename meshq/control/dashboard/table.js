@@ -14,6 +14,10 @@ const MAX_INITIAL_ROWS = 100;
 export function createTable(render, caption, columns, sortColumnName, isDescending = false) {
   let sortColumn = columns.find(({ name }) => name === sortColumnName);
   let showAll = false;
+  const expand = () => {
+    showAll = true;
+    render();
+  };
   const startsGroup = (index) => index > 0 && columns[index].group !== columns[index - 1].group;
   const classes = columns.map(({ numeric, wideOnly, group }, index) =>
     [numeric ? "numeric" : "text", wideOnly && "wide-only", group && "grouped", startsGroup(index) && "group-start"]
@@ -25,6 +29,7 @@ export function createTable(render, caption, columns, sortColumnName, isDescendi
     h(index ? "td" : "th", { class: classes[index], scope: index ? null : "row" }, column.cell(row));
   const drawHeading = (column, index) => {
     const isSorted = column === sortColumn;
+    const direction = isDescending ? "descending" : "ascending";
     const toggleSort = () => {
       isDescending = isSorted ? !isDescending : Boolean(column.numeric);
       sortColumn = column;
@@ -35,7 +40,7 @@ export function createTable(render, caption, columns, sortColumnName, isDescendi
       {
         scope: "col",
         class: classes[index],
-        "aria-sort": isSorted ? (isDescending ? "descending" : "ascending") : null,
+        "aria-sort": isSorted ? direction : null,
       },
       column.sortKey ? h("button", { type: "button", onclick: toggleSort }, column.name) : column.name,
     );
@@ -65,11 +70,7 @@ export function createTable(render, caption, columns, sortColumnName, isDescendi
         ),
       ),
       visibleRows.length < rows.length &&
-        h(
-          "button.link",
-          { type: "button", onclick: () => ((showAll = true), render()) },
-          `Show all ${formatCount(rows.length)}`,
-        ),
+        h("button.link", { type: "button", onclick: expand }, `Show all ${formatCount(rows.length)}`),
     );
   };
 }

@@ -180,13 +180,8 @@ function deadLettersSection(render, name) {
   return {
     // Reloads the list if `count`, the number of dead letters in the overview, has changed.
     refresh(count) {
-      if (
-        isLoading ||
-        count === countAtLastLoad ||
-        count === null ||
-        performance.now() - loadStartedAt < MIN_RELOAD_INTERVAL_MS
-      )
-        return;
+      const isThrottled = performance.now() - loadStartedAt < MIN_RELOAD_INTERVAL_MS;
+      if (isLoading || isThrottled || count === null || count === countAtLastLoad) return;
       countAtLastLoad = count;
       if (count || deadLetters?.length) load();
     },
