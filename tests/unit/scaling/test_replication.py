@@ -121,3 +121,16 @@ async def test_scale_from_zero_is_not_undone_by_an_autoscaler_replica_that_misse
     await asyncio.sleep(0.1)
 
     assert desired(newer) == 1
+
+
+@pytest.mark.parametrize(
+    "payload", ["{", "[]", '{"sampling_since_ms":0,"sender":"a","at_ms":"now","desired_by_topic":{"orders.v1":7}}']
+)
+async def test_malformed_decision_broadcast_is_ignored(harness: Harness, payload: str) -> None:
+    await harness.start("orders")
+    await harness.registry.broadcast(BroadcastChannel.SCALING_DECISIONS, [payload])
+
+    sampler = harness.sampler()
+    await sampler.evaluate()
+
+    assert desired(sampler) == 1
