@@ -22,8 +22,9 @@ import uvloop
 from hypothesis import HealthCheck, settings
 from hypothesis.internal.conjecture import providers
 
+from meshq.runtime.clock import ManualClock
 from tests.compat import programs
-from tests.support import EXTENDED_MARKS, ROOT
+from tests.support import EXTENDED_MARKS, ROOT, event_loops
 from tests.support.harness import Harness
 from tests.support.servers import find, kubernetes, redis_sets, requirements, seaweedfs
 from tests.support.servers.docker import (
@@ -221,7 +222,7 @@ def pytest_runtest_makereport(
     return report
 
 
-# --- the harness ----------------------------------------------------------------------------------------------------------
+# --- async tests ----------------------------------------------------------------------------------------------------------
 
 
 @pytest.fixture
@@ -239,15 +240,28 @@ def harness(request: pytest.FixtureRequest) -> Iterator[Harness]:
         yield Harness(cluster, vhost)
 
 
-@pytest.hookimpl(tryfirst=True)
-def pytest_pyfunc_call(pyfuncitem: pytest.Function) -> bool | None:
-    """Run an async test on the event loop of its harness."""
-    harness = pyfuncitem.funcargs.get("harness")
-    if not isinstance(harness, Harness) or not inspect.iscoroutinefunction(pyfuncitem.obj):
-        return None
-    arguments = {name: pyfuncitem.funcargs[name] for name in inspect.signature(pyfuncitem.obj).parameters}
-    harness.run(lambda: pyfuncitem.obj(**arguments))
-    return True
+@pytest.fixture
+def clock() -> ManualClock:
+    """The clock of the event loop, for a test marked `virtual_time`."""
+    return ManualClock()
+
+
+@pytest.fixture(autouse=True)
+def loop_name(request: pytest.FixtureRequest) -> str:
+    """The event loop of an async test in real time."""
+    return "uvloop" if request.node.get_closest_marker("uvloop") else "asyncio"
+
+
+def pytest_generate_tests(metafunc: pytest.Metafunc) -> None:
+    if metafunc.definition.get_closest_marker("both_loops") and inspect.iscoroutinefunction(metafunc.function):
+        metafunc.parametrize("loop_name", event_loops.BOTH_LOOPS)
+
+
+@pytest.hookimpl(wrapper=True)
+def pytest_pyfunc_call(pyfuncitem: pytest.Function) -> Generator[None, object, object]:
+    with pytest.MonkeyPatch.context() as patch:
+        event_loops.make_synchronous(pyfuncitem, patch)
+        return (yield)
 
 
 # --- the servers ------------------------------------------------------------------------------------------------------------

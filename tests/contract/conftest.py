@@ -4,14 +4,13 @@ A test is a coroutine function. It gets a backend, which creates clients of one 
 are closed in the test's event loop when the test ends.
 """
 
-import asyncio
 import inspect
 from collections.abc import Iterator
+from functools import wraps
 from pathlib import Path
 from typing import Any
 
 import pytest
-import uvloop
 
 from tests.contract.broker.backends import BrokerBackend, EmbeddedBackend, RabbitBackend
 from tests.contract.registry.backends import EmbeddedRegistryBackend, RegistryBackend
@@ -24,9 +23,6 @@ from tests.contract.registry.redis_backends import (
 from tests.contract.store.backends import EmbeddedStoreBackend, StoreBackend
 from tests.support.servers.rabbitmq import Cluster
 from tests.support.servers.vhosts import mesh_vhost
-
-TEST_TIMEOUT_SECONDS = 240
-
 
 DEFAULT_RABBITMQ_SUITES = ("test_broker", "test_durable")
 """The core broker suites, which `make test` also runs on RabbitMQ.
@@ -87,22 +83,25 @@ def stores(request: pytest.FixtureRequest, tmp_path: Path) -> Iterator[StoreBack
         yield backend
 
 
+@pytest.fixture
+def loop_name() -> str:
+    return "uvloop"
+
+
 @pytest.hookimpl(tryfirst=True)
-def pytest_pyfunc_call(pyfuncitem: pytest.Function) -> bool | None:
-    """Run an async test in a new event loop, and close its backends in that loop."""
-    if "harness" in pyfuncitem.funcargs or not inspect.iscoroutinefunction(pyfuncitem.obj):
-        return None
-    names = inspect.signature(pyfuncitem.obj).parameters
-    arguments = {name: pyfuncitem.funcargs[name] for name in names}
-    uvloop.run(_run(pyfuncitem.obj, arguments))
-    return True
+def pytest_runtest_call(item: pytest.Function) -> None:
+    """Make an async test close its backends, which belong to its event loop."""
+    test = item.obj
+    if not inspect.iscoroutinefunction(test):
+        return
 
-
-async def _run(test: Any, arguments: dict[str, Any]) -> None:
-    try:
-        async with asyncio.timeout(TEST_TIMEOUT_SECONDS):
+    @wraps(test)
+    async def run_and_close(**arguments: Any) -> None:
+        try:
             await test(**arguments)
-    finally:
-        for value in arguments.values():
-            if isinstance(value, BrokerBackend | RegistryBackend | StoreBackend):
-                await value.close()
+        finally:
+            for value in arguments.values():
+                if isinstance(value, BrokerBackend | RegistryBackend | StoreBackend):
+                    await value.close()
+
+    item.obj = run_and_close

@@ -4,11 +4,10 @@ The tests use a dedicated node, because alarms and timeouts apply to a whole nod
 """
 
 import asyncio
-from collections.abc import Callable, Coroutine, Iterator
-from typing import Any
+from collections.abc import AsyncIterator, Iterator
+from contextlib import asynccontextmanager
 
 import pytest
-import uvloop
 
 from meshq.broker.rabbitmq import broker, channel
 from meshq.broker.rabbitmq.broker import AmqpBroker
@@ -22,7 +21,7 @@ from tests.support.harness import Harness
 from tests.support.servers.find import dedicated_rabbitmq
 from tests.support.servers.rabbitmq import Cluster
 
-pytestmark = pytest.mark.rabbitmq
+pytestmark = [pytest.mark.rabbitmq, pytest.mark.uvloop]
 
 ORDERS = "meshq.orders.v1.work"
 ALARMS = {
@@ -38,32 +37,26 @@ def node() -> Iterator[Cluster]:
         yield cluster
 
 
-def run(cluster: Cluster, test: Callable[..., Coroutine[Any, Any, None]], *more: Any) -> None:
-    """Run `test(client, other, *more)` with two clients in a new virtual host."""
+@asynccontextmanager
+async def connect_clients(cluster: Cluster) -> AsyncIterator[list[AmqpBroker]]:
+    """Open two clients in a new virtual host."""
     vhost = cluster.new_vhost()
-
-    async def body() -> None:
-        clients = [AmqpBroker(cluster.url(vhost), name=name, clock=SystemClock()) for name in ("one", "other")]
-        try:
-            async with asyncio.timeout(120):
-                for client in clients:
-                    await client.open()
-                await test(*clients, *more)
-        finally:
-            for client in clients:
-                await client.close()
-
+    clients = [AmqpBroker(cluster.url(vhost), name=name, clock=SystemClock()) for name in ("one", "other")]
     try:
-        uvloop.run(body())
+        for client in clients:
+            await client.open()
+        yield clients
     finally:
+        for client in clients:
+            await client.close()
         cluster.delete_vhost(vhost)
 
 
 @pytest.mark.parametrize("alarm", ["memory", pytest.param("disk", marks=pytest.mark.long)])  # both block alike
-def test_resource_alarm_blocks_publishers_immediately_but_not_consumers(node: Cluster, alarm: str) -> None:
+async def test_resource_alarm_blocks_publishers_immediately_but_not_consumers(node: Cluster, alarm: str) -> None:
     on, off = ALARMS[alarm]
 
-    async def test(client: AmqpBroker, other: AmqpBroker) -> None:
+    async with connect_clients(node) as (client, other):
         await client.declare(queue(ORDERS))
         assert (
             await publish_all(client, *(message(ORDERS, b"%d" % n, f"m{n}") for n in range(5)))
@@ -98,36 +91,31 @@ def test_resource_alarm_blocks_publishers_immediately_but_not_consumers(node: Cl
             lambda seen: [d.body for d in seen if d.message_id in ("first", "after")] == [b"first", b"after"]
         )
 
-    run(node, test)
-
 
 @pytest.mark.long
-def test_delivery_is_redelivered_after_consumer_timeout(node: Cluster) -> None:
+async def test_delivery_is_redelivered_after_consumer_timeout(node: Cluster) -> None:
     """The broker closes the channel with PRECONDITION_FAILED and requeues its deliveries. Consuming resumes."""
-
-    async def test(client: AmqpBroker, other: AmqpBroker) -> None:
-        await client.declare(queue(ORDERS))
-        await publish_all(client, *(message(ORDERS, b"%d" % n, f"m{n}") for n in range(3)))
-        deliveries = Recorder[Delivery]()
-        client.subscribe(ORDERS, 2, deliveries)
-        first, second = await deliveries.wait_for_count(2)
-        again = (await deliveries.wait_for_count(4))[2:]
-        assert [(delivery.body, delivery.redelivered) for delivery in again] == [(b"0", True), (b"1", True)]
-        assert not first.can_settle
-        assert not second.can_settle
-        first.ack()
-        for delivery in again:
-            delivery.ack()
-        third = (await deliveries.wait_until(lambda seen: seen[-1].body == b"2"))[-1]
-        third.ack()
-        assert client.state == BrokerState(True, True, "")
-
     limits = (
         "application:set_env(rabbit, consumer_timeout, {}), application:set_env(rabbit, channel_tick_interval, {})."
     )
     node.nodes[0].rabbitmqctl("eval", limits.format(1000, 300))
     try:
-        run(node, test)
+        async with connect_clients(node) as (client, _):
+            await client.declare(queue(ORDERS))
+            await publish_all(client, *(message(ORDERS, b"%d" % n, f"m{n}") for n in range(3)))
+            deliveries = Recorder[Delivery]()
+            client.subscribe(ORDERS, 2, deliveries)
+            first, second = await deliveries.wait_for_count(2)
+            again = (await deliveries.wait_for_count(4))[2:]
+            assert [(delivery.body, delivery.redelivered) for delivery in again] == [(b"0", True), (b"1", True)]
+            assert not first.can_settle
+            assert not second.can_settle
+            first.ack()
+            for delivery in again:
+                delivery.ack()
+            third = (await deliveries.wait_until(lambda seen: seen[-1].body == b"2"))[-1]
+            third.ack()
+            assert client.state == BrokerState(True, True, "")
     finally:
         node.nodes[0].rabbitmqctl("eval", limits.format(1_800_000, 60_000))
 
@@ -166,8 +154,8 @@ def test_message_over_broker_size_limit_does_not_fail_other_calls(node: Cluster,
         node.delete_vhost(harness.vhost)
 
 
-def test_unconfirmed_publishes_are_bounded_by_count_and_bytes(node: Cluster) -> None:
-    async def test(client: AmqpBroker, other: AmqpBroker) -> None:
+async def test_unconfirmed_publishes_are_bounded_by_count_and_bytes(node: Cluster) -> None:
+    async with connect_clients(node) as (client, _):
         await client.declare(queue(ORDERS))
         await eventually(lambda: _is_confirmed(client))
         outcomes = Recorder[PublishOutcome]()
@@ -185,20 +173,18 @@ def test_unconfirmed_publishes_are_bounded_by_count_and_bytes(node: Cluster) -> 
         assert (count - 1) * len(large) <= MAX_UNCONFIRMED_BYTES
         await outcomes.wait_for_count(count)
 
-    run(node, test)
-
 
 async def _is_confirmed(client: AmqpBroker) -> bool:
     return await publish_all(client, message(ORDERS)) == [PublishOutcome.CONFIRMED]
 
 
-def test_queue_deleted_without_notifying_its_consumer_is_redeclared_and_consumed_again(
+async def test_queue_deleted_without_notifying_its_consumer_is_redeclared_and_consumed_again(
     node: Cluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """This happens to a quorum queue that is deleted while its members are unreachable."""
     monkeypatch.setattr(broker, "QUEUE_CHECK_INTERVAL_SECONDS", 0.5)
 
-    async def test(client: AmqpBroker, other: AmqpBroker) -> None:
+    async with connect_clients(node) as (client, other):
         await client.declare(queue(ORDERS))
         deliveries = Recorder[Delivery]()
         client.subscribe(ORDERS, 2, deliveries)
@@ -220,15 +206,15 @@ def test_queue_deleted_without_notifying_its_consumer_is_redeclared_and_consumed
         await eventually(is_redeclared)
         await deliveries.wait_until(lambda seen: b"after" in [delivery.body for delivery in seen])
 
-    run(node, test)
-
 
 @pytest.mark.long
-def test_leaderless_queue_is_not_mistaken_for_empty_and_deleted(node: Cluster, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_leaderless_queue_is_not_mistaken_for_empty_and_deleted(
+    node: Cluster, monkeypatch: pytest.MonkeyPatch
+) -> None:
     """The broker reports a quorum queue without a leader as empty and unused."""
     monkeypatch.setattr(channel, "OPERATION_TIMEOUT_SECONDS", 2.0)
 
-    async def test(client: AmqpBroker, other: AmqpBroker) -> None:
+    async with connect_clients(node) as (client, other):
         await client.declare(queue(ORDERS))
         await eventually(lambda: _is_confirmed(client))
         vhost = client._url.vhost
@@ -251,5 +237,3 @@ def test_leaderless_queue_is_not_mistaken_for_empty_and_deleted(node: Cluster, m
             return len(deliveries.deliveries) == 1
 
         await eventually(is_retained)
-
-    run(node, test)

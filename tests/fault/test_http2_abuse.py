@@ -10,7 +10,7 @@ from h2.settings import SettingCodes
 from meshq.core.http import HttpResponse
 from meshq.http.connection import HTTP2_PREFACE
 from tests.support.fakes.doubles import until
-from tests.support.gateway import RunningGateway, run
+from tests.support.gateway import RunningGateway
 from tests.support.http2_client import (
     CONTINUATION,
     END_HEADERS,
@@ -63,26 +63,21 @@ async def get_goaway_code(port: int, attack: bytes) -> int:
                 return int.from_bytes(payload[4:8], "big")
 
 
-def test_abusive_http2_clients_get_goaway_while_others_are_served(tmp_path: Path) -> None:
-    async def scenario() -> None:
-        async with RunningGateway(tmp_path, ROUTES) as gateway:
-            await gateway.start_service(
-                "orders", lambda exchange: exchange.respond(HttpResponse(200, [], bytes(RESPONSE_BYTES)))
-            )
+async def test_abusive_http2_clients_get_goaway_while_others_are_served(tmp_path: Path) -> None:
+    async with RunningGateway(tmp_path, ROUTES) as gateway:
+        await gateway.start_service(
+            "orders", lambda exchange: exchange.respond(HttpResponse(200, [], bytes(RESPONSE_BYTES)))
+        )
 
-            async def attack_again(attack: bytes) -> list[int]:
-                return [await get_goaway_code(gateway.port, attack) for _ in range(3)]
+        async def attack_again(attack: bytes) -> list[int]:
+            return [await get_goaway_code(gateway.port, attack) for _ in range(3)]
 
-            attacks = (rapid_reset_attack(), continuation_flood(), tiny_window_attack())
-            attacking = asyncio.gather(*(attack_again(attack) for attack in attacks))
-            url = f"http://127.0.0.1:{gateway.port}/"
-            async with httpx.AsyncClient(
-                http1=False, http2=True, trust_env=False, timeout=WAIT_TIMEOUT_SECONDS
-            ) as client:
-                while not attacking.done():
-                    responses = await asyncio.gather(*(client.get(url) for _ in range(5)))
-                    assert [(each.status_code, len(each.content)) for each in responses] == [(200, RESPONSE_BYTES)] * 5
-            assert await attacking == [[ErrorCodes.ENHANCE_YOUR_CALM] * 3] * 3
-            await until(lambda: not gateway.gateway.sidecar.caller.request_reply_client)
-
-    run(scenario())
+        attacks = (rapid_reset_attack(), continuation_flood(), tiny_window_attack())
+        attacking = asyncio.gather(*(attack_again(attack) for attack in attacks))
+        url = f"http://127.0.0.1:{gateway.port}/"
+        async with httpx.AsyncClient(http1=False, http2=True, trust_env=False, timeout=WAIT_TIMEOUT_SECONDS) as client:
+            while not attacking.done():
+                responses = await asyncio.gather(*(client.get(url) for _ in range(5)))
+                assert [(each.status_code, len(each.content)) for each in responses] == [(200, RESPONSE_BYTES)] * 5
+        assert await attacking == [[ErrorCodes.ENHANCE_YOUR_CALM] * 3] * 3
+        await until(lambda: not gateway.gateway.sidecar.caller.request_reply_client)

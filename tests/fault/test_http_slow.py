@@ -4,8 +4,7 @@ import asyncio
 import contextlib
 import resource
 import socket
-from collections.abc import Callable, Iterator
-from typing import Any
+from collections.abc import Iterator
 
 import pytest
 
@@ -16,7 +15,6 @@ from meshq.http.server import Limits
 from meshq.interfaces import HttpExchange
 from tests.support.fakes.doubles import run_loop_once
 from tests.support.http_tools import (
-    LOOPS,
     SHORT_TIMEOUT_LIMITS,
     FakeConnectionOwner,
     MemoryTransport,
@@ -27,12 +25,9 @@ from tests.support.http_tools import (
     with_timeout,
 )
 
+pytestmark = pytest.mark.both_loops
+
 HEAD = b"POST / HTTP/1.1\r\nHost: localhost\r\n"
-
-
-@pytest.fixture(params=LOOPS)
-def run(request: pytest.FixtureRequest) -> Callable[..., Any]:
-    return request.param  # type: ignore[no-any-return]
 
 
 @pytest.mark.parametrize(
@@ -46,65 +41,53 @@ def run(request: pytest.FixtureRequest) -> Callable[..., Any]:
     ],
     ids=["first-byte", "no-end-of-head", "more-fields", "body", "chunk"],
 )
-def test_stalled_request_gets_408_and_connection_closes(run, raw: bytes) -> None:
-    async def scenario() -> None:
-        async with running_server(echo, SHORT_TIMEOUT_LIMITS) as (_, port), connected(port) as peer:
-            peer.send(raw)
-            response = await peer.read_response()
-            assert (response.status, response.get(b"connection")) == (408, b"close")
-            assert await peer.read_to_eof() == b""
-
-    run(scenario())
+async def test_stalled_request_gets_408_and_connection_closes(raw: bytes) -> None:
+    async with running_server(echo, SHORT_TIMEOUT_LIMITS) as (_, port), connected(port) as peer:
+        peer.send(raw)
+        response = await peer.read_response()
+        assert (response.status, response.get(b"connection")) == (408, b"close")
+        assert await peer.read_to_eof() == b""
 
 
-def test_idle_connection_is_closed_without_response(run) -> None:
-    async def scenario() -> None:
-        async with (
-            running_server(echo, SHORT_TIMEOUT_LIMITS) as (_, port),
-            connected(port) as fresh,
-            connected(port) as used,
-        ):
-            used.send(HEAD + b"\r\n")
-            assert (await used.read_response()).status == 200
-            assert await fresh.read_to_eof() == b""
-            assert await used.read_to_eof() == b""
-
-    run(scenario())
+async def test_idle_connection_is_closed_without_response() -> None:
+    async with (
+        running_server(echo, SHORT_TIMEOUT_LIMITS) as (_, port),
+        connected(port) as fresh,
+        connected(port) as used,
+    ):
+        used.send(HEAD + b"\r\n")
+        assert (await used.read_response()).status == 200
+        assert await fresh.read_to_eof() == b""
+        assert await used.read_to_eof() == b""
 
 
-def test_connection_is_not_timed_out_while_the_app_is_processing_its_request(run) -> None:
+async def test_connection_is_not_timed_out_while_the_app_is_processing_its_request() -> None:
     handler = RecordingHandler()
 
-    async def scenario() -> None:
-        async with (
-            running_server(handler, SHORT_TIMEOUT_LIMITS) as (_, port),
-            connected(port) as waits,
-            connected(port) as idles,
-        ):
-            waits.send(HEAD + b"\r\n")
+    async with (
+        running_server(handler, SHORT_TIMEOUT_LIMITS) as (_, port),
+        connected(port) as waits,
+        connected(port) as idles,
+    ):
+        waits.send(HEAD + b"\r\n")
+        await handler.wait_for_requests(1)
+        assert await idles.read_to_eof() == b""  # longer than any limit
+        handler.respond(0)
+        assert (await waits.read_response()).status == 200
+
+
+async def test_client_that_never_reads_response_is_disconnected() -> None:
+    handler = RecordingHandler()
+
+    async with running_server(handler, SHORT_TIMEOUT_LIMITS) as (_, port):
+        with socket.socket() as sock:
+            sock.setblocking(False)
+            loop = asyncio.get_running_loop()
+            await loop.sock_connect(sock, ("127.0.0.1", port))
+            await loop.sock_sendall(sock, HEAD + b"\r\n" + HEAD + b"\r\n")
             await handler.wait_for_requests(1)
-            assert await idles.read_to_eof() == b""  # longer than any limit
-            handler.respond(0)
-            assert (await waits.read_response()).status == 200
-
-    run(scenario())
-
-
-def test_client_that_never_reads_response_is_disconnected(run) -> None:
-    handler = RecordingHandler()
-
-    async def scenario() -> None:
-        async with running_server(handler, SHORT_TIMEOUT_LIMITS) as (_, port):
-            with socket.socket() as sock:
-                sock.setblocking(False)
-                loop = asyncio.get_running_loop()
-                await loop.sock_connect(sock, ("127.0.0.1", port))
-                await loop.sock_sendall(sock, HEAD + b"\r\n" + HEAD + b"\r\n")
-                await handler.wait_for_requests(1)
-                handler.respond(0, b"x" * 16_000_000)
-                await handler.until(lambda: handler.disconnects == [b"/"])  # the second request waited behind the first
-
-    run(scenario())
+            handler.respond(0, b"x" * 16_000_000)
+            await handler.until(lambda: handler.disconnects == [b"/"])  # the second request waited behind the first
 
 
 @pytest.fixture
@@ -117,25 +100,22 @@ def many_files() -> Iterator[None]:
 
 
 @pytest.mark.usefixtures("many_files")
-def test_slowloris_connections_get_408_while_others_are_served(run) -> None:
-    async def scenario() -> None:
-        limits = Limits(header_timeout=1.0, sweep_interval=0.05)
-        async with running_server(echo, limits) as (_, port), contextlib.AsyncExitStack() as stack:
-            peers = [await stack.enter_async_context(connected(port)) for _ in range(1000)]
-            for peer in peers:
-                peer.send(b"POST / HTTP/1.1\r\nHost: loc")
-            async with connected(port) as good:
-                for _ in range(50):
-                    good.send(HEAD + b"Content-Length: 2\r\n\r\nok")
-                    assert (await good.read_response()).body == b"ok"
-            statuses = await with_timeout(asyncio.gather(*(peer.read_response() for peer in peers)))
-            assert {response.status for response in statuses} == {408}
-            await stack.aclose()
-            async with connected(port) as good:
-                good.send(HEAD + b"\r\n")
-                assert (await good.read_response()).status == 200
-
-    run(scenario())
+async def test_slowloris_connections_get_408_while_others_are_served() -> None:
+    limits = Limits(header_timeout=1.0, sweep_interval=0.05)
+    async with running_server(echo, limits) as (_, port), contextlib.AsyncExitStack() as stack:
+        peers = [await stack.enter_async_context(connected(port)) for _ in range(1000)]
+        for peer in peers:
+            peer.send(b"POST / HTTP/1.1\r\nHost: loc")
+        async with connected(port) as good:
+            for _ in range(50):
+                good.send(HEAD + b"Content-Length: 2\r\n\r\nok")
+                assert (await good.read_response()).body == b"ok"
+        statuses = await with_timeout(asyncio.gather(*(peer.read_response() for peer in peers)))
+        assert {response.status for response in statuses} == {408}
+        await stack.aclose()
+        async with connected(port) as good:
+            good.send(HEAD + b"\r\n")
+            assert (await good.read_response()).status == 200
 
 
 def test_minimum_upload_rate_is_enforced_even_if_body_starts_fast() -> None:
@@ -179,43 +159,38 @@ def test_header_timeout_of_pipelined_request_starts_after_previous_response() ->
     assert transport.written[written:].startswith(b"HTTP/1.1 408 ")
 
 
-def test_slow_upload_gets_408_when_another_upload_is_waiting_for_its_buffer_space() -> None:
+async def test_slow_upload_gets_408_when_another_upload_is_waiting_for_its_buffer_space() -> None:
     size = 4 * LARGE_BODY_BYTES
     head = HEAD + b"Content-Length: %d\r\n\r\n" % size
 
-    async def scenario() -> None:
-        owner, seen = (
-            FakeConnectionOwner(Limits(max_buffered_bytes=size, max_slow_request_bytes=100 * size)),
-            list[HttpExchange](),
-        )
+    owner, seen = (
+        FakeConnectionOwner(Limits(max_buffered_bytes=size, max_slow_request_bytes=100 * size)),
+        list[HttpExchange](),
+    )
 
-        def client(sent_bytes: int) -> tuple[Http1Connection, MemoryTransport]:
-            """Return a connection whose client has sent this many bytes of its body."""
-            connection, transport = Http1Connection(owner, seen.append), MemoryTransport()
-            connection.connection_made(transport)
-            connection.data_received(head + bytes(sent_bytes))
-            return connection, transport
+    def client(sent_bytes: int) -> tuple[Http1Connection, MemoryTransport]:
+        """Return a connection whose client has sent this many bytes of its body."""
+        connection, transport = Http1Connection(owner, seen.append), MemoryTransport()
+        connection.connection_made(transport)
+        connection.data_received(head + bytes(sent_bytes))
+        return connection, transport
 
-        announced = [client(1) for _ in range(100)]
-        slow, to_slow = client(READ_AHEAD_BYTES)
-        assert to_slow.reading, "those who only announce a body have no room"
-        late, to_late = client(READ_AHEAD_BYTES)
-        assert not to_late.reading
-        for second in range(1, 6):
-            owner.time = float(second)
-            slow.data_received(
-                bytes(2 * owner.limits.min_body_bytes_per_second)
-            )  # fast enough if there were no contention
-            slow.check_timeouts(owner.time)
-        assert to_slow.written.startswith(b"HTTP/1.1 408 ")
-        await run_loop_once()
-        assert to_late.reading
-        late.data_received(bytes(size - READ_AHEAD_BYTES))
-        assert [len(exchange.request.body or b"") for exchange in seen] == [size]
-        assert owner.body_budget.reserved_bytes == size
-        assert not any(transport.written for _, transport in announced)
-
-    asyncio.run(scenario())
+    announced = [client(1) for _ in range(100)]
+    slow, to_slow = client(READ_AHEAD_BYTES)
+    assert to_slow.reading, "those who only announce a body have no room"
+    late, to_late = client(READ_AHEAD_BYTES)
+    assert not to_late.reading
+    for second in range(1, 6):
+        owner.time = float(second)
+        slow.data_received(bytes(2 * owner.limits.min_body_bytes_per_second))  # fast enough if there were no contention
+        slow.check_timeouts(owner.time)
+    assert to_slow.written.startswith(b"HTTP/1.1 408 ")
+    await run_loop_once()
+    assert to_late.reading
+    late.data_received(bytes(size - READ_AHEAD_BYTES))
+    assert [len(exchange.request.body or b"") for exchange in seen] == [size]
+    assert owner.body_budget.reserved_bytes == size
+    assert not any(transport.written for _, transport in announced)
 
 
 def test_pipelined_request_body_counts_toward_slow_request_memory_limit() -> None:
@@ -230,19 +205,15 @@ def test_pipelined_request_body_counts_toward_slow_request_memory_limit() -> Non
     assert len(exchanges) == 1
 
 
-def test_largest_partially_received_request_is_rejected_when_memory_limit_is_exceeded(run) -> None:
+async def test_largest_partially_received_request_is_rejected_when_memory_limit_is_exceeded() -> None:
     """The largest request is rejected, so the smaller ones continue."""
-
-    async def scenario() -> None:
-        limits = Limits(max_slow_request_bytes=350_000, body_grace_period=600.0, sweep_interval=0.02)
-        async with running_server(echo, limits) as (_, port), contextlib.AsyncExitStack() as stack:
-            largest, *others = [await stack.enter_async_context(connected(port)) for _ in range(3)]
-            for peer, sent_bytes in ((largest, 240_000), (others[0], 100_000), (others[1], 100_000)):
-                peer.send(HEAD + b"Content-Length: 250000\r\n\r\n" + bytes(sent_bytes))
-            rejection = await largest.read_response()
-            assert (rejection.status, rejection.get(b"connection")) == (503, b"close")
-            for peer in others:
-                peer.send(bytes(150_000))
-                assert len((await peer.read_response()).body) == 250_000
-
-    run(scenario())
+    limits = Limits(max_slow_request_bytes=350_000, body_grace_period=600.0, sweep_interval=0.02)
+    async with running_server(echo, limits) as (_, port), contextlib.AsyncExitStack() as stack:
+        largest, *others = [await stack.enter_async_context(connected(port)) for _ in range(3)]
+        for peer, sent_bytes in ((largest, 240_000), (others[0], 100_000), (others[1], 100_000)):
+            peer.send(HEAD + b"Content-Length: 250000\r\n\r\n" + bytes(sent_bytes))
+        rejection = await largest.read_response()
+        assert (rejection.status, rejection.get(b"connection")) == (503, b"close")
+        for peer in others:
+            peer.send(bytes(150_000))
+            assert len((await peer.read_response()).body) == 250_000

@@ -2,11 +2,11 @@
 
 import asyncio
 import uuid
-from collections.abc import Awaitable, Callable
+from collections.abc import AsyncIterator
+from contextlib import asynccontextmanager
 from itertools import count
 
 import pytest
-import uvloop
 
 from meshq.broker.rabbitmq import publisher
 from meshq.broker.rabbitmq.broker import AmqpBroker
@@ -19,22 +19,24 @@ from tests.fault.deployment import get_leaders, wait_queues_persisted
 from tests.support.servers.processes import LOOPBACK
 from tests.support.servers.rabbitmq import Cluster, Node
 
-pytestmark = pytest.mark.rabbitmq
+pytestmark = [pytest.mark.rabbitmq, pytest.mark.uvloop]
 
 
-def run(cluster: Cluster, vhost: str, node: Node, test: Callable[[AmqpBroker], Awaitable[None]]) -> None:
-    """Run `test(sender)` with a client that connects only to this node."""
+@asynccontextmanager
+async def connect_sender(
+    cluster: Cluster,
+    vhost: str,
+    node: Node,
+) -> AsyncIterator[AmqpBroker]:
+    """Open a client that connects only to this node."""
     url = f"amqp://{cluster.user}:{cluster.password}@{LOOPBACK}:{node.amqp_port}/{vhost}"
 
-    async def body() -> None:
-        sender = AmqpBroker(url, name="sender", clock=SystemClock())
-        await sender.open()
-        try:
-            await test(sender)
-        finally:
-            await sender.close()
-
-    uvloop.run(body())
+    sender = AmqpBroker(url, name="sender", clock=SystemClock())
+    await sender.open()
+    try:
+        yield sender
+    finally:
+        await sender.close()
 
 
 async def is_confirmed(sender: AmqpBroker, name: str) -> bool:
@@ -42,25 +44,12 @@ async def is_confirmed(sender: AmqpBroker, name: str) -> bool:
 
 
 @pytest.mark.long
-def test_queues_first_used_during_leader_election_accept_messages_afterwards(
+async def test_queues_first_used_during_leader_election_accept_messages_afterwards(
     fault_cluster: Cluster, vhost: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Covers request-reply calls and durable messages while the queues' leader node is down."""
     monkeypatch.setattr(publisher, "FORCED_CONFIRM_PERIOD_SECONDS", 0.0)  # as on a long-established connection
     node, victim, _ = fault_cluster.nodes
-
-    async def test(sender: AmqpBroker) -> None:
-        led: list[str] = []
-        for number in count():  # leaders go to the node with the fewest, and earlier tests may have left queues
-            if len(led) == 3:
-                break
-            await sender.declare(queue(f"meshq.q{number}.v1.work"))
-            led = [name for name, at in get_leaders(fault_cluster, vhost).items() if at == victim.name]
-        await asyncio.to_thread(wait_queues_persisted, fault_cluster, vhost)
-        await asyncio.to_thread(victim.kill)
-        await asyncio.gather(*(assert_accepts_messages(sender, name) for name in led))
-        await asyncio.to_thread(victim.start)
-        await asyncio.to_thread(fault_cluster.wait_healthy)
 
     async def assert_accepts_messages(sender: AmqpBroker, name: str) -> None:
         calls = 0
@@ -77,12 +66,23 @@ def test_queues_first_used_during_leader_election_accept_messages_afterwards(
         await eventually(both)
         await eventually(all_arrived)
 
-    run(fault_cluster, vhost, node, test)
+    async with connect_sender(fault_cluster, vhost, node) as sender:
+        led: list[str] = []
+        for number in count():  # leaders go to the node with the fewest, and earlier tests may have left queues
+            if len(led) == 3:
+                break
+            await sender.declare(queue(f"meshq.q{number}.v1.work"))
+            led = [name for name, at in get_leaders(fault_cluster, vhost).items() if at == victim.name]
+        await asyncio.to_thread(wait_queues_persisted, fault_cluster, vhost)
+        await asyncio.to_thread(victim.kill)
+        await asyncio.gather(*(assert_accepts_messages(sender, name) for name in led))
+        await asyncio.to_thread(victim.start)
+        await asyncio.to_thread(fault_cluster.wait_healthy)
 
 
 @pytest.mark.parametrize("others", [0, 600])
 @pytest.mark.long
-def test_queue_without_quorum_does_not_block_publishing_to_other_queues(
+async def test_queue_without_quorum_does_not_block_publishing_to_other_queues(
     fault_cluster: Cluster, vhost: str, others: int
 ) -> None:
     """On first use of such a queue, the broker blocks the whole channel.
@@ -94,14 +94,13 @@ def test_queue_without_quorum_does_not_block_publishing_to_other_queues(
     here = (("x-quorum-initial-group-size", 1), ("x-queue-leader-locator", "client-local"))
     alone = QueueSpec(unavailable_queue, (("x-queue-type", "quorum"), *here))
 
-    async def declare(sender: AmqpBroker) -> None:
+    async with connect_sender(fault_cluster, vhost, victim) as sender:
         await sender.declare(
             Topology(queues=(alone,), bindings=(Binding(CALLS_EXCHANGE, unavailable_queue, unavailable_queue),))
         )
         for number in range(9):
             await sender.declare(queue(f"meshq.q{number}.v1.work"))
-
-    async def test(sender: AmqpBroker) -> None:
+    async with connect_sender(fault_cluster, vhost, node) as sender:
         healthy_queue = next(name for name, at in get_leaders(fault_cluster, vhost).items() if at != victim.name)
         await asyncio.to_thread(victim.pause)
         async with asyncio.timeout(WAIT_TIMEOUT_SECONDS):
@@ -113,6 +112,3 @@ def test_queue_without_quorum_does_not_block_publishing_to_other_queues(
                 await eventually(lambda: is_confirmed(sender, healthy_queue))
         await asyncio.to_thread(victim.resume)
         await eventually(lambda: is_confirmed(sender, unavailable_queue))
-
-    run(fault_cluster, vhost, victim, declare)
-    run(fault_cluster, vhost, node, test)

@@ -1,14 +1,13 @@
 """The Redis registry and store under failures: restarts, failover to a lagging replica, and connection resets."""
 
 import asyncio
-from collections.abc import AsyncIterator, Awaitable, Callable, Coroutine, Iterator
+from collections.abc import AsyncIterator, Awaitable, Callable, Iterator
 from contextlib import AsyncExitStack, asynccontextmanager, suppress
 from functools import partial
-from typing import Any, TypeVar
+from typing import TypeVar
 
 import pytest
 import redis.asyncio
-import uvloop
 
 from meshq.core.delivery.idempotency import IdempotencyKey
 from meshq.core.names import parse_version
@@ -21,22 +20,13 @@ from tests.support.servers.processes import LOOPBACK
 from tests.support.servers.redis import RedisDatabases
 from tests.support.servers.redis_sets import RedisNode, SentinelDeployment, key_slot, persistent_redis, redis_cluster
 
-pytestmark = pytest.mark.redis
+pytestmark = [pytest.mark.redis, pytest.mark.uvloop]
 
 T = TypeVar("T")
 
 TTL_MS = 1500
 LONG_TTL_MS = 60_000
-TEST_TIMEOUT_SECONDS = 150
 """The timeout for each test. Most take a few seconds."""
-
-
-def run(test: Coroutine[Any, Any, None]) -> None:
-    async def limited() -> None:
-        async with asyncio.timeout(TEST_TIMEOUT_SECONDS):
-            await test
-
-    uvloop.run(limited())
 
 
 def instance(instance_id: str, state: InstanceState = InstanceState.READY, ttl_ms: int = 0) -> Instance:
@@ -91,219 +81,189 @@ def persistent_node() -> Iterator[RedisNode]:
 
 @pytest.mark.long  # it must keep up with leases of 1.5 s; contract/registry/test_eviction.py has the same rules
 @pytest.mark.parametrize("count", [2, 20])
-def test_only_instances_that_stop_heartbeating_are_evicted_after_a_redis_restart(
+async def test_only_instances_that_stop_heartbeating_are_evicted_after_a_redis_restart(
     persistent_node: RedisNode, redis_server: RedisDatabases, count: int
 ) -> None:
-    async def test() -> None:
-        async with registries(persistent_node.url) as (owner, reader):
-            generations = {f"i{n}": await owner.register(instance(f"i{n}")) for n in range(count)}
-            before = await reader.snapshot()
-            persistent_node.kill()
-            await pass_time(redis_server, 4)
-            await asyncio.to_thread(persistent_node.start)
-            back = await retry_until_available(owner.snapshot)
-            assert states(back) == dict.fromkeys(generations, InstanceState.SUSPECT)
-            assert (back.epoch, back.self_preservation) == (before.epoch, True)
-            first = [
-                retry_until_available(partial(owner.heartbeat, "orders", *each, InstanceLoad()))
-                for each in generations.items()
+    async with registries(persistent_node.url) as (owner, reader):
+        generations = {f"i{n}": await owner.register(instance(f"i{n}")) for n in range(count)}
+        before = await reader.snapshot()
+        persistent_node.kill()
+        await pass_time(redis_server, 4)
+        await asyncio.to_thread(persistent_node.start)
+        back = await retry_until_available(owner.snapshot)
+        assert states(back) == dict.fromkeys(generations, InstanceState.SUSPECT)
+        assert (back.epoch, back.self_preservation) == (before.epoch, True)
+        first = [
+            retry_until_available(partial(owner.heartbeat, "orders", *each, InstanceLoad()))
+            for each in generations.items()
+        ]
+        assert None not in await asyncio.gather(*first)
+        assert states(await owner.snapshot()) == dict.fromkeys(generations, InstanceState.READY)
+        # Instances that do not return are evicted when the guard period ends.
+        del generations["i0"]
+        for _ in range(20):
+            await pass_time(redis_server, 0.4)
+            # Concurrently, like real processes: in sequence, a busy disk could make this take longer than a lease.
+            heartbeats = [
+                owner.heartbeat("orders", instance_id, generation, InstanceLoad())
+                for instance_id, generation in generations.items()
             ]
-            assert None not in await asyncio.gather(*first)
-            assert states(await owner.snapshot()) == dict.fromkeys(generations, InstanceState.READY)
-            # Instances that do not return are evicted when the guard period ends.
-            del generations["i0"]
-            for _ in range(20):
-                await pass_time(redis_server, 0.4)
-                # Concurrently, like real processes: in sequence, a busy disk could make this take longer than a lease.
-                heartbeats = [
-                    owner.heartbeat("orders", instance_id, generation, InstanceLoad())
-                    for instance_id, generation in generations.items()
-                ]
-                assert None not in await asyncio.gather(*heartbeats)
-                if (seen := states(await reader.snapshot()))["i0"] is InstanceState.DOWN:
-                    break
-            assert seen == {"i0": InstanceState.DOWN, **dict.fromkeys(generations, InstanceState.READY)}
-
-    run(test())
+            assert None not in await asyncio.gather(*heartbeats)
+            if (seen := states(await reader.snapshot()))["i0"] is InstanceState.DOWN:
+                break
+        assert seen == {"i0": InstanceState.DOWN, **dict.fromkeys(generations, InstanceState.READY)}
 
 
-def test_no_instance_is_reported_as_down_during_a_redis_restart(
+async def test_no_instance_is_reported_as_down_during_a_redis_restart(
     persistent_node: RedisNode, redis_server: RedisDatabases
 ) -> None:
-    async def test() -> None:
-        async with registries(persistent_node.url) as (owner, reader):
-            generations = {f"i{n}": await owner.register(instance(f"i{n}")) for n in range(2)}
-            seen: list[Snapshot] = []
+    async with registries(persistent_node.url) as (owner, reader):
+        generations = {f"i{n}": await owner.register(instance(f"i{n}")) for n in range(2)}
+        seen: list[Snapshot] = []
 
-            async def watch() -> None:
-                while True:
-                    seen.append(await retry_until_available(reader.snapshot))
-                    await retry_until_available(lambda: reader.wait_for_change(seen[-1].revision, 0.2))
+        async def watch() -> None:
+            while True:
+                seen.append(await retry_until_available(reader.snapshot))
+                await retry_until_available(lambda: reader.wait_for_change(seen[-1].revision, 0.2))
 
-            async def renew() -> None:
-                for instance_id, generation in generations.items():
-                    assert await owner.heartbeat("orders", instance_id, generation, InstanceLoad()) is not None
+        async def renew() -> None:
+            for instance_id, generation in generations.items():
+                assert await owner.heartbeat("orders", instance_id, generation, InstanceLoad()) is not None
 
-            watching = asyncio.ensure_future(watch())
-            persistent_node.kill()
-            await pass_time(redis_server, 3)
-            await asyncio.to_thread(persistent_node.start)
-            await retry_until_available(renew)
-            seen.append(await owner.snapshot())
-            watching.cancel()
-            assert states(seen[-1]).keys() == generations.keys()
-            assert InstanceState.DOWN not in {state for snapshot in seen for state in states(snapshot).values()}
-
-    run(test())
+        watching = asyncio.ensure_future(watch())
+        persistent_node.kill()
+        await pass_time(redis_server, 3)
+        await asyncio.to_thread(persistent_node.start)
+        await retry_until_available(renew)
+        seen.append(await owner.snapshot())
+        watching.cancel()
+        assert states(seen[-1]).keys() == generations.keys()
+        assert InstanceState.DOWN not in {state for snapshot in seen for state in states(snapshot).values()}
 
 
 @pytest.mark.long  # the next two tests cover failover
-def test_instance_is_evicted_if_its_deregistration_is_lost_in_a_redis_failover(
+async def test_instance_is_evicted_if_its_deregistration_is_lost_in_a_redis_failover(
     fault_sentinel: SentinelDeployment,
 ) -> None:
-    async def test() -> None:
-        async with registries(fault_sentinel.url) as (owner, reader):
-            stays = await owner.register(instance("stays", InstanceState.STARTING, LONG_TTL_MS))
-            ghost = await owner.register(instance("ghost"))
-            fault_sentinel.wait_replicated()
-            old, replica = fault_sentinel.master, fault_sentinel.replica
-            replica.kill()
-            # From here on, nothing that is written outlives the master.
-            await owner.set_state("orders", "stays", stays, InstanceState.READY)
-            await owner.deregister("orders", "ghost", ghost)
-            late = await owner.register(instance("late", ttl_ms=LONG_TTL_MS))
-            before = await reader.snapshot()
-            assert states(before) == {"stays": InstanceState.READY, "late": InstanceState.READY}
-            watch = asyncio.ensure_future(retry_until_available(lambda: reader.wait_for_change(before.revision, 60)))
-            old.kill()
-            await asyncio.to_thread(replica.start)
-            await asyncio.to_thread(fault_sentinel.wait_failed_over, old)
-            assert await watch != before.revision, "who watches is told"
-            after = await retry_until_available(reader.snapshot)
-            assert after.epoch != before.epoch, "the loss shows"
-            assert after.epoch.partition("-")[0] == before.epoch, "of the same data"
-            assert states(after).keys() == {"stays", "ghost"}
-            assert states(after)["stays"] is InstanceState.STARTING
-            # The owners detect the loss and write their data again.
-            assert (
-                await retry_until_available(lambda: owner.heartbeat("orders", "stays", stays, InstanceLoad())) is None
-            )
-            assert await retry_until_available(lambda: owner.heartbeat("orders", "late", late, InstanceLoad())) is None
-            assert await owner.register(instance("stays", ttl_ms=LONG_TTL_MS)) > stays
-            assert await owner.register(instance("late", ttl_ms=LONG_TTL_MS)) > late
-            snapshots = await collect_snapshots(reader, lambda seen: states(seen).get("ghost") is InstanceState.DOWN)
-            assert states(snapshots[-1]) == {
-                "stays": InstanceState.READY,
-                "late": InstanceState.READY,
-                "ghost": InstanceState.DOWN,
-            }
-            lost = [
-                state
-                for snapshot in snapshots
-                for instance_id, state in states(snapshot).items()
-                if instance_id != "ghost"
-            ]
-            assert not {InstanceState.SUSPECT, InstanceState.DOWN} & set(lost), "nobody flapped"
-
-    run(test())
+    async with registries(fault_sentinel.url) as (owner, reader):
+        stays = await owner.register(instance("stays", InstanceState.STARTING, LONG_TTL_MS))
+        ghost = await owner.register(instance("ghost"))
+        fault_sentinel.wait_replicated()
+        old, replica = fault_sentinel.master, fault_sentinel.replica
+        replica.kill()
+        # From here on, nothing that is written outlives the master.
+        await owner.set_state("orders", "stays", stays, InstanceState.READY)
+        await owner.deregister("orders", "ghost", ghost)
+        late = await owner.register(instance("late", ttl_ms=LONG_TTL_MS))
+        before = await reader.snapshot()
+        assert states(before) == {"stays": InstanceState.READY, "late": InstanceState.READY}
+        watch = asyncio.ensure_future(retry_until_available(lambda: reader.wait_for_change(before.revision, 60)))
+        old.kill()
+        await asyncio.to_thread(replica.start)
+        await asyncio.to_thread(fault_sentinel.wait_failed_over, old)
+        assert await watch != before.revision, "who watches is told"
+        after = await retry_until_available(reader.snapshot)
+        assert after.epoch != before.epoch, "the loss shows"
+        assert after.epoch.partition("-")[0] == before.epoch, "of the same data"
+        assert states(after).keys() == {"stays", "ghost"}
+        assert states(after)["stays"] is InstanceState.STARTING
+        # The owners detect the loss and write their data again.
+        assert await retry_until_available(lambda: owner.heartbeat("orders", "stays", stays, InstanceLoad())) is None
+        assert await retry_until_available(lambda: owner.heartbeat("orders", "late", late, InstanceLoad())) is None
+        assert await owner.register(instance("stays", ttl_ms=LONG_TTL_MS)) > stays
+        assert await owner.register(instance("late", ttl_ms=LONG_TTL_MS)) > late
+        snapshots = await collect_snapshots(reader, lambda seen: states(seen).get("ghost") is InstanceState.DOWN)
+        assert states(snapshots[-1]) == {
+            "stays": InstanceState.READY,
+            "late": InstanceState.READY,
+            "ghost": InstanceState.DOWN,
+        }
+        lost = [
+            state for snapshot in snapshots for instance_id, state in states(snapshot).items() if instance_id != "ghost"
+        ]
+        assert not {InstanceState.SUSPECT, InstanceState.DOWN} & set(lost), "nobody flapped"
 
 
-def test_store_keeps_idempotency_claims_across_sentinel_failover(fault_sentinel: SentinelDeployment) -> None:
-    async def test() -> None:
-        store = RedisStore(fault_sentinel.url, "test")
-        try:
-            await store.open()
-            assert (
-                await retry_until_available(lambda: store.claim_key(IdempotencyKey("orders", "k", "d"), "me", 600))
-            ).state is ClaimState.NEW
-            fault_sentinel.wait_replicated()
-            old = fault_sentinel.master
-            old.kill()
-            with pytest.raises(StoreUnavailableError):
-                await store.claim_key(IdempotencyKey("orders", "k", "d"), "you", 600)
-            await asyncio.to_thread(fault_sentinel.wait_failed_over, old)
-            assert (
-                await retry_until_available(lambda: store.claim_key(IdempotencyKey("orders", "k", "d"), "you", 600))
-            ).state is ClaimState.RUNNING
-        finally:
-            await store.close()
-
-    run(test())
+async def test_store_keeps_idempotency_claims_across_sentinel_failover(fault_sentinel: SentinelDeployment) -> None:
+    store = RedisStore(fault_sentinel.url, "test")
+    try:
+        await store.open()
+        assert (
+            await retry_until_available(lambda: store.claim_key(IdempotencyKey("orders", "k", "d"), "me", 600))
+        ).state is ClaimState.NEW
+        fault_sentinel.wait_replicated()
+        old = fault_sentinel.master
+        old.kill()
+        with pytest.raises(StoreUnavailableError):
+            await store.claim_key(IdempotencyKey("orders", "k", "d"), "you", 600)
+        await asyncio.to_thread(fault_sentinel.wait_failed_over, old)
+        assert (
+            await retry_until_available(lambda: store.claim_key(IdempotencyKey("orders", "k", "d"), "you", 600))
+        ).state is ClaimState.RUNNING
+    finally:
+        await store.close()
 
 
-def test_registry_switches_to_new_master_when_old_one_is_demoted(fault_sentinel: SentinelDeployment) -> None:
-    async def test() -> None:
-        async with registries(fault_sentinel.url) as (owner, reader):
-            generation = await owner.register(instance("a", ttl_ms=LONG_TTL_MS))
-            revision = (await reader.snapshot()).revision
-            watch = asyncio.ensure_future(retry_until_available(lambda: reader.wait_for_change(revision, 60)))
-            old = fault_sentinel.master
-            fault_sentinel.wait_replicated()
-            with fault_sentinel.sentinels[0].client() as client:
-                client.execute_command("SENTINEL", "FAILOVER", "mesh")
-            await asyncio.to_thread(fault_sentinel.wait_failed_over, old)
-            assert (
-                await retry_until_available(lambda: owner.heartbeat("orders", "a", generation, InstanceLoad()))
-                is not None
-            )
-            await retry_until_available(lambda: owner.set_state("orders", "a", generation, InstanceState.PAUSED))
-            assert await watch > revision
-            snapshots = await collect_snapshots(reader, lambda seen: states(seen) == {"a": InstanceState.PAUSED})
-            assert {snapshot.epoch for snapshot in snapshots} == {snapshots[0].epoch}
-            with fault_sentinel.master.client() as client:
-                assert client.exists("mq:{test}:state"), "it was asked, not the old one"
-
-    run(test())
+async def test_registry_switches_to_new_master_when_old_one_is_demoted(fault_sentinel: SentinelDeployment) -> None:
+    async with registries(fault_sentinel.url) as (owner, reader):
+        generation = await owner.register(instance("a", ttl_ms=LONG_TTL_MS))
+        revision = (await reader.snapshot()).revision
+        watch = asyncio.ensure_future(retry_until_available(lambda: reader.wait_for_change(revision, 60)))
+        old = fault_sentinel.master
+        fault_sentinel.wait_replicated()
+        with fault_sentinel.sentinels[0].client() as client:
+            client.execute_command("SENTINEL", "FAILOVER", "mesh")
+        await asyncio.to_thread(fault_sentinel.wait_failed_over, old)
+        assert (
+            await retry_until_available(lambda: owner.heartbeat("orders", "a", generation, InstanceLoad())) is not None
+        )
+        await retry_until_available(lambda: owner.set_state("orders", "a", generation, InstanceState.PAUSED))
+        assert await watch > revision
+        snapshots = await collect_snapshots(reader, lambda seen: states(seen) == {"a": InstanceState.PAUSED})
+        assert {snapshot.epoch for snapshot in snapshots} == {snapshots[0].epoch}
+        with fault_sentinel.master.client() as client:
+            assert client.exists("mq:{test}:state"), "it was asked, not the old one"
 
 
 @pytest.mark.parametrize("back", [False, True], ids=["asked", "answered"])
-def test_registry_loses_no_change_when_connection_resets_at_any_byte(
+async def test_registry_loses_no_change_when_connection_resets_at_any_byte(
     redis_url: str, redis_server: RedisDatabases, back: bool
 ) -> None:
-    async def test() -> None:
-        path = redis_url.rpartition("/")[2]
-        with proxies([(redis_server.host, redis_server.port)]) as (proxy,):
-            cut = f"redis://{LOOPBACK}:{proxy.port}/{path}"
-            async with registries(cut, 1) as (owner,), registries(redis_url, 1) as (reader,):
-                generation = await owner.register(instance("a", ttl_ms=LONG_TTL_MS))
-                expected_state = InstanceState.READY
-                for count in range(0, 124, 4) if back else range(0, 700, 23):
-                    proxy.reset_after(count, inbound=back)
-                    expected_state = (
-                        InstanceState.PAUSED if expected_state is InstanceState.READY else InstanceState.READY
-                    )
-                    revision = (await reader.snapshot()).revision
-                    await retry_until_available(lambda: owner.set_state("orders", "a", generation, expected_state))  # noqa: B023 - at once
-                    assert (
-                        await retry_until_available(lambda: owner.heartbeat("orders", "a", generation, InstanceLoad()))
-                        is not None
-                    )
-                    assert await reader.wait_for_change(revision, 60) > revision
-                    assert states(await reader.snapshot()) == {"a": expected_state}
-            assert proxy.reset_count > 20
-
-    run(test())
+    path = redis_url.rpartition("/")[2]
+    with proxies([(redis_server.host, redis_server.port)]) as (proxy,):
+        cut = f"redis://{LOOPBACK}:{proxy.port}/{path}"
+        async with registries(cut, 1) as (owner,), registries(redis_url, 1) as (reader,):
+            generation = await owner.register(instance("a", ttl_ms=LONG_TTL_MS))
+            expected_state = InstanceState.READY
+            for count in range(0, 124, 4) if back else range(0, 700, 23):
+                proxy.reset_after(count, inbound=back)
+                expected_state = InstanceState.PAUSED if expected_state is InstanceState.READY else InstanceState.READY
+                revision = (await reader.snapshot()).revision
+                await retry_until_available(lambda: owner.set_state("orders", "a", generation, expected_state))  # noqa: B023 - at once
+                assert (
+                    await retry_until_available(lambda: owner.heartbeat("orders", "a", generation, InstanceLoad()))
+                    is not None
+                )
+                assert await reader.wait_for_change(revision, 60) > revision
+                assert states(await reader.snapshot()) == {"a": expected_state}
+        assert proxy.reset_count > 20
 
 
 @pytest.mark.long  # starts a Redis Cluster of its own
-def test_registry_switches_to_new_slot_owner_when_cluster_master_hangs() -> None:
+async def test_registry_switches_to_new_slot_owner_when_cluster_master_hangs() -> None:
     """As when a master's host disappears and its replica takes over: no connection is refused or reset."""
-
-    async def test() -> None:
-        with redis_cluster() as cluster:
-            silent = cluster.owner("mq:{test}:state")
-            others = [node for node in cluster.nodes if node is not silent]
-            async with registries(cluster.url, 1) as (registry,):
-                assert (await registry.snapshot()).services == {}
-                silent.process.pause()
-                with pytest.raises(RegistryUnavailableError, match="did not respond"):
-                    await registry.snapshot()
-                with others[0].client() as client:
-                    heir = client.execute_command("CLUSTER", "MYID")
-                for node in others:
-                    with node.client() as client:
-                        client.execute_command("CONFIG", "SET", "cluster-require-full-coverage", "no")
-                        client.execute_command("CLUSTER", "SETSLOT", key_slot(b"mq:{test}:state"), "NODE", heir)
-                assert (await retry_until_available(registry.snapshot)).services == {}
-
-    run(test())
+    with redis_cluster() as cluster:
+        silent = cluster.owner("mq:{test}:state")
+        others = [node for node in cluster.nodes if node is not silent]
+        async with registries(cluster.url, 1) as (registry,):
+            assert (await registry.snapshot()).services == {}
+            silent.process.pause()
+            with pytest.raises(RegistryUnavailableError, match="did not respond"):
+                await registry.snapshot()
+            with others[0].client() as client:
+                heir = client.execute_command("CLUSTER", "MYID")
+            for node in others:
+                with node.client() as client:
+                    client.execute_command("CONFIG", "SET", "cluster-require-full-coverage", "no")
+                    client.execute_command("CLUSTER", "SETSLOT", key_slot(b"mq:{test}:state"), "NODE", heir)
+            assert (await retry_until_available(registry.snapshot)).services == {}

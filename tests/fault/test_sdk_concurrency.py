@@ -156,17 +156,14 @@ def test_mesh_leaks_no_connection_across_successive_event_loops(sidecars: Sideca
     wait_for_no_links(sidecars)
 
 
-def test_unreferenced_mesh_closes_its_link_without_a_task_that_a_stopping_loop_would_leave_pending(
+async def test_unreferenced_mesh_closes_its_link_without_a_task_that_a_stopping_loop_would_leave_pending(
     sidecars: SidecarPair,
 ) -> None:
-    async def drop_mesh() -> None:
-        await fetch_item(Mesh(get_caller_url(sidecars)), 1)
-        gc.collect()
-        await asyncio.sleep(0)
-        assert asyncio.all_tasks() == {asyncio.current_task()}
-        await asyncio.to_thread(wait_for_no_links, sidecars)
-
-    asyncio.run(drop_mesh())
+    await fetch_item(Mesh(get_caller_url(sidecars)), 1)
+    gc.collect()
+    await asyncio.sleep(0)
+    assert asyncio.all_tasks() == {asyncio.current_task()}
+    await asyncio.to_thread(wait_for_no_links, sidecars)
 
 
 # --- forked workers -----------------------------------------------------------------------------------------------------------
@@ -254,7 +251,7 @@ async def _open_and_close(mesh: Mesh, run: str) -> None:
 @pytest.mark.parametrize("is_open", [False, True], ids=["from nothing", "when open"])
 @pytest.mark.parametrize("work", [_call, _result, _publish, _watch, _open_and_close])
 def test_cancellation_at_any_await_leaks_no_task_or_request(sidecars: SidecarPair, work: Work, is_open: bool) -> None:
-    async def scenario() -> int:
+    async def cancel_at_each_await() -> int:
         """Return the number of cancellations."""
         times = 0
         while True:
@@ -274,7 +271,7 @@ def test_cancellation_at_any_await_leaks_no_task_or_request(sidecars: SidecarPai
             assert task.cancelled() or task.exception() is None  # a call that had its response may still succeed
             times += 1
 
-    assert asyncio.run(scenario()) >= (0 if work is _open_and_close else 1)
+    assert asyncio.run(cancel_at_each_await()) >= (0 if work is _open_and_close else 1)
     wait_for_no_links(sidecars)
 
 

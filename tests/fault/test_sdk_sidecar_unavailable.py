@@ -57,33 +57,27 @@ def test_health_timeout_is_read_from_environment(monkeypatch: pytest.MonkeyPatch
         mesh.ready()
 
 
-def test_closing_mesh_fails_calls_waiting_for_sidecar() -> None:
-    async def scenario() -> None:
-        mesh = Mesh(f"http://127.0.0.1:{free_port()}")
-        waiting = asyncio.ensure_future(mesh.call("orders", "/"))
-        await asyncio.sleep(0)
-        await mesh.close()
-        with pytest.raises(MeshError, match="this Mesh was closed"):
-            await waiting
-
-    asyncio.run(scenario())
+async def test_closing_mesh_fails_calls_waiting_for_sidecar() -> None:
+    mesh = Mesh(f"http://127.0.0.1:{free_port()}")
+    waiting = asyncio.ensure_future(mesh.call("orders", "/"))
+    await asyncio.sleep(0)
+    await mesh.close()
+    with pytest.raises(MeshError, match="this Mesh was closed"):
+        await waiting
 
 
-def test_call_fails_as_unavailable_when_another_program_listens_on_the_sidecar_port() -> None:
-    async def scenario() -> None:
-        async def other(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
-            await reader.read(1)
-            writer.write(b"SSH-2.0-not-a-sidecar\r\n\r\n")
-            writer.close()
+async def test_call_fails_as_unavailable_when_another_program_listens_on_the_sidecar_port() -> None:
+    async def other(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+        await reader.read(1)
+        writer.write(b"SSH-2.0-not-a-sidecar\r\n\r\n")
+        writer.close()
 
-        server = await asyncio.start_server(other, "127.0.0.1", 0)
-        port = server.sockets[0].getsockname()[1]
-        async with server, Mesh(f"http://127.0.0.1:{port}", health_timeout=0.5) as mesh:
-            with pytest.raises(MeshError) as caught:
-                await mesh.call("orders", "/", timeout=2)
-        assert caught.value.code == "unavailable"
-
-    asyncio.run(scenario())
+    server = await asyncio.start_server(other, "127.0.0.1", 0)
+    port = server.sockets[0].getsockname()[1]
+    async with server, Mesh(f"http://127.0.0.1:{port}", health_timeout=0.5) as mesh:
+        with pytest.raises(MeshError) as caught:
+            await mesh.call("orders", "/", timeout=2)
+    assert caught.value.code == "unavailable"
 
 
 # --- a sidecar that starts and stops ----------------------------------------------------------------------------------
@@ -123,41 +117,35 @@ async def wait_for_ready_instance(mesh: Mesh) -> None:
                 return
 
 
-def test_sdk_connects_to_sidecar_that_starts_later(sidecar: Callable[[], pods.SidecarProcess]) -> None:
-    async def scenario() -> None:
-        later = sidecar()
-        url = f"http://127.0.0.1:{later.port}"
-        async with serve_orders(url, HandlerGate()), Mesh(url) as mesh:  # both start before the sidecar listens
-            await wait_for_ready_instance(mesh)
-            assert await mesh.call("orders", "/quick") == "quick"
-
-    asyncio.run(scenario())
+async def test_sdk_connects_to_sidecar_that_starts_later(sidecar: Callable[[], pods.SidecarProcess]) -> None:
+    later = sidecar()
+    url = f"http://127.0.0.1:{later.port}"
+    async with serve_orders(url, HandlerGate()), Mesh(url) as mesh:  # both start before the sidecar listens
+        await wait_for_ready_instance(mesh)
+        assert await mesh.call("orders", "/quick") == "quick"
 
 
-def test_sdk_reconnects_after_sidecar_is_killed_mid_call(sidecar: Callable[[], pods.SidecarProcess]) -> None:
-    async def scenario() -> None:
-        found = await asyncio.to_thread(lambda: sidecar())
-        url, gate = f"http://127.0.0.1:{found.port}", HandlerGate()
-        async with serve_orders(url, gate), Mesh(url) as mesh:
-            await wait_for_ready_instance(mesh)
-            held = asyncio.ensure_future(mesh.call("orders", "POST /held", timeout=TIMEOUT_SECONDS))
-            await asyncio.to_thread(gate.started.wait, TIMEOUT_SECONDS)
-            await asyncio.to_thread(found.kill)
-            with pytest.raises(MeshError) as caught:
-                await held
-            assert (caught.value.code, caught.value.status, caught.value.by_mesh) == ("bad-gateway", 502, True)
-            assert "the outcome of the request is unknown" in caught.value.detail
-            gate.released.set()
+async def test_sdk_reconnects_after_sidecar_is_killed_mid_call(sidecar: Callable[[], pods.SidecarProcess]) -> None:
+    found = await asyncio.to_thread(lambda: sidecar())
+    url, gate = f"http://127.0.0.1:{found.port}", HandlerGate()
+    async with serve_orders(url, gate), Mesh(url) as mesh:
+        await wait_for_ready_instance(mesh)
+        held = asyncio.ensure_future(mesh.call("orders", "POST /held", timeout=TIMEOUT_SECONDS))
+        await asyncio.to_thread(gate.started.wait, TIMEOUT_SECONDS)
+        await asyncio.to_thread(found.kill)
+        with pytest.raises(MeshError) as caught:
+            await held
+        assert (caught.value.code, caught.value.status, caught.value.by_mesh) == ("bad-gateway", 502, True)
+        assert "the outcome of the request is unknown" in caught.value.detail
+        gate.released.set()
 
-            next_one = asyncio.ensure_future(mesh.ready())  # while the sidecar is down
-            await asyncio.to_thread(found.start)
-            await next_one
-            await wait_for_ready_instance(mesh)  # the service has reconnected by itself
-            assert await mesh.call("orders", "/quick", timeout=TIMEOUT_SECONDS) == "quick"
+        next_one = asyncio.ensure_future(mesh.ready())  # while the sidecar is down
+        await asyncio.to_thread(found.start)
+        await next_one
+        await wait_for_ready_instance(mesh)  # the service has reconnected by itself
+        assert await mesh.call("orders", "/quick", timeout=TIMEOUT_SECONDS) == "quick"
 
-            await asyncio.to_thread(found.stop)  # between two calls
-            await asyncio.to_thread(found.start)
-            await wait_for_ready_instance(mesh)
-            assert await mesh.call("orders", "/quick", timeout=TIMEOUT_SECONDS) == "quick"
-
-    asyncio.run(scenario())
+        await asyncio.to_thread(found.stop)  # between two calls
+        await asyncio.to_thread(found.start)
+        await wait_for_ready_instance(mesh)
+        assert await mesh.call("orders", "/quick", timeout=TIMEOUT_SECONDS) == "quick"

@@ -10,7 +10,6 @@ from pathlib import Path
 
 import pytest
 
-from meshq.broker.spool.disk import DiskSpool
 from meshq.interfaces import SpoolOutcome
 from tests.contract.broker.backends import eventually
 from tests.support.servers.requirements import MissingRequirementError, require_root
@@ -18,9 +17,9 @@ from tests.support.spools import (
     append_all,
     fill,
     make_publication,
+    open_spool,
     read_remaining,
     record_numbers,
-    run_with_spool,
     take_all,
 )
 
@@ -88,8 +87,8 @@ def disk(request: pytest.FixtureRequest, tmp_path: Path) -> Disk:
     return Disk(tmp_path / "spool")
 
 
-def test_spool_rejects_appends_on_full_disk_and_recovers_when_space_is_freed(disk: Disk) -> None:
-    async def scenario(spool: DiskSpool) -> None:
+async def test_spool_rejects_appends_on_full_disk_and_recovers_when_space_is_freed(disk: Disk) -> None:
+    async with open_spool(disk.path) as spool:
         await fill(spool, *range(5))
         with disk.full():
             large = [make_publication(n, bytes(20_000)) for n in range(10, 15)]
@@ -102,51 +101,43 @@ def test_spool_rejects_appends_on_full_disk_and_recovers_when_space_is_freed(dis
         await fill(spool, 20, 21)
         assert spool.error == ""
         assert record_numbers(take_all(spool)) == [20, 21]
-
-    run_with_spool(disk.path, scenario)
-    assert read_remaining(disk.path) == [0, 1, 2, 3, 4, 20, 21]
+    assert await read_remaining(disk.path) == [0, 1, 2, 3, 4, 20, 21]
 
 
-def test_spool_recovers_when_disk_is_full_before_first_append(disk: Disk) -> None:
-    async def scenario(spool: DiskSpool) -> None:
+async def test_spool_recovers_when_disk_is_full_before_first_append(disk: Disk) -> None:
+    async with open_spool(disk.path) as spool:
         with disk.full():
             assert await append_all(spool, make_publication(1, bytes(5000))) == [SpoolOutcome.FAILED]
             assert spool.error
         await fill(spool, 2)
         assert spool.error == ""
-
-    run_with_spool(disk.path, scenario)
-    assert read_remaining(disk.path) == [2]
+    assert await read_remaining(disk.path) == [2]
 
 
-def test_partially_written_record_does_not_block_later_records(disk: Disk) -> None:
-    async def scenario(spool: DiskSpool) -> None:
+async def test_partially_written_record_does_not_block_later_records(disk: Disk) -> None:
+    async with open_spool(disk.path) as spool:
         await fill(spool, 0)
         with disk.full(free_bytes=9000):
             assert await append_all(spool, make_publication(1, b"x" * 50_000)) == [SpoolOutcome.FAILED]
             assert await append_all(spool, make_publication(2, b"y" * 1000)) == [SpoolOutcome.WRITTEN]
         await fill(spool, 3)
         assert record_numbers(take_all(spool)) == [0, 2, 3]
-
-    run_with_spool(disk.path, scenario)
-    assert read_remaining(disk.path) == [0, 2, 3]
+    assert await read_remaining(disk.path) == [0, 2, 3]
 
 
-def test_spool_appends_in_one_transaction_fail_together(disk: Disk) -> None:
-    async def scenario(spool: DiskSpool) -> None:
+async def test_spool_appends_in_one_transaction_fail_together(disk: Disk) -> None:
+    async with open_spool(disk.path) as spool:
         await fill(spool, 0)
         with disk.full(free_bytes=9000):
             large, small = make_publication(1, b"x" * 30_000), make_publication(2)
             assert await append_all(spool, large, small, small) == [SpoolOutcome.FAILED] * 3
         await fill(spool, 3)
         assert record_numbers(take_all(spool)) == [0, 3]
-
-    run_with_spool(disk.path, scenario)
-    assert read_remaining(disk.path) == [0, 3]
+    assert await read_remaining(disk.path) == [0, 3]
 
 
-def test_spool_keeps_record_order_after_concurrent_appends_fail_on_a_full_disk(disk: Disk) -> None:
-    async def scenario(spool: DiskSpool) -> None:
+async def test_spool_keeps_record_order_after_concurrent_appends_fail_on_a_full_disk(disk: Disk) -> None:
+    async with open_spool(disk.path) as spool:
         await fill(spool, 0)
         good: list[int] = []
         with disk.full():
@@ -157,13 +148,11 @@ def test_spool_keeps_record_order_after_concurrent_appends_fail_on_a_full_disk(d
             await fill(spool, number)
             good.append(number)
         assert record_numbers(take_all(spool)) == [0, *good]
-
-    run_with_spool(disk.path, scenario)
-    assert read_remaining(disk.path) == [0, *range(100, 110)]
+    assert await read_remaining(disk.path) == [0, *range(100, 110)]
 
 
-def test_spool_error_clears_when_disk_space_is_freed_even_without_new_appends(disk: Disk) -> None:
-    async def scenario(spool: DiskSpool) -> None:
+async def test_spool_error_clears_when_disk_space_is_freed_even_without_new_appends(disk: Disk) -> None:
+    async with open_spool(disk.path) as spool:
         with disk.full():
             assert await append_all(spool, make_publication(1, bytes(100_000))) == [SpoolOutcome.FAILED]
             assert spool.error
@@ -173,29 +162,27 @@ def test_spool_error_clears_when_disk_space_is_freed_even_without_new_appends(di
 
         await eventually(is_healthy)
 
-    run_with_spool(disk.path, scenario)
 
-
-def test_spool_records_can_be_read_and_removed_on_a_full_disk(disk: Disk) -> None:
-    run_with_spool(disk.path, lambda spool: fill(spool, 1, 2, 3))
-
-    async def scenario(spool: DiskSpool) -> None:
-        records = take_all(spool)
-        assert record_numbers(records) == [1, 2, 3]
-        for record in records:
-            spool.remove(record)
+async def test_spool_records_can_be_read_and_removed_on_a_full_disk(disk: Disk) -> None:
+    async with open_spool(disk.path) as spool:
+        await fill(spool, 1, 2, 3)
 
     with disk.full():
-        run_with_spool(disk.path, scenario)
-        assert read_remaining(disk.path) == []
+        async with open_spool(disk.path) as spool:
+            records = take_all(spool)
+            assert record_numbers(records) == [1, 2, 3]
+            for record in records:
+                spool.remove(record)
+        assert await read_remaining(disk.path) == []
 
 
 @pytest.mark.parametrize("disk", ["small" if os.geteuid() == 0 else "limited"], indirect=True)  # root ignores chmod
-def test_spool_drains_on_read_only_disk_and_accepts_appends_once_writable(disk: Disk) -> None:
-    run_with_spool(disk.path, lambda spool: fill(spool, 1, 2))
+async def test_spool_drains_on_read_only_disk_and_accepts_appends_once_writable(disk: Disk) -> None:
+    async with open_spool(disk.path) as spool:
+        await fill(spool, 1, 2)
     disk.set_writable(writable=False)
 
-    async def scenario(spool: DiskSpool) -> None:
+    async with open_spool(disk.path) as spool:
         records = take_all(spool)
         assert record_numbers(records) == [1, 2]
         spool.remove(records[0])
@@ -204,19 +191,15 @@ def test_spool_drains_on_read_only_disk_and_accepts_appends_once_writable(disk: 
         disk.set_writable(writable=True)
         await fill(spool, 4)
         assert spool.error == ""
-
-    run_with_spool(disk.path, scenario)
-    assert read_remaining(disk.path) == [2, 4]
+    assert await read_remaining(disk.path) == [2, 4]
 
 
-def test_spool_detects_and_recreates_deleted_database_file(tmp_path: Path) -> None:
-    async def scenario(spool: DiskSpool) -> None:
+async def test_spool_detects_and_recreates_deleted_database_file(tmp_path: Path) -> None:
+    async with open_spool(tmp_path) as spool:
         await fill(spool, 1)
         (tmp_path / "spool.db").unlink()
         assert await append_all(spool, make_publication(2)) == [SpoolOutcome.FAILED]
         assert "No such file" in spool.error
         await fill(spool, 3)
         assert spool.error == ""
-
-    run_with_spool(tmp_path, scenario)
-    assert read_remaining(tmp_path) == [3]
+    assert await read_remaining(tmp_path) == [3]

@@ -5,9 +5,8 @@ import subprocess
 import sys
 from pathlib import Path
 
-from meshq.broker.spool.disk import DiskSpool
 from tests.support import ROOT
-from tests.support.spools import record_numbers, run_with_spool, take_all
+from tests.support.spools import open_spool, record_numbers, take_all
 
 SEED = 1
 KILLS = 4
@@ -28,7 +27,7 @@ def _run_and_kill(directory: Path, first: int, lines: int) -> tuple[set[int], se
     return added, removed
 
 
-def test_acknowledged_spool_records_survive_repeated_sigkill(tmp_path: Path) -> None:
+async def test_acknowledged_spool_records_survive_repeated_sigkill(tmp_path: Path) -> None:
     rng = random.Random(SEED)
     waiting: list[int] = []
     """The spool's contents at the last check, in order."""
@@ -38,11 +37,9 @@ def test_acknowledged_spool_records_survive_repeated_sigkill(tmp_path: Path) -> 
         assert added or removed, "it was killed before it had done anything"
         context = f"kill {kill} of seed {SEED}"
 
-        async def read_spool(spool: DiskSpool) -> list[int]:
+        async with open_spool(tmp_path) as spool:
             assert spool.lost_count == 0
-            return record_numbers(take_all(spool))
-
-        found = run_with_spool(tmp_path, read_spool)
+            found = record_numbers(take_all(spool))
         assert found == sorted(set(found)), context
         missing = (set(waiting) | added) - removed - set(found)
         assert not missing, f"{context}: {sorted(missing)[:10]} were acknowledged and are gone"

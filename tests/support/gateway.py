@@ -132,7 +132,3 @@ async def poll_until(condition: Callable[[], Awaitable[object]]) -> None:
     async with asyncio.timeout(WAIT_TIMEOUT_SECONDS):
         while not await condition():  # noqa: ASYNC110 - a file tells nobody that it was read
             await asyncio.sleep(0.05)
-
-
-def run(scenario: Any) -> None:
-    asyncio.run(scenario)

@@ -5,9 +5,6 @@ import contextlib
 from collections.abc import AsyncIterator, Awaitable, Callable
 from typing import Any, NamedTuple, TypeVar
 
-import pytest
-import uvloop
-
 from meshq.core.http import HttpResponse, get_header
 from meshq.core.traffic.memory_budget import MemoryBudget, ResponseBufferBudget
 from meshq.http.connection import Http2Factory
@@ -15,8 +12,6 @@ from meshq.http.http1 import Http1Connection
 from meshq.http.server import Limits, Server
 from meshq.interfaces import HttpExchange, HttpHandler
 
-LOOPS = [pytest.param(uvloop.run, id="uvloop"), pytest.param(asyncio.run, id="asyncio", marks=pytest.mark.long)]
-"""The sidecar runs on uvloop. In `make test`, the harness covers asyncio's own event loop."""
 T = TypeVar("T")
 WAIT_TIMEOUT_SECONDS = 60.0
 """Timeout for any wait in a test."""

@@ -1,34 +1,30 @@
 """Helpers that open a disk spool as successive processes would, and inspect its contents."""
 
 import asyncio
-from collections.abc import Awaitable, Callable
+from collections.abc import AsyncIterator
+from contextlib import asynccontextmanager
 from functools import partial
 from pathlib import Path
-from typing import TypeVar
 
 from meshq.broker.spool.disk import DiskSpool
 from meshq.core.protocol.topology import CALLS_EXCHANGE
 from meshq.interfaces import Publication, SpoolOutcome, SpoolRecord
 from tests.contract.broker.backends import Recorder
 
-T = TypeVar("T")
-
 MAX_SPOOL_BYTES = 15 * 2**20
 """At this limit the file uses small pages, so that tests can fill a disk with a few bytes."""
 NOW_MS = 1_790_000_000_000
 
 
-def run_with_spool(directory: Path, scenario: Callable[[DiskSpool], Awaitable[T]], limit: int = MAX_SPOOL_BYTES) -> T:
-    """Simulate one process lifetime: open the spool, run `scenario`, and close the spool."""
-
-    async def run() -> T:
-        spool = DiskSpool(directory, limit)
-        try:
-            return await asyncio.wait_for(scenario(spool), 60)
-        finally:
-            await spool.close()
-
-    return asyncio.run(run())
+@asynccontextmanager
+async def open_spool(directory: Path, limit: int = MAX_SPOOL_BYTES) -> AsyncIterator[DiskSpool]:
+    """Simulate one process lifetime: open the spool, and close it when the block ends."""
+    spool = DiskSpool(directory, limit)
+    try:
+        async with asyncio.timeout(60):
+            yield spool
+    finally:
+        await spool.close()
 
 
 def make_publication(number: int, body: bytes = b"") -> Publication:
@@ -70,12 +66,9 @@ def record_numbers(records: list[SpoolRecord]) -> list[int]:
     return [int(record.publication.message_id[1:]) for record in records]
 
 
-def read_remaining(directory: Path) -> list[int]:
+async def read_remaining(directory: Path) -> list[int]:
     """Reopen the spool, and return the numbers of the remaining records."""
-
-    async def scenario(spool: DiskSpool) -> list[int]:
+    async with open_spool(directory) as spool:
         numbers = record_numbers(take_all(spool))
         assert spool.message_count == len(numbers)
         return numbers
-
-    return run_with_spool(directory, scenario)

@@ -11,7 +11,7 @@ import pytest
 from meshq.core.http import HttpResponse
 from meshq.interfaces import HttpExchange
 from tests.support.browser import browser_page, find_accessibility_violations
-from tests.support.gateway import RunningGateway, run
+from tests.support.gateway import RunningGateway
 from tests.support.http_tools import WAIT_TIMEOUT_SECONDS, RecordingHandler
 from tests.support.processes.example_mesh import running_example
 from tests.support.servers.processes import LOOPBACK
@@ -42,7 +42,7 @@ def serve_form(exchange: HttpExchange) -> None:
     exchange.respond(HttpResponse(200, [HTML], b'<form method="post" action="/reports"><button>Ask</button></form>'))
 
 
-def browse(tmp_path: Path, visit: Callable[["Page", Responder], None], *, scripts: bool) -> None:
+async def browse(tmp_path: Path, visit: Callable[["Page", Responder], None], *, scripts: bool) -> None:
     """Run `visit` on a page with the form, and check that the app receives the request exactly once."""
     errors: list[str] = []
 
@@ -58,28 +58,25 @@ def browse(tmp_path: Path, visit: Callable[["Page", Responder], None], *, script
             page.wait_for_selector(PENDING_HEADING)
             visit(page, send_response)
 
-    async def scenario() -> None:
-        async with RunningGateway(tmp_path, ROUTES) as gateway:
-            handler, loop = RecordingHandler(), asyncio.get_running_loop()
-            await gateway.start_service("reports", handler)
-            await gateway.start_service("shop", serve_form)
+    async with RunningGateway(tmp_path, ROUTES) as gateway:
+        handler, loop = RecordingHandler(), asyncio.get_running_loop()
+        await gateway.start_service("reports", handler)
+        await gateway.start_service("shop", serve_form)
 
-            async def respond(response: HttpResponse) -> None:
-                await handler.wait_for_requests(1)
-                handler.exchanges[0].respond(response)
+        async def respond(response: HttpResponse) -> None:
+            await handler.wait_for_requests(1)
+            handler.exchanges[0].respond(response)
 
-            def send_response(response: HttpResponse) -> None:
-                asyncio.run_coroutine_threadsafe(respond(response), loop).result(WAIT_TIMEOUT_SECONDS)
+        def send_response(response: HttpResponse) -> None:
+            asyncio.run_coroutine_threadsafe(respond(response), loop).result(WAIT_TIMEOUT_SECONDS)
 
-            await asyncio.to_thread(open_page, gateway.port, send_response)
-            assert len(handler.exchanges) == 1
-
-    run(scenario())
+        await asyncio.to_thread(open_page, gateway.port, send_response)
+        assert len(handler.exchanges) == 1
     assert errors == []
 
 
 @pytest.mark.parametrize("scripts", [True, False])
-def test_browser_replaces_the_status_page_with_the_apps_response(tmp_path: Path, scripts: bool) -> None:
+async def test_browser_replaces_the_status_page_with_the_apps_response(tmp_path: Path, scripts: bool) -> None:
     def visit(page: "Page", send_response: Responder) -> None:
         page.reload()
         page.wait_for_selector(PENDING_HEADING)
@@ -91,10 +88,10 @@ def test_browser_replaces_the_status_page_with_the_apps_response(tmp_path: Path,
         page.go_forward()
         page.wait_for_selector("h1:text-is('Report')")
 
-    browse(tmp_path, visit, scripts=scripts)
+    await browse(tmp_path, visit, scripts=scripts)
 
 
-def test_status_page_follows_redirect_to_another_site(tmp_path: Path) -> None:
+async def test_status_page_follows_redirect_to_another_site(tmp_path: Path) -> None:
     """The same-origin policy stops a script from fetching the target, but the browser can navigate to it."""
 
     def visit(page: "Page", send_response: Responder) -> None:
@@ -103,17 +100,17 @@ def test_status_page_follows_redirect_to_another_site(tmp_path: Path) -> None:
         send_response(HttpResponse(303, [(b"Location", elsewhere.encode())]))
         page.wait_for_url(elsewhere)
 
-    browse(tmp_path, visit, scripts=True)
+    await browse(tmp_path, visit, scripts=True)
 
 
-def test_status_page_shows_finished_when_the_response_is_a_file_download(tmp_path: Path) -> None:
+async def test_status_page_shows_finished_when_the_response_is_a_file_download(tmp_path: Path) -> None:
     def visit(page: "Page", send_response: Responder) -> None:
         with page.expect_download() as saved:
             send_response(HttpResponse(200, [(b"Content-Disposition", b'attachment; filename="report.csv"')], b"a,b\n"))
         assert saved.value.suggested_filename == "report.csv"
         page.wait_for_selector(FINISHED_HEADING)
 
-    browse(tmp_path, visit, scripts=True)
+    await browse(tmp_path, visit, scripts=True)
 
 
 def test_status_page_updates_its_progress_bar_without_reloading(tmp_path: Path) -> None:

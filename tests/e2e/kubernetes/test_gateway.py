@@ -18,7 +18,7 @@ from meshq.gateway.kube.objects import GATEWAY_CLASS_CRD
 from meshq.kube.client import ServiceAccount
 from meshq.kube.install import CHART_DIR
 from tests.support.documents import code_blocks
-from tests.support.gateway import RunningGateway, poll_until, run
+from tests.support.gateway import RunningGateway, poll_until
 from tests.support.http_tools import connected, with_timeout
 from tests.support.processes.pods import ROOT, WAIT_TIMEOUT_SECONDS
 from tests.support.servers.kubernetes import GATEWAY_API_CRDS, KubernetesCluster
@@ -122,7 +122,7 @@ def account(kube: KubernetesCluster, tmp_path_factory: pytest.TempPathFactory) -
     return ServiceAccount(kube.url, token, kube.ca)
 
 
-def test_gateway_applies_kubernetes_objects_and_writes_their_status(
+async def test_gateway_applies_kubernetes_objects_and_writes_their_status(
     kube: KubernetesCluster, account: ServiceAccount, tmp_path: Path
 ) -> None:
     authority, trust = trustme.CA(), ssl.create_default_context()
@@ -143,67 +143,62 @@ def test_gateway_applies_kubernetes_objects_and_writes_their_status(
         writer.transport.abort()  # `close` would wait for the TLS shutdown
         return str(dict(pair for (pair,) in found["subject"])["commonName"])
 
-    async def scenario() -> None:
-        async with gateway:
-            await gateway.start_service("orders", namespace="web")
-            await gateway.start_service("database", namespace="other")  # unrelated to the Service web/database
-            async with connected(gateway.port) as peer:
+    async with gateway:
+        await gateway.start_service("orders", namespace="web")
+        await gateway.start_service("database", namespace="other")  # unrelated to the Service web/database
+        async with connected(gateway.port) as peer:
 
-                async def status(path: str, host: str = "shop.example") -> int:
-                    peer.send(f"GET {path} HTTP/1.1\r\nHost: {host}\r\n\r\n".encode())
-                    return (await peer.read_response()).status
+            async def status(path: str, host: str = "shop.example") -> int:
+                peer.send(f"GET {path} HTTP/1.1\r\nHost: {host}\r\n\r\n".encode())
+                return (await peer.read_response()).status
 
-                # Existing objects apply from startup. Each later change takes effect on the same connection.
-                assert await status("/orders/7") == 200
-                assert await get_certificate_name() == "first"
-                await in_thread(kube.apply, route("/parts", "orders"), secret(authority, "second", days=9), INGRESS)
+            # Existing objects apply from startup. Each later change takes effect on the same connection.
+            assert await status("/orders/7") == 200
+            assert await get_certificate_name() == "first"
+            await in_thread(kube.apply, route("/parts", "orders"), secret(authority, "second", days=9), INGRESS)
 
-                async def changed() -> bool:
-                    return await status("/parts") == 200 and await get_certificate_name() == "second"
+            async def changed() -> bool:
+                return await status("/parts") == 200 and await get_certificate_name() == "second"
 
-                await poll_until(changed)
-                assert await status("/orders/7") == 404
+            await poll_until(changed)
+            assert await status("/orders/7") == 404
 
-                async def is_expiry_reported() -> bool:
-                    error = gateway.gateway.sidecar.registration.instance.metadata.get("error", "")
-                    return f"renew the certificates of port {secure} (expires " in error
+            async def is_expiry_reported() -> bool:
+                error = gateway.gateway.sidecar.registration.instance.metadata.get("error", "")
+                return f"renew the certificates of port {secure} (expires " in error
 
-                await poll_until(is_expiry_reported)
+            await poll_until(is_expiry_reported)
 
-                async def reported() -> bool:
-                    found = await in_thread(kube.get, "ingress", "old", "--namespace=web")
-                    return bool(found["status"]["loadBalancer"].get("ingress"))
+            async def reported() -> bool:
+                found = await in_thread(kube.get, "ingress", "old", "--namespace=web")
+                return bool(found["status"]["loadBalancer"].get("ingress"))
 
-                await poll_until(reported)
-                assert await status("/", "old.example") == 200
+            await poll_until(reported)
+            assert await status("/", "old.example") == 200
 
-                async def attached() -> bool:
-                    found = (await in_thread(kube.get, "gateway", "edge", "--namespace=infra"))["status"]
-                    good = conditions(found["conditions"]) == {"Accepted": "Accepted", "Programmed": "Programmed"}
-                    return good and [each["attachedRoutes"] for each in found["listeners"]] == [1, 1]
+            async def attached() -> bool:
+                found = (await in_thread(kube.get, "gateway", "edge", "--namespace=infra"))["status"]
+                good = conditions(found["conditions"]) == {"Accepted": "Accepted", "Programmed": "Programmed"}
+                return good and [each["attachedRoutes"] for each in found["listeners"]] == [1, 1]
 
-                await poll_until(attached)
-                await in_thread(kube.apply, route("/", "database"))
+            await poll_until(attached)
+            await in_thread(kube.apply, route("/", "database"))
 
-                async def is_unresolved() -> bool:
-                    (parent,) = (await in_thread(kube.get, "httproute", "orders", "--namespace=web"))["status"][
-                        "parents"
-                    ]
-                    found = {each["type"]: each for each in parent["conditions"]}["ResolvedRefs"]
-                    return found["reason"] == "RefNotPermitted" and "has no selector" in found["message"]
+            async def is_unresolved() -> bool:
+                (parent,) = (await in_thread(kube.get, "httproute", "orders", "--namespace=web"))["status"]["parents"]
+                found = {each["type"]: each for each in parent["conditions"]}["ResolvedRefs"]
+                return found["reason"] == "RefNotPermitted" and "has no selector" in found["message"]
 
-                await poll_until(is_unresolved)
+            await poll_until(is_unresolved)
 
-                async def warned() -> bool:
-                    events = (await in_thread(kube.get, "events", "--namespace=web"))["items"]
-                    return any("web/database is not in the mesh" in each["message"] for each in events)
+            async def warned() -> bool:
+                events = (await in_thread(kube.get, "events", "--namespace=web"))["items"]
+                return any("web/database is not in the mesh" in each["message"] for each in events)
 
-                await poll_until(warned)
-
-    run(scenario())
+            await poll_until(warned)
 
 
-def test_service_per_gateway_gives_each_gateway_its_own_address(
+async def test_service_per_gateway_gives_each_gateway_its_own_address(
     kube: KubernetesCluster, account: ServiceAccount, tmp_path: Path
 ) -> None:
     text = "kubernetes: {service: infra/gateway, servicePerGateway: true}"
@@ -227,33 +222,28 @@ def test_service_per_gateway_gives_each_gateway_its_own_address(
             return None
         return int(found[0]["ports"][0]["targetPort"])
 
-    async def scenario() -> None:
-        async with gateway:
-            await gateway.start_service("orders")
-
-            async def reported() -> bool:
-                return None not in [await in_thread(port, name) for name in names]
-
-            await poll_until(reported)
-            first, second = [await in_thread(port, name) for name in names]
-            asked = [
-                (await gateway.request(f"GET /{path}", port=to)).status for path in names for to in (first, second)
-            ]
-            assert asked == [200, 404, 404, 200]
-            await in_thread(kube.kubectl, "delete", "gateway", "first", "--namespace=infra")
-            await poll_until(lambda: is_deleted("first"))
-            assert (await gateway.request("GET /second", port=second)).status == 200
-        await in_thread(kube.kubectl, "delete", "gateway", "second", "--namespace=infra")
-        async with RunningGateway(tmp_path, text, account):
-            await poll_until(lambda: is_deleted("second"))
-
     async def is_deleted(name: str) -> bool:
         return not await in_thread(services, name)
 
-    run(scenario())
+    async with gateway:
+        await gateway.start_service("orders")
+
+        async def reported() -> bool:
+            return None not in [await in_thread(port, name) for name in names]
+
+        await poll_until(reported)
+        first, second = [await in_thread(port, name) for name in names]
+        asked = [(await gateway.request(f"GET /{path}", port=to)).status for path in names for to in (first, second)]
+        assert asked == [200, 404, 404, 200]
+        await in_thread(kube.kubectl, "delete", "gateway", "first", "--namespace=infra")
+        await poll_until(lambda: is_deleted("first"))
+        assert (await gateway.request("GET /second", port=second)).status == 200
+    await in_thread(kube.kubectl, "delete", "gateway", "second", "--namespace=infra")
+    async with RunningGateway(tmp_path, text, account):
+        await poll_until(lambda: is_deleted("second"))
 
 
-def test_gateway_writes_supported_features_in_the_format_of_the_installed_crd(
+async def test_gateway_writes_supported_features_in_the_format_of_the_installed_crd(
     kube: KubernetesCluster, account: ServiceAccount, tmp_path: Path
 ) -> None:
     gateway = RunningGateway(tmp_path, "kubernetes: {service: infra/gateway}", account)
@@ -269,22 +259,19 @@ def test_gateway_writes_supported_features_in_the_format_of_the_installed_crd(
         (schema["supportedFeatures"], [{"name": each} for each in SUPPORTED_FEATURES]),
     )
 
-    async def scenario() -> None:
-        async with gateway:
-            for field, expected in releases:
-                schema["supportedFeatures"] = field
-                await in_thread(kube.apply, definition)
+    async with gateway:
+        for field, expected in releases:
+            schema["supportedFeatures"] = field
+            await in_thread(kube.apply, definition)
 
-                async def reported(expected: list[Any] = expected) -> bool:
-                    found = await in_thread(kube.get, "gatewayclass", "meshq")
-                    return bool(found["status"].get("supportedFeatures") == expected)
+            async def reported(expected: list[Any] = expected) -> bool:
+                found = await in_thread(kube.get, "gatewayclass", "meshq")
+                return bool(found["status"].get("supportedFeatures") == expected)
 
-                await poll_until(reported)
-
-    run(scenario())
+            await poll_until(reported)
 
 
-def test_documented_policies_are_accepted_and_a_null_closes_the_route(
+async def test_documented_policies_are_accepted_and_a_null_closes_the_route(
     kube: KubernetesCluster, account: ServiceAccount, tmp_path: Path
 ) -> None:
     jwks = "http://keycloak.auth.svc:8080/realms/shop/protocol/openid-connect/certs"
@@ -324,7 +311,7 @@ def test_documented_policies_are_accepted_and_a_null_closes_the_route(
         table = await in_thread(kube.kubectl, "get", "gatewaypolicies", "-n", "shop", "--no-headers")
         return {line.split()[-2] for line in table.splitlines()} == set(reasons)
 
-    async def scenario() -> None:
+    try:
         async with gateway:
             await poll_until(has_secret_error)
             gateway.write_config(f"kubernetes: {{{settings}, secretNamespaces: [infra, shop]}}")
@@ -334,8 +321,5 @@ def test_documented_policies_are_accepted_and_a_null_closes_the_route(
             await in_thread(kube.kubectl, "patch", "gatewaypolicy/partners", "-n", "shop", "--type=json", "-p", patch)
             await poll_until(lambda: has_reasons("Accepted", "Invalid"))
             assert (await gateway.request("GET /orders\nHost: policy.example")).status == 500
-
-    try:
-        run(scenario())
     finally:
         kube.kubectl("delete", "gatewaypolicies,httproutes", "--all", "-n", "shop")

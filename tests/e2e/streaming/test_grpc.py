@@ -11,13 +11,14 @@ from typing import Any, NamedTuple
 
 import grpc
 import pytest
-import uvloop
 
 from meshq.core.grpc import HEALTH_PATH
 from tests.support.processes import embedded_mesh, grpc_app
 from tests.support.processes.example_mesh import running_example
 from tests.support.processes.pods import WAIT_TIMEOUT_SECONDS, environment, http_request
 from tests.support.servers.processes import ServerProcess, free_port, is_listening, wait_for
+
+pytestmark = pytest.mark.uvloop
 
 TIMEOUT = WAIT_TIMEOUT_SECONDS
 
@@ -74,71 +75,56 @@ async def open_chat(channel: Any) -> Any:
     return call
 
 
-def test_calls_keep_their_messages_metadata_and_status(ports: Ports) -> None:
-    async def run() -> None:
-        async with serving(ports) as channel:
-            echo, metadata = channel.unary_unary("/t.T/Echo"), [("x-data-bin", b"\0\xff")]
-            for body, compression in ((b"", None), (os.urandom(2_000_000), None), (bytes(500), grpc.Compression.Gzip)):
-                call = echo(body, timeout=TIMEOUT, metadata=metadata, compression=compression)
-                assert (await call, list(await call.trailing_metadata())) == (body, metadata)
+async def test_calls_keep_their_messages_metadata_and_status(ports: Ports) -> None:
+    async with serving(ports) as channel:
+        echo, metadata = channel.unary_unary("/t.T/Echo"), [("x-data-bin", b"\0\xff")]
+        for body, compression in ((b"", None), (os.urandom(2_000_000), None), (bytes(500), grpc.Compression.Gzip)):
+            call = echo(body, timeout=TIMEOUT, metadata=metadata, compression=compression)
+            assert (await call, list(await call.trailing_metadata())) == (body, metadata)
 
-            call = channel.unary_unary("/t.T/Fail")("no café: 100%".encode(), timeout=TIMEOUT)
-            assert (await call.code(), await call.details()) == (grpc.StatusCode.NOT_FOUND, "no café: 100%")
+        call = channel.unary_unary("/t.T/Fail")("no café: 100%".encode(), timeout=TIMEOUT)
+        assert (await call.code(), await call.details()) == (grpc.StatusCode.NOT_FOUND, "no café: 100%")
 
-            blocks = [block async for block in channel.unary_stream("/t.T/Count")(b"50", timeout=TIMEOUT)]
-            assert blocks == list(map(grpc_app.build_block, range(50)))
-
-    uvloop.run(run())
+        blocks = [block async for block in channel.unary_stream("/t.T/Count")(b"50", timeout=TIMEOUT)]
+        assert blocks == list(map(grpc_app.build_block, range(50)))
 
 
-def test_one_channel_carries_more_streams_than_the_server_allows_on_one_connection(ports: Ports) -> None:
-    async def run() -> None:
-        async with serving(ports, options=[("grpc.max_concurrent_streams", 50)]) as channel:
-            chats = await asyncio.gather(*(open_chat(channel) for _ in range(200)))
-            await asyncio.gather(*(chat.done_writing() for chat in chats))
-            assert {await chat.code() for chat in chats} == {grpc.StatusCode.OK}
-
-    uvloop.run(run())
+async def test_one_channel_carries_more_streams_than_the_server_allows_on_one_connection(ports: Ports) -> None:
+    async with serving(ports, options=[("grpc.max_concurrent_streams", 50)]) as channel:
+        chats = await asyncio.gather(*(open_chat(channel) for _ in range(200)))
+        await asyncio.gather(*(chat.done_writing() for chat in chats))
+        assert {await chat.code() for chat in chats} == {grpc.StatusCode.OK}
 
 
-def test_graceful_restart_lets_streams_finish_while_new_calls_wait(ports: Ports) -> None:
-    async def run() -> None:
-        async with serving(ports) as channel:
-            chat = await open_chat(channel)
-            stopping = asyncio.ensure_future(channel.server.stop(TIMEOUT))
-            await asyncio.to_thread(wait_for, lambda: not is_listening(ports.app), TIMEOUT, "a closed port", poll=0.01)
-            waiting = channel.unary_unary("/t.T/Echo")(b"later", timeout=TIMEOUT)
+async def test_graceful_restart_lets_streams_finish_while_new_calls_wait(ports: Ports) -> None:
+    async with serving(ports) as channel:
+        chat = await open_chat(channel)
+        stopping = asyncio.ensure_future(channel.server.stop(TIMEOUT))
+        await asyncio.to_thread(wait_for, lambda: not is_listening(ports.app), TIMEOUT, "a closed port", poll=0.01)
+        waiting = channel.unary_unary("/t.T/Echo")(b"later", timeout=TIMEOUT)
 
-            await chat.write(b"b")
-            await chat.done_writing()
-            assert (await chat.read(), await chat.code()) == (b"B", grpc.StatusCode.OK)
-            await stopping
-            async with serving(ports):
-                assert await waiting == b"later"
-
-    uvloop.run(run())
+        await chat.write(b"b")
+        await chat.done_writing()
+        assert (await chat.read(), await chat.code()) == (b"B", grpc.StatusCode.OK)
+        await stopping
+        async with serving(ports):
+            assert await waiting == b"later"
 
 
-def test_client_gets_an_error_of_the_mesh_as_a_status(ports: Ports) -> None:
-    async def run() -> None:
-        async with connect(ports, "nobody") as channel:
-            call = channel.unary_unary("/t.T/Echo")(b"", timeout=TIMEOUT)
-            assert await call.code() is grpc.StatusCode.UNAVAILABLE
-            assert "nobody" in await call.details()
-            assert (await call.trailing_metadata())["meshq-error"] == "unknown-service"
-
-    uvloop.run(run())
+async def test_client_gets_an_error_of_the_mesh_as_a_status(ports: Ports) -> None:
+    async with connect(ports, "nobody") as channel:
+        call = channel.unary_unary("/t.T/Echo")(b"", timeout=TIMEOUT)
+        assert await call.code() is grpc.StatusCode.UNAVAILABLE
+        assert "nobody" in await call.details()
+        assert (await call.trailing_metadata())["meshq-error"] == "unknown-service"
 
 
-def test_app_that_is_not_serving_is_not_ready(ports: Ports) -> None:
+async def test_app_that_is_not_serving_is_not_ready(ports: Ports) -> None:
     def is_reported() -> bool:
         return b"did not report SERVING" in http_request(ports.unhealthy_admin, "/readyz").body
 
-    async def run() -> None:
-        async with serving(ports):
-            await asyncio.to_thread(wait_for, is_reported, TIMEOUT, "a failed health check", poll=0.02)
-
-    uvloop.run(run())
+    async with serving(ports):
+        await asyncio.to_thread(wait_for, is_reported, TIMEOUT, "a failed health check", poll=0.02)
 
 
 def test_sidecar_imports_no_http2_library_until_it_is_needed() -> None:

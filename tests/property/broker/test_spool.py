@@ -1,5 +1,6 @@
 """Model-based tests of the spool, and tests with random disk corruption."""
 
+import asyncio
 from pathlib import Path
 from tempfile import TemporaryDirectory
 
@@ -13,9 +14,9 @@ from tests.support.spools import (
     append_all,
     fill,
     make_publication,
+    open_spool,
     read_remaining,
     record_numbers,
-    run_with_spool,
     take_all,
 )
 
@@ -29,32 +30,33 @@ def healthy(tmp_path_factory: pytest.TempPathFactory) -> bytes:
     """The content of a spool file with several rows of several messages each."""
     directory = tmp_path_factory.mktemp("healthy")
 
-    async def scenario(spool: DiskSpool) -> None:
-        for begin in range(0, ROWS * MESSAGES_PER_ROW, MESSAGES_PER_ROW):
-            await fill(spool, *range(begin, begin + MESSAGES_PER_ROW))
+    async def write_rows() -> None:
+        async with open_spool(directory) as spool:
+            for begin in range(0, ROWS * MESSAGES_PER_ROW, MESSAGES_PER_ROW):
+                await fill(spool, *range(begin, begin + MESSAGES_PER_ROW))
 
-    run_with_spool(directory, scenario)
+    asyncio.run(write_rows())
     return (directory / "spool.db").read_bytes()
 
 
 @given(data=st.data())
-def test_corrupted_spool_returns_only_intact_records_and_stays_writable(healthy: bytes, data: st.DataObject) -> None:
+async def test_corrupted_spool_returns_only_intact_records_and_stays_writable(
+    healthy: bytes, data: st.DataObject
+) -> None:
     begin = data.draw(st.integers(0, len(healthy) - 1))
     instead = data.draw(st.binary(min_size=1, max_size=100) | st.just(bytes(5000)))
     damaged = healthy[:begin] + instead + healthy[begin + len(instead) :]
 
-    async def scenario(spool: DiskSpool) -> None:
-        found = take_all(spool)
-        assert [record.publication for record in found] == [make_publication(n) for n in record_numbers(found)]
-        assert record_numbers(found) == sorted(set(record_numbers(found)))
-        assert spool.message_count == len(found)
-        assert spool.lost_count or len(found) == ROWS * MESSAGES_PER_ROW
-        assert await append_all(spool, make_publication(99)) == [SpoolOutcome.WRITTEN]
-
     with TemporaryDirectory(dir=TMPFS_DIR) as directory:
         (Path(directory) / "spool.db").write_bytes(damaged)
-        run_with_spool(Path(directory), scenario)
-        assert read_remaining(Path(directory))[-1] == 99
+        async with open_spool(Path(directory)) as spool:
+            found = take_all(spool)
+            assert [record.publication for record in found] == [make_publication(n) for n in record_numbers(found)]
+            assert record_numbers(found) == sorted(set(record_numbers(found)))
+            assert spool.message_count == len(found)
+            assert spool.lost_count or len(found) == ROWS * MESSAGES_PER_ROW
+            assert await append_all(spool, make_publication(99)) == [SpoolOutcome.WRITTEN]
+        assert (await read_remaining(Path(directory)))[-1] == 99
 
 
 steps = st.lists(
@@ -69,13 +71,13 @@ steps = st.lists(
 
 
 @given(st.lists(steps, min_size=1, max_size=3), st.sampled_from([20_000, 10**6]))
-def test_spool_matches_list_model_across_restarts(lives: list[list[tuple[str, int]]], limit: int) -> None:
+async def test_spool_matches_list_model_across_restarts(lives: list[list[tuple[str, int]]], limit: int) -> None:
     """Across restarts, no message is lost, order is preserved, and no process reads a message twice."""
     model: list[int] = []
     """The spooled messages, in order."""
     number = 0
 
-    async def scenario(spool: DiskSpool, actions: list[tuple[str, int]]) -> None:
+    async def apply_actions(spool: DiskSpool, actions: list[tuple[str, int]]) -> None:
         nonlocal number
         held: list[SpoolRecord] = []
         seen = 0  # the read position in the model
@@ -110,8 +112,9 @@ def test_spool_matches_list_model_across_restarts(lives: list[list[tuple[str, in
 
     with TemporaryDirectory(dir=TMPFS_DIR) as directory:
         for actions in lives:
-            run_with_spool(Path(directory), lambda spool, actions=actions: scenario(spool, actions), limit)  # type: ignore[misc]
-        assert read_remaining(Path(directory)) == model
+            async with open_spool(Path(directory), limit) as spool:
+                await apply_actions(spool, actions)
+        assert await read_remaining(Path(directory)) == model
 
 
 @given(

@@ -172,21 +172,18 @@ def test_resolv_conf_parser_does_not_raise_on_arbitrary_text(text: str) -> None:
     assert len(parse_nameservers(text)) <= 3
 
 
-def test_server_survives_flood_of_malformed_packets() -> None:
+async def test_server_survives_flood_of_malformed_packets() -> None:
     """Send many mutated packets concurrently over a real socket."""
     from tests.support.dns_servers import running_dns_server
 
-    async def run() -> None:
-        async with running_dns_server(SNAPSHOT) as harness:
-            loop = asyncio.get_running_loop()
-            transport, _ = await loop.create_datagram_endpoint(
-                asyncio.DatagramProtocol, remote_addr=("127.0.0.1", harness.port)
-            )
-            whole = build_packet(0x0100, b"\6orders\4mesh\0\0\1\0\1", edns(1232), 7)
-            for length in range(len(whole)):
-                transport.sendto(whole[:length])
-                transport.sendto(whole[:length] + b"\xff" * (len(whole) - length))
-            assert (await harness.query("orders.mesh")).answer
-            transport.close()
-
-    asyncio.run(run())
+    async with running_dns_server(SNAPSHOT) as harness:
+        loop = asyncio.get_running_loop()
+        transport, _ = await loop.create_datagram_endpoint(
+            asyncio.DatagramProtocol, remote_addr=("127.0.0.1", harness.port)
+        )
+        whole = build_packet(0x0100, b"\6orders\4mesh\0\0\1\0\1", edns(1232), 7)
+        for length in range(len(whole)):
+            transport.sendto(whole[:length])
+            transport.sendto(whole[:length] + b"\xff" * (len(whole) - length))
+        assert (await harness.query("orders.mesh")).answer
+        transport.close()

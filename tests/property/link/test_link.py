@@ -15,11 +15,9 @@ from meshq.core.protocol.message_codec import DecodeError
 from meshq.link import frames as link_frames
 from meshq.link.connection import Link, LinkExchange
 from meshq.link.frames import FrameReader, Hello, Pong
-from meshq.runtime.clock import ManualClock
 from tests.data.vectors.write_link_v1 import INVALID, LENIENT, REJECTED, UNKNOWN, VALID, frame
 from tests.support.fakes.doubles import run_loop_once
 from tests.support.link_peers import HIGH_WATER_BYTES, RawLinkPeer, RecordingLinkHandler, TransportPair
-from tests.support.virtual_time import run
 
 NUMBER = st.integers(0, 2**53 - 1)
 NAME = st.text("abcdefghijklmnopqrstuvwxyzABC0123456789-_", min_size=1, max_size=12).map(str.encode)
@@ -109,26 +107,24 @@ def quiet() -> Iterator[None]:
 @example(True, [link_frames.encode_request(1, HttpRequest(b"GET", b"/", [], None)), link_frames.encode_cancel(1)] * 3)
 @example(True, [frame([3, 1, "broken"])])
 @example(True, [link_frames.encode_goodbye(), link_frames.encode_ping(1), link_frames.encode_pong(2, Pong())])
-def test_arbitrary_bytes_do_not_crash_link(sends_hello: bool, data: list[bytes]) -> None:
-    async def scenario() -> None:
-        served = RecordingLinkHandler()
-        end, raw = Link(served, max_concurrent_requests=3), RawLinkPeer(Hello(3) if sends_hello else None)
-        joined = TransportPair(end, raw)
-        outcomes: list[object] = []
-        end.request(HttpRequest(b"GET", b"/", [], None), 5, outcomes.append)
-        for piece in data:
-            if not joined.transports[1].is_closing():
-                raw.send(piece)
-            await joined.settle()
-        for exchange in served.exchanges:
-            exchange.respond(HttpResponse(200, []))
-        end.abort()
+@pytest.mark.virtual_time
+async def test_arbitrary_bytes_do_not_crash_link(sends_hello: bool, data: list[bytes]) -> None:
+    served = RecordingLinkHandler()
+    end, raw = Link(served, max_concurrent_requests=3), RawLinkPeer(Hello(3) if sends_hello else None)
+    joined = TransportPair(end, raw)
+    outcomes: list[object] = []
+    end.request(HttpRequest(b"GET", b"/", [], None), 5, outcomes.append)
+    for piece in data:
+        if not joined.transports[1].is_closing():
+            raw.send(piece)
         await joined.settle()
-        assert end.closed.is_set()
-        assert len(outcomes) == 1
-        assert len(raw.received) <= 2 + len(served.exchanges) + 4 * len(data)
-
-    run(ManualClock(), scenario())
+    for exchange in served.exchanges:
+        exchange.respond(HttpResponse(200, []))
+    end.abort()
+    await joined.settle()
+    assert end.closed.is_set()
+    assert len(outcomes) == 1
+    assert len(raw.received) <= 2 + len(served.exchanges) + 4 * len(data)
 
 
 @given(st.lists(PIECE, max_size=6))
@@ -248,33 +244,31 @@ END = st.sampled_from(["left", "right", "both", "broken"])
 @given(
     st.tuples(st.integers(1, 4), st.integers(1, 4)), st.lists(ACTION, max_size=60), END, st.lists(ACTION, max_size=30)
 )
-def test_every_request_completes_exactly_once_in_any_interleaving(
+@pytest.mark.virtual_time
+async def test_every_request_completes_exactly_once_in_any_interleaving(
     granted: tuple[int, int], before: list[tuple[str, int, int, int]], end: str, after: list[tuple[str, int, int, int]]
 ) -> None:
-    async def scenario() -> None:
-        model = LinkModel(granted)
-        await model.joined.settle()
-        for action in before:
-            await apply_action(model, *action)
-        left, right = model.sides
-        for side in {"left": [left], "right": [right], "both": [left, right], "broken": []}[end]:
-            side.link.send_goodbye()
-        for action in after:
-            await apply_action(model, *action)
-        if end == "broken":
-            left.link.abort()
-        await model.joined.settle()
-        while left.received or right.received:
-            for side in (left, right):
-                model.send_response(side, 0, 1)
-            await model.joined.settle()
+    model = LinkModel(granted)
+    await model.joined.settle()
+    for action in before:
+        await apply_action(model, *action)
+    left, right = model.sides
+    for side in {"left": [left], "right": [right], "both": [left, right], "broken": []}[end]:
+        side.link.send_goodbye()
+    for action in after:
+        await apply_action(model, *action)
+    if end == "broken":
+        left.link.abort()
+    await model.joined.settle()
+    while left.received or right.received:
         for side in (left, right):
-            assert side.link.closed.is_set()
-            assert side.link.pending_count == 0
-        for tracked in model.by_body.values():
-            model.check(tracked, end == "broken")
-
-    run(ManualClock(), scenario())
+            model.send_response(side, 0, 1)
+        await model.joined.settle()
+    for side in (left, right):
+        assert side.link.closed.is_set()
+        assert side.link.pending_count == 0
+    for tracked in model.by_body.values():
+        model.check(tracked, end == "broken")
 
 
 async def apply_action(model: LinkModel, action: str, side_index: int, size: int, index: int) -> None:

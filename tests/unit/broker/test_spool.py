@@ -20,18 +20,18 @@ from tests.support.spools import (
     append_all,
     fill,
     make_publication,
+    open_spool,
     read_remaining,
     record_numbers,
-    run_with_spool,
     take_all,
 )
 
 
-def test_spool_returns_publications_unchanged_and_in_order(tmp_path: Path) -> None:
+async def test_spool_returns_publications_unchanged_and_in_order(tmp_path: Path) -> None:
     full = Publication("x", "k\ud800", b"\0\xff" * 40_000, "m1", "call", "shop.results", 5000, 7)
     bare = Publication("", "", b"", "", "")
 
-    async def scenario(spool: DiskSpool) -> None:
+    async with open_spool(tmp_path) as spool:
         port: Spool = spool
         assert await append_all(spool, full, bare) == [SpoolOutcome.WRITTEN] * 2
         assert port.message_count == 2
@@ -41,18 +41,18 @@ def test_spool_returns_publications_unchanged_and_in_order(tmp_path: Path) -> No
         assert records[0].sequence < records[1].sequence
         assert port.read_next() is None
 
-    run_with_spool(tmp_path, scenario)
+
+async def test_spool_survives_restart_and_appends_after_existing_messages(tmp_path: Path) -> None:
+    async with open_spool(tmp_path) as spool:
+        await fill(spool, 1, 2, 3)
+    async with open_spool(tmp_path) as spool:
+        await fill(spool, 4, 5)
+    assert await read_remaining(tmp_path) == [1, 2, 3, 4, 5]
+    assert await read_remaining(tmp_path) == [1, 2, 3, 4, 5], "taking is not removing"
 
 
-def test_spool_survives_restart_and_appends_after_existing_messages(tmp_path: Path) -> None:
-    run_with_spool(tmp_path, lambda spool: fill(spool, 1, 2, 3))
-    run_with_spool(tmp_path, lambda spool: fill(spool, 4, 5))
-    assert read_remaining(tmp_path) == [1, 2, 3, 4, 5]
-    assert read_remaining(tmp_path) == [1, 2, 3, 4, 5], "taking is not removing"
-
-
-def test_removed_messages_are_not_read_again_after_rewind_or_restart(tmp_path: Path) -> None:
-    async def scenario(spool: DiskSpool) -> None:
+async def test_removed_messages_are_not_read_again_after_rewind_or_restart(tmp_path: Path) -> None:
+    async with open_spool(tmp_path) as spool:
         await fill(spool, *range(6))
         records = take_all(spool)
         for number in (0, 1, 3):
@@ -61,20 +61,16 @@ def test_removed_messages_are_not_read_again_after_rewind_or_restart(tmp_path: P
         assert spool.message_count == 3
         spool.rewind()
         assert record_numbers(take_all(spool)) == [2, 4, 5]
-
-    run_with_spool(tmp_path, scenario)
-    assert read_remaining(tmp_path) == [2, 4, 5]
-    assert read_remaining(tmp_path) == [2, 4, 5], "a start changes nothing"
+    assert await read_remaining(tmp_path) == [2, 4, 5]
+    assert await read_remaining(tmp_path) == [2, 4, 5], "a start changes nothing"
 
 
-def test_removals_are_persisted_without_clean_shutdown(tmp_path: Path) -> None:
-    async def scenario(spool: DiskSpool) -> None:
+async def test_removals_are_persisted_without_clean_shutdown(tmp_path: Path) -> None:
+    async with open_spool(tmp_path) as spool:
         await fill(spool, *range(100))
         for record in take_all(spool)[:60]:
             spool.remove(record)
         await eventually(lambda: _restart_would_find(tmp_path, list(range(60, 100))))
-
-    run_with_spool(tmp_path, scenario)
 
 
 async def _restart_would_find(directory: Path, numbers: list[int]) -> bool:
@@ -90,24 +86,30 @@ async def _restart_would_find(directory: Path, numbers: list[int]) -> bool:
     return found == numbers
 
 
-def test_removals_persist_across_several_restarts(tmp_path: Path) -> None:
+async def test_removals_persist_across_several_restarts(tmp_path: Path) -> None:
     async def remove(spool: DiskSpool, *which: int) -> None:
         for record in take_all(spool):
             if record_numbers([record])[0] in which:
                 spool.remove(record)
 
-    run_with_spool(tmp_path, lambda spool: fill(spool, *range(100)))
-    run_with_spool(tmp_path, lambda spool: remove(spool, *(n for n in range(100) if n not in (5, 50))))
-    run_with_spool(tmp_path, lambda spool: remove(spool, 5))
-    assert read_remaining(tmp_path) == [50]
+    async with open_spool(tmp_path) as spool:
+        await fill(spool, *range(100))
+    async with open_spool(tmp_path) as spool:
+        await remove(spool, *(n for n in range(100) if n not in (5, 50)))
+    async with open_spool(tmp_path) as spool:
+        await remove(spool, 5)
+    assert await read_remaining(tmp_path) == [50]
 
 
-def test_sequence_numbers_keep_increasing_after_restart(tmp_path: Path) -> None:
+async def test_sequence_numbers_keep_increasing_after_restart(tmp_path: Path) -> None:
     async def numbers(spool: DiskSpool) -> list[int]:
         await fill(spool, 1, 2)
         return [record.sequence for record in take_all(spool)]
 
-    first, second = run_with_spool(tmp_path, numbers), run_with_spool(tmp_path, numbers)
+    async with open_spool(tmp_path) as spool:
+        first = await numbers(spool)
+    async with open_spool(tmp_path) as spool:
+        second = await numbers(spool)
     assert second[:2] == first
     assert second == sorted(set(second))
 
@@ -116,8 +118,8 @@ def test_sequence_numbers_keep_increasing_after_restart(tmp_path: Path) -> None:
 
 
 @pytest.mark.needs_linux
-def test_emptied_spool_releases_disk_space(tmp_path: Path) -> None:
-    async def scenario(spool: DiskSpool) -> None:
+async def test_emptied_spool_releases_disk_space(tmp_path: Path) -> None:
+    async with open_spool(tmp_path) as spool:
         large = [make_publication(n, bytes(100_000)) for n in range(60)]
         assert await append_all(spool, *large) == [SpoolOutcome.WRITTEN] * 60
         assert spool.size_bytes > 6_000_000
@@ -132,9 +134,7 @@ def test_emptied_spool_releases_disk_space(tmp_path: Path) -> None:
         assert not deleted, "they would take room until this process ends"
         await fill(spool, 81)
         assert record_numbers(take_all(spool)) == [81]
-
-    run_with_spool(tmp_path, scenario)
-    assert read_remaining(tmp_path) == [81]
+    assert await read_remaining(tmp_path) == [81]
 
 
 def _open_files() -> list[str]:
@@ -145,10 +145,10 @@ def _open_files() -> list[str]:
     return found
 
 
-def test_small_spool_file_is_reused_when_empty(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_small_spool_file_is_reused_when_empty(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(disk, "REMOVAL_FLUSH_DELAY_SECONDS", 0)
 
-    async def scenario(spool: DiskSpool) -> None:
+    async with open_spool(tmp_path) as spool:
         files = set()
         for number in range(20):
             await fill(spool, number)
@@ -157,13 +157,11 @@ def test_small_spool_file_is_reused_when_empty(tmp_path: Path, monkeypatch: pyte
             files.add((tmp_path / "spool.db").stat().st_ino)
         assert len(files) == 1, "a file for every message would be slow"
 
-    run_with_spool(tmp_path, scenario)
 
-
-def test_recreating_spool_file_loses_no_messages(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_recreating_spool_file_loses_no_messages(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(disk, "REMOVAL_FLUSH_DELAY_SECONDS", 0)
 
-    async def scenario(spool: DiskSpool) -> None:
+    async with open_spool(tmp_path, limit=64 * 1024) as spool:
         made, make = 0, spool._file._open
 
         def counted() -> sqlite3.Connection:
@@ -187,13 +185,11 @@ def test_recreating_spool_file_loses_no_messages(tmp_path: Path, monkeypatch: py
                 spool.remove(record)
         assert made > 1
 
-    run_with_spool(tmp_path, scenario, limit=64 * 1024)
 
-
-def test_full_spool_rejects_appends_until_messages_are_removed(tmp_path: Path) -> None:
+async def test_full_spool_rejects_appends_until_messages_are_removed(tmp_path: Path) -> None:
     limit, body = 2**20, bytes(20_000)
 
-    async def scenario(spool: DiskSpool) -> None:
+    async with open_spool(tmp_path, limit) as spool:
         written = 0
         while (outcome := (await append_all(spool, make_publication(written, body)))[0]) is SpoolOutcome.WRITTEN:
             written += 1
@@ -211,25 +207,21 @@ def test_full_spool_rejects_appends_until_messages_are_removed(tmp_path: Path) -
         assert record_numbers(take_all(spool)) == [written]
         assert spool.size_bytes <= limit
 
-    run_with_spool(tmp_path, scenario, limit)
 
-
-def test_large_message_is_rejected_only_if_it_exceeds_spool_limit(tmp_path: Path) -> None:
-    async def scenario(spool: DiskSpool) -> None:
+async def test_large_message_is_rejected_only_if_it_exceeds_spool_limit(tmp_path: Path) -> None:
+    async with open_spool(tmp_path, limit=8 * MAX_ROW_BYTES) as spool:
         large, larger = make_publication(1, bytes(2 * MAX_ROW_BYTES)), make_publication(2, bytes(9 * MAX_ROW_BYTES))
         assert await append_all(spool, make_publication(0), large, larger) == [SpoolOutcome.WRITTEN] * 2 + [
             SpoolOutcome.FULL
         ]
         assert [len(record.publication.body) for record in take_all(spool)] == [6, 2 * MAX_ROW_BYTES]
 
-    run_with_spool(tmp_path, scenario, limit=8 * MAX_ROW_BYTES)
-
 
 # --- callbacks --------------------------------------------------------------------------------------------------------------
 
 
-def test_append_callbacks_run_in_order_and_only_after_the_disk_write(tmp_path: Path) -> None:
-    async def scenario(spool: DiskSpool) -> None:
+async def test_append_callbacks_run_in_order_and_only_after_the_disk_write(tmp_path: Path) -> None:
+    async with open_spool(tmp_path) as spool:
         completed: list[int] = []
         last = Recorder[SpoolOutcome]()
         for number in range(500):
@@ -239,23 +231,19 @@ def test_append_callbacks_run_in_order_and_only_after_the_disk_write(tmp_path: P
         await last.wait_for_count(1)
         assert completed == list(range(500))
 
-    run_with_spool(tmp_path, scenario)
 
-
-def test_close_waits_for_pending_appends(tmp_path: Path) -> None:
+async def test_close_waits_for_pending_appends(tmp_path: Path) -> None:
     outcomes: list[SpoolOutcome] = []
 
-    async def scenario(spool: DiskSpool) -> None:
+    async with open_spool(tmp_path) as spool:
         for number in range(50):
             spool.append(make_publication(number, bytes(MAX_ROW_BYTES // 10)), outcomes.append)
-
-    run_with_spool(tmp_path, scenario)
     assert outcomes == [SpoolOutcome.WRITTEN] * 50
-    assert read_remaining(tmp_path) == list(range(50))
+    assert await read_remaining(tmp_path) == list(range(50))
 
 
-def test_append_after_close_fails(tmp_path: Path) -> None:
-    async def scenario(spool: DiskSpool) -> None:
+async def test_append_after_close_fails(tmp_path: Path) -> None:
+    async with open_spool(tmp_path) as spool:
         await fill(spool, 1)
         (record,) = take_all(spool)
         await spool.close()
@@ -263,11 +251,10 @@ def test_append_after_close_fails(tmp_path: Path) -> None:
         spool.remove(record)  # a confirm that came late
         assert spool.read_next() is None
 
-    run_with_spool(tmp_path, scenario)
 
+async def test_failing_append_callback_does_not_affect_others(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
+    async with open_spool(tmp_path) as spool:
 
-def test_failing_append_callback_does_not_affect_others(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
-    async def scenario(spool: DiskSpool) -> None:
         def bad(_: SpoolOutcome) -> None:
             raise RuntimeError("from the test")
 
@@ -276,46 +263,42 @@ def test_failing_append_callback_does_not_affect_others(tmp_path: Path, caplog: 
         spool.append(make_publication(2), outcomes)
         assert await outcomes.wait_for_count(1) == [SpoolOutcome.WRITTEN]
         assert record_numbers(take_all(spool)) == [1, 2]
-
-    run_with_spool(tmp_path, scenario)
     assert "unhandled exception in a callback" in caplog.text
 
 
 # --- the directory ----------------------------------------------------------------------------------------------------------
 
 
-def test_spool_files_are_accessible_only_to_owner(tmp_path: Path) -> None:
+async def test_spool_files_are_accessible_only_to_owner(tmp_path: Path) -> None:
     directory = tmp_path / "deep" / "spool"
 
-    async def scenario(spool: DiskSpool) -> None:
+    async with open_spool(directory) as spool:
         await fill(spool, 1)
         assert stat.S_IMODE(directory.stat().st_mode) == 0o700
         assert {file.name: stat.S_IMODE(file.stat().st_mode) for file in directory.iterdir()} == {
             "lock": 0o600, "spool.db": 0o600, "spool.db-wal": 0o600,
         }  # fmt: skip
 
-    run_with_spool(directory, scenario)
 
-
-def test_symlinked_spool_file_is_rejected(tmp_path: Path) -> None:
+async def test_symlinked_spool_file_is_rejected(tmp_path: Path) -> None:
     directory = tmp_path / "spool"
-    run_with_spool(directory, lambda spool: fill(spool, 1))
+    async with open_spool(directory) as spool:
+        await fill(spool, 1)
     (directory / "spool.db").rename(tmp_path / "elsewhere")
     (directory / "spool.db").symlink_to(tmp_path / "elsewhere")
     with pytest.raises(StorageUnavailableError, match=r"spool\.db is a symbolic link"):
-        read_remaining(directory)
+        await read_remaining(directory)
 
 
-def test_second_process_cannot_open_spool(tmp_path: Path) -> None:
-    async def scenario(spool: DiskSpool) -> None:
+async def test_second_process_cannot_open_spool(tmp_path: Path) -> None:
+    async with open_spool(tmp_path):
         # A second descriptor is as good as a second process here: the lock is on the open file.
         with pytest.raises(
             StorageUnavailableError, match=f"{tmp_path} is in use by process {os.getpid()}: stop that process"
         ):
             DiskSpool(tmp_path, 2**20)
-
-    run_with_spool(tmp_path, scenario)
-    run_with_spool(tmp_path, lambda spool: fill(spool, 1))
+    async with open_spool(tmp_path) as spool:
+        await fill(spool, 1)
 
 
 def test_uncreatable_directory_raises_error_naming_path(tmp_path: Path) -> None:
@@ -345,34 +328,31 @@ def _corrupt_byte(file: Path, at: int) -> None:
     file.write_bytes(data)
 
 
-def test_corrupted_message_is_skipped_and_logged_once(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
-    run_with_spool(tmp_path, _fill_ten_rows)
+async def test_corrupted_message_is_skipped_and_logged_once(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
+    async with open_spool(tmp_path) as spool:
+        await _fill_ten_rows(spool)
     file = tmp_path / "spool.db"
     _corrupt_byte(file, file.read_bytes().index(b"<42>") + 100)
 
-    async def scenario(spool: DiskSpool) -> None:
+    async with open_spool(tmp_path) as spool:
         assert record_numbers(take_all(spool)) == [n for n in range(100) if n != 42]
         assert (spool.message_count, spool.lost_count) == (99, 1)
-
-    run_with_spool(tmp_path, scenario)
     assert f"1 messages in the spool are lost: the data in {tmp_path} is corrupt" in caplog.text
     assert "recoverable message IDs: m42" in caplog.text
     caplog.clear()
-    assert read_remaining(tmp_path) == [n for n in range(100) if n != 42]
+    assert await read_remaining(tmp_path) == [n for n in range(100) if n != 42]
     assert not caplog.text
 
 
-def test_corruption_of_removed_message_is_not_reported_as_loss(
+async def test_corruption_of_removed_message_is_not_reported_as_loss(
     tmp_path: Path, caplog: pytest.LogCaptureFixture
 ) -> None:
-    async def scenario(spool: DiskSpool) -> None:
+    async with open_spool(tmp_path) as spool:
         await _fill_ten_rows(spool)
         spool.remove(take_all(spool)[42])
-
-    run_with_spool(tmp_path, scenario)
     file = tmp_path / "spool.db"
     _corrupt_byte(file, file.read_bytes().index(b"<42>") + 100)
-    assert len(read_remaining(tmp_path)) == 99
+    assert len(await read_remaining(tmp_path)) == 99
     assert not caplog.text
 
 
@@ -391,46 +371,48 @@ def _corrupt_pages(file: Path) -> None:
 
 
 @pytest.mark.parametrize("corrupt", [_truncate, _corrupt_pages])
-def test_readable_messages_are_recovered_from_corrupted_file(
+async def test_readable_messages_are_recovered_from_corrupted_file(
     tmp_path: Path, corrupt: Corruption, caplog: pytest.LogCaptureFixture
 ) -> None:
-    run_with_spool(tmp_path, _fill_ten_rows)
+    async with open_spool(tmp_path) as spool:
+        await _fill_ten_rows(spool)
     corrupt(tmp_path / "spool.db")
 
-    async def scenario(spool: DiskSpool) -> list[int]:
+    async with open_spool(tmp_path) as spool:
         await fill(spool, 200)
         records = take_all(spool)
         assert all(r.publication.body == _body(n) for r, n in zip(records[:-1], record_numbers(records), strict=False))
         assert spool.message_count == len(records)
         assert spool.lost_count
-        return record_numbers(records)
-
-    found = run_with_spool(tmp_path, scenario)
+        found = record_numbers(records)
     assert found == sorted(found)
     assert 40 <= len(found) < 101
     assert found[-1] == 200
     assert " is corrupt (" in caplog.text or " was corrupt; " in caplog.text
     caplog.clear()
-    assert read_remaining(tmp_path) == found
+    assert await read_remaining(tmp_path) == found
     assert not caplog.text
 
 
-def test_unreadable_spool_file_is_renamed_and_replaced(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
-    run_with_spool(tmp_path, _fill_ten_rows)
+async def test_unreadable_spool_file_is_renamed_and_replaced(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
+    async with open_spool(tmp_path) as spool:
+        await _fill_ten_rows(spool)
     file = tmp_path / "spool.db"
     damaged = b"no database".ljust(4096) + file.read_bytes()[4096:]
     file.write_bytes(damaged)
-    run_with_spool(tmp_path, lambda spool: fill(spool, 7))
-    assert read_remaining(tmp_path) == [7]
+    async with open_spool(tmp_path) as spool:
+        await fill(spool, 7)
+    assert await read_remaining(tmp_path) == [7]
     assert (tmp_path / "spool.damaged").read_bytes() == damaged
     assert "`sqlite3" in caplog.text
 
 
-def test_spool_recovers_from_corruption_while_open(tmp_path: Path) -> None:
+async def test_spool_recovers_from_corruption_while_open(tmp_path: Path) -> None:
     """Cached pages are not reread, so the test uses a failure to make the spool reopen the file."""
-    run_with_spool(tmp_path, _fill_ten_rows)
+    async with open_spool(tmp_path) as spool:
+        await _fill_ten_rows(spool)
 
-    async def scenario(spool: DiskSpool) -> None:
+    async with open_spool(tmp_path) as spool:
         _corrupt_pages(tmp_path / "spool.db")
         records = take_all(spool)
         assert 70 <= len(records) < 100
@@ -445,13 +427,10 @@ def test_spool_recovers_from_corruption_while_open(tmp_path: Path) -> None:
         await eventually(is_writable)
         assert set(record_numbers(take_all(spool))) == {200}
 
-    run_with_spool(tmp_path, scenario)
 
-
-def test_spool_with_truncated_wal_recovers_to_last_complete_commit(tmp_path: Path) -> None:
+async def test_spool_with_truncated_wal_recovers_to_last_complete_commit(tmp_path: Path) -> None:
     """Simulates a power failure, after which only unacknowledged messages may be missing."""
-
-    async def scenario(spool: DiskSpool) -> None:
+    async with open_spool(tmp_path, limit=2**30) as spool:
         for number in range(8):
             await fill(spool, number)
         files = [(tmp_path / name).read_bytes() for name in ("spool.db", "spool.db-wal")]
@@ -463,8 +442,6 @@ def test_spool_with_truncated_wal_recovers_to_last_complete_commit(tmp_path: Pat
             (copy / "spool.db-wal").write_bytes(files[1][:size])
             await _check_prefix(copy, ends)
         assert ends == set(range(9))
-
-    run_with_spool(tmp_path, scenario, limit=2**30)
 
 
 async def _check_prefix(directory: Path, ends: set[int]) -> None:

@@ -1,7 +1,8 @@
 """Drives `meshq top` with simulated key presses, against an in-process control API."""
 
 import asyncio
-from collections.abc import Awaitable, Callable
+from collections.abc import AsyncIterator, Callable
+from contextlib import asynccontextmanager
 from typing import Any
 
 import pytest
@@ -61,33 +62,31 @@ class Servers:
         return (await self.registry.snapshot()).services["orders"].instances[0].state
 
 
-def run_top(test: Callable[[Servers, TopPilot], Awaitable[None]]) -> None:
-    async def run() -> None:
-        servers = Servers()
-        await servers.client.open()
-        await servers.client.declare(shared_topology() + service_topology("orders.v2") + service_topology("billing.v1"))
-        servers.publish("orders.v2.work")
-        for service, name, version in (("orders", "host-a", "2.1.0"), ("billing", "host-b", "1.0.0")):
-            parsed = parse_version(version)
-            await servers.registry.register(Instance(service, name, parsed, (parsed.major,), InstanceState.READY))
-        mesh = build_mesh(
-            servers.hub.connect(SERVICE), servers.registry, servers.list_queues, servers.clock, POLL_INTERVAL_SECONDS
-        )
-        control = ControlServer(mesh, dict, overview_interval=POLL_INTERVAL_SECONDS)
-        try:
-            api = ControlApiClient(f"http://127.0.0.1:{await control.start(0)}", "the control API")
-            async with TopApp(api).run_test(size=(80, 24)) as pilot:
-                await until(pilot, lambda: "orders" in screen_text(pilot))
-                await test(servers, pilot)
-        finally:
-            await control.close()
-            await servers.hub.close()
-
-    asyncio.run(run())
+@asynccontextmanager
+async def running_top() -> AsyncIterator[tuple[Servers, TopPilot]]:
+    servers = Servers()
+    await servers.client.open()
+    await servers.client.declare(shared_topology() + service_topology("orders.v2") + service_topology("billing.v1"))
+    servers.publish("orders.v2.work")
+    for service, name, version in (("orders", "host-a", "2.1.0"), ("billing", "host-b", "1.0.0")):
+        parsed = parse_version(version)
+        await servers.registry.register(Instance(service, name, parsed, (parsed.major,), InstanceState.READY))
+    mesh = build_mesh(
+        servers.hub.connect(SERVICE), servers.registry, servers.list_queues, servers.clock, POLL_INTERVAL_SECONDS
+    )
+    control = ControlServer(mesh, dict, overview_interval=POLL_INTERVAL_SECONDS)
+    try:
+        api = ControlApiClient(f"http://127.0.0.1:{await control.start(0)}", "the control API")
+        async with TopApp(api).run_test(size=(80, 24)) as pilot:
+            await until(pilot, lambda: "orders" in screen_text(pilot))
+            yield servers, pilot
+    finally:
+        await control.close()
+        await servers.hub.close()
 
 
-def test_top_opens_service_and_pauses_instance_after_confirmation() -> None:
-    async def test(servers: Servers, pilot: TopPilot) -> None:
+async def test_top_opens_service_and_pauses_instance_after_confirmation() -> None:
+    async with running_top() as (servers, pilot):
         assert [line.split()[:2] for line in screen_text(pilot).splitlines()[1:]] == [
             ["billing", "1.0.0"],
             ["orders", "2.1.0"],
@@ -108,11 +107,9 @@ def test_top_opens_service_and_pauses_instance_after_confirmation() -> None:
         assert isinstance(pilot.app, TopApp)
         assert str(pilot.app._render_detail()) == "paused by an operator until it is resumed"
 
-    run_top(test)
 
-
-def test_top_queues_view_supports_sorting_filtering_and_opening_a_row() -> None:
-    async def test(servers: Servers, pilot: TopPilot) -> None:
+async def test_top_queues_view_supports_sorting_filtering_and_opening_a_row() -> None:
+    async with running_top() as (servers, pilot):
         await pilot.press("2", "s")
         await until(pilot, lambda: screen_text(pilot).splitlines()[1].startswith("orders@2"))
         servers.publish("billing.v1.work")
@@ -130,13 +127,11 @@ def test_top_queues_view_supports_sorting_filtering_and_opening_a_row() -> None:
         await until(pilot, lambda: "billing" in screen_text(pilot))
         assert max(map(len, screen_text(pilot).splitlines())) <= 80
 
-    run_top(test)
 
-
-def test_errors_and_warnings_are_distinguishable_without_colour(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_errors_and_warnings_are_distinguishable_without_colour(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("NO_COLOR", "1")
 
-    async def test(servers: Servers, pilot: TopPilot) -> None:
+    async with running_top() as (servers, pilot):
         await servers.client.declare(service_topology("mailer.v1"))
         servers.publish("mailer.v1.work")
         await pilot.press("4")
@@ -145,8 +140,6 @@ def test_errors_and_warnings_are_distinguishable_without_colour(monkeypatch: pyt
         styles = [part.style for line in rows.render_lines(rows.size.region) for part in line if part.style]
         assert any(style.reverse for style in styles)
         assert all(colour is None or colour.is_default for style in styles for colour in (style.color, style.bgcolor))
-
-    run_top(test)
 
 
 @pytest.mark.parametrize("values", [(), (None, 0, 0), (1, 2, 4), tuple(range(100))])

@@ -1,8 +1,8 @@
 """The control API on an in-process embedded mesh: its views, its rules, and its responses during outages."""
 
-import asyncio
 import json
-from collections.abc import Awaitable, Callable
+from collections.abc import AsyncIterator, Awaitable, Callable
+from contextlib import asynccontextmanager
 from typing import Any, NamedTuple
 
 import pytest
@@ -131,55 +131,51 @@ class UnavailableRegistry:
 Get = Callable[..., Awaitable[ApiResponse]]
 
 
-def with_control(
-    scenario: Callable[[Get, EmbeddedRegistryHub], Awaitable[None]], *, registry: Any = None, listing_error: str = ""
-) -> None:
-    async def run() -> None:
-        clock = SystemClock()
-        hub, registry_hub = EmbeddedHub(None, clock), EmbeddedRegistryHub(clock)
-        service = hub.connect("orders")
-        await service.open()
-        await service.declare(service_topology("orders.v2"))
+@asynccontextmanager
+async def running_control(
+    *, registry: Any = None, listing_error: str = ""
+) -> AsyncIterator[tuple[Get, EmbeddedRegistryHub]]:
+    clock = SystemClock()
+    hub, registry_hub = EmbeddedHub(None, clock), EmbeddedRegistryHub(clock)
+    service = hub.connect("orders")
+    await service.open()
+    await service.declare(service_topology("orders.v2"))
 
-        async def list_queues() -> list[QueueStats]:
-            if listing_error:
-                raise OSError(listing_error)
-            return hub.stats(hub.queue_names)
+    async def list_queues() -> list[QueueStats]:
+        if listing_error:
+            raise OSError(listing_error)
+        return hub.stats(hub.queue_names)
 
-        registry_client, metrics = registry or registry_hub.connect(), PrometheusMetrics()
-        mesh = ControlledMesh(
-            hub.connect(SERVICE), registry_client, clock, metrics, list_queues, None, send_admin_request
+    registry_client, metrics = registry or registry_hub.connect(), PrometheusMetrics()
+    mesh = ControlledMesh(hub.connect(SERVICE), registry_client, clock, metrics, list_queues, None, send_admin_request)
+    control = ControlServer(mesh, lambda: {"mesh": "shop"})
+    port = await control.start(0)
+
+    async def get(target: str, method: str = "GET", host: str = "localhost", **headers: str) -> ApiResponse:
+        lines = [f"{method} {target} HTTP/1.1", f"Host: {host}", *(f"{n}: {v}" for n, v in headers.items())]
+        async with connected(port) as peer:
+            peer.send("\r\n".join([*lines, "", ""]).encode())
+            response = await peer.read_response()
+        return ApiResponse(
+            response.status,
+            (response.get(b"content-type") or b"").decode(),
+            response.body,
+            response.get(b"meshq-incomplete"),
         )
-        control = ControlServer(mesh, lambda: {"mesh": "shop"})
-        port = await control.start(0)
 
-        async def get(target: str, method: str = "GET", host: str = "localhost", **headers: str) -> ApiResponse:
-            lines = [f"{method} {target} HTTP/1.1", f"Host: {host}", *(f"{n}: {v}" for n, v in headers.items())]
-            async with connected(port) as peer:
-                peer.send("\r\n".join([*lines, "", ""]).encode())
-                response = await peer.read_response()
-            return ApiResponse(
-                response.status,
-                (response.get(b"content-type") or b"").decode(),
-                response.body,
-                response.get(b"meshq-incomplete"),
-            )
-
-        try:
-            await scenario(get, registry_hub)
-        finally:
-            await control.close()
-            await hub.close()
-
-    asyncio.run(run())
+    try:
+        yield get, registry_hub
+    finally:
+        await control.close()
+        await hub.close()
 
 
 def register(hub: EmbeddedRegistryHub) -> None:
     hub.register(Instance("orders", "host-a", Version(2, 0, 0), (2,), InstanceState.READY, "host:3600"))
 
 
-def test_registered_instance_appears_in_services_and_instances() -> None:
-    async def scenario(get: Get, hub: EmbeddedRegistryHub) -> None:
+async def test_registered_instance_appears_in_services_and_instances() -> None:
+    async with running_control() as (get, hub):
         assert (await get("/v1/services")).json == []
         register(hub)
         version = {"version": "2.0.0", "topic": "orders.v2", "instances": 1, "ready": 1, "states": {"ready": 1}}
@@ -198,11 +194,9 @@ def test_registered_instance_appears_in_services_and_instances() -> None:
         unknown = await get("/v1/services/other")
         assert (unknown.status, unknown.json["code"]) == (404, "unknown-service")
 
-    with_control(scenario)
 
-
-def test_queues_endpoint_filters_rows_and_status_reports_the_broker() -> None:
-    async def scenario(get: Get, hub: EmbeddedRegistryHub) -> None:
+async def test_queues_endpoint_filters_rows_and_status_reports_the_broker() -> None:
+    async with running_control() as (get, _):
         queue_rows = (await get("/v1/queues")).json
         assert [(row["topic"], row["kind"], row["ready"], row["dead"]) for row in queue_rows] == [
             ("orders.v2", "call", 0, 0),
@@ -217,27 +211,21 @@ def test_queues_endpoint_filters_rows_and_status_reports_the_broker() -> None:
         assert status["mesh"] == "shop"
         assert status["broker"] == {"publishing": True, "consuming": True, "error": ""}
 
-    with_control(scenario)
 
-
-def test_incomplete_header_is_set_if_the_broker_cannot_list_queues() -> None:
-    async def scenario(get: Get, hub: EmbeddedRegistryHub) -> None:
+async def test_incomplete_header_is_set_if_the_broker_cannot_list_queues() -> None:
+    async with running_control(listing_error="nobody answers") as (get, hub):
         register(hub)
         response = await get("/v1/queues")
         assert {row["queue"] for row in response.json} == {
             f"meshq.orders.v2.{kind}" for kind in ("call", "dead", "work")
         }
         assert (response.incomplete or b"").startswith(b"nobody answers, or enable the plugin there")
-
-    async def listing_works(get: Get, hub: EmbeddedRegistryHub) -> None:
+    async with running_control() as (get, _):
         assert (await get("/v1/queues")).incomplete is None
 
-    with_control(scenario, listing_error="nobody answers")
-    with_control(listing_works)
 
-
-def test_failed_call_returns_the_mesh_error_code() -> None:
-    async def scenario(get: Get, hub: EmbeddedRegistryHub) -> None:
+async def test_failed_call_returns_the_mesh_error_code() -> None:
+    async with running_control() as (get, hub):
         register(hub)
         rejected = await get("/v1/call/nobody/x")
         assert (rejected.status, rejected.json["code"]) == (404, "unknown-service")
@@ -246,11 +234,9 @@ def test_failed_call_returns_the_mesh_error_code() -> None:
         late = await get("/v1/call/orders/x", **{"Meshq-Timeout": "50ms"})
         assert (late.status, late.json["code"]) == (504, "deadline")
 
-    with_control(scenario)
 
-
-def test_event_log_stores_events_published_after_its_creation() -> None:
-    async def scenario(get: Get, _: EmbeddedRegistryHub) -> None:
+async def test_event_log_stores_events_published_after_its_creation() -> None:
+    async with running_control() as (get, _):
         csrf = {"Meshq-Api": "1"}
         assert (await get("/v1/logs/payments.settled@2", "PUT")).status == 403, "a web page could send that"
         created = await get("/v1/logs/payments.settled%402", "PUT", **csrf)
@@ -266,11 +252,9 @@ def test_event_log_stores_events_published_after_its_creation() -> None:
         assert (await get("/v1/logs/Payments", "PUT", **csrf)).status == 400
         assert (await get("/v1/logs/payments.settled", "GET", **csrf)).status == 405
 
-    with_control(scenario)
 
-
-def test_publish_endpoint_accepts_events_and_rejects_invalid_requests() -> None:
-    async def scenario(get: Get, _: EmbeddedRegistryHub) -> None:
+async def test_publish_endpoint_accepts_events_and_rejects_invalid_requests() -> None:
+    async with running_control() as (get, _):
         accepted = await get("/v1/publish/payments.settled@2", "POST", **{"Meshq-Key": "a"})
         assert (accepted.status, accepted.json["status"], accepted.json["topic"]) == (
             202,
@@ -282,8 +266,6 @@ def test_publish_endpoint_accepts_events_and_rejects_invalid_requests() -> None:
         assert (await get("/v1/publish/payments.settled")).status == 405
         foreign = await get("/v1/publish/payments.settled", "POST", Origin="http://evil.example")
         assert foreign.status == 403
-
-    with_control(scenario)
 
 
 @pytest.mark.parametrize(
@@ -303,29 +285,23 @@ def test_publish_endpoint_accepts_events_and_rejects_invalid_requests() -> None:
         ("/", "GET", "localhost", {}, 200),
     ],
 )
-def test_invalid_host_origin_method_or_path_gets_the_matching_http_error_status(
+async def test_invalid_host_origin_method_or_path_gets_the_matching_http_error_status(
     target: str, method: str, host: str, headers: dict[str, str], status: int
 ) -> None:
-    async def scenario(get: Get, hub: EmbeddedRegistryHub) -> None:
+    async with running_control() as (get, _):
         assert (await get(target, method, host, **headers)).status == status
 
-    with_control(scenario)
 
-
-def test_registry_outage_makes_services_endpoint_return_503_but_not_queues_endpoint() -> None:
-    async def scenario(get: Get, hub: EmbeddedRegistryHub) -> None:
+async def test_registry_outage_makes_services_endpoint_return_503_but_not_queues_endpoint() -> None:
+    async with running_control(registry=UnavailableRegistry()) as (get, _):
         response = await get("/v1/services")
         assert (response.status, response.json["code"]) == (503, "unavailable")
         assert "the registry is away" in response.json["detail"]
         assert {row["topic"] for row in (await get("/v1/queues")).json} == {"orders.v2"}
 
-    with_control(scenario, registry=UnavailableRegistry())
 
-
-def test_services_endpoint_responds_with_json() -> None:
-    async def scenario(get: Get, hub: EmbeddedRegistryHub) -> None:
+async def test_services_endpoint_responds_with_json() -> None:
+    async with running_control() as (get, _):
         response = await get("/v1/services")
         assert response.content_type == "application/json"
         assert json.loads(response.body) == []
-
-    with_control(scenario)

@@ -1,6 +1,5 @@
 """`meshq retire` is rejected while anything uses the version, and succeeds otherwise."""
 
-import asyncio
 from collections.abc import Collection, Sequence
 from typing import cast
 
@@ -264,7 +263,7 @@ class UndeletingBroker:
         return [QueueStats(name, 0, 0, 0) for name in queues if name not in self._silent]
 
 
-def retire_with_undeleting_broker(
+async def retire_with_undeleting_broker(
     silent: Collection[str], lists: list[list[str] | None]
 ) -> tuple[Retirement, list[list[str] | None]]:
     """Retire a version with one queue, given successive queue lists. Return the result and the unused lists."""
@@ -273,15 +272,12 @@ def retire_with_undeleting_broker(
         names = lists.pop(0) if len(lists) > 1 else lists[0]
         return None if names is None else [QueueStats(name, 0, 0, 0) for name in names]
 
-    async def run() -> Retirement:
-        clock = SystemClock()
-        cache = RegistryCache(EmbeddedRegistryHub(clock).connect())
-        broker = cast(Broker, UndeletingBroker(silent))
-        outcome = await VersionRetirer(cache, lambda: broker, listed, clock).retire(ServiceMajor("orders", 1))
-        await cache.close()
-        return outcome
-
-    return asyncio.run(run()), lists
+    clock = SystemClock()
+    cache = RegistryCache(EmbeddedRegistryHub(clock).connect())
+    broker = cast(Broker, UndeletingBroker(silent))
+    outcome = await VersionRetirer(cache, lambda: broker, listed, clock).retire(ServiceMajor("orders", 1))
+    await cache.close()
+    return outcome, lists
 
 
 @pytest.mark.parametrize(
@@ -292,20 +288,22 @@ def retire_with_undeleting_broker(
         (QUEUES, [None], DELETION_UNKNOWN_MESSAGE),
     ],
 )
-def test_retire_fails_if_queue_deletion_is_not_confirmed(
+async def test_retire_fails_if_queue_deletion_is_not_confirmed(
     monkeypatch: pytest.MonkeyPatch, silent: list[str], after: list[list[str] | None], detail: str
 ) -> None:
     monkeypatch.setattr(retire, "DELETION_POLL_INTERVAL_SECONDS", 0)
-    outcome, _ = retire_with_undeleting_broker(silent, [QUEUES[:1], *after])
+    outcome, _ = await retire_with_undeleting_broker(silent, [QUEUES[:1], *after])
     assert not outcome.retired
     assert [(reason.kind, reason.name, reason.detail) for reason in outcome.reasons] == [
         ("messages", QUEUES[0], detail)
     ]
 
 
-def test_retire_waits_until_the_management_api_stops_listing_deleted_queues(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_retire_waits_until_the_management_api_stops_listing_deleted_queues(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
     monkeypatch.setattr(retire, "DELETION_POLL_INTERVAL_SECONDS", 0)
-    outcome, lists = retire_with_undeleting_broker(QUEUES, [QUEUES[:1], QUEUES[:1], QUEUES[:1], []])
+    outcome, lists = await retire_with_undeleting_broker(QUEUES, [QUEUES[:1], QUEUES[:1], QUEUES[:1], []])
     assert (outcome.retired, outcome.reasons, lists) == (True, [], [[]])
 
 

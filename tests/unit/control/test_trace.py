@@ -215,7 +215,7 @@ def test_time_in_the_dead_letter_queue_is_not_counted_as_queue_wait() -> None:
         assert steps[-1]["text"] == "attempt 1 after replay 1: the app returned 200"
 
 
-def test_trace_lists_unresponsive_sidecars_and_ignores_invalid_journal_entries() -> None:
+async def test_trace_lists_unresponsive_sidecars_and_ignores_invalid_journal_entries() -> None:
     hostile = [
         *(sent_step(id=message_id) for message_id in ("another-message", f"{ID}-longer")),
         *(
@@ -258,9 +258,9 @@ def test_trace_lists_unresponsive_sidecars_and_ignores_invalid_journal_entries()
     def dead() -> DeadLetterManager:
         raise UnavailableError("the broker is away")
 
-    result = asyncio.run(
-        TraceCollector(send_request, get_snapshot, find_job, dead, queues, Journal(), ManualClock()).get_trace(ID)
-    )
+    result = await TraceCollector(
+        send_request, get_snapshot, find_job, dead, queues, Journal(), ManualClock()
+    ).get_trace(ID)
     assert [(step["step"], step["by"]) for step in result["steps"]] == [("sent", "shop/1.0.0/s-1")]
     assert result["unresponsive"] == [
         "shop/1.0.0/s-2",

@@ -251,20 +251,17 @@ def test_output_retains_last_lines_of_each_app() -> None:
         (RestartPolicy.NEVER, 3, False),
     ],
 )
-def test_exited_process_is_restarted_according_to_restart_policy(
+async def test_exited_process_is_restarted_according_to_restart_policy(
     tmp_path: Path, restart: RestartPolicy, code: int, restarts: bool
 ) -> None:
-    async def scenario() -> None:
-        messages: asyncio.Queue[tuple[str, bool]] = asyncio.Queue()
-        command = [checks.SHELL, "-c", f"exit {code}"]
-        on_status = lambda text, is_error: messages.put_nowait((text, is_error))
-        process = SupervisedProcess(command, tmp_path, {}, print, on_status, ProcessReaper(), SystemClock(), restart)
-        process.start()
-        text, is_error = await asyncio.wait_for(messages.get(), 60)
-        assert ("starting again" in text, process.has_finished) == (restarts, not restarts)
-        assert is_error == (restarts or code != 0)
-        await asyncio.wait_for(process.terminate(), 60)
-        await process.close()
-        assert (process.exit_code, process.start_count) == (code, 1)
-
-    asyncio.run(scenario())
+    messages: asyncio.Queue[tuple[str, bool]] = asyncio.Queue()
+    command = [checks.SHELL, "-c", f"exit {code}"]
+    on_status = lambda text, is_error: messages.put_nowait((text, is_error))
+    process = SupervisedProcess(command, tmp_path, {}, print, on_status, ProcessReaper(), SystemClock(), restart)
+    process.start()
+    text, is_error = await asyncio.wait_for(messages.get(), 60)
+    assert ("starting again" in text, process.has_finished) == (restarts, not restarts)
+    assert is_error == (restarts or code != 0)
+    await asyncio.wait_for(process.terminate(), 60)
+    await process.close()
+    assert (process.exit_code, process.start_count) == (code, 1)

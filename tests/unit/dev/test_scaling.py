@@ -136,119 +136,101 @@ async def scaled_worker(folder: Path, **more: Any) -> AsyncIterator[ScaledWorker
         yield harness
 
 
-def test_replica_count_follows_scaling_signal(tmp_path: Path) -> None:
-    async def scenario() -> list[int]:
-        async with scaled_worker(tmp_path) as harness:
-            harness.set_desired(None)
-            assert harness.replicas.all == [], "nothing is known, and so nothing changes"
-            harness.set_desired(2)
-            await harness.until(lambda: harness.ready == ["worker/1", "worker/2"])
-            await harness.until(lambda: "worker: 0 -> 2 replicas: 12.5 messages a second come" in harness.text)
-            (about,) = harness.scaler.as_json()
-            assert (about["replicas"], about["terminating"], about["desired"]) == (2, 0, 2)
-            assert [each["name"] for each in map(Replica.as_json, harness.replicas.all)] == ["worker/1", "worker/2"]
-            pids = harness.pids
-            harness.set_desired(9)
-            await harness.until(lambda: len(harness.ready) == 3)
-            await harness.until(lambda: "worker: 2 -> 3 replicas" in harness.text)
-            harness.set_desired(0)
-            assert harness.scaler.as_json()[0]["terminating"] == 3
-            await harness.until(lambda: not harness.replicas.all and "worker: 3 -> 0 replicas" in harness.text)
-            known = (await harness.backends.mesh.registry_cache.fetch()).services["worker"]
-            assert known.instances == ()
-            return pids
-
-    wait_for_exit(asyncio.run(scenario()))
+async def test_replica_count_follows_scaling_signal(tmp_path: Path) -> None:
+    async with scaled_worker(tmp_path) as harness:
+        harness.set_desired(None)
+        assert harness.replicas.all == [], "nothing is known, and so nothing changes"
+        harness.set_desired(2)
+        await harness.until(lambda: harness.ready == ["worker/1", "worker/2"])
+        await harness.until(lambda: "worker: 0 -> 2 replicas: 12.5 messages a second come" in harness.text)
+        (about,) = harness.scaler.as_json()
+        assert (about["replicas"], about["terminating"], about["desired"]) == (2, 0, 2)
+        assert [each["name"] for each in map(Replica.as_json, harness.replicas.all)] == ["worker/1", "worker/2"]
+        pids = harness.pids
+        harness.set_desired(9)
+        await harness.until(lambda: len(harness.ready) == 3)
+        await harness.until(lambda: "worker: 2 -> 3 replicas" in harness.text)
+        harness.set_desired(0)
+        assert harness.scaler.as_json()[0]["terminating"] == 3
+        await harness.until(lambda: not harness.replicas.all and "worker: 3 -> 0 replicas" in harness.text)
+        known = (await harness.backends.mesh.registry_cache.fetch()).services["worker"]
+        assert known.instances == ()
+    wait_for_exit(pids)
 
 
-def test_terminating_replica_finishes_in_flight_message_before_its_ports_are_reused(tmp_path: Path) -> None:
-    async def scenario() -> None:
-        async with scaled_worker(tmp_path) as harness, asyncio.TaskGroup() as tasks:
+async def test_terminating_replica_finishes_in_flight_message_before_its_ports_are_reused(tmp_path: Path) -> None:
+    async with scaled_worker(tmp_path) as harness, asyncio.TaskGroup() as tasks:
+        harness.set_desired(1)
+        await harness.until(lambda: harness.ready)
+        blocked_call = tasks.create_task(harness.call("/held"))
+        await harness.until(lambda: "begins" in harness.text)
+        (busy_replica,) = harness.replicas.all
+        harness.set_desired(0)
+        assert busy_replica.terminating
+        harness.set_desired(3)
+        await harness.until(lambda: len(harness.ready) == 3)
+        assert harness.scaler.as_json()[0]["replicas"] == 2, "the third place is not free yet"
+        assert busy_replica.app.pid is not None
+        harness.release_request()
+        assert await blocked_call == 200
+        await harness.until(lambda: harness.text.count("finished") == 1)
+        await harness.until(lambda: busy_replica not in harness.replicas.all and len(harness.ready) == 3)
+
+
+async def test_scale_down_removes_idle_replica_first(tmp_path: Path) -> None:
+    async with scaled_worker(tmp_path) as harness, asyncio.TaskGroup() as tasks:
+        harness.set_desired(2)
+        await harness.until(lambda: len(harness.ready) == 2)
+        blocked_call = tasks.create_task(harness.call("/held"))
+        await harness.until(lambda: "begins" in harness.text)
+        (busy,) = [replica for replica in harness.replicas.all if replica.sidecar.in_flight]
+        harness.set_desired(1)
+        await harness.until(lambda: harness.replicas.all == [busy])
+        harness.release_request()
+        assert await blocked_call == 200
+
+
+async def test_replica_port_conflict_is_reported_once_and_the_start_is_retried(tmp_path: Path) -> None:
+    first = free_port_block()
+    async with scaled_worker(tmp_path, sidecarPort=first) as harness:
+        with closing(create_server(("127.0.0.1", first))):
             harness.set_desired(1)
-            await harness.until(lambda: harness.ready)
-            blocked_call = tasks.create_task(harness.call("/held"))
-            await harness.until(lambda: "begins" in harness.text)
-            (busy_replica,) = harness.replicas.all
-            harness.set_desired(0)
-            assert busy_replica.terminating
-            harness.set_desired(3)
-            await harness.until(lambda: len(harness.ready) == 3)
-            assert harness.scaler.as_json()[0]["replicas"] == 2, "the third place is not free yet"
-            assert busy_replica.app.pid is not None
-            harness.release_request()
-            assert await blocked_call == 200
-            await harness.until(lambda: harness.text.count("finished") == 1)
-            await harness.until(lambda: busy_replica not in harness.replicas.all and len(harness.ready) == 3)
-
-    asyncio.run(scenario())
-
-
-def test_scale_down_removes_idle_replica_first(tmp_path: Path) -> None:
-    async def scenario() -> None:
-        async with scaled_worker(tmp_path) as harness, asyncio.TaskGroup() as tasks:
-            harness.set_desired(2)
-            await harness.until(lambda: len(harness.ready) == 2)
-            blocked_call = tasks.create_task(harness.call("/held"))
-            await harness.until(lambda: "begins" in harness.text)
-            (busy,) = [replica for replica in harness.replicas.all if replica.sidecar.in_flight]
             harness.set_desired(1)
-            await harness.until(lambda: harness.replicas.all == [busy])
-            harness.release_request()
-            assert await blocked_call == 200
-
-    asyncio.run(scenario())
-
-
-def test_replica_port_conflict_is_reported_once_and_the_start_is_retried(tmp_path: Path) -> None:
-    async def scenario() -> None:
-        first = free_port_block()
-        async with scaled_worker(tmp_path, sidecarPort=first) as harness:
-            with closing(create_server(("127.0.0.1", first))):
-                harness.set_desired(1)
-                harness.set_desired(1)
-                await harness.until(
-                    lambda: f"failed to start: port {first} (the sidecar of worker/1) is in use" in harness.text
-                )
-                assert harness.replicas.all == []
-            harness.set_desired(1)
-            await harness.until(lambda: harness.ready == ["worker/1"] and "0 -> 1 replicas" in harness.text)
-            assert harness.text.count("failed to start") == harness.text.count("->") == 1
-
-    asyncio.run(scenario())
+            await harness.until(
+                lambda: f"failed to start: port {first} (the sidecar of worker/1) is in use" in harness.text
+            )
+            assert harness.replicas.all == []
+        harness.set_desired(1)
+        await harness.until(lambda: harness.ready == ["worker/1"] and "0 -> 1 replicas" in harness.text)
+        assert harness.text.count("failed to start") == harness.text.count("->") == 1
 
 
-def test_closing_the_scaler_during_scaling_lets_the_in_flight_call_finish(tmp_path: Path) -> None:
-    async def scenario() -> list[int]:
-        async with scaled_worker(tmp_path) as harness, asyncio.TaskGroup() as tasks:
-            harness.set_desired(2)
-            await harness.until(lambda: len(harness.ready) == 2)
-            blocked_call = tasks.create_task(harness.call("/held"))
-            await harness.until(lambda: "begins" in harness.text)
-            harness.set_desired(0)
-            harness.set_desired(2)
-            await harness.scaler.close()
-            harness.set_desired(3)
-            assert len(harness.replicas.all) <= 3, "nothing is started any more"
-            pids = harness.pids
-            harness.release_request()
-            await asyncio.gather(*(replica.drain() for replica in harness.replicas.all))
-            assert await blocked_call == 200
-            return pids
-
-    wait_for_exit(asyncio.run(scenario()))
+async def test_closing_the_scaler_during_scaling_lets_the_in_flight_call_finish(tmp_path: Path) -> None:
+    async with scaled_worker(tmp_path) as harness, asyncio.TaskGroup() as tasks:
+        harness.set_desired(2)
+        await harness.until(lambda: len(harness.ready) == 2)
+        blocked_call = tasks.create_task(harness.call("/held"))
+        await harness.until(lambda: "begins" in harness.text)
+        harness.set_desired(0)
+        harness.set_desired(2)
+        await harness.scaler.close()
+        harness.set_desired(3)
+        assert len(harness.replicas.all) <= 3, "nothing is started any more"
+        pids = harness.pids
+        harness.release_request()
+        await asyncio.gather(*(replica.drain() for replica in harness.replicas.all))
+        assert await blocked_call == 200
+    wait_for_exit(pids)
 
 
-def test_replica_that_serves_intercepted_ports_for_all_replicas_is_removed_last(tmp_path: Path) -> None:
-    async def scenario() -> None:
-        async with scaled_worker(tmp_path, intercept={free_port_block() + 99: "worker@1"}) as harness:
-            harness.set_desired(3)
-            first, second, third = harness.replicas.all
-            await harness.until(lambda: len(harness.ready) == 3)
-            assert select_replicas_to_remove(harness.replicas.all, 2) == [third, second]
-            assert select_replicas_to_remove(harness.replicas.all, 3) == [third, second, first]
-            # Also beside a busy replica that has ports of its own, for the URLs of other services.
-            spec = replace(second.spec, intercept={free_port_block(): parse_address("other")})
-            busy: Any = SimpleNamespace(spec=spec, sidecar=SimpleNamespace(in_flight=1))
-            assert select_replicas_to_remove([first, busy], 1) == [busy]
-
-    asyncio.run(scenario())
+async def test_replica_that_serves_intercepted_ports_for_all_replicas_is_removed_last(tmp_path: Path) -> None:
+    async with scaled_worker(tmp_path, intercept={free_port_block() + 99: "worker@1"}) as harness:
+        harness.set_desired(3)
+        first, second, third = harness.replicas.all
+        await harness.until(lambda: len(harness.ready) == 3)
+        assert select_replicas_to_remove(harness.replicas.all, 2) == [third, second]
+        assert select_replicas_to_remove(harness.replicas.all, 3) == [third, second, first]
+        # Also beside a busy replica that has ports of its own, for the URLs of other services.
+        spec = replace(second.spec, intercept={free_port_block(): parse_address("other")})
+        busy: Any = SimpleNamespace(spec=spec, sidecar=SimpleNamespace(in_flight=1))
+        assert select_replicas_to_remove([first, busy], 1) == [busy]

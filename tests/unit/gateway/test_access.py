@@ -31,7 +31,7 @@ from meshq.interfaces import StoreUnavailableError
 from meshq.registry.embedded.store import EmbeddedStore
 from meshq.runtime.clock import ManualClock
 from tests.support.fakes.doubles import until
-from tests.support.gateway import RunningGateway, poll_until, run
+from tests.support.gateway import RunningGateway, poll_until
 from tests.support.gateway_cluster import RecordingApp
 from tests.support.http_tools import running_server
 
@@ -59,7 +59,7 @@ def test_networks_allow_list_rejects_other_addresses() -> None:
     assert b"access.networks of shop does not allow 11.0.0.1" in rejection.body
 
 
-def test_non_canonical_forms_of_restricted_path_cannot_bypass_access_rules(tmp_path: Path) -> None:
+async def test_non_canonical_forms_of_restricted_path_cannot_bypass_access_rules(tmp_path: Path) -> None:
     text = """
 listeners: [{port: PORT}]
 routes:
@@ -72,12 +72,9 @@ routes:
     expected = {"/admin": 403, "/Metrics": 500, "/Orders/": 200, "/Administrator": 200, "/admin/Login": 200}
     expected |= dict.fromkeys(("/ADMIN/users", "/%41dmin", "/admin#x", "/;%2fx/admin", "/metrics", "/Metrics/"), 400)
 
-    async def scenario() -> None:
-        async with RunningGateway(tmp_path, text) as gateway:
-            await gateway.start_service("orders")
-            assert {path: (await gateway.request(f"GET {path}")).status for path in expected} == expected
-
-    run(scenario())
+    async with RunningGateway(tmp_path, text) as gateway:
+        await gateway.start_service("orders")
+        assert {path: (await gateway.request(f"GET {path}")).status for path in expected} == expected
 
 
 def test_api_key_is_accepted_as_basic_auth_or_bearer_token_or_x_api_key_header(tmp_path: Path) -> None:
@@ -164,42 +161,39 @@ class FlakyStore(EmbeddedStore):
         return await super().add_usage(service, usage_seconds)
 
 
-def test_gateways_share_rate_limit_and_count_locally_while_store_is_unavailable(
+async def test_gateways_share_rate_limit_and_count_locally_while_store_is_unavailable(
     caplog: pytest.LogCaptureFixture,
 ) -> None:
     caplog.set_level("INFO", "meshq.gateway.rate_limit")
     clock = ManualClock()
     limit = ClientRateLimit.model_validate({"requests": 4, "per": "1m"})
 
-    async def scenario() -> None:
-        store = FlakyStore(clock)
-        gateways = [SharedRateLimits(store, "gateway", clock.monotonic) for _ in range(2)]
-        here, there = (RateLimiter(limit, "routes[0]", "access.rate of shop", each) for each in gateways)
+    store = FlakyStore(clock)
+    gateways = [SharedRateLimits(store, "gateway", clock.monotonic) for _ in range(2)]
+    here, there = (RateLimiter(limit, "routes[0]", "access.rate of shop", each) for each in gateways)
 
-        def passes(rate: RateLimiter, client: str = "ann") -> bool:
-            return rate.check(client, clock.monotonic()) is None
+    def passes(rate: RateLimiter, client: str = "ann") -> bool:
+        return rate.check(client, clock.monotonic()) is None
 
-        assert [passes(here) for _ in range(3)] == [True] * 3
-        await until(lambda: store._get(f"rate:gateway:{here.store_key('ann')}", float))
-        assert passes(there)
-        await until(lambda: there._refill_times_by_client["ann"] >= clock.monotonic() + 60)
-        assert not passes(there), "with its first request it has learned of the others"
-        assert passes(there, "bob")
-        clock.advance(15)
-        assert [passes(there) for _ in range(2)] == [True, False]
-        # While the store is unavailable, each gateway counts separately.
-        store.unavailable = True
-        assert [passes(each, "eve") for each in (here, there) for _ in range(5)] == [*[True] * 4, False] * 2
-        await until(lambda: len(caplog.messages) == 2)
-        assert "each replica enforces them separately" in caplog.messages[0]
-        store.unavailable = False
-        assert passes(here, "joe")
-        await until(lambda: len(caplog.messages) == 3)
-        assert "synchronised between replicas again" in caplog.messages[2]
-        for each in gateways:
-            await each.close()
-
-    asyncio.run(scenario())
+    assert [passes(here) for _ in range(3)] == [True] * 3
+    await until(lambda: store._get(f"rate:gateway:{here.store_key('ann')}", float))
+    assert passes(there)
+    await until(lambda: there._refill_times_by_client["ann"] >= clock.monotonic() + 60)
+    assert not passes(there), "with its first request it has learned of the others"
+    assert passes(there, "bob")
+    clock.advance(15)
+    assert [passes(there) for _ in range(2)] == [True, False]
+    # While the store is unavailable, each gateway counts separately.
+    store.unavailable = True
+    assert [passes(each, "eve") for each in (here, there) for _ in range(5)] == [*[True] * 4, False] * 2
+    await until(lambda: len(caplog.messages) == 2)
+    assert "each replica enforces them separately" in caplog.messages[0]
+    store.unavailable = False
+    assert passes(here, "joe")
+    await until(lambda: len(caplog.messages) == 3)
+    assert "synchronised between replicas again" in caplog.messages[2]
+    for each in gateways:
+        await each.close()
 
 
 def get_cors_headers(cors: CorsPolicy, origin: bytes | None) -> dict[bytes, bytes]:
@@ -311,32 +305,29 @@ def test_only_valid_tokens_from_configured_issuer_are_accepted(tmp_path: Path) -
         guards.create(AccessRules.model_validate({"tokens": {**rules, "jwks": "wrong"}}), "shop", tmp_path)
 
 
-def test_tokens_get_503_until_the_keys_can_be_downloaded(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_tokens_get_503_until_the_keys_can_be_downloaded(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("meshq.gateway.jwt_auth.UNKNOWN_KEY_REFRESH_INTERVAL_SECONDS", 0)
     key, issuer = rsa.generate_private_key(65537, 2048), RecordingApp(b"<html>maintenance</html>")
     # Like Microsoft Entra ID's keys, this one does not name an algorithm.
     keys = {"keys": [jwt.algorithms.RSAAlgorithm.to_jwk(key.public_key(), as_dict=True) | {"kid": "k1"}]}
     request = f"GET /\nAuthorization: Bearer {create_token(key, algorithm='PS384').decode()}"
 
-    async def scenario() -> None:
-        async with running_server(issuer) as (_, port):
-            tokens = f"{{issuer: 'https://login.example/', jwks: 'http://127.0.0.1:{port}/', allowHttp: true}}"
-            routes = f"[{{access: {{tokens: {tokens}}}, rules: [{{backendRefs: [orders]}}]}}]"
-            async with RunningGateway(tmp_path, f"listeners: [{{port: PORT}}]\nroutes: {routes}") as gateway:
+    async with running_server(issuer) as (_, port):
+        tokens = f"{{issuer: 'https://login.example/', jwks: 'http://127.0.0.1:{port}/', allowHttp: true}}"
+        routes = f"[{{access: {{tokens: {tokens}}}, rules: [{{backendRefs: [orders]}}]}}]"
+        async with RunningGateway(tmp_path, f"listeners: [{{port: PORT}}]\nroutes: {routes}") as gateway:
 
-                async def is_accepted() -> bool:
-                    return (await gateway.request(request)).status == 200
+            async def is_accepted() -> bool:
+                return (await gateway.request(request)).status == 200
 
-                await gateway.start_service("orders")
-                assert [(await gateway.request(head)).status for head in (request, "GET /")] == [503, 401]
-                issuer.response = HttpResponse(200, [], json.dumps(keys).encode())
-                await poll_until(is_accepted)
-
-    run(scenario())
+            await gateway.start_service("orders")
+            assert [(await gateway.request(head)).status for head in (request, "GET /")] == [503, 401]
+            issuer.response = HttpResponse(200, [], json.dumps(keys).encode())
+            await poll_until(is_accepted)
     assert issuer.headers["user-agent"].startswith("meshq/")
 
 
-def test_token_with_a_new_key_waits_for_the_download(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_token_with_a_new_key_waits_for_the_download(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     old, new = (ec.generate_private_key(ec.SECP256R1()) for _ in range(2))
     issuer = RecordingApp()
 
@@ -344,20 +335,17 @@ def test_token_with_a_new_key_waits_for_the_download(tmp_path: Path, monkeypatch
         write_keys(file := tmp_path / "jwks.json", **keys)
         issuer.response = HttpResponse(200, [(b"Content-Encoding", b"gzip")], gzip.compress(file.read_bytes()))
 
-    async def scenario() -> None:
-        publish(k1=old)
-        async with running_server(issuer) as (_, port):
-            tokens = f"{{issuer: 'https://login.example/', jwks: 'http://127.0.0.1:{port}/', allowHttp: true}}"
-            routes = f"[{{access: {{tokens: {tokens}}}, rules: [{{backendRefs: [orders]}}]}}]"
-            async with RunningGateway(tmp_path, f"listeners: [{{port: PORT}}]\nroutes: {routes}") as gateway:
-                await gateway.start_service("orders")
-                publish(k1=old, k2=new)
-                monkeypatch.setattr("meshq.gateway.jwt_auth.UNKNOWN_KEY_REFRESH_INTERVAL_SECONDS", 0)
-                request = f"POST /\nAuthorization: Bearer {create_token(new, 'k2').decode()}"
-                responses = await asyncio.gather(*(gateway.request(request, b"body") for _ in range(5)))
-                assert {(response.status, response.body) for response in responses} == {(200, b"body")}
-
-    run(scenario())
+    publish(k1=old)
+    async with running_server(issuer) as (_, port):
+        tokens = f"{{issuer: 'https://login.example/', jwks: 'http://127.0.0.1:{port}/', allowHttp: true}}"
+        routes = f"[{{access: {{tokens: {tokens}}}, rules: [{{backendRefs: [orders]}}]}}]"
+        async with RunningGateway(tmp_path, f"listeners: [{{port: PORT}}]\nroutes: {routes}") as gateway:
+            await gateway.start_service("orders")
+            publish(k1=old, k2=new)
+            monkeypatch.setattr("meshq.gateway.jwt_auth.UNKNOWN_KEY_REFRESH_INTERVAL_SECONDS", 0)
+            request = f"POST /\nAuthorization: Bearer {create_token(new, 'k2').decode()}"
+            responses = await asyncio.gather(*(gateway.request(request, b"body") for _ in range(5)))
+            assert {(response.status, response.body) for response in responses} == {(200, b"body")}
 
 
 @pytest.mark.parametrize("key_id", [{"kid": "k1"}, {}])
@@ -385,7 +373,7 @@ def test_signing_key_is_found_among_keys_with_the_same_or_no_id(key_id: dict[str
         ("http", "/", "too many redirects"),
     ],
 )
-def test_jwks_download_rejects_unsafe_redirect(
+async def test_jwks_download_rejects_unsafe_redirect(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, scheme: str, location: str, error: str
 ) -> None:
     authority, tls, issuer = trustme.CA(), ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER), RecordingApp()
@@ -395,15 +383,12 @@ def test_jwks_download_rejects_unsafe_redirect(
     monkeypatch.setenv("no_proxy", "127.0.0.1")
     issuer.response = HttpResponse(302, [(b"Location", location.encode())])
 
-    async def scenario() -> None:
-        async with running_server(issuer) as (server, port):
-            if scheme == "https":
-                port = await server.listen("127.0.0.1", 0, issuer, tls)
-            keys = JwksKeySet(f"{scheme}://127.0.0.1:{port}/", float)
-            await keys.refresh()
-            assert error in keys.error
-
-    run(scenario())
+    async with running_server(issuer) as (server, port):
+        if scheme == "https":
+            port = await server.listen("127.0.0.1", 0, issuer, tls)
+        keys = JwksKeySet(f"{scheme}://127.0.0.1:{port}/", float)
+        await keys.refresh()
+        assert error in keys.error
 
 
 @pytest.mark.parametrize(
@@ -465,7 +450,7 @@ routes:
     ]
 
 
-def test_remote_jwks_is_refreshed_every_five_minutes_or_sooner_on_unknown_key_id(
+async def test_remote_jwks_is_refreshed_every_five_minutes_or_sooner_on_unknown_key_id(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     clock, file = ManualClock(), tmp_path / "jwks.json"
@@ -476,25 +461,25 @@ def test_remote_jwks_is_refreshed_every_five_minutes_or_sooner_on_unknown_key_id
     rules = {"issuer": "https://login.example/", "jwks": "https://login.example/keys"}
     access_guard = guards.create(AccessRules.model_validate({"tokens": rules}), "shop", Path())
 
-    def statuses_after(seconds: float, *tokens: bytes) -> list[int]:
+    async def statuses_after(seconds: float, *tokens: bytes) -> list[int]:
         assert access_guard is not None
         clock.advance(seconds)
         if access_guard.key_set is not None and access_guard.key_set.is_stale:
-            run(access_guard.key_set.refresh())
+            await access_guard.key_set.refresh()
         return [get_status(access_guard.admit([(b"Authorization", b"Bearer " + each)], "::1")) for each in tokens]
 
-    assert statuses_after(
+    assert await statuses_after(
         0, create_token(old), create_token(old, iss=None), create_token(old, exp=time.time() - 60)
     ) == [200, 401, 401]
     write_keys(file, k1=old, k2=new)
-    assert statuses_after(4, create_token(new, "k2")) == [401]
-    assert statuses_after(1.1, create_token(new, "k2")) == [200]
+    assert await statuses_after(4, create_token(new, "k2")) == [401]
+    assert await statuses_after(1.1, create_token(new, "k2")) == [200]
     write_keys(file, k2=new)
-    assert statuses_after(299, create_token(old)) == [200]
-    assert statuses_after(1.1, create_token(old)) == [401]
+    assert await statuses_after(299, create_token(old)) == [200]
+    assert await statuses_after(1.1, create_token(old)) == [401]
     file.unlink()
-    assert statuses_after(301, create_token(new, "k2")) == [200], "a failed download keeps the keys"
-    assert statuses_after(0, create_token(new, "k3")) == [503], "the issuer may have published this key"
+    assert await statuses_after(301, create_token(new, "k2")) == [200], "a failed download keeps the keys"
+    assert await statuses_after(0, create_token(new, "k3")) == [503], "the issuer may have published this key"
 
 
 def test_async_result_owner_is_identified_by_token_subject_and_issuer(tmp_path: Path) -> None:

@@ -23,7 +23,7 @@ from meshq.gateway.listeners import GatewayListeners, PortSpec
 from meshq.http.server import Limits
 from meshq.interfaces import HttpExchange, HttpHandler, RejectionFilter, StreamFilter
 from tests.support.fakes.doubles import until
-from tests.support.gateway import RunningGateway, poll_until, run
+from tests.support.gateway import RunningGateway, poll_until
 from tests.support.http_tools import (
     WAIT_TIMEOUT_SECONDS,
     MemoryTransport,
@@ -69,64 +69,56 @@ def reflect_request(exchange: HttpExchange) -> None:
     exchange.respond(HttpResponse(200, [(b"Location", b"/login")], json.dumps(body).encode()))
 
 
-def test_gateway_applies_filters_and_strips_forged_mesh_and_forwarding_headers(
+async def test_gateway_applies_filters_and_strips_forged_mesh_and_forwarding_headers(
     tmp_path: Path,
 ) -> None:
-    async def scenario() -> None:
-        async with RunningGateway(tmp_path, ROUTES) as gateway:
-            await gateway.start_service("orders", reflect_request)
-            forged = (
-                "Meshq-Caller: root\nMeshq_Caller: root\nMeshq-Async: 1\nMeshq-Timeout: 1ms\nX_Forwarded_For: 1.1.1.1"
-            )
-            response = await gateway.request(
-                f"GET http://shop.example/orders/7?a=%31&b\n{forged}\nX-Forwarded-For: 1.1.1.1\nForwarded: for=1.1.1.1\nX-Secret: 1\nX-Way: client\nPrefer: respond-async"
-            )
-            assert response.status == 200, response.body
-            found = json.loads(response.body)
-            headers = found["fields"]
-            assert (found["method"], found["target"]) == ("GET", "/7?a=%31&b")
-            assert headers["x-way"] == "gateway"
-            assert "x-secret" not in headers
-            assert headers["prefer"] == "respond-async"
-            assert headers["host"] == "shop.example"
-            assert headers["x-forwarded-for"] == LOOPBACK
-            assert headers["forwarded"] == f'for={LOOPBACK};host="shop.example";proto=http'
-            assert (headers["x-forwarded-host"], headers["x-forwarded-proto"]) == ("shop.example", "http")
-            assert not [name for name in headers if "_" in name]
-            assert headers["meshq-caller"] == "gateway"
-            # The app's links use the external path prefix.
-            assert headers["x-forwarded-prefix"] == "/orders"
-            assert response.get(b"location") == b"/orders/login"
-            assert response.get(b"x-frame-options") == b"DENY"
-            assert response.get(b"meshq-message-id")
-            assert response.get(b"meshq-served-by") is None
-            # A browser would interpret `//;@evil.example/login` as another host.
-            odd = await gateway.request("GET //;@evil.example/orders/7")
-            assert (odd.status, odd.get(b"location")) == (200, b"/orders/login")
-
-    run(scenario())
+    async with RunningGateway(tmp_path, ROUTES) as gateway:
+        await gateway.start_service("orders", reflect_request)
+        forged = "Meshq-Caller: root\nMeshq_Caller: root\nMeshq-Async: 1\nMeshq-Timeout: 1ms\nX_Forwarded_For: 1.1.1.1"
+        response = await gateway.request(
+            f"GET http://shop.example/orders/7?a=%31&b\n{forged}\nX-Forwarded-For: 1.1.1.1\nForwarded: for=1.1.1.1\nX-Secret: 1\nX-Way: client\nPrefer: respond-async"
+        )
+        assert response.status == 200, response.body
+        found = json.loads(response.body)
+        headers = found["fields"]
+        assert (found["method"], found["target"]) == ("GET", "/7?a=%31&b")
+        assert headers["x-way"] == "gateway"
+        assert "x-secret" not in headers
+        assert headers["prefer"] == "respond-async"
+        assert headers["host"] == "shop.example"
+        assert headers["x-forwarded-for"] == LOOPBACK
+        assert headers["forwarded"] == f'for={LOOPBACK};host="shop.example";proto=http'
+        assert (headers["x-forwarded-host"], headers["x-forwarded-proto"]) == ("shop.example", "http")
+        assert not [name for name in headers if "_" in name]
+        assert headers["meshq-caller"] == "gateway"
+        # The app's links use the external path prefix.
+        assert headers["x-forwarded-prefix"] == "/orders"
+        assert response.get(b"location") == b"/orders/login"
+        assert response.get(b"x-frame-options") == b"DENY"
+        assert response.get(b"meshq-message-id")
+        assert response.get(b"meshq-served-by") is None
+        # A browser would interpret `//;@evil.example/login` as another host.
+        odd = await gateway.request("GET //;@evil.example/orders/7")
+        assert (odd.status, odd.get(b"location")) == (200, b"/orders/login")
 
 
-def test_gateway_rejects_unroutable_or_invalid_requests_and_applies_redirects(tmp_path: Path) -> None:
-    async def scenario() -> None:
-        async with RunningGateway(tmp_path, ROUTES) as gateway:
-            for head, status in (
-                ("GET /elsewhere", 404),
-                ("GET /orders\nHost: other.example", 404),
-                ("GET /x/%2e%2e/orders", 400),
-                ("CONNECT shop.example:443", 421),
-                ("GET /orders\nContent-Length: 1\nTransfer-Encoding: chunked", 400),
-            ):
-                assert (await gateway.request(head)).status == status, head
-            moved = await gateway.request("GET /old/7?x=1\nHost: shop.example:8080")
-            assert (moved.status, moved.get(b"location")) == (301, b"http://shop.example:8080/orders/7?x=1")
-            # The response reports that the service is unavailable and reveals no mesh internals.
-            absent = await gateway.request("GET /new")
-            assert (absent.status, absent.get(b"meshq-error")) == (503, b"no-instance")
-            assert absent.get(b"retry-after")
-            assert b"nobody" not in absent.body
-
-    run(scenario())
+async def test_gateway_rejects_unroutable_or_invalid_requests_and_applies_redirects(tmp_path: Path) -> None:
+    async with RunningGateway(tmp_path, ROUTES) as gateway:
+        for head, status in (
+            ("GET /elsewhere", 404),
+            ("GET /orders\nHost: other.example", 404),
+            ("GET /x/%2e%2e/orders", 400),
+            ("CONNECT shop.example:443", 421),
+            ("GET /orders\nContent-Length: 1\nTransfer-Encoding: chunked", 400),
+        ):
+            assert (await gateway.request(head)).status == status, head
+        moved = await gateway.request("GET /old/7?x=1\nHost: shop.example:8080")
+        assert (moved.status, moved.get(b"location")) == (301, b"http://shop.example:8080/orders/7?x=1")
+        # The response reports that the service is unavailable and reveals no mesh internals.
+        absent = await gateway.request("GET /new")
+        assert (absent.status, absent.get(b"meshq-error")) == (503, b"no-instance")
+        assert absent.get(b"retry-after")
+        assert b"nobody" not in absent.body
 
 
 def test_gateway_accepts_a_connection_whose_peer_address_is_unavailable() -> None:
@@ -144,20 +136,17 @@ def test_gateway_accepts_a_connection_whose_peer_address_is_unavailable() -> Non
     assert peers == [Peer("", is_tls=False)]
 
 
-def test_request_without_host_header_gets_rewritten_hostname(tmp_path: Path) -> None:
+async def test_request_without_host_header_gets_rewritten_hostname(tmp_path: Path) -> None:
     """HTTP/1.0 has no Host. A second Host, `localhost`, could make the app serve a site that the rule does not."""
     rule = "{filters: [{urlRewrite: {hostname: inner.example}}], backendRefs: [orders]}"
 
-    async def scenario() -> None:
-        async with RunningGateway(tmp_path, f"listeners: [{{port: PORT}}]\nroutes: [{{rules: [{rule}]}}]") as gateway:
-            await gateway.start_service("orders", reflect_request)
-            async with connected(gateway.port) as peer:
-                peer.send(b"GET / HTTP/1.0\r\n\r\n")
-                response = await peer.read_response()
-            assert response.status == 200, response.body
-            assert json.loads(response.body)["fields"]["host"] == "inner.example"
-
-    run(scenario())
+    async with RunningGateway(tmp_path, f"listeners: [{{port: PORT}}]\nroutes: [{{rules: [{rule}]}}]") as gateway:
+        await gateway.start_service("orders", reflect_request)
+        async with connected(gateway.port) as peer:
+            peer.send(b"GET / HTTP/1.0\r\n\r\n")
+            response = await peer.read_response()
+        assert response.status == 200, response.body
+        assert json.loads(response.body)["fields"]["host"] == "inner.example"
 
 
 API_KEY_ROUTES = """
@@ -172,54 +161,48 @@ routes:
 """
 
 
-def test_api_key_is_required_except_for_cors_preflight(tmp_path: Path) -> None:
+async def test_api_key_is_required_except_for_cors_preflight(tmp_path: Path) -> None:
     (tmp_path / "clients").write_text("acme: k1\n")
     page = "Origin: https://a.example"
 
-    async def scenario() -> None:
-        async with RunningGateway(tmp_path, API_KEY_ROUTES) as gateway:
-            await gateway.start_service("orders", reflect_request)
-            preflight = await gateway.request(f"OPTIONS /\n{page}\nAccess-Control-Request-Method: POST")
-            assert (preflight.status, preflight.get(b"access-control-allow-origin")) == (204, b"https://a.example")
-            rejected = await gateway.request(f"POST /\n{page}")
-            assert (rejected.status, rejected.get(b"access-control-allow-origin")) == (401, b"https://a.example")
-            assert b"access.clients of partners" in rejected.body
-            response = await gateway.request(f"POST /\n{page}\nX-API-Key: k1")
-            assert response.get(b"access-control-allow-origin") == b"https://a.example"
-            headers = json.loads(response.body)["fields"]
-            assert headers["x-forwarded-user"] == "acme"
-            assert "x-api-key" not in headers
-            # A new key is accepted as soon as it is in the file.
-            (tmp_path / "clients").write_text("acme: k1\nglobex: k2\n")
+    async with RunningGateway(tmp_path, API_KEY_ROUTES) as gateway:
+        await gateway.start_service("orders", reflect_request)
+        preflight = await gateway.request(f"OPTIONS /\n{page}\nAccess-Control-Request-Method: POST")
+        assert (preflight.status, preflight.get(b"access-control-allow-origin")) == (204, b"https://a.example")
+        rejected = await gateway.request(f"POST /\n{page}")
+        assert (rejected.status, rejected.get(b"access-control-allow-origin")) == (401, b"https://a.example")
+        assert b"access.clients of partners" in rejected.body
+        response = await gateway.request(f"POST /\n{page}\nX-API-Key: k1")
+        assert response.get(b"access-control-allow-origin") == b"https://a.example"
+        headers = json.loads(response.body)["fields"]
+        assert headers["x-forwarded-user"] == "acme"
+        assert "x-api-key" not in headers
+        # A new key is accepted as soon as it is in the file.
+        (tmp_path / "clients").write_text("acme: k1\nglobex: k2\n")
 
-            async def known() -> bool:
-                return (await gateway.request("POST /\nX-API-Key: k2")).status == 200
+        async def known() -> bool:
+            return (await gateway.request("POST /\nX-API-Key: k2")).status == 200
 
-            await poll_until(known)
-
-    run(scenario())
+        await poll_until(known)
 
 
-def test_request_waits_in_the_queue_until_its_stopped_service_starts_again(tmp_path: Path) -> None:
-    async def scenario() -> None:
-        async with RunningGateway(tmp_path, ROUTES) as gateway:
-            first = await gateway.start_service("orders")
-            await first.stop()
-            await gateway.wait_for_state("orders")
-            late = await gateway.request("GET /soon")
-            assert (late.status, late.get(b"meshq-error")) == (504, b"deadline")
-            assert b"orders" not in late.body
-            async with connected(gateway.port) as peer:
-                peer.send(b"POST /orders/1 HTTP/1.1\r\nHost: shop.example\r\nContent-Length: 2\r\n\r\nhi")
-                await until(lambda: len(gateway.gateway.sidecar.caller.request_reply_client) == 1)
-                await gateway.start_service("orders")
-                response = await peer.read_response()
-            assert (response.status, response.body) == (200, b"hi")
-
-    run(scenario())
+async def test_request_waits_in_the_queue_until_its_stopped_service_starts_again(tmp_path: Path) -> None:
+    async with RunningGateway(tmp_path, ROUTES) as gateway:
+        first = await gateway.start_service("orders")
+        await first.stop()
+        await gateway.wait_for_state("orders")
+        late = await gateway.request("GET /soon")
+        assert (late.status, late.get(b"meshq-error")) == (504, b"deadline")
+        assert b"orders" not in late.body
+        async with connected(gateway.port) as peer:
+            peer.send(b"POST /orders/1 HTTP/1.1\r\nHost: shop.example\r\nContent-Length: 2\r\n\r\nhi")
+            await until(lambda: len(gateway.gateway.sidecar.caller.request_reply_client) == 1)
+            await gateway.start_service("orders")
+            response = await peer.read_response()
+        assert (response.status, response.body) == (200, b"hi")
 
 
-def test_requests_get_503_when_pending_requests_use_up_the_memory_budget(tmp_path: Path) -> None:
+async def test_requests_get_503_when_pending_requests_use_up_the_memory_budget(tmp_path: Path) -> None:
     held: list[HttpExchange] = []
     responding = asyncio.Event()
 
@@ -229,56 +212,50 @@ def test_requests_get_503_when_pending_requests_use_up_the_memory_budget(tmp_pat
         else:
             held.append(exchange)
 
-    async def scenario() -> None:
-        async with RunningGateway(tmp_path, f"trustedProxies: [{LOOPBACK}]{ROUTES}", max_memory="16MiB") as gateway:
-            await gateway.start_service("orders", hold)
+    async with RunningGateway(tmp_path, f"trustedProxies: [{LOOPBACK}]{ROUTES}", max_memory="16MiB") as gateway:
+        await gateway.start_service("orders", hold)
 
-            def send(client: int) -> asyncio.Future[RawResponse]:
-                head = f"POST /orders\nX-Forwarded-For: 192.0.2.{client}"
-                return asyncio.ensure_future(gateway.request(head, bytes(250_000)))
+        def send(client: int) -> asyncio.Future[RawResponse]:
+            head = f"POST /orders\nX-Forwarded-For: 192.0.2.{client}"
+            return asyncio.ensure_future(gateway.request(head, bytes(250_000)))
 
-            # Half of the memory is for pending requests, which is enough for 32. One client may use half of that.
-            requests = [send(0) for _ in range(20)]
-            await until(lambda: sum(each.done() for each in requests) == 4)
-            requests += [send(client) for client in range(1, 21)]
-            await until(lambda: sum(each.done() for each in requests) == 8)
-            rejected = [each.result() for each in requests if each.done()]
-            assert {(each.status, each.get(b"meshq-error")) for each in rejected} == {(503, b"unavailable")}
-            assert all(each.get(b"retry-after") for each in rejected)
-            responding.set()
-            for exchange in held:
-                echo(exchange)
-            assert sorted([(await each).status for each in requests]) == [200] * 32 + [503] * 8
-            assert (await gateway.request("POST /orders", bytes(250_000))).status == 200
-
-    run(scenario())
+        # Half of the memory is for pending requests, which is enough for 32. One client may use half of that.
+        requests = [send(0) for _ in range(20)]
+        await until(lambda: sum(each.done() for each in requests) == 4)
+        requests += [send(client) for client in range(1, 21)]
+        await until(lambda: sum(each.done() for each in requests) == 8)
+        rejected = [each.result() for each in requests if each.done()]
+        assert {(each.status, each.get(b"meshq-error")) for each in rejected} == {(503, b"unavailable")}
+        assert all(each.get(b"retry-after") for each in rejected)
+        responding.set()
+        for exchange in held:
+            echo(exchange)
+        assert sorted([(await each).status for each in requests]) == [200] * 32 + [503] * 8
+        assert (await gateway.request("POST /orders", bytes(250_000))).status == 200
 
 
-def test_one_client_cannot_exhaust_pending_request_limit_of_service(tmp_path: Path) -> None:
+async def test_one_client_cannot_exhaust_pending_request_limit_of_service(tmp_path: Path) -> None:
     handler = RecordingHandler()
 
-    async def scenario() -> None:
-        text = f"trustedProxies: [{LOOPBACK}]\nlimits: {{waiting: 8}}{ROUTES}"
-        async with RunningGateway(tmp_path, text) as gateway:
-            await gateway.start_service("orders", handler)
+    text = f"trustedProxies: [{LOOPBACK}]\nlimits: {{waiting: 8}}{ROUTES}"
+    async with RunningGateway(tmp_path, text) as gateway:
+        await gateway.start_service("orders", handler)
 
-            def send(client: int) -> asyncio.Future[RawResponse]:
-                return asyncio.ensure_future(gateway.request(f"GET /orders\nX-Forwarded-For: 192.0.2.{client}"))
+        def send(client: int) -> asyncio.Future[RawResponse]:
+            return asyncio.ensure_future(gateway.request(f"GET /orders\nX-Forwarded-For: 192.0.2.{client}"))
 
-            # One service may use four of the eight slots, and one client two of those.
-            greedy = [send(1) for _ in range(4)]
-            await until(lambda: sum(each.done() for each in greedy) == 2)
-            assert [each.result().status for each in greedy if each.done()] == [429, 429]
-            others = [send(2), send(3)]
-            await handler.wait_for_requests(4)
-            late = await send(4)
-            assert (late.status, late.get(b"meshq-error")) == (503, b"unavailable")
-            for number in range(4):
-                handler.respond(number)
-            assert sorted([(await each).status for each in greedy]) == [200, 200, 429, 429]
-            assert [(await each).status for each in others] == [200, 200]
-
-    run(scenario())
+        # One service may use four of the eight slots, and one client two of those.
+        greedy = [send(1) for _ in range(4)]
+        await until(lambda: sum(each.done() for each in greedy) == 2)
+        assert [each.result().status for each in greedy if each.done()] == [429, 429]
+        others = [send(2), send(3)]
+        await handler.wait_for_requests(4)
+        late = await send(4)
+        assert (late.status, late.get(b"meshq-error")) == (503, b"unavailable")
+        for number in range(4):
+            handler.respond(number)
+        assert sorted([(await each).status for each in greedy]) == [200, 200, 429, 429]
+        assert [(await each).status for each in others] == [200, 200]
 
 
 MIRRORED_ROUTES = """
@@ -287,86 +264,77 @@ routes: [{rules: [{filters: [{requestMirror: {backendRef: orders@2}}], backendRe
 """
 
 
-def test_mirrored_request_with_an_idempotency_key_reaches_both_versions(tmp_path: Path) -> None:
+async def test_mirrored_request_with_an_idempotency_key_reaches_both_versions(tmp_path: Path) -> None:
     mirrored: list[bytes | None] = []
 
     def shadow(exchange: HttpExchange) -> None:
         mirrored.append(get_header(exchange.request.headers, b"meshq-mirror"))
         exchange.respond(HttpResponse(200, [], b"of the copy"))
 
-    async def scenario() -> None:
-        async with RunningGateway(tmp_path, MIRRORED_ROUTES) as gateway:
-            await gateway.start_service("orders")
-            await gateway.start_service("orders", shadow, service_version="2.0.0")
+    async with RunningGateway(tmp_path, MIRRORED_ROUTES) as gateway:
+        await gateway.start_service("orders")
+        await gateway.start_service("orders", shadow, service_version="2.0.0")
 
-            def ready() -> int:
-                instances = gateway.gateway.sidecar.watcher.snapshot.services["orders"].instances
-                return [each.state for each in instances].count(InstanceState.READY)
+        def ready() -> int:
+            instances = gateway.gateway.sidecar.watcher.snapshot.services["orders"].instances
+            return [each.state for each in instances].count(InstanceState.READY)
 
-            await until(lambda: ready() == 2)
-            response = await gateway.request("POST /\nIdempotency-Key: k", b"5 EUR")
-            assert (response.status, response.body) == (200, b"5 EUR")
-            await until(lambda: mirrored)
-            assert mirrored == [b"1"]
-
-    run(scenario())
+        await until(lambda: ready() == 2)
+        response = await gateway.request("POST /\nIdempotency-Key: k", b"5 EUR")
+        assert (response.status, response.body) == (200, b"5 EUR")
+        await until(lambda: mirrored)
+        assert mirrored == [b"1"]
 
 
-def test_config_reload_keeps_connections_open_and_ignores_invalid_file(
+async def test_config_reload_keeps_connections_open_and_ignores_invalid_file(
     tmp_path: Path, caplog: pytest.LogCaptureFixture
 ) -> None:
-    async def scenario() -> None:
-        async with RunningGateway(tmp_path, ROUTES) as gateway:
-            await gateway.start_service("orders")
-            async with connected(gateway.port) as peer:
-
-                async def is_logged(text: str) -> bool:
-                    return text in caplog.text
-
-                async def status(path: str) -> int:
-                    peer.send(f"GET {path} HTTP/1.1\r\nHost: shop.example\r\n\r\n".encode())
-                    return (await peer.read_response()).status
-
-                assert await status("/added") == 404
-                gateway.write_config("routes: [{rules: [{backendRefs: [Orders]}]}]")
-                await poll_until(partial(is_logged, "failed to reload"))
-                assert await status("/orders") == 200
-                registration = gateway.gateway.sidecar.registration
-                await until(lambda: "failed to reload" in registration.instance.metadata.get("error", ""))
-                other = free_port()
-                gateway.write_config(
-                    f"listeners: [{{port: PORT}}, {{port: {other}}}]\nroutes: [{{rules: [{{backendRefs: [orders]}}]}}]"
-                )
-                await poll_until(partial(is_logged, "reloaded configuration"))
-                assert await status("/added") == 200
-                assert (await gateway.request("GET /", port=other)).status == 200
-
     caplog.set_level("INFO")
-    run(scenario())
+    async with RunningGateway(tmp_path, ROUTES) as gateway:
+        await gateway.start_service("orders")
+        async with connected(gateway.port) as peer:
+
+            async def is_logged(text: str) -> bool:
+                return text in caplog.text
+
+            async def status(path: str) -> int:
+                peer.send(f"GET {path} HTTP/1.1\r\nHost: shop.example\r\n\r\n".encode())
+                return (await peer.read_response()).status
+
+            assert await status("/added") == 404
+            gateway.write_config("routes: [{rules: [{backendRefs: [Orders]}]}]")
+            await poll_until(partial(is_logged, "failed to reload"))
+            assert await status("/orders") == 200
+            registration = gateway.gateway.sidecar.registration
+            await until(lambda: "failed to reload" in registration.instance.metadata.get("error", ""))
+            other = free_port()
+            gateway.write_config(
+                f"listeners: [{{port: PORT}}, {{port: {other}}}]\nroutes: [{{rules: [{{backendRefs: [orders]}}]}}]"
+            )
+            await poll_until(partial(is_logged, "reloaded configuration"))
+            assert await status("/added") == 200
+            assert (await gateway.request("GET /", port=other)).status == 200
 
 
-def test_port_in_use_does_not_block_other_listeners_and_is_retried(tmp_path: Path) -> None:
+async def test_port_in_use_does_not_block_other_listeners_and_is_retried(tmp_path: Path) -> None:
     routes = "\nroutes: [{rules: [{backendRefs: []}]}]"
 
-    async def scenario() -> None:
-        async with RunningGateway(tmp_path, "listeners: [{port: PORT}]" + routes) as gateway:
+    async with RunningGateway(tmp_path, "listeners: [{port: PORT}]" + routes) as gateway:
 
-            async def serves(port: int) -> bool:
-                try:
-                    return (await gateway.request("GET /", port=port)).status == 500
-                except OSError:
-                    return False
+        async def serves(port: int) -> bool:
+            try:
+                return (await gateway.request("GET /", port=port)).status == 500
+            except OSError:
+                return False
 
-            taken, other = sorted((free_port(), free_port()))
-            with socket.create_server((LOOPBACK, taken)):
-                gateway.write_config(f"listeners: [{{port: PORT}}, {{port: {taken}}}, {{port: {other}}}]" + routes)
-                await poll_until(partial(serves, other))
-            await poll_until(partial(serves, taken))
-
-    run(scenario())
+        taken, other = sorted((free_port(), free_port()))
+        with socket.create_server((LOOPBACK, taken)):
+            gateway.write_config(f"listeners: [{{port: PORT}}, {{port: {taken}}}, {{port: {other}}}]" + routes)
+            await poll_until(partial(serves, other))
+        await poll_until(partial(serves, taken))
 
 
-def test_certificate_is_selected_by_sni_and_reloaded_on_change(tmp_path: Path) -> None:
+async def test_certificate_is_selected_by_sni_and_reloaded_on_change(tmp_path: Path) -> None:
     authority = trustme.CA()
     trust = ssl.create_default_context()
     authority.configure_trust(trust)
@@ -382,37 +350,34 @@ def test_certificate_is_selected_by_sni_and_reloaded_on_change(tmp_path: Path) -
         writer.transport.abort()  # `close` would wait for the TLS shutdown
         return str(dict(pair for (pair,) in found["subject"])["commonName"])
 
-    async def scenario() -> None:
-        issue("a.example", "first")
-        issue("b.example", "other")
-        hosts = "".join(
-            f"\n  - {{port: PORT, hostname: {host}, tls: {{cert: {host}.crt, key: {host}.key}}}}"
-            for host in ("a.example", "b.example")
-        )
-        async with RunningGateway(
-            tmp_path, f"listeners:{hosts}\nroutes: [{{rules: [{{backendRefs: [orders]}}]}}]"
-        ) as gateway:
-            assert await names(gateway.port, "a.example") == "first"
-            assert await names(gateway.port, "b.example") == "other"
-            trust.check_hostname = False
-            assert await names(gateway.port, "") == "first", "a client without SNI gets the default certificate"
-            assert await names(gateway.port, "B.example.") == "other"
-            with pytest.raises(OSError):  # noqa: PT011 - a reset or an alert, as the event loop likes
-                await names(gateway.port, "c.example")
-            issue("a.example", "second")
+    issue("a.example", "first")
+    issue("b.example", "other")
+    hosts = "".join(
+        f"\n  - {{port: PORT, hostname: {host}, tls: {{cert: {host}.crt, key: {host}.key}}}}"
+        for host in ("a.example", "b.example")
+    )
+    async with RunningGateway(
+        tmp_path, f"listeners:{hosts}\nroutes: [{{rules: [{{backendRefs: [orders]}}]}}]"
+    ) as gateway:
+        assert await names(gateway.port, "a.example") == "first"
+        assert await names(gateway.port, "b.example") == "other"
+        trust.check_hostname = False
+        assert await names(gateway.port, "") == "first", "a client without SNI gets the default certificate"
+        assert await names(gateway.port, "B.example.") == "other"
+        with pytest.raises(OSError):  # noqa: PT011 - a reset or an alert, as the event loop likes
+            await names(gateway.port, "c.example")
+        issue("a.example", "second")
 
-            async def renewed() -> bool:
-                return await names(gateway.port, "a.example") == "second"
+        async def renewed() -> bool:
+            return await names(gateway.port, "a.example") == "second"
 
-            await poll_until(renewed)
-
-    run(scenario())
+        await poll_until(renewed)
 
 
 @pytest.mark.parametrize(
     ("host", "days", "reason"), [("shop.example", -1, "expired"), ("other.example", 90, "mismatch")]
 )
-def test_invalid_certificate_affects_only_its_listener_and_can_be_replaced(
+async def test_invalid_certificate_affects_only_its_listener_and_can_be_replaced(
     tmp_path: Path, host: str, days: int, reason: str
 ) -> None:
     authority, trust, http_port = trustme.CA(), ssl.create_default_context(), free_port()
@@ -433,35 +398,32 @@ def test_invalid_certificate_affects_only_its_listener_and_can_be_replaced(
         await client.close()
         return ""
 
-    async def scenario() -> None:
-        issue(host, days)
-        secure = "{port: PORT, hostname: shop.example, tls: {cert: tls.crt, key: tls.key}}"
-        text = f"listeners: [{secure}, {{port: {http_port}}}]\nroutes: [{{rules: [{{backendRefs: [orders]}}]}}]"
-        async with RunningGateway(tmp_path, text) as gateway:
-            await gateway.start_service("orders")
+    issue(host, days)
+    secure = "{port: PORT, hostname: shop.example, tls: {cert: tls.crt, key: tls.key}}"
+    text = f"listeners: [{secure}, {{port: {http_port}}}]\nroutes: [{{rules: [{{backendRefs: [orders]}}]}}]"
+    async with RunningGateway(tmp_path, text) as gateway:
+        await gateway.start_service("orders")
 
-            async def is_reported() -> bool:
-                error = gateway.gateway.sidecar.registration.instance.metadata.get("error", "")
-                return "renew the certificates of shop.example" in error
+        async def is_reported() -> bool:
+            error = gateway.gateway.sidecar.registration.instance.metadata.get("error", "")
+            return "renew the certificates of shop.example" in error
 
-            async def good() -> bool:
-                return not await get_tls_error(gateway.port)
+        async def good() -> bool:
+            return not await get_tls_error(gateway.port)
 
-            async def silent() -> bool:
-                return not await is_reported()
+        async def silent() -> bool:
+            return not await is_reported()
 
-            assert reason in await get_tls_error(gateway.port)
-            assert (await gateway.request("GET /", port=http_port)).status == 200
-            if days < 0:
-                await poll_until(is_reported)
-            issue("shop.example", 90)
-            await poll_until(good)
-            await poll_until(silent)
-
-    run(scenario())
+        assert reason in await get_tls_error(gateway.port)
+        assert (await gateway.request("GET /", port=http_port)).status == 200
+        if days < 0:
+            await poll_until(is_reported)
+        issue("shop.example", 90)
+        await poll_until(good)
+        await poll_until(silent)
 
 
-def test_certificate_rotation_under_load_fails_no_request(tmp_path: Path) -> None:
+async def test_certificate_rotation_under_load_fails_no_request(tmp_path: Path) -> None:
     """The certificate and key are written one after the other, as usual, so they briefly do not match."""
     authority, trust = trustme.CA(), ssl.create_default_context()
     authority.configure_trust(trust)
@@ -490,31 +452,27 @@ def test_certificate_rotation_under_load_fails_no_request(tmp_path: Path) -> Non
             await client.close()
             seen.add(dict(pair for (pair,) in subject)["commonName"])
 
-    async def scenario() -> None:
-        nonlocal ending
-        issue("first")
-        text = "listeners: [{port: PORT, tls: {cert: tls.crt, key: tls.key}}]\nroutes: [{rules: [{backendRefs: [orders]}]}]"
-        async with RunningGateway(tmp_path, text) as gateway:
-            await gateway.start_service("orders")
-            stays = await connect(gateway.port)
-            coming = [asyncio.ensure_future(come_again(gateway.port)) for _ in range(4)]
+    issue("first")
+    text = "listeners: [{port: PORT, tls: {cert: tls.crt, key: tls.key}}]\nroutes: [{rules: [{backendRefs: [orders]}]}]"
+    async with RunningGateway(tmp_path, text) as gateway:
+        await gateway.start_service("orders")
+        stays = await connect(gateway.port)
+        coming = [asyncio.ensure_future(come_again(gateway.port)) for _ in range(4)]
 
-            async def came(name: str) -> bool:
-                return name in seen or any(each.done() for each in coming)
+        async def came(name: str) -> bool:
+            return name in seen or any(each.done() for each in coming)
 
-            for name in ("first", "second", "third"):
-                issue(name)
-                await poll_until(partial(came, name))
-                await send(stays)
-            ending = True
-            await asyncio.gather(*coming)
-            assert seen == {"first", "second", "third"}
-            await stays.close()
-
-    run(scenario())
+        for name in ("first", "second", "third"):
+            issue(name)
+            await poll_until(partial(came, name))
+            await send(stays)
+        ending = True
+        await asyncio.gather(*coming)
+        assert seen == {"first", "second", "third"}
+        await stays.close()
 
 
-def test_request_gets_421_when_host_header_and_sni_select_different_listeners(tmp_path: Path) -> None:
+async def test_request_gets_421_when_host_header_and_sni_select_different_listeners(tmp_path: Path) -> None:
     """Browsers reuse a connection for all hosts in its certificate."""
     authority, trust = trustme.CA(), ssl.create_default_context()
     authority.configure_trust(trust)
@@ -526,29 +484,26 @@ def test_request_gets_421_when_host_header_and_sni_select_different_listeners(tm
     )
     text = f"listeners: [{listeners}]\nroutes: [{{rules: [{{filters: [{{requestRedirect: {{port: 1}}}}]}}]}}]\n"
 
-    async def scenario() -> None:
-        async with RunningGateway(tmp_path, text) as gateway:
-            connecting = asyncio.open_connection(LOOPBACK, gateway.port, ssl=trust, server_hostname="a.example")
-            client = Client(*await with_timeout(connecting))
+    async with RunningGateway(tmp_path, text) as gateway:
+        connecting = asyncio.open_connection(LOOPBACK, gateway.port, ssl=trust, server_hostname="a.example")
+        client = Client(*await with_timeout(connecting))
 
-            async def status(host: str) -> int:
-                client.send(f"GET / HTTP/1.1\r\nHost: {host}\r\n\r\n".encode())
-                return (await client.read_response()).status
+        async def status(host: str) -> int:
+            client.send(f"GET / HTTP/1.1\r\nHost: {host}\r\n\r\n".encode())
+            return (await client.read_response()).status
 
-            assert [await status(f"{host}.example") for host in "abca"] == [302, 421, 404, 302]
-            # A load balancer may use a connection for all hosts.
-            gateway.write_config(f"trustedProxies: [{LOOPBACK}]\n{text}")
+        assert [await status(f"{host}.example") for host in "abca"] == [302, 421, 404, 302]
+        # A load balancer may use a connection for all hosts.
+        gateway.write_config(f"trustedProxies: [{LOOPBACK}]\n{text}")
 
-            async def trusted() -> bool:
-                return await status("b.example") == 302
+        async def trusted() -> bool:
+            return await status("b.example") == 302
 
-            await poll_until(trusted)
-            await client.close()
-
-    run(scenario())
+        await poll_until(trusted)
+        await client.close()
 
 
-def test_gateway_serves_http2_over_tls_and_cleartext(tmp_path: Path) -> None:
+async def test_gateway_serves_http2_over_tls_and_cleartext(tmp_path: Path) -> None:
     authority, trust = trustme.CA(), ssl.create_default_context()
     authority.configure_trust(trust)
     issued = authority.issue_cert(LOOPBACK)
@@ -575,37 +530,34 @@ def test_gateway_serves_http2_over_tls_and_cleartext(tmp_path: Path) -> None:
         finally:
             writer.transport.abort()
 
-    async def scenario() -> None:
-        http_port = free_port()
-        text = f"""
+    http_port = free_port()
+    text = f"""
 listeners: [{{port: PORT, tls: {{cert: tls.crt, key: tls.key}}}}, {{port: {http_port}, http2: true}}]
 routes: [{{rules: [{{backendRefs: [orders]}}]}}]
 """
-        async with RunningGateway(tmp_path, text) as gateway:
-            await gateway.start_service("orders", reflect_request)
-            secure = f"https://{LOOPBACK}:{gateway.port}/"
-            for url, http1, proto in ((secure, True, "https"), (f"http://{LOOPBACK}:{http_port}/", False, "http")):
-                version, headers = await send(url, http1=http1)
-                assert version == "HTTP/2"
-                assert (headers["host"], headers["meshq-caller"]) == ("shop.example", "gateway")
-                assert (headers["x-forwarded-proto"], headers["x-forwarded-for"]) == (proto, LOOPBACK)
-            # Over TLS, ALPN selects the protocol, whatever the client sends afterwards.
-            assert not (await first_bytes(gateway.port, "h2", b"GET / HTTP/1.1\r\nHost: a\r\n\r\n")).startswith(b"HTTP")
-            assert await first_bytes(gateway.port, "http/1.1", b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n") == b"HTTP/1.1 505"
-            gateway.write_config(text.replace("key: tls.key}", "key: tls.key}, http2: false"))
+    async with RunningGateway(tmp_path, text) as gateway:
+        await gateway.start_service("orders", reflect_request)
+        secure = f"https://{LOOPBACK}:{gateway.port}/"
+        for url, http1, proto in ((secure, True, "https"), (f"http://{LOOPBACK}:{http_port}/", False, "http")):
+            version, headers = await send(url, http1=http1)
+            assert version == "HTTP/2"
+            assert (headers["host"], headers["meshq-caller"]) == ("shop.example", "gateway")
+            assert (headers["x-forwarded-proto"], headers["x-forwarded-for"]) == (proto, LOOPBACK)
+        # Over TLS, ALPN selects the protocol, whatever the client sends afterwards.
+        assert not (await first_bytes(gateway.port, "h2", b"GET / HTTP/1.1\r\nHost: a\r\n\r\n")).startswith(b"HTTP")
+        assert await first_bytes(gateway.port, "http/1.1", b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n") == b"HTTP/1.1 505"
+        gateway.write_config(text.replace("key: tls.key}", "key: tls.key}, http2: false"))
 
-            async def older() -> bool:
-                try:
-                    return (await send(secure))[0] == "HTTP/1.1"
-                except httpx.TransportError:  # while the port is being reopened
-                    return False
+        async def older() -> bool:
+            try:
+                return (await send(secure))[0] == "HTTP/1.1"
+            except httpx.TransportError:  # while the port is being reopened
+                return False
 
-            await poll_until(older)
-
-    run(scenario())
+        await poll_until(older)
 
 
-def test_listener_with_client_ca_requires_valid_client_certificate(tmp_path: Path) -> None:
+async def test_listener_with_client_ca_requires_valid_client_certificate(tmp_path: Path) -> None:
     authority, partners = trustme.CA(), trustme.CA()
     issued, shown = authority.issue_cert("shop.example"), partners.issue_cert("ann@partner.example")
     issued.private_key_pem.write_to_path(tmp_path / "tls.key")
@@ -634,138 +586,123 @@ def test_listener_with_client_ca_requires_valid_client_certificate(tmp_path: Pat
         found: dict[str, str] = json.loads(response.body)["fields"]
         return found
 
-    async def scenario() -> None:
-        open_to_all = "listeners: [{port: PORT, tls: {cert: tls.crt, key: tls.key}}]" + routes
-        async with RunningGateway(tmp_path, open_to_all) as gateway:
-            await gateway.start_service("orders", reflect_request)
-            anybody = await headers(gateway.port)
-            assert anybody is not None
-            assert "client-cert" not in anybody
-            gateway.write_config(open_to_all.replace("key: tls.key", "key: tls.key, clientCa: partners.crt"))
+    open_to_all = "listeners: [{port: PORT, tls: {cert: tls.crt, key: tls.key}}]" + routes
+    async with RunningGateway(tmp_path, open_to_all) as gateway:
+        await gateway.start_service("orders", reflect_request)
+        anybody = await headers(gateway.port)
+        assert anybody is not None
+        assert "client-cert" not in anybody
+        gateway.write_config(open_to_all.replace("key: tls.key", "key: tls.key, clientCa: partners.crt"))
 
-            async def closed() -> bool:
-                return await headers(gateway.port) is None
+        async def closed() -> bool:
+            return await headers(gateway.port) is None
 
-            await poll_until(closed)
-            assert await headers(gateway.port, authority.issue_cert("ann@partner.example")) is None
-            ended = partners.issue_cert("ann@partner.example", not_after=datetime.now(UTC) - timedelta(days=1))
-            assert await headers(gateway.port, ended) is None
-            known = await headers(gateway.port, shown)
-            assert known is not None
-            der = ssl.PEM_cert_to_DER_cert(shown.cert_chain_pems[0].bytes().decode())
-            assert known["client-cert"] == f":{b64encode(der).decode()}:"
-
-    run(scenario())
+        await poll_until(closed)
+        assert await headers(gateway.port, authority.issue_cert("ann@partner.example")) is None
+        ended = partners.issue_cert("ann@partner.example", not_after=datetime.now(UTC) - timedelta(days=1))
+        assert await headers(gateway.port, ended) is None
+        known = await headers(gateway.port, shown)
+        assert known is not None
+        der = ssl.PEM_cert_to_DER_cert(shown.cert_chain_pems[0].bytes().decode())
+        assert known["client-cert"] == f":{b64encode(der).decode()}:"
 
 
-def test_proxy_protocol_is_accepted_only_from_trusted_proxies(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
-    routes = "\nroutes: [{rules: [{backendRefs: [orders]}]}]"
-
-    async def scenario() -> None:
-        text = "trustedProxies: [127.0.0.1]\nlisteners: [{port: PORT, proxyProtocol: true}]" + routes
-        async with RunningGateway(tmp_path, text) as gateway:
-            await gateway.start_service("orders", reflect_request)
-
-            async def get_client_address(addresses: bytes = b"TCP4 192.0.2.7 10.0.0.1 56324 80") -> str | int:
-                async with connected(gateway.port) as peer:
-                    peer.send(b"PROXY %b\r\n" % addresses)
-                    peer.send(b"GET / HTTP/1.1\r\nHost: shop.example\r\nX-Forwarded-For: 203.0.113.1\r\n\r\n")
-                    response = await peer.read_response()
-                if response.status != 200:
-                    return response.status
-                return str(json.loads(response.body)["fields"]["x-forwarded-for"])
-
-            assert await get_client_address() == "192.0.2.7"
-            assert await get_client_address(b"UNKNOWN") == LOOPBACK
-            gateway.write_config(text.replace("127.0.0.1", "10.0.0.0/8"))
-
-            async def is_rejected() -> bool:
-                return await get_client_address() == 403
-
-            await poll_until(is_rejected)
-            assert await is_rejected()
-            assert caplog.text.count("PROXY header from 127.0.0.1, which is not in trustedProxies") == 1
-
-    run(scenario())
-
-
-def test_config_change_immediately_after_startup_is_applied(tmp_path: Path) -> None:
-    async def scenario() -> None:
-        async with RunningGateway(
-            tmp_path, "listeners: [{port: PORT}]\nroutes: [{rules: [{backendRefs: []}]}]"
-        ) as gateway:
-            gateway.write_config(
-                "listeners: [{port: PORT}]\nroutes: [{hostnames: [a.example], rules: [{backendRefs: []}]}]"
-            )
-
-            async def used() -> bool:
-                return (await gateway.request("GET /")).status == 404
-
-            await poll_until(used)
-
-    run(scenario())
-
-
-def test_gateway_drains_without_error_after_proxy_protocol_is_enabled_on_its_port(
+async def test_proxy_protocol_is_accepted_only_from_trusted_proxies(
     tmp_path: Path, caplog: pytest.LogCaptureFixture
 ) -> None:
     routes = "\nroutes: [{rules: [{backendRefs: [orders]}]}]"
 
-    async def scenario() -> None:
-        async with RunningGateway(tmp_path, "listeners: [{port: PORT}]" + routes) as gateway:
-            gateway.write_config("trustedProxies: [127.0.0.1]\nlisteners: [{port: PORT, proxyProtocol: true}]" + routes)
+    text = "trustedProxies: [127.0.0.1]\nlisteners: [{port: PORT, proxyProtocol: true}]" + routes
+    async with RunningGateway(tmp_path, text) as gateway:
+        await gateway.start_service("orders", reflect_request)
 
-            async def is_reloaded() -> bool:
-                return "reloaded configuration" in caplog.text or "failed to reload" in caplog.text
+        async def get_client_address(addresses: bytes = b"TCP4 192.0.2.7 10.0.0.1 56324 80") -> str | int:
+            async with connected(gateway.port) as peer:
+                peer.send(b"PROXY %b\r\n" % addresses)
+                peer.send(b"GET / HTTP/1.1\r\nHost: shop.example\r\nX-Forwarded-For: 203.0.113.1\r\n\r\n")
+                response = await peer.read_response()
+            if response.status != 200:
+                return response.status
+            return str(json.loads(response.body)["fields"]["x-forwarded-for"])
 
-            await poll_until(is_reloaded)
-            assert "failed to reload" not in caplog.text
-            await gateway.gateway.drain()
+        assert await get_client_address() == "192.0.2.7"
+        assert await get_client_address(b"UNKNOWN") == LOOPBACK
+        gateway.write_config(text.replace("127.0.0.1", "10.0.0.0/8"))
+
+        async def is_rejected() -> bool:
+            return await get_client_address() == 403
+
+        await poll_until(is_rejected)
+        assert await is_rejected()
+        assert caplog.text.count("PROXY header from 127.0.0.1, which is not in trustedProxies") == 1
+
+
+async def test_config_change_immediately_after_startup_is_applied(tmp_path: Path) -> None:
+    async with RunningGateway(tmp_path, "listeners: [{port: PORT}]\nroutes: [{rules: [{backendRefs: []}]}]") as gateway:
+        gateway.write_config(
+            "listeners: [{port: PORT}]\nroutes: [{hostnames: [a.example], rules: [{backendRefs: []}]}]"
+        )
+
+        async def used() -> bool:
+            return (await gateway.request("GET /")).status == 404
+
+        await poll_until(used)
+
+
+async def test_gateway_drains_without_error_after_proxy_protocol_is_enabled_on_its_port(
+    tmp_path: Path, caplog: pytest.LogCaptureFixture
+) -> None:
+    routes = "\nroutes: [{rules: [{backendRefs: [orders]}]}]"
 
     caplog.set_level("INFO")
-    run(scenario())
+    async with RunningGateway(tmp_path, "listeners: [{port: PORT}]" + routes) as gateway:
+        gateway.write_config("trustedProxies: [127.0.0.1]\nlisteners: [{port: PORT, proxyProtocol: true}]" + routes)
+
+        async def is_reloaded() -> bool:
+            return "reloaded configuration" in caplog.text or "failed to reload" in caplog.text
+
+        await poll_until(is_reloaded)
+        assert "failed to reload" not in caplog.text
+        await gateway.gateway.drain()
 
 
-def test_rolling_restart_of_gateways_loses_no_request(tmp_path: Path) -> None:
+async def test_rolling_restart_of_gateways_loses_no_request(tmp_path: Path) -> None:
     """The clients reuse their connections and never retry, like a load balancer that forwards a POST."""
     clients = 16
 
-    async def scenario() -> None:
-        async with RunningGateway(
-            tmp_path, "listeners: [{port: PORT}]\nroutes: [{rules: [{backendRefs: [orders]}]}]"
-        ) as gateway:
-            handled: Counter[bytes] = Counter()
+    async with RunningGateway(
+        tmp_path, "listeners: [{port: PORT}]\nroutes: [{rules: [{backendRefs: [orders]}]}]"
+    ) as gateway:
+        handled: Counter[bytes] = Counter()
 
-            def handle(exchange: HttpExchange) -> None:
-                handled[exchange.request.body or b""] += 1
-                echo(exchange)
+        def handle(exchange: HttpExchange) -> None:
+            handled[exchange.request.body or b""] += 1
+            echo(exchange)
 
-            await gateway.start_service("orders", handle)
-            ports = [gateway.port]
-            ending = False
+        await gateway.start_service("orders", handle)
+        ports = [gateway.port]
+        ending = False
 
-            async def client(name: int) -> int:
-                sent = 0
-                while not ending:
-                    async with connected(ports[-1]) as peer:
-                        closed = False
-                        while not (closed or ending):
-                            sent += 1
-                            body = b"%03d %06d" % (name, sent)
-                            peer.send(b"POST / HTTP/1.1\r\nHost: a\r\nContent-Length: 10\r\n\r\n" + body)
-                            response = await peer.read_response()
-                            assert (response.status, response.body) == (200, body)
-                            closed = response.get(b"connection") == b"close"
-                return sent
+        async def client(name: int) -> int:
+            sent = 0
+            while not ending:
+                async with connected(ports[-1]) as peer:
+                    closed = False
+                    while not (closed or ending):
+                        sent += 1
+                        body = b"%03d %06d" % (name, sent)
+                        peer.send(b"POST / HTTP/1.1\r\nHost: a\r\nContent-Length: 10\r\n\r\n" + body)
+                        response = await peer.read_response()
+                        assert (response.status, response.body) == (200, body)
+                        closed = response.get(b"connection") == b"close"
+            return sent
 
-            running = [asyncio.ensure_future(client(number)) for number in range(clients)]
-            for _ in range(2):
-                goal = handled.total() + 10 * clients
-                await until(lambda goal=goal: handled.total() >= goal)
-                old = gateway.gateway
-                ports.append(await gateway.start_another())
-                await old.drain()
-            ending = True
-            assert sum(await asyncio.gather(*running)) == len(handled) == handled.total()
-
-    run(scenario())
+        running = [asyncio.ensure_future(client(number)) for number in range(clients)]
+        for _ in range(2):
+            goal = handled.total() + 10 * clients
+            await until(lambda goal=goal: handled.total() >= goal)
+            old = gateway.gateway
+            ports.append(await gateway.start_another())
+            await old.drain()
+        ending = True
+        assert sum(await asyncio.gather(*running)) == len(handled) == handled.total()

@@ -25,7 +25,7 @@ from meshq.kube.watch import get_namespaced_name
 from meshq.runtime.clock import ManualClock, SystemClock
 from meshq.runtime.tasks import noop
 from tests.support.http_tools import WAIT_TIMEOUT_SECONDS, with_timeout
-from tests.support.virtual_time import pass_time, run
+from tests.support.virtual_time import pass_time
 
 NOW = "2026-01-02T03:04:05Z"
 SHARED_SERVICE = KubernetesSettings.model_validate({"service": "infra/gateway"})
@@ -916,29 +916,29 @@ class TlsIngressApi(EmptyApi):
         ], "1"
 
 
-def test_rejected_status_write_backs_off_without_blocking_other_writes(caplog: pytest.LogCaptureFixture) -> None:
+@pytest.mark.virtual_time
+async def test_rejected_status_write_backs_off_without_blocking_other_writes(
+    clock: ManualClock, caplog: pytest.LogCaptureFixture
+) -> None:
     async def apply_config(sources: LoadedConfig) -> None:
         """Accept every configuration."""
 
-    async def scenario() -> None:
-        cluster = RejectingApi()
-        file = LoadedConfig(Path("gateway.yaml"), parse_config("kubernetes: {service: infra/gateway}"))
-        controller = KubernetesController(cluster, clock, file, apply_config, lambda cert, key: True, noop, 0)
-        await controller.initial_sync()
-        controller.start(
-            lambda: ReplicaState(frozenset({str(clock.monotonic())}), {}, is_leader=True)
-        )  # the state changes on every poll
-        await pass_time(600)
-        await controller.close()
-        assert cluster.status_written
-        assert 10 < cluster.rejected_count < 20
-        assert len(caplog.messages) == 1
-
-    clock = ManualClock()
-    run(clock, scenario())
+    cluster = RejectingApi()
+    file = LoadedConfig(Path("gateway.yaml"), parse_config("kubernetes: {service: infra/gateway}"))
+    controller = KubernetesController(cluster, clock, file, apply_config, lambda cert, key: True, noop, 0)
+    await controller.initial_sync()
+    controller.start(
+        lambda: ReplicaState(frozenset({str(clock.monotonic())}), {}, is_leader=True)
+    )  # the state changes on every poll
+    await pass_time(600)
+    await controller.close()
+    assert cluster.status_written
+    assert 10 < cluster.rejected_count < 20
+    assert len(caplog.messages) == 1
 
 
-def test_ingress_warning_events_are_emitted_again_periodically() -> None:
+@pytest.mark.virtual_time
+async def test_ingress_warning_events_are_emitted_again_periodically(clock: ManualClock) -> None:
     messages: list[str] = []
 
     class RecordingApi(TlsIngressApi):
@@ -948,20 +948,17 @@ def test_ingress_warning_events_are_emitted_again_periodically() -> None:
     async def apply_config(sources: LoadedConfig) -> None:
         """Accept every configuration."""
 
-    async def scenario() -> None:
-        file = LoadedConfig(Path("gateway.yaml"), parse_config("kubernetes: {service: infra/gateway}"))
-        controller = KubernetesController(RecordingApi(), clock, file, apply_config, lambda cert, key: True, noop, 0)
-        await controller.initial_sync()
-        controller.start(lambda: ReplicaState(frozenset(), {}, is_leader=True))
-        await pass_time(700)
-        await controller.close()
-
-    clock = ManualClock()
-    run(clock, scenario())
+    file = LoadedConfig(Path("gateway.yaml"), parse_config("kubernetes: {service: infra/gateway}"))
+    controller = KubernetesController(RecordingApi(), clock, file, apply_config, lambda cert, key: True, noop, 0)
+    await controller.initial_sync()
+    controller.start(lambda: ReplicaState(frozenset(), {}, is_leader=True))
+    await pass_time(700)
+    await controller.close()
     assert len(messages) == 2 * len(set(messages)) > 0
 
 
-def test_controller_reserves_hostname_of_invalid_listener_in_applied_config() -> None:
+@pytest.mark.virtual_time
+async def test_controller_reserves_hostname_of_invalid_listener_in_applied_config(clock: ManualClock) -> None:
     objects = yaml.safe_load(f"{BASE}{GATEWAY}        - {{name: staff, port: 443, hostname: a.test, protocol: TLS}}")
     applied: list[LoadedConfig] = []
 
@@ -973,11 +970,7 @@ def test_controller_reserves_hostname_of_invalid_listener_in_applied_config() ->
         applied.append(sources)
 
     file = LoadedConfig(Path("gateway.yaml"), parse_config("kubernetes: {service: infra/gateway}"))
-    clock = ManualClock()
-    run(
-        clock,
-        KubernetesController(StaticApi(), clock, file, apply_config, lambda cert, key: True, noop, 0).initial_sync(),
-    )
+    await KubernetesController(StaticApi(), clock, file, apply_config, lambda cert, key: True, noop, 0).initial_sync()
     assert (8443, "a.test") in applied[0].reserved_hosts
 
 
@@ -1006,29 +999,26 @@ class GatewayAddingApi(EmptyApi):
             self.statuses.put_nowait(status)
 
 
-def test_listener_reports_programmed_false_when_its_port_cannot_be_opened() -> None:
+async def test_listener_reports_programmed_false_when_its_port_cannot_be_opened() -> None:
     closed: dict[int, str] = {}
 
     async def apply_config(sources: LoadedConfig) -> None:
         closed.update((each.port, f"cannot listen on {each.port}") for each in sources.config.listeners)
 
-    async def scenario() -> None:
-        cluster = GatewayAddingApi()
-        file = LoadedConfig(Path("gateway.yaml"), parse_config("kubernetes: {service: infra/gateway}"))
-        controller = KubernetesController(cluster, SystemClock(), file, apply_config, lambda cert, key: True, noop, 0)
-        await controller.initial_sync()
-        controller.start(lambda: ReplicaState(frozenset(), dict(closed), is_leader=True))
-        try:
-            (listener,) = (await with_timeout(cluster.statuses.get()))["listeners"]
-        finally:
-            await controller.close()
-        conditions = summarize_conditions(listener["conditions"])
-        assert (conditions["Accepted"], conditions["Programmed"][0]) == (("False", "PortUnavailable"), "False")
-
-    asyncio.run(scenario())
+    cluster = GatewayAddingApi()
+    file = LoadedConfig(Path("gateway.yaml"), parse_config("kubernetes: {service: infra/gateway}"))
+    controller = KubernetesController(cluster, SystemClock(), file, apply_config, lambda cert, key: True, noop, 0)
+    await controller.initial_sync()
+    controller.start(lambda: ReplicaState(frozenset(), dict(closed), is_leader=True))
+    try:
+        (listener,) = (await with_timeout(cluster.statuses.get()))["listeners"]
+    finally:
+        await controller.close()
+    conditions = summarize_conditions(listener["conditions"])
+    assert (conditions["Accepted"], conditions["Programmed"][0]) == (("False", "PortUnavailable"), "False")
 
 
-def test_changed_config_file_is_applied_even_if_kubernetes_objects_are_unchanged(tmp_path: Path) -> None:
+async def test_changed_config_file_is_applied_even_if_kubernetes_objects_are_unchanged(tmp_path: Path) -> None:
     limits = asyncio.Queue[int]()
 
     def sources(waiting: int) -> LoadedConfig:
@@ -1038,22 +1028,19 @@ def test_changed_config_file_is_applied_even_if_kubernetes_objects_are_unchanged
     async def apply_config(sources: LoadedConfig) -> None:
         limits.put_nowait(sources.config.limits.waiting)
 
-    async def scenario() -> None:
-        controller = KubernetesController(
-            EmptyApi(), SystemClock(), sources(10), apply_config, lambda cert, key: True, noop, 0
-        )
-        await controller.initial_sync()
-        controller.start(lambda: ReplicaState(frozenset(), {}, is_leader=False))
-        controller.set_base_config(sources(20))
-        try:
-            assert [await with_timeout(limits.get()) for _ in range(2)] == [10, 20]
-        finally:
-            await controller.close()
-
-    asyncio.run(scenario())
+    controller = KubernetesController(
+        EmptyApi(), SystemClock(), sources(10), apply_config, lambda cert, key: True, noop, 0
+    )
+    await controller.initial_sync()
+    controller.start(lambda: ReplicaState(frozenset(), {}, is_leader=False))
+    controller.set_base_config(sources(20))
+    try:
+        assert [await with_timeout(limits.get()) for _ in range(2)] == [10, 20]
+    finally:
+        await controller.close()
 
 
-def test_cancelled_sync_waits_for_certificate_files_being_written() -> None:
+async def test_cancelled_sync_waits_for_certificate_files_being_written() -> None:
     entered, ending = threading.Event(), threading.Event()
     result: list[bool] = []
 
@@ -1066,18 +1053,15 @@ def test_cancelled_sync_waits_for_certificate_files_being_written() -> None:
     async def apply_config(sources: LoadedConfig) -> None:
         """Accept every configuration."""
 
-    async def scenario() -> None:
-        file = LoadedConfig(Path("gateway.yaml"), parse_config("kubernetes: {service: infra/gateway}"))
-        reading = asyncio.create_task(
-            KubernetesController(TlsIngressApi(), SystemClock(), file, apply_config, fits, noop, 0).initial_sync()
-        )
-        await asyncio.to_thread(entered.wait, WAIT_TIMEOUT_SECONDS)
-        reading.cancel()
-        await asyncio.wait({reading}, timeout=0.1)  # long enough for it to finish if it does not wait
-        ending.set()
-        await asyncio.wait({reading})
-
-    asyncio.run(scenario())
+    file = LoadedConfig(Path("gateway.yaml"), parse_config("kubernetes: {service: infra/gateway}"))
+    reading = asyncio.create_task(
+        KubernetesController(TlsIngressApi(), SystemClock(), file, apply_config, fits, noop, 0).initial_sync()
+    )
+    await asyncio.to_thread(entered.wait, WAIT_TIMEOUT_SECONDS)
+    reading.cancel()
+    await asyncio.wait({reading}, timeout=0.1)  # long enough for it to finish if it does not wait
+    ending.set()
+    await asyncio.wait({reading})
     assert result == [True]
 
 

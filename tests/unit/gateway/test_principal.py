@@ -13,7 +13,7 @@ from jwt.algorithms import ECAlgorithm
 
 from meshq.core.http import HttpResponse, get_header
 from meshq.interfaces import HttpExchange
-from tests.support.gateway import RunningGateway, run
+from tests.support.gateway import RunningGateway
 
 CONFIG = """
 listeners: [{port: PORT}]
@@ -70,18 +70,15 @@ async def start_gateway(folder: Path, access: str) -> AsyncIterator[RunningGatew
         pytest.param("", "Client-Cert: :YQ==:", "Client-Cert: :Yg==:", "", id="certificate"),
     ],
 )
-def test_users_share_neither_idempotency_keys_nor_status_urls(
+async def test_users_share_neither_idempotency_keys_nor_status_urls(
     tmp_path: Path, access: str, ann: str, bob: str, refreshed_ann: str
 ) -> None:
     post = "POST /\nIdempotency-Key: k\nX-Forwarded-Principal: forged\n"
 
-    async def scenario() -> None:
-        async with start_gateway(tmp_path, access) as gateway:
-            assert [(await gateway.request(post + user)).body for user in (ann, bob, ann)] == [b"1", b"2", b"1"]
-            if refreshed_ann:
-                assert (await gateway.request(post + refreshed_ann)).status == 409
-            url = json.loads((await gateway.request(f"POST /jobs\n{ann}")).body)["url"]
-            assert (await gateway.request(f"GET {url}\n{bob}")).status == 404
-            assert (await gateway.request(f"GET {url}\n{refreshed_ann or ann}")).status in (200, 202)
-
-    run(scenario())
+    async with start_gateway(tmp_path, access) as gateway:
+        assert [(await gateway.request(post + user)).body for user in (ann, bob, ann)] == [b"1", b"2", b"1"]
+        if refreshed_ann:
+            assert (await gateway.request(post + refreshed_ann)).status == 409
+        url = json.loads((await gateway.request(f"POST /jobs\n{ann}")).body)["url"]
+        assert (await gateway.request(f"GET {url}\n{bob}")).status == 404
+        assert (await gateway.request(f"GET {url}\n{refreshed_ann or ann}")).status in (200, 202)

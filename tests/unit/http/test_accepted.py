@@ -4,9 +4,8 @@ import asyncio
 import contextlib
 import socket
 import threading
-from collections.abc import AsyncIterator, Callable
+from collections.abc import AsyncIterator
 from http.server import BaseHTTPRequestHandler, HTTPServer
-from typing import Any
 
 import pytest
 
@@ -16,15 +15,12 @@ from meshq.http.probe import probe
 from meshq.http.sockets import is_accepted
 from meshq.runtime.tasks import noop
 from tests.support.fakes.doubles import until
-from tests.support.http_tools import LOOPS, WAIT_TIMEOUT_SECONDS, with_timeout
+from tests.support.http_tools import WAIT_TIMEOUT_SECONDS, with_timeout
+
+pytestmark = pytest.mark.both_loops
 
 MAX_CONNECTIONS = 4
 GET = HttpRequest(b"GET", b"/", [(b"Host", b"app")], None)
-
-
-@pytest.fixture(params=LOOPS)
-def run(request: pytest.FixtureRequest) -> Callable[..., Any]:
-    return request.param  # type: ignore[no-any-return]
 
 
 class OkHandler(BaseHTTPRequestHandler):
@@ -110,7 +106,7 @@ def test_is_accepted_distinguishes_accepted_from_backlogged_connections(family: 
         assert is_accepted(first) is None
 
 
-def test_number_of_sock_diag_queries_does_not_grow_with_listen_backlog(run, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_number_of_sock_diag_queries_does_not_grow_with_listen_backlog(monkeypatch: pytest.MonkeyPatch) -> None:
     queried: list[int] = []
 
     def record(sock: socket.socket) -> bool | None:
@@ -120,47 +116,35 @@ def test_number_of_sock_diag_queries_does_not_grow_with_listen_backlog(run, monk
     monkeypatch.setattr("meshq.http.client.is_accepted", record)
     monkeypatch.setattr("meshq.http.client.ACCEPT_CHECK_DELAY_SECONDS", 0.005)
 
-    async def scenario() -> None:
-        with socket.create_server(("127.0.0.1", 0), backlog=64) as listening:
-            client = Client("127.0.0.1", listening.getsockname()[1], max_response=1000)
-            for _ in range(20):
-                client.request(GET, WAIT_TIMEOUT_SECONDS, noop)
-            await until(lambda: len(queried) >= 5)
-            await client.close()
-
-    run(scenario())
+    with socket.create_server(("127.0.0.1", 0), backlog=64) as listening:
+        client = Client("127.0.0.1", listening.getsockname()[1], max_response=1000)
+        for _ in range(20):
+            client.request(GET, WAIT_TIMEOUT_SECONDS, noop)
+        await until(lambda: len(queried) >= 5)
+        await client.close()
     assert len(set(queried)) == 1
 
 
-def test_single_threaded_app_serves_all_requests_despite_keepalive(run) -> None:
-    async def scenario() -> None:
-        async with running_app() as (client, _):
-            await send_get(client)
-            for response in await asyncio.gather(*(send_get(client) for _ in range(MAX_CONNECTIONS))):
-                assert isinstance(response, HttpResponse)
-
-    run(scenario())
+async def test_single_threaded_app_serves_all_requests_despite_keepalive() -> None:
+    async with running_app() as (client, _):
+        await send_get(client)
+        for response in await asyncio.gather(*(send_get(client) for _ in range(MAX_CONNECTIONS))):
+            assert isinstance(response, HttpResponse)
 
 
-def test_probe_reaches_single_threaded_app_despite_idle_keepalive_connection(run) -> None:
-    async def scenario() -> None:
-        async with running_app() as (client, started):
-            await send_get(client)
-            assert (await probe(started.port, "/", WAIT_TIMEOUT_SECONDS, sibling=client)).healthy
-
-    run(scenario())
+async def test_probe_reaches_single_threaded_app_despite_idle_keepalive_connection() -> None:
+    async with running_app() as (client, started):
+        await send_get(client)
+        assert (await probe(started.port, "/", WAIT_TIMEOUT_SECONDS, sibling=client)).healthy
 
 
-def test_app_connection_limit_is_detected_and_lifted_when_app_adds_threads(run) -> None:
-    async def scenario() -> None:
-        async with running_app() as (client, started), generate_load(client) as changed:
-            while client.app_connection_limit != 1:
-                changed.clear()
-                await with_timeout(changed.wait())
-            for _ in range(MAX_CONNECTIONS):
-                await started.add_thread()
-            while client.app_connection_limit is not None:
-                changed.clear()
-                await with_timeout(changed.wait())
-
-    run(scenario())
+async def test_app_connection_limit_is_detected_and_lifted_when_app_adds_threads() -> None:
+    async with running_app() as (client, started), generate_load(client) as changed:
+        while client.app_connection_limit != 1:
+            changed.clear()
+            await with_timeout(changed.wait())
+        for _ in range(MAX_CONNECTIONS):
+            await started.add_thread()
+        while client.app_connection_limit is not None:
+            changed.clear()
+            await with_timeout(changed.wait())

@@ -3,9 +3,7 @@
 import asyncio
 import socket
 import ssl
-from collections.abc import Callable
 from contextlib import AsyncExitStack, suppress
-from typing import Any
 
 import pytest
 import trustme
@@ -16,8 +14,10 @@ from meshq.http.acceptor import PendingHandshakes
 from meshq.http.proxy_protocol import V2_SIGNATURE, get_header_size, parse_client_address, read_header
 from meshq.http.server import ClientContext, ConnectionTracker, Server
 from tests.support.fakes.doubles import run_loop_once
-from tests.support.http_tools import LOOPS, RawPeer, connected, echo, with_timeout
+from tests.support.http_tools import RawPeer, connected, echo, with_timeout
 from tests.support.servers.processes import LOOPBACK
+
+pytestmark = pytest.mark.both_loops
 
 GET = b"GET / HTTP/1.1\r\nHost: localhost\r\n\r\n"
 FROM, TO = b"\xc0\0\x02\x07", b"\x0a\0\0\x01"
@@ -51,12 +51,7 @@ INVALID_HEADERS = [
 ]
 
 
-@pytest.fixture(params=LOOPS)
-def run(request: pytest.FixtureRequest) -> Callable[..., Any]:
-    return request.param  # type: ignore[no-any-return]
-
-
-def test_oldest_stalled_tls_handshake_is_closed_when_handshake_limit_is_exceeded(run) -> None:
+async def test_oldest_stalled_tls_handshake_is_closed_when_handshake_limit_is_exceeded() -> None:
     authority, server_context, client_context = (
         trustme.CA(),
         ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER),
@@ -65,65 +60,54 @@ def test_oldest_stalled_tls_handshake_is_closed_when_handshake_limit_is_exceeded
     authority.issue_cert("localhost").configure_cert(server_context)
     authority.configure_trust(client_context)
 
-    async def scenario() -> None:
-        tracker = ConnectionTracker()
-        tracker.handshakes = PendingHandshakes(2)
-        server = Server(tracker=tracker)
-        port = await server.listen(LOOPBACK, 0, echo, server_context)
-        async with AsyncExitStack() as stack:
-            silent = [await stack.enter_async_context(connected(port)) for _ in range(3)]
-            assert await silent[0].read_to_eof() == b""
-            connecting = asyncio.open_connection(LOOPBACK, port, ssl=client_context, server_hostname="localhost")
-            honest = RawPeer(*await with_timeout(connecting))
-            honest.send(GET)
-            assert (await honest.read_response()).status == 200
-            assert await silent[1].read_to_eof() == b""
-            await honest.close()
-            await server.close(0)
-            assert await silent[2].read_to_eof() == b""
-
-    run(scenario())
+    tracker = ConnectionTracker()
+    tracker.handshakes = PendingHandshakes(2)
+    server = Server(tracker=tracker)
+    port = await server.listen(LOOPBACK, 0, echo, server_context)
+    async with AsyncExitStack() as stack:
+        silent = [await stack.enter_async_context(connected(port)) for _ in range(3)]
+        assert await silent[0].read_to_eof() == b""
+        connecting = asyncio.open_connection(LOOPBACK, port, ssl=client_context, server_hostname="localhost")
+        honest = RawPeer(*await with_timeout(connecting))
+        honest.send(GET)
+        assert (await honest.read_response()).status == 200
+        assert await silent[1].read_to_eof() == b""
+        await honest.close()
+        await server.close(0)
+        assert await silent[2].read_to_eof() == b""
 
 
-def test_handshake_limit_cancels_oldest_handshake_of_the_client_with_the_most(run) -> None:
+async def test_handshake_limit_cancels_oldest_handshake_of_the_client_with_the_most() -> None:
     async def shake_hands() -> None:
         await asyncio.Event().wait()
 
-    async def scenario() -> None:
-        handshakes = PendingHandshakes(3)
-        tasks = [asyncio.create_task(shake_hands()) for _ in range(6)]
-        for task, address in zip(
-            tasks, ("10.0.0.1", "2001:db8::1", "2001:db8::2", "10.0.0.2", "10.0.0.3"), strict=False
-        ):
-            handshakes.add(task, address)
-        await run_loop_once()
-        # Both IPv6 addresses count as one client. When every client has one handshake, the oldest is cancelled.
-        assert [task.cancelled() for task in tasks] == [True, True, False, False, False, False]
-        handshakes.set_client_address(tasks[4], "10.0.0.2")  # behind a load balancer
-        handshakes.add(tasks[5], "10.0.0.4")
-        await run_loop_once()
-        assert [task.cancelled() for task in tasks[2:]] == [False, True, False, False]
-        for task in tasks:
-            task.cancel()
-
-    run(scenario())
+    handshakes = PendingHandshakes(3)
+    tasks = [asyncio.create_task(shake_hands()) for _ in range(6)]
+    for task, address in zip(tasks, ("10.0.0.1", "2001:db8::1", "2001:db8::2", "10.0.0.2", "10.0.0.3"), strict=False):
+        handshakes.add(task, address)
+    await run_loop_once()
+    # Both IPv6 addresses count as one client. When every client has one handshake, the oldest is cancelled.
+    assert [task.cancelled() for task in tasks] == [True, True, False, False, False, False]
+    handshakes.set_client_address(tasks[4], "10.0.0.2")  # behind a load balancer
+    handshakes.add(tasks[5], "10.0.0.4")
+    await run_loop_once()
+    assert [task.cancelled() for task in tasks[2:]] == [False, True, False, False]
+    for task in tasks:
+        task.cancel()
 
 
-def test_read_header_consumes_no_bytes_after_proxy_header(run) -> None:
-    async def scenario() -> None:
-        for header in HEADERS:
-            near, far = socket.socketpair()
-            with near, far:
-                near.setblocking(False)
-                reading = asyncio.ensure_future(read_header(near))
-                for byte in header[:-1]:
-                    far.send(bytes([byte]))
-                    await run_loop_once()
-                far.send(header[-1:] + GET)
-                assert await with_timeout(reading) == header
-                assert near.recv(1000) == GET
-
-    run(scenario())
+async def test_read_header_consumes_no_bytes_after_proxy_header() -> None:
+    for header in HEADERS:
+        near, far = socket.socketpair()
+        with near, far:
+            near.setblocking(False)
+            reading = asyncio.ensure_future(read_header(near))
+            for byte in header[:-1]:
+                far.send(bytes([byte]))
+                await run_loop_once()
+            far.send(header[-1:] + GET)
+            assert await with_timeout(reading) == header
+            assert near.recv(1000) == GET
 
 
 @pytest.mark.parametrize("header", HEADERS)
@@ -142,35 +126,25 @@ def test_proxy_header_parser_raises_only_value_error(data: bytes) -> None:
             parse_client_address(data[:size])
 
 
-def test_connection_without_valid_proxy_header_is_closed(run) -> None:
-    async def scenario() -> None:
-        server = Server()
-        port = await server.listen_with_context(LOOPBACK, 0, lambda *_: ClientContext(echo), proxy_protocol=True)
-        for header in INVALID_HEADERS:
-            async with connected(port) as peer:
-                peer.send(header)
-                with suppress(ConnectionError):
-                    assert await peer.read_to_eof() == b""
+async def test_connection_without_valid_proxy_header_is_closed() -> None:
+    server = Server()
+    port = await server.listen_with_context(LOOPBACK, 0, lambda *_: ClientContext(echo), proxy_protocol=True)
+    for header in INVALID_HEADERS:
         async with connected(port) as peer:
-            peer.send(next(iter(HEADERS)) + GET)
-            assert (await peer.read_response()).status == 200
-        await server.close(0)
+            peer.send(header)
+            with suppress(ConnectionError):
+                assert await peer.read_to_eof() == b""
+    async with connected(port) as peer:
+        peer.send(next(iter(HEADERS)) + GET)
+        assert (await peer.read_response()).status == 200
+    await server.close(0)
 
-    run(scenario())
 
-
-def test_stop_listening_frees_port_immediately_and_close_is_idempotent(run) -> None:
+async def test_stop_listening_frees_port_immediately_and_close_is_idempotent() -> None:
     """A gateway closes its ports when it drains, and again when it stops."""
-
-    async def scenario() -> None:
-        first, second = Server(), Server()
-        port = await first.listen_with_context(LOOPBACK, 0, lambda *_: ClientContext(echo), proxy_protocol=True)
-        first.stop_listening()
-        assert (
-            await second.listen_with_context(LOOPBACK, port, lambda *_: ClientContext(echo), proxy_protocol=True)
-            == port
-        )
-        for server in (first, second, second):
-            await server.close(0)
-
-    run(scenario())
+    first, second = Server(), Server()
+    port = await first.listen_with_context(LOOPBACK, 0, lambda *_: ClientContext(echo), proxy_protocol=True)
+    first.stop_listening()
+    assert await second.listen_with_context(LOOPBACK, port, lambda *_: ClientContext(echo), proxy_protocol=True) == port
+    for server in (first, second, second):
+        await server.close(0)

@@ -8,13 +8,14 @@ from contextlib import asynccontextmanager
 
 import pytest
 import trustme
-import uvloop
 from fastapi import Request, Response
 
 from meshq.http.apis import create_app
 from meshq.http.asgi import AsgiServer, Limits
 from tests.support.harness import Harness
 from tests.support.http_tools import RawPeer, connected
+
+pytestmark = pytest.mark.uvloop
 
 LIMITS = Limits(max_body=300_000, max_buffered_bytes=300_000, max_header_bytes=1000, max_connections=2, idle_timeout=30)
 GET = b"GET /items HTTP/1.1\r\nHost: a\r\n\r\n"
@@ -160,7 +161,7 @@ async def test_close_finishes_short_requests_and_cancels_long_ones(harness: Harn
             await long.read_to_eof()
 
 
-def test_client_that_sends_a_whole_oversized_body_over_tls_gets_413() -> None:
+async def test_client_that_sends_a_whole_oversized_body_over_tls_gets_413() -> None:
     authority, tls, trust = (
         trustme.CA(),
         ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER),
@@ -169,25 +170,19 @@ def test_client_that_sends_a_whole_oversized_body_over_tls_gets_413() -> None:
     authority.issue_cert("127.0.0.1").configure_cert(tls)
     authority.configure_trust(trust)
 
-    async def main() -> None:
-        async with serving(tls=tls) as (_, port):
-            client = RawPeer(*await asyncio.open_connection("127.0.0.1", port, ssl=trust))
-            client.send(PUT + b"Connection: close\r\nContent-Length: 8000000\r\n\r\n" + bytes(8_000_000))
-            await client.writer.drain()
-            assert (await client.read_response()).status == 413
-            await client.close()
-
-    uvloop.run(main())
+    async with serving(tls=tls) as (_, port):
+        client = RawPeer(*await asyncio.open_connection("127.0.0.1", port, ssl=trust))
+        client.send(PUT + b"Connection: close\r\nContent-Length: 8000000\r\n\r\n" + bytes(8_000_000))
+        await client.writer.drain()
+        assert (await client.read_response()).status == 413
+        await client.close()
 
 
-def test_client_that_does_not_read_is_disconnected() -> None:
-    async def main() -> None:
-        async with (
-            serving(Limits(max_buffered_bytes=1000, sweep_interval=0.01)) as (server, port),
-            connected(port) as client,
-        ):
-            client.send(GET.replace(b"/items", b"/items?size=30000000"))
-            await client.read_head()
-            await asyncio.wait_for(server.close(600), 50)
-
-    uvloop.run(main())
+async def test_client_that_does_not_read_is_disconnected() -> None:
+    async with (
+        serving(Limits(max_buffered_bytes=1000, sweep_interval=0.01)) as (server, port),
+        connected(port) as client,
+    ):
+        client.send(GET.replace(b"/items", b"/items?size=30000000"))
+        await client.read_head()
+        await asyncio.wait_for(server.close(600), 50)

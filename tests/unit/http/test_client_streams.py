@@ -3,7 +3,6 @@
 import asyncio
 import socket
 import struct
-from collections.abc import Callable
 from typing import Any
 
 import pytest
@@ -12,8 +11,10 @@ from meshq.core.http import FailureKind, HttpRequest, HttpResponse, RequestFailu
 from meshq.core.streams import BodyStream, StreamOutcome
 from meshq.runtime.streams import StreamAbortedError, fill_stream, iterate_stream, wait_writable
 from tests.support.fakes.doubles import until
-from tests.support.http_tools import LOOPS, RawPeer, with_timeout
+from tests.support.http_tools import RawPeer, with_timeout
 from tests.unit.http.test_client import OK, respond_with, running_app, send_request, start_request
+
+pytestmark = pytest.mark.both_loops
 
 GET = HttpRequest(b"GET", b"/", [], None, accepts_stream=True)
 POST = GET._replace(method=b"POST")
@@ -21,11 +22,6 @@ CHUNKED = b"HTTP/1.1 200 OK\r\nTransfer-Encoding: chunked\r\n\r\n"
 EVENTS = b"HTTP/1.1 200 OK\r\nContent-Type: text/event-stream; charset=utf-8\r\n"
 BULK_BYTES = 64 * 2**20
 """More than the kernel buffers on a loopback connection."""
-
-
-@pytest.fixture(params=LOOPS)
-def run(request: pytest.FixtureRequest) -> Callable[..., Any]:
-    return request.param  # type: ignore[no-any-return]
 
 
 def get_stream(outcome: HttpResponse | RequestFailure) -> BodyStream:
@@ -47,7 +43,7 @@ def reset(peer: RawPeer) -> None:
     peer.writer.transport.abort()
 
 
-def test_only_large_or_unfinished_responses_are_streamed_and_the_connection_is_reused(run) -> None:
+async def test_only_large_or_unfinished_responses_are_streamed_and_the_connection_is_reused() -> None:
     body = b"x" * 1001
     script = respond_with(
         OK,
@@ -57,15 +53,12 @@ def test_only_large_or_unfinished_responses_are_streamed_and_the_connection_is_r
         then_close=True,
     )
 
-    async def scenario() -> None:
-        async with running_app(script) as (client, app):
-            assert await send_request(client, GET) == HttpResponse(200, [], b"ok")
-            for length, trailers in ((1001, []), (None, [(b"Digest", b"1")]), (None, [])):
-                stream = get_stream(await send_request(client, GET))
-                assert (await read_all(stream), stream.length, list(stream.trailers)) == (body, length, trailers)
-            assert app.connections == 1
-
-    run(scenario())
+    async with running_app(script) as (client, app):
+        assert await send_request(client, GET) == HttpResponse(200, [], b"ok")
+        for length, trailers in ((1001, []), (None, [(b"Digest", b"1")]), (None, [])):
+            stream = get_stream(await send_request(client, GET))
+            assert (await read_all(stream), stream.length, list(stream.trailers)) == (body, length, trailers)
+        assert app.connections == 1
 
 
 @pytest.mark.parametrize(
@@ -77,44 +70,38 @@ def test_only_large_or_unfinished_responses_are_streamed_and_the_connection_is_r
     ],
     ids=["content-length", "close-delimited", "slow-chunked"],
 )
-def test_truncated_response_is_aborted(run, start: bytes, is_reset: bool) -> None:
-    async def scenario() -> None:
-        has_head = asyncio.Event()
+async def test_truncated_response_is_aborted(start: bytes, is_reset: bool) -> None:
+    has_head = asyncio.Event()
 
-        async def script(peer: RawPeer, _: int) -> None:
-            await peer.request()
-            peer.send(start)
-            await has_head.wait()
-            if is_reset:
-                peer.send(b"b")  # libuv reports a reset that arrives together with data as EOF
-                reset(peer)
-            await peer.close()
+    async def script(peer: RawPeer, _: int) -> None:
+        await peer.request()
+        peer.send(start)
+        await has_head.wait()
+        if is_reset:
+            peer.send(b"b")  # libuv reports a reset that arrives together with data as EOF
+            reset(peer)
+        await peer.close()
 
-        async with running_app(script) as (client, _):
-            chunks = iterate_stream(get_stream(await send_request(client, GET)))
-            assert await anext(chunks) == b"a"
-            has_head.set()
-            with pytest.raises(StreamAbortedError, match="in the middle of its response"):
-                _ = [data async for data in chunks]
-
-    run(scenario())
+    async with running_app(script) as (client, _):
+        chunks = iterate_stream(get_stream(await send_request(client, GET)))
+        assert await anext(chunks) == b"a"
+        has_head.set()
+        with pytest.raises(StreamAbortedError, match="in the middle of its response"):
+            _ = [data async for data in chunks]
 
 
-def test_cancelling_idling_or_closing_ends_a_stream_and_its_connection(run) -> None:
-    async def scenario() -> None:
-        async with running_app(respond_with(EVENTS + b"\r\n")) as (client, app):
-            get_stream(await send_request(client, GET)).cancel()
-            await app.wait_closed()
-            open_stream = get_stream(await send_request(client, GET))
-            client.stream_idle_timeout = 0.01
-            with pytest.raises(StreamAbortedError, match=r"no data moved for 0\.01 s"):
-                await read_all(get_stream(await send_request(client, GET)))
-        assert open_stream.error == "the HTTP client is closed"
-
-    run(scenario())
+async def test_cancelling_idling_or_closing_ends_a_stream_and_its_connection() -> None:
+    async with running_app(respond_with(EVENTS + b"\r\n")) as (client, app):
+        get_stream(await send_request(client, GET)).cancel()
+        await app.wait_closed()
+        open_stream = get_stream(await send_request(client, GET))
+        client.stream_idle_timeout = 0.01
+        with pytest.raises(StreamAbortedError, match=r"no data moved for 0\.01 s"):
+            await read_all(get_stream(await send_request(client, GET)))
+    assert open_stream.error == "the HTTP client is closed"
 
 
-def test_full_duplex_transfer_is_paced_by_the_response_reader(run) -> None:
+async def test_full_duplex_transfer_is_paced_by_the_response_reader() -> None:
     async def script(peer: RawPeer, _: int) -> None:
         assert b"Content-Length: %d\r\n" % BULK_BYTES in await read_head(peer)
         peer.send(b"HTTP/1.1 200 OK\r\nContent-Length: %d\r\n\r\n" % BULK_BYTES)
@@ -122,28 +109,25 @@ def test_full_duplex_transfer_is_paced_by_the_response_reader(run) -> None:
             peer.send(data)
             await peer.writer.drain()
 
-    async def scenario() -> None:
-        upload = BodyStream(BULK_BYTES)
+    upload = BodyStream(BULK_BYTES)
 
-        def write() -> None:
-            while upload.is_writable:
-                upload.write(bytes([upload.written_bytes >> 18]) * 2**18)
-                if upload.written_bytes == BULK_BYTES:
-                    upload.end()
+    def write() -> None:
+        while upload.is_writable:
+            upload.write(bytes([upload.written_bytes >> 18]) * 2**18)
+            if upload.written_bytes == BULK_BYTES:
+                upload.end()
 
-        upload.on_writable = write
-        async with running_app(script) as (client, _):
-            download = get_stream(await send_request(client, POST._replace(stream=upload)))
-            for _ in range(200):
-                await asyncio.sleep(0)
-            assert not upload.is_closed
-            assert download.buffered_bytes < 2**20
-            assert (await read_all(download))[:: 2**18] == bytes(range(256))
-
-    run(scenario())
+    upload.on_writable = write
+    async with running_app(script) as (client, _):
+        download = get_stream(await send_request(client, POST._replace(stream=upload)))
+        for _ in range(200):
+            await asyncio.sleep(0)
+        assert not upload.is_closed
+        assert download.buffered_bytes < 2**20
+        assert (await read_all(download))[:: 2**18] == bytes(range(256))
 
 
-def test_upload_starts_after_100_continue_on_a_new_connection(run) -> None:
+async def test_upload_starts_after_100_continue_on_a_new_connection() -> None:
     upload = BodyStream(expects_continue=True)
     upload.write(b"abc")
     upload.end([(b"Digest", b"1")])
@@ -157,15 +141,12 @@ def test_upload_starts_after_100_continue_on_a_new_connection(run) -> None:
             assert await read_head(peer) == b"3\r\nabc\r\n0\r\nDigest: 1\r\n\r\n"
         peer.send(OK)
 
-    async def scenario() -> None:
-        async with running_app(script) as (client, _):
-            await send_request(client, GET)
-            assert await send_request(client, POST._replace(stream=upload)) == HttpResponse(200, [], b"ok")
-
-    run(scenario())
+    async with running_app(script) as (client, _):
+        await send_request(client, GET)
+        assert await send_request(client, POST._replace(stream=upload)) == HttpResponse(200, [], b"ok")
 
 
-def test_rejection_followed_by_a_reset_is_delivered_and_cancels_the_upload(run) -> None:
+async def test_rejection_followed_by_a_reset_is_delivered_and_cancels_the_upload() -> None:
     async def script(peer: RawPeer, _: int) -> None:
         await read_head(peer)
         peer.send(b"HTTP/1.1 413 Too Large\r\nContent-Length: 2\r\n\r\nno")
@@ -175,55 +156,46 @@ def test_rejection_followed_by_a_reset_is_delivered_and_cancels_the_upload(run) 
         while True:
             yield bytes(2**16)
 
-    async def scenario() -> None:
-        upload = BodyStream()
-        async with running_app(script) as (client, _):
-            outcome, _ = start_request(client, POST._replace(stream=upload))
-            await with_timeout(fill_stream(upload, endless()))
-            assert await outcome == HttpResponse(413, [], b"no")
-            assert upload.outcome is StreamOutcome.CANCELLED
-
-    run(scenario())
+    upload = BodyStream()
+    async with running_app(script) as (client, _):
+        outcome, _ = start_request(client, POST._replace(stream=upload))
+        await with_timeout(fill_stream(upload, endless()))
+        assert await outcome == HttpResponse(413, [], b"no")
+        assert upload.outcome is StreamOutcome.CANCELLED
 
 
-def test_upload_that_is_aborted_after_its_last_byte_never_looks_complete(run) -> None:
+async def test_upload_that_is_aborted_after_its_last_byte_never_looks_complete() -> None:
     received = []
 
     async def script(peer: RawPeer, _: int) -> None:
         await read_head(peer)
         received.append(await peer.reader.read())
 
-    async def scenario() -> None:
-        upload = BodyStream(3)
-        async with running_app(script) as (client, _):
-            outcome, _ = start_request(client, POST._replace(stream=upload))
-            await wait_writable(upload)
-            upload.write(b"abc")
-            upload.abort("the checksum is wrong")
-            assert await outcome == (
-                FailureKind.CANCELLED,
-                "the request body is incomplete: the checksum is wrong",
-                None,
-                1,
-            )
-            await until(lambda: received)
-        assert received == [b"ab"]
-
-    run(scenario())
+    upload = BodyStream(3)
+    async with running_app(script) as (client, _):
+        outcome, _ = start_request(client, POST._replace(stream=upload))
+        await wait_writable(upload)
+        upload.write(b"abc")
+        upload.abort("the checksum is wrong")
+        assert await outcome == (
+            FailureKind.CANCELLED,
+            "the request body is incomplete: the checksum is wrong",
+            None,
+            1,
+        )
+        await until(lambda: received)
+    assert received == [b"ab"]
 
 
-def test_unstarted_upload_survives_a_failure_so_that_it_can_be_retried(run) -> None:
-    async def scenario() -> None:
-        upload = BodyStream(3)
-        async with running_app(respond_with(), max_connections=0) as (client, _):
-            outcome = await send_request(client, POST._replace(stream=upload))
-        assert outcome[0] is FailureKind.CONNECTION_REFUSED
-        assert (upload.is_started, upload.is_closed) == (False, False)
-
-    run(scenario())
+async def test_unstarted_upload_survives_a_failure_so_that_it_can_be_retried() -> None:
+    upload = BodyStream(3)
+    async with running_app(respond_with(), max_connections=0) as (client, _):
+        outcome = await send_request(client, POST._replace(stream=upload))
+    assert outcome[0] is FailureKind.CONNECTION_REFUSED
+    assert (upload.is_started, upload.is_closed) == (False, False)
 
 
-def test_websocket_is_tunnelled_after_status_101(run) -> None:
+async def test_websocket_is_tunnelled_after_status_101() -> None:
     to_app = BodyStream(is_tunnel=True)
     to_app.write(b"ping")
 
@@ -236,12 +208,9 @@ def test_websocket_is_tunnelled_after_status_101(run) -> None:
         peer.send(await peer.reader.read())
         await peer.close()
 
-    async def scenario() -> None:
-        async with running_app(script) as (client, _):
-            response = await send_request(client, GET._replace(stream=to_app))
-            assert response[:2] == (101, [(b"Sec-WebSocket-Accept", b"a")])
-            assert get_stream(response).is_tunnel
-            to_app.end()
-            assert await read_all(get_stream(response)) == b"\r\nping"
-
-    run(scenario())
+    async with running_app(script) as (client, _):
+        response = await send_request(client, GET._replace(stream=to_app))
+        assert response[:2] == (101, [(b"Sec-WebSocket-Accept", b"a")])
+        assert get_stream(response).is_tunnel
+        to_app.end()
+        assert await read_all(get_stream(response)) == b"\r\nping"

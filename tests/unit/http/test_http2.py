@@ -6,7 +6,6 @@ import logging
 import tracemalloc
 from collections.abc import Callable
 from errno import ENOTCONN
-from typing import Any
 
 import httpx
 import pytest
@@ -44,8 +43,8 @@ from tests.support.http2_client import (
     frame,
     request_headers,
 )
+from tests.support.http_tools import WAIT_TIMEOUT_SECONDS as SECONDS
 from tests.support.http_tools import (
-    LOOPS,
     FakeConnectionOwner,
     MemoryTransport,
     RecordingHandler,
@@ -54,7 +53,8 @@ from tests.support.http_tools import (
     in_memory_connection,
     running_server,
 )
-from tests.support.http_tools import WAIT_TIMEOUT_SECONDS as SECONDS
+
+pytestmark = pytest.mark.both_loops
 
 ENHANCE_YOUR_CALM, FRAME_SIZE_ERROR = int(ErrorCodes.ENHANCE_YOUR_CALM), int(ErrorCodes.FRAME_SIZE_ERROR)
 GET = b"\x82\x84\x87\x01\x01a"
@@ -346,32 +346,27 @@ def test_stream_reset_triggers_disconnect_callback() -> None:
 # --- resource limits --------------------------------------------------------------------------------------------------
 
 
-def test_large_body_is_read_only_after_memory_is_reserved() -> None:
+async def test_large_body_is_read_only_after_memory_is_reserved() -> None:
     body = bytes(4 * LARGE_BODY_BYTES)
 
-    async def scenario() -> None:
-        received: list[HttpExchange] = []
-        client = Http2Client(received.append, Limits(max_buffered_bytes=len(body)))
-        sized = request_headers(b"/", (b"content-length", b"%d" % len(body)), method=b"PUT")
-        first, second = client.start_request(sized), client.start_request(sized)
-        assert client.send_body(first, body[:-1], end=False) == b""
-        rest = client.send_body(second, body)
-        assert len(body) - len(rest) == STREAM_WINDOW_BYTES, (
-            "there is no room for it, and the other one does not notice"
-        )
-        client.request(request_headers(b"/small", method=b"POST"), bytes(STREAM_WINDOW_BYTES // 2))
-        client.send_body(first, body[-1:])
-        assert [len(exchange.request.body or b"") for exchange in received] == [STREAM_WINDOW_BYTES // 2, len(body)]
-        assert client.owner.body_budget.reserved_bytes == len(body)
-        for exchange in received:
-            exchange.respond(HttpResponse(204, []))
-        del exchange
-        received.clear()
-        await run_loop_once()
-        assert client.send_body(second, rest) == b""
-        assert received[0].request.body == body
-
-    asyncio.run(scenario())
+    received: list[HttpExchange] = []
+    client = Http2Client(received.append, Limits(max_buffered_bytes=len(body)))
+    sized = request_headers(b"/", (b"content-length", b"%d" % len(body)), method=b"PUT")
+    first, second = client.start_request(sized), client.start_request(sized)
+    assert client.send_body(first, body[:-1], end=False) == b""
+    rest = client.send_body(second, body)
+    assert len(body) - len(rest) == STREAM_WINDOW_BYTES, "there is no room for it, and the other one does not notice"
+    client.request(request_headers(b"/small", method=b"POST"), bytes(STREAM_WINDOW_BYTES // 2))
+    client.send_body(first, body[-1:])
+    assert [len(exchange.request.body or b"") for exchange in received] == [STREAM_WINDOW_BYTES // 2, len(body)]
+    assert client.owner.body_budget.reserved_bytes == len(body)
+    for exchange in received:
+        exchange.respond(HttpResponse(204, []))
+    del exchange
+    received.clear()
+    await run_loop_once()
+    assert client.send_body(second, rest) == b""
+    assert received[0].request.body == body
 
 
 def test_cookie_repeated_through_hpack_is_stored_once() -> None:
@@ -387,32 +382,29 @@ def test_cookie_repeated_through_hpack_is_stored_once() -> None:
     assert traced_bytes < MAX_STREAMS * 20 * len(cookie) / 2
 
 
-def test_body_waiting_for_memory_is_freed_when_client_disconnects() -> None:
+async def test_body_waiting_for_memory_is_freed_when_client_disconnects() -> None:
     clients = 50
 
-    async def scenario() -> None:
-        owner = FakeConnectionOwner()
-        full = MemoryReservation(owner.body_budget, owner.limits.max_buffered_bytes)
-        tracemalloc.start()
-        try:
-            for _ in range(clients):
-                client = Http2Client(echo, owner=owner)
-                assert (
-                    client.send_body(
-                        client.start_request(request_headers(method=b"POST")), bytes(STREAM_WINDOW_BYTES), end=False
-                    )
-                    == b""
+    owner = FakeConnectionOwner()
+    full = MemoryReservation(owner.body_budget, owner.limits.max_buffered_bytes)
+    tracemalloc.start()
+    try:
+        for _ in range(clients):
+            client = Http2Client(echo, owner=owner)
+            assert (
+                client.send_body(
+                    client.start_request(request_headers(method=b"POST")), bytes(STREAM_WINDOW_BYTES), end=False
                 )
-                assert owner.body_budget.has_waiters
-                client.connection.connection_lost(None)
-            gc.collect()
-            traced_bytes = tracemalloc.get_traced_memory()[0]
-        finally:
-            tracemalloc.stop()
-        assert traced_bytes < clients * STREAM_WINDOW_BYTES / 2
-        del full
-
-    asyncio.run(scenario())
+                == b""
+            )
+            assert owner.body_budget.has_waiters
+            client.connection.connection_lost(None)
+        gc.collect()
+        traced_bytes = tracemalloc.get_traced_memory()[0]
+    finally:
+        tracemalloc.stop()
+    assert traced_bytes < clients * STREAM_WINDOW_BYTES / 2
+    del full
 
 
 def test_oversized_body_of_unknown_length_gets_413() -> None:
@@ -917,60 +909,46 @@ def test_pending_response_is_still_sent_after_client_sends_goaway() -> None:
 # --- over sockets -------------------------------------------------------------------------------------------------------------
 
 
-@pytest.fixture(params=LOOPS)
-def run(request: pytest.FixtureRequest) -> Callable[..., Any]:
-    return request.param  # type: ignore[no-any-return]
-
-
-def test_one_port_serves_http1_and_concurrent_http2_requests(run) -> None:
+async def test_one_port_serves_http1_and_concurrent_http2_requests() -> None:
     large = bytes(range(256)) * 2048
 
-    async def scenario() -> None:
-        async with (
-            running_server(echo, http2=Http2Connection) as (_, port),
-            httpx.AsyncClient(http1=False, http2=True, trust_env=False, timeout=SECONDS) as client,
-        ):
-            url = f"http://127.0.0.1:{port}/"
-            bodies = [b"%d" % number for number in range(120)] + [large] * 4
-            responses = await asyncio.gather(*(client.post(url, content=body) for body in bodies))
-            assert {response.http_version for response in responses} == {"HTTP/2"}
-            assert [response.content for response in responses] == bodies
-            async with connected(port) as peer:
-                peer.send(b"P")
-                await run_loop_once()
-                peer.send(b"OST / HTTP/1.1\r\nHost: localhost\r\nContent-Length: 2\r\n\r\nhi")
-                assert (await peer.read_response()).body == b"hi"
-
-    run(scenario())
+    async with (
+        running_server(echo, http2=Http2Connection) as (_, port),
+        httpx.AsyncClient(http1=False, http2=True, trust_env=False, timeout=SECONDS) as client,
+    ):
+        url = f"http://127.0.0.1:{port}/"
+        bodies = [b"%d" % number for number in range(120)] + [large] * 4
+        responses = await asyncio.gather(*(client.post(url, content=body) for body in bodies))
+        assert {response.http_version for response in responses} == {"HTTP/2"}
+        assert [response.content for response in responses] == bodies
+        async with connected(port) as peer:
+            peer.send(b"P")
+            await run_loop_once()
+            peer.send(b"OST / HTTP/1.1\r\nHost: localhost\r\nContent-Length: 2\r\n\r\nhi")
+            assert (await peer.read_response()).body == b"hi"
 
 
-def test_http2_preface_gets_505_when_http2_is_disabled(run) -> None:
-    async def scenario() -> None:
-        async with running_server(echo) as (_, port), connected(port) as peer:
-            peer.send(HTTP2_PREFACE)
-            assert (await peer.read_response()).status == 505
-
-    run(scenario())
+async def test_http2_preface_gets_505_when_http2_is_disabled() -> None:
+    async with running_server(echo) as (_, port), connected(port) as peer:
+        peer.send(HTTP2_PREFACE)
+        assert (await peer.read_response()).status == 505
 
 
-def test_server_close_waits_for_http2_responses(run) -> None:
+async def test_server_close_waits_for_http2_responses() -> None:
     handler = RecordingHandler()
 
-    async def scenario() -> None:
-        async with (
-            running_server(handler, http2=Http2Connection) as (server, port),
-            connected(port) as peer,
-        ):
-            client = Http2Client(echo)  # used only to encode frames
-            client.h2.send_headers(1, request_headers(b"/last"), end_stream=True)
-            peer.send(HTTP2_PREFACE + frame(SETTINGS) + client.h2.data_to_send())
-            await handler.wait_for_requests(1)
-            async with asyncio.TaskGroup() as group:
-                closing = group.create_task(server.close(SECONDS))
-                await run_loop_once()
-                assert not closing.done()
-                handler.respond(0, b"the last words")
-                assert (await peer.read_to_eof()).endswith(b"the last words")
-                peer.writer.write_eof()
-
-    run(scenario())
+    async with (
+        running_server(handler, http2=Http2Connection) as (server, port),
+        connected(port) as peer,
+    ):
+        client = Http2Client(echo)  # used only to encode frames
+        client.h2.send_headers(1, request_headers(b"/last"), end_stream=True)
+        peer.send(HTTP2_PREFACE + frame(SETTINGS) + client.h2.data_to_send())
+        await handler.wait_for_requests(1)
+        async with asyncio.TaskGroup() as group:
+            closing = group.create_task(server.close(SECONDS))
+            await run_loop_once()
+            assert not closing.done()
+            handler.respond(0, b"the last words")
+            assert (await peer.read_to_eof()).endswith(b"the last words")
+            peer.writer.write_eof()

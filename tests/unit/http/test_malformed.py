@@ -1,10 +1,7 @@
 """Tests that no request in the malformed-request corpus reaches a handler or harms the server."""
 
-import asyncio
-
 import h11
 import pytest
-import uvloop
 
 from meshq.http.server import Limits
 from meshq.interfaces import HttpExchange
@@ -15,7 +12,8 @@ VALID_REQUEST = b"POST /good HTTP/1.1\r\nHost: localhost\r\nContent-Length: 2\r\
 
 
 @pytest.mark.parametrize("case", CASES, ids=lambda case: case.name)
-def test_malformed_request_is_rejected_before_handler(case: Case) -> None:
+@pytest.mark.uvloop
+async def test_malformed_request_is_rejected_before_handler(case: Case) -> None:
     received: list[HttpExchange] = []
 
     def handler(exchange: HttpExchange) -> None:
@@ -23,48 +21,42 @@ def test_malformed_request_is_rejected_before_handler(case: Case) -> None:
             received.append(exchange)
         echo(exchange)
 
-    async def scenario() -> None:
-        async with running_server(handler) as (_, port):
-            async with connected(port) as peer:
-                peer.send(case.raw)
-                if case.status is None:
-                    peer.writer.write_eof()
-                    assert await peer.read_to_eof() == b""
-                else:
-                    response = await peer.read_response()
-                    assert response.status == case.status, response.body
-                    assert response.get(b"connection") == b"close"
-                    assert response.get(b"content-type") == b"application/problem+json"
-                    assert b'"detail": "' in response.body
-                    assert b'"status": %d' % case.status in response.body
-                    peer.writer.write_eof()
-                    assert await peer.read_to_eof() == b""
-            async with connected(port) as peer:
-                peer.send(VALID_REQUEST)
-                assert (await peer.read_response()).body == b"ok"
-        assert received == []
-
-    uvloop.run(scenario())
+    async with running_server(handler) as (_, port):
+        async with connected(port) as peer:
+            peer.send(case.raw)
+            if case.status is None:
+                peer.writer.write_eof()
+                assert await peer.read_to_eof() == b""
+            else:
+                response = await peer.read_response()
+                assert response.status == case.status, response.body
+                assert response.get(b"connection") == b"close"
+                assert response.get(b"content-type") == b"application/problem+json"
+                assert b'"detail": "' in response.body
+                assert b'"status": %d' % case.status in response.body
+                peer.writer.write_eof()
+                assert await peer.read_to_eof() == b""
+        async with connected(port) as peer:
+            peer.send(VALID_REQUEST)
+            assert (await peer.read_response()).body == b"ok"
+    assert received == []
 
 
 @pytest.mark.parametrize("case", [c for c in CASES if c.status is not None], ids=lambda case: case.name)
-def test_pipelined_malformed_request_is_rejected_and_ends_connection(case: Case) -> None:
+async def test_pipelined_malformed_request_is_rejected_and_ends_connection(case: Case) -> None:
     targets: list[bytes] = []
 
     def handler(exchange: HttpExchange) -> None:
         targets.append(exchange.request.target)
         echo(exchange)
 
-    async def scenario() -> None:
-        async with running_server(handler) as (_, port), connected(port) as peer:
-            peer.send(VALID_REQUEST + case.raw + VALID_REQUEST)
-            assert (await peer.read_response()).body == b"ok"
-            assert (await peer.read_response()).status == case.status
-            peer.writer.write_eof()
-            assert await peer.read_to_eof() == b""
-        assert targets == [b"/good"]
-
-    asyncio.run(scenario())
+    async with running_server(handler) as (_, port), connected(port) as peer:
+        peer.send(VALID_REQUEST + case.raw + VALID_REQUEST)
+        assert (await peer.read_response()).body == b"ok"
+        assert (await peer.read_response()).status == case.status
+        peer.writer.write_eof()
+        assert await peer.read_to_eof() == b""
+    assert targets == [b"/good"]
 
 
 def h11_accepts(raw: bytes) -> bool:
@@ -88,7 +80,7 @@ def test_malformed_request_cases_are_unique_and_many_are_also_rejected_by_h11() 
     assert len({case.raw for case in CASES}) == len(CASES)
 
 
-def test_configured_size_limits_are_enforced() -> None:
+async def test_configured_size_limits_are_enforced() -> None:
     limits = Limits(max_body=3, max_header_bytes=60, max_header_count=2)
     cases = {
         b"POST / HTTP/1.1\r\nHost: a\r\nContent-Length: 4\r\n\r\n": 413,
@@ -100,11 +92,8 @@ def test_configured_size_limits_are_enforced() -> None:
         b"POST / HTTP/1.1\r\nHost: a\r\nContent-Length: 3\r\n\r\nabc": 200,
     }
 
-    async def scenario() -> None:
-        async with running_server(echo, limits) as (_, port):
-            for raw, status in cases.items():
-                async with connected(port) as peer:
-                    peer.send(raw)
-                    assert (await peer.read_response()).status == status, raw
-
-    asyncio.run(scenario())
+    async with running_server(echo, limits) as (_, port):
+        for raw, status in cases.items():
+            async with connected(port) as peer:
+                peer.send(raw)
+                assert (await peer.read_response()).status == status, raw

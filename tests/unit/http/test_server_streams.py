@@ -6,7 +6,6 @@ import ssl
 from collections.abc import AsyncIterator, Callable
 from contextlib import asynccontextmanager
 from dataclasses import replace
-from typing import Any
 
 import pytest
 import trustme
@@ -21,7 +20,6 @@ from meshq.runtime.streams import fill_stream, iterate_stream
 from meshq.testing.memory_transport import MemoryServer
 from tests.support.fakes.doubles import until
 from tests.support.http_tools import (
-    LOOPS,
     FakeConnectionOwner,
     MemoryTransport,
     RawPeer,
@@ -29,6 +27,8 @@ from tests.support.http_tools import (
     running_server,
     with_timeout,
 )
+
+pytestmark = pytest.mark.both_loops
 
 LIMITS = Limits(max_body=10, max_stream_body=2**30)
 GET = b"GET / HTTP/1.1\r\nHost: a\r\n\r\n"
@@ -76,11 +76,6 @@ class Connection:
     def advance_time(self, seconds: float) -> None:
         self.server.time += seconds
         self.protocol.check_timeouts(self.server.time)
-
-
-@pytest.fixture(params=LOOPS)
-def run(request: pytest.FixtureRequest) -> Callable[..., Any]:
-    return request.param  # type: ignore[no-any-return]
 
 
 @asynccontextmanager
@@ -180,7 +175,7 @@ def test_aborted_response_is_left_incomplete(length: int | None, finish: Callabl
 
 
 @pytest.mark.parametrize("is_complete", [True, False])
-def test_close_delimited_response_ends_with_reset_only_if_aborted(run, is_complete: bool) -> None:
+async def test_close_delimited_response_ends_with_reset_only_if_aborted(is_complete: bool) -> None:
     stream, body, received = BodyStream(), b"@" * 2**22, bytearray()
     stream.write(body)
     stream.end() if is_complete else stream.abort("failed")
@@ -195,25 +190,19 @@ def test_close_delimited_response_ends_with_reset_only_if_aborted(run, is_comple
                 return False
             return True
 
-    async def scenario() -> bool:
-        async with running_server(responding_with(stream)) as (_, port):
-            return await asyncio.to_thread(fetch, port)
-
-    assert run(scenario()) is is_complete
+    async with running_server(responding_with(stream)) as (_, port):
+        assert await asyncio.to_thread(fetch, port) is is_complete
     assert received == b"HTTP/1.1 200 OK\r\nConnection: close\r\n\r\n" + body
 
 
 @pytest.mark.parametrize("tls", [False, True], ids=["plain", "tls"])
-def test_closing_the_socket_cancels_an_idle_stream_without_a_sweep(run, tls: bool) -> None:
-    async def scenario() -> None:
-        stream = BodyStream()
-        async with serving(responding_with(stream), tls=tls, limits=Limits(sweep_interval=3600)) as peer:
-            peer.send(GET)
-            await peer.read_head()
-            await peer.close()
-            await until(lambda: stream.outcome is StreamOutcome.CANCELLED)
-
-    run(scenario())
+async def test_closing_the_socket_cancels_an_idle_stream_without_a_sweep(tls: bool) -> None:
+    stream = BodyStream()
+    async with serving(responding_with(stream), tls=tls, limits=Limits(sweep_interval=3600)) as peer:
+        peer.send(GET)
+        await peer.read_head()
+        await peer.close()
+        await until(lambda: stream.outcome is StreamOutcome.CANCELLED)
 
 
 def test_disconnect_cancels_queued_and_late_streams() -> None:
@@ -226,40 +215,32 @@ def test_disconnect_cancels_queued_and_late_streams() -> None:
 
 
 @pytest.mark.parametrize("tls", [False, True], ids=["plain", "tls"])
-def test_client_that_stops_reading_pauses_the_stream_and_is_disconnected(run, tls: bool) -> None:
-    async def scenario() -> None:
-        stream = BodyStream()
-        write_endlessly(stream)
-        async with serving(
-            responding_with(stream), tls=tls, limits=Limits(idle_timeout=0.1, sweep_interval=0.02)
-        ) as peer:
-            peer.writer.transport.pause_reading()
-            peer.send(GET)
-            await until(lambda: stream.outcome is StreamOutcome.CANCELLED)
-            assert stream.written_bytes < 2**24
-
-    run(scenario())
+async def test_client_that_stops_reading_pauses_the_stream_and_is_disconnected(tls: bool) -> None:
+    stream = BodyStream()
+    write_endlessly(stream)
+    async with serving(responding_with(stream), tls=tls, limits=Limits(idle_timeout=0.1, sweep_interval=0.02)) as peer:
+        peer.writer.transport.pause_reading()
+        peer.send(GET)
+        await until(lambda: stream.outcome is StreamOutcome.CANCELLED)
+        assert stream.written_bytes < 2**24
 
 
-def test_reading_from_the_kernel_buffers_postpones_the_write_timeout(run) -> None:
-    async def scenario() -> None:
-        stream, server, loop = BodyStream(), FakeConnectionOwner(), asyncio.get_running_loop()
-        write_endlessly(stream)
-        with socket.create_server(("127.0.0.1", 0)) as listener:
-            client = socket.create_connection(listener.getsockname(), timeout=60)
-            transport, connection = await loop.connect_accepted_socket(
-                lambda: Http1Connection(server, responding_with(stream)), listener.accept()[0]
-            )
-        with client:
-            client.sendall(GET)
-            await until(lambda: stream.is_started)
-            for minutes in range(1, 10):
-                client.recv(100)
-                connection.check_timeouts(60 * minutes)
-            assert not transport.is_closing()
-            transport.abort()
-
-    run(scenario())
+async def test_reading_from_the_kernel_buffers_postpones_the_write_timeout() -> None:
+    stream, server, loop = BodyStream(), FakeConnectionOwner(), asyncio.get_running_loop()
+    write_endlessly(stream)
+    with socket.create_server(("127.0.0.1", 0)) as listener:
+        client = socket.create_connection(listener.getsockname(), timeout=60)
+        transport, connection = await loop.connect_accepted_socket(
+            lambda: Http1Connection(server, responding_with(stream)), listener.accept()[0]
+        )
+    with client:
+        client.sendall(GET)
+        await until(lambda: stream.is_started)
+        for minutes in range(1, 10):
+            client.recv(100)
+            connection.check_timeouts(60 * minutes)
+        assert not transport.is_closing()
+        transport.abort()
 
 
 def test_open_stream_is_busy_and_its_connection_closes_after_it_during_shutdown() -> None:
@@ -275,26 +256,23 @@ def test_open_stream_is_busy_and_its_connection_closes_after_it_during_shutdown(
     assert connection.transport.closed
 
 
-def test_in_memory_connection_applies_backpressure() -> None:
-    async def scenario() -> None:
-        stream, server, reader = BodyStream(2**22), MemoryServer(10), asyncio.StreamReader()
-        await server.listen("", 0, responding_with(stream))
-        server.connect(asyncio.StreamReaderProtocol(reader)).write(GET)
+async def test_in_memory_connection_applies_backpressure() -> None:
+    stream, server, reader = BodyStream(2**22), MemoryServer(10), asyncio.StreamReader()
+    await server.listen("", 0, responding_with(stream))
+    server.connect(asyncio.StreamReaderProtocol(reader)).write(GET)
 
-        async def chunks() -> AsyncIterator[bytes]:
-            for _ in range(64):
-                yield bytes(2**16)
+    async def chunks() -> AsyncIterator[bytes]:
+        for _ in range(64):
+            yield bytes(2**16)
 
-        writer = asyncio.create_task(fill_stream(stream, chunks()))
-        for _ in range(200):
-            await asyncio.sleep(0)
-        assert 0 < stream.written_bytes < 2**20
-        await reader.readuntil(b"\r\n\r\n")
-        await with_timeout(reader.readexactly(2**22))
-        await writer
-        await server.close(0)
-
-    asyncio.run(scenario())
+    writer = asyncio.create_task(fill_stream(stream, chunks()))
+    for _ in range(200):
+        await asyncio.sleep(0)
+    assert 0 < stream.written_bytes < 2**20
+    await reader.readuntil(b"\r\n\r\n")
+    await with_timeout(reader.readexactly(2**22))
+    await writer
+    await server.close(0)
 
 
 # --- requests ---------------------------------------------------------------------------------------------------------
@@ -411,32 +389,26 @@ def test_early_response_waits_for_a_client_that_is_still_uploading() -> None:
 
 
 @pytest.mark.parametrize("tls", [False, True], ids=["plain", "tls"])
-def test_response_is_streamed_while_the_request_is_read(run, tls: bool) -> None:
+async def test_response_is_streamed_while_the_request_is_read(tls: bool) -> None:
     body = bytes(range(256)) * 2**15
 
-    async def scenario() -> None:
-        async with serving(
-            lambda exchange: exchange.respond(HttpResponse(200, [], stream=exchange.request.stream)), tls=tls
-        ) as peer:
-            peer.send(post(len(body)) + body)
-            assert (await peer.read_response()).body == body
-
-    run(scenario())
+    async with serving(
+        lambda exchange: exchange.respond(HttpResponse(200, [], stream=exchange.request.stream)), tls=tls
+    ) as peer:
+        peer.send(post(len(body)) + body)
+        assert (await peer.read_response()).body == body
 
 
 @pytest.mark.parametrize("sent_bytes", [1, 2**18], ids=["reading", "paused"])
-def test_disconnect_during_a_queued_upload_aborts_it(run, sent_bytes: int) -> None:
+async def test_disconnect_during_a_queued_upload_aborts_it(sent_bytes: int) -> None:
     handler = RecordingHandler()
 
-    async def scenario() -> None:
-        async with serving(handler, limits=replace(LIMITS, sweep_interval=0.02)) as peer:
-            peer.send(post(2**20) + bytes(sent_bytes))
-            await handler.wait_for_requests(1)
-            await peer.close()
-            await handler.until(lambda: handler.disconnects == [b"/"])
-            assert handler.exchanges[0].request.stream.error == "the client disconnected"
-
-    run(scenario())
+    async with serving(handler, limits=replace(LIMITS, sweep_interval=0.02)) as peer:
+        peer.send(post(2**20) + bytes(sent_bytes))
+        await handler.wait_for_requests(1)
+        await peer.close()
+        await handler.until(lambda: handler.disconnects == [b"/"])
+        assert handler.exchanges[0].request.stream.error == "the client disconnected"
 
 
 # --- WebSockets -------------------------------------------------------------------------------------------------------
@@ -478,20 +450,17 @@ def test_tunnel_relays_bytes_only_after_the_101() -> None:
 
 
 @pytest.mark.parametrize("tls", [False, True], ids=["plain", "tls"])
-def test_connection_closes_when_the_app_ends_the_tunnel(run, tls: bool) -> None:
-    async def scenario() -> None:
-        download, handler = BodyStream(is_tunnel=True), RecordingHandler()
-        async with serving(handler, tls=tls) as peer:
-            peer.send(WEBSOCKET)
-            await handler.wait_for_requests(1)
-            exchange: HttpExchange = handler.exchanges[0]
-            upload = iterate_stream(exchange.request.stream)
-            exchange.respond(HttpResponse(101, [], stream=download))
-            await peer.read_head()
-            peer.send(b"ping")
-            download.write(await with_timeout(anext(upload)))
-            download.end()
-            assert await peer.read_to_eof() == b"ping"
-            await upload.aclose()
-
-    run(scenario())
+async def test_connection_closes_when_the_app_ends_the_tunnel(tls: bool) -> None:
+    download, handler = BodyStream(is_tunnel=True), RecordingHandler()
+    async with serving(handler, tls=tls) as peer:
+        peer.send(WEBSOCKET)
+        await handler.wait_for_requests(1)
+        exchange: HttpExchange = handler.exchanges[0]
+        upload = iterate_stream(exchange.request.stream)
+        exchange.respond(HttpResponse(101, [], stream=download))
+        await peer.read_head()
+        peer.send(b"ping")
+        download.write(await with_timeout(anext(upload)))
+        download.end()
+        assert await peer.read_to_eof() == b"ping"
+        await upload.aclose()

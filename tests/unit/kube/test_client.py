@@ -17,14 +17,7 @@ from meshq.kube.client import KubernetesClient, ServiceAccount
 from tests.support.http_tools import WAIT_TIMEOUT_SECONDS, with_timeout
 from tests.support.servers.processes import LOOPBACK
 
-pytestmark = pytest.mark.anyio
-
 SERVICES = "/api/v1/services"
-
-
-@pytest.fixture
-def anyio_backend() -> str:
-    return "asyncio"
 
 
 def create_account(folder: Path, port: int, server_tls: ssl.SSLContext) -> ServiceAccount:
@@ -132,7 +125,7 @@ async def test_watch_ends_when_its_connection_is_silent(tmp_path: Path, monkeypa
         assert await with_timeout(anext(client.watch(SERVICES, "7"), None)) is None
 
 
-def test_cancelled_watch_closes_its_socket_without_waiting_for_tls_shutdown(tmp_path: Path) -> None:
+async def test_cancelled_watch_closes_its_socket_without_waiting_for_tls_shutdown(tmp_path: Path) -> None:
     tls = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
 
     def accept_request(listener: socket.socket) -> ssl.SSLSocket:
@@ -151,7 +144,7 @@ def test_cancelled_watch_closes_its_socket_without_waiting_for_tls_shutdown(tmp_
 
     with socket.create_server((LOOPBACK, 0)) as listener:
         listener.settimeout(WAIT_TIMEOUT_SECONDS)
-        with socket.socket(fileno=asyncio.run(cancel_watch(listener)).detach()) as tcp, suppress(ConnectionResetError):
+        with socket.socket(fileno=(await cancel_watch(listener)).detach()) as tcp, suppress(ConnectionResetError):
             tcp.settimeout(WAIT_TIMEOUT_SECONDS)
             while tcp.recv(4096):  # TimeoutError if the client's socket is still open
                 pass

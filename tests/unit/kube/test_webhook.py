@@ -23,9 +23,8 @@ from meshq.kube.detect import Workload
 from meshq.kube.pod import SidecarDefaults
 from meshq.kube.serving_certificate import CertificateFiles
 from meshq.kube.webhook import Webhook, create_app
-from meshq.runtime.clock import ManualClock
 from tests.support.servers.processes import LOOPBACK
-from tests.support.virtual_time import pass_time, run
+from tests.support.virtual_time import pass_time
 
 client = TestClient(create_app(SidecarDefaults()))
 
@@ -101,26 +100,24 @@ class ScriptedApi:
         return list(map(select, self._service_lists.pop(0))), ""
 
 
-def admit_with(api: ScriptedApi, port: int, *, capture: bool = False) -> dict[str, Any]:
+async def admit_with(api: ScriptedApi, port: int, *, capture: bool = False) -> dict[str, Any]:
     """Admit a pod that listens on the port, and return the patch."""
     spec = {"containers": [{"name": "app", "ports": [{"containerPort": port}]}]}
     pod = {"kind": "Pod", "metadata": {"labels": {"app": "orders"}}, "spec": spec}
 
-    async def scenario() -> dict[str, Any]:
-        admission = asyncio.ensure_future(
-            admit(AdmissionRequest(uid="7", object=pod), SidecarDefaults(installs_capture_rules=capture), api)
-        )
-        await pass_time(2)
-        return read_patch(admission.result().model_dump())
-
-    return run(ManualClock(), scenario())
+    admission = asyncio.ensure_future(
+        admit(AdmissionRequest(uid="7", object=pod), SidecarDefaults(installs_capture_rules=capture), api)
+    )
+    await pass_time(2)
+    return read_patch(admission.result().model_dump())
 
 
 @pytest.mark.parametrize(
     ("api", "name"), [(ScriptedApi([], [], [SERVICE]), "prod-orders"), (ScriptedApi(*[[]] * 9), "orders")]
 )
-def test_webhook_waits_briefly_for_the_service(api: ScriptedApi, name: str) -> None:
-    assert admit_with(api, 8080)["/metadata/labels/meshq.io~1service"] == name
+@pytest.mark.virtual_time
+async def test_webhook_waits_briefly_for_the_service(api: ScriptedApi, name: str) -> None:
+    assert (await admit_with(api, 8080))["/metadata/labels/meshq.io~1service"] == name
 
 
 @pytest.mark.parametrize(
@@ -131,23 +128,26 @@ def test_webhook_waits_briefly_for_the_service(api: ScriptedApi, name: str) -> N
         ({"pod-security.kubernetes.io/enforce": "baseline", "meshq.io/capture": "disabled"}, ["meshq"], False),
     ],
 )
-def test_capture_container_is_added_only_where_the_namespace_admits_it(
+@pytest.mark.virtual_time
+async def test_capture_container_is_added_only_where_the_namespace_admits_it(
     labels: dict[str, str], containers: list[str], has_warning: bool
 ) -> None:
-    patch = admit_with(ScriptedApi([SERVICE], namespace_labels=labels), 8080, capture=True)
+    patch = await admit_with(ScriptedApi([SERVICE], namespace_labels=labels), 8080, capture=True)
     assert [container["name"] for container in patch["/spec/initContainers"]] == containers
     assert ("capture.mode=cni" in str(patch)) == has_warning
 
 
-def test_sidecar_is_strict_if_its_namespace_is() -> None:
-    patch = admit_with(ScriptedApi([SERVICE], namespace_labels={"meshq.io/capture": "strict"}), 8080)
+@pytest.mark.virtual_time
+async def test_sidecar_is_strict_if_its_namespace_is() -> None:
+    patch = await admit_with(ScriptedApi([SERVICE], namespace_labels={"meshq.io/capture": "strict"}), 8080)
     assert {"name": "MESHQ_CAPTURE", "value": "strict"} in patch["/spec/initContainers"][0]["env"]
 
 
-def test_failed_lookup_does_not_guess_a_name_and_does_not_block_a_database() -> None:
+@pytest.mark.virtual_time
+async def test_failed_lookup_does_not_guess_a_name_and_does_not_block_a_database() -> None:
     with pytest.raises(KubernetesApiError, match="too many requests"):
-        admit_with(ScriptedApi(), 8080)
-    assert "PostgreSQL" in admit_with(ScriptedApi(), 5432)["/metadata/annotations"]["meshq.io/skipped"]
+        await admit_with(ScriptedApi(), 8080)
+    assert "PostgreSQL" in (await admit_with(ScriptedApi(), 5432))["/metadata/annotations"]["meshq.io/skipped"]
 
 
 @pytest.mark.parametrize(
@@ -200,7 +200,7 @@ def test_webhook_health_probes_succeed_and_unknown_paths_get_404() -> None:
     assert statuses == [200, 200, 400, 404]
 
 
-def test_webhook_reloads_renewed_certificate_and_ignores_mismatched_key_pair(tmp_path: Path) -> None:
+async def test_webhook_reloads_renewed_certificate_and_ignores_mismatched_key_pair(tmp_path: Path) -> None:
     cert, key = tmp_path / "tls.crt", tmp_path / "tls.key"
     certificates = [trustme.CA().issue_cert("localhost") for _ in range(2)]
 
@@ -208,34 +208,32 @@ def test_webhook_reloads_renewed_certificate_and_ignores_mismatched_key_pair(tmp
         cert.write_bytes(certificate.cert_chain_pems[0].bytes())
         key.write_bytes(its_key.private_key_pem.bytes())
 
-    async def scenario() -> list[bool]:
-        """Return, for each renewal, whether the second certificate is being served."""
-        webhook = Webhook(CertificateFiles(cert, key), SidecarDefaults())
-        port = await webhook.start(LOOPBACK, 0)
-        found = []
-        try:
-            for new in (
-                (certificates[0], certificates[0]),
-                (certificates[1], certificates[0]),
-                (certificates[1], certificates[1]),
-            ):
-                write(*new)
-                with suppress(OSError):
-                    await webhook.certificate.reload()
-                pem = await asyncio.to_thread(ssl.get_server_certificate, (LOOPBACK, port))
-                found.append(
-                    ssl.PEM_cert_to_DER_cert(pem)
-                    == ssl.PEM_cert_to_DER_cert(certificates[1].cert_chain_pems[0].bytes().decode())
-                )
-        finally:
-            await webhook.close()
-        return found
-
     write(certificates[0], certificates[0])
-    assert asyncio.run(scenario()) == [False, False, True]
+    """Return, for each renewal, whether the second certificate is being served."""
+    webhook = Webhook(CertificateFiles(cert, key), SidecarDefaults())
+    port = await webhook.start(LOOPBACK, 0)
+    found = []
+    try:
+        for new in (
+            (certificates[0], certificates[0]),
+            (certificates[1], certificates[0]),
+            (certificates[1], certificates[1]),
+        ):
+            write(*new)
+            with suppress(OSError):
+                await webhook.certificate.reload()
+            pem = await asyncio.to_thread(ssl.get_server_certificate, (LOOPBACK, port))
+            found.append(
+                ssl.PEM_cert_to_DER_cert(pem)
+                == ssl.PEM_cert_to_DER_cert(certificates[1].cert_chain_pems[0].bytes().decode())
+            )
+    finally:
+        await webhook.close()
+    assert found == [False, False, True]
 
 
-def test_webhook_backs_off_when_certificate_source_fails(
+@pytest.mark.virtual_time
+async def test_webhook_backs_off_when_certificate_source_fails(
     caplog: pytest.LogCaptureFixture,
 ) -> None:
     requests = []
@@ -244,14 +242,11 @@ def test_webhook_backs_off_when_certificate_source_fails(
         requests.append(1)
         raise KubernetesApiError("the service account lacks a right")
 
-    async def scenario() -> None:
-        webhook = Webhook(failing_source, SidecarDefaults())
-        starting = asyncio.ensure_future(webhook.start(LOOPBACK, 0))
-        await pass_time(60)
-        starting.cancel()
-        await webhook.close()
-
-    run(ManualClock(), scenario())
+    webhook = Webhook(failing_source, SidecarDefaults())
+    starting = asyncio.ensure_future(webhook.start(LOOPBACK, 0))
+    await pass_time(60)
+    starting.cancel()
+    await webhook.close()
     assert len(requests) < 10
     assert len(caplog.messages) == 1
 
@@ -262,26 +257,27 @@ def test_review_that_would_be_large_once_parsed_is_rejected() -> None:
     assert review({"name": "orders"}, containers=[{"name": "app", "env": environment}])["patch"]
 
 
-def test_one_namespace_cannot_occupy_the_webhook(monkeypatch: pytest.MonkeyPatch) -> None:
+@pytest.mark.virtual_time
+async def test_one_namespace_cannot_occupy_the_webhook(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("meshq.kube.webhook.MAX_IN_FLIGHT_BYTES", 500_000)
 
-    async def scenario() -> list[int]:
-        app = create_app(SidecarDefaults(), ScriptedApi(*[[]] * 99))  # each review waits for its Service
-        pod = {"kind": "Pod", "metadata": {"name": "a"}, "spec": {"containers": [{"ports": [{"containerPort": 80}]}]}}
-        async with httpx2.AsyncClient(transport=httpx2.ASGITransport(app)) as http:
-            reviews = (
-                {"apiVersion": "admission.k8s.io/v1", "request": {"uid": "7", "namespace": namespace, "object": pod}}
-                for namespace in (*["evil"] * 4, "shop")
-            )
-            responses = asyncio.gather(*(http.post("http://webhook/inject", json=body) for body in reviews))
-            await pass_time(2)
-            return [response.status_code for response in await responses]
-
-    assert run(ManualClock(), scenario()) == [200, 200, 503, 503, 200]
+    app = create_app(SidecarDefaults(), ScriptedApi(*[[]] * 99))  # each review waits for its Service
+    pod = {"kind": "Pod", "metadata": {"name": "a"}, "spec": {"containers": [{"ports": [{"containerPort": 80}]}]}}
+    async with httpx2.AsyncClient(transport=httpx2.ASGITransport(app)) as http:
+        reviews = (
+            {"apiVersion": "admission.k8s.io/v1", "request": {"uid": "7", "namespace": namespace, "object": pod}}
+            for namespace in (*["evil"] * 4, "shop")
+        )
+        responses = asyncio.gather(*(http.post("http://webhook/inject", json=body) for body in reviews))
+        await pass_time(2)
+        assert [response.status_code for response in await responses] == [200, 200, 503, 503, 200]
 
 
-def test_only_services_that_select_the_pod_count_toward_the_size_limit() -> None:
+@pytest.mark.virtual_time
+async def test_only_services_that_select_the_pod_count_toward_the_size_limit() -> None:
     large = {"metadata": {"name": "large", "annotations": {"a": "x" * 2**20}}, "spec": {"selector": {"app": "other"}}}
-    assert admit_with(ScriptedApi([large, SERVICE]), 8080)["/metadata/labels/meshq.io~1service"] == "prod-orders"
+    assert (await admit_with(ScriptedApi([large, SERVICE]), 8080))[
+        "/metadata/labels/meshq.io~1service"
+    ] == "prod-orders"
     with pytest.raises(KubernetesApiError, match="size limit"):
-        admit_with(ScriptedApi([large | {"spec": SERVICE["spec"]}]), 8080)
+        await admit_with(ScriptedApi([large | {"spec": SERVICE["spec"]}]), 8080)

@@ -1,8 +1,6 @@
 """Tests of streams between two link peers joined in memory."""
 
 import asyncio
-from collections.abc import Callable, Coroutine
-from functools import wraps
 from typing import Any
 
 import pytest
@@ -12,19 +10,11 @@ from meshq.core.streams import BodyStream, StreamOutcome
 from meshq.link import frames
 from meshq.link.connection import Link, LinkExchange
 from meshq.link.streams import WINDOW_BYTES
-from meshq.runtime.clock import ManualClock
 from tests.support.link_peers import GET, OutcomeRecorder, RawLinkPeer, RecordingLinkHandler, TransportPair, ok, post
-from tests.support.virtual_time import run
+
+pytestmark = pytest.mark.virtual_time
 
 STREAMING_GET = GET._replace(accepts_stream=True)
-
-
-def in_virtual_time(test: Callable[..., Coroutine[Any, Any, None]]) -> Callable[..., None]:
-    @wraps(test)
-    def run_test(**arguments: Any) -> None:
-        run(ManualClock(), test(**arguments))
-
-    return run_test
 
 
 def upload(stream: BodyStream) -> HttpRequest:
@@ -66,7 +56,6 @@ class Peers:
         return self.client.pending_count == self.server.pending_count == 0
 
 
-@in_virtual_time
 async def test_full_duplex_streams_start_with_their_readers_and_carry_trailers() -> None:
     peers, sent, source = Peers(), BodyStream(), BodyStream()
     exchange = await peers.request(upload(sent))
@@ -84,7 +73,6 @@ async def test_full_duplex_streams_start_with_their_readers_and_carry_trailers()
     assert peers.is_idle
 
 
-@in_virtual_time
 async def test_stalled_streams_hold_one_window_each_and_block_nothing() -> None:
     peers = Peers(max_concurrent_requests=1)
     for _ in range(20):
@@ -96,7 +84,6 @@ async def test_stalled_streams_hold_one_window_each_and_block_nothing() -> None:
 
 
 @pytest.mark.parametrize("cause", ["abort", "cancel", "lost link"])
-@in_virtual_time
 async def test_a_broken_stream_ends_on_both_sides(cause: str) -> None:
     peers, source = Peers(), BodyStream()
     received = await peers.respond(await peers.request(STREAMING_GET), source)
@@ -108,7 +95,6 @@ async def test_a_broken_stream_ends_on_both_sides(cause: str) -> None:
     assert peers.is_idle
 
 
-@in_virtual_time
 async def test_a_stream_that_crosses_a_cancellation_is_cancelled() -> None:
     peers, source = Peers(), BodyStream()
     exchange = await peers.request(STREAMING_GET)
@@ -118,7 +104,6 @@ async def test_a_stream_that_crosses_a_cancellation_is_cancelled() -> None:
     assert source.outcome is StreamOutcome.CANCELLED
 
 
-@in_virtual_time
 async def test_goodbye_lets_streams_finish() -> None:
     peers, source = Peers(), BodyStream()
     received = await peers.respond(await peers.request(STREAMING_GET), source)
@@ -131,7 +116,6 @@ async def test_goodbye_lets_streams_finish() -> None:
     assert peers.client.closed.is_set()
 
 
-@in_virtual_time
 async def test_an_unstarted_request_stream_survives_a_failure() -> None:
     peers, sent = Peers(), BodyStream.from_bytes(b"body")
     (await peers.request(upload(sent))).fail(RequestFailure(FailureKind.CONNECTION_REFUSED, ""))
@@ -141,7 +125,6 @@ async def test_an_unstarted_request_stream_survives_a_failure() -> None:
     assert uploaded == b"body"
 
 
-@in_virtual_time
 async def test_the_timeout_counts_from_the_end_of_an_upload_that_pauses() -> None:
     peers, sent = Peers(), BodyStream()
     read_all((await peers.request(upload(sent), timeout=10)).request.stream)
@@ -158,7 +141,6 @@ async def test_the_timeout_counts_from_the_end_of_an_upload_that_pauses() -> Non
 
 
 @pytest.mark.parametrize("length", [None, 101])
-@in_virtual_time
 async def test_request_streams_are_limited(length: int | None) -> None:
     peers, sent = Peers(max_body=10, max_stream_body=100), BodyStream(length)
     allowed = read_all((await peers.request(post(bytes(100)))).request.stream)
@@ -174,7 +156,6 @@ async def test_request_streams_are_limited(length: int | None) -> None:
     assert len(peers.handler.cancelled) == (length is None)
 
 
-@in_virtual_time
 async def test_streamed_response_fails_a_request_that_accepts_no_stream() -> None:
     handler, peer = RecordingLinkHandler(), RawLinkPeer()
     transports = TransportPair(Link(handler), peer)
@@ -186,7 +167,6 @@ async def test_streamed_response_fails_a_request_that_accepts_no_stream() -> Non
     assert peer.frame_kinds() == [frames.FrameKind.HELLO, frames.FrameKind.FAILED]
 
 
-@in_virtual_time
 async def test_data_without_credit_closes_the_link() -> None:
     transports = TransportPair(Link(RecordingLinkHandler()), peer := RawLinkPeer())
     peer.send(frames.encode_request(1, upload(BodyStream()), 1), frames.encode_data(1, b"x"))

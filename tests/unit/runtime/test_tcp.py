@@ -1,6 +1,5 @@
 """Tests connecting while DNS or one of a load balancer's backends does not respond."""
 
-import asyncio
 import socket
 import threading
 from typing import Any
@@ -11,7 +10,7 @@ from meshq.runtime import tcp
 
 
 @pytest.mark.parametrize("failure", ["silent", "temporary"])
-def test_previous_addresses_are_used_while_dns_fails(failure: str, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_previous_addresses_are_used_while_dns_fails(failure: str, monkeypatch: pytest.MonkeyPatch) -> None:
     host, getaddrinfo, test_ended = f"{failure}.test", socket.getaddrinfo, threading.Event()
 
     def fail(*_: Any) -> Any:
@@ -20,10 +19,10 @@ def test_previous_addresses_are_used_while_dns_fails(failure: str, monkeypatch: 
         raise socket.gaierror(socket.EAI_AGAIN, "Temporary failure in name resolution")
 
     monkeypatch.setattr(socket, "getaddrinfo", lambda _, *more: getaddrinfo("192.0.2.1", *more))
-    assert asyncio.run(tcp.resolve(host)) == ["192.0.2.1"]
+    assert await tcp.resolve(host) == ["192.0.2.1"]
     monkeypatch.setattr(socket, "getaddrinfo", fail)
     try:
-        assert asyncio.run(tcp.resolve(host)) == ["192.0.2.1"]
+        assert await tcp.resolve(host) == ["192.0.2.1"]
     finally:
         test_ended.set()
 

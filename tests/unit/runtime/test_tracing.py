@@ -1,6 +1,5 @@
 """Tests that the OpenTelemetry sampler settings in the environment determine which messages get spans."""
 
-import asyncio
 import os
 from functools import partial
 
@@ -40,7 +39,7 @@ def get_trace_flags(spans: Tracer, *headers: tuple[bytes, bytes]) -> str:
         ("always_on", True, True, True),
     ],
 )
-def test_trace_sampling_follows_configured_sampler_and_parent_span(
+async def test_trace_sampling_follows_configured_sampler_and_parent_span(
     monkeypatch: pytest.MonkeyPatch, sampler: str, new: bool, of_sampled: bool, of_unsampled: bool
 ) -> None:
     if sampler:
@@ -59,7 +58,7 @@ def test_trace_sampling_follows_configured_sampler_and_parent_span(
         event = get_header(spans.start_publish([(b"Host", b"x")], "id", "a.b.v1"), b"traceparent")
         assert event is not None
         assert int(event[-2:], 16) & 1 == new
-        asyncio.run(spans.close())
+        await spans.close()
 
 
 @pytest.mark.parametrize(
@@ -82,14 +81,14 @@ def test_tracer_is_none_without_collector_or_when_disabled(environment: dict[str
         ("OTEL_EXPORTER_OTLP_PROTOCOL", "grpc", True),
     ],
 )
-def test_unsupported_exporter_setting_is_logged(
+async def test_unsupported_exporter_setting_is_logged(
     caplog: pytest.LogCaptureFixture, variable: str, value: str, is_enabled: bool
 ) -> None:
     spans = backends.create_tracer(UNREACHABLE_COLLECTOR | {variable: value}, RESOURCE_ATTRIBUTES, ManualClock())
 
     assert (spans is not None, value.partition(",")[0] in caplog.text) == (is_enabled, True)
     if spans is not None:
-        asyncio.run(spans.close())
+        await spans.close()
 
 
 UNSAMPLED = {"traceparent": f"00-{7:032x}-{7:016x}-00", "tracestate": "a=1, b=2", "baggage": "user=7"}

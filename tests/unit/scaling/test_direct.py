@@ -4,7 +4,6 @@ The real adapter connects with TLS and a bearer token to tests/support/fakes/kub
 Kubernetes documentation. No cluster is involved.
 """
 
-import asyncio
 import logging
 from collections.abc import AsyncIterator, Callable, Sequence
 from contextlib import asynccontextmanager
@@ -161,30 +160,23 @@ def warnings(caplog: pytest.LogCaptureFixture) -> list[str]:
 # --- scaling up and down ---
 
 
-async def _scale_up_scenario(folder: Path) -> None:
-    async with open_scaler(folder, replicas=0) as shop:
+async def test_scale_up_from_zero_is_applied_immediately(tmp_path: Path) -> None:
+    async with open_scaler(tmp_path, replicas=0) as shop:
         await shop.reconcile(4)
         assert shop.replicas == 4
         assert shop.api.patched_paths() == ["deployments/orders/scale"]
 
 
-def test_scale_up_from_zero_is_applied_immediately(tmp_path: Path) -> None:
-    asyncio.run(_scale_up_scenario(tmp_path))
+async def test_deployment_follows_the_service_in_its_own_namespace(tmp_path: Path) -> None:
+    async with open_scaler(tmp_path, replicas=0) as shop:
+        for topic, desired in {"orders_shop": 2, "orders_shop.v2": 2, "orders_other.v2": 7}.items():
+            shop.signals.decide(topic, desired)
+        await shop.reconcile(9)  # the service without a namespace
+        assert shop.replicas == 2
 
 
-def test_deployment_follows_the_service_in_its_own_namespace(tmp_path: Path) -> None:
-    async def scenario() -> None:
-        async with open_scaler(tmp_path, replicas=0) as shop:
-            for topic, desired in {"orders_shop": 2, "orders_shop.v2": 2, "orders_other.v2": 7}.items():
-                shop.signals.decide(topic, desired)
-            await shop.reconcile(9)  # the service without a namespace
-            assert shop.replicas == 2
-
-    asyncio.run(scenario())
-
-
-async def _scale_down_scenario(folder: Path) -> None:
-    async with open_scaler(folder, replicas=4) as shop:
+async def test_scale_down_drains_least_busy_pods_and_deletes_each_when_idle(tmp_path: Path) -> None:
+    async with open_scaler(tmp_path, replicas=4) as shop:
         shop.heartbeat(orders_0=1, orders_1=7, orders_2=0, orders_3=9)
         await shop.reconcile(2)
         assert shop.drain_requests == ["orders-2", "orders-0"], "the busy ones stay"
@@ -204,12 +196,8 @@ async def _scale_down_scenario(folder: Path) -> None:
         assert shop.api.deletion_costs("orders") == {}, "pods that stay are not touched"
 
 
-def test_scale_down_drains_least_busy_pods_and_deletes_each_when_idle(tmp_path: Path) -> None:
-    asyncio.run(_scale_down_scenario(tmp_path))
-
-
-async def _unready_busy_pod_scenario(folder: Path) -> None:
-    async with open_scaler(folder) as shop:
+async def test_scale_down_is_postponed_while_kubernetes_would_delete_a_busy_pod_first(tmp_path: Path) -> None:
+    async with open_scaler(tmp_path) as shop:
         shop.heartbeat(orders_0=1, orders_1=1, orders_2=9)
         await shop.reconcile(1)
         shop.api.mark_unready("orders-1")
@@ -222,12 +210,8 @@ async def _unready_busy_pod_scenario(folder: Path) -> None:
         assert shop.pods == ["orders-1", "orders-2"]
 
 
-def test_scale_down_is_postponed_while_kubernetes_would_delete_a_busy_pod_first(tmp_path: Path) -> None:
-    asyncio.run(_unready_busy_pod_scenario(tmp_path))
-
-
-async def _scale_up_while_draining_scenario(folder: Path) -> None:
-    async with open_scaler(folder) as shop:
+async def test_draining_pod_is_replaced_when_desired_replicas_rise_again(tmp_path: Path) -> None:
+    async with open_scaler(tmp_path) as shop:
         shop.heartbeat(orders_0=1, orders_1=2, orders_2=3)
         await shop.reconcile(2)
         await shop.reconcile(3)
@@ -239,12 +223,8 @@ async def _scale_up_while_draining_scenario(folder: Path) -> None:
         assert shop.drain_requests == ["orders-0"]
 
 
-def test_draining_pod_is_replaced_when_desired_replicas_rise_again(tmp_path: Path) -> None:
-    asyncio.run(_scale_up_while_draining_scenario(tmp_path))
-
-
-async def _scale_to_zero_scenario(folder: Path) -> None:
-    async with open_scaler(folder, replicas=1) as shop:
+async def test_last_pod_is_drained_before_scale_to_zero(tmp_path: Path) -> None:
+    async with open_scaler(tmp_path, replicas=1) as shop:
         shop.heartbeat(orders_0=0)
         await shop.reconcile(0)
         assert shop.replicas == 1
@@ -253,12 +233,8 @@ async def _scale_to_zero_scenario(folder: Path) -> None:
         assert shop.replicas == 0
 
 
-def test_last_pod_is_drained_before_scale_to_zero(tmp_path: Path) -> None:
-    asyncio.run(_scale_to_zero_scenario(tmp_path))
-
-
-async def _unschedulable_pod_scenario(folder: Path) -> None:
-    async with open_scaler(folder, replicas=1) as shop:
+async def test_drained_pod_is_deleted_to_free_capacity_for_unschedulable_pod(tmp_path: Path) -> None:
+    async with open_scaler(tmp_path, replicas=1) as shop:
         shop.heartbeat(orders_0=0)
         await shop.reconcile(0)
         await shop.reconcile(1)
@@ -275,12 +251,8 @@ async def _unschedulable_pod_scenario(folder: Path) -> None:
         assert shop.pods == ["orders-0"], "a new one"
 
 
-def test_drained_pod_is_deleted_to_free_capacity_for_unschedulable_pod(tmp_path: Path) -> None:
-    asyncio.run(_unschedulable_pod_scenario(tmp_path))
-
-
-async def _registry_outage_scenario(folder: Path) -> None:
-    async with open_scaler(folder) as shop:
+async def test_no_pod_is_removed_during_registry_outage(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
+    async with open_scaler(tmp_path) as shop:
         shop.heartbeat(orders_0=0, orders_1=0, orders_2=0)
         shop.registry_unavailable = True
         await shop.reconcile(2)
@@ -288,10 +260,6 @@ async def _registry_outage_scenario(folder: Path) -> None:
         assert shop.api.patched_paths() == []
         await shop.reconcile(4)
         assert shop.replicas == 4, "growing needs no registry"
-
-
-def test_no_pod_is_removed_during_registry_outage(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
-    asyncio.run(_registry_outage_scenario(tmp_path))
     (message,) = warnings(caplog)
     assert (
         "failed to request a drain of instance orders-0-aaaaaa, so no pod is removed: the registry is away; retrying"
@@ -299,8 +267,10 @@ def test_no_pod_is_removed_during_registry_outage(tmp_path: Path, caplog: pytest
     )
 
 
-async def _drain_timeout_scenario(folder: Path) -> None:
-    async with open_scaler(folder) as shop:
+async def test_pod_is_removed_after_drain_timeout_with_one_warning(
+    tmp_path: Path, caplog: pytest.LogCaptureFixture
+) -> None:
+    async with open_scaler(tmp_path) as shop:
         shop.heartbeat(orders_0=3, orders_1=8, orders_2=9)
         await shop.reconcile(2)
         shop.start_draining("orders-0")
@@ -314,17 +284,13 @@ async def _drain_timeout_scenario(folder: Path) -> None:
         shop.api.forbidden.clear()
         await shop.reconcile(2)
         assert shop.pods == ["orders-1", "orders-2"]
-
-
-def test_pod_is_removed_after_drain_timeout_with_one_warning(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
-    asyncio.run(_drain_timeout_scenario(tmp_path))
     assert [line for line in warnings(caplog) if line.startswith("drain of instance orders-0")] == [
         "drain of instance orders-0-aaaaaa timed out with 2 messages in flight after 21 min; removing its pod, and the messages can still finish within its termination grace period"
     ]
 
 
-async def _leader_change_scenario(folder: Path) -> None:
-    async with open_scaler(folder) as shop:
+async def test_new_leader_continues_drain_in_progress(tmp_path: Path) -> None:
+    async with open_scaler(tmp_path) as shop:
         shop.heartbeat(orders_0=4, orders_1=1, orders_2=1)
         shop.instances["orders-0"] = replace(shop.instances["orders-0"], commands=OperatorCommands(drain=True))
         await shop.reconcile(2)
@@ -337,12 +303,8 @@ async def _leader_change_scenario(folder: Path) -> None:
         assert shop.drain_requests == [], "another had told it"
 
 
-def test_new_leader_continues_drain_in_progress(tmp_path: Path) -> None:
-    asyncio.run(_leader_change_scenario(tmp_path))
-
-
-async def _instance_restart_scenario(folder: Path) -> None:
-    async with open_scaler(folder) as shop:
+async def test_drain_is_requested_again_after_instance_restart(tmp_path: Path) -> None:
+    async with open_scaler(tmp_path) as shop:
         shop.heartbeat(orders_0=0, orders_1=1, orders_2=1)
         await shop.reconcile(2)
         now = shop.instances["orders-0"]
@@ -352,12 +314,8 @@ async def _instance_restart_scenario(folder: Path) -> None:
         assert shop.replicas == 3
 
 
-def test_drain_is_requested_again_after_instance_restart(tmp_path: Path) -> None:
-    asyncio.run(_instance_restart_scenario(tmp_path))
-
-
-async def _instance_down_scenario(folder: Path) -> None:
-    async with open_scaler(folder) as shop:
+async def test_pod_of_down_instance_is_removed_without_waiting_for_drain(tmp_path: Path) -> None:
+    async with open_scaler(tmp_path) as shop:
         shop.heartbeat(orders_0=0, orders_1=1, orders_2=1)
         await shop.reconcile(2)
         shop.instances["orders-0"] = replace(shop.instances["orders-0"], state=InstanceState.DOWN)
@@ -367,23 +325,15 @@ async def _instance_down_scenario(folder: Path) -> None:
         assert shop.drain_requests == ["orders-0"]
 
 
-def test_pod_of_down_instance_is_removed_without_waiting_for_drain(tmp_path: Path) -> None:
-    asyncio.run(_instance_down_scenario(tmp_path))
-
-
-async def _steady_state_scenario(folder: Path) -> None:
-    async with open_scaler(folder) as shop:
+async def test_deployment_at_desired_replicas_is_not_patched(tmp_path: Path) -> None:
+    async with open_scaler(tmp_path) as shop:
         await shop.reconcile(3)
         await shop.reconcile(3)
         assert shop.api.patched_paths() == []
 
 
-def test_deployment_at_desired_replicas_is_not_patched(tmp_path: Path) -> None:
-    asyncio.run(_steady_state_scenario(tmp_path))
-
-
-async def _deletion_cost_scenario(folder: Path) -> None:
-    async with open_scaler(folder) as shop:
+async def test_deletion_cost_is_patched_only_once(tmp_path: Path) -> None:
+    async with open_scaler(tmp_path) as shop:
         shop.heartbeat(orders_0=5, orders_1=0, orders_2=6)
         await shop.finish_draining("orders-1")
         shop.api.forbidden.add(("patch", "deployments/scale"))
@@ -394,49 +344,38 @@ async def _deletion_cost_scenario(folder: Path) -> None:
         )
 
 
-def test_deletion_cost_is_patched_only_once(tmp_path: Path) -> None:
-    asyncio.run(_deletion_cost_scenario(tmp_path))
-
-
 @pytest.mark.parametrize("stale", [False, True])
-def test_no_kubernetes_api_request_is_made_while_the_desired_replica_count_is_unknown(
+async def test_no_kubernetes_api_request_is_made_while_the_desired_replica_count_is_unknown(
     tmp_path: Path, stale: bool
 ) -> None:
-    async def scenario() -> None:
-        async with open_scaler(tmp_path) as shop:
-            await shop.reconcile(None, stale)
-            assert shop.api.requests == []
-            shop.signals.decisions.clear()
-            await shop.direct.reconcile()
-            assert shop.api.requests == [], "nor where the topic is not known"
-
-    asyncio.run(scenario())
+    async with open_scaler(tmp_path) as shop:
+        await shop.reconcile(None, stale)
+        assert shop.api.requests == []
+        shop.signals.decisions.clear()
+        await shop.direct.reconcile()
+        assert shop.api.requests == [], "nor where the topic is not known"
 
 
-def test_stale_scaling_decision_can_scale_up_but_not_down(tmp_path: Path) -> None:
-    async def scenario() -> None:
-        async with open_scaler(tmp_path) as shop:
-            await shop.reconcile(1, stale=True)
-            assert shop.api.patched_paths() == []
-            await shop.reconcile(5, stale=True)
-            assert shop.api.patched_paths() == ["deployments/orders/scale"]
-
-    asyncio.run(scenario())
+async def test_stale_scaling_decision_can_scale_up_but_not_down(tmp_path: Path) -> None:
+    async with open_scaler(tmp_path) as shop:
+        await shop.reconcile(1, stale=True)
+        assert shop.api.patched_paths() == []
+        await shop.reconcile(5, stale=True)
+        assert shop.api.patched_paths() == ["deployments/orders/scale"]
 
 
 @pytest.mark.parametrize("leading", [False, None])
-def test_non_leader_makes_no_api_requests(tmp_path: Path, leading: bool | None) -> None:
-    async def scenario() -> None:
-        async with open_scaler(tmp_path) as shop:
-            shop.signals.is_leader = leading
-            await shop.reconcile(1)
-            assert shop.api.requests == []
-
-    asyncio.run(scenario())
+async def test_non_leader_makes_no_api_requests(tmp_path: Path, leading: bool | None) -> None:
+    async with open_scaler(tmp_path) as shop:
+        shop.signals.is_leader = leading
+        await shop.reconcile(1)
+        assert shop.api.requests == []
 
 
-async def _regained_leadership_scenario(folder: Path) -> None:
-    async with open_scaler(folder) as shop:
+async def test_replica_change_made_by_another_leader_is_not_logged_as_external(
+    tmp_path: Path, caplog: pytest.LogCaptureFixture
+) -> None:
+    async with open_scaler(tmp_path) as shop:
         await shop.reconcile(3)
         shop.signals.is_leader = False
         await shop.direct.reconcile()
@@ -444,12 +383,6 @@ async def _regained_leadership_scenario(folder: Path) -> None:
         shop.signals.is_leader = True
         await shop.reconcile(4)
         assert shop.replicas == 4
-
-
-def test_replica_change_made_by_another_leader_is_not_logged_as_external(
-    tmp_path: Path, caplog: pytest.LogCaptureFixture
-) -> None:
-    asyncio.run(_regained_leadership_scenario(tmp_path))
     assert warnings(caplog) == []
 
 
@@ -467,109 +400,90 @@ def test_replica_change_made_by_another_leader_is_not_logged_as_external(
         ("list", "scaledobjects"),
     ],
 )
-def test_missing_rbac_permission_is_logged_once_and_scaling_resumes(
+async def test_missing_rbac_permission_is_logged_once_and_scaling_resumes(
     tmp_path: Path, caplog: pytest.LogCaptureFixture, verb: str, resource: str
 ) -> None:
     caplog.set_level(logging.INFO)
 
-    async def scenario() -> None:
-        async with open_scaler(tmp_path, targets=[ORDERS, BILLING]) as shop:
-            shop.heartbeat(orders_0=0, orders_1=2, orders_2=3)
-            await shop.finish_draining("orders-0")
-            shop.api.forbidden.add((verb, resource))
-            await shop.reconcile(2)
-            await shop.reconcile(2)
-            assert shop.replicas == 3
-            message = [line for line in warnings(caplog) if line.startswith("failed to scale Deployment shop/orders:")]
-            assert len(message) == 1
-            assert f'cannot {verb} resource "{resource}"' in message[0]
-            assert "--for direct" in message[0]
-            shop.api.forbidden.clear()
-            await shop.reconcile(2)
-            assert shop.replicas == 2
-            assert "meshq scales Deployment shop/orders by the load of orders@2" in caplog.messages
-
-    asyncio.run(scenario())
+    async with open_scaler(tmp_path, targets=[ORDERS, BILLING]) as shop:
+        shop.heartbeat(orders_0=0, orders_1=2, orders_2=3)
+        await shop.finish_draining("orders-0")
+        shop.api.forbidden.add((verb, resource))
+        await shop.reconcile(2)
+        await shop.reconcile(2)
+        assert shop.replicas == 3
+        message = [line for line in warnings(caplog) if line.startswith("failed to scale Deployment shop/orders:")]
+        assert len(message) == 1
+        assert f'cannot {verb} resource "{resource}"' in message[0]
+        assert "--for direct" in message[0]
+        shop.api.forbidden.clear()
+        await shop.reconcile(2)
+        assert shop.replicas == 2
+        assert "meshq scales Deployment shop/orders by the load of orders@2" in caplog.messages
 
 
-async def _missing_deployment_scenario(folder: Path) -> None:
-    async with open_scaler(folder, targets=[BILLING, ORDERS]) as shop:
+async def test_missing_deployment_is_logged_and_does_not_block_other_targets(
+    tmp_path: Path, caplog: pytest.LogCaptureFixture
+) -> None:
+    async with open_scaler(tmp_path, targets=[BILLING, ORDERS]) as shop:
         shop.signals.decide("billing.v1", 1)
         await shop.reconcile(5)
         assert shop.replicas == 5
-
-
-def test_missing_deployment_is_logged_and_does_not_block_other_targets(
-    tmp_path: Path, caplog: pytest.LogCaptureFixture
-) -> None:
-    asyncio.run(_missing_deployment_scenario(tmp_path))
     assert warnings(caplog) == [
         "failed to scale Deployment shop/billing: Deployment shop/billing does not exist; retrying every 5 s"
     ]
 
 
-async def _concurrent_modification_scenario(folder: Path) -> None:
-    async with open_scaler(folder) as shop:
+async def test_concurrent_modification_is_logged_and_retried(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
+    async with open_scaler(tmp_path) as shop:
         shop.api.modify_after_read = True
         await shop.reconcile(5)
         assert shop.replicas == 3, "not on what it was before"
         shop.api.modify_after_read = False
         await shop.reconcile(5)
         assert shop.replicas == 5
-
-
-def test_concurrent_modification_is_logged_and_retried(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
-    asyncio.run(_concurrent_modification_scenario(tmp_path))
     assert warnings(caplog) == [
         "failed to scale Deployment shop/orders: Deployment shop/orders was modified concurrently; retrying every 5 s"
     ]
 
 
-def test_unreachable_kubernetes_api_is_logged(tmp_path: Path, free_port: int, caplog: pytest.LogCaptureFixture) -> None:
-    async def scenario() -> None:
-        with running_kube_api(FakeKubeApi(), tmp_path) as account:
-            pass
-        cluster = KubernetesClient(account._replace(url=f"https://127.0.0.1:{free_port}"))
-        shop = DirectScalerFixture(FakeKubeApi(), cluster, [ORDERS])
-        await shop.reconcile(2)
-        await cluster.close()
-
-    asyncio.run(scenario())
+async def test_unreachable_kubernetes_api_is_logged(
+    tmp_path: Path, free_port: int, caplog: pytest.LogCaptureFixture
+) -> None:
+    with running_kube_api(FakeKubeApi(), tmp_path) as account:
+        pass
+    cluster = KubernetesClient(account._replace(url=f"https://127.0.0.1:{free_port}"))
+    shop = DirectScalerFixture(FakeKubeApi(), cluster, [ORDERS])
+    await shop.reconcile(2)
+    await cluster.close()
     (message,) = warnings(caplog)
     assert f"the Kubernetes API at https://127.0.0.1:{free_port} cannot be reached" in message
 
 
-def test_untrusted_api_certificate_is_logged(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
-    async def scenario() -> None:
-        other = tmp_path / "other"
-        other.mkdir()
-        with running_kube_api(FakeKubeApi(), other):
-            pass
-        with running_kube_api(FakeKubeApi(), tmp_path) as account:
-            cluster = KubernetesClient(account._replace(ca_path=other / "ca.crt"))
-            await DirectScalerFixture(FakeKubeApi(), cluster, [ORDERS]).reconcile(2)
-            await cluster.close()
-
-    asyncio.run(scenario())
+async def test_untrusted_api_certificate_is_logged(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
+    other = tmp_path / "other"
+    other.mkdir()
+    with running_kube_api(FakeKubeApi(), other):
+        pass
+    with running_kube_api(FakeKubeApi(), tmp_path) as account:
+        cluster = KubernetesClient(account._replace(ca_path=other / "ca.crt"))
+        await DirectScalerFixture(FakeKubeApi(), cluster, [ORDERS]).reconcile(2)
+        await cluster.close()
     (message,) = warnings(caplog)
     assert "certificate verify failed" in message
 
 
-async def _token_rotation_scenario(folder: Path) -> None:
-    async with open_scaler(folder) as shop:
+async def test_rotated_service_account_token_is_used(tmp_path: Path) -> None:
+    async with open_scaler(tmp_path) as shop:
         shop.api.token = "another"
         with pytest.raises(KubernetesApiError, match="does not accept the pod's token"):
             await shop.cluster.get_scale(ORDERS)
-        (folder / "token").write_text("another\n")
+        (tmp_path / "token").write_text("another\n")
         assert (await shop.cluster.get_scale(ORDERS)).replicas == 3
 
 
-def test_rotated_service_account_token_is_used(tmp_path: Path) -> None:
-    asyncio.run(_token_rotation_scenario(tmp_path))
-
-
-async def _list_pods_scenario(folder: Path) -> None:
-    async with open_scaler(folder, replicas=5) as shop:
+async def test_pod_list_is_parsed_from_api_response(tmp_path: Path) -> None:
+    async with open_scaler(tmp_path, replicas=5) as shop:
         pods = shop.api.deployments["orders"].pods
         pods["orders-0"]["metadata"]["annotations"] = {DELETION_COST_ANNOTATION: "7"}
         pods["orders-1"]["metadata"]["annotations"] = {DELETION_COST_ANNOTATION: "much"}
@@ -585,37 +499,16 @@ async def _list_pods_scenario(folder: Path) -> None:
         ]
 
 
-def test_pod_list_is_parsed_from_api_response(tmp_path: Path) -> None:
-    asyncio.run(_list_pods_scenario(tmp_path))
-
-
 # --- other autoscalers ---
 
 
-async def _manual_change_scenario(folder: Path) -> None:
-    async with open_scaler(folder) as shop:
+async def test_manual_replica_change_is_logged_and_reverted(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
+    async with open_scaler(tmp_path) as shop:
         await shop.reconcile(3)
         shop.api.resize("orders", 7)
         await shop.reconcile(3)
         assert shop.replicas == 3
-
-
-def test_manual_replica_change_is_logged_and_reverted(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
-    asyncio.run(_manual_change_scenario(tmp_path))
     assert warnings(caplog) == ["Deployment shop/orders was scaled externally from 3 to 7 replicas"]
-
-
-async def _other_autoscaler_scenario(folder: Path, set_up: Callable[[FakeKubeApi], None], name: str) -> None:
-    async with open_scaler(folder) as shop:
-        set_up(shop.api)
-        await shop.reconcile(1)
-        message = f"Deployment shop/orders is scaled by {name}, so meshq does not scale it directly"
-        assert shop.direct.get_outcome(ORDERS) == ("Delegated", message)
-        assert shop.replicas == 3
-        shop.api.autoscalers.clear()
-        shop.api.scaled_objects = {}
-        await shop.reconcile(1)
-        assert shop.replicas == 1, "it is ours once that is gone"
 
 
 def _add_hpa(api: FakeKubeApi) -> None:
@@ -629,14 +522,25 @@ def _add_scaled_object(api: FakeKubeApi) -> None:
 @pytest.mark.parametrize(
     ("set_up", "name"), [(_add_hpa, "HorizontalPodAutoscaler orders"), (_add_scaled_object, "ScaledObject orders-v2")]
 )
-def test_deployment_managed_by_another_autoscaler_is_not_scaled(
+async def test_deployment_managed_by_another_autoscaler_is_not_scaled(
     tmp_path: Path, set_up: Callable[[FakeKubeApi], None], name: str
 ) -> None:
-    asyncio.run(_other_autoscaler_scenario(tmp_path, set_up, name))
+    async with open_scaler(tmp_path) as shop:
+        set_up(shop.api)
+        await shop.reconcile(1)
+        message = f"Deployment shop/orders is scaled by {name}, so meshq does not scale it directly"
+        assert shop.direct.get_outcome(ORDERS) == ("Delegated", message)
+        assert shop.replicas == 3
+        shop.api.autoscalers.clear()
+        shop.api.scaled_objects = {}
+        await shop.reconcile(1)
+        assert shop.replicas == 1, "it is ours once that is gone"
 
 
-async def _late_autoscaler_scenario(folder: Path) -> None:
-    async with open_scaler(folder) as shop:
+async def test_autoscaler_added_later_is_detected_before_the_next_change(
+    tmp_path: Path, caplog: pytest.LogCaptureFixture
+) -> None:
+    async with open_scaler(tmp_path) as shop:
         await shop.reconcile(3)
         shop.api.autoscalers = {"orders": "orders"}
         await shop.reconcile(5)
@@ -644,12 +548,6 @@ async def _late_autoscaler_scenario(folder: Path) -> None:
         shop.api.resize("orders", 6)
         await shop.reconcile(3)
         assert shop.replicas == 6
-
-
-def test_autoscaler_added_later_is_detected_before_the_next_change(
-    tmp_path: Path, caplog: pytest.LogCaptureFixture
-) -> None:
-    asyncio.run(_late_autoscaler_scenario(tmp_path))
     (message,) = warnings(caplog)
     assert "is scaled by HorizontalPodAutoscaler orders" in message
 
@@ -657,8 +555,8 @@ def test_autoscaler_added_later_is_detected_before_the_next_change(
 # --- reconciliation loop ---
 
 
-async def _new_decision_scenario(folder: Path) -> None:
-    async with open_scaler(folder, replicas=0, targets=[ORDERS, BILLING]) as shop:
+async def test_new_scaling_decision_is_applied_without_waiting_for_the_next_reconcile(tmp_path: Path) -> None:
+    async with open_scaler(tmp_path, replicas=0, targets=[ORDERS, BILLING]) as shop:
         shop.api.add("billing", 0)
         shop.signals.decide("orders.v2", 0)
         shop.signals.decide("billing.v1", 0)
@@ -670,10 +568,6 @@ async def _new_decision_scenario(folder: Path) -> None:
         assert not [path for _, path in shop.api.requests[6:] if "billing" in path], "the other was not decided on"
         await tasks.close()
         assert not shop.signals.has_listeners
-
-
-def test_new_scaling_decision_is_applied_without_waiting_for_the_next_reconcile(tmp_path: Path) -> None:
-    asyncio.run(_new_decision_scenario(tmp_path))
 
 
 # --- scaling plans and configuration ---

@@ -3,7 +3,7 @@
 import asyncio
 import json
 import ssl
-from collections.abc import AsyncIterator, Callable
+from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
 from pathlib import Path
 from typing import Any
@@ -11,7 +11,6 @@ from typing import Any
 import pytest
 import trustme
 import urllib3
-import uvloop
 from cryptography.hazmat.primitives.serialization import (
     BestAvailableEncryption,
     Encoding,
@@ -30,6 +29,8 @@ from meshq.scaling.http import create_app
 from meshq.scaling.label_selector import matches_selector, parse_label_selector
 from tests.support.fakes.signals import NO_STATISTICS_REASON, FakeSignals, make_signal, make_stale_signal
 from tests.support.http_tools import RawPeer, with_timeout
+
+pytestmark = pytest.mark.uvloop
 
 GROUP = "external.metrics.k8s.io"
 BASE = f"/apis/{GROUP}/v1beta1"
@@ -280,8 +281,8 @@ async def api_client(port: int, ca: Path, cert: Path | None = None) -> AsyncIter
         client.rest_client.pool_manager.clear()
 
 
-def test_official_kubernetes_client_reads_metrics_over_tls(signals: FakeSignals, files: ServerTlsFiles) -> None:
-    def scenario(client: kubernetes.ApiClient) -> None:
+async def test_official_kubernetes_client_reads_metrics_over_tls(signals: FakeSignals, files: ServerTlsFiles) -> None:
+    def query(client: kubernetes.ApiClient) -> None:
         groups = kubernetes.ApisApi(client).get_api_versions()
         assert [(group.name, group.preferred_version.group_version) for group in groups.groups] == [
             (GROUP, f"{GROUP}/v1beta1")
@@ -301,14 +302,11 @@ def test_official_kubernetes_client_reads_metrics_over_tls(signals: FakeSignals,
                 api.list_namespaced_custom_object(GROUP, "v1beta1", "shop", metric)
             assert (raised.value.status, json.loads(raised.value.body)["kind"]) == (status, "Status")
 
-    async def serve_and_check() -> None:
-        async with serving(signals, files) as port, api_client(port, files.cert.parent / "ca.pem") as client:
-            await with_timeout(asyncio.to_thread(scenario, client))
-
-    uvloop.run(serve_and_check())
+    async with serving(signals, files) as port, api_client(port, files.cert.parent / "ca.pem") as client:
+        await with_timeout(asyncio.to_thread(query, client))
 
 
-def test_only_client_certificates_signed_by_the_configured_ca_are_accepted(
+async def test_only_client_certificates_signed_by_the_configured_ca_are_accepted(
     signals: FakeSignals, files: ServerTlsFiles, authority: trustme.CA, tmp_path: Path
 ) -> None:
     proxy_ca = trustme.CA()
@@ -323,39 +321,34 @@ def test_only_client_certificates_signed_by_the_configured_ca_are_accepted(
         async with api_client(port, tmp_path / "ca.pem", tmp_path / cert if cert else None) as client:
             return await with_timeout(asyncio.to_thread(groups, client))
 
-    async def serve_and_check() -> None:
-        async with serving(signals, files._replace(client_ca=tmp_path / "proxy-ca.pem")) as port:
-            assert await count_groups(port, "proxy.pem") == 1
-            for rejected_cert in ("", "other.pem"):
-                with pytest.raises(urllib3.exceptions.HTTPError):  # no response
-                    await count_groups(port, rejected_cert)
-
-    uvloop.run(serve_and_check())
+    async with serving(signals, files._replace(client_ca=tmp_path / "proxy-ca.pem")) as port:
+        assert await count_groups(port, "proxy.pem") == 1
+        for rejected_cert in ("", "other.pem"):
+            with pytest.raises(urllib3.exceptions.HTTPError):  # no response
+                await count_groups(port, rejected_cert)
 
 
 # --- TLS of the HTTP server ---------------------------------------------------------------------------------------------------
 
 
-@pytest.mark.parametrize("run", [asyncio.run, uvloop.run])
-def test_https_server_responds_in_order_and_closes_connection_after_a_malformed_request(
-    signals: FakeSignals, files: ServerTlsFiles, run: Callable[..., Any]
+@pytest.mark.both_loops
+async def test_https_server_responds_in_order_and_closes_connection_after_a_malformed_request(
+    signals: FakeSignals,
+    files: ServerTlsFiles,
 ) -> None:
     ssl_context = ssl.create_default_context(cafile=files.cert.parent / "ca.pem")
 
-    async def serve_and_check() -> None:
-        errors: list[dict[str, Any]] = []
-        asyncio.get_running_loop().set_exception_handler(lambda _, error: errors.append(error))
-        async with serving(signals, files) as port:
-            peer = RawPeer(*await with_timeout(asyncio.open_connection("127.0.0.1", port, ssl=ssl_context)))
-            peer.send(b"GET /livez HTTP/1.1\r\nHost: x\r\n\r\nGET /nothing HTTP/1.1\r\nHost: x\r\n\r\nNONSENSE\r\n\r\n")
-            responses = [await peer.read_response() for _ in range(3)]
-            assert [(each.status, each.get(b"connection")) for each in responses] == [
-                (200, None), (404, None), (400, b"close"),
-            ]  # fmt: skip
-            await peer.close()
-        assert errors == []
-
-    run(serve_and_check())
+    errors: list[dict[str, Any]] = []
+    asyncio.get_running_loop().set_exception_handler(lambda _, error: errors.append(error))
+    async with serving(signals, files) as port:
+        peer = RawPeer(*await with_timeout(asyncio.open_connection("127.0.0.1", port, ssl=ssl_context)))
+        peer.send(b"GET /livez HTTP/1.1\r\nHost: x\r\n\r\nGET /nothing HTTP/1.1\r\nHost: x\r\n\r\nNONSENSE\r\n\r\n")
+        responses = [await peer.read_response() for _ in range(3)]
+        assert [(each.status, each.get(b"connection")) for each in responses] == [
+            (200, None), (404, None), (400, b"close"),
+        ]  # fmt: skip
+        await peer.close()
+    assert errors == []
 
 
 @pytest.mark.parametrize(

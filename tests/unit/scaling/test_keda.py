@@ -6,7 +6,7 @@ import json
 import re
 import subprocess
 import sys
-from collections.abc import AsyncIterator, Callable, Coroutine, Iterator
+from collections.abc import AsyncIterator, Iterator
 from contextlib import asynccontextmanager, suppress
 from pathlib import Path
 from typing import Any, NamedTuple
@@ -14,7 +14,6 @@ from typing import Any, NamedTuple
 import grpc
 import pytest
 import trustme
-import uvloop
 
 from meshq.runtime.tls import ServerTlsConfig, ServerTlsFiles, load_server_files
 from meshq.scaling.keda import KedaScaler
@@ -22,6 +21,8 @@ from meshq.scaling.keda_grpc import KedaServer
 from tests.support.fakes.signals import NO_STATISTICS_REASON, FakeSignals, make_signal, make_stale_signal
 from tests.support.http_tools import with_timeout
 from tests.support.keda_stubs import PROTO_FILE, generate_stubs
+
+pytestmark = pytest.mark.uvloop
 
 ORDERS = {"service": "orders", "version": "2", "scalerAddress": "meshq-signals:3591"}
 INVALID, UNAVAILABLE = grpc.StatusCode.INVALID_ARGUMENT, grpc.StatusCode.UNAVAILABLE
@@ -59,21 +60,10 @@ def signals() -> FakeSignals:
     return FakeSignals(make_signal("orders", 1, 1), make_signal("orders", 2, 3))
 
 
-Run = Callable[[Callable[[Client], Coroutine[Any, Any, None]]], None]
-
-
-@pytest.fixture
-def run(stubs: tuple[Any, Any], signals: FakeSignals) -> Run:
-    """Return a function that runs a scenario with a client connected to a server for `signals`."""
-
-    def run(scene: Callable[[Client], Coroutine[Any, Any, None]]) -> None:
-        async def served() -> None:
-            async with serving(signals) as (_, port), connect(stubs, port) as client:
-                await with_timeout(scene(client))
-
-        uvloop.run(served())
-
-    return run
+@asynccontextmanager
+async def connected_client(stubs: tuple[Any, Any], signals: FakeSignals) -> AsyncIterator[Client]:
+    async with serving(signals) as (_, port), connect(stubs, port) as client:
+        yield client
 
 
 @asynccontextmanager
@@ -109,28 +99,28 @@ async def next_activity(stream: Any) -> bool:
 # --- unary calls ---
 
 
-def test_metric_spec_has_target_of_one_per_replica(run: Run, signals: FakeSignals) -> None:
-    async def scenario(client: Client) -> None:
+async def test_metric_spec_has_target_of_one_per_replica(stubs: tuple[Any, Any], signals: FakeSignals) -> None:
+    async with connected_client(stubs, signals) as client:
         for known in (make_signal(), make_stale_signal()):
             signals.update(known)
             (spec,) = (await client.stub.GetMetricSpec(client.ref(ORDERS))).metricSpecs
             assert (spec.metricName, spec.targetSize, spec.targetSizeFloat) == ("desired_replicas", 1, 1.0)
 
-    run(scenario)
-
 
 @pytest.mark.parametrize("name", ["desired_replicas", "s0-desired_replicas", "of-an-older-release"])
-def test_get_metrics_echoes_metric_name_with_int_and_float_value(run: Run, name: str) -> None:
-    async def scenario(client: Client) -> None:
+async def test_get_metrics_echoes_metric_name_with_int_and_float_value(
+    stubs: tuple[Any, Any], signals: FakeSignals, name: str
+) -> None:
+    async with connected_client(stubs, signals) as client:
         assert await client.desired(ORDERS, name) == (name, 3, 3.0)
 
-    run(scenario)
 
-
-def test_trigger_means_the_service_in_the_namespace_of_its_scaled_object(run: Run, signals: FakeSignals) -> None:
+async def test_trigger_means_the_service_in_the_namespace_of_its_scaled_object(
+    stubs: tuple[Any, Any], signals: FakeSignals
+) -> None:
     signals.update(make_signal("orders_shop", 2, 0), make_signal("orders_other", 2, 7), make_signal("bank_other"))
 
-    async def scenario(client: Client) -> None:
+    async with connected_client(stubs, signals) as client:
         assert (await client.desired(ORDERS))[1] == 0
         assert not await client.is_active()
         assert (await rpc_error(client.desired({"service": "bank"})))[0] == UNAVAILABLE
@@ -139,31 +129,27 @@ def test_trigger_means_the_service_in_the_namespace_of_its_scaled_object(run: Ru
         signals.update(make_signal("orders_shop", 2, 1))
         assert await next_activity(stream)
 
-    run(scenario)
 
-
-def test_trigger_without_version_follows_current_major_version(run: Run, signals: FakeSignals) -> None:
-    async def scenario(client: Client) -> None:
+async def test_trigger_without_version_follows_current_major_version(
+    stubs: tuple[Any, Any], signals: FakeSignals
+) -> None:
+    async with connected_client(stubs, signals) as client:
         assert (await client.desired({"service": "orders"}))[1] == 3
         signals.current = 1
         assert (await client.desired({"service": "orders"}))[1] == 1
         assert (await client.desired({"service": "orders", "version": "1"}))[1] == 1
 
-    run(scenario)
 
-
-def test_is_active_is_true_only_when_replicas_are_desired(run: Run, signals: FakeSignals) -> None:
-    async def scenario(client: Client) -> None:
+async def test_is_active_is_true_only_when_replicas_are_desired(stubs: tuple[Any, Any], signals: FakeSignals) -> None:
+    async with connected_client(stubs, signals) as client:
         assert await client.is_active() is True
         signals.update(make_signal(desired=0, replicas=0))
         assert await client.is_active() is False
         assert await client.desired(ORDERS) == ("desired_replicas", 0, 0.0)
 
-    run(scenario)
 
-
-def test_invalid_metadata_is_rejected_by_every_rpc(run: Run) -> None:
-    async def scenario(client: Client) -> None:
+async def test_invalid_metadata_is_rejected_by_every_rpc(stubs: tuple[Any, Any], signals: FakeSignals) -> None:
+    async with connected_client(stubs, signals) as client:
         invalid_ref = client.ref({"version": "2"})
         request = client.keda.GetMetricsRequest(scaledObjectRef=invalid_ref, metricName="desired_replicas")
         stub = client.stub
@@ -173,27 +159,24 @@ def test_invalid_metadata_is_rejected_by_every_rpc(run: Run) -> None:
             code, details = await rpc_error(call)
             assert (code, "service: is required" in details) == (INVALID, True)
 
-    run(scenario)
-
 
 # --- missing statistics ---
 
 
-def test_scaler_returns_unavailable_instead_of_zero_when_statistics_are_missing(run: Run, signals: FakeSignals) -> None:
+async def test_scaler_returns_unavailable_instead_of_zero_when_statistics_are_missing(
+    stubs: tuple[Any, Any], signals: FakeSignals
+) -> None:
     """KEDA's own RabbitMQ scaler reads a missing statistic as 0, and scales to zero (kedacore/keda#7180)."""
-
-    async def scenario(client: Client) -> None:
+    async with connected_client(stubs, signals) as client:
         for desired in (None, 0, 3):
             signals.update(make_stale_signal(desired=desired))
             for call in (client.desired(ORDERS), client.is_active()):
                 code, details = await rpc_error(call)
                 assert (code, details) == (UNAVAILABLE, f"orders@2: {NO_STATISTICS_REASON}")
 
-    run(scenario)
 
-
-def test_unknown_decision_returns_unavailable_with_reason(run: Run, signals: FakeSignals) -> None:
-    async def scenario(client: Client) -> None:
+async def test_unknown_decision_returns_unavailable_with_reason(stubs: tuple[Any, Any], signals: FakeSignals) -> None:
+    async with connected_client(stubs, signals) as client:
         signals.update(make_signal(desired=None))
         code, details = await rpc_error(client.is_active())
         assert (code, details) == (UNAVAILABLE, "orders@2: 12.5 messages a second come")
@@ -206,14 +189,12 @@ def test_unknown_decision_returns_unavailable_with_reason(run: Run, signals: Fak
         for metadata, name in ((ORDERS, "orders@2"), ({"service": "orders"}, "orders")):
             assert await rpc_error(client.is_active(metadata)) == (UNAVAILABLE, f"{name}: the registry is away")
 
-    run(scenario)
-
 
 # --- streams ------------------------------------------------------------------------------------------------------------------
 
 
-def test_activity_stream_sends_current_state_then_changes(run: Run, signals: FakeSignals) -> None:
-    async def scenario(client: Client) -> None:
+async def test_activity_stream_sends_current_state_then_changes(stubs: tuple[Any, Any], signals: FakeSignals) -> None:
+    async with connected_client(stubs, signals) as client:
         stream = client.stub.StreamIsActive(client.ref(ORDERS))
         assert await next_activity(stream) is True
         signals.update(
@@ -224,13 +205,13 @@ def test_activity_stream_sends_current_state_then_changes(run: Run, signals: Fak
         signals.update(make_signal(desired=1, replicas=0))
         assert await next_activity(stream) is True
 
-    run(scenario)
 
-
-def test_activity_stream_repeats_active_until_a_replica_exists(run: Run, signals: FakeSignals) -> None:
+async def test_activity_stream_repeats_active_until_a_replica_exists(
+    stubs: tuple[Any, Any], signals: FakeSignals
+) -> None:
     activating = make_signal(desired=1, replicas=0)
 
-    async def scenario(client: Client) -> None:
+    async with connected_client(stubs, signals) as client:
         signals.update(make_signal(desired=0, replicas=0))
         stream = client.stub.StreamIsActive(client.ref(ORDERS))
         assert await next_activity(stream) is False
@@ -241,24 +222,20 @@ def test_activity_stream_repeats_active_until_a_replica_exists(run: Run, signals
         signals.update(make_signal(desired=0, replicas=1))
         assert await next_activity(stream) is False
 
-    run(scenario)
 
-
-def test_activity_stream_stays_open_while_topic_is_unknown(run: Run, signals: FakeSignals) -> None:
-    async def scenario(client: Client) -> None:
+async def test_activity_stream_stays_open_while_topic_is_unknown(stubs: tuple[Any, Any], signals: FakeSignals) -> None:
+    async with connected_client(stubs, signals) as client:
         signals.clear()
         stream = client.stub.StreamIsActive(client.ref({"service": "orders"}))
         await signals.queried.wait()
         signals.update(make_signal(desired=0, replicas=0))
         assert await next_activity(stream) is False
 
-    run(scenario)
 
-
-def test_activity_stream_reports_active_but_never_inactive_from_stale_statistics(
-    run: Run, signals: FakeSignals
+async def test_activity_stream_reports_active_but_never_inactive_from_stale_statistics(
+    stubs: tuple[Any, Any], signals: FakeSignals
 ) -> None:
-    async def scenario(client: Client) -> None:
+    async with connected_client(stubs, signals) as client:
         signals.update(make_signal(desired=0))
         stream = client.stub.StreamIsActive(client.ref(ORDERS))
         assert await next_activity(stream) is False
@@ -269,55 +246,44 @@ def test_activity_stream_reports_active_but_never_inactive_from_stale_statistics
         )
         assert await next_activity(stream) is True
 
-    run(scenario)
 
-
-def test_metric_spec_stream_matches_get_metric_spec(run: Run) -> None:
-    async def scenario(client: Client) -> None:
+async def test_metric_spec_stream_matches_get_metric_spec(stubs: tuple[Any, Any], signals: FakeSignals) -> None:
+    async with connected_client(stubs, signals) as client:
         stream = client.stub.StreamMetricSpec(client.ref(ORDERS))
         assert await with_timeout(stream.read()) == await client.stub.GetMetricSpec(client.ref(ORDERS))
 
-    run(scenario)
 
-
-def test_streams_end_without_an_error_when_the_server_stops(stubs: tuple[Any, Any], signals: FakeSignals) -> None:
+async def test_streams_end_without_an_error_when_the_server_stops(stubs: tuple[Any, Any], signals: FakeSignals) -> None:
     """After an error, KEDA would reconnect with a backoff of up to a minute."""
-
-    async def scenario() -> None:
-        async with serving(signals) as (server, port), connect(stubs, port) as client:
-            streams = [client.stub.StreamIsActive(client.ref(ORDERS)), client.stub.StreamMetricSpec(client.ref(ORDERS))]
-            for stream in streams:
-                await with_timeout(stream.read())
-            await with_timeout(server.close())
-            for stream in streams:
-                assert await with_timeout(stream.read()) is grpc.aio.EOF
-                assert await stream.code() is grpc.StatusCode.OK
-            assert signals.watchers == []
-
-    uvloop.run(scenario())
+    async with serving(signals) as (server, port), connect(stubs, port) as client:
+        streams = [client.stub.StreamIsActive(client.ref(ORDERS)), client.stub.StreamMetricSpec(client.ref(ORDERS))]
+        for stream in streams:
+            await with_timeout(stream.read())
+        await with_timeout(server.close())
+        for stream in streams:
+            assert await with_timeout(stream.read()) is grpc.aio.EOF
+            assert await stream.code() is grpc.StatusCode.OK
+        assert signals.watchers == []
 
 
-def test_stream_over_the_concurrency_limit_is_rejected_until_another_is_cancelled(
+async def test_stream_over_the_concurrency_limit_is_rejected_until_another_is_cancelled(
     stubs: tuple[Any, Any], signals: FakeSignals, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr("meshq.scaling.keda_grpc.MAX_STREAMS", 2)
 
-    async def scenario() -> None:
-        async with serving(signals) as (_, port), connect(stubs, port) as client:
-            ref = client.ref(ORDERS)
-            streams = [client.stub.StreamIsActive(ref), client.stub.StreamMetricSpec(ref)]
-            for stream in streams:
-                await with_timeout(stream.read())
-            code, details = await rpc_error(client.stub.StreamIsActive(ref).read())
-            assert (code, details) == (
-                grpc.StatusCode.RESOURCE_EXHAUSTED, "the scaler's limit of 2 gRPC streams is reached",
-            )  # fmt: skip
-            assert await client.is_active()
-            for gone in streams:
-                gone.cancel()
-                assert await with_timeout(read_when_admitted(client)) is True
-
-    uvloop.run(scenario())
+    async with serving(signals) as (_, port), connect(stubs, port) as client:
+        ref = client.ref(ORDERS)
+        streams = [client.stub.StreamIsActive(ref), client.stub.StreamMetricSpec(ref)]
+        for stream in streams:
+            await with_timeout(stream.read())
+        code, details = await rpc_error(client.stub.StreamIsActive(ref).read())
+        assert (code, details) == (
+            grpc.StatusCode.RESOURCE_EXHAUSTED, "the scaler's limit of 2 gRPC streams is reached",
+        )  # fmt: skip
+        assert await client.is_active()
+        for gone in streams:
+            gone.cancel()
+            assert await with_timeout(read_when_admitted(client)) is True
 
 
 async def read_when_admitted(client: Client) -> bool:
@@ -330,7 +296,7 @@ async def read_when_admitted(client: Client) -> bool:
 # --- TLS and client compatibility ---
 
 
-def test_tls_requires_a_client_certificate_only_if_a_client_ca_is_configured(
+async def test_tls_requires_a_client_certificate_only_if_a_client_ca_is_configured(
     stubs: tuple[Any, Any], signals: FakeSignals, tmp_path: Path
 ) -> None:
     ours, theirs = trustme.CA(), trustme.CA()
@@ -345,14 +311,11 @@ def test_tls_requires_a_client_certificate_only_if_a_client_ca_is_configured(
         async with connect(stubs, port, credentials) as client:
             return await with_timeout(client.is_active())
 
-    async def scenario() -> None:
-        async with serving(signals, load_server_files(files)) as (_, port):
-            assert await query_is_active(port, anonymous)
-        async with serving(signals, load_server_files(files._replace(client_ca=tmp_path / "clients.pem"))) as (_, port):
-            assert await query_is_active(port, known)
-            assert (await rpc_error(query_is_active(port, anonymous)))[0] is UNAVAILABLE
-
-    uvloop.run(scenario())
+    async with serving(signals, load_server_files(files)) as (_, port):
+        assert await query_is_active(port, anonymous)
+    async with serving(signals, load_server_files(files._replace(client_ca=tmp_path / "clients.pem"))) as (_, port):
+        assert await query_is_active(port, known)
+        assert (await rpc_error(query_is_active(port, anonymous)))[0] is UNAVAILABLE
 
 
 def write_certificate(ca: trustme.CA, folder: Path) -> ServerTlsFiles:
@@ -364,15 +327,12 @@ def write_certificate(ca: trustme.CA, folder: Path) -> ServerTlsFiles:
     return files
 
 
-def test_start_fails_when_port_is_in_use(signals: FakeSignals) -> None:
-    async def scenario() -> None:
-        async with serving(signals) as (_, port):
-            second = KedaServer(KedaScaler(signals))
-            with pytest.raises(OSError, match=f"127.0.0.1 port {port} cannot be opened"):
-                await second.start("127.0.0.1", port)
-            await second.close()
-
-    uvloop.run(scenario())
+async def test_start_fails_when_port_is_in_use(signals: FakeSignals) -> None:
+    async with serving(signals) as (_, port):
+        second = KedaServer(KedaScaler(signals))
+        with pytest.raises(OSError, match=f"127.0.0.1 port {port} cannot be opened"):
+            await second.start("127.0.0.1", port)
+        await second.close()
 
 
 OLD_CLIENT_SCRIPT = """
@@ -391,24 +351,23 @@ print(json.dumps({
 """
 
 
-def test_keda_client_without_the_stream_metric_spec_rpc_is_supported(signals: FakeSignals, tmp_path: Path) -> None:
+async def test_keda_client_without_the_stream_metric_spec_rpc_is_supported(
+    signals: FakeSignals, tmp_path: Path
+) -> None:
     """Covers KEDA 2.20 and older. Uses a subprocess, because one process cannot load both versions of the .proto."""
     four = re.sub(r"(?m)^.*rpc StreamMetricSpec.*\n", "", PROTO_FILE.read_text())
     (tmp_path / "client.py").write_text(OLD_CLIENT_SCRIPT)
     command = [sys.executable, "client.py"]
     generate_stubs(four, tmp_path)
 
-    async def scenario() -> dict[str, Any]:
-        async with serving(signals) as (_, port):
-            client = await asyncio.create_subprocess_exec(
-                *command, f"localhost:{port}", cwd=tmp_path, stdout=subprocess.PIPE
-            )
-            output, _ = await with_timeout(client.communicate())
-            return dict(json.loads(output))
-
-    assert uvloop.run(scenario()) == {
-        "calls": ["GetMetricSpec", "GetMetrics", "IsActive", "StreamIsActive"],
-        "specs": ["desired_replicas"],
-        "value": [3, 3.0],
-        "active": [True, True],
-    }
+    async with serving(signals) as (_, port):
+        client = await asyncio.create_subprocess_exec(
+            *command, f"localhost:{port}", cwd=tmp_path, stdout=subprocess.PIPE
+        )
+        output, _ = await with_timeout(client.communicate())
+        assert dict(json.loads(output)) == {
+            "calls": ["GetMetricSpec", "GetMetrics", "IsActive", "StreamIsActive"],
+            "specs": ["desired_replicas"],
+            "value": [3, 3.0],
+            "active": [True, True],
+        }

@@ -1,7 +1,8 @@
 """Leader election between two server replicas that share an embedded store."""
 
 import logging
-from collections.abc import Awaitable, Callable
+from collections.abc import AsyncIterator
+from contextlib import asynccontextmanager
 
 import pytest
 
@@ -10,7 +11,9 @@ from meshq.registry.embedded.store import EmbeddedStore
 from meshq.runtime.clock import ManualClock
 from meshq.runtime.tasks import BackgroundTasks
 from meshq.scaling.leader_election import LEASE_RENEW_INTERVAL_SECONDS, LEASE_SECONDS, LeaderElection
-from tests.support.virtual_time import pass_time, run
+from tests.support.virtual_time import pass_time
+
+pytestmark = pytest.mark.virtual_time
 
 
 class FlakyStore:
@@ -39,40 +42,34 @@ class Replica:
         await self._tasks.close()
 
 
-def run_with_two_replicas(scenario: Callable[[Replica, Replica], Awaitable[None]]) -> None:
-    clock = ManualClock()
-
-    async def main() -> None:
-        hub = EmbeddedStore(clock)
-        one, other = Replica(hub, "one"), Replica(hub, "other")
-        one.start()
+@asynccontextmanager
+async def two_replicas(clock: ManualClock) -> AsyncIterator[tuple[Replica, Replica]]:
+    hub = EmbeddedStore(clock)
+    one, other = Replica(hub, "one"), Replica(hub, "other")
+    one.start()
+    await pass_time(0.1)
+    other.start()
+    try:
         await pass_time(0.1)
-        other.start()
-        try:
-            await pass_time(0.1)
-            await scenario(one, other)
-        finally:
-            await one.stop()
-            await other.stop()
-
-    run(clock, main())
+        yield one, other
+    finally:
+        await one.stop()
+        await other.stop()
 
 
-def test_first_replica_acquires_and_keeps_lease() -> None:
-    async def scenario(one: Replica, other: Replica) -> None:
+async def test_first_replica_acquires_and_keeps_lease(clock: ManualClock) -> None:
+    async with two_replicas(clock) as (one, other):
         for _ in range(20):
             assert (one.election.is_leader, other.election.is_leader) == (True, False)
             await pass_time(LEASE_RENEW_INTERVAL_SECONDS)
-
-    run_with_two_replicas(scenario)
 
 
 def test_replica_is_not_leader_before_acquiring_lease() -> None:
     assert not LeaderElection(EmbeddedStore(ManualClock()), "one").is_leader
 
 
-def test_follower_takes_over_after_lease_of_stopped_leader_expires() -> None:
-    async def scenario(one: Replica, other: Replica) -> None:
+async def test_follower_takes_over_after_lease_of_stopped_leader_expires(clock: ManualClock) -> None:
+    async with two_replicas(clock) as (one, other):
         await one.stop()
         await pass_time(LEASE_SECONDS - LEASE_RENEW_INTERVAL_SECONDS - 1.0)
         assert not other.election.is_leader
@@ -82,22 +79,20 @@ def test_follower_takes_over_after_lease_of_stopped_leader_expires() -> None:
         await pass_time(LEASE_RENEW_INTERVAL_SECONDS)
         assert (one.election.is_leader, other.election.is_leader) == (False, True), "it does not take it back"
 
-    run_with_two_replicas(scenario)
 
-
-def test_leader_steps_down_when_store_is_unavailable(caplog: pytest.LogCaptureFixture) -> None:
-    async def scenario(one: Replica, other: Replica) -> None:
-        one.store.unavailable = True
-        await pass_time(LEASE_RENEW_INTERVAL_SECONDS)
-        assert (one.election.is_leader, other.election.is_leader) == (False, False)
-        await pass_time(LEASE_SECONDS + LEASE_RENEW_INTERVAL_SECONDS)
-        assert (one.election.is_leader, other.election.is_leader) == (False, True)
-        one.store.unavailable = False
-        await pass_time(LEASE_RENEW_INTERVAL_SECONDS)
-        assert (one.election.is_leader, other.election.is_leader) == (False, True)
-
+async def test_leader_steps_down_when_store_is_unavailable(
+    clock: ManualClock, caplog: pytest.LogCaptureFixture
+) -> None:
     with caplog.at_level(logging.INFO, "meshq.scaling"):
-        run_with_two_replicas(scenario)
+        async with two_replicas(clock) as (one, other):
+            one.store.unavailable = True
+            await pass_time(LEASE_RENEW_INTERVAL_SECONDS)
+            assert (one.election.is_leader, other.election.is_leader) == (False, False)
+            await pass_time(LEASE_SECONDS + LEASE_RENEW_INTERVAL_SECONDS)
+            assert (one.election.is_leader, other.election.is_leader) == (False, True)
+            one.store.unavailable = False
+            await pass_time(LEASE_RENEW_INTERVAL_SECONDS)
+            assert (one.election.is_leader, other.election.is_leader) == (False, True)
     assert [record.message for record in caplog.records] == [
         "one is now the leader",
         "failed to renew the leader lease: the store is away; stepping down",
@@ -106,10 +101,9 @@ def test_leader_steps_down_when_store_is_unavailable(caplog: pytest.LogCaptureFi
     ]
 
 
-def test_two_replicas_never_lead_simultaneously() -> None:
+async def test_two_replicas_never_lead_simultaneously(clock: ManualClock) -> None:
     """Each replica loses the store for a while, first in turn and then together."""
-
-    async def scenario(one: Replica, other: Replica) -> None:
+    async with two_replicas(clock) as (one, other):
         leaders = set()
         for second in range(600):
             one.store.unavailable = second % 97 < 30
@@ -118,5 +112,3 @@ def test_two_replicas_never_lead_simultaneously() -> None:
             assert not (one.election.is_leader and other.election.is_leader)
             leaders |= {each.election.owner for each in (one, other) if each.election.is_leader}
         assert leaders == {"one", "other"}
-
-    run_with_two_replicas(scenario)

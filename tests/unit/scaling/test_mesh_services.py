@@ -57,21 +57,21 @@ async def find_targets(cluster: FakeCluster, snapshot: Snapshot = EMPTY_SNAPSHOT
     [ACCEPTED, {"conditions": [{"type": "Accepted", "status": "False"}], "scaling": {"state": "Active"}}],
     ids=["accepted", "typo after acceptance"],
 )
-def test_scaling_is_per_namespace_and_survives_typos_and_invalid_templates(status: Any) -> None:
+async def test_scaling_is_per_namespace_and_survives_typos_and_invalid_templates(status: Any) -> None:
     app = {"name": "app", "image": "app"}
     cluster = FakeCluster(
         {"shop": ("orders", app), "staging": ("orders", app), "broken": ("odd", app | {"lifecycle": "none"})},
     )
     cluster.objects["meshservices"][0]["status"] = status
 
-    assert asyncio.run(find_targets(cluster)) == [
+    assert await find_targets(cluster) == [
         ScaleTarget("shop", "orders", "orders_shop.v1"),
         ScaleTarget("staging", "orders", "orders_staging.v1"),
     ]
 
 
 @pytest.mark.parametrize(("weight", "shares"), [(10, {"ocr": 0.9, "canary": 0.1}), (0, {"ocr": 1.0})])
-def test_workloads_of_a_split_get_their_share_of_the_replicas(weight: int, shares: dict[str, float]) -> None:
+async def test_workloads_of_a_split_get_their_share_of_the_replicas(weight: int, shares: dict[str, float]) -> None:
     cluster, versions = FakeCluster({"shop": ("ocr", {})}), {"ocr": "1.4.2", "canary": "1.4.3"}
     metadata = {"annotations": {"meshq.io/service": "ocr"}}
     cluster.objects["shop/deployments"] = [
@@ -84,4 +84,4 @@ def test_workloads_of_a_split_get_their_share_of_the_replicas(weight: int, share
     split = Subset(parse_version("1.4.2"), (), 100 - weight), Subset(parse_version("1.4.3"), (), weight)
     snapshot = Snapshot(1, {}, policies={"ocr_shop": Policy("ocr_shop", split=split)})
 
-    assert {target.name: target.share for target in asyncio.run(find_targets(cluster, snapshot))} == shares
+    assert {target.name: target.share for target in await find_targets(cluster, snapshot)} == shares

@@ -11,7 +11,7 @@ from starlette.middleware.httpsredirect import HTTPSRedirectMiddleware
 from starlette.types import ASGIApp, Message, Receive, Scope, Send
 
 from meshq import Context, Service
-from meshq.testing import TestMesh, run
+from meshq.testing import TestMesh
 
 
 def failing_commit() -> Iterator[None]:
@@ -31,7 +31,6 @@ async def get_dead_letter_statuses(orders: Service, *operations: str, event: str
         return [each.status for each in mesh.dead_letters("orders")]
 
 
-@run
 async def test_durable_message_is_dead_lettered_if_it_gets_a_3xx_before_its_handler_runs() -> None:
     def login() -> None:
         raise HTTPException(302, headers={"Location": "/login"})
@@ -46,7 +45,6 @@ async def test_durable_message_is_dead_lettered_if_it_gets_a_3xx_before_its_hand
     assert await get_dead_letter_statuses(orders, "POST /create") == [307]
 
 
-@run
 async def test_middleware_error_response_replaces_a_success_response_when_the_commit_fails() -> None:
     def catch_all(app: ASGIApp) -> ASGIApp:
         async def call(scope: Scope, receive: Receive, send: Send) -> None:
@@ -63,7 +61,6 @@ async def test_middleware_error_response_replaces_a_success_response_when_the_co
     assert await get_dead_letter_statuses(orders, "POST /create") == [503]
 
 
-@run
 async def test_durable_message_fails_if_a_background_task_omits_await_or_suppresses_reject() -> None:
     orders = Service("orders")
 
@@ -80,7 +77,6 @@ async def test_durable_message_fails_if_a_background_task_omits_await_or_suppres
     assert set(await get_dead_letter_statuses(orders, "POST /forget", "POST /reject")) == {500, 422}
 
 
-@run
 async def test_streamed_response_to_a_durable_message_is_not_sent_if_dependency_cleanup_fails() -> None:
     """The sidecar has a complete response once Content-Length bytes have arrived, whatever `more_body` says."""
     orders, sent = Service("orders"), list[Message]()
@@ -105,7 +101,6 @@ async def test_streamed_response_to_a_durable_message_is_not_sent_if_dependency_
     assert [message.get("status") for message in sent] == [500, None]
 
 
-@run
 async def test_response_shorter_than_its_content_length_is_a_failed_attempt() -> None:
     orders = Service("orders")
     orders.post("/export")(lambda: Response(b"abc", headers={"Content-Length": "100"}))

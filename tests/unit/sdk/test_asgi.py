@@ -8,12 +8,11 @@ from fastapi import FastAPI, Request
 from starlette.types import Receive, Scope, Send
 
 from meshq import AppError, Context, MeshError, Reply, Service
-from meshq.testing import TestMesh, run
+from meshq.testing import TestMesh
 
 START = {"type": "http.response.start", "status": 200, "headers": [(b"set-cookie", b"a=1"), (b"content-length", b"4")]}
 
 
-@run
 async def test_request_and_chunked_response_pass_through_an_app_without_lifespan_support() -> None:
     seen: list[Any] = []
 
@@ -44,7 +43,6 @@ async def test_request_and_chunked_response_pass_through_an_app_without_lifespan
     [[], [START], [START, {"type": "http.response.body", "more_body": True}], [{"type": "http.response.body"}]],
     ids=["nothing", "no body", "unfinished body", "no start"],
 )
-@run
 async def test_incomplete_asgi_response_is_reported_as_handler_failure(
     messages: list[Any], caplog: pytest.LogCaptureFixture
 ) -> None:
@@ -59,7 +57,6 @@ async def test_incomplete_asgi_response_is_reported_as_handler_failure(
     assert "the handler of POST / failed" in caplog.messages
 
 
-@run
 async def test_oversized_response_is_aborted() -> None:
     completed: list[bool] = []
 
@@ -77,7 +74,6 @@ async def test_oversized_response_is_aborted() -> None:
     assert not completed
 
 
-@run
 async def test_plain_fastapi_app_can_use_context_dependency() -> None:
     app = FastAPI()
 
@@ -92,7 +88,6 @@ async def test_plain_fastapi_app_can_use_context_dependency() -> None:
 
 
 @pytest.mark.parametrize(("app", "expected"), [(FastAPI(), "disconnected"), (Service("orders"), "cancelled")])
-@run
 async def test_stopping_an_app_cancels_sdk_service_handlers_but_not_plain_fastapi_handlers(
     app: FastAPI, expected: str
 ) -> None:
@@ -116,7 +111,6 @@ async def test_stopping_an_app_cancels_sdk_service_handlers_but_not_plain_fastap
     assert outcomes == [expected]
 
 
-@run
 async def test_asgi_app_with_a_varargs_signature_is_not_mistaken_for_wsgi() -> None:
     app = FastAPI()
     app.get("/")(lambda: "tea")

@@ -11,7 +11,7 @@ from fastapi.testclient import TestClient
 
 from meshq import Problem, Service
 from meshq.core.protocol.cause import MAX_TRACEBACK_BYTES, Cause
-from meshq.testing import TestMesh, run
+from meshq.testing import TestMesh
 
 
 def parse_page() -> None:
@@ -50,7 +50,6 @@ async def get_cause(handler: Callable[..., Any], *, is_event: bool = False) -> C
     ("handler", "is_event"),
     [(parse_page, False), (parse_page, True), (fail_in_background, False), (fail_in_task_group, False)],
 )
-@run
 async def test_cause_names_the_innermost_line_of_the_app(handler: Callable[..., Any], is_event: bool) -> None:
     cause = await get_cause(handler, is_event=is_event)
 
@@ -60,7 +59,6 @@ async def test_cause_names_the_innermost_line_of_the_app(handler: Callable[..., 
 
 
 @pytest.mark.parametrize("handler", [parse_page, fail_in_task_group])
-@run
 async def test_logged_traceback_starts_at_the_handler(
     handler: Callable[..., Any], caplog: pytest.LogCaptureFixture
 ) -> None:
@@ -70,7 +68,6 @@ async def test_logged_traceback_starts_at_the_handler(
     assert log.partition('File "')[2].startswith(__file__)
 
 
-@run
 async def test_long_traceback_keeps_the_innermost_frames_of_every_chained_exception() -> None:
     def descend(depth: int) -> None:
         return descend_again(depth) if depth else parse_page()

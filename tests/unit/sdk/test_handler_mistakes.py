@@ -12,7 +12,7 @@ import pytest
 from fastapi import Response
 
 from meshq import AppError, Context, Problem, Service, SyncContext, SyncMesh
-from meshq.testing import TestMesh, run
+from meshq.testing import TestMesh
 
 ORDER = {"cents": 500}
 
@@ -30,7 +30,6 @@ class Billing:
         return {"time": self.call_counts[what]}
 
 
-@run
 async def test_same_idempotency_key_from_two_callers_is_handled_separately() -> None:
     billing, orders = Billing(), Service("orders")
 
@@ -46,7 +45,6 @@ async def test_same_idempotency_key_from_two_callers_is_handled_separately() -> 
     assert billing.call_counts["charge"] == 2
 
 
-@run
 async def test_retried_message_with_deadline_does_not_repeat_nested_call() -> None:
     billing, orders = Billing(), Service("orders")
 
@@ -65,7 +63,6 @@ async def test_retried_message_with_deadline_does_not_repeat_nested_call() -> No
     assert billing.call_counts == {"charge": 1, "ask": 2}
 
 
-@run
 async def test_ctx_retry_repeats_the_last_nested_call_but_deduplicates_earlier_ones() -> None:
     billing, orders = Billing(), Service("orders")
 
@@ -88,7 +85,6 @@ async def test_ctx_retry_repeats_the_last_nested_call_but_deduplicates_earlier_o
 
 
 @pytest.mark.parametrize("distinct_calls", [1, 2, 100])
-@run
 async def test_retry_state_does_not_grow_with_deferrals(distinct_calls: int) -> None:
     billing, orders, sizes = Billing(), Service("orders"), list[int]()
 
@@ -106,7 +102,6 @@ async def test_retry_state_does_not_grow_with_deferrals(distinct_calls: int) -> 
     assert sizes[10:] == [sizes[10]] * 5
 
 
-@run
 async def test_retried_request_reply_call_deduplicates_all_nested_calls_except_the_last() -> None:
     billing, orders = Billing(), Service("orders")
 
@@ -130,7 +125,6 @@ async def test_retried_request_reply_call_deduplicates_all_nested_calls_except_t
     assert billing.call_counts == {"charge": 1, "pack": 3}
 
 
-@run
 async def test_uncaught_error_of_a_nested_call_reaches_the_caller_as_handler_failed() -> None:
     orders = Service("orders")
 
@@ -167,7 +161,6 @@ def logged(function: Callable[..., Any]) -> Callable[..., Any]:
     return wrapper
 
 
-@run
 async def test_event_is_dead_lettered_only_if_its_handler_omits_await_or_returns_an_error() -> None:
     orders, seen = Service("orders"), list[str]()
 
@@ -205,7 +198,6 @@ async def test_event_is_dead_lettered_only_if_its_handler_omits_await_or_returns
         assert Counter(each.status for each in mesh.dead_letters("orders")) == {500: 1, 503: 1}
 
 
-@run
 async def test_problem_retryable_flag_decides_whether_message_is_retried() -> None:
     orders, tries = Service("orders"), Counter[str]()
 
@@ -231,7 +223,6 @@ async def test_problem_retryable_flag_decides_whether_message_is_retried() -> No
     assert tries == {"never": 2, "never-500": 1, "busy": 3, "group": 1}
 
 
-@run
 async def test_ctx_retry_takes_effect_even_if_the_handler_catches_its_exception() -> None:
     orders, tries = Service("orders"), list[int]()
 
@@ -258,7 +249,6 @@ def report() -> Any:
     return blocking.call("billing", "POST /charge", ORDER)
 
 
-@run
 async def test_blocking_code_with_sync_mesh_works_in_test_mesh() -> None:
     billing = Billing()
     async with TestMesh() as mesh:
@@ -268,7 +258,6 @@ async def test_blocking_code_with_sync_mesh_works_in_test_mesh() -> None:
         assert mesh.sent("billing")[0].caller == "shop"
 
 
-@run
 async def test_closing_mesh_in_handler_does_not_stop_service() -> None:
     billing, orders, closed = Billing(), Service("orders"), asyncio.Event()
 

@@ -10,7 +10,7 @@ from fastapi import Depends, FastAPI
 from flask import Flask, request
 
 from meshq import Context, JobStatus, Mesh, MeshError, Problem, Service, SyncContext, SyncMesh
-from meshq.testing import SyncTestMesh, TestMesh, run
+from meshq.testing import SyncTestMesh, TestMesh
 
 
 def record_reports(monkeypatch: pytest.MonkeyPatch, mesh: Mesh) -> list[Any]:
@@ -25,7 +25,6 @@ def record_reports(monkeypatch: pytest.MonkeyPatch, mesh: Mesh) -> list[Any]:
     return reports
 
 
-@run
 async def test_watch_yields_each_state_and_progress_report_until_the_job_finishes() -> None:
     documents = Service("documents")
 
@@ -54,7 +53,6 @@ async def test_watch_yields_each_state_and_progress_report_until_the_job_finishe
     assert [status for status in statuses if status in expected] == expected
 
 
-@run
 async def test_reports_in_a_tight_loop_are_merged_and_the_last_one_is_sent(monkeypatch: pytest.MonkeyPatch) -> None:
     documents = Service("documents")
 
@@ -74,7 +72,6 @@ async def test_reports_in_a_tight_loop_are_merged_and_the_last_one_is_sent(monke
     assert reports[-1] == {"percent": 100, "message": "row 100000"}
 
 
-@run
 async def test_failed_reports_are_logged_once_and_do_not_fail_the_job(caplog: pytest.LogCaptureFixture) -> None:
     documents = Service("documents")
 
@@ -94,7 +91,6 @@ async def test_failed_reports_are_logged_once_and_do_not_fail_the_job(caplog: py
 
 
 @pytest.mark.parametrize("app_type", [Service, FastAPI])
-@run
 async def test_cancellation_stops_an_async_handler_without_retry_or_dead_letter(app_type: Any) -> None:
     app, stopped_attempts = Service("documents") if app_type is Service else FastAPI(), list[int]()
 
@@ -121,7 +117,6 @@ async def test_cancellation_stops_an_async_handler_without_retry_or_dead_letter(
             await job.result()
 
 
-@run
 async def test_progress_stops_a_cancelled_sync_handler_and_its_dependency_can_roll_back() -> None:
     documents, errors = Service("documents"), list[str]()
 
@@ -148,7 +143,6 @@ async def test_progress_stops_a_cancelled_sync_handler_and_its_dependency_can_ro
         assert errors == ["cancelled"]
 
 
-@run
 async def test_cancelled_sync_handler_keeps_its_slot_until_it_returns() -> None:
     documents, steps = Service("documents"), list[str]()
 
@@ -204,13 +198,11 @@ def test_flask_app_reports_progress_until_its_job_is_cancelled() -> None:
 
 
 @pytest.mark.parametrize("labels", [{"user": "a, tenant=acme"}, {"tenant=a": "b"}, {"name": "Zoë"}, {"name": ""}])
-@run
 async def test_invalid_labels_are_rejected_before_the_call_is_sent(labels: dict[str, str]) -> None:
     with pytest.raises(ValueError, match="label"):
         await Mesh().send("documents", "POST /", labels=labels)
 
 
-@run
 async def test_settle_finishes_a_burst_of_jobs() -> None:
     documents = Service("documents")
 

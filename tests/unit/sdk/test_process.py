@@ -107,22 +107,19 @@ def test_unclosed_loop_thread_stops_when_garbage_collected() -> None:
     assert closed.is_set(), connection
 
 
-def test_task_that_blocks_in_cleanup_is_cancelled_again(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_task_that_blocks_in_cleanup_is_cancelled_again(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(loop_thread, "CANCEL_INTERVAL_SECONDS", 0.01)
 
-    async def scenario() -> None:
-        begun = asyncio.Event()
+    begun = asyncio.Event()
 
-        async def stuck() -> None:
-            try:
-                begun.set()
-                await asyncio.Event().wait()
-            finally:
-                await asyncio.Event().wait()
+    async def stuck() -> None:
+        try:
+            begun.set()
+            await asyncio.Event().wait()
+        finally:
+            await asyncio.Event().wait()
 
-        task = asyncio.create_task(stuck())
-        await begun.wait()
-        await cancel_and_wait(task)
-        assert task.cancelled()
-
-    asyncio.run(scenario())
+    task = asyncio.create_task(stuck())
+    await begun.wait()
+    await cancel_and_wait(task)
+    assert task.cancelled()

@@ -14,12 +14,12 @@ from flask import Flask
 import meshq
 from meshq import Mesh, MeshError, Service
 from meshq.sdk.server import LinkServer
-from meshq.testing import TestMesh, run
+from meshq.testing import TestMesh
 from tests.support.fakes.doubles import until
 from tests.support.servers.processes import free_port
 
 
-def test_background_server_failure_is_logged_immediately_and_raised_on_block_exit(
+async def test_background_server_failure_is_logged_immediately_and_raised_on_block_exit(
     monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
     rejected, fail = MeshError("denied", "no more subscriptions"), asyncio.Event()
@@ -29,20 +29,16 @@ def test_background_server_failure_is_logged_immediately_and_raised_on_block_exi
         await fail.wait()
         raise rejected
 
-    async def scenario() -> None:
+    monkeypatch.setattr(LinkServer, "_stay_connected", stay_connected)
+    with pytest.raises(MeshError) as raised:  # noqa: PT012 - leaving the block raises
         async with Service("orders", mesh=Mesh("http://127.0.0.1:1")).serving():
             fail.set()
             await until(lambda: caplog.messages)
-
-    monkeypatch.setattr(LinkServer, "_stay_connected", stay_connected)
-    with pytest.raises(MeshError) as raised:
-        asyncio.run(scenario())
     assert raised.value is rejected
     assert caplog.messages == ["stopped serving orders: denied (403): no more subscriptions"]
 
 
 @pytest.mark.parametrize(("version", "warned"), [("2.0.0", True), ("1.0.0", False), (None, False)])
-@run
 async def test_version_mismatch_between_service_and_sidecar_is_logged(
     version: str | None, warned: bool, caplog: pytest.LogCaptureFixture
 ) -> None:
@@ -56,7 +52,6 @@ async def test_version_mismatch_between_service_and_sidecar_is_logged(
 
 
 @pytest.mark.parametrize("kind", [FastAPI, Service])
-@run
 async def test_lifespan_state_is_available_to_request_handlers(kind: type[FastAPI]) -> None:
     steps: list[str] = []
 
@@ -78,7 +73,6 @@ async def test_lifespan_state_is_available_to_request_handlers(kind: type[FastAP
     assert steps == ["startup", "connected", "shutdown"]
 
 
-@run
 async def test_failed_startup_raises_the_applications_exception() -> None:
     @asynccontextmanager
     async def lifespan(app: FastAPI) -> AsyncIterator[None]:
@@ -90,7 +84,6 @@ async def test_failed_startup_raises_the_applications_exception() -> None:
             await mesh.serve(Service("orders", lifespan=lifespan))
 
 
-@run
 async def test_subscription_left_by_earlier_run_is_deleted_if_its_handler_was_removed() -> None:
     async with TestMesh() as mesh:
         sidecar = mesh.client("orders")

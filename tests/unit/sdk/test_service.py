@@ -13,7 +13,7 @@ from fastapi.testclient import TestClient
 from pydantic import BaseModel
 
 from meshq import AppError, Context, Problem, Service
-from meshq.testing import TestMesh, run
+from meshq.testing import TestMesh
 from tests.support.harness import Harness
 
 
@@ -39,7 +39,6 @@ def test_problem_becomes_a_problem_json_response(where: str) -> None:
 
 
 @pytest.mark.parametrize("how", ["exception", "stop-iteration", "cancelled", "exit"])
-@run
 async def test_handler_exception_is_logged_and_its_details_are_hidden_from_caller(
     how: str, caplog: pytest.LogCaptureFixture
 ) -> None:
@@ -63,7 +62,6 @@ async def test_handler_exception_is_logged_and_its_details_are_hidden_from_calle
     assert f"the handler of POST /{how} failed" in caplog.messages
 
 
-@run
 async def test_fastapi_validation_error_reaches_caller_as_readable_message() -> None:
     orders = Service("orders")
 
@@ -98,7 +96,6 @@ def test_json_body_without_json_content_type_is_accepted_only_if_sent_through_th
 
 
 @pytest.mark.parametrize("step", ["cleanup", "background task"])
-@run
 async def test_durable_call_is_retried_if_background_task_or_dependency_cleanup_fails(step: str) -> None:
     orders, attempts = Service("orders"), list[int]()
 
@@ -123,7 +120,6 @@ async def test_durable_call_is_retried_if_background_task_or_dependency_cleanup_
         assert await job.result() == 2
 
 
-@run
 async def test_background_task_of_a_request_reply_call_outlives_the_response_and_its_deadline() -> None:
     orders = Service("orders")
     orders.get("/price")(lambda: 3)
@@ -144,7 +140,6 @@ async def test_background_task_of_a_request_reply_call_outlives_the_response_and
 
 @pytest.mark.parametrize("has_middleware", [False, True])
 @pytest.mark.parametrize(("mistake", "status"), [("forgotten-await", 500), ("caught-retry", 503)])
-@run
 async def test_transaction_is_rolled_back_if_handler_forgets_await_or_suppresses_retry(
     mistake: str, status: int, has_middleware: bool
 ) -> None:
@@ -172,7 +167,6 @@ async def test_transaction_is_rolled_back_if_handler_forgets_await_or_suppresses
     assert (raised.value.status, commits) == (status, [])
 
 
-@run
 async def test_synchronous_handlers_get_as_many_threads_as_the_concurrency_limit() -> None:
     orders, together = Service("orders"), threading.Barrier(50)  # FastAPI has 40 threads
     orders.get("/")(lambda: together.wait(60))
@@ -182,7 +176,6 @@ async def test_synchronous_handlers_get_as_many_threads_as_the_concurrency_limit
         assert sorted(await asyncio.gather(*(shop.call("orders", "/") for _ in range(50)))) == list(range(50))
 
 
-@run
 async def test_dependency_is_not_closed_until_a_timed_out_sync_handler_finishes() -> None:
     orders, steps = Service("orders"), list[str]()
 

@@ -5,8 +5,7 @@ import gc
 import logging
 import sys
 import threading
-from collections.abc import AsyncIterator, Callable, Coroutine, Iterator
-from functools import wraps
+from collections.abc import AsyncIterator, Iterator
 from typing import Any
 
 import pytest
@@ -27,7 +26,6 @@ from tests.support.link_peers import RecordingLinkHandler, TransportPair
 
 MAX_BODY_BYTES = 1000
 HANDSHAKE = [(b"Sec-WebSocket-Key", b"dGhlIHNhbXBsZSBub25jZQ=="), (b"Sec-WebSocket-Version", b"13")]
-Scenario = Callable[..., Coroutine[Any, Any, None]]
 
 
 class Sidecar:
@@ -56,14 +54,6 @@ def chunks_of(response: HttpResponse) -> Any:
     return iterate_stream(response.stream)
 
 
-def in_real_time(test: Scenario) -> Callable[..., None]:
-    @wraps(test)
-    def run_test(**arguments: Any) -> None:
-        asyncio.run(asyncio.wait_for(test(**arguments), 20))
-
-    return run_test
-
-
 @pytest.fixture
 def service() -> Service:
     return Service("orders")
@@ -77,7 +67,6 @@ def _no_garbage_collection() -> Iterator[None]:
 
 
 @pytest.mark.parametrize(("size", "is_streamed"), [(MAX_BODY_BYTES, False), (MAX_BODY_BYTES + 2, True)])
-@in_real_time
 async def test_a_complete_response_is_streamed_only_above_the_sidecars_limit(
     service: Service, size: int, is_streamed: bool, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -88,7 +77,6 @@ async def test_a_complete_response_is_streamed_only_above_the_sidecars_limit(
     assert body == bytes(size)
 
 
-@in_real_time
 async def test_a_handler_streams_its_response_while_it_reads_the_request(service: Service) -> None:
     @service.get("/")
     async def echo(request: Request, ctx: Context) -> StreamingResponse:
@@ -111,7 +99,6 @@ async def test_a_handler_streams_its_response_while_it_reads_the_request(service
         await anext(chunks)
 
 
-@in_real_time
 async def test_streamed_json_of_known_length_needs_no_content_type(service: Service) -> None:
     @service.get("/")
     async def count(numbers: list[int]) -> int:
@@ -124,7 +111,6 @@ async def test_streamed_json_of_known_length_needs_no_content_type(service: Serv
 @pytest.mark.usefixtures("_no_garbage_collection")
 @pytest.mark.parametrize("path", ["/idle", "/endless", "/sync", "/sse"])
 @pytest.mark.parametrize("has_middleware", [False, True])
-@in_real_time
 async def test_a_disconnect_cleans_up_the_generator(
     service: Service, path: str, has_middleware: bool, caplog: pytest.LogCaptureFixture
 ) -> None:
@@ -159,7 +145,6 @@ async def test_a_disconnect_cleans_up_the_generator(
     assert not [record for record in caplog.records if record.levelno >= logging.WARNING]
 
 
-@in_real_time
 async def test_dependencies_stay_open_while_a_synchronous_generator_runs(service: Service) -> None:
     events: list[str] = []
     may_yield, is_blocked, closed = threading.Event(), threading.Event(), asyncio.Event()
@@ -190,7 +175,6 @@ async def test_dependencies_stay_open_while_a_synchronous_generator_runs(service
     assert events == ["used", "closed"]
 
 
-@in_real_time
 async def test_an_upload_is_rejected_without_being_read(service: Service) -> None:
     service.get("/")(lambda: Response(status_code=401))
     response = await Sidecar(service).get("/", upload := BodyStream(), [(b"Meshq-Message-Id", b"7f")])
@@ -198,7 +182,6 @@ async def test_an_upload_is_rejected_without_being_read(service: Service) -> Non
 
 
 @pytest.mark.parametrize("is_tunnel", [False, True])
-@in_real_time
 async def test_a_request_for_the_app_port_keeps_its_stream(service: Service, is_tunnel: bool) -> None:
     stream = BodyStream(is_tunnel=is_tunnel)
     response = await Sidecar(service, has_port=True).get("/", stream, [(b"Meshq-Message-Id", b"7f")])
@@ -206,7 +189,6 @@ async def test_a_request_for_the_app_port_keeps_its_stream(service: Service, is_
     assert (stream.is_started, stream.is_closed) == (False, False)
 
 
-@in_real_time
 async def test_a_websocket_route_is_served(service: Service, caplog: pytest.LogCaptureFixture) -> None:
     @service.websocket("/")
     async def greet(socket: WebSocket, ctx: Context) -> None:
@@ -233,7 +215,6 @@ async def test_a_websocket_route_is_served(service: Service, caplog: pytest.LogC
     assert not caplog.records
 
 
-@in_real_time
 async def test_a_websocket_without_wsproto_gets_a_hint(service: Service, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.delitem(sys.modules, "meshq.sdk.websocket", raising=False)
     monkeypatch.setitem(sys.modules, "wsproto.connection", None)

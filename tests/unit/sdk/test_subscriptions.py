@@ -10,7 +10,7 @@ from openapi_spec_validator import validate
 from pydantic import BaseModel, Field
 
 from meshq import AppError, Context, Problem, Service
-from meshq.testing import TestMesh, run
+from meshq.testing import TestMesh
 
 
 class V1(BaseModel):
@@ -39,7 +39,6 @@ def with_upgrades(seen: list[Any]) -> Service:
     return orders
 
 
-@run
 async def test_events_of_older_major_version_are_upgraded_before_reaching_handler() -> None:
     seen: list[Any] = []
     async with TestMesh() as mesh:
@@ -77,7 +76,6 @@ def test_shortest_chain_of_event_upgrade_functions_is_used() -> None:
 @pytest.mark.parametrize(
     ("data", "kind"), [("tea", str), (7, int), (b"\xff", bytes), ([1], list[int]), ([1], Any), (None, Any)]
 )
-@run
 async def test_event_parameter_of_any_type_is_read_from_request_body(data: Any, kind: Any) -> None:
     orders, seen = Service("orders"), list[Any]()
 
@@ -146,7 +144,6 @@ def test_invalid_event_handler_and_upgrade_declarations_are_rejected() -> None:
     assert list(orders.subscriptions) == ["mine"]
 
 
-@run
 async def test_call_to_an_event_handler_path_is_denied_despite_a_forged_event_header() -> None:
     orders, seen = Service("orders"), list[Any]()
     orders.on("#", name="all")(lambda event: seen.append(event))

@@ -174,7 +174,7 @@ def test_derived_idempotency_keys_are_stable_across_attempts_and_otherwise_uniqu
     assert keys(context(DEADLINE)) == [""] * 4, "it is handled once"
 
 
-def test_retried_call_keeps_its_idempotency_key() -> None:
+async def test_retried_call_keeps_its_idempotency_key() -> None:
     """If an attempt succeeded but its response was lost, the retry must not repeat the work."""
     requests: list[HttpRequest] = []
 
@@ -187,14 +187,11 @@ def test_retried_call_keeps_its_idempotency_key() -> None:
             requests.append(request)
             return HttpResponse(503 if len(requests) < 3 else 204, [], b"")
 
-    async def scenario() -> None:
-        mesh = Mesh()
-        mesh._transports[asyncio.get_running_loop()] = Transport()  # type: ignore[assignment]
-        with use_context(context(DURABLE)):
-            await mesh.call("orders", "POST /a", {"n": 1}, retry=Retry(initial_backoff=0.001), timeout=5)
-            await mesh.call("orders", "PUT /a", {"n": 1})
-
-    asyncio.run(scenario())
+    mesh = Mesh()
+    mesh._transports[asyncio.get_running_loop()] = Transport()  # type: ignore[assignment]
+    with use_context(context(DURABLE)):
+        await mesh.call("orders", "POST /a", {"n": 1}, retry=Retry(initial_backoff=0.001), timeout=5)
+        await mesh.call("orders", "PUT /a", {"n": 1})
     keys = [dict(request.headers).get(b"Idempotency-Key") for request in requests]
     assert keys[0] is not None
     assert keys == [keys[0], keys[0], keys[0], None]
@@ -219,7 +216,7 @@ def test_retry_delay_grows_exponentially_within_limits() -> None:
     assert retry.compute_delay(1, Problem("denied"), None, lambda: 0.5) is None
 
 
-def test_retry_loop_retries_only_problem_exceptions_and_raises_the_last_one() -> None:
+async def test_retry_loop_retries_only_problem_exceptions_and_raises_the_last_one() -> None:
     calls: list[int] = []
 
     async def failing(remaining: float) -> None:
@@ -231,14 +228,14 @@ def test_retry_loop_retries_only_problem_exceptions_and_raises_the_last_one() ->
         raise KeyError("a")
 
     with pytest.raises(Problem, match="3"):
-        asyncio.run(call_with_retry(failing, Retry(attempts=3, initial_backoff=0.001)))
+        await call_with_retry(failing, Retry(attempts=3, initial_backoff=0.001))
     calls.clear()
     with pytest.raises(KeyError):
-        asyncio.run(call_with_retry(broken, Retry()))
+        await call_with_retry(broken, Retry())
     assert len(calls) == 1
     calls.clear()
     with use_context(context((b"Meshq-Deadline", b"1"))), pytest.raises(Problem):  # the deadline has passed
-        asyncio.run(call_with_retry(failing, Retry()))
+        await call_with_retry(failing, Retry())
     assert len(calls) == 1
 
 
@@ -316,22 +313,16 @@ def test_invalid_duration_or_oversized_headers_are_rejected() -> None:
         check_size_limits(HttpRequest(b"POST", b"/", [(b"a", bytes(70_000))], None))
 
 
-def collect_batches(*arguments: Any) -> list[EventBatch]:
-    async def collect() -> list[EventBatch]:
-        return [batch async for batch in iter_batches(*arguments)]
-
-    return asyncio.run(collect())
+async def collect_batches(*arguments: Any) -> list[EventBatch]:
+    return [batch async for batch in iter_batches(*arguments)]
 
 
-def test_event_batches_respect_count_and_byte_limits() -> None:
-    assert [batch.event_count for batch in collect_batches(range(1001), None, None)] == [500, 500, 1]
-    assert [batch.event_count for batch in collect_batches(["a" * 40, "b" * 40, "c" * 200, "d"], None, None, 300)] == [
-        2,
-        1,
-        1,
-    ]
-    assert collect_batches([], None, None) == []
-    (batch,) = collect_batches([b"\xff", "ü", {"a": None}, None], lambda item: "k", lambda item: "i")
+async def test_event_batches_respect_count_and_byte_limits() -> None:
+    assert [batch.event_count for batch in await collect_batches(range(1001), None, None)] == [500, 500, 1]
+    batches = await collect_batches(["a" * 40, "b" * 40, "c" * 200, "d"], None, None, 300)
+    assert [batch.event_count for batch in batches] == [2, 1, 1]
+    assert await collect_batches([], None, None) == []
+    (batch,) = await collect_batches([b"\xff", "ü", {"a": None}, None], lambda item: "k", lambda item: "i")
     assert json.loads(batch.body) == [
         {"specversion": "1.0", "id": "i", "partitionkey": "k", **more}
         for more in (

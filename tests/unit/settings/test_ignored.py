@@ -12,7 +12,7 @@ from meshq.kube.pod import SidecarDefaults, inject
 from meshq.kube.sidecar_config import InjectionError
 from meshq.settings import InvalidSettingsError, load_settings
 from meshq.settings.ignored import find_ineffective_settings, find_unused_variables
-from meshq.testing import TestMesh, run
+from meshq.testing import TestMesh
 
 REQUIRED = {"service": "a", "service_version": "1.0.0", "broker_url": "amqp://h", "registry_url": "redis://h"}
 
@@ -91,17 +91,14 @@ def test_gateway_rejects_access_rules_on_a_redirect() -> None:
     assert [error.location for error in raised.value.errors] == ["routes[0].rules[0].access"]
 
 
-def test_in_memory_test_mesh_rejects_settings_that_would_have_no_effect() -> None:
-    async def check() -> None:
-        async with TestMesh() as mesh:
-            for name in ("appTimeout", "MESHQ_PREFETCH", "MESHQ_SERVICE_VERSION"):
-                with pytest.raises(InvalidSettingsError, match=name):
-                    mesh.client("shop", settings={name: "1"})
-            mesh.client("shop")
-            with pytest.raises(ValueError, match="already has a sidecar"):
-                mesh.client("shop", settings={"MESHQ_ORDERED": "1"})
-
-    run(check)()
+async def test_in_memory_test_mesh_rejects_settings_that_would_have_no_effect() -> None:
+    async with TestMesh() as mesh:
+        for name in ("appTimeout", "MESHQ_PREFETCH", "MESHQ_SERVICE_VERSION"):
+            with pytest.raises(InvalidSettingsError, match=name):
+                mesh.client("shop", settings={name: "1"})
+        mesh.client("shop")
+        with pytest.raises(ValueError, match="already has a sidecar"):
+            mesh.client("shop", settings={"MESHQ_ORDERED": "1"})
 
 
 @pytest.mark.parametrize(

@@ -154,7 +154,7 @@ async def test_retry_gets_the_outcome_of_a_failed_child_and_a_replay_restarts_it
     ],
     ids=["defaults", "one slot and one permit", "more parents than open requests"],
 )
-def test_sdk_fan_out_within_one_service_does_not_deadlock(settings: dict[str, str], limits: Any) -> None:
+async def test_sdk_fan_out_within_one_service_does_not_deadlock(settings: dict[str, str], limits: Any) -> None:
     documents, runs = Service("documents"), Counter[int]()
 
     @documents.post("/split")
@@ -165,14 +165,11 @@ def test_sdk_fan_out_within_one_service_does_not_deadlock(settings: dict[str, st
         jobs = [await ctx.mesh.send("documents", "POST /split", params=params) for _ in range(depth)]
         return 1 + sum([await job.result() for job in jobs])
 
-    async def run() -> None:
-        async with TestMesh() as mesh:
-            await mesh.serve(documents, settings={"MESHQ_APP_TIMEOUT": "10m", **settings})
-            await mesh.set_route("documents", limits=limits)
-            shop = mesh.client("shop")
-            jobs = [await shop.send("documents", "POST /split?depth=2", labels={"tenant": "a"}) for _ in range(20)]
-            await mesh.advance(120)
-            assert [await job.result() for job in jobs] == [5] * 20
-
-    asyncio.run(run())
+    async with TestMesh() as mesh:
+        await mesh.serve(documents, settings={"MESHQ_APP_TIMEOUT": "10m", **settings})
+        await mesh.set_route("documents", limits=limits)
+        shop = mesh.client("shop")
+        jobs = [await shop.send("documents", "POST /split?depth=2", labels={"tenant": "a"}) for _ in range(20)]
+        await mesh.advance(120)
+        assert [await job.result() for job in jobs] == [5] * 20
     assert runs == {2: 20, 1: 40, 0: 40}

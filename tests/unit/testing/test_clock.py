@@ -34,7 +34,6 @@ def waiting_service() -> Service:
     return orders
 
 
-@run
 async def test_timers_set_by_test_follow_virtual_clock() -> None:
     fired: list[str] = []
     async with TestMesh() as mesh:
@@ -50,7 +49,6 @@ async def test_timers_set_by_test_follow_virtual_clock() -> None:
         assert fired == ["three", "four", "five"]
 
 
-@run
 async def test_sleep_below_clock_resolution_still_advances_clock(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
@@ -63,7 +61,6 @@ async def test_sleep_below_clock_resolution_still_advances_clock(
         assert now() >= due
 
 
-@run
 async def test_timer_does_not_fire_early_after_many_small_advances() -> None:
     async with TestMesh() as mesh:
         fired = asyncio.create_task(asyncio.sleep(1))
@@ -74,7 +71,6 @@ async def test_timer_does_not_fire_early_after_many_small_advances() -> None:
         assert fired.done()
 
 
-@run
 async def test_concurrent_clock_advances_run_sequentially() -> None:
     async with TestMesh() as mesh:
         started_at = mesh.now
@@ -82,7 +78,6 @@ async def test_concurrent_clock_advances_run_sequentially() -> None:
         assert mesh.now - started_at == pytest.approx(30, abs=0.02)
 
 
-@run
 async def test_cancelling_advance_stops_virtual_clock_at_that_time() -> None:
     async with TestMesh() as mesh:
         started_at = mesh.now
@@ -96,7 +91,6 @@ async def test_cancelling_advance_stops_virtual_clock_at_that_time() -> None:
         assert mesh.now - started_at == pytest.approx(61, abs=0.01)
 
 
-@run
 async def test_clock_does_not_advance_while_thread_is_working() -> None:
     go = threading.Event()
     async with TestMesh() as mesh:
@@ -110,7 +104,6 @@ async def test_clock_does_not_advance_while_thread_is_working() -> None:
         opener.join()
 
 
-@run
 async def test_clock_advances_while_a_handler_thread_waits_for_a_nested_call() -> None:
     shop = Service("shop")
 
@@ -128,7 +121,6 @@ async def test_clock_advances_while_a_handler_thread_waits_for_a_nested_call() -
         assert await bought == "too late"
 
 
-@run
 async def test_sync_handler_can_call_from_its_own_event_loop() -> None:
     shop, own = Service("shop"), Mesh("http://127.0.0.1:9")
 
@@ -153,7 +145,6 @@ async def test_sync_handler_can_call_from_its_own_event_loop() -> None:
         assert [each.caller for each in mesh.sent("orders")] == ["shop"] * 3
 
 
-@run
 async def test_waiting_for_a_timer_without_advancing_the_clock_raises_a_stall_error() -> None:
     async def body() -> None:
         async with TestMesh(stall_timeout=0.05) as mesh:
@@ -167,14 +158,12 @@ async def test_waiting_for_a_timer_without_advancing_the_clock_raises_a_stall_er
     await asyncio.wait_for(asyncio.sleep(0), 1)  # the test's task is no longer cancelled
 
 
-@run
 async def test_waiting_with_no_pending_timer_raises_a_stall_error() -> None:
     with pytest.raises(MeshStalledError, match="no timer is pending"):
         async with TestMesh(stall_timeout=0.05):
             await asyncio.Event().wait()
 
 
-@run
 async def test_exception_in_test_body_propagates() -> None:
     async def body() -> None:
         async with TestMesh(stall_timeout=0.05) as mesh:

@@ -6,7 +6,7 @@ from typing import Any
 import pytest
 
 from meshq import Context, Problem, Service
-from meshq.testing import TestMesh, run
+from meshq.testing import TestMesh
 
 SETTLED = "payments.settled"
 
@@ -31,7 +31,6 @@ async def publish_and_settle(mesh: TestMesh, *numbers: int, **more: Any) -> None
     await mesh.settle()
 
 
-@run
 async def test_shared_mode_delivers_event_once_per_service() -> None:
     subscriber, second_subscriber, other = Subscriber("shared"), Subscriber("shared"), Subscriber("shared", "mail")
     async with TestMesh() as mesh:
@@ -47,7 +46,6 @@ async def test_shared_mode_delivers_event_once_per_service() -> None:
         assert mesh.published(f"{SETTLED}@2") == mesh.published("payments") == []
 
 
-@run
 async def test_broadcast_mode_delivers_event_to_every_instance() -> None:
     subscriber, second_subscriber = Subscriber("broadcast"), Subscriber("broadcast")
     async with TestMesh() as mesh:
@@ -57,7 +55,6 @@ async def test_broadcast_mode_delivers_event_to_every_instance() -> None:
         assert subscriber.received == second_subscriber.received == [1, 2]
 
 
-@run
 async def test_ordered_mode_preserves_per_key_event_order_across_retry() -> None:
     subscriber = Subscriber("ordered")
     async with TestMesh() as mesh:
@@ -71,7 +68,6 @@ async def test_ordered_mode_preserves_per_key_event_order_across_retry() -> None
         assert [each.attempts for each in mesh.published(SETTLED)] == [2, 1, 1]
 
 
-@run
 async def test_exclusive_mode_delivers_all_events_to_one_instance() -> None:
     subscriber, second_subscriber = Subscriber("exclusive"), Subscriber("exclusive")
     async with TestMesh() as mesh:
@@ -81,7 +77,6 @@ async def test_exclusive_mode_delivers_all_events_to_one_instance() -> None:
         assert sorted([subscriber.received, second_subscriber.received]) == [[], [1, 2, 3]]
 
 
-@run
 async def test_replay_mode_starts_from_first_event() -> None:
     late = Subscriber("replay", start="first")
     async with TestMesh() as mesh:
@@ -92,7 +87,6 @@ async def test_replay_mode_starts_from_first_event() -> None:
         assert late.received == [1, 2, 3]
 
 
-@run
 async def test_delayed_event_is_delivered_when_due() -> None:
     subscriber = Subscriber("shared")
     async with TestMesh() as mesh:
@@ -106,7 +100,6 @@ async def test_delayed_event_is_delivered_when_due() -> None:
         assert [each.body["n"] for each in mesh.published(SETTLED)] == [1, 2]
 
 
-@run
 async def test_event_that_always_fails_is_dead_lettered_at_subscriber() -> None:
     subscriber = Subscriber("shared")
     async with TestMesh() as mesh:
@@ -118,7 +111,6 @@ async def test_event_that_always_fails_is_dead_lettered_at_subscriber() -> None:
         mesh.assert_dead_lettered("shipping", SETTLED, {"n": 1, "fails": True}, times=1)
 
 
-@run
 async def test_events_from_publish_many_are_recorded_even_without_subscribers() -> None:
     async with TestMesh() as mesh:
         outcomes = await mesh.client("payments").publish_many(
@@ -135,7 +127,6 @@ async def test_events_from_publish_many_are_recorded_even_without_subscribers() 
 
 @pytest.mark.timeout(30)  # this would take two minutes if every heartbeat were run
 @pytest.mark.parametrize("mode", ["shared", "broadcast", "ordered", "exclusive", "replay"])
-@run
 async def test_advancing_ten_idle_days_is_fast(mode: str) -> None:
     subscriber = Subscriber(mode)
     async with TestMesh() as mesh:

@@ -9,7 +9,7 @@ from fastapi.testclient import TestClient
 from flask import Flask, request
 
 from meshq import Service, SyncContext, SyncMesh
-from meshq.testing import MeshStalledError, SyncTestMesh, TestMesh, run
+from meshq.testing import MeshStalledError, SyncTestMesh, TestMesh
 
 
 def ocr() -> Service:
@@ -85,7 +85,6 @@ def test_testclient_raises_a_stall_error_if_its_request_waits_for_the_virtual_cl
             TestClient(app).post("/documents")
 
 
-@run
 async def test_testclient_in_an_async_test_must_run_in_a_thread() -> None:
     front, app = front_app()
     async with TestMesh(stall_timeout=0.2) as mesh:

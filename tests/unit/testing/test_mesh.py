@@ -11,7 +11,7 @@ import pytest
 
 from meshq import Context, Mesh, Problem, Service
 from meshq.settings import InvalidSettingsError
-from meshq.testing import TestMesh, run
+from meshq.testing import TestMesh
 
 
 @dataclass
@@ -68,7 +68,6 @@ class Shop:
         return Receipt(order.item, 3)
 
 
-@run
 async def test_call_and_its_nested_call_are_delivered_and_recorded() -> None:
     shop = Shop()
     async with TestMesh() as mesh:
@@ -82,7 +81,6 @@ async def test_call_and_its_nested_call_are_delivered_and_recorded() -> None:
         assert (to_billing.attempts, to_billing.durable) == (1, False)
 
 
-@run
 async def test_assert_sent_matches_any_value_for_a_path_placeholder() -> None:
     shop = Shop()
     async with TestMesh() as mesh:
@@ -95,7 +93,6 @@ async def test_assert_sent_matches_any_value_for_a_path_placeholder() -> None:
         assert mesh.sent("orders", "POST /orders/7") == []
 
 
-@run
 async def test_durable_call_is_retried_exactly_after_each_delay() -> None:
     shop = Shop()
     async with TestMesh() as mesh:
@@ -112,7 +109,6 @@ async def test_durable_call_is_retried_exactly_after_each_delay() -> None:
         assert await job.result() == Receipt("tea", 1)
 
 
-@run
 async def test_durable_call_is_dead_lettered_after_last_attempt() -> None:
     shop = Shop()
     async with TestMesh() as mesh:
@@ -139,7 +135,6 @@ async def test_durable_call_is_dead_lettered_after_last_attempt() -> None:
         )
 
 
-@run
 async def test_rejected_call_is_dead_lettered_immediately() -> None:
     shop = Shop()
     async with TestMesh() as mesh:
@@ -153,7 +148,6 @@ async def test_rejected_call_is_dead_lettered_immediately() -> None:
         )
 
 
-@run
 async def test_delayed_calls_are_delivered_in_order_over_ten_virtual_days() -> None:
     shop = Shop()
     async with TestMesh() as mesh:
@@ -176,7 +170,6 @@ async def test_delayed_calls_are_delivered_in_order_over_ten_virtual_days() -> N
         assert await web.call("orders", "POST /fast", Order("after all"), returns=Receipt) == Receipt("after all", 1)
 
 
-@run
 async def test_request_reply_call_times_out_on_virtual_clock() -> None:
     shop = Shop()
     async with TestMesh() as mesh:
@@ -192,7 +185,6 @@ async def test_request_reply_call_times_out_on_virtual_clock() -> None:
         assert shop.time_left == [pytest.approx(5, abs=0.01)], "the handler was cancelled before its second reading"
 
 
-@run
 async def test_durable_call_is_dead_lettered_when_deadline_passes() -> None:
     shop = Shop()
     async with TestMesh() as mesh:
@@ -203,7 +195,6 @@ async def test_durable_call_is_dead_lettered_when_deadline_passes() -> None:
         assert shop.handled == []
 
 
-@run
 async def test_calls_with_same_idempotency_key_are_handled_once_within_deduplication_window() -> None:
     shop = Shop()
     async with TestMesh() as mesh:
@@ -224,7 +215,6 @@ async def test_calls_with_same_idempotency_key_are_handled_once_within_deduplica
         assert shop.handled == [("tea", 1), ("milk", 1)]
 
 
-@run
 async def test_nested_call_of_retried_message_is_handled_once() -> None:
     shop = Shop()
     async with TestMesh() as mesh:
@@ -241,7 +231,6 @@ async def test_nested_call_of_retried_message_is_handled_once() -> None:
         assert shop.charged == {"tea": 1}
 
 
-@run
 async def test_injected_crash_fails_call_and_injected_delay_slows_call() -> None:
     shop = Shop()
     async with TestMesh() as mesh:
@@ -260,7 +249,6 @@ async def test_injected_crash_fails_call_and_injected_delay_slows_call() -> None
         assert await call == Receipt("tea", 1)
 
 
-@run
 async def test_messages_for_stopped_service_wait_until_it_starts() -> None:
     shop = Shop()
     async with TestMesh() as mesh:
@@ -275,7 +263,6 @@ async def test_messages_for_stopped_service_wait_until_it_starts() -> None:
         assert shop.handled == [("tea", 1)], "waiting burns no attempt"
 
 
-@run
 async def test_send_fails_with_unavailable_while_broker_is_disconnected() -> None:
     shop = Shop()
     async with TestMesh() as mesh:
@@ -297,7 +284,6 @@ async def test_send_fails_with_unavailable_while_broker_is_disconnected() -> Non
         assert shop.handled == [("tea", 1), ("milk", 1)]
 
 
-@run
 async def test_mesh_lets_a_running_handler_finish_on_close_even_if_the_broker_is_disconnected() -> None:
     shop = Shop()
     async with TestMesh() as mesh:
@@ -311,7 +297,6 @@ async def test_mesh_lets_a_running_handler_finish_on_close_even_if_the_broker_is
     assert len(shop.time_left) == 2, "the handler that ran has finished"
 
 
-@run
 async def test_serve_raises_startup_error_of_service() -> None:
     @asynccontextmanager
     async def lifespan(app: Service) -> AsyncIterator[None]:
@@ -326,7 +311,6 @@ async def test_serve_raises_startup_error_of_service() -> None:
         assert await mesh.client("web").call("orders", "POST /fast", Order("tea"), returns=Receipt) == Receipt("tea", 1)
 
 
-@run
 async def test_messages_are_distributed_across_two_instances() -> None:
     one, two = Shop(), Shop()
     async with TestMesh() as mesh:
@@ -339,7 +323,6 @@ async def test_messages_are_distributed_across_two_instances() -> None:
         assert (await web.service("orders")).ready == 2
 
 
-@run
 async def test_clock_waits_for_handler_threads() -> None:
     shop = Shop()
     async with TestMesh() as mesh:
@@ -349,7 +332,6 @@ async def test_clock_waits_for_handler_threads() -> None:
         assert await call == "tea from a thread"
 
 
-@run
 async def test_existing_client_uses_the_test_mesh_and_gets_its_own_url_back_on_close() -> None:
     shop, own = Shop(), Mesh("http://127.0.0.1:9")
     async with TestMesh() as mesh:
@@ -360,7 +342,6 @@ async def test_existing_client_uses_the_test_mesh_and_gets_its_own_url_back_on_c
     assert own.url == "http://127.0.0.1:9"
 
 
-@run
 async def test_service_can_be_served_by_consecutive_meshes() -> None:
     shop = Shop()
     for _ in range(2):
@@ -371,7 +352,6 @@ async def test_service_can_be_served_by_consecutive_meshes() -> None:
     assert shop.handled == [("tea", 1)] * 2
 
 
-@run
 async def test_ordering_key_is_recorded_and_checked_by_assert_sent() -> None:
     shop = Shop()
     async with TestMesh() as mesh:
@@ -383,7 +363,6 @@ async def test_ordering_key_is_recorded_and_checked_by_assert_sent() -> None:
             mesh.assert_sent("orders", key="customer 8")
 
 
-@run
 async def test_failed_assertion_lists_recorded_messages() -> None:
     shop = Shop()
     async with TestMesh() as mesh:
@@ -406,7 +385,6 @@ async def test_failed_assertion_lists_recorded_messages() -> None:
         mesh.assert_sent("orders", "POST /create", times=0)
 
 
-@run
 async def test_misusing_test_mesh_raises_descriptive_errors() -> None:
     async with TestMesh() as mesh:
         with pytest.raises(ValueError, match="there is no service 'orders' in this mesh; known services: none"):

@@ -1,10 +1,9 @@
 """Model-based tests of the embedded broker: topic patterns, queues, streams, delays and dead letters."""
 
-import asyncio
 from collections import Counter
 from functools import partial
 
-import uvloop
+import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
@@ -306,42 +305,40 @@ waits = st.lists(
 
 
 @given(waits)
-def test_delayed_messages_arrive_exactly_once_when_due(steps: list[tuple[str, float]]) -> None:
-    async def scenario() -> None:
-        clock = ManualClock()
-        hub = EmbeddedHub(None, clock)
-        broker = hub.connect("orders")
-        await broker.open()
-        await broker.declare(service_topology("orders.v1"))
-        came: list[tuple[int, float]] = []
+@pytest.mark.uvloop
+async def test_delayed_messages_arrive_exactly_once_when_due(steps: list[tuple[str, float]]) -> None:
+    clock = ManualClock()
+    hub = EmbeddedHub(None, clock)
+    broker = hub.connect("orders")
+    await broker.open()
+    await broker.declare(service_topology("orders.v1"))
+    came: list[tuple[int, float]] = []
 
-        def take(delivery: Delivery) -> None:
-            came.append((int(delivery.message_id), clock.monotonic()))
-            delivery.ack()
+    def take(delivery: Delivery) -> None:
+        came.append((int(delivery.message_id), clock.monotonic()))
+        delivery.ack()
 
-        broker.subscribe(DESTINATION, 100, take)
-        due: list[float] = []
-        for action, amount in steps:
-            if action == "publish":
-                key = topology.delay_routing_key(int(amount), DESTINATION)
-                outcomes: list[PublishOutcome] = []
-                broker.publish(Publication(DELAY_EXCHANGE, key, b"", str(len(due)), "call"), outcomes.append)
-                assert outcomes == [PublishOutcome.CONFIRMED]
-                due.append(clock.monotonic() + amount)
-            else:
-                clock.advance(amount)
-            # a message that leaves one delay level late may leave the next immediately
-            for _ in range(topology.DELAY_LEVELS):
-                hub.scheduler.tick()
-                for _ in range(4):
-                    await run_loop_once()
-            assert Counter(number for number, _ in came) == Counter(
-                number for number, moment in enumerate(due) if moment <= clock.monotonic()
-            )
-        assert all(moment >= due[number] for number, moment in came)
-        await hub.close()
-
-    uvloop.run(asyncio.wait_for(scenario(), 60))
+    broker.subscribe(DESTINATION, 100, take)
+    due: list[float] = []
+    for action, amount in steps:
+        if action == "publish":
+            key = topology.delay_routing_key(int(amount), DESTINATION)
+            outcomes: list[PublishOutcome] = []
+            broker.publish(Publication(DELAY_EXCHANGE, key, b"", str(len(due)), "call"), outcomes.append)
+            assert outcomes == [PublishOutcome.CONFIRMED]
+            due.append(clock.monotonic() + amount)
+        else:
+            clock.advance(amount)
+        # a message that leaves one delay level late may leave the next immediately
+        for _ in range(topology.DELAY_LEVELS):
+            hub.scheduler.tick()
+            for _ in range(4):
+                await run_loop_once()
+        assert Counter(number for number, _ in came) == Counter(
+            number for number, moment in enumerate(due) if moment <= clock.monotonic()
+        )
+    assert all(moment >= due[number] for number, moment in came)
+    await hub.close()
 
 
 @given(st.lists(st.floats(0, 30, allow_nan=False), max_size=80), st.floats(0, 40, allow_nan=False))

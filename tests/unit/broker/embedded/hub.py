@@ -1,10 +1,9 @@
 """A test harness for an embedded hub with a manual clock."""
 
 import asyncio
-from collections.abc import Awaitable, Callable
+from collections.abc import AsyncIterator
+from contextlib import asynccontextmanager
 from pathlib import Path
-
-import uvloop
 
 from meshq.broker.embedded.broker import EmbeddedBroker, EmbeddedHub
 from meshq.core.protocol.declarations import Topology
@@ -50,28 +49,26 @@ class HubHarness:
         return inbox
 
 
-def run_with_hub(
-    scenario: Callable[[HubHarness], Awaitable[None]],
+@asynccontextmanager
+async def open_hub(
     path: Path | None = None,
     *topologies: Topology,
     clock: ManualClock | None = None,
     **limits: int,
-) -> None:
-    """Open a hub, run the scenario and close the hub."""
+) -> AsyncIterator[HubHarness]:
+    """Open a hub with one client, which has declared the topologies."""
     hub_clock = clock or ManualClock()
 
-    async def run() -> None:
-        hub = EmbeddedHub(path, hub_clock, **limits)
-        try:
-            broker = hub.connect("orders")
-            await broker.open()
-            await broker.declare(sum(topologies, Topology()))
-            assert broker.state.error == ""
-            await asyncio.wait_for(scenario(HubHarness(hub, broker, hub_clock)), TIMEOUT_SECONDS)
-        finally:
-            await hub.close()
-
-    uvloop.run(run())
+    hub = EmbeddedHub(path, hub_clock, **limits)
+    try:
+        broker = hub.connect("orders")
+        await broker.open()
+        await broker.declare(sum(topologies, Topology()))
+        assert broker.state.error == ""
+        async with asyncio.timeout(TIMEOUT_SECONDS):
+            yield HubHarness(hub, broker, hub_clock)
+    finally:
+        await hub.close()
 
 
 def bodies(deliveries: list[Delivery]) -> list[bytes]:

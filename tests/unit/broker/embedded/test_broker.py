@@ -1,12 +1,12 @@
 """Embedded broker tests beyond the contract suite: exact statistics, limits, fairness and failing consumers."""
 
 import asyncio
-from collections.abc import Awaitable, Callable
+from collections.abc import AsyncIterator
+from contextlib import asynccontextmanager
 from functools import partial
 from pathlib import Path
 
 import pytest
-import uvloop
 
 from meshq.broker.embedded.broker import EmbeddedBroker, EmbeddedHub
 from meshq.broker.embedded.delivery import MESSAGE_OVERHEAD_BYTES
@@ -18,20 +18,20 @@ from meshq.runtime.clock import ManualClock
 from meshq.runtime.lock import StorageUnavailableError
 from tests.contract.broker.backends import Recorder, RecordingReplyHandler, message, publish_all, queue
 
+pytestmark = pytest.mark.uvloop
+
 NAME = "meshq.orders.v1.work"
-Scenario = Callable[[EmbeddedHub, ManualClock], Awaitable[None]]
 
 
-def run_scenario(scenario: Scenario, **limits: int) -> None:
-    async def run() -> None:
-        clock = ManualClock()
-        hub = EmbeddedHub(None, clock, **limits)
-        try:
-            await asyncio.wait_for(scenario(hub, clock), 60)
-        finally:
-            await hub.close()
-
-    uvloop.run(run())
+@asynccontextmanager
+async def open_hub(**limits: int) -> AsyncIterator[tuple[EmbeddedHub, ManualClock]]:
+    clock = ManualClock()
+    hub = EmbeddedHub(None, clock, **limits)
+    try:
+        async with asyncio.timeout(60):
+            yield hub, clock
+    finally:
+        await hub.close()
 
 
 async def connect_client(hub: EmbeddedHub, user: str = "orders") -> EmbeddedBroker:
@@ -41,8 +41,8 @@ async def connect_client(hub: EmbeddedHub, user: str = "orders") -> EmbeddedBrok
     return broker
 
 
-def test_queue_stats_report_exact_counts_rates_and_oldest_message_age() -> None:
-    async def scenario(hub: EmbeddedHub, clock: ManualClock) -> None:
+async def test_queue_stats_report_exact_counts_rates_and_oldest_message_age() -> None:
+    async with open_hub() as (hub, clock):
         broker = await connect_client(hub)
         assert await broker.stats([NAME]) == [
             QueueStats(NAME, 0, 0, 0, dequeued_total=0.0, single_active_consumer=False)
@@ -61,11 +61,9 @@ def test_queue_stats_report_exact_counts_rates_and_oldest_message_age() -> None:
         clock.advance(10.0)
         assert await broker.stats([NAME]) == [QueueStats(NAME, 4, 4, 1, 12.0, 0.0, 0.0, 2.0, False)]
 
-    run_scenario(scenario)
 
-
-def test_messages_are_distributed_round_robin() -> None:
-    async def scenario(hub: EmbeddedHub, clock: ManualClock) -> None:
+async def test_messages_are_distributed_round_robin() -> None:
+    async with open_hub() as (hub, _):
         brokers = [await connect_client(hub) for _ in range(3)]
         order = Recorder[int]()
 
@@ -80,11 +78,9 @@ def test_messages_are_distributed_round_robin() -> None:
             await order.wait_for_count(n + 1)
         assert order.seen == [0, 1, 2, 0, 1, 2]
 
-    run_scenario(scenario)
 
-
-def test_messages_are_delivered_by_priority_then_in_publishing_order() -> None:
-    async def scenario(hub: EmbeddedHub, clock: ManualClock) -> None:
+async def test_messages_are_delivered_by_priority_then_in_publishing_order() -> None:
+    async with open_hub() as (hub, _):
         broker = await connect_client(hub)
         for n, priority in enumerate([1, None, 9, 4, 1, 9]):
             broker.send(message(NAME, b"%d" % n, priority=priority))
@@ -92,11 +88,9 @@ def test_messages_are_delivered_by_priority_then_in_publishing_order() -> None:
         broker.subscribe(NAME, 10, inbox)
         assert [d.body for d in await inbox.wait_for_count(6)] == [b"2", b"5", b"1", b"3", b"0", b"4"]
 
-    run_scenario(scenario)
 
-
-def test_user_id_identifies_publisher() -> None:
-    async def scenario(hub: EmbeddedHub, clock: ManualClock) -> None:
+async def test_user_id_identifies_publisher() -> None:
+    async with open_hub() as (hub, _):
         orders, billing = await connect_client(hub, "orders"), await connect_client(hub, "billing")
         inbox = Recorder[Delivery]()
         orders.subscribe(NAME, 10, inbox)
@@ -104,11 +98,9 @@ def test_user_id_identifies_publisher() -> None:
         await publish_all(orders, message(NAME))
         assert [d.user_id for d in await inbox.wait_for_count(2)] == ["billing", "orders"]
 
-    run_scenario(scenario)
 
-
-def test_messages_are_rejected_beyond_message_limit() -> None:
-    async def scenario(hub: EmbeddedHub, clock: ManualClock) -> None:
+async def test_messages_are_rejected_beyond_message_limit() -> None:
+    async with open_hub(max_messages=3) as (hub, clock):
         broker = await connect_client(hub)
         await publish_all(broker, message(NAME), message(NAME, expiration_ms=1000))
         assert broker.send(message(NAME, expiration_ms=1000))
@@ -125,21 +117,17 @@ def test_messages_are_rejected_beyond_message_limit() -> None:
         clock.advance(1.0)
         assert await publish_all(broker, message(NAME)) == [PublishOutcome.CONFIRMED], "those over their time made room"
 
-    run_scenario(scenario, max_messages=3)
 
-
-def test_messages_are_rejected_beyond_byte_limit() -> None:
-    async def scenario(hub: EmbeddedHub, clock: ManualClock) -> None:
+async def test_messages_are_rejected_beyond_byte_limit() -> None:
+    async with open_hub(max_bytes=MESSAGE_OVERHEAD_BYTES + 1000) as (hub, _):
         broker = await connect_client(hub)
         assert not broker.send(message(NAME, bytes(1001)))
         assert broker.send(message(NAME, bytes(1000)))
         assert not broker.send(message(NAME, b""))
 
-    run_scenario(scenario, max_bytes=MESSAGE_OVERHEAD_BYTES + 1000)
 
-
-def test_exclusive_queue_and_its_messages_are_deleted_when_its_owner_disconnects() -> None:
-    async def scenario(hub: EmbeddedHub, clock: ManualClock) -> None:
+async def test_exclusive_queue_and_its_messages_are_deleted_when_its_owner_disconnects() -> None:
+    async with open_hub(max_messages=2) as (hub, _):
         owner, other = await connect_client(hub), await connect_client(hub)
         mine = Topology(queues=(QueueSpec("mine", (), durable=False, exclusive=True),))
         await owner.declare(mine)
@@ -164,11 +152,9 @@ def test_exclusive_queue_and_its_messages_are_deleted_when_its_owner_disconnects
         assert other.send(message(NAME))
         assert not other.send(message(NAME))
 
-    run_scenario(scenario, max_messages=2)
 
-
-def test_failing_consumer_does_not_affect_others(caplog: pytest.LogCaptureFixture) -> None:
-    async def scenario(hub: EmbeddedHub, clock: ManualClock) -> None:
+async def test_failing_consumer_does_not_affect_others(caplog: pytest.LogCaptureFixture) -> None:
+    async with open_hub() as (hub, _):
         broker = await connect_client(hub)
         await broker.declare(queue("meshq.billing.v1.work"))
 
@@ -184,13 +170,11 @@ def test_failing_consumer_does_not_affect_others(caplog: pytest.LogCaptureFixtur
         await inbox.wait_for_count(1)
         broker.disconnect("gone")
         assert not broker.state.can_publish
-
-    run_scenario(scenario)
     assert [record.exc_info[1].args for record in caplog.records if record.exc_info] == [("broken",)] * 3  # type: ignore[union-attr]
 
 
-def test_long_queue_does_not_starve_event_loop() -> None:
-    async def scenario(hub: EmbeddedHub, clock: ManualClock) -> None:
+async def test_long_queue_does_not_starve_event_loop() -> None:
+    async with open_hub() as (hub, _):
         broker = await connect_client(hub)
         for _ in range(10 * MAX_MESSAGES_PER_DISPATCH):
             broker.send(message(NAME))
@@ -208,11 +192,9 @@ def test_long_queue_does_not_starve_event_loop() -> None:
         await inbox.wait_for_count(10 * MAX_MESSAGES_PER_DISPATCH)
         assert seen.index("other") <= MAX_MESSAGES_PER_DISPATCH
 
-    run_scenario(scenario)
 
-
-def test_consumers_are_not_called_from_within_send_or_publish() -> None:
-    async def scenario(hub: EmbeddedHub, clock: ManualClock) -> None:
+async def test_consumers_are_not_called_from_within_send_or_publish() -> None:
+    async with open_hub() as (hub, _):
         broker = await connect_client(hub)
         inbox, outcomes = Recorder[Delivery](), Recorder[PublishOutcome]()
         broker.subscribe(NAME, 10, inbox)
@@ -221,11 +203,9 @@ def test_consumers_are_not_called_from_within_send_or_publish() -> None:
         assert inbox.seen == []
         await inbox.wait_for_count(2)
 
-    run_scenario(scenario)
 
-
-def test_publish_to_internal_or_missing_exchange_is_rejected() -> None:
-    async def scenario(hub: EmbeddedHub, clock: ManualClock) -> None:
+async def test_publish_to_internal_or_missing_exchange_is_rejected() -> None:
+    async with open_hub() as (hub, _):
         broker = await connect_client(hub)
         inside = Publication(topology.RETURN_EXCHANGE, NAME, b"", "m1", "call")
         nowhere = Publication("meshq.unknown", NAME, b"", "m1", "call")
@@ -239,11 +219,9 @@ def test_publish_to_internal_or_missing_exchange_is_rejected() -> None:
         await broker.declare(queue("later"))
         assert await publish_all(broker, default) == [PublishOutcome.CONFIRMED]
 
-    run_scenario(scenario)
 
-
-def test_shared_topology_exists_at_startup() -> None:
-    async def scenario(hub: EmbeddedHub, clock: ManualClock) -> None:
+async def test_shared_topology_exists_at_startup() -> None:
+    async with open_hub() as (hub, _):
         broker = hub.connect("orders")
         await broker.open()
         names = [q.name for q in shared_topology().queues]
@@ -255,11 +233,9 @@ def test_shared_topology_exists_at_startup() -> None:
         assert outcomes == [PublishOutcome.CONFIRMED]
         assert [s.ready for s in await broker.stats(["meshq.delay.2", "meshq.delay.0"])] == [1, 0]
 
-    run_scenario(scenario)
 
-
-def test_failed_declarations_are_reported_without_blocking_valid_ones() -> None:
-    async def scenario(hub: EmbeddedHub, clock: ManualClock) -> None:
+async def test_failed_declarations_are_reported_without_blocking_valid_ones() -> None:
+    async with open_hub() as (hub, _):
         broker = await connect_client(hub)
         await broker.declare(
             Topology(
@@ -274,11 +250,9 @@ def test_failed_declarations_are_reported_without_blocking_valid_ones() -> None:
         assert "'meshq.missing' does not exist" in error
         assert len(await broker.stats(["meshq.billing.v1.work"])) == 1
 
-    run_scenario(scenario)
 
-
-def test_unroutable_reply_is_not_reported_to_sender() -> None:
-    async def scenario(hub: EmbeddedHub, clock: ManualClock) -> None:
+async def test_unroutable_reply_is_not_reported_to_sender() -> None:
+    async with open_hub() as (hub, _):
         broker = await connect_client(hub)
         replies = RecordingReplyHandler()
         broker.open_reply_queue("orders", "a", replies)
@@ -286,19 +260,15 @@ def test_unroutable_reply_is_not_reported_to_sender() -> None:
         assert broker.send(message("nowhere", message_id="lost"))
         assert await replies.unroutable.wait_for_count(1) == ["lost"]
 
-    run_scenario(scenario)
 
-
-def test_zero_prefetch_is_rejected() -> None:
-    async def scenario(hub: EmbeddedHub, clock: ManualClock) -> None:
+async def test_zero_prefetch_is_rejected() -> None:
+    async with open_hub() as (hub, _):
         with pytest.raises(ValueError, match="prefetch must be at least 1, got 0"):
             (await connect_client(hub)).subscribe(NAME, 0, lambda _: None)
 
-    run_scenario(scenario)
 
-
-def test_repeated_reconnects_leak_no_queues_or_consumers() -> None:
-    async def scenario(hub: EmbeddedHub, clock: ManualClock) -> None:
+async def test_repeated_reconnects_leak_no_queues_or_consumers() -> None:
+    async with open_hub() as (hub, _):
         broker = await connect_client(hub)
         broker.open_reply_queue("orders", "a", RecordingReplyHandler())
         addresses = set()
@@ -311,8 +281,6 @@ def test_repeated_reconnects_leak_no_queues_or_consumers() -> None:
         old = [topology.reply_queue("orders", "a", address.rpartition(".")[2]) for address in addresses]
         assert await broker.stats(old) == []
         assert [s.consumers for s in await broker.stats([NAME])] == [0]
-
-    run_scenario(scenario)
 
 
 def test_directory_as_database_path_raises_error_naming_path(tmp_path: Path) -> None:

@@ -11,7 +11,9 @@ from meshq.core.protocol.topology import CALLS_EXCHANGE
 from meshq.interfaces import BrokerUnavailableError, Delivery, PrioritySupport, Publication
 from tests.contract.broker.backends import Recorder, message, queue
 from tests.support.subscriptions import subscription_topology
-from tests.unit.broker.embedded.hub import HubHarness, bodies, run_with_hub
+from tests.unit.broker.embedded.hub import bodies, open_hub
+
+pytestmark = pytest.mark.uvloop
 
 NAME = "meshq.orders.v1.dead"
 DEAD_LETTER_TOPOLOGY = queue(NAME)
@@ -30,8 +32,8 @@ def numbered(name: str, number: int) -> list[Publication]:
     return [message(name, b"%d" % n) for n in range(number)]
 
 
-def test_browsing_increments_delivery_count(file: Path | None) -> None:
-    async def scenario(harness: HubHarness) -> None:
+async def test_browsing_increments_delivery_count(file: Path | None) -> None:
+    async with open_hub(file, DEAD_LETTER_TOPOLOGY) as harness:
         await harness.publish_confirmed(*numbered(NAME, 3))
         for time in range(5):
             held = await harness.broker.browse(NAME, 2)
@@ -40,11 +42,9 @@ def test_browsing_increments_delivery_count(file: Path | None) -> None:
         everything = await harness.broker.browse(NAME, 10)
         assert [delivery.delivery_count for delivery in everything.deliveries] == [5, 5, 0]
 
-    run_with_hub(scenario, file, DEAD_LETTER_TOPOLOGY)
 
-
-def test_browsed_messages_return_to_original_position(file: Path | None) -> None:
-    async def scenario(harness: HubHarness) -> None:
+async def test_browsed_messages_return_to_original_position(file: Path | None) -> None:
+    async with open_hub(file, DEAD_LETTER_TOPOLOGY) as harness:
         await harness.publish_confirmed(*numbered(NAME, 6))
         first, second = await harness.broker.browse(NAME, 2), await harness.broker.browse(NAME, 2)
         (stats,) = await harness.broker.stats([NAME])
@@ -55,21 +55,17 @@ def test_browsed_messages_return_to_original_position(file: Path | None) -> None
         await first.release()
         assert bodies(await harness.consume_with_ack(NAME).wait_for_count(6)) == [b"%d" % n for n in range(6)]
 
-    run_with_hub(scenario, file, DEAD_LETTER_TOPOLOGY)
 
-
-def test_browse_skips_expired_messages(file: Path | None) -> None:
-    async def scenario(harness: HubHarness) -> None:
+async def test_browse_skips_expired_messages(file: Path | None) -> None:
+    async with open_hub(file, DEAD_LETTER_TOPOLOGY) as harness:
         await harness.publish_confirmed(message(NAME, b"short", expiration_ms=1000), message(NAME, b"long"))
         harness.clock.advance(1)
         held = await harness.broker.browse(NAME, 10)
         assert bodies(list(held.deliveries)) == [b"long"]
 
-    run_with_hub(scenario, file, DEAD_LETTER_TOPOLOGY)
 
-
-def test_browse_returns_nothing_from_exclusive_queue_of_another_connection() -> None:
-    async def scenario(harness: HubHarness) -> None:
+async def test_browse_returns_nothing_from_exclusive_queue_of_another_connection() -> None:
+    async with open_hub(None, DEAD_LETTER_TOPOLOGY) as harness:
         other = harness.hub.connect("billing")
         with pytest.raises(BrokerUnavailableError, match="not opened yet"):
             await other.browse(NAME, 1)
@@ -80,22 +76,18 @@ def test_browse_returns_nothing_from_exclusive_queue_of_another_connection() -> 
         assert len((await harness.broker.browse("mine", 1)).deliveries) == 1
         assert (await harness.broker.browse(NAME, 0)).deliveries == []
 
-    run_with_hub(scenario, None, DEAD_LETTER_TOPOLOGY)
 
-
-def test_priority_support_is_known_after_first_connection() -> None:
-    async def scenario(harness: HubHarness) -> None:
+async def test_priority_support_is_known_after_first_connection() -> None:
+    async with open_hub() as harness:
         other = harness.hub.connect("billing")
         assert other.priority_support is None
         await other.open()
         await other.close()
         assert other.priority_support is PrioritySupport.STRICT
 
-    run_with_hub(scenario)
 
-
-def test_single_active_consumer_stays_active_until_last_message_is_settled(file: Path | None) -> None:
-    async def scenario(harness: HubHarness) -> None:
+async def test_single_active_consumer_stays_active_until_last_message_is_settled(file: Path | None) -> None:
+    async with open_hub(file, SINGLE_CONSUMER_TOPOLOGY) as harness:
         inboxes = [Recorder[Delivery]() for _ in range(3)]
         subscriptions = [harness.broker.subscribe("single", 4, inbox) for inbox in inboxes]
         await harness.publish_confirmed(*numbered("single", 7))
@@ -114,11 +106,9 @@ def test_single_active_consumer_stays_active_until_last_message_is_settled(file:
         assert bodies(found) == [b"1", b"2", b"4", b"5"]
         assert [delivery.redelivered for delivery in found] == [True, True, False, False]
 
-    run_with_hub(scenario, file, SINGLE_CONSUMER_TOPOLOGY)
 
-
-def test_messages_of_cancelled_consumer_are_requeued_on_disconnect(file: Path | None) -> None:
-    async def scenario(harness: HubHarness) -> None:
+async def test_messages_of_cancelled_consumer_are_requeued_on_disconnect(file: Path | None) -> None:
+    async with open_hub(file, SINGLE_CONSUMER_TOPOLOGY) as harness:
         leaver = harness.hub.connect("leaver")
         await leaver.open()
         first, second = Recorder[Delivery](), Recorder[Delivery]()
@@ -134,19 +124,16 @@ def test_messages_of_cancelled_consumer_are_requeued_on_disconnect(file: Path | 
         first.seen[0].ack()
         assert [stats.consumers for stats in await harness.broker.stats(["single"])] == [1]
 
-    run_with_hub(scenario, file, SINGLE_CONSUMER_TOPOLOGY)
 
-
-def test_queue_deleted_by_undeclare_stays_deleted_after_restart(tmp_path: Path) -> None:
+async def test_queue_deleted_by_undeclare_stays_deleted_after_restart(tmp_path: Path) -> None:
     path = tmp_path / "broker.db"
     left = subscription_topology("orders", "left", "a.b.v1") + dead_letter_topology("orders.v1")
 
-    async def first(harness: HubHarness) -> None:
+    async with open_hub(path) as harness:
         await harness.broker.declare(service_topology("orders.v1"))
         await harness.broker.declare(left)
         await harness.broker.undeclare(left)
-
-    async def second(harness: HubHarness) -> None:
+    async with open_hub(path) as harness:
         assert await harness.get_ready_counts(topology.subscription_queue("orders", "left", "a.b.v1")) == []
         assert await harness.get_ready_counts(
             topology.dead_letter_queue("orders.v1"), topology.work_queue("orders.v1")
@@ -155,23 +142,18 @@ def test_queue_deleted_by_undeclare_stays_deleted_after_restart(tmp_path: Path) 
             Publication(CALLS_EXCHANGE, topology.work_routing_key("orders.v1"), b"", "m1", "call")
         )
 
-    run_with_hub(first, path)
-    run_with_hub(second, path)
 
-
-def test_undeclare_keeps_queue_while_a_message_is_being_written_to_it(tmp_path: Path) -> None:
-    async def scenario(harness: HubHarness) -> None:
+async def test_undeclare_keeps_queue_while_a_message_is_being_written_to_it(tmp_path: Path) -> None:
+    async with open_hub(tmp_path / "broker.db", DEAD_LETTER_TOPOLOGY) as harness:
         confirmed = asyncio.Event()
         harness.broker.publish(message(NAME, b"kept"), lambda _: confirmed.set())
         await harness.broker.undeclare(DEAD_LETTER_TOPOLOGY)
         await confirmed.wait()
         assert bodies(await harness.consume_with_ack(NAME).wait_for_count(1)) == [b"kept"]
 
-    run_with_hub(scenario, tmp_path / "broker.db", DEAD_LETTER_TOPOLOGY)
 
-
-def test_undeclare_skips_exclusive_queue_of_other_connection() -> None:
-    async def scenario(harness: HubHarness) -> None:
+async def test_undeclare_skips_exclusive_queue_of_other_connection() -> None:
+    async with open_hub() as harness:
         mine = Topology(queues=(QueueSpec("mine", (), durable=False, exclusive=True),))
         other = harness.hub.connect("billing")
         await other.open()
@@ -180,5 +162,3 @@ def test_undeclare_skips_exclusive_queue_of_other_connection() -> None:
         assert await harness.get_ready_counts("mine") == [0]
         await harness.broker.undeclare(mine)
         assert await harness.get_ready_counts("mine") == []
-
-    run_with_hub(scenario)

@@ -26,7 +26,9 @@ from meshq.runtime.clock import ManualClock
 from tests.contract.broker.backends import Recorder
 from tests.support.full_disk import file_size_limit
 from tests.support.subscriptions import subscription_topology
-from tests.unit.broker.embedded.hub import HubHarness, bodies, run_with_hub
+from tests.unit.broker.embedded.hub import HubHarness, bodies, open_hub
+
+pytestmark = pytest.mark.uvloop
 
 TOPIC = "orders.v1"
 WORK, DEAD = topology.work_queue(TOPIC), topology.dead_letter_queue(TOPIC)
@@ -47,8 +49,8 @@ def work(body: bytes, **more: Any) -> Publication:
     return Publication(CALLS_EXCHANGE, topology.work_routing_key(TOPIC), body, "m1", "call")._replace(**more)
 
 
-def test_delayed_message_is_delivered_exactly_when_due(file: Path | None) -> None:
-    async def scenario(harness: HubHarness) -> None:
+async def test_delayed_message_is_delivered_exactly_when_due(file: Path | None) -> None:
+    async with open_hub(file, ORDERS) as harness:
         inbox = harness.consume_with_ack(WORK)
         await harness.publish_confirmed(*(delayed(seconds, b"%d" % seconds) for seconds in (100_000, 61, 7, 1, 0)))
         passed = 0.0
@@ -60,15 +62,13 @@ def test_delayed_message_is_delivered_exactly_when_due(file: Path | None) -> Non
             passed = seconds
         assert bodies(inbox.seen) == [b"0", b"1", b"7", b"61", b"100000"]
 
-    run_with_hub(scenario, file, ORDERS)
 
-
-def test_delay_keeps_elapsing_while_broker_is_stopped(tmp_path: Path) -> None:
-    async def first(harness: HubHarness) -> None:
+async def test_delay_keeps_elapsing_while_broker_is_stopped(tmp_path: Path) -> None:
+    path = tmp_path / "broker.db"
+    async with open_hub(path, ORDERS, clock=ManualClock(mesh_ms=START_MS)) as harness:
         await harness.publish_confirmed(*(delayed(seconds, b"%d" % seconds) for seconds in (100, 10, 1000)))
         await harness.advance_time(4)
-
-    async def second(harness: HubHarness) -> None:  # 40 s later
+    async with open_hub(path, clock=ManualClock(monotonic=5.0, mesh_ms=START_MS + 44_000)) as harness:
         inbox = harness.consume_with_ack(WORK)
         await harness.advance_time(0)
         assert bodies(inbox.seen) == [b"10"]
@@ -77,22 +77,16 @@ def test_delay_keeps_elapsing_while_broker_is_stopped(tmp_path: Path) -> None:
         await harness.advance_time(0.1)
         assert bodies(inbox.seen) == [b"10", b"100"]
         assert inbox.seen[1].user_id == "orders"
-
-    async def third(harness: HubHarness) -> None:  # 2000 s later: all of its delay levels have expired
+    async with open_hub(path, clock=ManualClock(monotonic=77.0, mesh_ms=START_MS + 2_100_000)) as harness:
         inbox = harness.consume_with_ack(WORK)
         await harness.advance_time(0)
         assert bodies(inbox.seen) == [b"1000"]
         death_counts = {death["queue"]: death["count"] for death in inbox.seen[0].properties()["headers"]["x-death"]}
         assert death_counts == {f"meshq.delay.{level}": 1 for level in range(10) if 1000 >> level & 1}
 
-    path = tmp_path / "broker.db"
-    run_with_hub(first, path, ORDERS, clock=ManualClock(mesh_ms=START_MS))
-    run_with_hub(second, path, clock=ManualClock(monotonic=5.0, mesh_ms=START_MS + 44_000))
-    run_with_hub(third, path, clock=ManualClock(monotonic=77.0, mesh_ms=START_MS + 2_100_000))
 
-
-def test_high_priority_delayed_message_does_not_block_due_message(file: Path | None) -> None:
-    async def scenario(harness: HubHarness) -> None:
+async def test_high_priority_delayed_message_does_not_block_due_message(file: Path | None) -> None:
+    async with open_hub(file, ORDERS) as harness:
         inbox = harness.consume_with_ack(WORK)
         await harness.publish_confirmed(delayed(8, b"first", priority=1))
         await harness.advance_time(4)
@@ -101,8 +95,6 @@ def test_high_priority_delayed_message_does_not_block_due_message(file: Path | N
         assert bodies(inbox.seen) == [b"first"]
         await harness.advance_time(4)
         assert [delivery.properties()["priority"] for delivery in inbox.seen] == [1, 9]
-
-    run_with_hub(scenario, file, ORDERS)
 
 
 def test_repeated_dead_lettering_from_same_queue_increments_x_death_count() -> None:
@@ -125,7 +117,7 @@ def test_repeated_dead_lettering_from_same_queue_increments_x_death_count() -> N
     }
 
 
-def test_unroutable_at_least_once_dead_letter_is_kept_until_its_target_queue_exists(
+async def test_unroutable_at_least_once_dead_letter_is_kept_until_its_target_queue_exists(
     file: Path | None, caplog: pytest.LogCaptureFixture
 ) -> None:
     lossless = (
@@ -155,19 +147,19 @@ def test_unroutable_at_least_once_dead_letter_is_kept_until_its_target_queue_exi
         await harness.broker.undeclare(before)
         assert await harness.broker.stats(["kept"]) == []
 
-    async def both(harness: HubHarness) -> None:
-        await first(harness)
-        await second(harness)
-
     if file is None:
-        run_with_hub(both, None, before)
+        async with open_hub(None, before) as harness:
+            await first(harness)
+            await second(harness)
     else:
-        run_with_hub(first, file, before, clock=ManualClock(mesh_ms=START_MS))
-        run_with_hub(second, file, clock=ManualClock(mesh_ms=START_MS + 1000))
+        async with open_hub(file, before, clock=ManualClock(mesh_ms=START_MS)) as harness:
+            await first(harness)
+        async with open_hub(file, clock=ManualClock(mesh_ms=START_MS + 1000)) as harness:
+            await second(harness)
     assert "dead letters from queue kept are unroutable (routing_key='kept', exchange='late')" in caplog.text
 
 
-def test_delivery_count_survives_restarts(tmp_path: Path) -> None:
+async def test_delivery_count_survives_restarts(tmp_path: Path) -> None:
     path = tmp_path / "broker.db"
     limited = Topology(
         queues=(
@@ -183,20 +175,18 @@ def test_delivery_count_survives_restarts(tmp_path: Path) -> None:
         (delivery,) = await inbox.wait_for_count(1)
         seen.append(delivery.delivery_count)
 
-    async def first(harness: HubHarness) -> None:
+    async with open_hub(path) as harness:
         await harness.broker.declare(with_dead_letter_routing_key(limited))
         await harness.publish_confirmed(Publication("", "work", b"poison", "m1", "call"))
         await consume_without_ack(harness)
-
-    async def last(harness: HubHarness) -> None:
+    async with open_hub(path) as harness:
+        await consume_without_ack(harness)
+    async with open_hub(path) as harness:
+        await consume_without_ack(harness)
+    async with open_hub(path) as harness:
         (dead,) = await harness.consume_with_ack("meshq.dead").wait_for_count(1)
         assert dead.properties()["headers"]["x-death"][0]["reason"] == "delivery_limit"
         assert await harness.get_ready_counts("work") == [0]
-
-    run_with_hub(first, path)
-    run_with_hub(consume_without_ack, path)
-    run_with_hub(consume_without_ack, path)
-    run_with_hub(last, path)
     assert seen == [0, 1, 2]
 
 
@@ -206,8 +196,9 @@ def with_dead_letter_routing_key(limited: Topology) -> Topology:
     return Topology(queues=(QueueSpec(work.name, (*work.arguments, key)), dead))
 
 
-def test_message_over_delivery_limit_is_dropped_if_queue_has_no_dead_letter_exchange(file: Path | None) -> None:
-    async def scenario(harness: HubHarness) -> None:
+async def test_message_over_delivery_limit_is_dropped_if_queue_has_no_dead_letter_exchange(file: Path | None) -> None:
+    limit = (("x-queue-type", "quorum"), ("x-delivery-limit", 3))
+    async with open_hub(file, Topology(queues=(QueueSpec("work", limit),))) as harness:
         await harness.publish_confirmed(Publication("", "work", b"poison", "m1", "call"))
         tries = Recorder[int | None]()
 
@@ -220,14 +211,11 @@ def test_message_over_delivery_limit_is_dropped_if_queue_has_no_dead_letter_exch
         await harness.advance_time(0)
         assert (len(tries.seen), await harness.get_ready_counts("work")) == (4, [0])
 
-    limit = (("x-queue-type", "quorum"), ("x-delivery-limit", 3))
-    run_with_hub(scenario, file, Topology(queues=(QueueSpec("work", limit),)))
 
-
-def test_message_due_while_disk_is_full_is_delivered_after_recovery(tmp_path: Path) -> None:
+async def test_message_due_while_disk_is_full_is_delivered_after_recovery(tmp_path: Path) -> None:
     path = tmp_path / "broker.db"
 
-    async def scenario(harness: HubHarness) -> None:
+    async with open_hub(path, ORDERS) as harness:
         inbox = harness.consume_with_ack(WORK)
         await harness.publish_confirmed(*(delayed(3, b"%d" % n + bytes(5000)) for n in range(5)))
         with file_size_limit(path.with_name("broker.db-wal").stat().st_size):
@@ -240,9 +228,8 @@ def test_message_due_while_disk_is_full_is_delivered_after_recovery(tmp_path: Pa
             assert inbox.seen == []
         assert [delivery.body[:1] for delivery in await inbox.wait_for_count(5)] == [b"%d" % n for n in range(5)]
         assert harness.broker.state.error == ""
-
-    run_with_hub(scenario, path, ORDERS)
-    run_with_hub(lambda harness: _assert_queues_empty(harness), path)
+    async with open_hub(path) as harness:
+        await _assert_queues_empty(harness)
 
 
 async def _assert_queues_empty(harness: HubHarness) -> None:
@@ -261,32 +248,28 @@ def subscriptions(number: int) -> Iterator[Topology]:
         yield subscription_topology(f"taker{n}", "settled", "payments.settled.v1")
 
 
-def test_event_routed_to_many_queues_has_its_body_stored_only_once(tmp_path: Path) -> None:
+async def test_event_routed_to_many_queues_has_its_body_stored_only_once(tmp_path: Path) -> None:
     path = tmp_path / "broker.db"
     event = Publication(topology.EVENTS_EXCHANGE, "payments.settled.v1.0", b"the body", "m1", "event")
 
-    async def first(harness: HubHarness) -> None:
+    async with open_hub(path, *subscriptions(5)) as harness:
         await harness.publish_confirmed(event)
         later = topology.delay_routing_key(2, topology.delayed_event_destination("payments.settled.v1.0"))
         await harness.publish_confirmed(event._replace(exchange=DELAY_EXCHANGE, routing_key=later))
         await harness.advance_time(2)
-
-    async def second(harness: HubHarness) -> None:
+    assert count_rows(path, "message", "body") == [10, 2]
+    async with open_hub(path) as harness:
         for n in range(5):
             inbox = harness.consume_with_ack(topology.subscription_queue(f"taker{n}", "settled", "payments.settled.v1"))
             assert bodies(await inbox.wait_for_count(2)) == [b"the body"] * 2
             if n == 3:
                 await harness.hub.flush()
                 assert count_rows(path, "message", "body") == [2, 2], "the last one's is still there"
-
-    run_with_hub(first, path, *subscriptions(5))
-    assert count_rows(path, "message", "body") == [10, 2]
-    run_with_hub(second, path)
     assert count_rows(path, "message", "body", "delivered") == [0, 0, 0]
 
 
-def test_message_with_unreadable_body_stays_queued(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    async def scenario(harness: HubHarness) -> None:
+async def test_message_with_unreadable_body_stays_queued(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    async with open_hub(tmp_path / "broker.db", ORDERS, max_cached_bytes=0) as harness:
         await harness.publish_confirmed(work(b"first"), work(b"second"))
         inbox = harness.consume_with_ack(WORK)
         with monkeypatch.context() as broken:
@@ -297,10 +280,8 @@ def test_message_with_unreadable_body_stays_queued(tmp_path: Path, monkeypatch: 
         await harness.publish_confirmed(work(b"third"))
         assert bodies(await inbox.wait_for_count(3)) == [b"first", b"second", b"third"]
 
-    run_with_hub(scenario, tmp_path / "broker.db", ORDERS, max_cached_bytes=0)
 
-
-def test_uncached_bodies_are_read_from_disk(tmp_path: Path) -> None:
+async def test_uncached_bodies_are_read_from_disk(tmp_path: Path) -> None:
     path, topic = tmp_path / "broker.db", "payments.settled.v1"
     large = [b"%d" % n + bytes(50_000) for n in range(6)]
     wanted = (
@@ -310,7 +291,7 @@ def test_uncached_bodies_are_read_from_disk(tmp_path: Path) -> None:
         *subscriptions(1),
     )
 
-    async def scenario(harness: HubHarness) -> None:
+    async with open_hub(path, *wanted, max_cached_bytes=120_000) as harness:
         await harness.publish_confirmed(*(work(body) for body in large))
         out = Recorder[Delivery]()
         subscription = harness.broker.subscribe(WORK, 4, out)
@@ -329,6 +310,4 @@ def test_uncached_bodies_are_read_from_disk(tmp_path: Path) -> None:
             topology.log_queue(topic),
         ):
             assert bodies(await harness.consume_with_ack(queue, offset="first").wait_for_count(6)) == large
-
-    run_with_hub(scenario, path, *wanted, max_cached_bytes=120_000)
     assert count_rows(path, "message", "body", "record") == [0, 0, 6]

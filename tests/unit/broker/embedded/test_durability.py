@@ -6,12 +6,11 @@ import subprocess
 import sys
 import time
 from collections import Counter
-from collections.abc import Awaitable, Callable, Iterator
-from contextlib import contextmanager
+from collections.abc import AsyncIterator, Iterator
+from contextlib import asynccontextmanager, contextmanager
 from pathlib import Path
 
 import pytest
-import uvloop
 
 from meshq.broker.embedded.broker import EmbeddedBroker, EmbeddedHub
 from meshq.core.protocol import topology
@@ -25,22 +24,20 @@ from tests.support import ROOT
 from tests.support.full_disk import file_size_limit
 from tests.unit.broker.embedded.process import NAME
 
-Scenario = Callable[[EmbeddedBroker], Awaitable[None]]
+pytestmark = pytest.mark.uvloop
 
 
-def run_scenario(path: Path, scenario: Scenario, clock: Clock | None = None) -> None:
-    """Simulate one run of a process: open the file, run the scenario and close the file."""
-
-    async def run() -> None:
-        hub = EmbeddedHub(path, clock or ManualClock())
-        try:
-            broker = hub.connect("orders")
-            await broker.open()
-            await asyncio.wait_for(scenario(broker), 60)
-        finally:
-            await hub.close()
-
-    uvloop.run(run())
+@asynccontextmanager
+async def open_broker(path: Path, clock: Clock | None = None) -> AsyncIterator[EmbeddedBroker]:
+    """Simulate one run of a process: open the file, and close it when the block ends."""
+    hub = EmbeddedHub(path, clock or ManualClock())
+    try:
+        broker = hub.connect("orders")
+        await broker.open()
+        async with asyncio.timeout(60):
+            yield broker
+    finally:
+        await hub.close()
 
 
 @contextmanager
@@ -77,7 +74,7 @@ async def get_ready_count(broker: EmbeddedBroker) -> int | None:
     return (await broker.stats([NAME]))[0].ready
 
 
-def test_confirmed_messages_keep_their_order_after_broker_is_killed(tmp_path: Path) -> None:
+async def test_confirmed_messages_keep_their_order_after_broker_is_killed(tmp_path: Path) -> None:
     path = tmp_path / "queues" / "broker.db"
     confirmed: list[int] = []
     with spawn_broker_process("publish", path) as running:
@@ -87,7 +84,7 @@ def test_confirmed_messages_keep_their_order_after_broker_is_killed(tmp_path: Pa
                 running.kill()
     assert len(confirmed) >= 500
 
-    async def scenario(broker: EmbeddedBroker) -> None:
+    async with open_broker(path) as broker:
         waiting = await get_ready_count(broker)
         assert waiting is not None
         found = [int(d.body.split()[0]) for d in await drain(broker, waiting)]
@@ -95,12 +92,11 @@ def test_confirmed_messages_keep_their_order_after_broker_is_killed(tmp_path: Pa
         assert found == list(range(len(found)))
         assert confirmed == list(range(len(confirmed)))
         assert len(found) >= len(confirmed)
+    async with open_broker(path) as broker:
+        await _assert_ready(broker, 0)
 
-    run_scenario(path, scenario)
-    run_scenario(path, lambda broker: _assert_ready(broker, 0))
 
-
-def test_delayed_messages_are_delivered_exactly_once_after_kill(tmp_path: Path) -> None:
+async def test_delayed_messages_are_delivered_exactly_once_after_kill(tmp_path: Path) -> None:
     path = tmp_path / "broker.db"
     confirmed: list[int] = []
     with spawn_broker_process("delay", path) as running:
@@ -110,7 +106,7 @@ def test_delayed_messages_are_delivered_exactly_once_after_kill(tmp_path: Path) 
             if time.monotonic() > begun + 2.5:  # by now, messages are entering and leaving the delay queues
                 running.kill()
 
-    async def scenario(broker: EmbeddedBroker) -> None:
+    async with open_broker(path, SystemClock()) as broker:
         found: Counter[int] = Counter()
         inbox = Recorder[int]()
 
@@ -126,8 +122,6 @@ def test_delayed_messages_are_delivered_exactly_once_after_kill(tmp_path: Path) 
         await eventually(lambda: _are_queues_empty(broker, [NAME, *levels]))
         assert set(found.values()) == {1}
 
-    run_scenario(path, scenario, SystemClock())
-
 
 async def _are_queues_empty(broker: EmbeddedBroker, queues: list[str]) -> bool:
     return all(stats.ready == stats.in_flight == 0 for stats in await broker.stats(queues))
@@ -137,12 +131,12 @@ async def _assert_ready(broker: EmbeddedBroker, number: int) -> None:
     assert await get_ready_count(broker) == number
 
 
-def test_unacked_messages_are_marked_redelivered_after_kill(tmp_path: Path) -> None:
+async def test_unacked_messages_are_marked_redelivered_after_kill(tmp_path: Path) -> None:
     path = tmp_path / "broker.db"
     with spawn_broker_process("consume", path) as running:
         assert next(lines(running)) == "ready"
 
-    async def scenario(broker: EmbeddedBroker) -> None:
+    async with open_broker(path) as broker:
         assert await publish_all(broker, message(NAME, b"7", "m7")) == [PublishOutcome.CONFIRMED], (
             "its binding is there too"
         )
@@ -154,66 +148,52 @@ def test_unacked_messages_are_marked_redelivered_after_kill(tmp_path: Path) -> N
         await broker.declare(queue(NAME, limit=9))
         assert "x-delivery-limit is 50 and should be 9" in broker.state.error, "its arguments are there too"
 
-    run_scenario(path, scenario)
 
-
-def test_unacked_messages_are_redelivered_after_restart(tmp_path: Path) -> None:
+async def test_unacked_messages_are_redelivered_after_restart(tmp_path: Path) -> None:
     path = tmp_path / "broker.db"
 
-    async def first(broker: EmbeddedBroker) -> None:
+    async with open_broker(path) as broker:
         await broker.declare(queue(NAME))
         await publish_all(broker, *(message(NAME, b"%d" % n) for n in range(3)))
         inbox = Recorder[Delivery]()
         broker.subscribe(NAME, 2, inbox)
         (await inbox.wait_for_count(2))[0].ack()
         await inbox.wait_for_count(3)
-
-    async def second(broker: EmbeddedBroker) -> None:
+    async with open_broker(path) as broker:
         found = await drain(broker, 2)
         assert [(d.body, d.redelivered) for d in found] == [(b"1", True), (b"2", True)]
 
-    run_scenario(path, first)
-    run_scenario(path, second)
 
-
-def test_transient_messages_and_exclusive_queues_do_not_survive_restart(tmp_path: Path) -> None:
+async def test_transient_messages_and_exclusive_queues_do_not_survive_restart(tmp_path: Path) -> None:
     path = tmp_path / "broker.db"
 
-    async def first(broker: EmbeddedBroker) -> None:
+    async with open_broker(path) as broker:
         mine = Topology(queues=(QueueSpec("mine", (), durable=False, exclusive=True),))
         await broker.declare(queue(NAME) + mine)
         assert broker.send(message(NAME, b"a waited call"))
         to_mine = message(NAME)._replace(exchange="", routing_key="mine")
         assert await publish_all(broker, message(NAME, b"durable"), to_mine) == [PublishOutcome.CONFIRMED] * 2
-
-    async def second(broker: EmbeddedBroker) -> None:
+    async with open_broker(path) as broker:
         assert await broker.stats(["mine"]) == []
         assert [d.body for d in await drain(broker, 1)] == [b"durable"]
         assert await get_ready_count(broker) == 0
 
-    run_scenario(path, first)
-    run_scenario(path, second)
 
-
-def test_messages_expire_while_broker_is_stopped(tmp_path: Path) -> None:
+async def test_messages_expire_while_broker_is_stopped(tmp_path: Path) -> None:
     path = tmp_path / "broker.db"
 
-    async def first(broker: EmbeddedBroker) -> None:
+    async with open_broker(path, ManualClock(mesh_ms=1_700_000_000_000)) as broker:
         await broker.declare(queue(NAME))
         short, long = (message(NAME, word, expiration_ms=ms) for word, ms in ((b"short", 5_000), (b"long", 60_000)))
         await publish_all(broker, short, long)
-
-    async def second(broker: EmbeddedBroker) -> None:
+    async with open_broker(path, ManualClock(monotonic=5.0, mesh_ms=1_700_000_010_000)) as broker:
         (stats,) = await broker.stats([NAME])
         assert stats.ready == 1
         assert stats.oldest_age_seconds == 10
         assert [d.body for d in await drain(broker, 1)] == [b"long"]
 
-    run_scenario(path, first, ManualClock(mesh_ms=1_700_000_000_000))
-    run_scenario(path, second, ManualClock(monotonic=5.0, mesh_ms=1_700_000_010_000))
 
-
-def test_second_process_cannot_open_broker_file(tmp_path: Path) -> None:
+async def test_second_process_cannot_open_broker_file(tmp_path: Path) -> None:
     path = tmp_path / "broker.db"
     with spawn_broker_process("hold", path) as running:
         assert next(lines(running)) == "ready"
@@ -221,7 +201,8 @@ def test_second_process_cannot_open_broker_file(tmp_path: Path) -> None:
             StorageUnavailableError, match=f"{path} is in use by process {running.pid}: stop that process"
         ):
             EmbeddedHub(path, ManualClock())
-    run_scenario(path, lambda broker: broker.declare(queue(NAME)))
+    async with open_broker(path) as broker:
+        await broker.declare(queue(NAME))
 
 
 def test_invalid_broker_file_raises_error_naming_path(tmp_path: Path) -> None:
@@ -233,10 +214,10 @@ def test_invalid_broker_file_raises_error_naming_path(tmp_path: Path) -> None:
     assert path.read_bytes().startswith(b"no database")
 
 
-def test_durable_messages_are_rejected_only_while_disk_is_full(tmp_path: Path) -> None:
+async def test_durable_messages_are_rejected_only_while_disk_is_full(tmp_path: Path) -> None:
     path = tmp_path / "broker.db"
 
-    async def scenario(broker: EmbeddedBroker) -> None:
+    async with open_broker(path) as broker:
         await broker.declare(queue(NAME))
         assert await publish_all(broker, message(NAME, b"before")) == [PublishOutcome.CONFIRMED]
         states = Recorder[BrokerState]()
@@ -262,20 +243,18 @@ def test_durable_messages_are_rejected_only_while_disk_is_full(tmp_path: Path) -
         assert await publish_all(broker, message(NAME, b"after")) == [PublishOutcome.CONFIRMED]
         assert [d.body for d in await inbox.wait_for_count(3)] == [b"before", b"waited call", b"after"]
 
-    run_scenario(path, scenario)
-
-    async def second(broker: EmbeddedBroker) -> None:
+    async with open_broker(path) as broker:
         assert [d.body for d in await drain(broker, 1)] == [b"after"], "the acknowledgement was kept and written later"
         assert await get_ready_count(broker) == 0
 
-    run_scenario(path, second)
 
-
-def test_disk_error_is_not_cleared_while_disk_is_still_full(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_disk_error_is_not_cleared_while_disk_is_still_full(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     path = tmp_path / "broker.db"
     monkeypatch.setattr(sqlite, "RETRY_INTERVAL_SECONDS", 0.01)
 
-    async def scenario(broker: EmbeddedBroker) -> None:
+    async with open_broker(path) as broker:
         await broker.declare(queue(NAME))
         await publish_all(broker, message(NAME))
         states = Recorder[BrokerState]()
@@ -286,19 +265,15 @@ def test_disk_error_is_not_cleared_while_disk_is_still_full(tmp_path: Path, monk
                 await asyncio.wait_for(states.wait_for_count(2), 0.2)
         await states.wait_until(lambda seen: seen[-1].error == "")
 
-    run_scenario(path, scenario)
 
-
-def test_message_that_sqlite_cannot_store_is_rejected_without_affecting_later_ones(tmp_path: Path) -> None:
+async def test_message_that_sqlite_cannot_store_is_rejected_without_affecting_later_ones(tmp_path: Path) -> None:
     path = tmp_path / "broker.db"
 
-    async def scenario(broker: EmbeddedBroker) -> None:
+    async with open_broker(path) as broker:
         await broker.declare(queue(NAME))
         assert await publish_all(broker, message(NAME, message_id="\ud800")) == [PublishOutcome.REJECTED]
         await eventually(lambda: _is_publish_confirmed(broker))
         assert [d.body for d in await drain(broker, 1)] == [b"hello"]
-
-    run_scenario(path, scenario)
 
 
 async def _is_publish_confirmed(broker: EmbeddedBroker) -> bool:
@@ -316,15 +291,13 @@ def test_file_from_newer_version_is_rejected(tmp_path: Path) -> None:
         EmbeddedHub(path, ManualClock())
 
 
-def test_drained_queue_leaves_no_rows_in_file(tmp_path: Path) -> None:
+async def test_drained_queue_leaves_no_rows_in_file(tmp_path: Path) -> None:
     path = tmp_path / "broker.db"
 
-    async def scenario(broker: EmbeddedBroker) -> None:
+    async with open_broker(path) as broker:
         await broker.declare(queue(NAME))
         await publish_all(broker, *(message(NAME) for _ in range(50)))
         await drain(broker, 50)
-
-    run_scenario(path, scenario)
     with sqlite3.connect(path) as db:
         assert [db.execute(f"SELECT count(*) FROM {t}").fetchone() for t in ("message", "delivered")] == [(0,), (0,)]
     db.close()

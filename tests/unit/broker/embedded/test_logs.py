@@ -15,7 +15,9 @@ from meshq.interfaces import Delivery, Publication, PublishOutcome, QueueStats
 from meshq.runtime.clock import ManualClock
 from tests.contract.broker.backends import Recorder, publish_all
 from tests.support.full_disk import file_size_limit
-from tests.unit.broker.embedded.hub import HubHarness, bodies, run_with_hub
+from tests.unit.broker.embedded.hub import HubHarness, bodies, open_hub
+
+pytestmark = pytest.mark.uvloop
 
 TOPIC = "price.set.v1"
 STREAM_QUEUE = topology.log_queue(TOPIC)
@@ -46,14 +48,13 @@ async def read_all(harness: HubHarness) -> list[Delivery]:
     return await harness.consume_with_ack(STREAM_QUEUE, offset="first").wait_for_count(stats.ready or 0)
 
 
-def test_stream_offsets_are_contiguous_across_restart(tmp_path: Path) -> None:
+async def test_stream_offsets_are_contiguous_across_restart(tmp_path: Path) -> None:
     path = tmp_path / "broker.db"
 
-    async def first(harness: HubHarness) -> None:
+    async with open_hub(path, log_topology(TOPIC)) as harness:
         await harness.publish_confirmed(*(event(b"%d" % n) for n in range(10)))
         assert get_offsets(await read_all(harness)) == list(range(10))
-
-    async def second(harness: HubHarness) -> None:
+    async with open_hub(path) as harness:
         await harness.publish_confirmed(event(b"10"))
         found = await read_all(harness)
         assert get_offsets(found) == list(range(11))
@@ -61,12 +62,9 @@ def test_stream_offsets_are_contiguous_across_restart(tmp_path: Path) -> None:
         assert (found[0].message_id, found[0].user_id, found[0].redelivered) == ("m1", "orders", False)
         assert found[0].properties()["type"] == "event"
 
-    run_with_hub(first, path, log_topology(TOPIC))
-    run_with_hub(second, path)
 
-
-def test_stream_consumer_receives_all_records_when_they_span_several_read_batches(file: Path | None) -> None:
-    async def scenario(harness: HubHarness) -> None:
+async def test_stream_consumer_receives_all_records_when_they_span_several_read_batches(file: Path | None) -> None:
+    async with open_hub(file, log_topology(TOPIC)) as harness:
         many = 5 * MAX_RECORDS_PER_READ + 3
         await harness.publish_confirmed(*(event(b"%d" % n) for n in range(many)))
         slow, quick = (
@@ -76,20 +74,16 @@ def test_stream_consumer_receives_all_records_when_they_span_several_read_batche
         for inbox in (slow, quick):
             assert get_offsets(await inbox.wait_for_count(many)) == list(range(many))
 
-    run_with_hub(scenario, file, log_topology(TOPIC))
 
-
-def test_message_sent_without_confirm_is_appended_to_stream(file: Path | None) -> None:
-    async def scenario(harness: HubHarness) -> None:
+async def test_message_sent_without_confirm_is_appended_to_stream(file: Path | None) -> None:
+    async with open_hub(file, log_topology(TOPIC)) as harness:
         inbox = harness.consume_with_ack(STREAM_QUEUE)
         assert harness.broker.send(event(b"sent"))
         assert bodies(await inbox.wait_for_count(1)) == [b"sent"]
 
-    run_with_hub(scenario, file, log_topology(TOPIC))
 
-
-def test_stream_drops_old_records_over_size_limit(file: Path | None) -> None:
-    async def scenario(harness: HubHarness) -> None:
+async def test_stream_drops_old_records_over_size_limit(file: Path | None) -> None:
+    async with open_hub(file, stream_topology(x_max_length_bytes=80_000)) as harness:
         await harness.publish_confirmed(*(event(b"%d " % n + bytes(1000)) for n in range(200)))
         found = get_offsets(await read_all(harness))
         assert found[-1] == 199
@@ -99,31 +93,29 @@ def test_stream_drops_old_records_over_size_limit(file: Path | None) -> None:
             get_offsets(await harness.consume_with_ack(STREAM_QUEUE, offset=5).wait_for_count(len(found))) == found
         ), "what is gone is passed over"
 
-    run_with_hub(scenario, file, stream_topology(x_max_length_bytes=80_000))
 
-
-def test_stream_drops_records_over_max_age(tmp_path: Path) -> None:
+async def test_stream_drops_records_over_max_age(tmp_path: Path) -> None:
     path = tmp_path / "broker.db"
     bound = {"x_max_age": "7D", "x_max_length_bytes": 8000}  # segments of 1000 bytes, one record each
 
-    async def first(harness: HubHarness) -> None:
+    async def later(harness: HubHarness) -> None:
+        assert get_offsets(await read_all(harness)) == [3], "the last segment stays however old"
+
+    async with open_hub(path, stream_topology(**bound), clock=ManualClock(mesh_ms=START_MS)) as harness:
         await harness.publish_confirmed(event(bytes(600)))
         await harness.advance_time(4 * 86_400)
         await harness.publish_confirmed(event(bytes(600)), event(bytes(600)))
         await harness.advance_time(3 * 86_400 + 1)
         await harness.publish_confirmed(event(bytes(600)))
         assert get_offsets(await read_all(harness)) == [1, 2, 3]
-
-    async def later(harness: HubHarness) -> None:
-        assert get_offsets(await read_all(harness)) == [3], "the last segment stays however old"
-
-    run_with_hub(first, path, stream_topology(**bound), clock=ManualClock(mesh_ms=START_MS))
-    run_with_hub(later, path, clock=ManualClock(mesh_ms=START_MS + 30 * 86_400_000))
-    run_with_hub(later, path, clock=ManualClock(mesh_ms=START_MS + 31 * 86_400_000))
+    async with open_hub(path, clock=ManualClock(mesh_ms=START_MS + 30 * 86_400_000)) as harness:
+        await later(harness)
+    async with open_hub(path, clock=ManualClock(mesh_ms=START_MS + 31 * 86_400_000)) as harness:
+        await later(harness)
 
 
-def test_in_memory_stream_is_limited_in_size() -> None:
-    async def scenario(harness: HubHarness) -> None:
+async def test_in_memory_stream_is_limited_in_size() -> None:
+    async with open_hub(None, log_topology(TOPIC)) as harness:
         for _ in range(MAX_MEMORY_STREAM_BYTES // 2**20 + 10):
             await harness.publish_confirmed(event(bytes(2**20)))
         (stats,) = await harness.broker.stats([STREAM_QUEUE])
@@ -131,11 +123,9 @@ def test_in_memory_stream_is_limited_in_size() -> None:
         assert MAX_MEMORY_STREAM_BYTES // 2**20 - 3 <= stats.ready <= MAX_MEMORY_STREAM_BYTES // 2**20
         assert len(await read_all(harness)) == stats.ready
 
-    run_with_hub(scenario, None, log_topology(TOPIC))
 
-
-def test_stream_is_readable_from_timestamp(file: Path | None) -> None:
-    async def scenario(harness: HubHarness) -> None:
+async def test_stream_is_readable_from_timestamp(file: Path | None) -> None:
+    async with open_hub(file, log_topology(TOPIC), clock=ManualClock(mesh_ms=START_MS)) as harness:
         for n in range(5):
             await harness.publish_confirmed(event(b"%d" % n))
             await harness.advance_time(60)
@@ -153,8 +143,6 @@ def test_stream_is_readable_from_timestamp(file: Path | None) -> None:
         await harness.publish_confirmed(event(b"new"))
         assert get_offsets(await inbox.wait_for_count(1)) == [5]
 
-    run_with_hub(scenario, file, log_topology(TOPIC), clock=ManualClock(mesh_ms=START_MS))
-
 
 def test_stream_offset_accepts_number_keyword_or_timestamp() -> None:
     assert [parse_offset(given) for given in (None, "next", "first", 0, 17)] == ["next", "next", "first", 0, 17]
@@ -168,18 +156,16 @@ def test_stream_offset_accepts_number_keyword_or_timestamp() -> None:
             parse_offset(wrong)
 
 
-def test_stream_consumer_waits_until_its_start_offset_is_written(file: Path | None) -> None:
-    async def scenario(harness: HubHarness) -> None:
+async def test_stream_consumer_waits_until_its_start_offset_is_written(file: Path | None) -> None:
+    async with open_hub(file, log_topology(TOPIC)) as harness:
         await harness.publish_confirmed(event(b"0"))
         inbox = harness.consume_with_ack(STREAM_QUEUE, offset=3)
         await harness.publish_confirmed(*(event(b"%d" % n) for n in range(1, 6)))
         assert get_offsets(await inbox.wait_for_count(3)) == [3, 4, 5]
 
-    run_with_hub(scenario, file, log_topology(TOPIC))
 
-
-def test_requeued_stream_record_frees_its_prefetch_slot_and_is_not_redelivered(file: Path | None) -> None:
-    async def scenario(harness: HubHarness) -> None:
+async def test_requeued_stream_record_frees_its_prefetch_slot_and_is_not_redelivered(file: Path | None) -> None:
+    async with open_hub(file, log_topology(TOPIC)) as harness:
         inbox = Recorder[Delivery]()
         harness.broker.subscribe(STREAM_QUEUE, 2, inbox, offset="first")
         await harness.publish_confirmed(*(event(b"%d" % n) for n in range(4)))
@@ -196,11 +182,9 @@ def test_requeued_stream_record_frees_its_prefetch_slot_and_is_not_redelivered(f
             "on a new connection it begins where it was told"
         )
 
-    run_with_hub(scenario, file, log_topology(TOPIC))
 
-
-def test_stream_consumer_cancelled_mid_batch_receives_no_more_records(file: Path | None) -> None:
-    async def scenario(harness: HubHarness) -> None:
+async def test_stream_consumer_cancelled_mid_batch_receives_no_more_records(file: Path | None) -> None:
+    async with open_hub(file, log_topology(TOPIC)) as harness:
         seen = Recorder[Delivery]()
 
         def take(delivery: Delivery) -> None:
@@ -213,13 +197,11 @@ def test_stream_consumer_cancelled_mid_batch_receives_no_more_records(file: Path
         await read_all(harness)
         assert get_offsets(seen.seen) == [0, 1, 2]
 
-    run_with_hub(scenario, file, log_topology(TOPIC))
 
-
-def test_failed_stream_write_leaves_offset_gap(tmp_path: Path) -> None:
+async def test_failed_stream_write_leaves_offset_gap(tmp_path: Path) -> None:
     path = tmp_path / "broker.db"
 
-    async def scenario(harness: HubHarness) -> None:
+    async with open_hub(path, log_topology(TOPIC)) as harness:
         inbox = harness.consume_with_ack(STREAM_QUEUE, offset="first")
         await harness.publish_confirmed(event(b"before"))
         with file_size_limit(path.with_name("broker.db-wal").stat().st_size):
@@ -229,23 +211,17 @@ def test_failed_stream_write_leaves_offset_gap(tmp_path: Path) -> None:
         assert bodies(found) == [b"before", b"after"]
         assert get_offsets(found) == [0, 2], "its number stays out"
 
-    run_with_hub(scenario, path, log_topology(TOPIC))
 
-
-def test_stream_records_do_not_count_against_queue_limits(file: Path | None) -> None:
-    async def scenario(harness: HubHarness) -> None:
+async def test_stream_records_do_not_count_against_queue_limits(file: Path | None) -> None:
+    async with open_hub(file, log_topology(TOPIC), max_messages=2) as harness:
         for n in range(10):
             await harness.publish_confirmed(event(b"%d" % n))
         assert len(await read_all(harness)) == 10
 
-    run_with_hub(scenario, file, log_topology(TOPIC), max_messages=2)
 
-
-def test_browsing_stream_returns_no_messages(file: Path | None) -> None:
-    async def scenario(harness: HubHarness) -> None:
+async def test_browsing_stream_returns_no_messages(file: Path | None) -> None:
+    async with open_hub(file, log_topology(TOPIC)) as harness:
         await harness.publish_confirmed(event(b"0"))
         held = await harness.broker.browse(STREAM_QUEUE, 10)
         assert (held.deliveries, held.remaining) == ([], 0)
         await held.release()
-
-    run_with_hub(scenario, file, log_topology(TOPIC))

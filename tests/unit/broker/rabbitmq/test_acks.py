@@ -45,32 +45,27 @@ class AckRecordingBroker(ScriptedBroker):
     ],
     ids=["a backlog", "it stops", "an ordered queue", "its work runs low", "no backlog", "a small prefetch"],
 )
-def test_acks_are_batched_only_while_backlog_is_large(
+async def test_acks_are_batched_only_while_backlog_is_large(
     monkeypatch: pytest.MonkeyPatch, prefetch: int, fetched: int, handled: int, mode: str, frames: list[int]
 ) -> None:
     monkeypatch.setattr(ack_batcher, "MAX_ACK_DELAY_SECONDS", 3600)
     queue, deliveries = AckRecordingBroker(), list[Delivery]()
 
-    async def scenario() -> None:
-        async with await asyncio.get_running_loop().create_server(lambda: queue, "127.0.0.1", 0) as server:
-            connection = await FastConnection.open(pika.ConnectionParameters(*server.sockets[0].getsockname()))
-            try:
-                channel = await Channel.open(connection)
-                consumer = ChannelConsumer(connection, channel, "jobs", deliveries.append, in_order=mode == "in order")
-                await consumer.start(prefetch, None)
-                for tag in range(1, fetched + 1):
-                    connection.deliver_callbacks[channel.number](tag, False, bytes(14), b"", b"", b"")
-                for delivery in deliveries[:handled]:
-                    delivery.ack()
-                    await channel.call(
-                        channel.pika_channel.basic_qos, prefetch_count=prefetch
-                    )  # lets the event loop run
-                if mode == "stops":
-                    consumer.stop()
-                await queue.until(lambda: handled in queue.acked)
-                assert queue.acked == frames
-            finally:
-                connection.abort()
-                await connection.closed
-
-    asyncio.run(scenario())
+    async with await asyncio.get_running_loop().create_server(lambda: queue, "127.0.0.1", 0) as server:
+        connection = await FastConnection.open(pika.ConnectionParameters(*server.sockets[0].getsockname()))
+        try:
+            channel = await Channel.open(connection)
+            consumer = ChannelConsumer(connection, channel, "jobs", deliveries.append, in_order=mode == "in order")
+            await consumer.start(prefetch, None)
+            for tag in range(1, fetched + 1):
+                connection.deliver_callbacks[channel.number](tag, False, bytes(14), b"", b"", b"")
+            for delivery in deliveries[:handled]:
+                delivery.ack()
+                await channel.call(channel.pika_channel.basic_qos, prefetch_count=prefetch)  # lets the event loop run
+            if mode == "stops":
+                consumer.stop()
+            await queue.until(lambda: handled in queue.acked)
+            assert queue.acked == frames
+        finally:
+            connection.abort()
+            await connection.closed

@@ -177,49 +177,40 @@ STREAM = b"".join(
 )
 
 
-def test_frame_parsing_is_independent_of_chunk_boundaries() -> None:
-    async def test() -> None:
-        async with open_feeder() as feed:
-            whole = feed.feed(STREAM)
-            assert feed.received == len(STREAM)
-            assert [what[0] for what in whole] == ["deliver", "deliver", "confirm", "deliver", "return", "confirm"]
-            assert [(w[1], w[2], w[4]) for w in whole if w[0] == "deliver"] == [
-                (7, True, b"one body"),
-                (8, False, b"in several pieces \xce\x01AMQP"),
-                (9, False, b""),
-            ]
-            assert [w[1:] for w in whole if w[0] == "confirm"] == [(5, True, True), (6, False, False)]
-            assert frames.parse_header(whole[4][2]) == frames.Properties("text/plain", message_id="m1")
-            for at in range(1, len(STREAM)):
-                assert feed.feed(STREAM[:at], STREAM[at:]) == whole
-            assert feed.feed(*(STREAM[at : at + 1] for at in range(len(STREAM)))) == whole
-            assert feed.received == len(STREAM)
-
-    asyncio.run(test())
+async def test_frame_parsing_is_independent_of_chunk_boundaries() -> None:
+    async with open_feeder() as feed:
+        whole = feed.feed(STREAM)
+        assert feed.received == len(STREAM)
+        assert [what[0] for what in whole] == ["deliver", "deliver", "confirm", "deliver", "return", "confirm"]
+        assert [(w[1], w[2], w[4]) for w in whole if w[0] == "deliver"] == [
+            (7, True, b"one body"),
+            (8, False, b"in several pieces \xce\x01AMQP"),
+            (9, False, b""),
+        ]
+        assert [w[1:] for w in whole if w[0] == "confirm"] == [(5, True, True), (6, False, False)]
+        assert frames.parse_header(whole[4][2]) == frames.Properties("text/plain", message_id="m1")
+        for at in range(1, len(STREAM)):
+            assert feed.feed(STREAM[:at], STREAM[at:]) == whole
+        assert feed.feed(*(STREAM[at : at + 1] for at in range(len(STREAM)))) == whole
+        assert feed.received == len(STREAM)
 
 
-def test_frames_of_two_channels_can_interleave() -> None:
-    async def test() -> None:
-        async with open_feeder() as feed:
-            one, other = message(1, DELIVER, b"a", b"b"), message(2, RETURN, b"c")
-            cut = len(method(1, DELIVER))
-            assert [what[0] for what in feed.feed(one[:cut] + other + one[cut:])] == ["return", "deliver"]
-
-    asyncio.run(test())
+async def test_frames_of_two_channels_can_interleave() -> None:
+    async with open_feeder() as feed:
+        one, other = message(1, DELIVER, b"a", b"b"), message(2, RETURN, b"c")
+        cut = len(method(1, DELIVER))
+        assert [what[0] for what in feed.feed(one[:cut] + other + one[cut:])] == ["return", "deliver"]
 
 
-def test_failing_callback_does_not_close_connection(caplog: pytest.LogCaptureFixture) -> None:
-    async def test() -> None:
-        async with open_feeder() as feed:
+async def test_failing_callback_does_not_close_connection(caplog: pytest.LogCaptureFixture) -> None:
+    async with open_feeder() as feed:
 
-            def fail(*_: object) -> None:
-                raise RuntimeError("a consumer's own fault")
+        def fail(*_: object) -> None:
+            raise RuntimeError("a consumer's own fault")
 
-            feed.connection.deliver_callbacks[1] = fail
-            assert [what[0] for what in feed.feed(STREAM)] == ["confirm", "return", "confirm"]
-            assert feed.connection.is_open
-
-    asyncio.run(test())
+        feed.connection.deliver_callbacks[1] = fail
+        assert [what[0] for what in feed.feed(STREAM)] == ["confirm", "return", "confirm"]
+        assert feed.connection.is_open
     assert "a consumer's own fault" in caplog.text
 
 
@@ -238,20 +229,19 @@ def test_failing_callback_does_not_close_connection(caplog: pytest.LogCaptureFix
     ],
     ids=["nulls", "ones", "another protocol", "no end", "a short confirm", "an unknown method", "4 GiB", "over frame_max", "a kind that is none"],
 )  # fmt: skip
-def test_invalid_frames_close_connection_without_raising(garbage: bytes, caplog: pytest.LogCaptureFixture) -> None:
+async def test_invalid_frames_close_connection_without_raising(
+    garbage: bytes, caplog: pytest.LogCaptureFixture
+) -> None:
     caplog.set_level(logging.CRITICAL, "pika")
 
-    async def test() -> None:
-        async with open_feeder() as feed:
-            assert feed.feed(garbage) == []
-            error = await feed.closed
-            assert isinstance(error, pika.exceptions.AMQPConnectionError)
-            assert feed.feed(STREAM[:1]) == [], "what comes late is no fault either"
-
-    asyncio.run(test())
+    async with open_feeder() as feed:
+        assert feed.feed(garbage) == []
+        error = await feed.closed
+        assert isinstance(error, pika.exceptions.AMQPConnectionError)
+        assert feed.feed(STREAM[:1]) == [], "what comes late is no fault either"
 
 
-def test_protocol_version_mismatch_is_reported_by_pika() -> None:
+async def test_protocol_version_mismatch_is_reported_by_pika() -> None:
     async def test(cut: int) -> None:
         served: list[asyncio.StreamWriter] = []
 
@@ -274,84 +264,71 @@ def test_protocol_version_mismatch_is_reported_by_pika() -> None:
             await server.wait_closed()
 
     for cut in (1, 4, 7, 8):
-        asyncio.run(test(cut))
+        await test(cut)
 
 
-def test_open_can_be_cancelled_at_any_point_without_an_error_in_the_event_loop() -> None:
-    async def test() -> None:
-        loop, errors = asyncio.get_running_loop(), []
-        loop.set_exception_handler(lambda _, context: errors.append(context))
-        async with await loop.create_server(asyncio.Protocol, "127.0.0.1", 0) as server:
-            for iterations in range(20):
-                opening = loop.create_task(
-                    FastConnection.open(pika.ConnectionParameters(*server.sockets[0].getsockname()))
-                )
-                for _ in range(iterations):
-                    await asyncio.sleep(0)
-                opening.cancel()
-                await asyncio.wait([opening])
-        assert not errors
-
-    uvloop.run(test())
+@pytest.mark.uvloop
+async def test_open_can_be_cancelled_at_any_point_without_an_error_in_the_event_loop() -> None:
+    loop, errors = asyncio.get_running_loop(), []
+    loop.set_exception_handler(lambda _, context: errors.append(context))
+    async with await loop.create_server(asyncio.Protocol, "127.0.0.1", 0) as server:
+        for iterations in range(20):
+            opening = loop.create_task(FastConnection.open(pika.ConnectionParameters(*server.sockets[0].getsockname())))
+            for _ in range(iterations):
+                await asyncio.sleep(0)
+            opening.cancel()
+            await asyncio.wait([opening])
+    assert not errors
 
 
-def test_frames_from_meshq_and_from_pika_are_written_in_call_order() -> None:
-    async def test() -> None:
-        async with open_feeder() as feed:
-            written: list[bytes] = []
-            flushed = asyncio.Event()
+async def test_frames_from_meshq_and_from_pika_are_written_in_call_order() -> None:
+    async with open_feeder() as feed:
+        written: list[bytes] = []
+        flushed = asyncio.Event()
 
-            class Transport:
-                def write(self, data: bytes) -> None:
-                    written.append(data)
-                    flushed.set()
+        class Transport:
+            def write(self, data: bytes) -> None:
+                written.append(data)
+                flushed.set()
 
-            transport, feed.connection._transport = feed.connection._transport, Transport()
-            sent = feed.connection.bytes_sent
-            feed.connection.write(b"one ")
-            feed.connection._adapter_emit_data(b"two ")
-            feed.connection.write(b"three")
-            await flushed.wait()
-            feed.connection._transport = transport
-            assert written == [b"one two three"]
-            assert feed.connection.bytes_sent == sent + len(b"one three"), "pika counts its own"
-
-    asyncio.run(test())
+        transport, feed.connection._transport = feed.connection._transport, Transport()
+        sent = feed.connection.bytes_sent
+        feed.connection.write(b"one ")
+        feed.connection._adapter_emit_data(b"two ")
+        feed.connection.write(b"three")
+        await flushed.wait()
+        feed.connection._transport = transport
+        assert written == [b"one two three"]
+        assert feed.connection.bytes_sent == sent + len(b"one three"), "pika counts its own"
 
 
-def test_connection_closes_after_heartbeat_timeout() -> None:
-    async def test() -> None:
-        async with open_feeder() as feed:
-            checker = feed.connection._heartbeat_checker
-            assert checker._check_interval == 1
-            for _ in range(2):
-                for _ in range(FROZEN_BROKER_SECONDS - 1):
-                    checker._check_heartbeat()
-                assert feed.connection.is_open
-                feed.feed(HEARTBEAT)
+async def test_connection_closes_after_heartbeat_timeout() -> None:
+    async with open_feeder() as feed:
+        checker = feed.connection._heartbeat_checker
+        assert checker._check_interval == 1
+        for _ in range(2):
+            for _ in range(FROZEN_BROKER_SECONDS - 1):
                 checker._check_heartbeat()
-            for _ in range(FROZEN_BROKER_SECONDS):
-                checker._check_heartbeat()
-            assert isinstance(await feed.closed, pika.exceptions.AMQPHeartbeatTimeout)
-
-    asyncio.run(test())
+            assert feed.connection.is_open
+            feed.feed(HEARTBEAT)
+            checker._check_heartbeat()
+        for _ in range(FROZEN_BROKER_SECONDS):
+            checker._check_heartbeat()
+        assert isinstance(await feed.closed, pika.exceptions.AMQPHeartbeatTimeout)
 
 
 # --- opening ---------------------------------------------------------------------------------------------------------------------
 
 
-def test_connect_tries_next_address_after_connection_refused(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_connect_tries_next_address_after_connection_refused(monkeypatch: pytest.MonkeyPatch) -> None:
     resolve = socket.getaddrinfo
 
     def two_addresses(host: str, *more: Any) -> Any:
         return [found for each in ("::1", "127.0.0.1") for found in resolve(each, *more)]
 
-    async def test() -> None:
-        async with open_feeder("broker.test") as feed:
-            assert feed.connection.is_open
-
     monkeypatch.setattr(socket, "getaddrinfo", two_addresses)
-    asyncio.run(test())
+    async with open_feeder("broker.test") as feed:
+        assert feed.connection.is_open
 
 
 @pytest.mark.parametrize("scheme", ["amqp", "amqps"])

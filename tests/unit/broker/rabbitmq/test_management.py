@@ -213,7 +213,7 @@ FAILURE_CASES = [
 
 
 @pytest.mark.parametrize(("told", "message"), FAILURE_CASES)
-def test_management_api_error_names_address_and_setting_keda_7180(
+async def test_management_api_error_names_address_and_setting_keda_7180(
     told: ScriptedResponse, message: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     if message == "timed out":
@@ -221,7 +221,7 @@ def test_management_api_error_names_address_and_setting_keda_7180(
     with scripted_http_server(lambda _: told) as (port, _):
         stats = ManagementQueueStats("amqp://h/v", f"http://127.0.0.1:{port}", SystemClock())
         with pytest.raises(OSError, match=message) as error:
-            asyncio.run(stats.queues())
+            await stats.queues()
     assert f"127.0.0.1:{port}" in str(error.value)
     assert "set MESHQ_MANAGEMENT_URL" in str(error.value)
 
@@ -236,21 +236,21 @@ def test_request_is_retried_after_status_500() -> None:
     assert len(requests) == 3
 
 
-def test_oversized_response_is_rejected(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_oversized_response_is_rejected(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(http_endpoint, "MAX_RESPONSE_BYTES", 2**20)
     with scripted_http_server(lambda _: ScriptedResponse(b"[" + b" " * 2**20 + b"]")) as (port, _):
         stats = ManagementQueueStats("amqp://h/v", f"http://127.0.0.1:{port}", ManualClock())
         with pytest.raises(OSError, match="the response exceeds 1 MiB"):
-            asyncio.run(stats.queues())
+            await stats.queues()
 
 
-def test_unreachable_management_api_raises_os_error(free_port: int) -> None:
+async def test_unreachable_management_api_raises_os_error(free_port: int) -> None:
     stats = ManagementQueueStats("amqp://h/v", f"http://127.0.0.1:{free_port}", ManualClock())
     with pytest.raises(OSError, match="Connection refused"):
-        asyncio.run(stats.queues())
+        await stats.queues()
 
 
-def test_amqps_selects_https_with_the_brokers_ca(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_amqps_selects_https_with_the_brokers_ca(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     ca, context, url = trustme.CA(), create_server_context(), "amqps://127.0.0.1/v"
     ca.issue_cert("127.0.0.1").configure_cert(context)
     ca.cert_pem.write_to_path(ca_file := tmp_path / "ca.crt")
@@ -260,14 +260,11 @@ def test_amqps_selects_https_with_the_brokers_ca(tmp_path: Path, monkeypatch: py
         writer.write(b"HTTP/1.1 200 OK\r\nContent-Length: 2\r\n\r\n[]")
         writer.close()
 
-    async def scenario() -> None:
-        async with await asyncio.start_server(respond, "127.0.0.1", 0, ssl=context) as server:
-            monkeypatch.setattr(http_endpoint, "MANAGEMENT_TLS_PORT", server.sockets[0].getsockname()[1])
-            with pytest.raises(OSError, match="set MESHQ_TLS_CA"):
-                await ManagementQueueStats(url, "", ManualClock()).queues()
-            assert not await ManagementQueueStats(url, "", ManualClock(), (ca_file, None, None)).queues()
-
-    asyncio.run(scenario())
+    async with await asyncio.start_server(respond, "127.0.0.1", 0, ssl=context) as server:
+        monkeypatch.setattr(http_endpoint, "MANAGEMENT_TLS_PORT", server.sockets[0].getsockname()[1])
+        with pytest.raises(OSError, match="set MESHQ_TLS_CA"):
+            await ManagementQueueStats(url, "", ManualClock()).queues()
+        assert not await ManagementQueueStats(url, "", ManualClock(), (ca_file, None, None)).queues()
 
 
 def test_management_url_without_scheme_is_rejected() -> None:
@@ -276,10 +273,10 @@ def test_management_url_without_scheme_is_rejected() -> None:
 
 
 @pytest.mark.rabbitmq
-def test_queue_stats_are_read_from_real_broker(rabbitmq: Cluster, vhost: str, broker_url: str) -> None:
+async def test_queue_stats_are_read_from_real_broker(rabbitmq: Cluster, vhost: str, broker_url: str) -> None:
     rabbitmq.management.request("PUT", f"queues/{vhost}/meshq.orders.v1.call", {"durable": True, "auto_delete": False})
     stats = ManagementQueueStats(broker_url, rabbitmq.management_url, ManualClock())
-    (found,) = asyncio.run(stats.queues())
+    (found,) = await stats.queues()
     assert found.queue == "meshq.orders.v1.call"
     assert found.ready in (0, None)  # the API has no statistics before its first collection
     assert found.single_active_consumer is False

@@ -92,12 +92,12 @@ def test_every_node_is_scraped_for_required_metric_families(cluster: FakeCluster
         assert asked.credentials == ""
 
 
-def test_endpoint_credentials_and_path_prefix_are_used() -> None:
+async def test_endpoint_credentials_and_path_prefix_are_used() -> None:
     node = FakeNode("rabbit@a", "a/b")
     node.add_queue_gauges(WORK, 1, 0, 0)
     with scripted_http_server(node.respond) as (port, asked):
         stats = PrometheusQueueStats("amqp://h/a%2Fb", f"http://ops:w%40rd@127.0.0.1:{port}/rabbit/", ManualClock())
-        assert asyncio.run(stats.queues()) == [QueueStats(WORK, 1, 0, 0)]
+        assert await stats.queues() == [QueueStats(WORK, 1, 0, 0)]
     assert (asked[0].path, asked[0].credentials, asked[0].query["vhost"]) == (
         "/rabbit/metrics/detailed",
         "ops:w@rd",
@@ -246,14 +246,14 @@ def test_unresponsive_nodes_time_out(cluster: FakeCluster, monkeypatch: pytest.M
     assert str(error.value).count("set MESHQ_PROMETHEUS_URLS") == 3
 
 
-def test_truncated_scrape_response_is_an_error_keda_7180() -> None:
+async def test_truncated_scrape_response_is_an_error_keda_7180() -> None:
     node = FakeNode("rabbit@a")
     node.add_queue_gauges(WORK, 7, 2, 3)
     whole = node.respond(RecordedRequest("", {"family": []}, "")).body
     with scripted_http_server(lambda _: ScriptedResponse(whole[:-30], missing_bytes=30)) as (port, _):
         stats = PrometheusQueueStats("amqp://h/shop", f"http://127.0.0.1:{port}", SystemClock())
         with pytest.raises(OSError, match="truncated"):
-            asyncio.run(stats.queues())
+            await stats.queues()
 
 
 def test_missing_or_non_numeric_metric_values_are_unknown_keda_7180(cluster: FakeCluster) -> None:

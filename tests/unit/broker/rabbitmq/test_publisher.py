@@ -1,7 +1,7 @@
 """Tests the publisher against a scripted broker: nacks, timeouts, multiple confirms and blocked connections."""
 
 import asyncio
-from collections.abc import AsyncIterator, Awaitable, Callable
+from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
 from functools import partial
 from typing import Any
@@ -139,19 +139,11 @@ async def connect_publisher() -> AsyncIterator[ConnectedPublisher]:
         await server.wait_closed()
 
 
-def run(test: Callable[[ConnectedPublisher], Awaitable[None]]) -> None:
-    async def body() -> None:
-        async with connect_publisher() as found:
-            await test(found)
-
-    asyncio.run(body())
-
-
 # --- confirms ---------------------------------------------------------------------------------------------------------------
 
 
-def test_acks_and_nacks_reach_matching_callbacks() -> None:
-    async def test(harness: ConnectedPublisher) -> None:
+async def test_acks_and_nacks_reach_matching_callbacks() -> None:
+    async with connect_publisher() as harness:
         for key in "abc":
             harness.publish(key)
         assert await harness.broker.wait_for_publishes(3) == [
@@ -168,11 +160,9 @@ def test_acks_and_nacks_reach_matching_callbacks() -> None:
             ("c", PublishOutcome.CONFIRMED),
         ]
 
-    run(test)
 
-
-def test_multiple_flag_confirms_all_earlier_messages() -> None:
-    async def test(harness: ConnectedPublisher) -> None:
+async def test_multiple_flag_confirms_all_earlier_messages() -> None:
+    async with connect_publisher() as harness:
         for key in "abcdefg":
             harness.publish(key)
         await harness.broker.wait_for_publishes(7)
@@ -189,23 +179,18 @@ def test_multiple_flag_confirms_all_earlier_messages() -> None:
             ("g", PublishOutcome.CONFIRMED),
         ]
 
-    run(test)
 
-
-def test_confirm_with_multiple_flag_is_fast_even_for_large_delivery_tag() -> None:
+async def test_confirm_with_multiple_flag_is_fast_even_for_large_delivery_tag() -> None:
     """Millions of single confirms may precede the first one with the `multiple` flag."""
-
-    async def test(harness: ConnectedPublisher) -> None:
+    async with connect_publisher() as harness:
         harness.publish("a")
         await harness.broker.wait_for_publishes(1)
         harness.broker.send_method(CONFIRM_CHANNEL, spec.Basic.Ack(10**12, True))
         assert await harness.wait_for_outcomes(1) == [("a", PublishOutcome.CONFIRMED)]
 
-    run(test)
 
-
-def test_returned_message_is_unroutable_despite_later_confirm() -> None:
-    async def test(harness: ConnectedPublisher) -> None:
+async def test_returned_message_is_unroutable_despite_later_confirm() -> None:
+    async with connect_publisher() as harness:
         harness.publish("a")
         harness.publish("b")
         await harness.broker.wait_for_publishes(2)
@@ -213,13 +198,10 @@ def test_returned_message_is_unroutable_despite_later_confirm() -> None:
         harness.broker.send_method(CONFIRM_CHANNEL, spec.Basic.Ack(2, True))
         assert await harness.wait_for_outcomes(2) == [("a", PublishOutcome.CONFIRMED), ("b", PublishOutcome.UNROUTABLE)]
 
-    run(test)
 
-
-def test_returned_message_is_identified_by_destination_when_messages_share_id() -> None:
+async def test_returned_message_is_identified_by_destination_when_messages_share_id() -> None:
     """A message's dead letter and its result share one ID, and may be unconfirmed at the same time."""
-
-    async def test(harness: ConnectedPublisher) -> None:
+    async with connect_publisher() as harness:
         for exchange, key in (
             (DEAD_LETTER_EXCHANGE, "orders.dead"),
             (REPLIES_EXCHANGE, "shop.results"),
@@ -233,11 +215,10 @@ def test_returned_message_is_identified_by_destination_when_messages_share_id() 
         results = [("shop.results", PublishOutcome.UNROUTABLE)] * 2
         assert await harness.wait_for_outcomes(3) == [("orders.dead", PublishOutcome.CONFIRMED), *results]
 
-    run(test)
 
+async def test_failing_confirm_callback_does_not_affect_others() -> None:
+    async with connect_publisher() as harness:
 
-def test_failing_confirm_callback_does_not_affect_others() -> None:
-    async def test(harness: ConnectedPublisher) -> None:
         def fail(_: PublishOutcome) -> None:
             raise RuntimeError("a caller's own fault")
 
@@ -247,14 +228,12 @@ def test_failing_confirm_callback_does_not_affect_others() -> None:
         harness.broker.send_method(CONFIRM_CHANNEL, spec.Basic.Ack(2, True))
         assert await harness.wait_for_outcomes(1) == [("b", PublishOutcome.CONFIRMED)]
 
-    run(test)
-
 
 # --- limits -----------------------------------------------------------------------------------------------------------
 
 
-def test_publish_is_rejected_when_unconfirmed_messages_reach_count_or_byte_limit() -> None:
-    async def test(harness: ConnectedPublisher) -> None:
+async def test_publish_is_rejected_when_unconfirmed_messages_reach_count_or_byte_limit() -> None:
+    async with connect_publisher() as harness:
         for n in range(MAX_UNCONFIRMED_MESSAGES):
             harness.publish(f"m{n}")
         assert harness.outcomes == []
@@ -271,11 +250,9 @@ def test_publish_is_rejected_when_unconfirmed_messages_reach_count_or_byte_limit
         harness.publish("too much", bytes(11))
         assert harness.outcomes == [("too much", PublishOutcome.FULL)]
 
-    run(test)
 
-
-def test_blocked_publisher_rejects_new_messages_and_keeps_unconfirmed_ones() -> None:
-    async def test(harness: ConnectedPublisher) -> None:
+async def test_blocked_publisher_rejects_new_messages_and_keeps_unconfirmed_ones() -> None:
+    async with connect_publisher() as harness:
         harness.publish("before")
         await harness.broker.wait_for_publishes(1)
         harness.publisher.blocked = True
@@ -290,14 +267,12 @@ def test_blocked_publisher_rejects_new_messages_and_keeps_unconfirmed_ones() -> 
         harness.broker.send_method(CONFIRM_CHANNEL, spec.Basic.Ack(1))
         assert (await harness.wait_for_outcomes(2))[1] == ("before", PublishOutcome.CONFIRMED)
 
-    run(test)
-
 
 # --- shutdown ---------------------------------------------------------------------------------------------------------
 
 
-def test_late_confirm_is_reported_on_request() -> None:
-    async def test(harness: ConnectedPublisher) -> None:
+async def test_late_confirm_is_reported_on_request() -> None:
+    async with connect_publisher() as harness:
         copy = Publication(CALLS_EXCHANGE, "work", b"", "a", "event", reports_late_confirm=True)
         harness.publisher.publish(copy, lambda outcome: harness.outcomes.append(("a", outcome)))
         harness.publish("b")
@@ -308,11 +283,9 @@ def test_late_confirm_is_reported_on_request() -> None:
         harness.broker.send_method(CONFIRM_CHANNEL, spec.Basic.Ack(3, True))
         assert (await harness.wait_for_outcomes(4))[2:] == [(name, PublishOutcome.CONFIRMED) for name in "ac"]
 
-    run(test)
 
-
-def test_only_messages_past_the_confirm_timeout_get_unknown_outcome() -> None:
-    async def test(harness: ConnectedPublisher) -> None:
+async def test_only_messages_past_the_confirm_timeout_get_unknown_outcome() -> None:
+    async with connect_publisher() as harness:
         harness.publish("dumb")
         harness.clock.now += MIN_CONFIRM_TIMEOUT_SECONDS
         harness.publish("late")
@@ -322,11 +295,9 @@ def test_only_messages_past_the_confirm_timeout_get_unknown_outcome() -> None:
         harness.broker.send_method(CONFIRM_CHANNEL, spec.Basic.Ack(2, True))
         assert (await harness.wait_for_outcomes(2))[1:] == [("late", PublishOutcome.CONFIRMED)]
 
-    run(test)
 
-
-def test_slow_confirms_extend_confirm_timeout() -> None:
-    async def test(harness: ConnectedPublisher) -> None:
+async def test_slow_confirms_extend_confirm_timeout() -> None:
+    async with connect_publisher() as harness:
         harness.publish("a")
         harness.publish("b")
         await harness.broker.wait_for_publishes(2)
@@ -338,11 +309,9 @@ def test_slow_confirms_extend_confirm_timeout() -> None:
         harness.broker.send_method(CONFIRM_CHANNEL, spec.Basic.Ack(2))
         assert (await harness.wait_for_outcomes(2))[1] == ("b", PublishOutcome.CONFIRMED)
 
-    run(test)
 
-
-def test_confirm_timeout_restarts_when_broker_unblocks_connection() -> None:
-    async def test(harness: ConnectedPublisher) -> None:
+async def test_confirm_timeout_restarts_when_broker_unblocks_connection() -> None:
+    async with connect_publisher() as harness:
         harness.publish("a")
         await harness.broker.wait_for_publishes(1)
         harness.publisher.blocked = True
@@ -353,11 +322,9 @@ def test_confirm_timeout_restarts_when_broker_unblocks_connection() -> None:
         harness.clock.now += MIN_CONFIRM_TIMEOUT_SECONDS + 0.1
         assert await harness.wait_for_outcomes(1) == [("a", PublishOutcome.UNKNOWN)]
 
-    run(test)
 
-
-def test_channel_close_reports_unconfirmed_messages_as_unknown() -> None:
-    async def test(harness: ConnectedPublisher) -> None:
+async def test_channel_close_reports_unconfirmed_messages_as_unknown() -> None:
+    async with connect_publisher() as harness:
         harness.publish("a")
         harness.publish("b")
         await harness.broker.wait_for_publishes(2)
@@ -368,14 +335,11 @@ def test_channel_close_reports_unconfirmed_messages_as_unknown() -> None:
         assert harness.outcomes == [("a", PublishOutcome.CONFIRMED), ("b", PublishOutcome.UNKNOWN)]
         await harness.publisher.wait_for_confirms(TIMEOUT_SECONDS)
 
-    run(test)
-
 
 @pytest.mark.parametrize("closed", [NO_CONFIRM_CHANNEL, CONFIRM_CHANNEL])
-def test_publisher_stops_writing_once_broker_closes_channel(closed: int) -> None:
+async def test_publisher_stops_writing_once_broker_closes_channel(closed: int) -> None:
     """This includes callbacks triggered by the same read. A write would make the broker close the connection."""
-
-    async def test(harness: ConnectedPublisher) -> None:
+    async with connect_publisher() as harness:
         sent: list[bool] = []
         reply = Publication(REPLIES_EXCHANGE, "shop.results", b"x", "r", "reply")
         harness.publisher.publish(
@@ -387,14 +351,12 @@ def test_publisher_stops_writing_once_broker_closes_channel(closed: int) -> None
         assert (await harness.wait_for_channel_close()).code == 403
         assert sent == [False]
 
-    run(test)
-
 
 # --- channels that fail -----------------------------------------------------------------------------------------------------------
 
 
-def test_publisher_moves_to_a_new_channel_after_a_nack() -> None:
-    async def test(harness: ConnectedPublisher) -> None:
+async def test_publisher_moves_to_a_new_channel_after_a_nack() -> None:
+    async with connect_publisher() as harness:
         harness.publish("before")
         assert await harness.publish_and_get_channel("ill") == CONFIRM_CHANNEL
         harness.broker.send_method(CONFIRM_CHANNEL, spec.Basic.Nack(2, False, False))
@@ -409,11 +371,9 @@ def test_publisher_moves_to_a_new_channel_after_a_nack() -> None:
         assert ("before", PublishOutcome.CONFIRMED) in harness.outcomes
         assert [outcome for _, outcome in harness.outcomes].count(PublishOutcome.REJECTED) == 1
 
-    run(test)
 
-
-def test_queue_that_never_confirms_gets_own_channel_and_does_not_block_other_queues() -> None:
-    async def test(harness: ConnectedPublisher) -> None:
+async def test_queue_that_never_confirms_gets_own_channel_and_does_not_block_other_queues() -> None:
+    async with connect_publisher() as harness:
         harness.publish("ill")
         await harness.broker.wait_for_publishes(1)
         harness.clock.now += MIN_CONFIRM_TIMEOUT_SECONDS + 0.1
@@ -425,14 +385,14 @@ def test_queue_that_never_confirms_gets_own_channel_and_does_not_block_other_que
         assert harness.outcomes == [("ill", PublishOutcome.REJECTED)]
         assert await harness.publish_and_get_channel("well") == CONFIRM_CHANNEL
 
-    run(test)
 
-
-def test_channel_reopening_backs_off_when_broker_keeps_nacking_a_destination(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_channel_reopening_backs_off_when_broker_keeps_nacking_a_destination(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
     # only the test triggers checks
     monkeypatch.setattr(amqp_publisher, "CONFIRM_CHECK_INTERVAL_SECONDS", TIMEOUT_SECONDS)
 
-    async def test(harness: ConnectedPublisher) -> None:
+    async with connect_publisher() as harness:
         seconds = []
         for second in range(32):
             refused, count = await harness.publish_and_get_channel("full"), len(harness.broker.opened_channels)
@@ -444,8 +404,6 @@ def test_channel_reopening_backs_off_when_broker_keeps_nacking_a_destination(mon
             seconds += [second] * (len(harness.broker.opened_channels) - count)
         assert seconds == [0, 1, 3, 7, 15, 23, 31]
 
-    run(test)
-
 
 # --- calls ----------------------------------------------------------------------------------------------------------------------
 
@@ -454,8 +412,8 @@ def call(key: str, expiration_ms: int | None = None) -> Publication:
     return Publication(CALLS_EXCHANGE, key, b"x", key, "call", "shop.a.1", expiration_ms)
 
 
-def test_calls_on_new_connection_use_confirms_and_a_nack_is_reported() -> None:
-    async def test(harness: ConnectedPublisher) -> None:
+async def test_calls_on_new_connection_use_confirms_and_a_nack_is_reported() -> None:
+    async with connect_publisher() as harness:
         assert harness.publisher.send(call("a"))
         assert harness.publisher.send(Publication("meshq.replies", "r", b"x", "r", "reply"))
         assert harness.publisher.send(call("b"))
@@ -467,11 +425,10 @@ def test_calls_on_new_connection_use_confirms_and_a_nack_is_reported() -> None:
         await harness.publisher.wait_for_confirms(TIMEOUT_SECONDS)
         assert (harness.unroutable, harness.unconfirmed) == (["a"], ["b"])
 
-    run(test)
 
+async def test_calls_skip_publisher_confirms_once_their_destination_has_recently_confirmed() -> None:
+    async with connect_publisher() as harness:
 
-def test_calls_skip_publisher_confirms_once_their_destination_has_recently_confirmed() -> None:
-    async def test(harness: ConnectedPublisher) -> None:
         async def send_and_get_channel(key: str) -> int:
             count = len(harness.broker.published)
             assert harness.publisher.send(call(key))
@@ -493,25 +450,21 @@ def test_calls_skip_publisher_confirms_once_their_destination_has_recently_confi
         assert await send_and_get_channel("b") == CONFIRM_CHANNEL  # its queue may have lost its leader since
         assert await send_and_get_channel("a") == NO_CONFIRM_CHANNEL
 
-    run(test)
 
-
-def test_call_is_reported_as_unconfirmed_after_confirm_timeout() -> None:
-    async def test(harness: ConnectedPublisher) -> None:
+async def test_call_is_reported_as_unconfirmed_after_confirm_timeout() -> None:
+    async with connect_publisher() as harness:
         assert harness.publisher.send(call("a"))
         await harness.broker.wait_for_publishes(1)
         harness.clock.now += MIN_CONFIRM_TIMEOUT_SECONDS + 0.1
         await harness.broker.until(lambda: harness.broker.opened_channels[2:])  # a new channel for it
         assert harness.unconfirmed == ["a"]
 
-    run(test)
 
-
-def test_publisher_tracks_bounded_number_of_call_destinations(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_publisher_tracks_bounded_number_of_call_destinations(monkeypatch: pytest.MonkeyPatch) -> None:
     """Each call to a client without meshq may have another routing key."""
     monkeypatch.setattr(amqp_publisher, "MAX_TRACKED_DESTINATIONS", 3)
 
-    async def test(harness: ConnectedPublisher) -> None:
+    async with connect_publisher() as harness:
         harness.clock.now += FORCED_CONFIRM_PERIOD_SECONDS
         for number in range(20):
             assert harness.publisher.send(call(f"k{number}"))
@@ -522,11 +475,9 @@ def test_publisher_tracks_bounded_number_of_call_destinations(monkeypatch: pytes
         assert len(harness.publisher._confirmed_at) <= 3
         assert len(harness.publisher._no_confirm_destinations) <= 3
 
-    run(test)
 
-
-def test_call_returned_on_no_confirm_channel_is_unroutable() -> None:
-    async def test(harness: ConnectedPublisher) -> None:
+async def test_call_returned_on_no_confirm_channel_is_unroutable() -> None:
+    async with connect_publisher() as harness:
         harness.clock.now += FORCED_CONFIRM_PERIOD_SECONDS
         assert harness.publisher.send(call("nobody"))
         await harness.broker.wait_for_publishes(1)
@@ -541,14 +492,12 @@ def test_call_returned_on_no_confirm_channel_is_unroutable() -> None:
         await harness.wait_for_outcomes(1)
         assert harness.unroutable == ["nobody"]
 
-    run(test)
-
 
 # --- external AMQP clients --------------------------------------------------------------------------------------------
 
 
-def test_missing_external_exchange_does_not_close_mesh_channels() -> None:
-    async def test(harness: ConnectedPublisher) -> None:
+async def test_missing_external_exchange_does_not_close_mesh_channels() -> None:
+    async with connect_publisher() as harness:
         refused: list[int] = []
         external = ExternalPublisher(
             Publisher("orders", "orders-1", harness.clock, harness.unroutable.append, harness.unconfirmed.append)
@@ -581,11 +530,9 @@ def test_missing_external_exchange_does_not_close_mesh_channels() -> None:
         running.cancel()
         await asyncio.wait((running,))
 
-    run(test)
 
-
-def test_message_waiting_for_external_exchange_channel_fails_when_connection_closes() -> None:
-    async def test(harness: ConnectedPublisher) -> None:
+async def test_message_waiting_for_external_exchange_channel_fails_when_connection_closes() -> None:
+    async with connect_publisher() as harness:
         external = ExternalPublisher(
             Publisher("orders", "orders-1", harness.clock, harness.unroutable.append, harness.unconfirmed.append)
         )
@@ -597,5 +544,3 @@ def test_message_waiting_for_external_exchange_channel_fails_when_connection_clo
         harness.connection.close()
         await external.run(harness.connection, lambda: None, lambda lost: None)
         assert harness.outcomes == [("early", PublishOutcome.UNAVAILABLE)]
-
-    run(test)

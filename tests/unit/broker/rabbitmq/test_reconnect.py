@@ -10,7 +10,7 @@ from meshq.broker.rabbitmq.url import parse_amqp_url
 from tests.support.servers.processes import free_port
 
 
-def test_reconnect_loop_continues_after_1024_failures(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_reconnect_loop_continues_after_1024_failures(monkeypatch: pytest.MonkeyPatch) -> None:
     """The backoff once overflowed a float, after about 85 minutes."""
     monkeypatch.setattr(reconnect, "MAX_BACKOFF_SECONDS", 0.0)
     attempts = 0
@@ -26,4 +26,4 @@ def test_reconnect_loop_continues_after_1024_failures(monkeypatch: pytest.Monkey
     connection = reconnect.ReconnectingConnection(url, "test", get_password, None, AsyncMock(), lambda: None)
 
     with pytest.raises(asyncio.CancelledError):
-        asyncio.run(connection.run())
+        await connection.run()

@@ -1,7 +1,8 @@
 """Failures during a dead-letter operation: finished work is reported, and the other dead letters remain."""
 
 import asyncio
-from collections.abc import Awaitable, Callable
+from collections.abc import AsyncIterator, Callable
+from contextlib import asynccontextmanager
 from functools import partial
 from typing import Any
 
@@ -53,36 +54,32 @@ class ManagerHarness:
         return [int(row["path"][1:]) for row in (await self.manager.list_summaries(ORDERS, ALL)).rows]
 
 
-def run_scenario(
-    scenario: Callable[[ManagerHarness], Awaitable[None]], publish: Callable[[], Acceptance | Problem]
-) -> None:
-    async def run() -> None:
-        hub = EmbeddedHub(None, SystemClock())
-        client = hub.connect("meshq-control")
-        await client.open()
-        await client.declare(service_topology(ORDERS))
-        for number in range(5):
-            request = Request(f"m-{number}", "POST", b"/%d" % number, [], None, "shop", accepted_ms=1)
-            record = DeadLetter(
-                request.id,
-                dead_letters.REJECTED,
-                "",
-                topology.work_queue(ORDERS),
-                number + 1,
-                "",
-                encode_request(request),
-            )
-            queue = topology.dead_letter_queue(ORDERS)
-            client.publish(
-                Publication(topology.DEAD_LETTER_EXCHANGE, queue, encode_dead_letter(record), "x", "dead"),
-                lambda _: None,
-            )
-        try:
-            await scenario(ManagerHarness(client, publish))
-        finally:
-            await hub.close()
-
-    asyncio.run(run())
+@asynccontextmanager
+async def open_manager(publish: Callable[[], Acceptance | Problem]) -> AsyncIterator[ManagerHarness]:
+    hub = EmbeddedHub(None, SystemClock())
+    client = hub.connect("meshq-control")
+    await client.open()
+    await client.declare(service_topology(ORDERS))
+    for number in range(5):
+        request = Request(f"m-{number}", "POST", b"/%d" % number, [], None, "shop", accepted_ms=1)
+        record = DeadLetter(
+            request.id,
+            dead_letters.REJECTED,
+            "",
+            topology.work_queue(ORDERS),
+            number + 1,
+            "",
+            encode_request(request),
+        )
+        queue = topology.dead_letter_queue(ORDERS)
+        client.publish(
+            Publication(topology.DEAD_LETTER_EXCHANGE, queue, encode_dead_letter(record), "x", "dead"),
+            lambda _: None,
+        )
+    try:
+        yield ManagerHarness(client, publish)
+    finally:
+        await hub.close()
 
 
 def confirm() -> Acceptance:
@@ -93,14 +90,14 @@ def outcomes(result: control.ChangeResult) -> list[tuple[str, str]]:
     return [(row["outcome"], row["detail"]) for row in result.outcomes]
 
 
-def test_replay_stops_after_the_first_failed_publish(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_replay_stops_after_the_first_failed_publish(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(replayer, "MAX_UNCONFIRMED_REPLAYS", 2)
     publish_outcomes: list[Acceptance | Problem] = [
         Acceptance.CONFIRMED,
         Problem(Code.UNAVAILABLE, "it is away"),
     ]
 
-    async def scenario(harness: ManagerHarness) -> None:
+    async with open_manager(lambda: publish_outcomes.pop(0)) as harness:
         result = await harness.manager.replay(ORDERS, ALL, None)
         assert (
             outcomes(result)
@@ -109,14 +106,12 @@ def test_replay_stops_after_the_first_failed_publish(monkeypatch: pytest.MonkeyP
         assert len(harness.published) == 2
         assert await harness.remaining_numbers() == [1, 2, 3, 4]
 
-    run_scenario(scenario, lambda: publish_outcomes.pop(0))
 
-
-def test_replay_stops_when_its_time_budget_is_used_up(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_replay_stops_when_its_time_budget_is_used_up(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(replayer, "MAX_UNCONFIRMED_REPLAYS", 2)
     monkeypatch.setattr(replayer, "REPLAY_BUDGET_SECONDS", -1.0)
 
-    async def scenario(harness: ManagerHarness) -> None:
+    async with open_manager(confirm) as harness:
         result = await harness.manager.replay(ORDERS, ALL, None)
         assert (
             outcomes(result)
@@ -124,34 +119,27 @@ def test_replay_stops_when_its_time_budget_is_used_up(monkeypatch: pytest.Monkey
         )
         assert await harness.remaining_numbers() == [2, 3, 4]
 
-    run_scenario(scenario, confirm)
 
-
-def test_dead_letter_is_kept_and_reported_if_connection_is_lost_before_ack() -> None:
-    async def scenario(harness: ManagerHarness) -> None:
-        result = await harness.manager.replay(ORDERS, DeadLetterFilter(limit=1), None)
-        detail = "replayed, but the connection was lost before it could be removed from the dead-letter queue"
-        assert outcomes(result) == [("skipped", detail)]
-        await harness.client.open()
-        assert await harness.remaining_numbers() == [0, 1, 2, 3, 4]
-
+async def test_dead_letter_is_kept_and_reported_if_connection_is_lost_before_ack() -> None:
     clients: list[EmbeddedBroker] = []
 
     def cut() -> Acceptance:
         clients[0].disconnect("cut by the test")
         return Acceptance.CONFIRMED
 
-    async def with_client(harness: ManagerHarness) -> None:
+    async with open_manager(cut) as harness:
         clients.append(harness.client)
-        await scenario(harness)
+        result = await harness.manager.replay(ORDERS, DeadLetterFilter(limit=1), None)
+        detail = "replayed, but the connection was lost before it could be removed from the dead-letter queue"
+        assert outcomes(result) == [("skipped", detail)]
+        await harness.client.open()
+        assert await harness.remaining_numbers() == [0, 1, 2, 3, 4]
 
-    run_scenario(with_client, cut)
 
-
-def test_drop_returns_a_partial_result_if_the_unroutable_messages_queue_cannot_be_read(
+async def test_drop_returns_a_partial_result_if_the_unroutable_messages_queue_cannot_be_read(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    async def scenario(harness: ManagerHarness) -> None:
+    async with open_manager(confirm) as harness:
         browse = harness.client.browse
 
         async def fail_on_lost_queue(queue: str, max_messages: int) -> BrowseResult:
@@ -165,13 +153,12 @@ def test_drop_returns_a_partial_result_if_the_unroutable_messages_queue_cannot_b
         with pytest.raises(UnavailableError, match="no leader"):
             await harness.manager.drop(ORDERS, DeadLetterFilter(frozenset(["m-3"])))
 
-    run_scenario(scenario, confirm)
 
-
-def test_listing_times_out_if_the_broker_does_not_respond(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_listing_times_out_if_the_broker_does_not_respond(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(control, "READ_TIMEOUT_SECONDS", 0.05)
 
-    async def scenario(harness: ManagerHarness) -> None:
+    async with open_manager(confirm) as harness:
+
         async def never(queue: str, max_messages: int) -> BrowseResult:
             await asyncio.Event().wait()
             raise AssertionError
@@ -182,23 +169,19 @@ def test_listing_times_out_if_the_broker_does_not_respond(monkeypatch: pytest.Mo
             with pytest.raises(UnavailableError, match="did not respond within"):
                 await task
 
-    run_scenario(scenario, confirm)
 
-
-def test_listing_only_counts_dead_letters_after_its_time_budget_is_used_up(
+async def test_listing_only_counts_dead_letters_after_its_time_budget_is_used_up(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     monkeypatch.setattr(control, "READ_BUDGET_SECONDS", -1.0)
 
-    async def scenario(harness: ManagerHarness) -> None:
+    async with open_manager(confirm) as harness:
         listing = await harness.manager.list_summaries(ORDERS, ALL)
         assert (listing.rows, listing.remaining) == ([], 5)
 
-    run_scenario(scenario, confirm)
 
-
-def test_cancelled_replay_requeues_all_dead_letters() -> None:
-    async def scenario(harness: ManagerHarness) -> None:
+async def test_cancelled_replay_requeues_all_dead_letters() -> None:
+    async with open_manager(lambda _publication, _on_done: None) as harness:
         replaying = asyncio.ensure_future(harness.manager.replay(ORDERS, ALL, None))
         await until(lambda: harness.published)
         replaying.cancel()
@@ -206,13 +189,13 @@ def test_cancelled_replay_requeues_all_dead_letters() -> None:
             await replaying
         assert await harness.remaining_numbers() == [0, 1, 2, 3, 4]
 
-    run_scenario(scenario, lambda _publication, _on_done: None)
 
-
-def test_listing_fetches_a_limited_number_of_dead_letters_and_counts_the_rest(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_listing_fetches_a_limited_number_of_dead_letters_and_counts_the_rest(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
     monkeypatch.setattr(control, "MAX_FETCHED_MESSAGES", 3)
 
-    async def scenario(harness: ManagerHarness) -> None:
+    async with open_manager(confirm) as harness:
         listing = await harness.manager.list_summaries(ORDERS, ALL)
         assert (len(listing.rows), listing.remaining) == (3, 2)
         listing = await harness.manager.list_summaries(ORDERS, DeadLetterFilter(reason="none such"))
@@ -220,11 +203,9 @@ def test_listing_fetches_a_limited_number_of_dead_letters_and_counts_the_rest(mo
         listing = await harness.manager.list_summaries(ORDERS, DeadLetterFilter(limit=100))
         assert (len(listing.rows), listing.remaining) == (3, 2)
 
-    run_scenario(scenario, confirm)
 
-
-def test_drop_reads_no_further_queue_once_its_limit_is_reached(monkeypatch: pytest.MonkeyPatch) -> None:
-    async def scenario(harness: ManagerHarness) -> None:
+async def test_drop_reads_no_further_queue_once_its_limit_is_reached(monkeypatch: pytest.MonkeyPatch) -> None:
+    async with open_manager(confirm) as harness:
         browse_calls: list[Any] = []
         browse = harness.client.browse
 
@@ -237,14 +218,10 @@ def test_drop_reads_no_further_queue_once_its_limit_is_reached(monkeypatch: pyte
         assert (len(result.outcomes), result.remaining) == (2, 3)
         assert browse_calls == [(topology.dead_letter_queue(ORDERS), 2)]
 
-    run_scenario(scenario, confirm)
 
-
-def test_replay_dry_run_publishes_nothing() -> None:
-    async def scenario(harness: ManagerHarness) -> None:
+async def test_replay_dry_run_publishes_nothing() -> None:
+    async with open_manager(confirm) as harness:
         replay = partial(harness.manager.replay, ORDERS, ALL, None)
         assert outcomes(await replay(dry_run=True)) == [("replayed", "")] * 5
         assert harness.published == []
         assert outcomes(await replay()) == [("replayed", "")] * 5
-
-    run_scenario(scenario, confirm)

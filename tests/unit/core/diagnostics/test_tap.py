@@ -1,6 +1,5 @@
 """The tap's filtering, redaction and authorisation."""
 
-import asyncio
 import json
 from typing import Any
 
@@ -170,7 +169,7 @@ def test_tap_authorization_is_valid_only_for_its_token_and_service_until_it_expi
     assert not is_tap_authorized((), "orders", "", 0)
 
 
-def test_control_api_drops_malformed_tap_messages() -> None:
+async def test_control_api_drops_malformed_tap_messages() -> None:
     """Any service can register an admin address and return arbitrary data from it."""
     journal, tap = Journal(), Tap(parse_tap_filter({"payload": "true"}), Version(1, 0, 0), 0.0)
     journal.listeners.append(tap.on_entry)
@@ -184,13 +183,10 @@ def test_control_api_drops_malformed_tap_messages() -> None:
         slow = {**good, "id": "slow", "seconds": 9.0}
         return json_response({"messages": [7, *forged, slow, good], "omitted": 0})
 
-    async def scenario() -> None:
-        clock = SystemClock()
-        registry = EmbeddedRegistry(clock)
-        at = {ADMIN_ENDPOINT: "127.0.0.1:3601"}
-        await registry.register(Instance("orders", "a", Version(1, 0, 0), (1,), InstanceState.READY, endpoints=at))
-        found = await TapCollector(respond, RegistryCache(registry), clock).poll({"tap": "a", "payload": "true"})
-        reported = [(each["id"], each["by"]) for each in found["messages"]]
-        assert reported == [("a", "orders/1.0.0/a"), ("slow", "orders/1.0.0/a")], "in the order in which they ended"
-
-    asyncio.run(scenario())
+    clock = SystemClock()
+    registry = EmbeddedRegistry(clock)
+    at = {ADMIN_ENDPOINT: "127.0.0.1:3601"}
+    await registry.register(Instance("orders", "a", Version(1, 0, 0), (1,), InstanceState.READY, endpoints=at))
+    found = await TapCollector(respond, RegistryCache(registry), clock).poll({"tap": "a", "payload": "true"})
+    reported = [(each["id"], each["by"]) for each in found["messages"]]
+    assert reported == [("a", "orders/1.0.0/a"), ("slow", "orders/1.0.0/a")], "in the order in which they ended"

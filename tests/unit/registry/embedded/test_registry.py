@@ -6,7 +6,6 @@ from pathlib import Path
 from random import Random
 
 import pytest
-import uvloop
 
 from meshq.core.registry.instances import (
     DOWN_RETENTION_MS,
@@ -24,8 +23,9 @@ from meshq.core.registry.route_policy import Policy, WhenAbsent
 from meshq.registry.embedded.registry import EmbeddedRegistry
 from meshq.runtime.clock import ManualClock, SystemClock
 from tests.contract.registry.backends import make_instance
-from tests.support import virtual_time
 from tests.support.registries import EmbeddedRegistryHub
+
+pytestmark = pytest.mark.uvloop
 
 
 def test_down_instance_is_forgotten_after_retention_period() -> None:
@@ -112,22 +112,18 @@ def test_eviction_order_is_random() -> None:
     assert len(first(1)) == len(first(2)) == eviction_limit(100)
 
 
-def test_registry_watcher_is_woken_by_each_rate_limited_eviction() -> None:
-    clock = ManualClock()
-
-    async def scenario() -> None:
-        hub = EmbeddedRegistryHub(clock, ttl_ms=50)
-        for instance_id in ("a", "b"):
-            hub.register(make_instance(instance_id))
-        revision, down = hub.snapshot().revision, []
-        async with asyncio.timeout(60):
-            while count_states(hub)[InstanceState.DOWN] < 2:
-                revision = await hub.wait_for_change(revision, 90)
-                down.append((count_states(hub)[InstanceState.DOWN], revision))
-        (first,) = (at for count, at in down if count == 1)
-        assert down[-1][1] - first >= SECOND_MS - 1
-
-    virtual_time.run(clock, scenario())
+@pytest.mark.virtual_time
+async def test_registry_watcher_is_woken_by_each_rate_limited_eviction(clock: ManualClock) -> None:
+    hub = EmbeddedRegistryHub(clock, ttl_ms=50)
+    for instance_id in ("a", "b"):
+        hub.register(make_instance(instance_id))
+    revision, down = hub.snapshot().revision, []
+    async with asyncio.timeout(60):
+        while count_states(hub)[InstanceState.DOWN] < 2:
+            revision = await hub.wait_for_change(revision, 90)
+            down.append((count_states(hub)[InstanceState.DOWN], revision))
+    (first,) = (at for count, at in down if count == 1)
+    assert down[-1][1] - first >= SECOND_MS - 1
 
 
 def test_registry_remembers_callers_of_service_for_one_day() -> None:
@@ -163,31 +159,25 @@ def test_paused_instance_is_still_paused_if_it_registers_again_within_retention_
         assert [i.commands for i in hub.snapshot().services["orders"].instances] == [orders]
 
 
-def test_registry_watcher_is_woken_when_pause_expires() -> None:
-    async def scenario() -> None:
-        hub = EmbeddedRegistryHub(SystemClock())
-        generation = hub.register(make_instance())
-        hub.pause("orders", "a", "", 100, generation)
-        async with asyncio.timeout(60):
-            await hub.wait_for_change(hub.snapshot().revision, 90)
-        assert count_states(hub) == {InstanceState.READY: 1}
-
-    uvloop.run(scenario())
+async def test_registry_watcher_is_woken_when_pause_expires() -> None:
+    hub = EmbeddedRegistryHub(SystemClock())
+    generation = hub.register(make_instance())
+    hub.pause("orders", "a", "", 100, generation)
+    async with asyncio.timeout(60):
+        await hub.wait_for_change(hub.snapshot().revision, 90)
+    assert count_states(hub) == {InstanceState.READY: 1}
 
 
-def test_registry_watcher_is_woken_when_lease_expires() -> None:
-    async def scenario() -> None:
-        hub = EmbeddedRegistryHub(SystemClock(), ttl_ms=1000)
-        hub.register(make_instance())
-        revision = hub.snapshot().revision
-        states = []
-        async with asyncio.timeout(60):
-            for _ in range(2):
-                revision = await hub.wait_for_change(revision, 90)
-                states += [i.state for i in hub.snapshot().services["orders"].instances]
-        assert states == [InstanceState.SUSPECT, InstanceState.DOWN]
-
-    uvloop.run(scenario())
+async def test_registry_watcher_is_woken_when_lease_expires() -> None:
+    hub = EmbeddedRegistryHub(SystemClock(), ttl_ms=1000)
+    hub.register(make_instance())
+    revision = hub.snapshot().revision
+    states = []
+    async with asyncio.timeout(60):
+        for _ in range(2):
+            revision = await hub.wait_for_change(revision, 90)
+            states += [i.state for i in hub.snapshot().services["orders"].instances]
+    assert states == [InstanceState.SUSPECT, InstanceState.DOWN]
 
 
 def test_snapshot_is_unaffected_by_later_registry_changes() -> None:
@@ -280,12 +270,9 @@ def test_invalid_registry_file_is_ignored(tmp_path: Path) -> None:
         assert set(EmbeddedRegistryHub(ManualClock(), path).snapshot().services) == {"orders"}
 
 
-def test_service_pause_survives_a_restart(tmp_path: Path) -> None:
-    async def scenario() -> None:
-        clock, path = ManualClock(), tmp_path / "registry.json"
-        registry = EmbeddedRegistry(clock, path)
-        await registry.pause_service("orders", "2", "migration", 60_000)
-        restarted = EmbeddedRegistry(clock, path)
-        assert await restarted.get_service_pauses("orders") == await registry.get_service_pauses("orders")
-
-    uvloop.run(scenario())
+async def test_service_pause_survives_a_restart(tmp_path: Path) -> None:
+    clock, path = ManualClock(), tmp_path / "registry.json"
+    registry = EmbeddedRegistry(clock, path)
+    await registry.pause_service("orders", "2", "migration", 60_000)
+    restarted = EmbeddedRegistry(clock, path)
+    assert await restarted.get_service_pauses("orders") == await registry.get_service_pauses("orders")

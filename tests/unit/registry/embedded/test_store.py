@@ -4,11 +4,11 @@ import asyncio
 import logging
 import sqlite3
 import tracemalloc
-from collections.abc import Awaitable, Callable
+from collections.abc import AsyncIterator
+from contextlib import asynccontextmanager
 from pathlib import Path
 
 import pytest
-import uvloop
 
 from meshq.core.delivery.idempotency import DAY_SECONDS, IdempotencyKey, RetentionLimits
 from meshq.core.job_updates import Cancel
@@ -17,6 +17,8 @@ from meshq.interfaces import ClaimState, IdempotencyClaim, RequestRecord, Store,
 from meshq.registry.embedded.store import EmbeddedStore
 from meshq.runtime.clock import ManualClock
 from meshq.runtime.lock import StorageUnavailableError
+
+pytestmark = pytest.mark.uvloop
 
 NEW = IdempotencyClaim(ClaimState.NEW)
 HOUR = 3600.0
@@ -30,17 +32,13 @@ class StoreHarness:
         self.path = path
         self.retention = keeping
 
-    def run(self, scenario: Callable[[Store], Awaitable[None]]) -> None:
-        """Start the store, run the scenario and stop the store."""
-
-        async def store_harness() -> None:
-            hub = EmbeddedStore(self.clock, self.path, retention=self.retention)
-            try:
-                await scenario(hub)
-            finally:
-                await hub.shutdown()
-
-        uvloop.run(store_harness())
+    @asynccontextmanager
+    async def open(self) -> AsyncIterator[Store]:
+        store = EmbeddedStore(self.clock, self.path, retention=self.retention)
+        try:
+            yield store
+        finally:
+            await store.shutdown()
 
 
 @pytest.fixture
@@ -48,8 +46,8 @@ def store_harness(tmp_path: Path) -> StoreHarness:
     return StoreHarness(tmp_path / "new folder" / "store.db")
 
 
-def test_restart_keeps_all_entries_except_in_progress_claims_and_leases(store_harness: StoreHarness) -> None:
-    async def before(store: Store) -> None:
+async def test_restart_keeps_all_entries_except_in_progress_claims_and_leases(store_harness: StoreHarness) -> None:
+    async with store_harness.open() as store:
         for scope in ("done", "not stored", "running", "freed"):
             assert await store.claim_key(IdempotencyKey("orders", scope, "d"), "a", HOUR) == NEW
         await store.complete_key(IdempotencyKey("orders", "done", "d"), "a", b"\x00answer", 200, DAY_SECONDS)
@@ -61,8 +59,7 @@ def test_restart_keeps_all_entries_except_in_progress_claims_and_leases(store_ha
         await store.update_jobs("orders", "shop", {"cancelled": Cancel(cancelled_by="caller")}, lost_until_ms=7)
         await store.acquire_lease("copy", "a", HOUR)
         await store.put_offset("copy", 2**40)
-
-    async def after(store: Store) -> None:
+    async with store_harness.open() as store:
         assert await store.claim_key(IdempotencyKey("orders", "done", "d"), "b", HOUR) == IdempotencyClaim(
             ClaimState.DONE, b"\x00answer"
         )
@@ -79,32 +76,25 @@ def test_restart_keeps_all_entries_except_in_progress_claims_and_leases(store_ha
         assert await store.acquire_lease("copy", "b", HOUR) is True
         assert await store.get_offset("copy") == 2**40
 
-    store_harness.run(before)
-    store_harness.run(after)
 
-
-def test_entries_expire_while_store_is_stopped(store_harness: StoreHarness) -> None:
-    async def before(store: Store) -> None:
+async def test_entries_expire_while_store_is_stopped(store_harness: StoreHarness) -> None:
+    async with store_harness.open() as store:
         await store.claim_key(IdempotencyKey("orders", "k", "d"), "a", HOUR)
         await store.complete_key(IdempotencyKey("orders", "k", "d"), "a", b"answer", 200, HOUR)
         await store.put_result("shop", "r", "orders", b"result", 200)
-
-    async def after(store: Store) -> None:
+    store_harness.clock.advance(HOUR)
+    async with store_harness.open() as store:
         assert await store.claim_key(IdempotencyKey("orders", "k", "d"), "b", HOUR) == NEW
         assert await store.get_request("shop", "r") == RequestRecord(None, "orders", expired=True)
-
-    store_harness.run(before)
-    store_harness.clock.advance(HOUR)
-    store_harness.run(after)
     with sqlite3.connect(store_harness.path) as db:
         assert {name for (name,) in db.execute("SELECT name FROM key")} == {"req:shop:r"}
     db.close()
 
 
-def test_expired_entries_are_deleted_from_disk_and_free_quota(tmp_path: Path) -> None:
+async def test_expired_entries_are_deleted_from_disk_and_free_quota(tmp_path: Path) -> None:
     store_harness = StoreHarness(tmp_path / "store.db", RetentionLimits(max_bytes=1000))
 
-    async def scenario(store: Store) -> None:
+    async with store_harness.open() as store:
         for message_id in ("r1", "r2"):
             await store.put_result("shop", message_id, "orders", bytes(600), 200)
         assert await store.get_request("shop", "r2") == RequestRecord(None, "orders", status=200)
@@ -113,22 +103,20 @@ def test_expired_entries_are_deleted_from_disk_and_free_quota(tmp_path: Path) ->
         assert await store.get_request("shop", "r3") == RequestRecord(bytes(600), "orders")
         store_harness.clock.advance(2 * DAY_SECONDS)
         await store.record_accepted("shop", "orders", ["r4"], DAY_SECONDS)
-
-    async def restarted(store: Store) -> None:
+    with sqlite3.connect(store_harness.path) as db:
+        assert [name for (name,) in db.execute("SELECT name FROM key")] == ["req:shop:r4"]
+    db.close()
+    async with store_harness.open() as store:
         await store.put_result("shop", "r5", "orders", bytes(750), 200)
         assert await store.get_request("shop", "r5") == RequestRecord(bytes(750), "orders")
         await store.put_result("shop", "r6", "orders", b"x", 200)
         assert await store.get_request("shop", "r6") == RequestRecord(None, "orders", status=200)
 
-    store_harness.run(scenario)
-    with sqlite3.connect(store_harness.path) as db:
-        assert [name for (name,) in db.execute("SELECT name FROM key")] == ["req:shop:r4"]
-    db.close()
-    store_harness.run(restarted)
 
-
-def test_write_that_fails_on_full_disk_is_persisted_when_retried_after_recovery(store_harness: StoreHarness) -> None:
-    async def before(store: Store) -> None:
+async def test_write_that_fails_on_full_disk_is_persisted_when_retried_after_recovery(
+    store_harness: StoreHarness,
+) -> None:
+    async with store_harness.open() as store:
         with sqlite3.connect(store_harness.path) as stranger:
             stranger.execute("CREATE TRIGGER full BEFORE INSERT ON key BEGIN SELECT RAISE(ABORT, 'no space'); END")
         await store.put_offset("copy", 1)
@@ -141,27 +129,21 @@ def test_write_that_fails_on_full_disk_is_persisted_when_retried_after_recovery(
         stranger.close()
         # Retry, as callers do after StoreUnavailableError. The entry exists, and the call returns once it is on disk.
         await store.put_result("shop", "r1", "orders", b"result", 200)
-
-    async def after(store: Store) -> None:
+    async with store_harness.open() as store:
         assert await store.get_request("shop", "r1") == RequestRecord(b"result", "orders")
         assert await store.get_offset("copy") == 1
 
-    store_harness.run(before)
-    store_harness.run(after)
 
-
-def test_concurrent_writes_all_succeed(store_harness: StoreHarness) -> None:
-    async def scenario(store: Store) -> None:
+async def test_concurrent_writes_all_succeed(store_harness: StoreHarness) -> None:
+    async with store_harness.open() as store:
         calls = [store.put_result("shop", f"r{n}", "orders", b"result", 200) for n in range(500)]
         async with asyncio.timeout(60):
             await asyncio.gather(*calls)
         seen = [await store.get_request("shop", f"r{n}") for n in range(500)]
         assert seen == [RequestRecord(b"result", "orders")] * 500
 
-    store_harness.run(scenario)
 
-
-def test_long_lived_entries_are_not_held_in_memory(store_harness: StoreHarness) -> None:
+async def test_long_lived_entries_are_not_held_in_memory(store_harness: StoreHarness) -> None:
     async def handle(store: Store, message_id: str) -> None:
         """Simulate a durable call with an idempotency key, from its start to its result."""
         await store.claim_key(IdempotencyKey("orders", message_id, "d"), "a", 30.0)
@@ -169,7 +151,7 @@ def test_long_lived_entries_are_not_held_in_memory(store_harness: StoreHarness) 
         await store.complete_key(IdempotencyKey("orders", message_id, "d"), "a", bytes(10_000), 200, DAY_SECONDS)
         await store.put_result("shop", message_id, "orders", bytes(10_000), 200)
 
-    async def scenario(store: Store) -> None:
+    async with store_harness.open() as store:
         await handle(store, "first")  # warm-up, for one-time allocations
         tracemalloc.start()
         try:
@@ -186,43 +168,35 @@ def test_long_lived_entries_are_not_held_in_memory(store_harness: StoreHarness) 
             ClaimState.DONE, bytes(10_000)
         )
 
-    store_harness.run(scenario)
 
-
-def test_unreadable_entries_from_other_version_are_skipped(
+async def test_unreadable_entries_from_other_version_are_skipped(
     store_harness: StoreHarness, caplog: pytest.LogCaptureFixture
 ) -> None:
-    async def put(store: Store) -> None:
+    async with store_harness.open() as store:
         await store.put_offset("copy", 7)
-
-    async def verify(store: Store) -> None:
-        assert await store.get_offset("copy") == 7
-        assert await store.get_request("shop", "r") is None
-
-    store_harness.run(put)
     with sqlite3.connect(store_harness.path) as db:
         for name, value in (("req:shop:r", b"\xc1"), ("req:shop:s", b"\x97\1\1\1\1\1\1\1"), ("colour:x", b"\x91\1")):
             db.execute("INSERT INTO key VALUES (?, ?, NULL)", (name, value))
     db.close()
     with caplog.at_level(logging.WARNING):
-        store_harness.run(verify)
+        async with store_harness.open() as store:
+            assert await store.get_offset("copy") == 7
+            assert await store.get_request("shop", "r") is None
     assert [record.getMessage() for record in caplog.records] == [
         f"ignoring stored entry {name}: this version of meshq cannot decode it"
         for name in ("req:shop:r", "req:shop:s", "colour:x")
     ]
 
 
-def test_second_process_cannot_open_store_file(store_harness: StoreHarness) -> None:
-    async def scenario(store: Store) -> None:
+async def test_second_process_cannot_open_store_file(store_harness: StoreHarness) -> None:
+    async with store_harness.open():
         with pytest.raises(StorageUnavailableError, match="is in use by process"):
             EmbeddedStore(store_harness.clock, store_harness.path)
 
-    store_harness.run(scenario)
 
-
-def test_invalid_store_file_raises_error_naming_path(tmp_path: Path) -> None:
+async def test_invalid_store_file_raises_error_naming_path(tmp_path: Path) -> None:
     (tmp_path / "store.db").write_bytes(b"not a database, but long enough to look like one" * 100)
     with pytest.raises(StorageUnavailableError, match=r"store\.db cannot be used .*move it elsewhere"):
-        uvloop.run(EmbeddedStore(ManualClock(), tmp_path / "store.db").shutdown())
+        await EmbeddedStore(ManualClock(), tmp_path / "store.db").shutdown()
     (tmp_path / "store.db").unlink()
-    uvloop.run(EmbeddedStore(ManualClock(), tmp_path / "store.db").shutdown())
+    await EmbeddedStore(ManualClock(), tmp_path / "store.db").shutdown()

@@ -46,8 +46,8 @@ def test_loopback_is_used_when_there_is_no_other_address(monkeypatch: pytest.Mon
     assert detect_address_with_routes({"10.9.9.9": "127.0.0.1", "127.0.1.1": "127.0.0.1"}, monkeypatch) == "127.0.0.1"
 
 
-def test_unresolvable_registry_host_is_ignored() -> None:
-    ipaddress.ip_address(asyncio.run(detect_own_address("redis://no-such-host.invalid:6379")))
+async def test_unresolvable_registry_host_is_ignored() -> None:
+    ipaddress.ip_address(await detect_own_address("redis://no-such-host.invalid:6379"))
 
 
 def test_ipv6_endpoint_has_brackets() -> None:
