@@ -4,11 +4,16 @@ from collections.abc import Awaitable, Callable, Sequence
 from enum import Enum
 from typing import Any, NamedTuple, Protocol
 
+import msgspec
+
 from meshq.core.protocol.declarations import Topology
 
 
-class Publication(NamedTuple):
-    """A message to publish, with its destination and AMQP properties."""
+class Publication(msgspec.Struct, frozen=True, kw_only=True, array_like=True):
+    """A message to publish, with its destination and AMQP properties.
+
+    The spool stores it as an array, so a new field must come last and have a default.
+    """
 
     exchange: str
     routing_key: str
@@ -42,6 +47,11 @@ class Publication(NamedTuple):
     """
     reports_late_confirm: bool = False
     """Whether a confirm that arrives after its timeout is reported as a second outcome, following UNKNOWN."""
+
+    @property
+    def destination(self) -> tuple[str, str]:
+        """The exchange and the routing key."""
+        return self.exchange, self.routing_key
 
 
 class PublishOutcome(Enum):

@@ -26,18 +26,20 @@ from collections import deque
 from collections.abc import Callable
 from dataclasses import dataclass
 from functools import partial
-from typing import cast
+from typing import TYPE_CHECKING, cast
 
 from meshq.core.errors import Code, Problem, ProblemError
 from meshq.core.http import BaseHttpExchange, FailureKind, HttpRequest, HttpResponse, RequestFailure
 from meshq.core.protocol.message_codec import DecodeError
 from meshq.core.streams import BodyStream
 from meshq.core.traffic.memory_budget import SMALL_BODY_BYTES, MemoryReservation, ResponseBufferBudget
-from meshq.interfaces import UpgradedConnection
 from meshq.link import frames
 from meshq.link.frames import FrameKind, Hello, Pong
 from meshq.link.streams import SentStream, StreamMultiplexer
 from meshq.runtime.tasks import call_logging_errors, noop, resolve_future, run_with_timeout
+
+if TYPE_CHECKING:  # meshq.interfaces needs msgspec, on which the SDK does not depend
+    from meshq.interfaces import UpgradedConnection
 
 logger = logging.getLogger(__name__)
 
@@ -586,7 +588,7 @@ class Link(asyncio.Protocol):
     def abort(self) -> None:
         self._transport.abort()
 
-    def on_close(self, callback: Callable[[UpgradedConnection], None]) -> None:
+    def on_close(self, callback: Callable[["UpgradedConnection"], None]) -> None:
         self._on_close = callback
 
     def drain(self) -> None:

@@ -90,7 +90,12 @@ class MirrorJob:
             _count(sender, is_sent=False)
             return
         publication = Publication(
-            exchange, routing_key, encode_request(copy), copy.id, "call", priority=message.priority
+            exchange=exchange,
+            routing_key=routing_key,
+            body=encode_request(copy),
+            message_id=copy.id,
+            kind="call",
+            priority=message.priority,
         )
         _count(sender, await sender.publisher.publish_once(publication) is PublishOutcome.CONFIRMED)
 

@@ -5,6 +5,8 @@ from collections.abc import Callable, Mapping
 from functools import partial
 from typing import NamedTuple
 
+from msgspec.structs import replace
+
 from meshq.core.backoff import backoff_seconds
 from meshq.interfaces import Broker, BrokerState, Clock, Publication, PublishOutcome
 from meshq.messaging.denial_cache import DenialCache
@@ -34,7 +36,7 @@ def with_expiration(publication: Publication, clock: Clock) -> Publication | Non
     if publication.deadline_ms is None:
         return publication
     remaining_ms = publication.deadline_ms - clock.mesh_ms()
-    return publication._replace(expiration_ms=remaining_ms) if remaining_ms > 0 else None
+    return replace(publication, expiration_ms=remaining_ms) if remaining_ms > 0 else None
 
 
 class Publisher:

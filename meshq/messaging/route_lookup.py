@@ -129,4 +129,8 @@ def _reply(sender: Sender, snapshot: Snapshot, lookup: Delivery) -> None:
     reply = encode_response(
         Response(lookup.message_id, 200, headers=[], body=body, served_by=f"{sender.service}/{sender.instance}")
     )
-    sender.broker.send(Publication(REPLIES_EXCHANGE, reply_to, reply, lookup.message_id, "reply"))
+    sender.broker.send(
+        Publication(
+            exchange=REPLIES_EXCHANGE, routing_key=reply_to, body=reply, message_id=lookup.message_id, kind="reply"
+        )
+    )

@@ -291,7 +291,11 @@ class CrashRunner:
             asyncio.get_running_loop().call_later(2, self._harness.faults.outage("broker", sender).end)
         if self._scenario.undecodable:
             garbage = Publication(
-                topology.CALLS_EXCHANGE, topology.work_routing_key("orders.v1"), b"garbage", "g1", "call"
+                exchange=topology.CALLS_EXCHANGE,
+                routing_key=topology.work_routing_key("orders.v1"),
+                body=b"garbage",
+                message_id="g1",
+                kind="call",
             )
             await self._harness.publish_raw(garbage, "stranger")
         return [

@@ -99,13 +99,32 @@ class Adversary:
         error = ErrorReply(record.id, Code.DENIED, detail="forged", retryable=True)
         own_claim = frame._replace(type=FrameType.CLAIM, address=address._replace(service="mallory", inbox=1))
         to_caller = choose([response, error, frame, frame._replace(type=FrameType.RELEASE), own_claim])
-        self._deliver(Publication(REPLIES_EXCHANGE, caller_address, encode(to_caller), record.id, kind="reply"), user)
+        self._deliver(
+            Publication(
+                exchange=REPLIES_EXCHANGE,
+                routing_key=caller_address,
+                body=encode(to_caller),
+                message_id=record.id,
+                kind="reply",
+            ),
+            user,
+        )
 
         frame_type = choose([FrameType.GRANT, FrameType.RESET, frame.type])
         to_holder = frame._replace(type=frame_type, from_caller=True, sequence=address.number)
         key = inbox_routing_key(address.service, address.inbox)
         reply_to = choose([caller_address, INTRUDER_ADDRESS])
-        self._deliver(Publication(CALLS_EXCHANGE, key, encode(to_holder), record.id, FAST_PATH_KIND, reply_to), user)
+        self._deliver(
+            Publication(
+                exchange=CALLS_EXCHANGE,
+                routing_key=key,
+                body=encode(to_holder),
+                message_id=record.id,
+                kind=FAST_PATH_KIND,
+                reply_to=reply_to,
+            ),
+            user,
+        )
 
     def _log(self, outcome: str, publication: Publication, user: str) -> None:
         for record in decode(publication.body):

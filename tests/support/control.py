@@ -64,7 +64,9 @@ async def existing_queues(harness: Harness, *names: str) -> list[str]:
 
 async def publish(harness: Harness, key: str, exchange: str = topology.CALLS_EXCHANGE) -> None:
     """Publish an opaque message with a routing key such as `orders.v1.work`."""
-    await harness.publish_raw(Publication(exchange, key, b"x", "1", "call"), USER)
+    await harness.publish_raw(
+        Publication(exchange=exchange, routing_key=key, body=b"x", message_id="1", kind="call"), USER
+    )
 
 
 async def add_dead_letter(
@@ -79,6 +81,12 @@ async def add_dead_letter(
     )  # fmt: skip
     queue = topology.dead_letter_queue(topic)
     await harness.publish_raw(
-        Publication(topology.DEAD_LETTER_EXCHANGE, queue, encode_dead_letter(dead_letter), request.id, "dead"),
+        Publication(
+            exchange=topology.DEAD_LETTER_EXCHANGE,
+            routing_key=queue,
+            body=encode_dead_letter(dead_letter),
+            message_id=request.id,
+            kind="dead",
+        ),
         topic.partition(".")[0] if get_namespace(topic) else USER,
     )

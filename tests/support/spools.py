@@ -29,7 +29,12 @@ async def open_spool(directory: Path, limit: int = MAX_SPOOL_BYTES) -> AsyncIter
 
 def make_publication(number: int, body: bytes = b"") -> Publication:
     return Publication(
-        CALLS_EXCHANGE, "orders.v1.work", body or b"body %d" % number, f"m{number}", "call", "shop.results"
+        exchange=CALLS_EXCHANGE,
+        routing_key="orders.v1.work",
+        body=body or b"body %d" % number,
+        message_id=f"m{number}",
+        kind="call",
+        reply_to="shop.results",
     )
 
 

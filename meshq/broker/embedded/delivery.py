@@ -12,7 +12,8 @@ from dataclasses import dataclass, field
 from datetime import UTC, datetime
 from typing import Any, NamedTuple, Protocol
 
-import msgpack
+import msgspec
+from msgspec.structs import replace
 
 from meshq.core.protocol.declarations import QueueSpec
 from meshq.core.protocol.message_codec import CONTENT_TYPE
@@ -34,7 +35,7 @@ class DeadLetterTarget(NamedTuple):
     """Whether an unroutable dead letter is retained until it can be routed, instead of being dropped."""
 
 
-class DeathRecord(NamedTuple):
+class DeathRecord(msgspec.Struct, frozen=True, kw_only=True):
     """One entry of `x-death`: a queue dead-lettered the message `death_count` times for this reason."""
 
     queue: str
@@ -65,7 +66,7 @@ def parse_dead_letter_target(arguments: Mapping[str, str | int]) -> DeadLetterTa
 def record_death(history: DeathHistory, death: DeathRecord) -> DeathHistory:
     for earlier_death in history:
         if (earlier_death.queue, earlier_death.reason) == (death.queue, death.reason):
-            updated_death = earlier_death._replace(death_count=earlier_death.death_count + 1)
+            updated_death = replace(earlier_death, death_count=earlier_death.death_count + 1)
             return (updated_death, *(other for other in history if other is not earlier_death))
     return (death, *history)
 
@@ -84,14 +85,6 @@ def build_x_death_header(deaths: DeathHistory) -> list[dict[str, Any]]:
         }
         for death in deaths
     ]
-
-
-def pack_deaths(deaths: DeathHistory) -> bytes | None:
-    return msgpack.packb(deaths) if deaths else None
-
-
-def unpack_deaths(packed_deaths: bytes | None) -> DeathHistory:
-    return tuple(DeathRecord(*fields) for fields in msgpack.unpackb(packed_deaths)) if packed_deaths else ()
 
 
 MESSAGE_OVERHEAD_BYTES = 512

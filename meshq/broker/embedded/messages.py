@@ -9,6 +9,8 @@ import logging
 from collections.abc import Callable, Sequence
 from functools import partial
 
+from msgspec.structs import replace
+
 from meshq.broker.embedded.delivery import (
     MESSAGE_OVERHEAD_BYTES,
     REASON_EXPIRED,
@@ -156,7 +158,7 @@ class MessageManager:
         deaths: DeathHistory = (),
     ) -> list[QueuedMessage]:
         """Create one entry per queue or stream. Only persistent queues use the on-disk `body`."""
-        stored_publication = publication._replace(body=b"") if body is not None and not body.cached else publication
+        stored_publication = replace(publication, body=b"") if body is not None and not body.cached else publication
         entries = []
         for queue in queues:
             queue.pending_writes += 1
@@ -225,8 +227,8 @@ class MessageManager:
             else original_publication.body
         )
         if queues and body is not None:
-            moved_publication = original_publication._replace(
-                exchange=target.exchange, routing_key=key, body=body, expiration_ms=None
+            moved_publication = replace(
+                original_publication, exchange=target.exchange, routing_key=key, body=body, expiration_ms=None
             )
             self._move_dead_letter(entry, reason, moved_publication, queues)
         elif target.at_least_once:

@@ -19,11 +19,12 @@ from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import ExitStack, closing, contextmanager
 from dataclasses import astuple, dataclass, field
 from pathlib import Path
-from typing import Any
+from typing import Any, TypeVar
 
-import msgpack
+import msgspec
+from msgspec.structs import replace
 
-from meshq.broker.embedded.delivery import BaseQueue, DiskBody, QueuedMessage, pack_deaths, unpack_deaths
+from meshq.broker.embedded.delivery import BaseQueue, DeathHistory, DiskBody, QueuedMessage
 from meshq.broker.embedded.log import StreamRecord
 from meshq.core.protocol.declarations import Binding, ExchangeSpec, QueueSpec, Topology
 from meshq.interfaces import Publication
@@ -118,34 +119,42 @@ class SqliteFile:
 
 
 SCHEMA_SQL = """
-CREATE TABLE IF NOT EXISTS exchange (name TEXT PRIMARY KEY, kind TEXT, internal INTEGER, arguments BLOB) WITHOUT ROWID;
-CREATE TABLE IF NOT EXISTS queue (name TEXT PRIMARY KEY, arguments BLOB) WITHOUT ROWID;
+CREATE TABLE IF NOT EXISTS exchange (name TEXT PRIMARY KEY, spec BLOB) WITHOUT ROWID;
+CREATE TABLE IF NOT EXISTS queue (name TEXT PRIMARY KEY, spec BLOB) WITHOUT ROWID;
 CREATE TABLE IF NOT EXISTS binding (source TEXT, destination TEXT, key TEXT, to_exchange INTEGER,
     PRIMARY KEY (source, destination, key, to_exchange)) WITHOUT ROWID;
 CREATE TABLE IF NOT EXISTS body (number INTEGER PRIMARY KEY, content BLOB);
-CREATE TABLE IF NOT EXISTS message (seq INTEGER PRIMARY KEY, queue TEXT, exchange TEXT, key TEXT, message_id TEXT,
-    kind TEXT, reply_to TEXT, user TEXT, expiration_ms INTEGER, arrived_ms INTEGER, priority INTEGER, deaths BLOB,
-    body INTEGER);
+CREATE TABLE IF NOT EXISTS message (seq INTEGER PRIMARY KEY, queue TEXT, envelope BLOB, body INTEGER);
 CREATE TABLE IF NOT EXISTS delivered (seq INTEGER PRIMARY KEY, times INTEGER);
-CREATE TABLE IF NOT EXISTS record (log TEXT, number INTEGER, exchange TEXT, key TEXT, message_id TEXT, kind TEXT,
-    reply_to TEXT, user TEXT, at_ms INTEGER, priority INTEGER, body BLOB, PRIMARY KEY (log, number));
+CREATE TABLE IF NOT EXISTS record (log TEXT, number INTEGER, at_ms INTEGER, envelope BLOB, body BLOB,
+    PRIMARY KEY (log, number));
 """
-_MESSAGE_COLUMNS = (
-    "seq, queue, user, arrived_ms, deaths, body, exchange, key, message_id, kind, reply_to, expiration_ms, priority"
-)
-_RECORD_COLUMNS = "number, at_ms, user, exchange, key, message_id, kind, reply_to, priority, body"
-"""The columns of the table `record`, in the order in which they are written and read."""
-_INSERT_MESSAGE = f"INSERT INTO message ({_MESSAGE_COLUMNS}) VALUES (?, ?, ?, ?, ?, ?, ?, ?, ?, ?, ?, ?, ?)"
-_INSERT_RECORD = f"INSERT INTO record (log, {_RECORD_COLUMNS}) VALUES (?, ?, ?, ?, ?, ?, ?, ?, ?, ?, ?)"
+_INSERT_MESSAGE = "INSERT INTO message (seq, queue, envelope, body) VALUES (?, ?, ?, ?)"
+_INSERT_RECORD = "INSERT INTO record (log, number, at_ms, envelope, body) VALUES (?, ?, ?, ?, ?)"
 INSERT_BODY = "INSERT INTO body VALUES (?, ?)"
 _INCREMENT_DELIVERY_COUNT = "INSERT INTO delivered VALUES (?, 1) ON CONFLICT DO UPDATE SET times = times + 1"
-_SELECT_RECORDS = f"SELECT {_RECORD_COLUMNS} FROM record WHERE log = ? AND number >= ? ORDER BY number LIMIT ?"
+_SELECT_RECORDS = (
+    "SELECT number, at_ms, envelope, body FROM record WHERE log = ? AND number >= ? ORDER BY number LIMIT ?"
+)
 _SELECT_OFFSET_BY_TIME = (
     "SELECT number FROM record WHERE log = ? AND number >= ? AND at_ms >= ? ORDER BY number LIMIT 1"
 )
 
 MAX_READ_BYTES = 4 * 1024 * 1024
 """Size limit for one read from a stream. The read ends with the first record that exceeds the limit."""
+
+T = TypeVar("T")
+
+
+class _Envelope(msgspec.Struct, frozen=True, kw_only=True):
+    """The stored form of a message or stream record, apart from its body."""
+
+    publication: Publication
+    """Its `body` is empty."""
+    user: str
+    arrived_ms: int
+    """The time at which the message entered its queue, in mesh time."""
+    deaths: DeathHistory
 
 
 def build_inserts(entries: list[QueuedMessage], now: float, now_ms: int) -> list[Statement]:
@@ -156,35 +165,20 @@ def build_inserts(entries: list[QueuedMessage], now: float, now_ms: int) -> list
     """
     statements: list[Statement] = []
     for entry in entries:
+        if entry.disk_body is None and not entry.queue.is_stream:
+            continue
         name = entry.queue.spec.name
-        publication = entry.publication
-        metadata = (
-            publication.exchange,
-            publication.routing_key,
-            publication.message_id,
-            publication.kind,
-            publication.reply_to,
+        envelope = _Envelope(
+            publication=replace(entry.publication, body=b""),
+            user=entry.user,
+            arrived_ms=now_ms - round((now - entry.arrived_at) * 1000),
+            deaths=entry.deaths,
         )
+        encoded_envelope = msgspec.msgpack.encode(envelope)
         if entry.disk_body is not None:
-            arrived_ms = now_ms - round((now - entry.arrived_at) * 1000)
-            queue_columns = (
-                entry.seq,
-                name,
-                entry.user,
-                arrived_ms,
-                pack_deaths(entry.deaths),
-                entry.disk_body.body_id,
-            )
-            statements.append(
-                (_INSERT_MESSAGE, (*queue_columns, *metadata, publication.expiration_ms, publication.priority))
-            )
-        elif entry.queue.is_stream:
-            statements.append(
-                (
-                    _INSERT_RECORD,
-                    (name, entry.seq, now_ms, entry.user, *metadata, publication.priority, publication.body),
-                )
-            )
+            statements.append((_INSERT_MESSAGE, (entry.seq, name, encoded_envelope, entry.disk_body.body_id)))
+        else:
+            statements.append((_INSERT_RECORD, (name, entry.seq, now_ms, encoded_envelope, entry.publication.body)))
     return statements
 
 
@@ -201,20 +195,13 @@ class MessageStore(SqliteFile):
     def load_topology(self) -> Topology:
         execute = self._db.execute
         with self._translate_errors():
-            exchanges = execute("SELECT name, kind, internal, arguments FROM exchange").fetchall()
-            queues = execute("SELECT name, arguments FROM queue").fetchall()
-            bindings = execute("SELECT source, destination, key, to_exchange FROM binding").fetchall()
-        return Topology(
-            tuple(
-                ExchangeSpec(name, kind, bool(internal), _unpack_arguments(packed_arguments))
-                for name, kind, internal, packed_arguments in exchanges
-            ),
-            tuple(QueueSpec(name, _unpack_arguments(packed_arguments)) for name, packed_arguments in queues),
-            tuple(
+            exchanges = [_decode(spec, ExchangeSpec) for (spec,) in execute("SELECT spec FROM exchange")]
+            queues = [_decode(spec, QueueSpec) for (spec,) in execute("SELECT spec FROM queue")]
+            bindings = [
                 Binding(source, destination, key, bool(to_exchange))
-                for source, destination, key, to_exchange in bindings
-            ),
-        )
+                for source, destination, key, to_exchange in execute("SELECT * FROM binding")
+            ]
+        return Topology(tuple(exchanges), tuple(queues), tuple(bindings))
 
     def last_seq(self) -> int:
         with self._translate_errors():
@@ -227,24 +214,24 @@ class MessageStore(SqliteFile):
             delivery_counts = dict(execute("SELECT seq, times FROM delivered"))
             sizes = execute("SELECT number, length(content) FROM body")
             bodies = {body_id: DiskBody(body_id, size, cached=False) for body_id, size in sizes}
-            messages = execute(f"SELECT {_MESSAGE_COLUMNS} FROM message ORDER BY seq").fetchall()
-        for seq, queue, user, arrived_ms, deaths, body_id, exchange, key, *other_columns in messages:
-            if queue in queues:
-                publication = Publication(exchange, key, b"", *other_columns)
+            rows = execute("SELECT seq, queue, envelope, body FROM message ORDER BY seq").fetchall()
+            for seq, queue, encoded_envelope, body_id in rows:
+                if queue not in queues:
+                    continue
+                envelope = _decode(encoded_envelope, _Envelope)
+                age_seconds = max(0, now_ms - envelope.arrived_ms) / 1000
                 body = bodies[body_id]
-                arrived_at = now - max(0, now_ms - arrived_ms) / 1000
-                entry = QueuedMessage(
+                body.ref_count += 1
+                yield QueuedMessage(
                     seq=seq,
                     queue=queues[queue],
-                    publication=publication,
-                    user=user,
-                    arrived_at=arrived_at,
+                    publication=envelope.publication,
+                    user=envelope.user,
+                    arrived_at=now - age_seconds,
                     disk_body=body,
-                    deaths=unpack_deaths(deaths),
+                    deaths=envelope.deaths,
+                    delivery_count=delivery_counts.get(seq, 0),
                 )
-                entry.delivery_count = delivery_counts.get(seq, 0)
-                body.ref_count += 1
-                yield entry
 
     def load_record_sizes(self, stream_name: str) -> Iterator[tuple[int, int, int]]:
         """Yield (offset, time in ms, body size) for each record of a stream, in order. Call before `start`."""
@@ -258,34 +245,48 @@ class MessageStore(SqliteFile):
 
     def read_body(self, body_id: int) -> bytes | None:
         """Return the body with this ID. If it cannot be read now, log the error and return None."""
-        rows = self.query("SELECT content FROM body WHERE number = ?", (body_id,))
-        return rows[0][0] if rows else None
+        body: bytes | None = self._read_value("SELECT content FROM body WHERE number = ?", (body_id,))
+        return body
 
-    def query(self, sql: str, parameters: tuple[object, ...], max_bytes: int = 0) -> list[Any]:
-        """Run a query and return its rows. Errors are logged, not raised.
-
-        If `max_bytes` is set, the last column must be a body, and reading stops once the bodies exceed that size.
-        """
-        rows = []
+    def read_records(self, stream_name: str, start_offset: int, max_records: int) -> list[StreamRecord]:
+        """Return a stream's records, up to `MAX_READ_BYTES`. If one cannot be read now, log the error and stop."""
+        records = []
         size = 0
-        try:
-            cursor = self._read_db.execute(sql, parameters)
-            for row in cursor:
-                rows.append(row)
-                size += len(row[-1]) if max_bytes else 0
-                if size > max_bytes:
+        with self._open_read_cursor() as cursor:
+            cursor.execute(_SELECT_RECORDS, (stream_name, start_offset, max_records))
+            for offset, at_ms, encoded_envelope, body in cursor:
+                envelope = _decode(encoded_envelope, _Envelope)
+                records.append(StreamRecord(offset, at_ms, replace(envelope.publication, body=body), envelope.user))
+                size += len(body)
+                if size > MAX_READ_BYTES:
                     break
-            cursor.close()  # an unfinished read would keep SQLite from resetting its WAL
-        except sqlite3.Error as error:
-            log.error("%s cannot be read (%s); its messages are delayed until it is readable", self._path, error)
-        return rows
+        return records
+
+    def find_offset(self, stream_name: str, start_offset: int, at_ms: int) -> int | None:
+        offset: int | None = self._read_value(_SELECT_OFFSET_BY_TIME, (stream_name, start_offset, at_ms))
+        return offset
+
+    def _read_value(self, sql: str, parameters: tuple[object, ...]) -> Any:
+        with self._open_read_cursor() as cursor:
+            if row := cursor.execute(sql, parameters).fetchone():
+                return row[0]
+        return None
+
+    @contextmanager
+    def _open_read_cursor(self) -> Iterator[sqlite3.Cursor]:
+        """Provide a cursor for the event loop. Its errors are logged, not raised."""
+        # An unfinished read would keep SQLite from resetting its WAL.
+        with closing(self._read_db.cursor()) as cursor:
+            try:
+                yield cursor
+            except sqlite3.Error as error:
+                log.error("%s cannot be read (%s); its messages are delayed until it is readable", self._path, error)
 
     def put_exchange(self, spec: ExchangeSpec) -> None:
-        row = (spec.name, spec.kind, spec.internal, msgpack.packb(spec.arguments))
-        self.write("INSERT OR REPLACE INTO exchange VALUES (?, ?, ?, ?)", row)
+        self.write("INSERT OR REPLACE INTO exchange VALUES (?, ?)", (spec.name, msgspec.msgpack.encode(spec)))
 
-    def put_queue(self, queue: QueueSpec) -> None:
-        self.write("INSERT OR REPLACE INTO queue VALUES (?, ?)", (queue.name, msgpack.packb(queue.arguments)))
+    def put_queue(self, spec: QueueSpec) -> None:
+        self.write("INSERT OR REPLACE INTO queue VALUES (?, ?)", (spec.name, msgspec.msgpack.encode(spec)))
 
     def put_binding(self, binding: Binding) -> None:
         self.write("INSERT OR REPLACE INTO binding VALUES (?, ?, ?, ?)", astuple(binding))
@@ -316,7 +317,9 @@ class MessageStore(SqliteFile):
             on_done: Called after the commit.
         """
         with self._committer as batch:
-            batch.retryable_statements += statements if seq is None else statements + _build_deletes(seq, body_id)
+            batch.retryable_statements += statements
+            if seq is not None:
+                batch.retryable_statements += _build_deletes(seq, body_id)
             batch.callbacks.append(CommitCallback(lambda _: on_done(), retry=True))
 
     def mark_delivered(self, seq: int) -> None:
@@ -324,7 +327,7 @@ class MessageStore(SqliteFile):
             batch.retryable_statements.append((_INCREMENT_DELIVERY_COUNT, (seq,)))
 
     def delete(self, seq: int, body_id: int | None) -> None:
-        """Delete a message. `body` is the ID of its body, or None if other messages still share it."""
+        """Delete a message. `body_id` is the ID of its body, or None if other messages still share it."""
         with self._committer as batch:
             batch.retryable_statements += _build_deletes(seq, body_id)
 
@@ -345,30 +348,10 @@ class DiskStreamStorage:
         """Do nothing, because `MessageStore.append` has already written the record to disk."""
 
     def read(self, start_offset: int, max_records: int) -> list[StreamRecord]:
-        return [
-            StreamRecord(
-                offset,
-                at_ms,
-                Publication(
-                    exchange=exchange,
-                    routing_key=key,
-                    body=body,
-                    message_id=message_id,
-                    kind=kind,
-                    reply_to=reply_to,
-                    expiration_ms=None,
-                    priority=priority,
-                ),
-                user,
-            )
-            for offset, at_ms, user, exchange, key, message_id, kind, reply_to, priority, body in self._store.query(
-                _SELECT_RECORDS, (self._stream_name, start_offset, max_records), MAX_READ_BYTES
-            )
-        ]
+        return self._store.read_records(self._stream_name, start_offset, max_records)
 
     def find_offset(self, start_offset: int, at_ms: int) -> int | None:
-        rows = self._store.query(_SELECT_OFFSET_BY_TIME, (self._stream_name, start_offset, at_ms))
-        return rows[0][0] if rows else None
+        return self._store.find_offset(self._stream_name, start_offset, at_ms)
 
     def truncate_before(self, start_offset: int) -> None:
         self._store.write("DELETE FROM record WHERE log = ? AND number < ?", (self._stream_name, start_offset))
@@ -385,5 +368,9 @@ def _build_deletes(seq: int, body_id: int | None) -> list[Statement]:
     return statements
 
 
-def _unpack_arguments(packed_arguments: bytes) -> tuple[tuple[str, str | int], ...]:
-    return tuple((name, value) for name, value in msgpack.unpackb(packed_arguments))
+def _decode(data: bytes, record_type: type[T]) -> T:
+    """Decode a column. Invalid data raises `sqlite3.DatabaseError`, like any other corruption of the file."""
+    try:
+        return msgspec.msgpack.decode(data, type=record_type)
+    except (msgspec.DecodeError, ValueError, RecursionError) as error:
+        raise sqlite3.DatabaseError(f"invalid record: {error}") from error

@@ -193,7 +193,7 @@ class ConfirmedChannel:
             max(self._last_returned_tag + 1, next(iter(self.unconfirmed_messages), 1)), self._last_delivery_tag + 1
         ):
             message = self.unconfirmed_messages.get(tag)
-            if message is None or message.publication[:2] != destination:
+            if message is None or message.publication.destination != destination:
                 continue
             if message.publication.encoded_properties is not None:
                 # A republished native AMQP message may have no id. Marking too many risks a duplicate, never a loss.

@@ -34,6 +34,7 @@ RETURN = 0x003C0032
 ACK = 0x003C0050
 NACK = 0x003C0078
 
+_FLAGS_BYTES = 2
 _FRAME_PREFIX_STRUCT = struct.Struct(">BHI")
 _CONTENT_HEADER_STRUCT = struct.Struct(">BHIHHQH")
 _ACK_FRAME_STRUCT = struct.Struct(">BHIIQBB")
@@ -296,6 +297,21 @@ def _build_template(
     )
 
 
+def _encode_native_properties(publication: Publication) -> bytes:
+    """Encode the property flags and the properties of a native AMQP message."""
+    if publication.encoded_properties is not None:
+        return publication.encoded_properties
+    properties = dict(publication.native_properties or {})
+    properties["message_id"] = publication.message_id
+    if publication.reply_to:
+        properties["reply_to"] = publication.reply_to
+    if publication.expiration_ms is not None:
+        properties["expiration"] = str(min(publication.expiration_ms, MAX_EXPIRATION_MS))
+    if publication.priority is not None:
+        properties["priority"] = publication.priority
+    return b"".join(BasicProperties(**properties).encode())
+
+
 def encode_publication(
     publication: Publication, channel: int, mandatory: bool, user: str, app_id: str, timestamp: int, frame_max: int
 ) -> bytes:
@@ -313,43 +329,21 @@ def encode_publication(
     Raises:
         ValueError: A property is longer than AMQP allows.
     """
-    (
-        exchange,
-        key,
-        body,
-        message_id,
-        kind,
-        reply_to,
-        expiration_ms,
-        priority,
-        native_properties,
-        _,
-        encoded_properties,
-        _,
-    ) = publication
-    if native_properties is not None:
-        if encoded_properties is None:
-            expiration_text = None if expiration_ms is None else str(min(expiration_ms, MAX_EXPIRATION_MS))
-            overrides = {
-                "message_id": message_id,
-                "reply_to": reply_to or None,
-                "expiration": expiration_text,
-                "priority": priority,
-            }
-            merged_properties = {
-                **native_properties,
-                **{name: value for name, value in overrides.items() if value is not None},
-            }
-            encoded_properties = b"".join(BasicProperties(**merged_properties).encode())
-        flags = int.from_bytes(encoded_properties[:2], "big")
-        properties = encoded_properties[2:]
-        return encode_publish(channel, exchange, key, mandatory) + encode_content(
-            channel, flags, properties, body, frame_max
-        )
+    exchange = publication.exchange
+    key = publication.routing_key
+    body = publication.body
+    if publication.native_properties is not None:
+        encoded = _encode_native_properties(publication)
+        flags = int.from_bytes(encoded[:_FLAGS_BYTES], "big")
+        content = encode_content(channel, flags, encoded[_FLAGS_BYTES:], body, frame_max)
+        return encode_publish(channel, exchange, key, mandatory) + content
+    kind = publication.kind
+    expiration_ms = publication.expiration_ms
+    # Keyword arguments would double the size of the cache key.
     method_frame, flags, prefix, encoded_reply_to, suffix = _build_template(
-        channel, exchange, key, kind, reply_to, priority, mandatory, user, app_id
+        channel, exchange, key, kind, publication.reply_to, publication.priority, mandatory, user, app_id
     )
-    encoded_id = encode_shortstr(message_id)
+    encoded_id = encode_shortstr(publication.message_id)
     expiration = b""
     if expiration_ms is not None:
         flags |= FLAG_EXPIRATION

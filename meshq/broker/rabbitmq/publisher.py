@@ -230,7 +230,9 @@ class Publisher:
             self._write(publication, self._no_confirm_channel_number, mandatory=True)
             assert self._connection is not None
             self._connection.flush()  # the receiver can start while this process reads further calls
-        elif publication[:2] in self._no_confirm_destinations or self._try_skip_confirms(publication[:2]):
+        elif publication.destination in self._no_confirm_destinations or self._try_skip_confirms(
+            publication.destination
+        ):
             self._write(publication, self._no_confirm_channel_number, mandatory=True)
         else:  # Calls bypass the confirm window: the table of pending calls already limits their number.
             self._write_with_confirm(publication, partial(self._on_call_outcome, publication))
@@ -269,14 +271,14 @@ class Publisher:
         if outcome is PublishOutcome.CONFIRMED:
             if len(self._confirmed_at) >= MAX_TRACKED_DESTINATIONS:
                 self._confirmed_at.clear()
-            self._confirmed_at[publication[:2]] = self._clock.monotonic()
+            self._confirmed_at[publication.destination] = self._clock.monotonic()
         elif outcome is PublishOutcome.UNROUTABLE:
             self._on_unroutable(publication.message_id)
         else:  # after a nack, another bound queue or a new leader may have the call
             self._on_unconfirmed(publication.message_id)
 
     def _write_with_confirm(self, publication: Publication, on_done: Callable[[PublishOutcome], None]) -> None:
-        failure_state = self._failing_destinations.get(publication[:2]) if self._failing_destinations else None
+        failure_state = self._failing_destinations.get(publication.destination) if self._failing_destinations else None
         channel = (
             self._shared_channel
             if failure_state is None or failure_state.dedicated_channel is None
@@ -310,9 +312,9 @@ class Publisher:
         if not self._unconfirmed_count:
             self._all_confirmed.set()
         if outcome.is_unknown:
-            self._record_destination_failure(publication[:2], channel)
+            self._record_destination_failure(publication.destination, channel)
         elif self._failing_destinations:
-            self._record_destination_success(publication[:2], channel)
+            self._record_destination_success(publication.destination, channel)
         call_logging_errors(message.on_done, outcome)
 
     def _check_confirms(self) -> None:

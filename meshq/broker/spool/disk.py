@@ -24,7 +24,7 @@ from functools import partial
 from pathlib import Path
 from zlib import crc32
 
-import msgpack
+import msgspec
 
 from meshq.broker.spool.storage import SpoolChanges, SpoolFile, SpoolRow, connect, read_next_row
 from meshq.core.protocol.message import is_valid_message_id
@@ -109,7 +109,11 @@ class DiskSpool:
         if self._closed:
             on_done(SpoolOutcome.FAILED)
             return
-        content = pack_publication(publication)
+        try:
+            content = pack_publication(publication)
+        except UnicodeEncodeError:  # a lone surrogate, which could not be sent to the broker either
+            on_done(SpoolOutcome.FAILED)
+            return
         size = _RECORD_HEADER.size + len(content)
         if self._unsynced_bytes + size > MAX_UNSYNCED_BYTES or not self._file.has_capacity(self._unsynced_bytes + size):
             on_done(SpoolOutcome.FULL)
@@ -319,28 +323,16 @@ def _split_row(content: bytes) -> list[tuple[bytes, int]]:
     return records
 
 
-_packer = msgpack.Packer()
-MAX_SHARED_PACKER_BYTES = 64 * 1024
+_decoder = msgspec.msgpack.Decoder(Publication)
 
 
 def pack_publication(publication: Publication) -> bytes:
-    """Serialise a publication with MessagePack. Not thread-safe, because the packer is shared."""
-    # A new packer is a third slower, but the shared one would retain a buffer as large as the largest message.
-    packer = _packer if len(publication.body) <= MAX_SHARED_PACKER_BYTES else msgpack.Packer()
-    try:
-        packed: bytes = packer.pack(publication)
-    except UnicodeEncodeError:  # a lone surrogate; always allowing for one would be slow
-        packed = msgpack.packb(publication, unicode_errors="surrogatepass")
-    return packed
+    return msgspec.msgpack.encode(publication)
 
 
 def unpack_publication(content: bytes) -> Publication | None:
-    """Deserialise a publication, or return None if it is invalid. Fields from newer versions are ignored."""
+    """Decode a publication, or return None if it is invalid. Fields from newer versions are ignored."""
     try:
-        try:
-            fields = msgpack.unpackb(content)
-        except UnicodeDecodeError:
-            fields = msgpack.unpackb(content, unicode_errors="surrogatepass")
-        return Publication(*fields[: len(Publication._fields)])
-    except (ValueError, TypeError, msgpack.UnpackException, RecursionError, OverflowError):
+        return _decoder.decode(content)
+    except (msgspec.DecodeError, ValueError, RecursionError):
         return None

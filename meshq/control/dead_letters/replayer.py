@@ -10,6 +10,8 @@ from contextlib import asynccontextmanager
 from dataclasses import dataclass
 from typing import Any, NamedTuple
 
+from msgspec.structs import replace
+
 from meshq.control.dead_letters.job_records import DeadLetterJobs
 from meshq.control.dead_letters.replay_plan import KIND_RETURN, ReplayMessage, ReplaySkipped
 from meshq.control.dead_letters.stored_bodies import DeadLetterBodies
@@ -165,7 +167,7 @@ class DeadLetterReplayer:
             reply_to=action.reply_to,
         )
         if action.encoded_properties is not None:
-            publication = publication._replace(native_properties={}, encoded_properties=action.encoded_properties)
+            publication = replace(publication, native_properties={}, encoded_properties=action.encoded_properties)
         try:
             acceptance = await self.publish(publication)
         except ProblemError as error:

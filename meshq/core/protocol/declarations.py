@@ -53,7 +53,7 @@ message.
 """
 UNLIMITED_DELIVERIES = 1_000_000
 
-Arguments = tuple[tuple[str, str | int], ...]
+Arguments = tuple[tuple[str, str | int | bool], ...]
 """The `x-` arguments of a queue or exchange, as a tuple of (name, value) pairs so that they are hashable."""
 
 OVERFLOW_REJECT_PUBLISH = ("x-overflow", "reject-publish")

@@ -333,6 +333,8 @@ class Holder:
 
     async def _publish_confirmed(self, reply_to: str, record: bytes) -> bool:
         """Return whether the record is in the caller's reply queue, or can never get there."""
-        publication = Publication(REPLIES_EXCHANGE, reply_to, record, message_id="", kind="reply")
+        publication = Publication(
+            exchange=REPLIES_EXCHANGE, routing_key=reply_to, body=record, message_id="", kind="reply"
+        )
         outcomes = await self._sender.publisher.publish(publication, _UNTIL_CONFIRMED)
         return outcomes[-1] not in _UNTIL_CONFIRMED.seconds

@@ -69,11 +69,11 @@ class AmqpFormat:
             return None
         routing_key, properties, body = message
         return Publication(
-            destination.exchange,
-            routing_key,
-            body,
-            request.id,
-            "dead",
+            exchange=destination.exchange,
+            routing_key=routing_key,
+            body=body,
+            message_id=request.id,
+            kind="dead",
             native_properties={},
             encoded_properties=properties,
         )

@@ -13,6 +13,8 @@ from collections.abc import Awaitable
 from functools import partial
 from math import inf
 
+from msgspec.structs import replace
+
 from meshq.core.backoff import backoff_seconds
 from meshq.core.delivery import results
 from meshq.core.delivery.decisions import SendToDeadLetters, get_retry_state
@@ -112,13 +114,21 @@ class Settlement:
         exchange = topology.REPLIES_EXCHANGE
         waiting_caller = request.reply_copy_to and message.sender.authorize_reply_to(request.reply_copy_to)
         if waiting_caller and self._publisher.denials.find(exchange, waiting_caller) is None:
-            self._broker.send(self._shrink(Publication(exchange, waiting_caller, result, request.id, "reply")))
+            self._broker.send(
+                self._shrink(
+                    Publication(
+                        exchange=exchange, routing_key=waiting_caller, body=result, message_id=request.id, kind="reply"
+                    )
+                )
+            )
         batches = self._ordered_results if message.source.ordered else self._results
         return batches.submit(message.reply_to, (request.id, result), len(result))
 
     async def _publish_results(self, reply_to: str, batch: list[tuple[str, bytes]]) -> PublishOutcome:
         body = b"".join([result for _, result in batch])
-        reply = Publication(topology.REPLIES_EXCHANGE, reply_to, body, batch[0][0], "result")
+        reply = Publication(
+            exchange=topology.REPLIES_EXCHANGE, routing_key=reply_to, body=body, message_id=batch[0][0], kind="result"
+        )
         if self._spool is None:
             return await self.publish_reply(reply)
         publishing: asyncio.Task[PublishOutcome] = self.tasks.start(self.publish_reply(reply), "publish results")
@@ -369,7 +379,7 @@ class Settlement:
         max_bytes = self._broker.max_message_bytes
         if max_bytes is None or len(publication.body) <= max_bytes:
             return publication
-        return publication._replace(body=shrink_to_fit(publication.body, max_bytes))
+        return replace(publication, body=shrink_to_fit(publication.body, max_bytes))
 
     def _describe_denial(self, exchange: str, routing_key: str) -> str:
         denial = self._publisher.denials.find(exchange, routing_key)

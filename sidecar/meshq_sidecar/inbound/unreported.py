@@ -77,7 +77,13 @@ async def _try_report(
         else:
             result = results.encode_failed_result(request, SendToDeadLetters(letter.reason, letter.detail), served_by)
         await context.settlement.publish_reply(
-            Publication(topology.REPLIES_EXCHANGE, letter.reply_to, result, request.id, "result")
+            Publication(
+                exchange=topology.REPLIES_EXCHANGE,
+                routing_key=letter.reply_to,
+                body=result,
+                message_id=request.id,
+                kind="result",
+            )
         )
         await context.store.update_jobs(callee, caller, {request.id: report})
         return True

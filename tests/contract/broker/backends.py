@@ -8,6 +8,8 @@ from functools import partial
 from pathlib import Path
 from typing import Any, Generic, TypeVar
 
+from msgspec.structs import replace
+
 from meshq.broker.embedded.broker import EmbeddedBroker, EmbeddedHub
 from meshq.broker.rabbitmq.broker import AmqpBroker
 from meshq.core.protocol.declarations import Binding, QueueSpec, Topology
@@ -147,7 +149,10 @@ def queue(name: str, *, limit: int = 50) -> Topology:
 
 def message(name: str, body: bytes = b"hello", message_id: str = "m1", **overrides: Any) -> Publication:
     """Return a publication addressed to the queue `name`."""
-    return Publication(CALLS_EXCHANGE, name, body, message_id, "call")._replace(**overrides)
+    return replace(
+        Publication(exchange=CALLS_EXCHANGE, routing_key=name, body=body, message_id=message_id, kind="call"),
+        **overrides,
+    )
 
 
 async def publish_all(client: Broker, *messages: Publication) -> list[PublishOutcome]:

@@ -328,7 +328,9 @@ async def test_reply_reaches_caller_with_correlation_id(backend: BrokerBackend) 
     responder.subscribe(BILLING, 10, inbox)
     assert caller.send(message(BILLING, message_id="question-1", reply_to=caller.reply_to))
     (request,) = await inbox.wait_for_count(1)
-    reply = Publication(REPLIES_EXCHANGE, request.reply_to, b"42", request.message_id, "reply")
+    reply = Publication(
+        exchange=REPLIES_EXCHANGE, routing_key=request.reply_to, body=b"42", message_id=request.message_id, kind="reply"
+    )
     assert responder.send(reply)
     ((correlation_id, delivery),) = await replies.replies.wait_for_count(1)
     assert (correlation_id, delivery.body, delivery.user_id) == ("question-1", b"42", responder.user)
@@ -341,7 +343,11 @@ async def test_replies_need_no_acknowledgement(backend: BrokerBackend) -> None:
     client.open_reply_queue("orders", "a", replies)
     await eventually(lambda: _has_reply_queue(client))
     for n in range(600):
-        assert client.send(Publication(REPLIES_EXCHANGE, client.reply_to, b"", f"q{n}", "reply"))
+        assert client.send(
+            Publication(
+                exchange=REPLIES_EXCHANGE, routing_key=client.reply_to, body=b"", message_id=f"q{n}", kind="reply"
+            )
+        )
     assert [message_id for message_id, _ in await replies.replies.wait_for_count(600)] == [f"q{n}" for n in range(600)]
 
 
@@ -356,8 +362,14 @@ async def test_reply_queue_is_replaced_after_connection_loss(backend: BrokerBack
     await replies.sends_lost.wait_for_count(1)
     await eventually(lambda: _has_reply_queue(caller))
     assert caller.reply_to != old
-    assert responder.send(Publication(REPLIES_EXCHANGE, old, b"late", "q1", "reply"))
-    assert responder.send(Publication(REPLIES_EXCHANGE, caller.reply_to, b"in time", "q2", "reply"))
+    assert responder.send(
+        Publication(exchange=REPLIES_EXCHANGE, routing_key=old, body=b"late", message_id="q1", kind="reply")
+    )
+    assert responder.send(
+        Publication(
+            exchange=REPLIES_EXCHANGE, routing_key=caller.reply_to, body=b"in time", message_id="q2", kind="reply"
+        )
+    )
     ((correlation_id, _),) = await replies.replies.wait_for_count(1)
     assert correlation_id == "q2"
     assert replies.unroutable.seen == []
@@ -547,7 +559,10 @@ async def test_exchanges_route_by_topic_pattern_fanout_and_alternate_exchange(ba
     for name, inbox in inboxes.items():
         client.subscribe(name, 100, inbox)
     keys = ["a.b.c", "a.c", "a.b.b.c", "c", "a", "b.a.c", "a.b.d"]
-    publications = [Publication("meshq.test", key, key.encode(), f"m{n}", "event") for n, key in enumerate(keys)]
+    publications = [
+        Publication(exchange="meshq.test", routing_key=key, body=key.encode(), message_id=f"m{n}", kind="event")
+        for n, key in enumerate(keys)
+    ]
     outcomes = await publish_all(client, *publications)
     # "a" and "a.b.d" reach the inner exchange, which has no queue for them: nothing falls back from there.
     unroutable = [key for key, outcome in zip(keys, outcomes, strict=True) if outcome is PublishOutcome.UNROUTABLE]

@@ -11,6 +11,7 @@ from functools import partial
 from typing import Any
 
 import pytest
+from msgspec.structs import replace
 
 from meshq.core.protocol import topology
 from meshq.core.protocol.declarations import (
@@ -58,24 +59,43 @@ async def connect(backend: BrokerBackend, *wanted: Topology) -> Broker:
 
 
 def work_message(topic: str, body: bytes, **more: Any) -> Publication:
-    return Publication(CALLS_EXCHANGE, topology.work_routing_key(topic), body, f"m-{body.decode()}", "call")._replace(
-        **more
+    return replace(
+        Publication(
+            exchange=CALLS_EXCHANGE,
+            routing_key=topology.work_routing_key(topic),
+            body=body,
+            message_id=f"m-{body.decode()}",
+            kind="call",
+        ),
+        **more,
     )
 
 
 def event(event_topic: str, body: bytes, key: str = "") -> Publication:
     routing = topology.event_routing_key(event_topic, topology.get_partition(key))
-    return Publication(EVENTS_EXCHANGE, routing, body, f"m-{body.decode()}", "event")
+    return Publication(
+        exchange=EVENTS_EXCHANGE, routing_key=routing, body=body, message_id=f"m-{body.decode()}", kind="event"
+    )
 
 
 def delayed_message(seconds: int, destination: str, body: bytes) -> Publication:
     return Publication(
-        DELAY_EXCHANGE, topology.delay_routing_key(seconds, destination), body, f"m-{body.decode()}", "call"
+        exchange=DELAY_EXCHANGE,
+        routing_key=topology.delay_routing_key(seconds, destination),
+        body=body,
+        message_id=f"m-{body.decode()}",
+        kind="call",
     )
 
 
 def dead_letter(topic: str, body: bytes) -> Publication:
-    return Publication(DEAD_LETTER_EXCHANGE, topology.dead_letter_queue(topic), body, f"m-{body.decode()}", "dead")
+    return Publication(
+        exchange=DEAD_LETTER_EXCHANGE,
+        routing_key=topology.dead_letter_queue(topic),
+        body=body,
+        message_id=f"m-{body.decode()}",
+        kind="dead",
+    )
 
 
 async def publish_confirmed(client: Broker, *publications: Publication) -> None:
@@ -142,7 +162,7 @@ async def test_delayed_messages_arrive_in_order_when_due(backend: BrokerBackend)
     client.subscribe(queue, 10, take)
     sent = dict.fromkeys((3, 0, 2, 1), now())
     await publish_confirmed(
-        client, *(delayed_message(each, queue, b"%d" % each)._replace(reply_to="orders.results") for each in sent)
+        client, *(replace(delayed_message(each, queue, b"%d" % each), reply_to="orders.results") for each in sent)
     )
     found = await inbox.wait_for_count(4)
     assert bodies(found) == [b"0", b"1", b"2", b"3"]
@@ -220,7 +240,15 @@ async def test_expired_request_reply_call_is_not_dead_lettered(backend: BrokerBa
     client = await connect(backend, service_topology(topic, ordered=True))
     destination = call_destination(topic, key)
     await publish_confirmed(
-        client, Publication(destination.exchange, destination.key, b"late", "m1", "call", expiration_ms=50)
+        client,
+        Publication(
+            exchange=destination.exchange,
+            routing_key=destination.key,
+            body=b"late",
+            message_id="m1",
+            kind="call",
+            expiration_ms=50,
+        ),
     )
     await eventually(partial(has_ready_count, client, destination.queue, 0))
     await publish_confirmed(client, dead_letter(topic, b"marker"))

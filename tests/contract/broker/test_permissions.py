@@ -501,8 +501,16 @@ async def test_immediate_and_delayed_messages_carry_the_publishers_user_id(
     await billing.open()
     found = Recorder[Delivery]()
     billing.subscribe("meshq.billing.v1.work", 10, found)
-    straight = Publication(CALLS_EXCHANGE, "billing.v1.work", b"straight", "m1", "call")
-    later = Publication(DELAY_EXCHANGE, delay_routing_key(3, "meshq.billing.v1.work"), b"delayed", "m2", "call")
+    straight = Publication(
+        exchange=CALLS_EXCHANGE, routing_key="billing.v1.work", body=b"straight", message_id="m1", kind="call"
+    )
+    later = Publication(
+        exchange=DELAY_EXCHANGE,
+        routing_key=delay_routing_key(3, "meshq.billing.v1.work"),
+        body=b"delayed",
+        message_id="m2",
+        kind="call",
+    )
     assert await publish_all(orders, straight, later) == [PublishOutcome.CONFIRMED] * 2
     seen = await found.wait_until(lambda seen: {b"straight", b"delayed"} <= {d.body for d in seen})
     assert {d.user_id for d in seen if d.body in (b"straight", b"delayed")} == {declared.users["orders"].user}
@@ -567,13 +575,39 @@ async def test_durable_traffic_works_with_service_permissions_only(
     ):
         orders.subscribe(name, 10, inbox)
     mine = [
-        Publication(CALLS_EXCHANGE, "orders.v1.work", b"work", "m1", "call"),
-        Publication(CALLS_EXCHANGE, "orders.v1.key.3", b"key", "m2", "call"),
-        Publication(REPLIES_EXCHANGE, "orders.results", b"result", "m3", "result"),
-        Publication(DEAD_LETTER_EXCHANGE, "meshq.orders.v1.dead", b"dead", "m4", "dead"),
-        Publication(DELAY_EXCHANGE, delay_routing_key(1, OWN_QUEUE), b"retry", "m5", "retry"),
-        Publication(DELAY_EXCHANGE, delay_routing_key(1, OWN_SUBSCRIPTION_QUEUE), b"event retry", "m6", "retry"),
-        Publication(DELAY_EXCHANGE, delay_routing_key(0, VERSION_QUEUE), b"forwarded", "m7", "retry"),
+        Publication(exchange=CALLS_EXCHANGE, routing_key="orders.v1.work", body=b"work", message_id="m1", kind="call"),
+        Publication(exchange=CALLS_EXCHANGE, routing_key="orders.v1.key.3", body=b"key", message_id="m2", kind="call"),
+        Publication(
+            exchange=REPLIES_EXCHANGE, routing_key="orders.results", body=b"result", message_id="m3", kind="result"
+        ),
+        Publication(
+            exchange=DEAD_LETTER_EXCHANGE,
+            routing_key="meshq.orders.v1.dead",
+            body=b"dead",
+            message_id="m4",
+            kind="dead",
+        ),
+        Publication(
+            exchange=DELAY_EXCHANGE,
+            routing_key=delay_routing_key(1, OWN_QUEUE),
+            body=b"retry",
+            message_id="m5",
+            kind="retry",
+        ),
+        Publication(
+            exchange=DELAY_EXCHANGE,
+            routing_key=delay_routing_key(1, OWN_SUBSCRIPTION_QUEUE),
+            body=b"event retry",
+            message_id="m6",
+            kind="retry",
+        ),
+        Publication(
+            exchange=DELAY_EXCHANGE,
+            routing_key=delay_routing_key(0, VERSION_QUEUE),
+            body=b"forwarded",
+            message_id="m7",
+            kind="retry",
+        ),
     ]
     assert await publish_all(orders, *mine) == [PublishOutcome.CONFIRMED] * len(mine)
     bodies = {publication.body for publication in mine}
@@ -593,11 +627,15 @@ async def test_publishing_recovers_after_the_broker_denies_a_publish(
 ) -> None:
     orders = await clients.connect()
     await orders.declare(service_topology("orders.v1"))
-    refused = Publication(CALLS_EXCHANGE, "ledger.v1.work", b"no", "m1", "call")
+    refused = Publication(
+        exchange=CALLS_EXCHANGE, routing_key="ledger.v1.work", body=b"no", message_id="m1", kind="call"
+    )
     assert await publish_all(orders, refused) in ([PublishOutcome.REJECTED], [PublishOutcome.UNKNOWN])
 
     async def goes_on() -> bool:
-        allowed = Publication(CALLS_EXCHANGE, "orders.v1.work", b"yes", "m2", "call")
+        allowed = Publication(
+            exchange=CALLS_EXCHANGE, routing_key="orders.v1.work", body=b"yes", message_id="m2", kind="call"
+        )
         return await publish_all(orders, allowed) == [PublishOutcome.CONFIRMED]
 
     await eventually(goes_on)

@@ -108,7 +108,11 @@ async def test_shared_topology_is_declared_in_empty_vhost(rabbit: RabbitVhost) -
     assert client.state.error == ""
     assert rabbit.inventory() == to_inventory(shared_topology())
     delayed = Publication(
-        topology.DELAY_EXCHANGE, topology.delay_routing_key(1, "meshq.nobody.v1.work"), b"", "m1", "work"
+        exchange=topology.DELAY_EXCHANGE,
+        routing_key=topology.delay_routing_key(1, "meshq.nobody.v1.work"),
+        body=b"",
+        message_id="m1",
+        kind="work",
     )
     assert await publish_all(client, delayed) == [PublishOutcome.CONFIRMED]
 

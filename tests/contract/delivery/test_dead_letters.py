@@ -48,7 +48,13 @@ def make_dead_letter(number: int, reason: str = "rejected", queue: str = WORK_QU
         hex_id(number), reason, "detail", queue, DEAD_LETTERED_AT_MS + number, "orders/1.0.0/host-a", encode(make_call(number, **fields)),
         422, b"no", 1, "shop",
     )  # fmt: skip
-    return Publication(topology.DEAD_LETTER_EXCHANGE, "meshq.orders.v1.dead", encode(record), record.id, "dead")
+    return Publication(
+        exchange=topology.DEAD_LETTER_EXCHANGE,
+        routing_key="meshq.orders.v1.dead",
+        body=encode(record),
+        message_id=record.id,
+        kind="dead",
+    )
 
 
 async def publish(harness: Harness, *messages: Publication) -> None:
@@ -327,7 +333,13 @@ async def test_delayed_result_for_a_missing_queue_can_be_replayed_once_the_queue
     result, queue = Response("r1", 200, [], b"done", "orders/1.0.0/host-b"), topology.results_queue("checkout")
     await publish(
         harness,
-        Publication(topology.DELAY_EXCHANGE, topology.delay_routing_key(1, queue), encode(result), "r1", "result"),
+        Publication(
+            exchange=topology.DELAY_EXCHANGE,
+            routing_key=topology.delay_routing_key(1, queue),
+            body=encode(result),
+            message_id="r1",
+            kind="result",
+        ),
     )
 
     (details,) = await wait_for_dead_letters(harness, "lost")
@@ -347,7 +359,12 @@ async def test_retries_for_a_deleted_queue_become_replayable_dead_letters_of_the
     def retry(number: int, queue: str) -> Publication:
         body = encode(make_call(number, attempt=2))
         return Publication(
-            topology.DELAY_EXCHANGE, topology.delay_routing_key(1, queue), body, hex_id(number), "retry", "shop.results"
+            exchange=topology.DELAY_EXCHANGE,
+            routing_key=topology.delay_routing_key(1, queue),
+            body=body,
+            message_id=hex_id(number),
+            kind="retry",
+            reply_to="shop.results",
         )
 
     await (await start_orders(harness)).terminate()

@@ -379,7 +379,15 @@ async def test_external_amqp_messages_are_split_between_versions_and_processed_o
 
     for number in range(100):
         await harness.publish_raw(
-            Publication("billing", "a", b"%d" % number, f"m{number}", "", native_properties={}), "operator"
+            Publication(
+                exchange="billing",
+                routing_key="a",
+                body=b"%d" % number,
+                message_id=f"m{number}",
+                kind="",
+                native_properties={},
+            ),
+            "operator",
         )
 
     assert await wait_for_numbers(harness, 100, v1, v2) == list(range(100))

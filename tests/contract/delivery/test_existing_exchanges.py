@@ -45,10 +45,17 @@ async def test_publish_to_a_missing_exchange_does_not_close_the_shared_channel(
     client = await harness.broker_client()
     await client.declare(shared_topology())
     await harness.until(lambda: client.state.can_publish)
-    event = Publication(topology.EVENTS_EXCHANGE, "paid.v1.0", b"", "m1", "event")
+    event = Publication(
+        exchange=topology.EVENTS_EXCHANGE, routing_key="paid.v1.0", body=b"", message_id="m1", kind="event"
+    )
 
     outcomes = await publish_all(
-        client, event, Publication("shop", "order.placed", b"7", "m2", "event", native_properties={}), event
+        client,
+        event,
+        Publication(
+            exchange="shop", routing_key="order.placed", body=b"7", message_id="m2", kind="event", native_properties={}
+        ),
+        event,
     )
 
     assert outcomes == [PublishOutcome.UNROUTABLE, PublishOutcome.UNKNOWN, PublishOutcome.UNROUTABLE]

@@ -436,7 +436,12 @@ async def test_removing_an_orphaned_subscription_does_not_delete_its_external_qu
     await harness.settle()
     await old.kill()
     for queue in ("invoices", RETRY_QUEUE):
-        await harness.publish_raw(Publication("", queue, queue.encode(), "m1", "event", native_properties={}), "shop")
+        await harness.publish_raw(
+            Publication(
+                exchange="", routing_key=queue, body=queue.encode(), message_id="m1", kind="event", native_properties={}
+            ),
+            "shop",
+        )
     new = await start_billing(harness)
 
     await new.api("PUT /v1/subscriptions/paid", json={"event": "paid", "path": "/.meshq/on/paid"})

@@ -78,7 +78,12 @@ async def test_fast_path_needs_the_permission_to_call(harness: Harness) -> None:
     assert (await stock.call(orders_name, "POST /")).error == "denied"
     assert await stock.metric("meshq_fast_path_sent_total") == 1
     body = encode_request(Request("forged", "POST", b"/", [], None, stock_name))
-    await harness.publish_raw(Publication(REPLIES_EXCHANGE, orders.broker.reply_to, body, "forged", "call"), stock_name)
+    await harness.publish_raw(
+        Publication(
+            exchange=REPLIES_EXCHANGE, routing_key=orders.broker.reply_to, body=body, message_id="forged", kind="call"
+        ),
+        stock_name,
+    )
     await harness.until(lambda: orders.metric("meshq_forged_calls_total"))
     assert len(orders.app.requests) == request_count
 

@@ -146,7 +146,14 @@ async def test_late_message_for_a_stopped_version_moves_to_the_current_version_w
 
     for body in (b"undecodable", encode(retry)):
         await harness.publish_raw(
-            Publication(topology.CALLS_EXCHANGE, topology.work_routing_key("orders.v1"), body, "m1", "call"), "x"
+            Publication(
+                exchange=topology.CALLS_EXCHANGE,
+                routing_key=topology.work_routing_key("orders.v1"),
+                body=body,
+                message_id="m1",
+                kind="call",
+            ),
+            "x",
         )
     await asyncio.sleep(3)
 

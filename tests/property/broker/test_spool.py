@@ -120,13 +120,16 @@ async def test_spool_matches_list_model_across_restarts(lives: list[list[tuple[s
 @given(
     st.builds(
         Publication,
-        *(st.text(max_size=20) for _ in range(2)),
-        st.binary(max_size=300),
-        *(st.text(max_size=20) for _ in range(3)),
-        st.none() | st.integers(0, 2**53),
-        st.none() | st.integers(0, 9),
-        st.none() | st.dictionaries(st.text(max_size=9), st.text(max_size=9), max_size=3),
-        st.none() | st.integers(0, 2**53),
+        exchange=st.text(max_size=20),
+        routing_key=st.text(max_size=20),
+        body=st.binary(max_size=300),
+        message_id=st.text(max_size=20),
+        kind=st.text(max_size=20),
+        reply_to=st.text(max_size=20),
+        expiration_ms=st.none() | st.integers(0, 2**53),
+        priority=st.none() | st.integers(0, 9),
+        native_properties=st.none() | st.dictionaries(st.text(max_size=9), st.text(max_size=9), max_size=3),
+        deadline_ms=st.none() | st.integers(0, 2**53),
     )
 )
 def test_publication_round_trips_through_spool_encoding(given_one: Publication) -> None:

@@ -14,6 +14,7 @@ from pathlib import Path
 from typing import Any, NamedTuple, TypeVar
 
 import pytest
+from msgspec.structs import replace
 
 import meshq_sidecar.app
 from meshq import backends
@@ -60,7 +61,7 @@ class NativeDelivery(EmbeddedDelivery):
         super().__init__(entry, holder, body)
         self._native = None
         if entry.publication.native_properties is not None:
-            wire = frames.encode_publication(entry.publication._replace(body=b""), 1, False, "", "", 0, 2**17)
+            wire = frames.encode_publication(replace(entry.publication, body=b""), 1, False, "", "", 0, 2**17)
             header = wire[frames.peek_frame_size(wire, 0) + 7 : -1]
             self._native = AmqpDelivery(None, self.queue, 0, False, header, body, b"", b"")
             self.content_type, self.encoded_properties = self._native.content_type, self._native.encoded_properties

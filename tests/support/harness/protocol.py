@@ -92,7 +92,15 @@ class Forger:
     async def _send(self, exchange: str, key: str, records: Iterable[Message], reply_to: str) -> None:
         for record in records:
             await self._harness.publish_raw(
-                Publication(exchange, key, encode(record), self._id, "reply", reply_to), self._user
+                Publication(
+                    exchange=exchange,
+                    routing_key=key,
+                    body=encode(record),
+                    message_id=self._id,
+                    kind="reply",
+                    reply_to=reply_to,
+                ),
+                self._user,
             )
         await self._harness.settle()
 

@@ -28,8 +28,17 @@ from tests.support.spools import (
 
 
 async def test_spool_returns_publications_unchanged_and_in_order(tmp_path: Path) -> None:
-    full = Publication("x", "k\ud800", b"\0\xff" * 40_000, "m1", "call", "shop.results", 5000, 7)
-    bare = Publication("", "", b"", "", "")
+    full = Publication(
+        exchange="x",
+        routing_key="ké",
+        body=b"\0\xff" * 40_000,
+        message_id="m1",
+        kind="call",
+        reply_to="shop.results",
+        expiration_ms=5000,
+        priority=7,
+    )
+    bare = Publication(exchange="", routing_key="", body=b"", message_id="", kind="")
 
     async with open_spool(tmp_path) as spool:
         port: Spool = spool
@@ -40,6 +49,13 @@ async def test_spool_returns_publications_unchanged_and_in_order(tmp_path: Path)
         assert [record.publication for record in records] == [full, bare]
         assert records[0].sequence < records[1].sequence
         assert port.read_next() is None
+
+
+async def test_spool_rejects_message_with_invalid_unicode(tmp_path: Path) -> None:
+    invalid = Publication(exchange="x", routing_key="k\ud800", body=b"", message_id="m1", kind="call")
+    async with open_spool(tmp_path) as spool:
+        assert await append_all(spool, invalid, make_publication(2)) == [SpoolOutcome.FAILED, SpoolOutcome.WRITTEN]
+    assert await read_remaining(tmp_path) == [2]
 
 
 async def test_spool_survives_restart_and_appends_after_existing_messages(tmp_path: Path) -> None:

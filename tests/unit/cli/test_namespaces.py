@@ -115,7 +115,12 @@ async def test_mesh_wide_deletions_require_a_choice_of_namespaces(harness: Harne
         await declare(harness, service_topology(f"gone_{namespace}.v1"))
         body = encode_request(Request(namespace, "POST", b"/", [], b"", "web"))
         key = topology.delay_routing_key(1, topology.work_queue(f"missing_{namespace}.v1"))
-        await harness.publish_raw(Publication(topology.DELAY_EXCHANGE, key, body, namespace, "call"), "web")
+        await harness.publish_raw(
+            Publication(
+                exchange=topology.DELAY_EXCHANGE, routing_key=key, body=body, message_id=namespace, kind="call"
+            ),
+            "web",
+        )
     await asyncio.sleep(2)
 
     for command in ("gc", "dead drop lost --all"):

@@ -56,7 +56,10 @@ class Servers:
         return self.hub.stats(self.hub.queue_names)
 
     def publish(self, key: str) -> None:
-        self.client.publish(Publication(topology.CALLS_EXCHANGE, key, b"x", "1", "call"), lambda _: None)
+        self.client.publish(
+            Publication(exchange=topology.CALLS_EXCHANGE, routing_key=key, body=b"x", message_id="1", kind="call"),
+            lambda _: None,
+        )
 
     async def orders_state(self) -> InstanceState:
         return (await self.registry.snapshot()).services["orders"].instances[0].state

@@ -276,7 +276,13 @@ def test_native_amqp_message_is_not_sent_once_its_deadline_is_reached(
 ) -> None:
     clock = ManualClock()
     publication = Publication(
-        "", "paid", b"", "m1", "event", native_properties={}, deadline_ms=clock.mesh_ms() + remaining_ms
+        exchange="",
+        routing_key="paid",
+        body=b"",
+        message_id="m1",
+        kind="event",
+        native_properties={},
+        deadline_ms=clock.mesh_ms() + remaining_ms,
     )
 
     sent = with_expiration(publication, clock)

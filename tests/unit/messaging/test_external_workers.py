@@ -43,11 +43,11 @@ async def reply(harness: Harness, caller: Pod, body: bytes) -> None:
     """Reply to the caller's last message."""
     _, properties = await last_sent(harness, caller)
     message = Publication(
-        topology.REPLIES_EXCHANGE,
-        caller.broker.reply_to,
-        body,
-        properties["correlation_id"],
-        "reply",
+        exchange=topology.REPLIES_EXCHANGE,
+        routing_key=caller.broker.reply_to,
+        body=body,
+        message_id=properties["correlation_id"],
+        kind="reply",
         native_properties={},
     )
     await harness.publish_raw(message, "worker")

@@ -352,6 +352,11 @@ async def test_denied_key_counts_for_all_instances_and_the_shared_queue(harness:
 async def test_permission_to_reply_does_not_allow_calls(harness: Harness) -> None:
     _, (orders,) = await start_mesh(harness)
     body = encode_request(Request("forged", "POST", b"/", [], None, "stock"))
-    await harness.publish_raw(Publication(REPLIES_EXCHANGE, orders.broker.reply_to, body, "forged", "call"), "stock")
+    await harness.publish_raw(
+        Publication(
+            exchange=REPLIES_EXCHANGE, routing_key=orders.broker.reply_to, body=body, message_id="forged", kind="call"
+        ),
+        "stock",
+    )
     await harness.settle()
     assert (orders.app.requests, await orders.metric("meshq_forged_calls_total")) == ([], 1)

@@ -6,6 +6,7 @@ from typing import Any
 from unittest.mock import AsyncMock, Mock
 
 import pytest
+from msgspec.structs import replace
 
 from meshq.core.errors import Code
 from meshq.core.names import parse_version
@@ -33,8 +34,14 @@ def sent_requests(pod: Pod) -> list[Request]:
 
 async def publish_reply(harness: Harness, pod: Pod, message: Any, user: str = "orders", **options: Any) -> None:
     """Publish a reply to the caller's reply queue as the broker user `user`."""
-    publication = Publication(topology.REPLIES_EXCHANGE, pod.broker.reply_to, encode(message), message.id, "reply")
-    await harness.publish_raw(publication._replace(**options), user)
+    publication = Publication(
+        exchange=topology.REPLIES_EXCHANGE,
+        routing_key=pod.broker.reply_to,
+        body=encode(message),
+        message_id=message.id,
+        kind="reply",
+    )
+    await harness.publish_raw(replace(publication, **options), user)
     await harness.settle()
 
 

@@ -80,7 +80,14 @@ async def test_embedded_broker_syncs_every_commit(harness: Harness, writes: Writ
         for message_id in ("m1", "m2"):
             outcome: asyncio.Future[PublishOutcome] = asyncio.get_running_loop().create_future()
             broker.publish(
-                Publication(topology.CALLS_EXCHANGE, "orders.v1.work", b"x", message_id, "call"), outcome.set_result
+                Publication(
+                    exchange=topology.CALLS_EXCHANGE,
+                    routing_key="orders.v1.work",
+                    body=b"x",
+                    message_id=message_id,
+                    kind="call",
+                ),
+                outcome.set_result,
             )
             assert await outcome is PublishOutcome.CONFIRMED
             assert_synced(writes)

@@ -252,7 +252,12 @@ async def test_backlog_of_an_external_queue_counts_for_the_service_that_consumes
     orders = await start_orders(harness)
     await orders.api("PUT /v1/subscriptions/invoices", json={"from": {"queue": "invoices"}, "path": "/"})
     await orders.api("POST /v1/self/pause")
-    await harness.publish_raw(Publication("", "invoices", b"x", "1", "invoice", native_properties={}), "legacy")
+    await harness.publish_raw(
+        Publication(
+            exchange="", routing_key="invoices", body=b"x", message_id="1", kind="invoice", native_properties={}
+        ),
+        "legacy",
+    )
 
     assert (await signal(harness))["ready"] == 1
 

@@ -167,7 +167,9 @@ async def test_writers_dead_letter_keeps_all_its_objects(harness: Harness, add_o
 
 async def test_unroutable_message_keeps_all_objects(harness: Harness, add_object: AddObject) -> None:
     await harness.start("shop")
-    await harness.publish_raw(Publication("", "meshq.lost", b"", "m1", "event"), "shop")
+    await harness.publish_raw(
+        Publication(exchange="", routing_key="meshq.lost", body=b"", message_id="m1", kind="event"), "shop"
+    )
 
     await assert_is_kept(add_object("shop/events/paid.v1"))
 
@@ -206,7 +208,9 @@ async def test_event_in_the_queue_of_one_major_version_keeps_objects(harness: Ha
     await asyncio.gather(*(pod.terminate() for pod in pods))
     await harness.start_client("shop")
     (queue,) = (name for name in harness.hub.queue_names if "paid" in name and name.endswith(".v2"))
-    await harness.publish_raw(Publication("", queue, b"", "m1", "event"), "orders")
+    await harness.publish_raw(
+        Publication(exchange="", routing_key=queue, body=b"", message_id="m1", kind="event"), "orders"
+    )
 
     await assert_is_kept(add_object("shop/events/paid.v1"))
 

@@ -422,7 +422,7 @@ async def test_forged_request_cannot_read_or_delete_another_messages_body(harnes
     to_mailer = topology.CALLS_EXCHANGE, topology.work_routing_key("mailer.v1")
     as_event = topology.EVENTS_EXCHANGE, topology.event_routing_key("order.placed.v1")
 
-    for user, destination, request in [
+    for user, (exchange, key), request in [
         ("evil", to_orders, stolen),
         ("evil", to_orders, stolen._replace(caller="evil")),
         ("evil", to_orders, stolen._replace(caller="evil", verified_caller="shop")),
@@ -430,7 +430,12 @@ async def test_forged_request_cannot_read_or_delete_another_messages_body(harnes
         ("mailer", to_mailer, stolen._replace(verified_caller="shop")),
         ("evil", as_event, stolen._replace(caller="evil", event="order.placed.v1")),
     ]:
-        await harness.publish_raw(Publication(*destination, encode_request(request), request.id, "call"), user)
+        await harness.publish_raw(
+            Publication(
+                exchange=exchange, routing_key=key, body=encode_request(request), message_id=request.id, kind="call"
+            ),
+            user,
+        )
 
     assert await reasons(harness) + await reasons(harness, "mailer.v1") == ["body-denied"] * 6
     await harness.cli("dead", "replay", "orders.v1", "--to", "mailer", "--all")
@@ -463,7 +468,14 @@ async def test_forged_result_cannot_read_or_delete_another_messages_body(harness
 
     for key in (decode(shop.broker.published[-1].body)[0].reply_copy_to, topology.results_routing_key("shop")):  # type: ignore[union-attr]
         await harness.publish_raw(
-            Publication(topology.REPLIES_EXCHANGE, key, encode_response(forged), call_id, "result"), "evil"
+            Publication(
+                exchange=topology.REPLIES_EXCHANGE,
+                routing_key=key,
+                body=encode_response(forged),
+                message_id=call_id,
+                kind="result",
+            ),
+            "evil",
         )
 
     assert (await waiting).status == 202

@@ -111,7 +111,12 @@ async def test_service_that_knows_a_jobs_id_can_neither_affect_nor_hide_the_job(
         ("call", job._replace(accepted_ms=None)),
     ):
         message = Publication(
-            "meshq.calls", f"ocr.v1.{queue}", encode(forged), job_id, "call", f"{forged.caller}.results"
+            exchange="meshq.calls",
+            routing_key=f"ocr.v1.{queue}",
+            body=encode(forged),
+            message_id=job_id,
+            kind="call",
+            reply_to=f"{forged.caller}.results",
         )
         await harness.publish_raw(message, "evil")
     await asyncio.sleep(1)

@@ -107,7 +107,14 @@ async def test_event_that_another_namespace_forged_never_reaches_the_app(
     settings = {"MESHQ_SUBSCRIBE": f"settled:payments.settled=/on:{mode}", "MESHQ_LOG_EVENTS": "payments.settled"}
     orders = await start(harness, "orders.shop", **settings)
     event = Request("e1", "POST", b"/", [], b"", caller, accepted_ms=1, event="_shop.payments.settled.v1")
-    publication = Publication(topology.EVENTS_EXCHANGE, f"{event.event}.0", encode(event), event.id, "event", "")
+    publication = Publication(
+        exchange=topology.EVENTS_EXCHANGE,
+        routing_key=f"{event.event}.0",
+        body=encode(event),
+        message_id=event.id,
+        kind="event",
+        reply_to="",
+    )
 
     await harness.publish_raw(publication, "payments_evil")
     await asyncio.sleep(5)
@@ -125,7 +132,12 @@ async def test_dead_letter_that_another_namespace_forged_is_not_replayed(harness
         "m1", "attempts", "", "meshq.orders_shop.v1.work", 1, "orders_shop/1.0.0/a", job, sender="web_shop"
     )
     key = topology.dead_letter_queue("orders_shop.v1")
-    await harness.publish_raw(Publication(topology.DEAD_LETTER_EXCHANGE, key, encode(letter), "m1", "dead"), "web_evil")
+    await harness.publish_raw(
+        Publication(
+            exchange=topology.DEAD_LETTER_EXCHANGE, routing_key=key, body=encode(letter), message_id="m1", kind="dead"
+        ),
+        "web_evil",
+    )
 
     result = await harness.cli("dead", "replay", "orders.shop@1", "--all")
 

@@ -179,7 +179,12 @@ async def test_forged_lookup_reply_does_not_outlast_the_outage(harness: Harness)
         vault = await start_in_outage(harness, "vault")
         (lookup,) = vault.broker.published
         reply = encode_response(Response(lookup.message_id, 200, [], encode_snapshot(forged, 0), "vault/peer"))
-        await harness.publish_raw(Publication(REPLIES_EXCHANGE, lookup.reply_to, reply, "id", "reply"), "vault")
+        await harness.publish_raw(
+            Publication(
+                exchange=REPLIES_EXCHANGE, routing_key=lookup.reply_to, body=reply, message_id="id", kind="reply"
+            ),
+            "vault",
+        )
         await harness.settle()
         assert (await vault.status())["consuming"]
     await asyncio.sleep(10)

@@ -9,6 +9,7 @@ from functools import partial
 from typing import Any
 
 import pytest
+from msgspec.structs import replace
 from opentelemetry.sdk.trace.export import SimpleSpanProcessor
 from opentelemetry.sdk.trace.export.in_memory_span_exporter import InMemorySpanExporter
 
@@ -470,8 +471,8 @@ async def test_third_service_cannot_inject_into_redirect_or_cancel_a_stream(harn
         publication, frame = sent_frames(pod)[-1]
         for frame_type in (FrameType.DATA, FrameType.END, FrameType.ACK, FrameType.RESET):
             forged = b"".join(encode(frame._replace(type=frame_type, sequence=n, payload=b"forged")) for n in range(4))
-            assert attacker.send(publication._replace(body=forged, reply_to="web.intruder.1"))
-            assert attacker.send(publication._replace(body=forged))
+            assert attacker.send(replace(publication, body=forged, reply_to="web.intruder.1"))
+            assert attacker.send(replace(publication, body=forged))
     await harness.settle()
 
     request.respond_raw(chunk(b"second") + LAST_CHUNK)
@@ -568,7 +569,17 @@ async def send_forged_call(harness: Harness, llm: Pod, call_id: str, reply_to: s
     request = Request(call_id, "POST", b"/", [(b"Host", b"llm")], None, reply_to.partition(".")[0], sent_ms=2**50)
     (instance,) = (await harness.registry.snapshot()).services[llm.service].instances
     key, body = fast_path_routing_key("llm.v1", instance.inbox), encode(request._replace(number=1, **fields))
-    await harness.publish_raw(Publication(CALLS_EXCHANGE, key, body, call_id, FAST_PATH_KIND, reply_to), "intruder")
+    await harness.publish_raw(
+        Publication(
+            exchange=CALLS_EXCHANGE,
+            routing_key=key,
+            body=body,
+            message_id=call_id,
+            kind=FAST_PATH_KIND,
+            reply_to=reply_to,
+        ),
+        "intruder",
+    )
 
 
 async def send_forged_frame(harness: Harness, llm: Pod, call_id: str, frame_type: FrameType, **fields: Any) -> None:
@@ -577,7 +588,17 @@ async def send_forged_frame(harness: Harness, llm: Pod, call_id: str, frame_type
     publication, frame = next(sent for sent in sent_frames(llm) if sent[1].id == call_id)
     body = encode(StreamFrame(call_id, frame_type, frame.address, True, **fields))
     key = inbox_routing_key("llm", frame.address.inbox)
-    await harness.publish_raw(Publication(CALLS_EXCHANGE, key, body, "", "reply", publication.routing_key), "intruder")
+    await harness.publish_raw(
+        Publication(
+            exchange=CALLS_EXCHANGE,
+            routing_key=key,
+            body=body,
+            message_id="",
+            kind="reply",
+            reply_to=publication.routing_key,
+        ),
+        "intruder",
+    )
 
 
 @contextmanager
@@ -611,7 +632,12 @@ async def test_reply_about_a_copy_of_a_call_does_not_end_its_upload(harness: Har
     call_id = sent_frames(llm)[0][1].id
 
     reply = encode(ErrorReply(call_id, Code.UNAVAILABLE, "no capacity for a redelivered copy", True, ""))
-    await harness.publish_raw(Publication(REPLIES_EXCHANGE, web.broker.reply_to, reply, call_id, "reply"), "llm")
+    await harness.publish_raw(
+        Publication(
+            exchange=REPLIES_EXCHANGE, routing_key=web.broker.reply_to, body=reply, message_id=call_id, kind="reply"
+        ),
+        "llm",
+    )
     client.writer.write(bytes(100_000))
 
     assert await client.read_status() == 200
@@ -623,7 +649,14 @@ async def test_request_cannot_be_smuggled_in_the_payload_of_an_upload(harness: H
     record = encode(Request("m1", "GET", b"/", [], None, "intruder", sent_ms=1, streamed_body=StreamedBody(0)))
     record = record[:5] + len(smuggled).to_bytes(4) + record[9:] + smuggled
 
-    publication = Publication(CALLS_EXCHANGE, "llm.v1.call", record, "m1", "call", "intruder.a.1")
+    publication = Publication(
+        exchange=CALLS_EXCHANGE,
+        routing_key="llm.v1.call",
+        body=record,
+        message_id="m1",
+        kind="call",
+        reply_to="intruder.a.1",
+    )
     await harness.publish_raw(publication, "intruder")
     await asyncio.sleep(1)
 

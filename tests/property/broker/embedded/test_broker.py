@@ -180,7 +180,9 @@ def test_embedded_queue_matches_reference_model_for_any_sequence_of_operations(
         at = number % len(holders) if holders else None
         if action in ("put", "put briefly"):
             brief = number * 100 if action == "put briefly" else None
-            publication = Publication("", "q", b"", str(seq), "call", expiration_ms=brief)
+            publication = Publication(
+                exchange="", routing_key="q", body=b"", message_id=str(seq), kind="call", expiration_ms=brief
+            )
             queue.put(QueuedMessage(seq, queue, publication, "", hooks.time), hooks.time)
             model.waiting.append(seq)
             if brief is not None:
@@ -253,7 +255,7 @@ def test_stream_consumers_receive_all_records_in_order_from_their_offset(steps: 
     for action, number in steps:
         at = number % len(holders) if holders else None
         if action == "put":
-            publication = Publication("", "l", b"%d" % written, "m", "event")
+            publication = Publication(exchange="", routing_key="l", body=b"%d" % written, message_id="m", kind="event")
             assert log.reserve_offset() == written
             log.put(QueuedMessage(written, log, publication, "", 0.0), 0.0)
             written += 1
@@ -324,7 +326,10 @@ async def test_delayed_messages_arrive_exactly_once_when_due(steps: list[tuple[s
         if action == "publish":
             key = topology.delay_routing_key(int(amount), DESTINATION)
             outcomes: list[PublishOutcome] = []
-            broker.publish(Publication(DELAY_EXCHANGE, key, b"", str(len(due)), "call"), outcomes.append)
+            broker.publish(
+                Publication(exchange=DELAY_EXCHANGE, routing_key=key, body=b"", message_id=str(len(due)), kind="call"),
+                outcomes.append,
+            )
             assert outcomes == [PublishOutcome.CONFIRMED]
             due.append(clock.monotonic() + amount)
         else:

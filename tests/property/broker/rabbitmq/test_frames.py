@@ -7,6 +7,7 @@ import pika.frame
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st
+from msgspec.structs import replace
 from pika.spec import Basic, BasicProperties
 
 from meshq.broker.rabbitmq import frames
@@ -35,15 +36,15 @@ def encode_with_pika(channel: int, method: Any, properties: BasicProperties, bod
 
 publications = st.builds(
     Publication,
-    short_strings,
-    short_strings,
-    bodies | boundary_bodies,
-    short_strings,
-    st.sampled_from(["call", "reply", "dead"]),
-    short_strings,
-    st.none() | st.integers(0, 2**40),
-    st.none() | st.integers(0, 255),
-    st.none(),
+    exchange=short_strings,
+    routing_key=short_strings,
+    body=bodies | boundary_bodies,
+    message_id=short_strings,
+    kind=st.sampled_from(["call", "reply", "dead"]),
+    reply_to=short_strings,
+    expiration_ms=st.none() | st.integers(0, 2**40),
+    priority=st.none() | st.integers(0, 255),
+    native_properties=st.none(),
     encoded_properties=st.none(),
 )
 
@@ -53,7 +54,7 @@ def test_native_amqp_message_encoding_matches_pika(
     publication: Publication, channel: int, plain: dict[str, Any]
 ) -> None:
     ours = encode_publication(
-        publication._replace(native_properties=plain), channel, True, "orders", "orders-1", 17, 4096
+        replace(publication, native_properties=plain), channel, True, "orders", "orders-1", 17, 4096
     )
     method = Basic.Publish(exchange=publication.exchange, routing_key=publication.routing_key, mandatory=True)
     expiration_ms = publication.expiration_ms

@@ -15,6 +15,8 @@ from collections.abc import Sequence
 from functools import partial
 from pathlib import Path
 
+from msgspec.structs import replace
+
 from meshq.broker.embedded.broker import EmbeddedBroker, EmbeddedHub
 from meshq.core.protocol import topology
 from meshq.core.protocol.declarations import Binding, Topology
@@ -45,7 +47,7 @@ async def publish(broker: EmbeddedBroker, delays: Sequence[int] = ()) -> None:
         publication = message(NAME, body, f"m{number}")
         if delays:
             key = topology.delay_routing_key(delays[number % len(delays)], NAME)
-            publication = publication._replace(exchange=topology.DELAY_EXCHANGE, routing_key=key)
+            publication = replace(publication, exchange=topology.DELAY_EXCHANGE, routing_key=key)
         broker.publish(publication, lambda outcome, n=number: done(outcome, n))  # type: ignore[misc]
         number += 1
 

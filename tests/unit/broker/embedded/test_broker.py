@@ -7,6 +7,7 @@ from functools import partial
 from pathlib import Path
 
 import pytest
+from msgspec.structs import replace
 
 from meshq.broker.embedded.broker import EmbeddedBroker, EmbeddedHub
 from meshq.broker.embedded.delivery import MESSAGE_OVERHEAD_BYTES
@@ -133,8 +134,8 @@ async def test_exclusive_queue_and_its_messages_are_deleted_when_its_owner_disco
         await owner.declare(mine)
         inbox = Recorder[Delivery]()
         owner.subscribe("mine", 1, inbox)
-        other.send(Publication("", "mine", b"", "m1", "event"))
-        other.send(Publication("", "mine", b"", "m2", "event"))
+        other.send(Publication(exchange="", routing_key="mine", body=b"", message_id="m1", kind="event"))
+        other.send(Publication(exchange="", routing_key="mine", body=b"", message_id="m2", kind="event"))
         (held,) = await inbox.wait_for_count(1)
         assert not other.send(message(NAME))
         elsewhere = Recorder[Delivery]()
@@ -207,12 +208,14 @@ async def test_consumers_are_not_called_from_within_send_or_publish() -> None:
 async def test_publish_to_internal_or_missing_exchange_is_rejected() -> None:
     async with open_hub() as (hub, _):
         broker = await connect_client(hub)
-        inside = Publication(topology.RETURN_EXCHANGE, NAME, b"", "m1", "call")
-        nowhere = Publication("meshq.unknown", NAME, b"", "m1", "call")
+        inside = Publication(
+            exchange=topology.RETURN_EXCHANGE, routing_key=NAME, body=b"", message_id="m1", kind="call"
+        )
+        nowhere = Publication(exchange="meshq.unknown", routing_key=NAME, body=b"", message_id="m1", kind="call")
         assert await publish_all(broker, inside, nowhere) == [PublishOutcome.REJECTED] * 2
         assert not broker.send(inside)
-        default = Publication("", "later", b"", "m1", "call")
-        assert await publish_all(broker, default, default._replace(routing_key=NAME)) == [
+        default = Publication(exchange="", routing_key="later", body=b"", message_id="m1", kind="call")
+        assert await publish_all(broker, default, replace(default, routing_key=NAME)) == [
             PublishOutcome.UNROUTABLE,
             PublishOutcome.CONFIRMED,
         ]
@@ -228,7 +231,14 @@ async def test_shared_topology_exists_at_startup() -> None:
         assert [s.queue for s in await broker.stats(names)] == names
         five_seconds = ".".join("00000000000000000101")
         outcomes = await publish_all(
-            broker, Publication(topology.DELAY_EXCHANGE, f"{five_seconds}.{NAME}", b"", "m1", "call")
+            broker,
+            Publication(
+                exchange=topology.DELAY_EXCHANGE,
+                routing_key=f"{five_seconds}.{NAME}",
+                body=b"",
+                message_id="m1",
+                kind="call",
+            ),
         )
         assert outcomes == [PublishOutcome.CONFIRMED]
         assert [s.ready for s in await broker.stats(["meshq.delay.2", "meshq.delay.0"])] == [1, 0]
@@ -256,7 +266,11 @@ async def test_unroutable_reply_is_not_reported_to_sender() -> None:
         broker = await connect_client(hub)
         replies = RecordingReplyHandler()
         broker.open_reply_queue("orders", "a", replies)
-        assert broker.send(Publication(topology.REPLIES_EXCHANGE, "orders.b.1", b"", "late", "reply"))
+        assert broker.send(
+            Publication(
+                exchange=topology.REPLIES_EXCHANGE, routing_key="orders.b.1", body=b"", message_id="late", kind="reply"
+            )
+        )
         assert broker.send(message("nowhere", message_id="lost"))
         assert await replies.unroutable.wait_for_count(1) == ["lost"]
 

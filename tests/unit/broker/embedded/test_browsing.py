@@ -71,7 +71,9 @@ async def test_browse_returns_nothing_from_exclusive_queue_of_another_connection
             await other.browse(NAME, 1)
         await other.open()
         await harness.broker.declare(Topology(queues=(QueueSpec("mine", (), durable=False, exclusive=True),)))
-        assert harness.broker.send(Publication("", "mine", b"", "m1", "event"))
+        assert harness.broker.send(
+            Publication(exchange="", routing_key="mine", body=b"", message_id="m1", kind="event")
+        )
         assert (await other.browse("mine", 1)).deliveries == []
         assert len((await harness.broker.browse("mine", 1)).deliveries) == 1
         assert (await harness.broker.browse(NAME, 0)).deliveries == []
@@ -139,7 +141,13 @@ async def test_queue_deleted_by_undeclare_stays_deleted_after_restart(tmp_path: 
             topology.dead_letter_queue("orders.v1"), topology.work_queue("orders.v1")
         ) == [0, 0]
         await harness.publish_confirmed(
-            Publication(CALLS_EXCHANGE, topology.work_routing_key("orders.v1"), b"", "m1", "call")
+            Publication(
+                exchange=CALLS_EXCHANGE,
+                routing_key=topology.work_routing_key("orders.v1"),
+                body=b"",
+                message_id="m1",
+                kind="call",
+            )
         )
 
 

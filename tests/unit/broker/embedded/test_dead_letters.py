@@ -7,8 +7,9 @@ from pathlib import Path
 from typing import Any
 
 import pytest
+from msgspec.structs import replace
 
-from meshq.broker.embedded.delivery import DeathRecord, build_x_death_header, pack_deaths, record_death, unpack_deaths
+from meshq.broker.embedded.delivery import DeathRecord, build_x_death_header, record_death
 from meshq.broker.embedded.storage import MessageStore
 from meshq.core.protocol import topology
 from meshq.core.protocol.declarations import (
@@ -42,11 +43,29 @@ def file(request: pytest.FixtureRequest, tmp_path: Path) -> Path | None:
 
 
 def delayed(seconds: int, body: bytes, **more: Any) -> Publication:
-    return Publication(DELAY_EXCHANGE, topology.delay_routing_key(seconds, WORK), body, "m1", "call")._replace(**more)
+    return replace(
+        Publication(
+            exchange=DELAY_EXCHANGE,
+            routing_key=topology.delay_routing_key(seconds, WORK),
+            body=body,
+            message_id="m1",
+            kind="call",
+        ),
+        **more,
+    )
 
 
 def work(body: bytes, **more: Any) -> Publication:
-    return Publication(CALLS_EXCHANGE, topology.work_routing_key(TOPIC), body, "m1", "call")._replace(**more)
+    return replace(
+        Publication(
+            exchange=CALLS_EXCHANGE,
+            routing_key=topology.work_routing_key(TOPIC),
+            body=body,
+            message_id="m1",
+            kind="call",
+        ),
+        **more,
+    )
 
 
 async def test_delayed_message_is_delivered_exactly_when_due(file: Path | None) -> None:
@@ -98,13 +117,22 @@ async def test_high_priority_delayed_message_does_not_block_due_message(file: Pa
 
 
 def test_repeated_dead_lettering_from_same_queue_increments_x_death_count() -> None:
-    first = DeathRecord("work", "expired", CALLS_EXCHANGE, "orders.v1.work", START_MS, 500)
-    other = DeathRecord("delay", "expired", DELAY_EXCHANGE, "1.work", START_MS + 1000, None)
+    first = DeathRecord(
+        queue="work", reason="expired", exchange=CALLS_EXCHANGE, key="orders.v1.work", at_ms=START_MS, expiration_ms=500
+    )
+    other = DeathRecord(
+        queue="delay",
+        reason="expired",
+        exchange=DELAY_EXCHANGE,
+        key="1.work",
+        at_ms=START_MS + 1000,
+        expiration_ms=None,
+    )
     assert record_death(record_death((), first), other) == (other, first)
-    again = record_death((other, first), first._replace(at_ms=START_MS + 2000))
-    assert again == (first._replace(death_count=2), other), "the latest first, with the time of the first"
-    assert record_death(again, first._replace(reason="delivery_limit"))[0].death_count == 1
-    shown = build_x_death_header(unpack_deaths(pack_deaths(again)))
+    again = record_death((other, first), replace(first, at_ms=START_MS + 2000))
+    assert again == (replace(first, death_count=2), other), "the latest first, with the time of the first"
+    assert record_death(again, replace(first, reason="delivery_limit"))[0].death_count == 1
+    shown = build_x_death_header(again)
     assert [(death["queue"], death["count"]) for death in shown] == [("work", 2), ("delay", 1)]
     assert shown[0] == {
         "count": 2,
@@ -131,7 +159,10 @@ async def test_unroutable_at_least_once_dead_letter_is_kept_until_its_target_que
 
     async def first(harness: HubHarness) -> None:
         await harness.publish_confirmed(
-            *(Publication("", name, name.encode(), "m1", "call") for name in ("kept", "dropped", "plain"))
+            *(
+                Publication(exchange="", routing_key=name, body=name.encode(), message_id="m1", kind="call")
+                for name in ("kept", "dropped", "plain")
+            )
         )
         await harness.advance_time(1)
         assert await harness.get_ready_counts("kept", "dropped", "plain") == [0, 0, 0]
@@ -177,7 +208,9 @@ async def test_delivery_count_survives_restarts(tmp_path: Path) -> None:
 
     async with open_hub(path) as harness:
         await harness.broker.declare(with_dead_letter_routing_key(limited))
-        await harness.publish_confirmed(Publication("", "work", b"poison", "m1", "call"))
+        await harness.publish_confirmed(
+            Publication(exchange="", routing_key="work", body=b"poison", message_id="m1", kind="call")
+        )
         await consume_without_ack(harness)
     async with open_hub(path) as harness:
         await consume_without_ack(harness)
@@ -199,7 +232,9 @@ def with_dead_letter_routing_key(limited: Topology) -> Topology:
 async def test_message_over_delivery_limit_is_dropped_if_queue_has_no_dead_letter_exchange(file: Path | None) -> None:
     limit = (("x-queue-type", "quorum"), ("x-delivery-limit", 3))
     async with open_hub(file, Topology(queues=(QueueSpec("work", limit),))) as harness:
-        await harness.publish_confirmed(Publication("", "work", b"poison", "m1", "call"))
+        await harness.publish_confirmed(
+            Publication(exchange="", routing_key="work", body=b"poison", message_id="m1", kind="call")
+        )
         tries = Recorder[int | None]()
 
         def requeue(delivery: Delivery) -> None:
@@ -250,12 +285,18 @@ def subscriptions(number: int) -> Iterator[Topology]:
 
 async def test_event_routed_to_many_queues_has_its_body_stored_only_once(tmp_path: Path) -> None:
     path = tmp_path / "broker.db"
-    event = Publication(topology.EVENTS_EXCHANGE, "payments.settled.v1.0", b"the body", "m1", "event")
+    event = Publication(
+        exchange=topology.EVENTS_EXCHANGE,
+        routing_key="payments.settled.v1.0",
+        body=b"the body",
+        message_id="m1",
+        kind="event",
+    )
 
     async with open_hub(path, *subscriptions(5)) as harness:
         await harness.publish_confirmed(event)
         later = topology.delay_routing_key(2, topology.delayed_event_destination("payments.settled.v1.0"))
-        await harness.publish_confirmed(event._replace(exchange=DELAY_EXCHANGE, routing_key=later))
+        await harness.publish_confirmed(replace(event, exchange=DELAY_EXCHANGE, routing_key=later))
         await harness.advance_time(2)
     assert count_rows(path, "message", "body") == [10, 2]
     async with open_hub(path) as harness:
@@ -302,7 +343,12 @@ async def test_uncached_bodies_are_read_from_disk(tmp_path: Path) -> None:
         assert bodies(await harness.consume_with_ack(WORK).wait_for_count(6)) == large
         # Route through a delay level to a durable queue, a transient queue and a stream.
         later = topology.delay_routing_key(1, topology.delayed_event_destination(topology.event_routing_key(topic)))
-        await harness.publish_confirmed(*(Publication(DELAY_EXCHANGE, later, body, "m1", "event") for body in large))
+        await harness.publish_confirmed(
+            *(
+                Publication(exchange=DELAY_EXCHANGE, routing_key=later, body=body, message_id="m1", kind="event")
+                for body in large
+            )
+        )
         await harness.advance_time(1)
         for queue in (
             topology.subscription_queue("taker0", "settled", topic),

@@ -11,6 +11,7 @@ from contextlib import asynccontextmanager, contextmanager
 from pathlib import Path
 
 import pytest
+from msgspec.structs import replace
 
 from meshq.broker.embedded.broker import EmbeddedBroker, EmbeddedHub
 from meshq.core.protocol import topology
@@ -171,7 +172,7 @@ async def test_transient_messages_and_exclusive_queues_do_not_survive_restart(tm
         mine = Topology(queues=(QueueSpec("mine", (), durable=False, exclusive=True),))
         await broker.declare(queue(NAME) + mine)
         assert broker.send(message(NAME, b"a waited call"))
-        to_mine = message(NAME)._replace(exchange="", routing_key="mine")
+        to_mine = replace(message(NAME), exchange="", routing_key="mine")
         assert await publish_all(broker, message(NAME, b"durable"), to_mine) == [PublishOutcome.CONFIRMED] * 2
     async with open_broker(path) as broker:
         assert await broker.stats(["mine"]) == []

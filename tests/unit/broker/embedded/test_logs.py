@@ -30,7 +30,13 @@ def file(request: pytest.FixtureRequest, tmp_path: Path) -> Path | None:
 
 
 def event(body: bytes) -> Publication:
-    return Publication(EVENTS_EXCHANGE, topology.event_routing_key(TOPIC), body, "m1", "event")
+    return Publication(
+        exchange=EVENTS_EXCHANGE,
+        routing_key=topology.event_routing_key(TOPIC),
+        body=body,
+        message_id="m1",
+        kind="event",
+    )
 
 
 def stream_topology(**arguments: int | str) -> Topology:

@@ -76,7 +76,10 @@ class ConnectedPublisher:
         self._outcome_added = asyncio.Event()
 
     def publish(self, key: str, body: bytes = b"x") -> None:
-        self.publisher.publish(Publication(CALLS_EXCHANGE, key, body, key, "call"), partial(self.record_outcome, key))
+        self.publisher.publish(
+            Publication(exchange=CALLS_EXCHANGE, routing_key=key, body=body, message_id=key, kind="call"),
+            partial(self.record_outcome, key),
+        )
 
     def record_outcome(self, key: str, outcome: PublishOutcome) -> None:
         self.outcomes.append((key, outcome))
@@ -207,7 +210,10 @@ async def test_returned_message_is_identified_by_destination_when_messages_share
             (REPLIES_EXCHANGE, "shop.results"),
             (REPLIES_EXCHANGE, "shop.results"),
         ):
-            harness.publisher.publish(Publication(exchange, key, b"x", "m1", "x"), partial(harness.record_outcome, key))
+            harness.publisher.publish(
+                Publication(exchange=exchange, routing_key=key, body=b"x", message_id="m1", kind="x"),
+                partial(harness.record_outcome, key),
+            )
         await harness.broker.wait_for_publishes(3)
         for _ in range(2):
             harness.broker.return_message(CONFIRM_CHANNEL, "m1", REPLIES_EXCHANGE, "shop.results")
@@ -222,7 +228,9 @@ async def test_failing_confirm_callback_does_not_affect_others() -> None:
         def fail(_: PublishOutcome) -> None:
             raise RuntimeError("a caller's own fault")
 
-        harness.publisher.publish(Publication(CALLS_EXCHANGE, "a", b"", "a", "call"), fail)
+        harness.publisher.publish(
+            Publication(exchange=CALLS_EXCHANGE, routing_key="a", body=b"", message_id="a", kind="call"), fail
+        )
         harness.publish("b")
         await harness.broker.wait_for_publishes(2)
         harness.broker.send_method(CONFIRM_CHANNEL, spec.Basic.Ack(2, True))
@@ -259,7 +267,9 @@ async def test_blocked_publisher_rejects_new_messages_and_keeps_unconfirmed_ones
         assert not harness.publisher.can_publish
         harness.publish("meanwhile")
         assert harness.outcomes == [("meanwhile", PublishOutcome.UNAVAILABLE)]
-        assert not harness.publisher.send(Publication(CALLS_EXCHANGE, "call", b"", "c", "call"))
+        assert not harness.publisher.send(
+            Publication(exchange=CALLS_EXCHANGE, routing_key="call", body=b"", message_id="c", kind="call")
+        )
         harness.clock.now += 600
         harness.publisher._check_confirms()  # the connection is blocked, so confirms must not time out
         harness.publisher.blocked = False
@@ -273,7 +283,14 @@ async def test_blocked_publisher_rejects_new_messages_and_keeps_unconfirmed_ones
 
 async def test_late_confirm_is_reported_on_request() -> None:
     async with connect_publisher() as harness:
-        copy = Publication(CALLS_EXCHANGE, "work", b"", "a", "event", reports_late_confirm=True)
+        copy = Publication(
+            exchange=CALLS_EXCHANGE,
+            routing_key="work",
+            body=b"",
+            message_id="a",
+            kind="event",
+            reports_late_confirm=True,
+        )
         harness.publisher.publish(copy, lambda outcome: harness.outcomes.append(("a", outcome)))
         harness.publish("b")
         await harness.broker.wait_for_publishes(2)
@@ -341,9 +358,12 @@ async def test_publisher_stops_writing_once_broker_closes_channel(closed: int) -
     """This includes callbacks triggered by the same read. A write would make the broker close the connection."""
     async with connect_publisher() as harness:
         sent: list[bool] = []
-        reply = Publication(REPLIES_EXCHANGE, "shop.results", b"x", "r", "reply")
+        reply = Publication(
+            exchange=REPLIES_EXCHANGE, routing_key="shop.results", body=b"x", message_id="r", kind="reply"
+        )
         harness.publisher.publish(
-            Publication(CALLS_EXCHANGE, "a", b"x", "a", "call"), lambda _: sent.append(harness.publisher.send(reply))
+            Publication(exchange=CALLS_EXCHANGE, routing_key="a", body=b"x", message_id="a", kind="call"),
+            lambda _: sent.append(harness.publisher.send(reply)),
         )
         await harness.broker.wait_for_publishes(1)
         frames = [(closed, spec.Channel.Close(403, "ACCESS_REFUSED", 60, 40)), (CONFIRM_CHANNEL, spec.Basic.Ack(1))]
@@ -409,13 +429,23 @@ async def test_channel_reopening_backs_off_when_broker_keeps_nacking_a_destinati
 
 
 def call(key: str, expiration_ms: int | None = None) -> Publication:
-    return Publication(CALLS_EXCHANGE, key, b"x", key, "call", "shop.a.1", expiration_ms)
+    return Publication(
+        exchange=CALLS_EXCHANGE,
+        routing_key=key,
+        body=b"x",
+        message_id=key,
+        kind="call",
+        reply_to="shop.a.1",
+        expiration_ms=expiration_ms,
+    )
 
 
 async def test_calls_on_new_connection_use_confirms_and_a_nack_is_reported() -> None:
     async with connect_publisher() as harness:
         assert harness.publisher.send(call("a"))
-        assert harness.publisher.send(Publication("meshq.replies", "r", b"x", "r", "reply"))
+        assert harness.publisher.send(
+            Publication(exchange="meshq.replies", routing_key="r", body=b"x", message_id="r", kind="reply")
+        )
         assert harness.publisher.send(call("b"))
         published = await harness.broker.wait_for_publishes(3)
         assert published == [(CONFIRM_CHANNEL, "a"), (NO_CONFIRM_CHANNEL, "r"), (CONFIRM_CHANNEL, "b")]
@@ -505,7 +535,9 @@ async def test_missing_external_exchange_does_not_close_mesh_channels() -> None:
         running = asyncio.ensure_future(
             external.run(harness.connection, lambda: None, lambda lost: refused.append(lost.code))
         )
-        placed = Publication("shop", "placed", b"x", "m1", "event", native_properties={})
+        placed = Publication(
+            exchange="shop", routing_key="placed", body=b"x", message_id="m1", kind="event", native_properties={}
+        )
         harness.publish("a")
         await harness.broker.wait_for_publishes(1)
         assert harness.broker.opened_channels == [NO_CONFIRM_CHANNEL, CONFIRM_CHANNEL], (
@@ -537,7 +569,9 @@ async def test_message_waiting_for_external_exchange_channel_fails_when_connecti
             Publisher("orders", "orders-1", harness.clock, harness.unroutable.append, harness.unconfirmed.append)
         )
         external.publish(
-            Publication("shop", "placed", b"x", "m1", "event", native_properties={}),
+            Publication(
+                exchange="shop", routing_key="placed", body=b"x", message_id="m1", kind="event", native_properties={}
+            ),
             partial(harness.record_outcome, "early"),
         )
         assert harness.outcomes == []

@@ -73,7 +73,13 @@ async def open_manager(publish: Callable[[], Acceptance | Problem]) -> AsyncIter
         )
         queue = topology.dead_letter_queue(ORDERS)
         client.publish(
-            Publication(topology.DEAD_LETTER_EXCHANGE, queue, encode_dead_letter(record), "x", "dead"),
+            Publication(
+                exchange=topology.DEAD_LETTER_EXCHANGE,
+                routing_key=queue,
+                body=encode_dead_letter(record),
+                message_id="x",
+                kind="dead",
+            ),
             lambda _: None,
         )
     try:

@@ -178,7 +178,14 @@ async def test_denied_caller_cannot_occupy_the_app_by_ignoring_claims(harness: H
     orders.app.respond_with()
     for number in range(1, 41):
         body = encode(Request(f"m{number}", "GET", b"/", [], None, "mallory", number=number))
-        publication = Publication(CALLS_EXCHANGE, "orders.v1.call", body, "m", "call", f"mallory.a.{number}")
+        publication = Publication(
+            exchange=CALLS_EXCHANGE,
+            routing_key="orders.v1.call",
+            body=body,
+            message_id="m",
+            kind="call",
+            reply_to=f"mallory.a.{number}",
+        )
         await harness.publish_raw(publication, "mallory")
 
     assert (await shop.call("orders", headers={"Meshq-Timeout": "1s"})).status == 200
@@ -191,7 +198,15 @@ async def test_calls_whose_reply_queue_is_on_a_lost_node_do_not_block_the_queue(
         for number in range(1, 201):
             body = encode(Request(f"m{number}", "GET", b"/", [], None, "web", number=number))
             await harness.publish_raw(
-                Publication(CALLS_EXCHANGE, "orders.v1.call", body, "m", "call", "web.a.1"), "web"
+                Publication(
+                    exchange=CALLS_EXCHANGE,
+                    routing_key="orders.v1.call",
+                    body=body,
+                    message_id="m",
+                    kind="call",
+                    reply_to="web.a.1",
+                ),
+                "web",
             )
 
         assert (await shop.call("orders", headers={"Meshq-Timeout": "3s"})).status == 200

@@ -54,7 +54,15 @@ async def test_cause_reaches_no_kind_of_caller(harness: Harness) -> None:
             assert (await shop.call("ocr", "POST /", headers={"Idempotency-Key": str(status)})).status == status
         waiting = {"Prefer": "respond-async, wait=10", "Meshq-Callback": "/done"}
         assert (await shop.call("ocr", "POST /", headers=waiting)).status == status
-        native = Publication("", "pages", b"raw", f"m{status}", "", "replies", native_properties={})
+        native = Publication(
+            exchange="",
+            routing_key="pages",
+            body=b"raw",
+            message_id=f"m{status}",
+            kind="",
+            reply_to="replies",
+            native_properties={},
+        )
         await harness.publish_raw(native, "legacy")
         await harness.settle()
 

@@ -9,6 +9,7 @@ from pathlib import Path
 from typing import Any
 
 import pytest
+from msgspec.structs import replace
 
 from meshq.core.protocol import topology
 from meshq.core.protocol.declarations import DELIVERY_LIMIT
@@ -33,8 +34,15 @@ async def send_many(checkout: Pod, count: int, **options: Any) -> list[str]:
 
 
 async def publish(harness: Harness, body: bytes, user: str = "checkout", **fields: Any) -> None:
-    call = Publication(topology.CALLS_EXCHANGE, "orders.v1.work", body, "m1", "call", "checkout.results")
-    await harness.publish_raw(call._replace(**fields), user)
+    call = Publication(
+        exchange=topology.CALLS_EXCHANGE,
+        routing_key="orders.v1.work",
+        body=body,
+        message_id="m1",
+        kind="call",
+        reply_to="checkout.results",
+    )
+    await harness.publish_raw(replace(call, **fields), user)
 
 
 async def pause(pod: Pod) -> None:

@@ -22,7 +22,12 @@ async def start(harness: Harness, subscriptions: str = SETTLED, **settings: str)
 
 async def publish_raw(harness: Harness, event: Request) -> None:
     publication = Publication(
-        topology.EVENTS_EXCHANGE, f"{event.event}.0", encode(event), event.id, "event", "payments.results"
+        exchange=topology.EVENTS_EXCHANGE,
+        routing_key=f"{event.event}.0",
+        body=encode(event),
+        message_id=event.id,
+        kind="event",
+        reply_to="payments.results",
     )
     await harness.publish_raw(publication, "payments")
 

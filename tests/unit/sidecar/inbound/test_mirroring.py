@@ -58,7 +58,15 @@ async def test_mirrored_call_with_a_reply_address_gets_no_reply(
     key = queue.removeprefix("meshq.")
 
     await harness.publish_raw(
-        Publication(topology.CALLS_EXCHANGE, key, encode(mirrored), "m1", "call", "checkout.results"), "checkout"
+        Publication(
+            exchange=topology.CALLS_EXCHANGE,
+            routing_key=key,
+            body=encode(mirrored),
+            message_id="m1",
+            kind="call",
+            reply_to="checkout.results",
+        ),
+        "checkout",
     )
 
     failure = "bad-gateway" if queue == CALLS else "attempts"

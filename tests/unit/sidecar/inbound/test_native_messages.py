@@ -44,7 +44,15 @@ async def publish(
     """Publish to the external exchange, or directly to `queue`."""
     native_properties = {"content_type": "text/plain", **properties}
     await harness.publish_raw(
-        Publication("" if queue else "shop", queue, body, id, "", reply_to, native_properties=native_properties),
+        Publication(
+            exchange="" if queue else "shop",
+            routing_key=queue,
+            body=body,
+            message_id=id,
+            kind="",
+            reply_to=reply_to,
+            native_properties=native_properties,
+        ),
         "legacy",
     )
 
@@ -239,7 +247,16 @@ async def test_celery_task_with_future_eta_does_not_block_ordered_queue(harness:
 
 async def publish_encoded(harness: Harness, properties: bytes, body: bytes = b"raw", queue: str = "invoices") -> None:
     await harness.publish_raw(
-        Publication("", queue, body, "", "", native_properties={}, encoded_properties=properties), "legacy"
+        Publication(
+            exchange="",
+            routing_key=queue,
+            body=body,
+            message_id="",
+            kind="",
+            native_properties={},
+            encoded_properties=properties,
+        ),
+        "legacy",
     )
 
 
@@ -356,7 +373,9 @@ async def test_dead_letter_without_valid_native_amqp_data_cannot_be_returned_to_
     orders = await start(harness)
     orders.app.respond_with(422)
     request = Request("m1", "POST", b"/", [(b"Host", b"mesh")], b"7", "", accepted_ms=1, native=native)
-    await harness.publish_raw(Publication("", WORK, encode(request), "m1", "call"), "mallory")
+    await harness.publish_raw(
+        Publication(exchange="", routing_key=WORK, body=encode(request), message_id="m1", kind="call"), "mallory"
+    )
     await harness.settle()
 
     response = await harness.control("POST /v1/dead/orders.v1/return", json={"all": True})
@@ -484,7 +503,16 @@ async def test_celery_client_gets_a_failure_if_the_headers_of_its_task_are_undec
     await start(harness, celery=True)
     properties = b"\x26\x00" + UNDECODABLE[2:] + b"\x02t1\x06berlin"  # with correlation_id and reply_to
     await harness.publish_raw(
-        Publication("", "invoices", b"", "", "", "berlin", native_properties={}, encoded_properties=properties),
+        Publication(
+            exchange="",
+            routing_key="invoices",
+            body=b"",
+            message_id="",
+            kind="",
+            reply_to="berlin",
+            native_properties={},
+            encoded_properties=properties,
+        ),
         "legacy",
     )
 

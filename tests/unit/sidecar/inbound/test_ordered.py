@@ -45,7 +45,14 @@ async def expect(pod: Pod, name: str, attempt: int = 1) -> AppRequest:
 
 async def publish_raw(harness: Harness, body: bytes) -> None:
     await harness.publish_raw(
-        Publication(topology.CALLS_EXCHANGE, f"orders.v1.key.{PARTITION}", body, "m1", "call"), "checkout"
+        Publication(
+            exchange=topology.CALLS_EXCHANGE,
+            routing_key=f"orders.v1.key.{PARTITION}",
+            body=body,
+            message_id="m1",
+            kind="call",
+        ),
+        "checkout",
     )
 
 

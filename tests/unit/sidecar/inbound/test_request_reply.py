@@ -4,6 +4,7 @@ import asyncio
 from typing import Any
 
 import pytest
+from msgspec.structs import replace
 
 from meshq.core.protocol import topology
 from meshq.core.protocol.message import ErrorReply, Request, Response
@@ -36,8 +37,14 @@ async def resume(pod: Pod) -> None:
 
 async def publish(harness: Harness, request: Request, user: str = "checkout", **properties: Any) -> None:
     """Publish a call without a sidecar. By default it has no reply address."""
-    publication = Publication(topology.CALLS_EXCHANGE, "orders.v1.call", encode(request), request.id, "call")
-    await harness.publish_raw(publication._replace(**properties), user)
+    publication = Publication(
+        exchange=topology.CALLS_EXCHANGE,
+        routing_key="orders.v1.call",
+        body=encode(request),
+        message_id=request.id,
+        kind="call",
+    )
+    await harness.publish_raw(replace(publication, **properties), user)
     await harness.settle()
 
 

@@ -25,7 +25,14 @@ async def start(harness: Harness, user: str = "", **settings: str) -> tuple[Pod,
 async def publish(harness: Harness, user: str, *records: Message) -> None:
     body = b"".join(map(encode, records))
     await harness.publish_raw(
-        Publication(topology.REPLIES_EXCHANGE, "checkout.results", body, records[0].id, "result"), user
+        Publication(
+            exchange=topology.REPLIES_EXCHANGE,
+            routing_key="checkout.results",
+            body=body,
+            message_id=records[0].id,
+            kind="result",
+        ),
+        user,
     )
 
 

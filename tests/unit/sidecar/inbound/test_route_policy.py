@@ -5,6 +5,7 @@ from itertools import pairwise
 from typing import Any
 
 import pytest
+from msgspec.structs import replace
 
 from meshq.core.protocol import topology
 from meshq.core.protocol.message import Request
@@ -33,8 +34,10 @@ async def start_caller(harness: Harness, service: str, user: str = "") -> Pod:
 
 async def publish(harness: Harness, request: Request, user: str, **properties: Any) -> None:
     key = "orders.v1.work" if request.durable else "orders.v1.call"
-    publication = Publication(topology.CALLS_EXCHANGE, key, encode(request), request.id, "call")
-    await harness.publish_raw(publication._replace(**properties), user)
+    publication = Publication(
+        exchange=topology.CALLS_EXCHANGE, routing_key=key, body=encode(request), message_id=request.id, kind="call"
+    )
+    await harness.publish_raw(replace(publication, **properties), user)
     await harness.settle()
 
 

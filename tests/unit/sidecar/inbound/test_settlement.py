@@ -4,6 +4,7 @@ import asyncio
 from typing import Any
 
 import pytest
+from msgspec.structs import replace
 
 from meshq.core.protocol import topology
 from meshq.core.protocol.message import Request
@@ -28,9 +29,14 @@ async def start(harness: Harness, **settings: str) -> tuple[Pod, Pod]:
 
 async def publish(harness: Harness, request: Request, **fields: Any) -> None:
     call = Publication(
-        topology.CALLS_EXCHANGE, "orders.v1.work", encode(request), request.id, "call", "checkout.results"
+        exchange=topology.CALLS_EXCHANGE,
+        routing_key="orders.v1.work",
+        body=encode(request),
+        message_id=request.id,
+        kind="call",
+        reply_to="checkout.results",
     )
-    await harness.publish_raw(call._replace(**fields), "checkout")
+    await harness.publish_raw(replace(call, **fields), "checkout")
 
 
 async def start_calls(orders: Pod, checkout: Pod, count: int) -> list[AppRequest]:

@@ -114,7 +114,14 @@ async def test_forged_dead_letter_does_not_fail_a_job(harness: Harness) -> None:
     job = encode(Request(job_id, "POST", b"/", [], b"", "front", accepted_ms=1, callback=b"/done"))
     key = topology.unreported_dead_letter_key("ocr.v1")
     for body in job, encode(DeadLetter(job_id, "rejected", "", WORK, 1, "ocr/1.0.0/a", job, sender="front")):
-        forgery = Publication(topology.DEAD_LETTER_EXCHANGE, key, body, job_id, "dead", "front.results")
+        forgery = Publication(
+            exchange=topology.DEAD_LETTER_EXCHANGE,
+            routing_key=key,
+            body=body,
+            message_id=job_id,
+            kind="dead",
+            reply_to="front.results",
+        )
         await harness.publish_raw(forgery, "mallory")
     assert await observe(harness, front, job_id) == ("scheduled", "pending", [])
 
@@ -128,7 +135,14 @@ async def test_older_dead_letter_of_a_job_reopens_it_and_runs(harness: Harness, 
     batch = await (await harness.broker_client()).browse(queue := "meshq.ocr.v1.dead", 1)
     (letter,) = batch.deliveries
     await batch.release()
-    copy = Publication(topology.DEAD_LETTER_EXCHANGE, queue, letter.body, job_id, "dead", letter.reply_to)
+    copy = Publication(
+        exchange=topology.DEAD_LETTER_EXCHANGE,
+        routing_key=queue,
+        body=letter.body,
+        message_id=job_id,
+        kind="dead",
+        reply_to=letter.reply_to,
+    )
     await harness.publish_raw(copy, "ocr")
     await replay(harness)
     assert await observe(harness, front, job_id) == ("failed", "failed", [])

@@ -233,7 +233,12 @@ async def test_undecodable_message_spooled_by_an_earlier_process_is_forwarded(
 ) -> None:
     """A newer version of the sidecar may have written it, so its ordering key is unknown."""
     spool = DiskSpool(tmp_path, 2**20)
-    await append_all(spool, Publication(topology.EVENTS_EXCHANGE, "paid.v1.0", b"garbage", "m1", "event"))
+    await append_all(
+        spool,
+        Publication(
+            exchange=topology.EVENTS_EXCHANGE, routing_key="paid.v1.0", body=b"garbage", message_id="m1", kind="event"
+        ),
+    )
     await spool.close()
 
     checkout = await start()

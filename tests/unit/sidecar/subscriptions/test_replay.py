@@ -31,7 +31,14 @@ async def log_events(harness: Harness, count: int, **options: Any) -> Pod:
 
 async def log_raw(harness: Harness, body: bytes, user: str) -> None:
     await harness.publish_raw(
-        Publication(topology.EVENTS_EXCHANGE, topology.event_routing_key(TOPIC), body, "raw", "event"), user
+        Publication(
+            exchange=topology.EVENTS_EXCHANGE,
+            routing_key=topology.event_routing_key(TOPIC),
+            body=body,
+            message_id="raw",
+            kind="event",
+        ),
+        user,
     )
 
 
@@ -105,7 +112,10 @@ async def test_message_in_an_external_stream_is_never_decoded_as_a_mesh_event(ha
     client = await harness.broker_client()
     (log,) = log_topology(TOPIC).queues
     await client.declare(Topology(queues=(replace(log, name="audit"),)))
-    await harness.publish_raw(Publication("", "audit", event("payments"), "raw", "event"), "payments")
+    await harness.publish_raw(
+        Publication(exchange="", routing_key="audit", body=event("payments"), message_id="raw", kind="event"),
+        "payments",
+    )
     shop = await harness.start("shop")
     await subscribe(shop, {"from": {"stream": "audit", "offset": "first"}})
 
@@ -119,7 +129,16 @@ async def test_stream_message_with_undecodable_properties_is_never_decoded_as_a_
     properties = encode_header_properties({b"deep": nested_arrays(100)})
     record = encode_request(Request("raw", "POST", b"/", [(b"Host", b"mesh")], b"forged", "payments", accepted_ms=1))
     await harness.publish_raw(
-        Publication("", "audit", record, "raw", "", native_properties={}, encoded_properties=properties), "x"
+        Publication(
+            exchange="",
+            routing_key="audit",
+            body=record,
+            message_id="raw",
+            kind="",
+            native_properties={},
+            encoded_properties=properties,
+        ),
+        "x",
     )
     shop = await harness.start("shop")
     await subscribe(shop, {"from": {"stream": "audit", "offset": "first"}})
