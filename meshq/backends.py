@@ -133,7 +133,7 @@ def create_tracer(
     Returns:
         None if no OTLP endpoint is set, tracing is disabled, or OpenTelemetry is not installed.
     """
-    if not any(environment.get(f"OTEL_EXPORTER_OTLP_{infix}ENDPOINT") for infix in ("", "TRACES_")):
+    if not (environment.get("OTEL_EXPORTER_OTLP_TRACES_ENDPOINT") or environment.get("OTEL_EXPORTER_OTLP_ENDPOINT")):
         return None
     disabled = environment.get("OTEL_SDK_DISABLED", "").strip().lower() == "true"
     exporters = {name.strip() for name in (environment.get("OTEL_TRACES_EXPORTER") or "otlp").lower().split(",")}
@@ -145,8 +145,8 @@ def create_tracer(
         )
     if "otlp" not in exporters:
         return None
-    protocols = (environment.get(f"OTEL_EXPORTER_OTLP_{infix}PROTOCOL") for infix in ("TRACES_", ""))
-    if (protocol := next(filter(None, protocols), "http/protobuf")) != "http/protobuf":
+    protocol = environment.get("OTEL_EXPORTER_OTLP_TRACES_PROTOCOL") or environment.get("OTEL_EXPORTER_OTLP_PROTOCOL")
+    if protocol and protocol != "http/protobuf":
         logger.warning(
             "meshq ignores the OTLP protocol %s and exports spans as http/protobuf: "
             "set OTEL_EXPORTER_OTLP_TRACES_ENDPOINT to the collector's HTTP endpoint (usually port 4318)",

@@ -16,7 +16,7 @@ from contextlib import aclosing, contextmanager, suppress
 from datetime import timedelta
 from itertools import islice
 from pathlib import Path
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Any
 
 from meshq.core.blobs import BlobLocation, BlobRef, is_valid_blob_key
 from meshq.core.streams import BodyStream
@@ -45,6 +45,9 @@ ABORT_SECONDS = 5.0
 """How long a cancelled upload waits for the store to discard its data."""
 ABANDONED_FILE_SECONDS = 24 * 3600
 """A temporary file that has not been written for this long was left by a crash."""
+LIST_BATCH_SIZE = 1000
+"""The number of files that are listed per thread switch."""
+_TEMPORARY_NAME_PATTERN = re.compile(r"\..+\.[0-9a-f]{8}")
 
 
 class ObjectStore:
@@ -63,16 +66,19 @@ class ObjectStore:
 
         async def read_chunks() -> AsyncGenerator[bytes, None]:
             buffer = bytearray()
-            chunks = iterate_stream(stream)
+            chunks: AsyncIterator[bytes] = iterate_stream(stream)
+            if min_rate:
+                chunks = self._enforce_rate(chunks, min_rate)
             try:
-                async for chunk in self._enforce_rate(chunks, min_rate) if min_rate else chunks:
+                async for chunk in chunks:
                     digest.update(chunk)
                     buffer += chunk
                     if len(buffer) >= WRITE_BYTES:
                         yield bytes(buffer)
                         buffer.clear()
             except StreamAbortedError:
-                yield b""  # obstore then waits for the part in flight, which S3 would keep if it arrived after the abort
+                # obstore then waits for the part in flight, which S3 would keep if it arrived after the abort.
+                yield b""
                 raise
             yield bytes(buffer)
 
@@ -112,7 +118,8 @@ class ObjectStore:
             requested_at = get_time()
 
     async def open(self, ref: BlobRef) -> BodyStream:
-        chunks = self._read_verified(ref, *await self._backend.read(_validate_key(ref.key), 0))
+        first_chunk, size = await self._backend.read(_validate_key(ref.key), offset=0)
+        chunks = self._read_verified(ref, first_chunk, size)
         stream = BodyStream(ref.size)
 
         async def fill() -> None:
@@ -125,7 +132,8 @@ class ObjectStore:
         return stream
 
     async def verify(self, ref: BlobRef) -> None:
-        async for _ in self._read_verified(ref, *await self._backend.read(_validate_key(ref.key), 0)):
+        first_chunk, size = await self._backend.read(_validate_key(ref.key), offset=0)
+        async for _ in self._read_verified(ref, first_chunk, size):
             pass
 
     async def delete(self, key: str) -> None:
@@ -133,7 +141,9 @@ class ObjectStore:
             await self._backend.delete(_validate_key(key))
 
     def list(self, prefix: str) -> AsyncIterator[BlobInfo]:
-        return self._backend.list(prefix and _validate_key(prefix.removesuffix("/")))
+        if prefix:
+            prefix = _validate_key(prefix.removesuffix("/"))
+        return self._backend.list(prefix)
 
     async def close(self) -> None:
         await self._tasks.close()
@@ -225,7 +235,7 @@ class _Directory:
     async def list(self, prefix: str) -> AsyncIterator[BlobInfo]:
         objects = self._scan(self._root / prefix)
         with self._translate_errors():
-            while batch := await asyncio.to_thread(lambda: [*islice(objects, 1000)]):
+            while batch := await asyncio.to_thread(lambda: [*islice(objects, LIST_BATCH_SIZE)]):
                 for info in batch:
                     yield info
 
@@ -237,13 +247,12 @@ class _Directory:
                 with suppress(FileNotFoundError):  # another process has just deleted it
                     status = entry.stat(follow_symlinks=False)
                     key = str(path.relative_to(self._root))
+                    is_stale = status.st_mtime < time.time() - ABANDONED_FILE_SECONDS
                     if entry.is_dir(follow_symlinks=False):
                         yield from self._scan(path)
                     elif is_valid_blob_key(key):
                         yield BlobInfo(key, status.st_size, status.st_mtime)
-                    elif re.fullmatch(r"\..+\.[0-9a-f]{8}", entry.name) and (
-                        status.st_mtime < time.time() - ABANDONED_FILE_SECONDS
-                    ):
+                    elif is_stale and _TEMPORARY_NAME_PATTERN.fullmatch(entry.name):
                         path.unlink()
 
     @contextmanager
@@ -315,7 +324,8 @@ class _Bucket:
         try:
             async with self._upload_slots:
                 with self._translate_errors():
-                    await (await self._get_client()).put_async(key, chunks, chunk_size=part_bytes, max_concurrency=1)
+                    client = await self._get_client()
+                    await client.put_async(key, chunks, chunk_size=part_bytes, max_concurrency=1)
         finally:
             self._upload_count -= 1
 
@@ -334,11 +344,13 @@ class _Bucket:
 
     async def delete(self, key: str) -> None:
         with self._translate_errors(key):
-            await (await self._get_client()).delete_async(key)
+            client = await self._get_client()
+            await client.delete_async(key)
 
     async def list(self, prefix: str) -> AsyncIterator[BlobInfo]:
         with self._translate_errors():
-            async for batch in (await self._get_client()).list(prefix or None):
+            client = await self._get_client()
+            async for batch in client.list(prefix or None):
                 for item in batch:
                     if is_valid_blob_key(item["path"]):
                         yield BlobInfo(item["path"], item["size"], item["last_modified"].timestamp())
@@ -351,13 +363,15 @@ class _Bucket:
     def _create_client(self) -> "S3Store":
         from obstore.store import S3Store
 
-        bucket, _, endpoint, region = self._location
-        options = {"aws_endpoint_url_s3": endpoint, "region": region}
+        config: Any = {"disable_bulk_delete": True}  # not every S3-compatible server has the bulk API
+        if self._location.endpoint:
+            config["aws_endpoint_url_s3"] = self._location.endpoint
+        if self._location.region:
+            config["region"] = self._location.region
         return S3Store(
-            bucket,
+            self._location.bucket,
             prefix=self._prefix,
-            # Not every S3-compatible server has the bulk API.
-            config={"disable_bulk_delete": True, **{name: value for name, value in options.items() if value}},  # type: ignore[arg-type]
+            config=config,
             # Plain HTTP is used only if the endpoint asks for it. The timeout allows for one part at 45 KB/s.
             client_options={"allow_http": True, "timeout": timedelta(minutes=2)},
             # By default, a caller would wait three minutes for its error. Messages have their own retries.

@@ -1,1 +1,1 @@
-"""In-process implementations of the broker, registry and store, for `meshq dev` and tests."""
+"""An in-process broker, for `meshq dev` and tests."""

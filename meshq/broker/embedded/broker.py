@@ -25,6 +25,7 @@ from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from functools import partial
 from pathlib import Path
+from typing import NamedTuple
 
 from meshq.broker.embedded.delivery import BaseQueue, ConsumerState, EmbeddedDelivery
 from meshq.broker.embedded.exchange import MessageRouter
@@ -55,6 +56,15 @@ UNLIMITED_PREFETCH = 2**31
 """The prefetch count of reply consumers. Replies are acknowledged immediately, so they need no limit."""
 
 
+class _ReplyConfig(NamedTuple):
+    """The arguments of `Broker.open_reply_queue`."""
+
+    service: str
+    instance: str
+    handler: ReplyHandler
+    call_keys: Sequence[str]
+
+
 class EmbeddedBroker:
     """A `Broker` that is one client's connection to an `EmbeddedHub`."""
 
@@ -68,7 +78,7 @@ class EmbeddedBroker:
         self._hub = hub
         self._desired_topology = DesiredTopology(Topology())
         self._subscriptions: list[EmbeddedSubscription] = []
-        self._reply_config: tuple[str, str, ReplyHandler, Sequence[str]] | None = None
+        self._reply_config: _ReplyConfig | None = None
         self._state_callbacks: list[Callable[[BrokerState], None]] = []
         # For the current connection:
         self._connected = False
@@ -119,7 +129,7 @@ class EmbeddedBroker:
         self._reply_consumer = None
         self._hub.detach(self)
         if self._reply_config is not None:
-            handler = self._reply_config[2]
+            handler = self._reply_config.handler
             call_logging_errors(handler.on_sends_lost)
             call_logging_errors(handler.on_replies_lost)
         self.notify_if_state_changed()
@@ -127,7 +137,7 @@ class EmbeddedBroker:
     @property
     def state(self) -> BrokerState:
         error = "; ".join(filter(None, [self._disconnect_reason, self._hub.error, *self._topology_errors.values()]))
-        return BrokerState(self._connected, self._connected, error)
+        return BrokerState(can_publish=self._connected, can_consume=self._connected, error=error)
 
     def on_state_change(self, callback: Callable[[BrokerState], None]) -> None:
         self._state_callbacks.append(callback)
@@ -183,7 +193,7 @@ class EmbeddedBroker:
         if outcome is PublishOutcome.UNROUTABLE and self._reply_config is not None and publication.kind != "reply":
             # Deferred to the next loop iteration, because the caller is not ready for an outcome yet.
             asyncio.get_running_loop().call_soon(
-                call_logging_errors, self._reply_config[2].on_unroutable, publication.message_id
+                call_logging_errors, self._reply_config.handler.on_unroutable, publication.message_id
             )
         return outcome in (PublishOutcome.CONFIRMED, PublishOutcome.UNROUTABLE)
 
@@ -205,9 +215,8 @@ class EmbeddedBroker:
         """Start a consumer. `in_order` has no effect, because requeued messages always keep their positions."""
         if prefetch < 1:
             raise ValueError(f"prefetch must be at least 1, got {prefetch}")
-        subscription = EmbeddedSubscription(
-            self._hub.router, queue, ConsumerState(prefetch, self._wrap_consumer(on_delivery), parse_offset(offset))
-        )
+        consumer = ConsumerState(prefetch, self._wrap_consumer(on_delivery), parse_offset(offset))
+        subscription = EmbeddedSubscription(self._hub.router, queue, consumer)
         self._subscriptions = [s for s in self._subscriptions if not s.is_finished]
         self._subscriptions.append(subscription)
         if self._connected:
@@ -233,7 +242,7 @@ class EmbeddedBroker:
     def open_reply_queue(
         self, service: str, instance: str, handler: ReplyHandler, call_keys: Sequence[str] = ()
     ) -> None:
-        self._reply_config = (service, instance, handler, call_keys)
+        self._reply_config = _ReplyConfig(service, instance, handler, call_keys)
         if self._connected:
             self._consume_replies()
 

@@ -73,18 +73,20 @@ def record_death(history: DeathHistory, death: DeathRecord) -> DeathHistory:
 
 def build_x_death_header(deaths: DeathHistory) -> list[dict[str, Any]]:
     """Return the value of the `x-death` header, in RabbitMQ's format."""
-    return [
-        {
+    entries = []
+    for death in deaths:
+        entry = {
             "count": death.death_count,
             "reason": death.reason,
             "queue": death.queue,
             "time": datetime.fromtimestamp(death.at_ms // 1000, UTC),
             "exchange": death.exchange,
             "routing-keys": [death.key],
-            **({} if death.expiration_ms is None else {"original-expiration": str(death.expiration_ms)}),
         }
-        for death in deaths
-    ]
+        if death.expiration_ms is not None:
+            entry["original-expiration"] = str(death.expiration_ms)
+        entries.append(entry)
+    return entries
 
 
 MESSAGE_OVERHEAD_BYTES = 512
@@ -131,9 +133,8 @@ class QueuedMessage:
         if ttl_ms is not None and (effective_ttl_ms is None or ttl_ms < effective_ttl_ms):
             effective_ttl_ms = ttl_ms
         self.expires_at = None if effective_ttl_ms is None else self.arrived_at + effective_ttl_ms / 1000
-        self.size = MESSAGE_OVERHEAD_BYTES + (
-            len(self.publication.body) if self.disk_body is None else self.disk_body.size
-        )
+        body_bytes = len(self.publication.body) if self.disk_body is None else self.disk_body.size
+        self.size = MESSAGE_OVERHEAD_BYTES + body_bytes
 
 
 class EmbeddedDelivery:
@@ -165,11 +166,15 @@ class EmbeddedDelivery:
     def properties(self) -> dict[str, Any]:
         publication = self.entry.publication
         values: dict[str, Any] = {
-            name: getattr(self, name) for name in ("message_id", "content_type", "reply_to", "user_id", "priority")
+            "message_id": self.message_id,
+            "content_type": self.content_type,
+            "reply_to": self.reply_to,
+            "user_id": self.user_id,
+            "priority": self.priority,
+            "type": publication.kind,
+            "expiration": None if publication.expiration_ms is None else str(publication.expiration_ms),
+            "headers": self.entry.queue.headers(self) or None,
         }
-        values["type"] = publication.kind
-        values["expiration"] = None if publication.expiration_ms is None else str(publication.expiration_ms)
-        values["headers"] = self.entry.queue.headers(self) or None
         return {name: value for name, value in values.items() if value is not None and value != ""}
 
     def ack(self) -> None:
@@ -350,6 +355,12 @@ class BaseQueue(ABC):
     def stats(self, now: float) -> QueueStats: ...
 
 
+@dataclass(slots=True)
+class _Bucket:
+    second: int
+    count: int
+
+
 class RateMeter:
     """Measures events per second, averaged over the last `RATE_WINDOW_SECONDS` whole seconds."""
 
@@ -358,14 +369,14 @@ class RateMeter:
     def __init__(self, now: float) -> None:
         self._first_full_second = int(now) + 1
         """The start of the first complete one-second bucket."""
-        self._buckets: deque[list[int]] = deque(maxlen=RATE_WINDOW_SECONDS + 1)
+        self._buckets: deque[_Bucket] = deque(maxlen=RATE_WINDOW_SECONDS + 1)
 
     def count(self, now: float) -> None:
         second = int(now)
-        if self._buckets and self._buckets[-1][0] == second:
-            self._buckets[-1][1] += 1
+        if self._buckets and self._buckets[-1].second == second:
+            self._buckets[-1].count += 1
         else:
-            self._buckets.append([second, 1])
+            self._buckets.append(_Bucket(second, count=1))
 
     def per_second(self, now: float) -> float | None:
         """Return the rate, or None until one complete second has been measured."""
@@ -373,6 +384,5 @@ class RateMeter:
         window_start = max(self._first_full_second, window_end - RATE_WINDOW_SECONDS)
         if window_start >= window_end:
             return None
-        return sum(n for second, n in self._buckets if window_start <= second < window_end) / (
-            window_end - window_start
-        )
+        total = sum(bucket.count for bucket in self._buckets if window_start <= bucket.second < window_end)
+        return total / (window_end - window_start)

@@ -2,6 +2,7 @@
 
 import re
 from collections.abc import Callable, Sequence
+from typing import NamedTuple
 
 from meshq.broker.embedded.delivery import BaseQueue, ConsumerState
 from meshq.broker.embedded.storage import MessageStore
@@ -11,6 +12,12 @@ Client = object
 """The type of a broker client as the owner of exclusive queues. Clients are compared only by identity."""
 MAX_CACHED_ROUTES = 10_000
 """Maximum size of the route cache. Some routing keys, such as those of replies and delays, are used only once."""
+
+
+class _PendingConsumer(NamedTuple):
+    queue: str
+    consumer: ConsumerState
+    client: Client
 
 
 class MessageRouter:
@@ -27,7 +34,7 @@ class MessageRouter:
         self.queues: dict[str, BaseQueue] = {}
         self._exclusive_queue_owners: dict[str, Client] = {}
         """The owner of each exclusive queue."""
-        self._pending_consumers: list[tuple[str, ConsumerState, Client]] = []
+        self._pending_consumers: list[_PendingConsumer] = []
         """Consumers whose queue does not exist yet, or belongs to another client."""
         self._route_cache: dict[tuple[str, str], tuple[BaseQueue, ...]] = {}
         """The results of `route` by (exchange, routing key). Every binding change clears this cache."""
@@ -45,9 +52,9 @@ class MessageRouter:
         if target_queues is None:
             if len(self._route_cache) >= MAX_CACHED_ROUTES:
                 self._route_cache.clear()
-            target_queues = self._route_cache[exchange, key] = tuple(
-                self.queues[name] for name in self._resolve_queue_names(exchange, key, set())
-            )
+            names = self._resolve_queue_names(exchange, key, visited_exchanges=set())
+            target_queues = tuple(self.queues[name] for name in names)
+            self._route_cache[exchange, key] = target_queues
         return target_queues
 
     def _resolve_queue_names(self, name: str, key: str, visited_exchanges: set[str]) -> dict[str, None]:
@@ -101,7 +108,10 @@ class MessageRouter:
             another client.
         """
         queue = self.get_accessible_queue(name, client)
-        if queue is None or (stats := queue.current_stats).consumers:
+        if queue is None:
+            return None
+        stats = queue.current_stats
+        if stats.consumers:
             return None
         self._delete(queue)
         return (stats.ready or 0) + (stats.in_flight or 0)
@@ -127,7 +137,8 @@ class MessageRouter:
     def _declare_queue(self, spec: QueueSpec, client: Client | None) -> str:
         existing_queue = self.queues.get(spec.name)
         if existing_queue is None:
-            queue = self.queues[spec.name] = self._create_queue(spec)
+            queue = self._create_queue(spec)
+            self.queues[spec.name] = queue
             if spec.exclusive and client is not None:
                 self._exclusive_queue_owners[spec.name] = client
             if queue.is_persistent and self._store is not None:
@@ -189,7 +200,7 @@ class MessageRouter:
         """Start the consumer now, or as soon as the queue `name` exists and this client may use it."""
         queue = self.get_accessible_queue(name, client)
         if queue is None:
-            self._pending_consumers.append((name, consumer, client))
+            self._pending_consumers.append(_PendingConsumer(name, consumer, client))
         else:
             queue.attach(consumer)
 
@@ -197,9 +208,7 @@ class MessageRouter:
         if consumer.queue is not None:
             consumer.queue.detach(consumer)
         else:
-            self._pending_consumers = [
-                pending_consumer for pending_consumer in self._pending_consumers if pending_consumer[1] is not consumer
-            ]
+            self._pending_consumers = [entry for entry in self._pending_consumers if entry.consumer is not consumer]
 
     def get_accessible_queue(self, name: str, client: Client) -> BaseQueue | None:
         return self.queues.get(name) if self._exclusive_queue_owners.get(name, client) is client else None
@@ -237,7 +246,8 @@ class _Exchange:
 
     def add(self, binding: Binding) -> None:
         self.bindings[binding] = None
-        if self.spec.kind == "topic" and not _WILDCARD_PATTERNS.keys().isdisjoint(binding.key.split(".")):
+        has_wildcard = any(word in _WILDCARD_PATTERNS for word in binding.key.split("."))
+        if self.spec.kind == "topic" and has_wildcard:
             self._pattern_bindings.append((compile_topic_pattern(binding.key), binding))
         else:
             self._exact_bindings.setdefault("" if self.spec.kind == "fanout" else binding.key, []).append(binding)
@@ -253,10 +263,9 @@ class _Exchange:
     def find_bindings(self, key: str) -> list[Binding]:
         if self.spec.kind == "fanout":
             return self._exact_bindings.get("", [])
-        terminated_key = key and key + "."
-        return self._exact_bindings.get(key, []) + [
-            binding for pattern, binding in self._pattern_bindings if pattern.fullmatch(terminated_key)
-        ]
+        terminated_key = f"{key}." if key else ""
+        matches = [binding for pattern, binding in self._pattern_bindings if pattern.fullmatch(terminated_key)]
+        return self._exact_bindings.get(key, []) + matches
 
 
 _WILDCARD_PATTERNS = {"*": r"[^.]*\.", "#": r"(?:[^.]*\.)*"}
@@ -268,9 +277,11 @@ def compile_topic_pattern(key: str) -> re.Pattern[str]:
     `*` matches exactly one word, and `#` matches zero or more. Append a dot to a non-empty routing key before matching
     it.
     """
-    return re.compile("".join(_WILDCARD_PATTERNS.get(word, re.escape(word) + r"\.") for word in key.split(".") if key))
+    words = key.split(".") if key else []
+    return re.compile("".join(_WILDCARD_PATTERNS.get(word, re.escape(word) + r"\.") for word in words))
 
 
 def _describe_exchange(spec: ExchangeSpec) -> str:
     arguments = ", ".join(f"{name} {value}" for name, value in spec.arguments)
-    return f"{'internal ' if spec.internal else ''}{spec.kind}{f' with {arguments}' if arguments else ''}"
+    kind = f"internal {spec.kind}" if spec.internal else spec.kind
+    return f"{kind} with {arguments}" if arguments else kind

@@ -61,13 +61,20 @@ class _Segment:
     record_count: int = 0
 
 
+def _parse_max_age_ms(text: str) -> int | None:
+    """Parse an `x-max-age` value such as `7D`. An empty one means no limit."""
+    if not text:
+        return None
+    return int(text[:-1]) * _SECONDS_PER_UNIT[text[-1]] * 1000
+
+
 class EmbeddedStream(BaseQueue):
     """An append-only log with retention limits.
 
     Args:
         spec: The stream's declaration.
         hooks: The broker services.
-        records: The storage backend.
+        storage: The storage backend.
         max_bytes: A size limit that applies in addition to the declared one; None for no additional limit.
         now: The current monotonic time.
     """
@@ -81,9 +88,8 @@ class EmbeddedStream(BaseQueue):
         arguments = dict(spec.arguments)
         limits = [int(limit) for limit in (arguments.get("x-max-length-bytes"), max_bytes) if limit is not None]
         self._max_bytes = min(limits, default=None)
-        max_age = str(arguments.get("x-max-age", ""))
-        self._max_age_ms = int(max_age[:-1]) * _SECONDS_PER_UNIT[max_age[-1]] * 1000 if max_age else None
-        self._segment_bytes = min(SEGMENT_BYTES, (self._max_bytes or 8 * SEGMENT_BYTES) // 8)
+        self._max_age_ms = _parse_max_age_ms(str(arguments.get("x-max-age", "")))
+        self._segment_bytes = min(SEGMENT_BYTES, self._max_bytes // 8) if self._max_bytes else SEGMENT_BYTES
         self._storage = storage
         self._consumer_offsets: dict[ConsumerState, int] = {}
         """The offset of the next record for each consumer."""
@@ -96,7 +102,7 @@ class EmbeddedStream(BaseQueue):
     def reserve_offset(self) -> int:
         """Allocate the offset for a record that is about to be written. If the write fails, it stays unused."""
         offset = self._next_offset
-        self._next_offset = self._next_offset + 1
+        self._next_offset += 1
         return offset
 
     def put(self, entry: QueuedMessage, now: float) -> None:
@@ -135,9 +141,8 @@ class EmbeddedStream(BaseQueue):
 
     def _exceeds_retention(self, now_ms: int) -> bool:
         too_large = self._max_bytes is not None and self._total_bytes > self._max_bytes
-        return too_large or (
-            self._max_age_ms is not None and self._segments[0].newest_record_ms < now_ms - self._max_age_ms
-        )
+        too_old = self._max_age_ms is not None and self._segments[0].newest_record_ms < now_ms - self._max_age_ms
+        return too_large or too_old
 
     @property
     def _first_offset(self) -> int:
@@ -187,12 +192,10 @@ class EmbeddedStream(BaseQueue):
                 return False
             self._consumer_offsets[consumer] = offset + 1
             consumer.deliver(QueuedMessage(offset, self, publication, user, now), publication.body)
-        # If no record could be read, wait for the next scheduled dispatch.
-        return (
-            bool(records)
-            and self._consumer_offsets.get(consumer, self._end_offset) < self._end_offset
-            and consumer.free_slots > 0
-        )
+        if not records:  # none could be read, so wait for the next scheduled dispatch
+            return False
+        has_unread_records = self._consumer_offsets.get(consumer, self._end_offset) < self._end_offset
+        return has_unread_records and consumer.free_slots > 0
 
     def ack(self, entry: QueuedMessage) -> None:
         self._departure_rate.count(self._hooks.now())
@@ -241,9 +244,10 @@ class MemoryStreamStorage:
         return self._records[index : index + max_records]
 
     def find_offset(self, start_offset: int, at_ms: int) -> int | None:
-        return next(
-            (record.offset for record in self._records[self._to_index(start_offset) :] if record.at_ms >= at_ms), None
-        )
+        for record in self._records[self._to_index(start_offset) :]:
+            if record.at_ms >= at_ms:
+                return record.offset
+        return None
 
     def truncate_before(self, start_offset: int) -> None:
         del self._records[: self._to_index(start_offset)]

@@ -96,9 +96,8 @@ class MessageManager:
             return queues
         now = self.now()
         if any(queue.is_stream for queue in queues):
-            self._persist_and_enqueue(
-                self._create_entries(queues, publication, user, now, body=None), body_inserts=[], on_done=noop
-            )
+            entries = self._create_entries(queues, publication, user, now, body=None)
+            self._persist_and_enqueue(entries, body_inserts=[], on_done=noop)
             return PublishOutcome.CONFIRMED
         for queue in queues:
             entry = QueuedMessage(self._next_seq(), queue, publication, user, now)
@@ -113,9 +112,8 @@ class MessageManager:
             return
         body = self._new_body(queues, publication)
         body_inserts: list[Statement] = [] if body is None else [(INSERT_BODY, (body.body_id, publication.body))]
-        self._persist_and_enqueue(
-            self._create_entries(queues, publication, user, self.now(), body), body_inserts, on_done
-        )
+        entries = self._create_entries(queues, publication, user, self.now(), body)
+        self._persist_and_enqueue(entries, body_inserts, on_done)
 
     def _admit(self, publication: Publication) -> Sequence[BaseQueue] | PublishOutcome:
         """Return the queues and streams that receive the message, or the reason for rejecting it."""
@@ -130,22 +128,24 @@ class MessageManager:
 
     def _check_capacity(self, copies: int, publication: Publication) -> bool:
         size = copies * (MESSAGE_OVERHEAD_BYTES + len(publication.body))
-        if self._message_count + copies <= self._max_messages and self._total_bytes + size <= self._max_bytes:
+        if self._has_capacity(copies, size):
             return True
         now = self.now()
         for queue in self._router.queues.values():
             queue.expire(now)
-        self._was_full = not (
-            self._message_count + copies <= self._max_messages and self._total_bytes + size <= self._max_bytes
-        )
+        self._was_full = not self._has_capacity(copies, size)
         return not self._was_full
+
+    def _has_capacity(self, count: int, size: int) -> bool:
+        return self._message_count + count <= self._max_messages and self._total_bytes + size <= self._max_bytes
 
     def _new_body(self, queues: Sequence[BaseQueue], publication: Publication) -> DiskBody | None:
         if self._store is None or not any(queue.is_persistent and not queue.is_stream for queue in queues):
             return None
         size = len(publication.body)
         cached = self._cached_bytes + size <= self._max_cached_bytes
-        self._cached_bytes += size if cached else 0
+        if cached:
+            self._cached_bytes += size
         return DiskBody(self._last_seq + 1, size, cached)
 
     def _create_entries(
@@ -182,7 +182,6 @@ class MessageManager:
                     publication=publication,
                     user=user,
                     arrived_at=now,
-                    disk_body=None,
                     deaths=deaths,
                 )
             self._add_usage(entry)
@@ -196,10 +195,19 @@ class MessageManager:
     def _persist_and_enqueue(
         self, entries: list[QueuedMessage], body_inserts: list[Statement], on_done: Callable[[PublishOutcome], None]
     ) -> None:
-        if self._store is None or not (statements := body_inserts + build_inserts(entries, self.now(), self.mesh_ms())):
+        try:
+            statements = body_inserts + self._build_inserts(entries)
+        except (UnicodeEncodeError, OverflowError) as error:
+            log.error("rejected a message whose properties cannot be stored: %s", error)
+            self._enqueue(entries, on_done, written=False)
+            return
+        if self._store is None or not statements:
             self._enqueue(entries, on_done, written=True)
         else:
             self._store.append(statements, partial(self._enqueue, entries, on_done))
+
+    def _build_inserts(self, entries: list[QueuedMessage]) -> list[Statement]:
+        return [] if self._store is None else build_inserts(entries, self.now(), self.mesh_ms())
 
     def _enqueue(self, entries: list[QueuedMessage], on_done: Callable[[PublishOutcome], None], written: bool) -> None:
         now = self.now()
@@ -220,12 +228,8 @@ class MessageManager:
         original_publication = entry.publication
         key = original_publication.routing_key if target.key is None else target.key
         queues = self._router.route(target.exchange, key)
-        # Streams and non-persistent queues need the body in memory.
-        body = (
-            self.read_body(entry)
-            if any(target_queue.is_stream or not target_queue.is_persistent for target_queue in queues)
-            else original_publication.body
-        )
+        needs_body_in_memory = any(queue.is_stream or not queue.is_persistent for queue in queues)
+        body = self.read_body(entry) if needs_body_in_memory else original_publication.body
         if queues and body is not None:
             moved_publication = replace(
                 original_publication, exchange=target.exchange, routing_key=key, body=body, expiration_ms=None
@@ -271,7 +275,7 @@ class MessageManager:
         )
         source.pending_dead_letters += 1
         on_done = partial(self._on_dead_letter_moved, entry, entries)
-        statements = [] if self._store is None else build_inserts(entries, self.now(), self.mesh_ms())
+        statements = self._build_inserts(entries)
         if self._store is not None and (statements or body is not None):
             self._store.move(statements, None if body is None else entry.seq, self._release_body(body), on_done)
         else:
@@ -324,7 +328,8 @@ class MessageManager:
         body.ref_count -= 1
         if body.ref_count:
             return None
-        self._cached_bytes -= body.size if body.cached else 0
+        if body.cached:
+            self._cached_bytes -= body.size
         return body.body_id
 
     def restore(self, store: MessageStore) -> None:

@@ -2,7 +2,7 @@
 
 import heapq
 from collections import deque
-from typing import Any
+from typing import Any, NamedTuple
 
 from meshq.broker.embedded.delivery import (
     REASON_DELIVERY_LIMIT,
@@ -22,6 +22,14 @@ DEFAULT_PRIORITY = 4
 """The priority of a message that sets none, as in RabbitMQ's quorum queues."""
 
 
+class _HeapItem(NamedTuple):
+    """A ready message. The highest priority sorts first, and then the earliest arrival."""
+
+    negated_priority: int
+    seq: int
+    entry: QueuedMessage
+
+
 class EmbeddedQueue(BaseQueue):
     """A queue that orders messages by priority and then by arrival.
 
@@ -39,7 +47,7 @@ class EmbeddedQueue(BaseQueue):
         self._delivery_limit = None if delivery_limit is None else int(delivery_limit)
         self._single_active_consumer = arguments.get("x-single-active-consumer") is True
         self._counts_deliveries = arguments.get("x-queue-type") == "quorum"
-        self._ready_heap: list[tuple[int, int, QueuedMessage]] = []
+        self._ready_heap: list[_HeapItem] = []
         self._in_flight_messages: dict[int, QueuedMessage] = {}
         self._consumers: deque[ConsumerState] = deque()
         self._dequeued_total = 0
@@ -70,19 +78,24 @@ class EmbeddedQueue(BaseQueue):
     def restore(self, entry: QueuedMessage) -> None:
         """Reinsert a message that was requeued or loaded from disk. Dead-letter it if it is over the delivery limit."""
         if self._delivery_limit is not None and entry.delivery_count > self._delivery_limit:
-            self._dead_letter(entry, REASON_DELIVERY_LIMIT)
+            self._hooks.dead_letter(entry, REASON_DELIVERY_LIMIT)
         else:
             self._push(entry)
 
     def expire(self, now: float) -> None:
         ready_heap = self._ready_heap
-        while ready_heap and (expires_at := ready_heap[0][2].expires_at) is not None and expires_at <= now:
-            self._dead_letter(heapq.heappop(ready_heap)[2], REASON_EXPIRED)
+        while ready_heap:
+            expires_at = ready_heap[0].entry.expires_at
+            if expires_at is None or expires_at > now:
+                break
+            self._hooks.dead_letter(heapq.heappop(ready_heap).entry, REASON_EXPIRED)
         self._schedule_expiry()
 
     def close(self) -> None:
         self.closed = True
-        for entry in [*(heap_item[2] for heap_item in self._ready_heap), *self._in_flight_messages.values()]:
+        for item in self._ready_heap:
+            self._hooks.on_removed(item.entry)
+        for entry in self._in_flight_messages.values():
             self._hooks.on_removed(entry)
         self._ready_heap.clear()
         self._in_flight_messages.clear()
@@ -118,11 +131,11 @@ class EmbeddedQueue(BaseQueue):
         """Deliver up to `max_messages` messages round-robin. Expired messages count towards the limit."""
         ready_heap = self._ready_heap
         while ready_heap:
-            expires_at = ready_heap[0][2].expires_at
+            expires_at = ready_heap[0].entry.expires_at
             if expires_at is not None and expires_at <= now:
                 if max_messages == 0:
                     return True
-                self._dead_letter(heapq.heappop(ready_heap)[2], REASON_EXPIRED)
+                self._hooks.dead_letter(heapq.heappop(ready_heap).entry, REASON_EXPIRED)
             else:
                 consumer = self._next_available_consumer()
                 if consumer is None:
@@ -144,7 +157,7 @@ class EmbeddedQueue(BaseQueue):
 
     def _deliver_head(self, consumer: ConsumerState) -> bool:
         """Deliver the first message to `consumer`. Return False if its body cannot be read now."""
-        entry = self._ready_heap[0][2]
+        entry = self._ready_heap[0].entry
         body = self._hooks.read_body(entry)
         if body is None:
             return False
@@ -170,16 +183,13 @@ class EmbeddedQueue(BaseQueue):
         priority = entry.publication.priority
         if priority is None or self.ttl_ms is not None:
             priority = DEFAULT_PRIORITY
-        heapq.heappush(self._ready_heap, (-priority, entry.seq, entry))
+        heapq.heappush(self._ready_heap, _HeapItem(-priority, entry.seq, entry))
         self._schedule_expiry()
         self._schedule_dispatch()
 
-    def _dead_letter(self, entry: QueuedMessage, reason: str) -> None:
-        self._hooks.dead_letter(entry, reason)
-
     def _schedule_expiry(self) -> None:
         """Schedule an expiry check for the first message, unless an earlier check is already scheduled."""
-        expires_at = self._ready_heap[0][2].expires_at if self._ready_heap else None
+        expires_at = self._ready_heap[0].entry.expires_at if self._ready_heap else None
         if expires_at is not None and (self.next_expiry_at is None or expires_at < self.next_expiry_at):
             self._hooks.schedule_expiry(self, expires_at)
 
@@ -189,7 +199,7 @@ class EmbeddedQueue(BaseQueue):
 
     def stats(self, now: float) -> QueueStats:
         self.expire(now)
-        oldest_arrived_at = min((entry.arrived_at for _, _, entry in self._ready_heap), default=None)
+        oldest_arrived_at = min((item.entry.arrived_at for item in self._ready_heap), default=None)
         return QueueStats(
             self.spec.name,
             ready=len(self._ready_heap),

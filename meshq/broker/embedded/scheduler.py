@@ -3,6 +3,7 @@
 import asyncio
 import heapq
 from itertools import count
+from typing import NamedTuple
 
 from meshq.broker.embedded.delivery import BaseQueue
 from meshq.interfaces import Clock
@@ -13,6 +14,12 @@ MIN_TIMER_SECONDS = 0.001
 """Minimum timer delay. A timer may fire slightly early and is then set again; this minimum prevents a busy loop."""
 
 
+class _ExpiryCheck(NamedTuple):
+    due_at: float
+    tiebreaker: int
+    queue: BaseQueue
+
+
 class QueueScheduler:
     """Schedules queue work: message delivery in the next event loop iteration, and expiry checks on a shared timer."""
 
@@ -21,8 +28,8 @@ class QueueScheduler:
         self._loop: asyncio.AbstractEventLoop | None = None
         self._timer: asyncio.TimerHandle | None = None
         self._queues_to_dispatch: list[BaseQueue] = []
-        self._expiry_heap: list[tuple[float, int, BaseQueue]] = []
-        """A heap of (time, tiebreaker, queue). An entry is stale if its queue has since been rescheduled."""
+        self._expiry_heap: list[_ExpiryCheck] = []
+        """An entry is stale if its queue has since been rescheduled."""
         self._tiebreaker = count()
 
     def start(self, loop: asyncio.AbstractEventLoop) -> None:
@@ -43,14 +50,14 @@ class QueueScheduler:
 
     def schedule_expiry(self, queue: BaseQueue, when: float) -> None:
         queue.next_expiry_at = when
-        heapq.heappush(self._expiry_heap, (when, next(self._tiebreaker), queue))
-        if self._expiry_heap[0][2] is queue:
+        heapq.heappush(self._expiry_heap, _ExpiryCheck(when, next(self._tiebreaker), queue))
+        if self._expiry_heap[0].queue is queue:
             self._set_timer()
 
     def tick(self) -> None:
         """Handle expired messages now. The timer calls this, and so may tests that control the clock."""
         now = self._clock.monotonic()
-        while self._expiry_heap and self._expiry_heap[0][0] <= now:
+        while self._expiry_heap and self._expiry_heap[0].due_at <= now:
             when, _, queue = heapq.heappop(self._expiry_heap)
             if queue.next_expiry_at == when:
                 queue.next_expiry_at = None
@@ -61,7 +68,7 @@ class QueueScheduler:
         if self._timer is not None:
             self._timer.cancel()
         if self._loop is not None and self._expiry_heap:
-            remaining_seconds = self._expiry_heap[0][0] - self._clock.monotonic()
+            remaining_seconds = self._expiry_heap[0].due_at - self._clock.monotonic()
             self._timer = self._loop.call_later(max(MIN_TIMER_SECONDS, remaining_seconds), self.tick)
 
     def _dispatch(self) -> None:

@@ -36,7 +36,7 @@ class AckBatcher:
         self._settled_up_to_tag = 0
         """Every delivery tag up to and including this value has been acknowledged or requeued."""
         self._settled_tags: set[int] = set()
-        """The settled delivery tags above `_settled_up_to_tag`. Tags that are still in `_unsent_tags` are not included."""
+        """The settled delivery tags above `_settled_up_to_tag`, except those in `_unsent_tags`."""
         self._unsent_tags: list[int] = []
         self._flush_scheduled = False
         """Whether `_unsent_tags` will be flushed in the next event loop iteration."""
@@ -84,9 +84,9 @@ class AckBatcher:
             return
         new_tags = set(unsent_tags)
         self._settled_tags |= new_tags
-        contiguous_tags = [
-            tag for tag in range(self._settled_up_to_tag + 1, self._advance_settled_tag() + 1) if tag in new_tags
-        ]
+        first_tag = self._settled_up_to_tag + 1
+        self._advance_settled_tag()
+        contiguous_tags = [tag for tag in range(first_tag, self._settled_up_to_tag + 1) if tag in new_tags]
         encoded_frames = []
         if contiguous_tags:
             encoded_frames.append(
@@ -103,8 +103,7 @@ class AckBatcher:
         self._frame_send_times.extend([asyncio.get_running_loop().time()] * len(encoded_frames))
         self._connection.write(b"".join(encoded_frames))
 
-    def _advance_settled_tag(self) -> int:
+    def _advance_settled_tag(self) -> None:
         while self._settled_up_to_tag + 1 in self._settled_tags:
             self._settled_up_to_tag += 1
             self._settled_tags.discard(self._settled_up_to_tag)
-        return self._settled_up_to_tag

@@ -95,9 +95,14 @@ class BrokerAdmin:
         Topic permissions are written before the others, because an exchange without them is unrestricted.
         """
         for kind in ("users", "topic_permissions", "permissions"):
-            for item in (change.item for change in changes if change.kind == kind):
-                scope = "users" if kind == "users" else f"{kind.replace('_', '-')}/{quote(item['vhost'], safe='')}"
-                body = item | {"tags": ",".join(item["tags"])} if kind == "users" else item
+            items = [change.item for change in changes if change.kind == kind]
+            for item in items:
+                if kind == "users":
+                    scope = "users"
+                    body = item | {"tags": ",".join(item["tags"])}
+                else:
+                    scope = f"{kind.replace('_', '-')}/{quote(item['vhost'], safe='')}"
+                    body = item
                 self._endpoint.request(f"/api/{scope}/{quote(user, safe='')}", "PUT", json.dumps(body).encode())
 
     def remove_bindings(self, vhost: str, exchange: str, is_denied: Callable[[str, str], bool]) -> set[str]:
@@ -105,8 +110,10 @@ class BrokerAdmin:
         vhost = quote(vhost, safe="")
         destinations = set()
         for binding in self.get_json(f"exchanges/{vhost}/{exchange}/bindings/source"):
-            if is_denied(destination := binding["destination"], binding["routing_key"]):
-                parts = (binding["destination_type"][0], destination, binding["properties_key"])
+            destination = binding["destination"]
+            if is_denied(destination, binding["routing_key"]):
+                destination_type = "q" if binding["destination_type"] == "queue" else "e"
+                parts = (destination_type, destination, binding["properties_key"])
                 path = "/".join(quote(part, safe="") for part in parts)
                 self._send_change(f"bindings/{vhost}/e/{exchange}/{path}", "DELETE")
                 destinations.add(destination)
@@ -140,7 +147,8 @@ class BrokerAdmin:
                 return
             if self._clock.monotonic() > deadline:
                 raise OSError(
-                    f"the broker did not start the virtual host {vhost} on all nodes in {WRITE_REQUEST_TIMEOUT_SECONDS:g} s"
+                    f"the broker did not start the virtual host {vhost} on all nodes "
+                    f"in {WRITE_REQUEST_TIMEOUT_SECONDS:g} s"
                 )
             time.sleep(POLL_INTERVAL_SECONDS)
 
@@ -151,7 +159,8 @@ class BrokerAdmin:
     def remove(self, changes: Iterable[DefinitionChange]) -> None:
         """Delete the given permissions, and each user that is left without permissions in any virtual host."""
         for difference in changes:
-            vhost, user = (quote(difference.item[name], safe="") for name in ("vhost", "user"))
+            vhost = quote(difference.item["vhost"], safe="")
+            user = quote(difference.item["user"], safe="")
             self._send_change(f"permissions/{vhost}/{user}", "DELETE")
             if not self.get_json(f"users/{user}/permissions"):
                 self._send_change(f"users/{user}", "DELETE")

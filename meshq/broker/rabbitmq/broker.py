@@ -7,10 +7,12 @@ every new connection. The reply queue is exclusive to its connection, so each co
 
 import asyncio
 import logging
+import math
 import secrets
 import ssl
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
+from functools import partial
 from hashlib import sha256
 
 from meshq.broker.rabbitmq import topology as amqp_topology
@@ -19,8 +21,9 @@ from meshq.broker.rabbitmq.browser import QueueBrowser
 from meshq.broker.rabbitmq.channel import Channel, ChannelClosedError
 from meshq.broker.rabbitmq.connection import FastConnection
 from meshq.broker.rabbitmq.delivery import AmqpDelivery
-from meshq.broker.rabbitmq.publisher import ExternalPublisher, Publisher
-from meshq.broker.rabbitmq.reconnect import ReconnectingConnection
+from meshq.broker.rabbitmq.frames import RawDelivery
+from meshq.broker.rabbitmq.publisher import AmqpPublisher, ExternalPublisher
+from meshq.broker.rabbitmq.reconnect import CLOSE_TIMEOUT_SECONDS, ReconnectingConnection
 from meshq.broker.rabbitmq.size_probe import MessageSizeProbe
 from meshq.broker.rabbitmq.subscriptions import ConsumerManager, QueueSubscription
 from meshq.broker.rabbitmq.topology import (
@@ -103,17 +106,8 @@ class ReplyQueue:
         queue = reply_topology.queues[0].name
         channel = await Channel.open(connection)
 
-        def on_reply(tag: int, redelivered: bool, header: bytes, body: bytes, exchange: bytes, key: bytes) -> None:
-            delivery = AmqpDelivery(
-                settler=None,
-                queue=queue,
-                tag=tag,
-                redelivered=redelivered,
-                header=header,
-                body=body,
-                exchange=exchange,
-                key=key,
-            )
+        def on_reply(message: RawDelivery) -> None:
+            delivery = AmqpDelivery(message, queue)
             self.handler.on_reply(delivery.correlation_id, delivery)
 
         connection.deliver_callbacks[channel.number] = on_reply
@@ -158,18 +152,17 @@ def detect_priority_support(server_properties: Mapping[str, object]) -> Priority
 
 RETRY_INTERVAL_SECONDS = 5.0
 """Interval between retries of a declaration or consumer that the broker rejected."""
-QUEUE_CHECK_INTERVAL_SECONDS, MAX_QUEUE_CHECK_INTERVAL_SECONDS = 10.0, 60.0
-"""First and longest interval between checks that the consumed queues still exist.
+QUEUE_CHECK_INTERVAL_SECONDS = 10.0
+"""First interval between checks that the consumed queues still exist.
 
 When a quorum queue is deleted soon after its declaration, the broker does not always cancel its consumers (observed in
 12 of 25 deletions under load, on a three-node RabbitMQ 3.10 cluster). Later, that is rare, and each check costs the
 broker a query to every queue's leader. The interval therefore doubles until the declarations or consumers change.
 """
-QUEUES_PER_STATS_CHANNEL, MAX_STATS_CHANNELS = 50, 8
-"""Limits for spreading queue statistics requests over several channels.
-
-Several channels are faster than one, because the broker serves each channel's requests sequentially.
-"""
+MAX_QUEUE_CHECK_INTERVAL_SECONDS = 60.0
+QUEUES_PER_STATS_CHANNEL = 50
+"""Statistics are requested on several channels, because the broker serves each channel's requests sequentially."""
+MAX_STATS_CHANNELS = 8
 STATS_TIMEOUT_SECONDS = 30.0
 """Time limit for one `stats` call. Queues that were not queried by then have unknown statistics.
 
@@ -205,7 +198,10 @@ class AmqpBroker:
         self.user = self._url.user
         self.secret = sha256(self._url.password.encode()).digest()
         self._name = name
-        tls = (tls or ssl.create_default_context) if self._url.tls else None
+        if not self._url.tls:
+            tls = None
+        elif tls is None:
+            tls = ssl.create_default_context
         self._tasks = BackgroundTasks()
         self._state_callbacks: list[Callable[[BrokerState], None]] = []
         self._last_notified_state: BrokerState | None = None
@@ -228,9 +224,9 @@ class AmqpBroker:
         self._consumer_manager = ConsumerManager(name, self.user, self._desired_topology, self._desired_state_changed)
         self._reply_queue: ReplyQueue | None = None
         self._topology_errors: list[str] = []
-        callbacks = self._on_unroutable, self._on_unconfirmed
-        self._external_publisher = ExternalPublisher(Publisher(self.user, name, clock, *callbacks))
-        self._publisher = Publisher(self.user, name, clock, *callbacks, self._external_publisher)
+        create_publisher = partial(AmqpPublisher, self.user, name, clock, self._on_unroutable, self._on_unconfirmed)
+        self._external_publisher = ExternalPublisher(create_publisher())
+        self._publisher = create_publisher(external_publisher=self._external_publisher)
         self._size_probe = MessageSizeProbe(self._publisher, self.user, self._tasks, self._notify_writable)
         self._publish_connection = ReconnectingConnection(
             url=self._url,
@@ -256,12 +252,17 @@ class AmqpBroker:
         await self._consume_connection.first_attempt_done.wait()
 
     async def close(self) -> None:
-        publishers = self._publisher, self._external_publisher.publisher
-        steps = [*(publisher.wait_for_confirms(3.0) for publisher in publishers), self._consumer_manager.wait_stopped()]
+        steps = [
+            self._publisher.wait_for_confirms(CLOSE_TIMEOUT_SECONDS),
+            self._external_publisher.publisher.wait_for_confirms(CLOSE_TIMEOUT_SECONDS),
+            self._consumer_manager.wait_stopped(),
+        ]
         if self._reply_queue is not None:
             steps.append(self._reply_queue.stop_receiving_calls(self._consume_connection.connection, self.user))
         await asyncio.gather(*steps)
-        await asyncio.gather(self._publish_connection.close(3.0), self._consume_connection.close(3.0))
+        await asyncio.gather(
+            self._publish_connection.close(CLOSE_TIMEOUT_SECONDS), self._consume_connection.close(CLOSE_TIMEOUT_SECONDS)
+        )
         await self._tasks.close()
 
     @property
@@ -275,7 +276,9 @@ class AmqpBroker:
             )
         error = publish_error or consume_error or "; ".join(self._topology_errors)
         is_rejected = self._consume_connection.is_rejected or (not consume_error and bool(self._topology_errors))
-        return BrokerState(self._publisher.can_publish, not consume_error, error, is_rejected)
+        return BrokerState(
+            can_publish=self._publisher.can_publish, can_consume=not consume_error, error=error, is_rejected=is_rejected
+        )
 
     def on_state_change(self, callback: Callable[[BrokerState], None]) -> None:
         self._state_callbacks.append(callback)
@@ -317,6 +320,10 @@ class AmqpBroker:
         if self._reply_queue is not None:
             self._reply_queue.handler.on_unconfirmed(message_id)
 
+    def _on_sends_lost(self) -> None:
+        if self._reply_queue is not None:
+            self._reply_queue.handler.on_sends_lost()
+
     async def _run_publish_session(self, connection: FastConnection) -> None:
         self._publisher.blocked = False
         connection.on_writable = self._notify_writable
@@ -336,24 +343,21 @@ class AmqpBroker:
             try:
                 await self._publisher.run_session(connection, self._publish_connection.mark_ready)
             except ChannelClosedError as error:
-                if error.code:
+                if not error.is_connection_lost:
                     self._on_publish_rejected(error)
-                if self._reply_queue is not None:
-                    self._reply_queue.handler.on_sends_lost()
-                if error.code == 0:
+                self._on_sends_lost()
+                if error.is_connection_lost:
                     raise
                 self._notify_state()
                 if error.code == NOT_FOUND:  # an exchange is missing: the next session waits until it is redeclared
                     raise ConnectionError(error.text) from error
             except TimeoutError:
-                if self._reply_queue is not None:
-                    self._reply_queue.handler.on_sends_lost()
+                self._on_sends_lost()
                 # The broker has stopped reading this connection, so a graceful close would hang.
                 self._publish_connection.abort()
                 raise
             except asyncio.CancelledError:  # the connection's closure was noticed before its channels'
-                if self._reply_queue is not None:
-                    self._reply_queue.handler.on_sends_lost()
+                self._on_sends_lost()
                 raise
 
     async def _run_external_publisher(self, connection: FastConnection) -> None:
@@ -383,7 +387,8 @@ class AmqpBroker:
             error = self._consume_connection.error or "the queues are not declared yet"
             if self._has_declared_topology:
                 exchanges = [item for item in self._desired_topology.combined_topology.exchanges if not item.internal]
-                if not (missing_exchange := await declarer.find_missing_exchange(exchanges)):
+                missing_exchange = await declarer.find_missing_exchange(exchanges)
+                if not missing_exchange:
                     break
                 error = f"exchange {missing_exchange} does not exist"
             if has_waited:
@@ -406,12 +411,10 @@ class AmqpBroker:
 
     def _set_blocked(self, blocked: bool) -> None:
         self._publisher.blocked = blocked
-        logger.log(
-            logging.WARNING if blocked else logging.INFO,
-            "%s: publishing %s by the broker",
-            self._name,
-            "blocked" if blocked else "unblocked",
-        )
+        if blocked:
+            logger.warning("%s: publishing blocked by the broker", self._name)
+        else:
+            logger.info("%s: publishing unblocked by the broker", self._name)
         self._notify_state()
 
     async def declare(self, topology: Topology) -> None:
@@ -440,13 +443,11 @@ class AmqpBroker:
                 errors = await declarer.unbind_all(
                     subtract_topology(removed_topology, self._desired_topology.combined_topology)
                 )
-            for queue in await amqp_topology.find_idle_queues(
-                declarer, [queue.name for queue in removed_topology.queues]
-            ):
+            removed_queues = [spec.name for spec in removed_topology.queues]
+            for queue in await amqp_topology.find_idle_queues(declarer, removed_queues):
                 async with self._topology_lock:
-                    if all(
-                        queue != desired_queue.name for desired_queue in self._desired_topology.combined_topology.queues
-                    ):
+                    desired_queues = {spec.name for spec in self._desired_topology.combined_topology.queues}
+                    if queue not in desired_queues:
                         errors += await amqp_topology.delete_queue_if_empty(connection, queue, self.user)
         except (ChannelClosedError, TimeoutError) as error:
             errors = [str(error) or "the broker did not respond"]
@@ -514,25 +515,7 @@ class AmqpBroker:
                 self._desired_state_changed.clear()
                 waiters = self._declare_waiters
                 self._declare_waiters = []
-                errors: list[str] = []
-                if self._consumer_manager.has_broker_cancellations:
-                    self._declared_topology = None  # a queue was deleted, so check the others too
-                if self._declared_topology != self._desired_topology.combined_topology:
-                    async with self._topology_lock:
-                        desired_topology = self._desired_topology.combined_topology
-                        errors += await declarer.declare_all(desired_topology)
-                    self._declared_topology = None if errors else desired_topology
-                    self._has_declared_topology |= not any(
-                        topology.log_queue(event_topic="") in error for error in errors
-                    )
-                    self.restricts_stats = declarer.is_restricted
-                if self._reply_queue is not None and not self._reply_queue.routing_key:
-                    await self._reply_queue.open(connection, declarer)
-                    self._last_notified_state = None  # force a notification: callers wait for the new reply queue
-                consume_errors = await self._consumer_manager.consume_all(connection)
-                if consume_errors:
-                    self._declared_topology = None
-                self._set_topology_errors(errors + consume_errors)
+                await self._apply_desired_state(connection, declarer)
                 self._declare_attempted.set()
                 self._consume_connection.mark_ready()
                 for waiter in waiters:
@@ -553,6 +536,33 @@ class AmqpBroker:
                 self._reply_queue.mark_lost()
             for waiter in waiters + self._declare_waiters:
                 resolve_future(waiter, result=None)
+
+    async def _apply_desired_state(self, connection: FastConnection, declarer: TopologyDeclarer) -> None:
+        """Declare the topology, open the reply queue and start the consumers, as far as they are missing."""
+        errors: list[str] = []
+        if self._consumer_manager.has_broker_cancellations:
+            self._declared_topology = None  # a queue was deleted, so check the others too
+        if self._declared_topology != self._desired_topology.combined_topology:
+            errors = await self._declare_desired_topology(declarer)
+        if self._reply_queue is not None and not self._reply_queue.routing_key:
+            await self._reply_queue.open(connection, declarer)
+            self._last_notified_state = None  # force a notification: callers wait for the new reply queue
+        consume_errors = await self._consumer_manager.consume_all(connection)
+        if consume_errors:
+            self._declared_topology = None
+        self._set_topology_errors(errors + consume_errors)
+
+    async def _declare_desired_topology(self, declarer: TopologyDeclarer) -> list[str]:
+        """Return an error message for each declaration that the broker rejected."""
+        async with self._topology_lock:
+            desired_topology = self._desired_topology.combined_topology
+            errors = await declarer.declare_all(desired_topology)
+        self._declared_topology = None if errors else desired_topology
+        event_log_prefix = topology.log_queue(event_topic="")
+        if not any(event_log_prefix in error for error in errors):
+            self._has_declared_topology = True
+        self.restricts_stats = declarer.is_restricted
+        return errors
 
     def _set_topology_errors(self, errors: list[str]) -> None:
         for error in errors:
@@ -581,6 +591,6 @@ class AmqpBroker:
             finally:
                 declarer.close()
 
-        channel_count = min(-(-len(queues) // QUEUES_PER_STATS_CHANNEL), MAX_STATS_CHANNELS)
+        channel_count = min(math.ceil(len(queues) / QUEUES_PER_STATS_CHANNEL), MAX_STATS_CHANNELS)
         await asyncio.gather(*(fetch_stats(TopologyDeclarer(connection, self.user)) for _ in range(channel_count)))
         return [stats for stats in results if stats is not None]

@@ -14,6 +14,7 @@ the broker reports zero messages and zero consumers. That result is ignored, bec
 """
 
 import asyncio
+import math
 from contextlib import suppress
 from functools import partial
 
@@ -21,6 +22,7 @@ from meshq.broker.rabbitmq.ack_batcher import AckBatcher
 from meshq.broker.rabbitmq.channel import OPERATION_TIMEOUT_SECONDS, Channel, ChannelClosedError
 from meshq.broker.rabbitmq.connection import FastConnection
 from meshq.broker.rabbitmq.delivery import AmqpDelivery
+from meshq.broker.rabbitmq.frames import RawDelivery
 from meshq.broker.rabbitmq.topology import NOT_FOUND, describe_channel_error
 from meshq.interfaces import BrokerUnavailableError, BrowseResult
 from meshq.interfaces.broker import SMALL_BROWSE_SIZE
@@ -41,6 +43,7 @@ If the queue has more of them, the browsed messages are requeued behind those th
 """
 DELIVERY_GRACE_SECONDS = 0.1
 """Time to wait for a delivery that may still be in transit after the queue has reported no ready messages."""
+MAX_CONSUMER_REMOVAL_POLLS = 20
 RELEASE_DELAY_SECONDS = 1.0
 """Time to wait for concurrent `browse` callers to release their messages, so that all are requeued in order."""
 
@@ -61,9 +64,8 @@ class QueueBrowser:
         async with self._lock:
             try:
                 if self._browse_channel is None or not self._browse_channel.is_open:
-                    self._browse_channel = _BrowseChannel(
-                        self._connection, await Channel.open(self._connection), self._queue
-                    )
+                    channel = await Channel.open(self._connection)
+                    self._browse_channel = _BrowseChannel(self._connection, channel, self._queue)
                 batch, remaining_count = await self._browse_channel.fetch(max_messages)
                 if batch.unsettled_tags:
                     self._batches.add(batch)
@@ -78,7 +80,8 @@ class QueueBrowser:
                 ) from error
             finally:
                 await self._close_if_unused()
-        deliveries, batch.deliveries = batch.deliveries, []  # an unreleased batch must not keep the bodies in memory
+        deliveries = batch.deliveries
+        batch.deliveries = []  # an unreleased batch must not keep the bodies in memory
         return BrowseResult(deliveries, remaining_count, partial(self._release, batch))
 
     async def _release(self, batch: "_BrowsedBatch") -> None:
@@ -173,7 +176,8 @@ class _BrowseChannel:
             ChannelClosedError: The channel or connection was closed.
             TimeoutError: The queue did not respond.
         """
-        self._batch = batch = _BrowsedBatch(self)
+        batch = _BrowsedBatch(self)
+        self._batch = batch
         self._fetched_bytes = 0
         fetched_count = 0
         remaining_count = 1
@@ -187,7 +191,8 @@ class _BrowseChannel:
                 raise
             fetched_count += self._delivered_count
             free_bytes = max(0, MAX_BROWSE_BYTES - self._fetched_bytes)
-            batch_size = min(max_messages - fetched_count, MAX_BATCH_SIZE, -(-free_bytes // self._largest_body_bytes))
+            fitting_count = math.ceil(free_bytes / self._largest_body_bytes)
+            batch_size = min(max_messages - fetched_count, MAX_BATCH_SIZE, fitting_count)
         self._batch = None
         return batch, remaining_count + fetched_count - len(batch.deliveries)
 
@@ -220,7 +225,7 @@ class _BrowseChannel:
         """
         self._ack_batcher.flush()
         for _ in range(2):
-            await self._consume(1)
+            await self._consume(max_messages=1)
 
     async def _fetch_requeued(self) -> None:
         remaining_count = 1
@@ -236,8 +241,9 @@ class _BrowseChannel:
         """
         channel = await Channel.open(self._connection)
         try:
-            for _ in range(20):
-                if (await channel.get_queue_counts(self._queue))[1] < max(1, consumer_count):
+            for _ in range(MAX_CONSUMER_REMOVAL_POLLS):
+                _, current_count = await channel.get_queue_counts(self._queue)
+                if current_count < max(1, consumer_count):
                     return
                 await asyncio.sleep(DELIVERY_GRACE_SECONDS)
         finally:
@@ -254,7 +260,8 @@ class _BrowseChannel:
         while True:
             ready_count, consumer_count = await self._channel.get_queue_counts(self._queue)
             delivered_before = self._delivered_count
-            if delivered_before >= max_messages or (idle_seconds and consumer_count and not ready_count):
+            is_empty = ready_count == 0 and consumer_count > 0  # both are 0 during a leader election
+            if delivered_before >= max_messages or (is_empty and idle_seconds > 0):
                 break
             if idle_seconds >= OPERATION_TIMEOUT_SECONDS:
                 raise TimeoutError
@@ -264,26 +271,15 @@ class _BrowseChannel:
         await self._channel.call(self._channel.pika_channel.basic_cancel, consumer_tag=tag)
         return ready_count
 
-    def _on_content(self, tag: int, redelivered: bool, header: bytes, body: bytes, exchange: bytes, key: bytes) -> None:
+    def _on_content(self, message: RawDelivery) -> None:
         self._unsettled_count += 1
         self._delivered_count += 1
-        self._last_was_redelivered = redelivered
-        self._largest_body_bytes = max(self._largest_body_bytes, len(body))
+        self._last_was_redelivered = message.redelivered
+        self._largest_body_bytes = max(self._largest_body_bytes, len(message.body))
         batch = self._batch
         if batch is not None:
-            batch.unsettled_tags[tag] = None
+            batch.unsettled_tags[message.tag] = None
             if self._fetched_bytes < MAX_BROWSE_BYTES or len(batch.deliveries) < SMALL_BROWSE_SIZE:
-                batch.deliveries.append(
-                    AmqpDelivery(
-                        settler=batch,
-                        queue=self._queue,
-                        tag=tag,
-                        redelivered=redelivered,
-                        header=header,
-                        body=body,
-                        exchange=exchange,
-                        key=key,
-                    )
-                )
-            self._fetched_bytes += len(body)
+                batch.deliveries.append(AmqpDelivery(message, self._queue, settler=batch))
+            self._fetched_bytes += len(message.body)
         self._delivery_event.set()

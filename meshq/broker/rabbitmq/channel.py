@@ -34,6 +34,10 @@ class ChannelClosedError(Exception):
         self.code = code
         self.text = text
 
+    @property
+    def is_connection_lost(self) -> bool:
+        return self.code == 0
+
 
 class Channel:
     """A pika channel with awaitable operations.
@@ -57,7 +61,7 @@ class Channel:
         try:
             pika_channel = connection.channel(on_open_callback=partial(resolve_future, open_future))
         except pika.exceptions.AMQPError as error:
-            raise ChannelClosedError(0, str(error) or "the connection is closed") from error
+            raise ChannelClosedError(code=0, text=str(error) or "the connection is closed") from error
         channel = cls(pika_channel)
         await channel._wait(open_future)
         return channel
@@ -68,7 +72,7 @@ class Channel:
         try:
             operation(callback=partial(resolve_future, future), **arguments)
         except pika.exceptions.AMQPError as error:
-            raise ChannelClosedError(0, str(error) or "the channel is closed") from error
+            raise ChannelClosedError(code=0, text=str(error) or "the channel is closed") from error
         return await self._wait(future)
 
     async def consume(self, queue: str, **arguments: Any) -> None:
@@ -97,15 +101,11 @@ class Channel:
         raise self.closed.result()
 
     def _on_close(self, _: PikaChannel, error: Any) -> None:
-        closed_by_broker = isinstance(error, pika.exceptions.ChannelClosedByBroker)
-        resolve_future(
-            self.closed,
-            ChannelClosedError(error.reply_code, error.reply_text)
-            if closed_by_broker
-            else ChannelClosedError(0, str(error)),
-        )
-        if closed_by_broker:
+        if isinstance(error, pika.exceptions.ChannelClosedByBroker):
+            resolve_future(self.closed, ChannelClosedError(error.reply_code, error.reply_text))
             self.on_closed_by_broker()
+        else:
+            resolve_future(self.closed, ChannelClosedError(code=0, text=str(error)))
 
 
 class UnconfirmedMessage(NamedTuple):
@@ -166,19 +166,21 @@ class ConfirmedChannel:
 
     def pop_overdue(self, sent_before: float) -> list[UnconfirmedMessage]:
         """Stop tracking the messages that were sent before the monotonic time `sent_before`, and return them."""
-        overdue_entries = list(
-            takewhile(lambda entry: entry[1].sent_at < sent_before, self.unconfirmed_messages.items())
-        )
-        for tag, _ in overdue_entries:
+        overdue_messages = {}
+        for tag, message in self.unconfirmed_messages.items():
+            if message.sent_at >= sent_before:
+                break
+            overdue_messages[tag] = message
+        for tag in overdue_messages:
             del self.unconfirmed_messages[tag]
         self._overdue_messages = {
             tag: message
-            for tag, message in [*self._overdue_messages.items(), *overdue_entries]
+            for tag, message in (self._overdue_messages | overdue_messages).items()
             if message.publication.reports_late_confirm
             and not message.returned
             and message.sent_at > sent_before - MAX_CONFIRM_TIMEOUT_SECONDS
         }
-        return [message for _, message in overdue_entries]
+        return list(overdue_messages.values())
 
     def _on_return(self, method: bytes, header: bytes) -> None:
         """Mark the message of a Basic.Return as unroutable.
@@ -189,9 +191,9 @@ class ConfirmedChannel:
         self._overdue_messages.clear()  # it may be one of these, whose confirm then means nothing
         message_id = frames.parse_header(header).message_id
         destination = frames.parse_return(method)
-        for tag in range(
-            max(self._last_returned_tag + 1, next(iter(self.unconfirmed_messages), 1)), self._last_delivery_tag + 1
-        ):
+        oldest_unconfirmed_tag = next(iter(self.unconfirmed_messages), 1)
+        first_tag = max(self._last_returned_tag + 1, oldest_unconfirmed_tag)
+        for tag in range(first_tag, self._last_delivery_tag + 1):
             message = self.unconfirmed_messages.get(tag)
             if message is None or message.publication.destination != destination:
                 continue
@@ -205,7 +207,8 @@ class ConfirmedChannel:
 
     def _on_confirm_frame(self, tag: int, multiple: bool, is_ack: bool) -> None:
         if self._overdue_messages:
-            for late_tag in [sent for sent in self._overdue_messages if sent == tag or (multiple and sent < tag)]:
+            late_tags = [sent for sent in self._overdue_messages if sent == tag or (multiple and sent < tag)]
+            for late_tag in late_tags:
                 on_done = self._overdue_messages.pop(late_tag).on_done
                 if is_ack:
                     call_logging_errors(on_done, PublishOutcome.CONFIRMED)

@@ -1,10 +1,8 @@
 """The adaptive timeout for publisher confirms."""
 
-MIN_CONFIRM_TIMEOUT_SECONDS, MAX_CONFIRM_TIMEOUT_SECONDS = 3.0, 30.0
-"""Bounds of the publisher confirm timeout.
-
-A quorum queue normally confirms within milliseconds, but a leader election delays confirms by a few seconds.
-"""
+MIN_CONFIRM_TIMEOUT_SECONDS = 3.0
+"""A quorum queue normally confirms within milliseconds, but a leader election delays confirms by a few seconds."""
+MAX_CONFIRM_TIMEOUT_SECONDS = 30.0
 CONFIRM_TIMEOUT_MULTIPLIER = 4.0
 """The ratio of the timeout to the highest confirm latency of the last second."""
 CONFIRM_TIMEOUT_DECAY = 0.8
@@ -36,14 +34,8 @@ class AdaptiveConfirmTimeout:
         self._max_latency = None
         self._no_recent_confirms = max_latency is None
         if max_latency is not None:
-            self.seconds = min(
-                MAX_CONFIRM_TIMEOUT_SECONDS,
-                max(
-                    MIN_CONFIRM_TIMEOUT_SECONDS,
-                    CONFIRM_TIMEOUT_MULTIPLIER * max_latency,
-                    CONFIRM_TIMEOUT_DECAY * self.seconds,
-                ),
-            )
+            seconds = max(CONFIRM_TIMEOUT_MULTIPLIER * max_latency, CONFIRM_TIMEOUT_DECAY * self.seconds)
+            self.seconds = min(max(seconds, MIN_CONFIRM_TIMEOUT_SECONDS), MAX_CONFIRM_TIMEOUT_SECONDS)
 
     def record_timeout(self) -> None:
         """Record that at least one confirm has timed out."""

@@ -1,8 +1,8 @@
 """An AMQP connection that extends pika's, and bypasses pika's codec on the hot path.
 
 pika handles authentication, negotiation, heartbeats and all channel operations. This module changes four aspects of its
-`AsyncioConnection`. tests/unit/broker/rabbitmq/test_connection.py fails if a pika release changes the internals that they
-rely on.
+`AsyncioConnection`. tests/unit/broker/rabbitmq/test_connection.py fails if a pika release changes the internals that
+they rely on.
 
 - The event loop opens the socket and provides the transport. pika's transport reads 4 KiB at a time and makes one
   system call per frame, and its connection attempt may continue after it is aborted.
@@ -31,10 +31,10 @@ from meshq.runtime.tasks import call_logging_errors, resolve_future, wait_for_ev
 
 logger = logging.getLogger(__name__)
 
-TLS_TIMEOUT_SECONDS, LOGIN_TIMEOUT_SECONDS = 5.0, 10.0
-"""Timeouts in seconds for the TLS handshake and the AMQP handshake. They match RabbitMQ's `ssl_handshake_timeout` and
-`handshake_timeout`.
-"""
+TLS_TIMEOUT_SECONDS = 5.0
+"""Timeout of the TLS handshake. It matches RabbitMQ's `ssl_handshake_timeout`."""
+LOGIN_TIMEOUT_SECONDS = 10.0
+"""Timeout of the AMQP handshake. It matches RabbitMQ's `handshake_timeout`."""
 FROZEN_BROKER_SECONDS = 10
 """Time without incoming data after which a broker is considered frozen, although its host still acknowledges data.
 
@@ -46,8 +46,7 @@ WRITE_HIGH_WATER_BYTES = 8 * 2**20
 pika itself does not limit the write buffer.
 """
 
-DeliverCallback = Callable[[int, bool, bytes, bytes, bytes, bytes], None]
-"""Handles a delivery: (delivery tag, redelivered flag, content header payload, body, exchange, routing key)."""
+DeliverCallback = Callable[[frames.RawDelivery], None]
 ConfirmCallback = Callable[[int, bool, bool], None]
 """Handles a publisher confirm: (delivery tag, `multiple` flag, True for an ack or False for a nack)."""
 ReturnCallback = Callable[[bytes, bytes], None]
@@ -123,9 +122,9 @@ class FastConnection(AsyncioConnection):
 
     Attributes:
         on_writable: Called whenever `is_writable` becomes true again.
-        on_confirm: Publisher confirm callbacks by channel number.
+        confirm_callbacks: Publisher confirm callbacks by channel number.
         return_callbacks: Returned message callbacks by channel number.
-        on_deliver: Delivery callbacks by channel number.
+        deliver_callbacks: Delivery callbacks by channel number.
     """
 
     def __init__(self, parameters: pika.ConnectionParameters) -> None:
@@ -178,7 +177,8 @@ class FastConnection(AsyncioConnection):
         protocol = asyncio.Protocol() if self.params.ssl_options else _StreamProtocol(self)
         try:
             async with asyncio.timeout(timeout):
-                return (await self._loop.create_connection(lambda: protocol, ip, self.params.port))[0]
+                transport, _ = await self._loop.create_connection(lambda: protocol, ip, self.params.port)
+                return transport
         except BaseException:
             self.abort()
             raise
@@ -214,7 +214,8 @@ class FastConnection(AsyncioConnection):
 
     def abort(self) -> None:
         """Drop the connection as if the network had failed."""
-        self._write_buffer.clear()  # uvloop closes the transport of a cancelled attempt silently, and a write would raise
+        # uvloop closes the transport of a cancelled attempt silently, and a write would raise.
+        self._write_buffer.clear()
         if self._transport is not None:
             self._transport.abort()
 
@@ -268,8 +269,10 @@ class FastConnection(AsyncioConnection):
     def _parse_frames(self, data_in: bytes) -> None:
         data = self._stream_buffer + data_in if self._stream_buffer else data_in
         if data.startswith(b"A"):  # "AMQP" plus four bytes: a protocol version mismatch, which pika reports
-            self._stream_buffer = data if len(data) < 8 else b""
-            if len(data) >= 8:
+            if len(data) < frames.PROTOCOL_HEADER_BYTES:
+                self._stream_buffer = data
+            else:
+                self._stream_buffer = b""
                 super()._on_data_available(data)
             return
         offset = 0
@@ -278,14 +281,14 @@ class FastConnection(AsyncioConnection):
             if data[end] != frames.FRAME_END:
                 raise pika.exceptions.InvalidFrameError("the frame-end marker is missing")
             payload = data[start:end]
-            if not (
-                self._handle_method_frame(channel, payload)
-                if frame_type == frames.FRAME_METHOD
-                else self._handle_content_frame(frame_type, channel, payload)
-            ):
-                super()._on_data_available(data[offset : end + 1])
+            if frame_type == frames.FRAME_METHOD:
+                is_handled = self._handle_method_frame(channel, payload)
             else:
+                is_handled = self._handle_content_frame(frame_type, channel, payload)
+            if is_handled:
                 self.bytes_received += end + 1 - offset
+            else:
+                super()._on_data_available(data[offset : end + 1])
             offset = end + 1
         self._stream_buffer = data[offset:]
         if frames.peek_frame_size(data, offset) > self.params.frame_max:
@@ -298,7 +301,7 @@ class FastConnection(AsyncioConnection):
             return False
         if frame_type == frames.FRAME_HEADER:
             partial_message.header_payload = payload
-            partial_message.remaining_bytes = int.from_bytes(payload[4:12], "big")
+            partial_message.remaining_bytes = int.from_bytes(payload[frames.BODY_SIZE_FIELD], "big")
         else:
             partial_message.body_chunks.append(payload)
             partial_message.remaining_bytes -= len(payload)
@@ -309,10 +312,9 @@ class FastConnection(AsyncioConnection):
 
     def _handle_method_frame(self, channel: int, payload: bytes) -> bool:
         """Handle a method frame on the hot path. Return False if pika must handle the frame."""
-        method = int.from_bytes(payload[:4], "big")
-        if (method == frames.DELIVER and channel in self.deliver_callbacks) or (
-            method == frames.RETURN and channel in self.return_callbacks
-        ):
+        method = int.from_bytes(payload[frames.METHOD_ID_FIELD], "big")
+        is_delivery = method == frames.DELIVER and channel in self.deliver_callbacks
+        if is_delivery or (method == frames.RETURN and channel in self.return_callbacks):
             self._partial_messages[channel] = _PartialMessage(payload)
             return True
         if method in (frames.ACK, frames.NACK):
@@ -324,15 +326,13 @@ class FastConnection(AsyncioConnection):
         return False
 
     def _dispatch_message(self, channel: int, partial_message: _PartialMessage) -> None:
-        if int.from_bytes(partial_message.method_payload[:4], "big") == frames.RETURN:
+        if int.from_bytes(partial_message.method_payload[frames.METHOD_ID_FIELD], "big") == frames.RETURN:
             self.return_callbacks[channel](partial_message.method_payload, partial_message.header_payload)
             return
-        tag, redelivered, exchange, key = frames.parse_deliver(partial_message.method_payload)
         on_deliver = self.deliver_callbacks.get(channel)
         if on_deliver is not None:
-            on_deliver(
-                tag, redelivered, partial_message.header_payload, b"".join(partial_message.body_chunks), exchange, key
-            )
+            body = b"".join(partial_message.body_chunks)
+            on_deliver(frames.parse_deliver(partial_message.method_payload, partial_message.header_payload, body))
 
 
 def forget_consumers(channel: Any) -> None:

@@ -7,9 +7,8 @@ from collections.abc import Callable
 from meshq.broker.rabbitmq.ack_batcher import ACK_LINGER_SECONDS, AckBatcher
 from meshq.broker.rabbitmq.channel import Channel
 from meshq.broker.rabbitmq.connection import FastConnection
-from meshq.broker.rabbitmq.delivery import (
-    AmqpDelivery,
-)
+from meshq.broker.rabbitmq.delivery import AmqpDelivery
+from meshq.broker.rabbitmq.frames import RawDelivery
 from meshq.core.protocol.topology import CONSUMER_TAG, is_call_queue
 from meshq.core.subscriptions.model import Offset
 from meshq.interfaces import Delivery
@@ -53,6 +52,7 @@ class ChannelConsumer:
         self._in_order = in_order
         self._loop = asyncio.get_running_loop()
         self._prefetch = 0
+        self._min_unsettled_for_batching = MIN_UNSETTLED_FOR_ACK_BATCHING
         self._is_stream = False
         self._buffered_deliveries: deque[AmqpDelivery] = deque()
         """Stream deliveries that exceed the prefetch count."""
@@ -82,6 +82,7 @@ class ChannelConsumer:
         if self._stopped:
             return
         self._prefetch = prefetch
+        self._min_unsettled_for_batching = max(MIN_UNSETTLED_FOR_ACK_BATCHING, prefetch // 2)
         self._is_stream = offset is not None
         self._consuming = True
         arguments = {"x-stream-offset": offset} if self._is_stream else {}
@@ -122,10 +123,10 @@ class ChannelConsumer:
             return
         if not requeue:
             # In an ordered queue the next message of a key must not start long before this one is acknowledged.
-            can_batch = not (self._stopped or self._in_order) and (
-                self._holds_calls or self._unsettled_count >= max(MIN_UNSETTLED_FOR_ACK_BATCHING, self._prefetch // 2)
-            )
-            self._ack_batcher.ack(tag, self._prefetch // 4 if can_batch else 1)
+            is_urgent = self._stopped or self._in_order
+            is_worth_batching = self._holds_calls or self._unsettled_count >= self._min_unsettled_for_batching
+            batch_size = self._prefetch // 4 if is_worth_batching and not is_urgent else 1
+            self._ack_batcher.ack(tag, batch_size)
         elif not (self._stopped and self._in_order):  # a nacked message would be requeued out of order
             self._ack_batcher.requeue(tag)
         if self._buffered_deliveries:
@@ -133,19 +134,10 @@ class ChannelConsumer:
         if self._ended:
             self._close_when_settled()
 
-    def _on_content(self, tag: int, redelivered: bool, header: bytes, body: bytes, exchange: bytes, key: bytes) -> None:
+    def _on_content(self, message: RawDelivery) -> None:
         if self._stopped and (self._in_order or self._is_stream):
             return  # it is requeued when the channel closes
-        delivery = AmqpDelivery(
-            settler=self,
-            queue=self._queue,
-            tag=tag,
-            redelivered=redelivered,
-            header=header,
-            body=body,
-            exchange=exchange,
-            key=key,
-        )
+        delivery = AmqpDelivery(message, self._queue, self)
         if not self._is_stream:
             self._unsettled_count += 1
             self._on_delivery(delivery)
@@ -169,7 +161,8 @@ class ChannelConsumer:
         self._closing = True
         self._ack_batcher.flush()
         # The next consumer of an `in_order` queue waits for this channel, so it closes as early as possible.
-        if delay := self._ack_batcher.close_delay if self._in_order else ACK_LINGER_SECONDS:
+        delay = self._ack_batcher.close_delay if self._in_order else ACK_LINGER_SECONDS
+        if delay:
             self._loop.call_later(delay, self.channel.close)
         else:
             self.channel.close()

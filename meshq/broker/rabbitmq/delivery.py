@@ -33,14 +33,9 @@ class AmqpDelivery:
     """A `Delivery` received over AMQP.
 
     Args:
-        settler: The consumer that received the message; None if the message needs no acknowledgement.
+        message: The message as it was received.
         queue: The source queue.
-        tag: The delivery tag.
-        redelivered: The AMQP redelivered flag.
-        header: The payload of the content header frame.
-        body: The message body.
-        exchange: The exchange to which the message was published.
-        key: The routing key with which it was published.
+        settler: The consumer that received the message; None if the message needs no acknowledgement.
     """
 
     __slots__ = (
@@ -61,29 +56,23 @@ class AmqpDelivery:
         "user_id",
     )
 
-    def __init__(
-        self,
-        settler: DeliverySettler | None,
-        queue: str,
-        tag: int,
-        redelivered: bool,
-        header: bytes,
-        body: bytes,
-        exchange: bytes,
-        key: bytes,
-    ) -> None:
-        properties = frames.parse_header(header)
-        self.content_type, self.correlation_id, self.reply_to, self.message_id, user_id, self.priority = properties
+    def __init__(self, message: frames.RawDelivery, queue: str, settler: DeliverySettler | None = None) -> None:
         self._settler = settler
-        self._tag = tag
-        self._header = header
-        self._exchange = exchange
-        self._routing_key = key
+        self._tag = message.tag
+        self._header = message.header
+        self._exchange = message.exchange
+        self._routing_key = message.routing_key
         self.attachment: object = None
         self.queue = queue
-        self.redelivered = redelivered
-        self.body = body
-        self.user_id = user_id if is_user_id_trusted(queue, exchange, header) else ""
+        self.redelivered = message.redelivered
+        self.body = message.body
+        properties = frames.parse_header(message.header)
+        self.content_type = properties.content_type
+        self.correlation_id = properties.correlation_id
+        self.reply_to = properties.reply_to
+        self.message_id = properties.message_id
+        self.priority = properties.priority
+        self.user_id = properties.user_id if is_user_id_trusted(queue, message.exchange, message.header) else ""
 
     @property
     def published_to(self) -> tuple[str, str]:
@@ -105,18 +94,21 @@ class AmqpDelivery:
 
     @property
     def encoded_properties(self) -> bytes:
-        return self._header[12:]
+        return self._header[frames.PROPERTY_FLAGS_OFFSET :]
 
     def properties(self) -> dict[str, Any]:
-        routing_properties = {
-            name: value for name, value in (("exchange", self._exchange), ("routing_key", self._routing_key)) if value
-        }
-        decoded_properties = vars(decode_properties(self._header))
-        if decoded_properties["timestamp"] is not None and decoded_properties["timestamp"] >= 2**63:
-            decoded_properties["timestamp"] -= 2**64
-        return routing_properties | {
-            name: _fix_negative_timestamps(value) for name, value in decoded_properties.items() if value is not None
-        }
+        properties: dict[str, Any] = {}
+        if self._exchange:
+            properties["exchange"] = self._exchange
+        if self._routing_key:
+            properties["routing_key"] = self._routing_key
+        for name, value in vars(decode_properties(self._header)).items():
+            if value is None:
+                continue
+            if name == "timestamp" and value >= 2**63:  # pika reads a time before 1970 as unsigned
+                value -= 2**64
+            properties[name] = _fix_negative_timestamps(value)
+        return properties
 
     def ack(self) -> None:
         if self._settler is not None:
@@ -154,9 +146,11 @@ def is_user_id_trusted(queue: str, exchange: bytes, header: bytes) -> bool:
         exchange: The exchange named in the delivery.
         header: The payload of the content header frame.
     """
-    return exchange in _TRUSTED_EXCHANGES_ENCODED and not (
-        b"x-death" in header and frames.has_headers(header) and _has_foreign_hop(queue, header)
-    )
+    if exchange not in _TRUSTED_EXCHANGES_ENCODED:
+        return False
+    if b"x-death" in header and frames.has_headers(header):
+        return not _has_foreign_hop(queue, header)
+    return True
 
 
 def _has_foreign_hop(queue: str, header: bytes) -> bool:
@@ -166,9 +160,9 @@ def _has_foreign_hop(queue: str, header: bytes) -> bool:
     except DecodeError:  # an undecodable header cannot be verified
         return True
     service_prefix = ".".join(queue.split(".")[:2]) + "."
-    return not isinstance(death_records, list) or not all(
-        isinstance(death, dict) and _is_trusted_hop(death, service_prefix) for death in death_records
-    )
+    if not isinstance(death_records, list):
+        return True
+    return not all(isinstance(death, dict) and _is_trusted_hop(death, service_prefix) for death in death_records)
 
 
 def _is_trusted_hop(death: dict[str, object], service_prefix: str) -> bool:
@@ -189,7 +183,7 @@ def decode_properties(header: bytes) -> BasicProperties:
             that is nested more than 32 levels deep.
     """
     try:
-        return BasicProperties().decode(header[12:])
+        return BasicProperties().decode(header[frames.PROPERTY_FLAGS_OFFSET :])
     except Exception as error:
         raise DecodeError(f"cannot decode the AMQP properties: {type(error).__name__}: {str(error)[:200]}") from error
 

@@ -15,6 +15,7 @@ import struct
 from functools import lru_cache
 from typing import NamedTuple
 
+import msgspec
 from pika.spec import BasicProperties
 
 from meshq.core.protocol.message_codec import CONTENT_TYPE
@@ -28,16 +29,31 @@ FRAME_HEADER = 2
 FRAME_BODY = 3
 FRAME_END = 0xCE
 FRAME_OVERHEAD = 8
+PROTOCOL_HEADER_BYTES = 8
 
+# A method frame's payload starts with the class ID (0x003C is Basic) and the method ID.
+METHOD_ID_FIELD = slice(0, 4)
+PUBLISH = 0x003C0028
 DELIVER = 0x003C003C
 RETURN = 0x003C0032
 ACK = 0x003C0050
 NACK = 0x003C0078
 
+# The layout of a content header's payload.
+BODY_SIZE_FIELD = slice(4, 12)
+PROPERTY_FLAGS_OFFSET = 12
 _FLAGS_BYTES = 2
+_PROPERTIES_OFFSET = PROPERTY_FLAGS_OFFSET + _FLAGS_BYTES
+
+_BASIC_CLASS = 0x003C
+_WEIGHT = 0  # unused in AMQP 0-9-1
+_REQUEUE_BIT = 0b10
 _FRAME_PREFIX_STRUCT = struct.Struct(">BHI")
 _CONTENT_HEADER_STRUCT = struct.Struct(">BHIHHQH")
 _ACK_FRAME_STRUCT = struct.Struct(">BHIIQBB")
+_CONFIRM_STRUCT = struct.Struct(">4xQB")
+_FRAME_PREFIX_BYTES = _FRAME_PREFIX_STRUCT.size
+_ACK_PAYLOAD_BYTES = _ACK_FRAME_STRUCT.size - FRAME_OVERHEAD
 
 FLAG_CONTENT_TYPE = 1 << 15
 FLAG_ENCODING = 1 << 14
@@ -54,7 +70,19 @@ FLAG_USER_ID = 1 << 4
 FLAG_APP_ID = 1 << 3
 
 
-class Properties(NamedTuple):
+class RawDelivery(msgspec.Struct, frozen=True, kw_only=True):
+    """A delivered message whose properties have not been parsed yet."""
+
+    tag: int
+    redelivered: bool
+    exchange: bytes
+    routing_key: bytes
+    header: bytes
+    """The payload of the content header frame."""
+    body: bytes
+
+
+class Properties(msgspec.Struct, frozen=True):
     """The AMQP message properties that meshq parses for every delivery."""
 
     content_type: str = ""
@@ -82,7 +110,8 @@ def encode_shortstr(text: str) -> bytes:
 def encode_publish(channel: int, exchange: str, key: str, mandatory: bool) -> bytes:
     """Encode a complete Basic.Publish frame."""
     payload = (
-        b"\x00\x3c\x00\x28\x00\x00"
+        PUBLISH.to_bytes(4, "big")
+        + b"\x00\x00"  # reserved
         + encode_shortstr(exchange)
         + encode_shortstr(key)
         + (b"\x01" if mandatory else b"\x00")
@@ -101,7 +130,8 @@ def encode_content(channel: int, flags: int, properties: bytes, body: bytes, fra
         frame_max: The connection's maximum frame size, in bytes.
     """
     size = len(body)
-    header = _CONTENT_HEADER_STRUCT.pack(FRAME_HEADER, channel, 14 + len(properties), 60, 0, size, flags)
+    header_size = _PROPERTIES_OFFSET + len(properties)
+    header = _CONTENT_HEADER_STRUCT.pack(FRAME_HEADER, channel, header_size, _BASIC_CLASS, _WEIGHT, size, flags)
     max_chunk_bytes = frame_max - FRAME_OVERHEAD
     if size <= max_chunk_bytes:
         if not size:
@@ -115,12 +145,12 @@ def encode_content(channel: int, flags: int, properties: bytes, body: bytes, fra
 
 
 def encode_ack(channel: int, tag: int, multiple: bool) -> bytes:
-    return _ACK_FRAME_STRUCT.pack(FRAME_METHOD, channel, 13, ACK, tag, multiple, FRAME_END)
+    return _ACK_FRAME_STRUCT.pack(FRAME_METHOD, channel, _ACK_PAYLOAD_BYTES, ACK, tag, multiple, FRAME_END)
 
 
 def encode_requeue(channel: int, tag: int) -> bytes:
     """Encode a Basic.Nack frame that requeues one message."""
-    return _ACK_FRAME_STRUCT.pack(FRAME_METHOD, channel, 13, NACK, tag, 0b10, FRAME_END)
+    return _ACK_FRAME_STRUCT.pack(FRAME_METHOD, channel, _ACK_PAYLOAD_BYTES, NACK, tag, _REQUEUE_BIT, FRAME_END)
 
 
 def parse_frame(data: bytes, offset: int) -> tuple[int, int, int, int] | None:
@@ -129,41 +159,50 @@ def parse_frame(data: bytes, offset: int) -> tuple[int, int, int, int] | None:
     Returns:
         (frame type, channel, payload start, payload end), or None if the frame is incomplete.
     """
-    if len(data) - offset < 7:
+    if len(data) - offset < _FRAME_PREFIX_BYTES:
         return None
     frame_type, channel, size = _FRAME_PREFIX_STRUCT.unpack_from(data, offset)
-    start = offset + 7
+    start = offset + _FRAME_PREFIX_BYTES
     end = start + size
     return None if end >= len(data) else (frame_type, channel, start, end)
 
 
 def peek_frame_size(data: bytes, offset: int) -> int:
     """Return the declared total size of the frame at `offset`, or 0 if its frame header is incomplete."""
-    return 0 if len(data) - offset < 7 else int.from_bytes(data[offset + 3 : offset + 7], "big") + FRAME_OVERHEAD
+    if len(data) - offset < _FRAME_PREFIX_BYTES:
+        return 0
+    _, _, payload_size = _FRAME_PREFIX_STRUCT.unpack_from(data, offset)
+    return int(payload_size) + FRAME_OVERHEAD
 
 
-def parse_deliver(payload: bytes) -> tuple[int, bool, bytes, bytes]:
-    """Parse a Basic.Deliver payload into (delivery tag, redelivered, exchange, routing key).
+def parse_deliver(payload: bytes, header: bytes, body: bytes) -> RawDelivery:
+    """Combine a Basic.Deliver payload with the content that follows it.
 
-    The consumer tag is skipped, because the channel identifies the consumer.
+    The payload has the method ID u32, the consumer tag, the delivery tag u64, the redelivered flag u8, the exchange and
+    the routing key. The consumer tag is skipped, because the channel identifies the consumer.
     """
-    offset = 5 + payload[4]
-    end = offset + 10 + payload[offset + 9]
-    key = payload[end + 1 : end + 1 + payload[end]]
-    return (
-        int.from_bytes(payload[offset : offset + 8], "big"),
-        bool(payload[offset + 8] & 1),
-        payload[offset + 10 : end],
-        key,
+    consumer_tag_at = 4
+    tag_at = consumer_tag_at + 1 + payload[consumer_tag_at]
+    redelivered_at = tag_at + 8
+    exchange_at = redelivered_at + 1
+    key_at = exchange_at + 1 + payload[exchange_at]
+    return RawDelivery(
+        tag=int.from_bytes(payload[tag_at:redelivered_at], "big"),
+        redelivered=bool(payload[redelivered_at] & 1),
+        exchange=payload[exchange_at + 1 : key_at],
+        routing_key=payload[key_at + 1 : key_at + 1 + payload[key_at]],
+        header=header,
+        body=body,
     )
 
 
 def parse_return(payload: bytes) -> tuple[str, str]:
     """Parse a Basic.Return payload into (exchange, routing key)."""
-    offset = 7 + payload[6]
-    end = offset + 1 + payload[offset]
-    exchange = payload[offset + 1 : end]
-    key = payload[end + 1 : end + 1 + payload[end]]
+    reply_text_at = 6  # after the method ID and the reply code
+    exchange_at = reply_text_at + 1 + payload[reply_text_at]
+    key_at = exchange_at + 1 + payload[exchange_at]
+    exchange = payload[exchange_at + 1 : key_at]
+    key = payload[key_at + 1 : key_at + 1 + payload[key_at]]
     return exchange.decode("utf-8", _DECODE_ERROR_HANDLER), key.decode("utf-8", _DECODE_ERROR_HANDLER)
 
 
@@ -172,12 +211,14 @@ def has_headers(header: bytes) -> bool:
 
     The broker adds one when it dead-letters or redelivers a message.
     """
-    return bool(header[12] & FLAG_HEADERS >> 8)
+    flags = int.from_bytes(header[PROPERTY_FLAGS_OFFSET:_PROPERTIES_OFFSET], "big")
+    return bool(flags & FLAG_HEADERS)
 
 
 def parse_confirm(payload: bytes) -> tuple[int, bool]:
     """Parse a Basic.Ack or Basic.Nack payload into (delivery tag, multiple)."""
-    return int.from_bytes(payload[4:12], "big"), bool(payload[12] & 1)
+    tag, bits = _CONFIRM_STRUCT.unpack_from(payload)
+    return tag, bool(bits & 1)
 
 
 def _replace_with_question_mark(error: UnicodeError) -> tuple[str, int]:
@@ -193,13 +234,14 @@ codecs.register_error(_DECODE_ERROR_HANDLER, _replace_with_question_mark)
 def parse_header(payload: bytes) -> Properties:
     """Parse the properties that meshq uses from a content header payload.
 
-    Properties after `user_id` are not parsed.
+    Properties after `user_id` are not parsed. A string is a length byte followed by its text, and is read inline,
+    because this function runs for every message.
 
     Raises:
         IndexError: The payload is truncated.
     """
-    flags = payload[12] << 8 | payload[13]
-    offset = 14
+    flags = payload[PROPERTY_FLAGS_OFFSET] << 8 | payload[PROPERTY_FLAGS_OFFSET + 1]
+    offset = _PROPERTIES_OFFSET
     content_type = ""
     correlation_id = ""
     reply_to = ""
@@ -218,7 +260,7 @@ def parse_header(payload: bytes) -> Properties:
         offset += 1
     if flags & FLAG_PRIORITY:
         priority = payload[offset]
-        offset = offset + 1
+        offset += 1
     if flags & FLAG_CORRELATION_ID:
         end = offset + 1 + payload[offset]
         correlation_id = payload[offset + 1 : end].decode("utf-8", _DECODE_ERROR_HANDLER)
@@ -283,17 +325,21 @@ def _build_template(
     app_id: str,
 ) -> _MessageTemplate:
     is_reply = kind == "reply"
-    flags = _REQUIRED_FLAGS | (FLAG_CORRELATION_ID if is_reply else 0) | (FLAG_REPLY_TO if reply_to else 0)
+    flags = _REQUIRED_FLAGS
+    if is_reply:
+        flags |= FLAG_CORRELATION_ID
+    if reply_to:
+        flags |= FLAG_REPLY_TO
     prefix = _CONTENT_TYPE + (_TRANSIENT if is_reply else _PERSISTENT)
     if priority is not None:
         flags |= FLAG_PRIORITY
         prefix += bytes((priority,))
     return _MessageTemplate(
-        encode_publish(channel, exchange, key, mandatory),
-        flags,
-        prefix,
-        encode_shortstr(reply_to) if reply_to else b"",
-        encode_shortstr(kind) + encode_shortstr(user) + encode_shortstr(app_id),
+        method_frame=encode_publish(channel, exchange, key, mandatory),
+        flags=flags,
+        leading_properties=prefix,
+        reply_to=encode_shortstr(reply_to) if reply_to else b"",
+        trailing_properties=encode_shortstr(kind) + encode_shortstr(user) + encode_shortstr(app_id),
     )
 
 

@@ -106,13 +106,11 @@ class BrokerHttpEndpoint:
                 return response_body
             if status != HTTPStatus.INTERNAL_SERVER_ERROR:
                 break
-        reason = (
-            "rejected the credentials"
-            if status in (401, 403)
-            else f"returned {status} {response_body.decode(errors='replace')}"
-        )
-        error_class = PermissionError if status in (401, 403) else OSError
-        raise error_class(f"{self._description} at {self._address} {reason.rstrip()}; set {self._setting_name}")
+        server = f"{self._description} at {self._address}"
+        if status in (HTTPStatus.UNAUTHORIZED, HTTPStatus.FORBIDDEN):
+            raise PermissionError(f"{server} rejected the credentials; set {self._setting_name}")
+        response_text = f"{status} {response_body.decode(errors='replace')}".rstrip()
+        raise OSError(f"{server} returned {response_text}; set {self._setting_name}")
 
     def _request_once(self, target: str, method: str, body: bytes | None, timeout: float) -> tuple[int, bytes]:
         """Send one request and return (status, body). The body of an error response to GET is not read."""
@@ -179,7 +177,8 @@ def create_management_endpoint(
     """
     parsed_broker_url = amqp_url.parse_amqp_url(broker_url)
     scheme, port = ("https", MANAGEMENT_TLS_PORT) if parsed_broker_url.tls else ("http", MANAGEMENT_PORT)
-    url = management_url or f"{scheme}://{format_host_port(parsed_broker_url.hosts[0][0], port)}"
+    first_host, _ = parsed_broker_url.hosts[0]
+    url = management_url or f"{scheme}://{format_host_port(first_host, port)}"
     return BrokerHttpEndpoint(
         url=url,
         description="the broker's management API",

@@ -63,9 +63,8 @@ class ManagementQueueStats:
     ) -> None:
         self._clock = clock
         self._endpoint = create_management_endpoint(broker_url, management_url, clock, tls_files)
-        self._queues_path = (
-            f"/api/queues/{quote(amqp_url.parse_amqp_url(broker_url).vhost, safe='')}?columns={','.join(QUEUE_COLUMNS)}"
-        )
+        vhost = quote(amqp_url.parse_amqp_url(broker_url).vhost, safe="")
+        self._queues_path = f"/api/queues/{vhost}?columns={','.join(QUEUE_COLUMNS)}"
 
     async def queues(self) -> list[QueueStats]:
         """Return the statistics of every queue in the virtual host.
@@ -110,9 +109,9 @@ def _parse_queue_stats(queues: Iterable[dict[str, Any]], now: float, has_counter
     """
     for queue in queues:
         name = str(queue.get("name", ""))
-        single_active_consumer = (
-            as_object(queue.get("arguments")).get("x-single-active-consumer") is True if "arguments" in queue else None
-        )
+        single_active_consumer = None
+        if "arguments" in queue:
+            single_active_consumer = as_object(queue["arguments"]).get("x-single-active-consumer") is True
         if queue.get("state") in UNRELIABLE_QUEUE_STATES or not queue.get("leader", True):
             yield QueueStats(name, single_active_consumer=single_active_consumer)
             continue

@@ -63,8 +63,8 @@ async def probe_broker(
     Args:
         url: The broker, and a user with all permissions on `meshq.*`.
         tls: The context for an amqps URL.
-        statistics_sources: Sources of queue statistics by name. Autoscaling uses the first source, so its failure fails the
-            check. The failure of any other source is only a warning.
+        statistics_sources: Sources of queue statistics by name. Autoscaling uses the first source, so its failure
+            fails the check. The failure of any other source is only a warning.
     """
     connect = partial(_connect, url, tls)
     try:
@@ -124,9 +124,9 @@ class _BrokerChecker:
         """The test queues and exchanges that may exist on the broker, as ("queue" or "exchange", name) pairs."""
         self._user = user
         self._prefix = f"{topology.NAME_PREFIX}check-{secrets.token_hex(4)}"
-        self._exchange, self._work_queue, self._dead_letter_queue = (
-            f"{self._prefix}.{name}" for name in ("in", "work", "dead")
-        )
+        self._exchange = f"{self._prefix}.in"
+        self._work_queue = f"{self._prefix}.work"
+        self._dead_letter_queue = f"{self._prefix}.dead"
         self._blocked = False
         connection.add_on_connection_blocked_callback(self._on_blocked)
 
@@ -154,15 +154,7 @@ class _BrokerChecker:
                 f"set max_message_size = {4 * MAX_BODY_BYTES} in rabbitmq.conf, or lower MESHQ_MAX_BODY",
                 CheckStatus.WARNING,
             ),
-            *(
-                _CheckStep(
-                    f"read queue statistics from {source}",
-                    partial(_wait_for_statistics, list_queues),
-                    "" if index else "Autoscaling cannot work without queue statistics",
-                    CheckStatus.WARNING if index else CheckStatus.FAILED,
-                )
-                for index, (source, list_queues) in enumerate(statistics_sources.items())
-            ),
+            *_build_statistics_steps(statistics_sources),
             _CheckStep(
                 "write and replay a stream",
                 self._check_stream_replay,
@@ -200,8 +192,8 @@ class _BrokerChecker:
     async def _declare(self) -> None:
         """Declare the test topology.
 
-        The exchange `in` is bound to the internal exchange `routes_exchange`, which routes to the queues `work` and `dead`.
-        Unroutable messages reach `dead` through the alternate exchange `alternate_exchange`.
+        The exchange `in` is bound to the internal exchange `routes`, which routes to the queues `work` and `dead`.
+        Unroutable messages reach `dead` through the alternate exchange `lost`.
         """
         templates = {queue.name: queue for queue in service_topology(_TOPIC, ordered=True).queues}
         # In RabbitMQ 3.10, a leader on another node can crash a process that all dead-lettering queues depend on.
@@ -283,9 +275,8 @@ class _BrokerChecker:
         await self._create("exchange", name, durable=True, auto_delete=True, **options)
 
     async def _create(self, kind: str, name: str, **options: Any) -> None:
-        self.declared_resources.append(
-            (kind, name)
-        )  # recorded first, because a declaration that times out may still succeed
+        # Recorded first, because a declaration that times out may still succeed.
+        self.declared_resources.append((kind, name))
         try:
             await self._call(f"{kind}_declare", **{kind: name}, **options)
         except ChannelClosedError as error:
@@ -343,6 +334,19 @@ async def _close_channel(channel: Channel) -> None:
     await asyncio.wait([channel.closed], timeout=CLOSE_TIMEOUT_SECONDS)
 
 
+def _build_statistics_steps(sources: Mapping[str, ListQueues]) -> list[_CheckStep]:
+    """Return a step for each source. Only the first must succeed, because autoscaling uses it."""
+    steps: list[_CheckStep] = []
+    for source, list_queues in sources.items():
+        name = f"read queue statistics from {source}"
+        run = partial(_wait_for_statistics, list_queues)
+        if not steps:
+            steps.append(_CheckStep(name, run, hint="Autoscaling cannot work without queue statistics"))
+        else:
+            steps.append(_CheckStep(name, run, hint="", severity=CheckStatus.WARNING))
+    return steps
+
+
 async def _wait_for_statistics(list_queues: ListQueues) -> None:
     """Wait until the statistics include the depth of at least one queue.
 
@@ -354,6 +358,6 @@ async def _wait_for_statistics(list_queues: ListQueues) -> None:
                 await asyncio.sleep(POLL_INTERVAL_SECONDS)
     except TimeoutError:
         raise OSError(
-            f"no queue reported its depth within {OPERATION_TIMEOUT_SECONDS:g} s: set collect_statistics_interval = 5000 in "
-            "rabbitmq.conf"
+            f"no queue reported its depth within {OPERATION_TIMEOUT_SECONDS:g} s: "
+            "set collect_statistics_interval = 5000 in rabbitmq.conf"
         ) from None

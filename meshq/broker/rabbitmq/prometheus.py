@@ -146,17 +146,18 @@ class PrometheusQueueStats:
     def _scrape(self, node: BrokerHttpEndpoint) -> NodeMetrics:
         """Fetch one node's metrics. This call blocks, and raises `OSError` on failure."""
         with_channels = self._counts_by_channel.get(node, False)
-        query = "&".join(
-            f"family={family}"
-            for family in ((*METRIC_FAMILIES, CHANNEL_METRIC_FAMILY) if with_channels else METRIC_FAMILIES)
-        )
-        scrape = parse_node_metrics(
-            node.request(f"/metrics/detailed?{query}&vhost={quote(self._vhost, safe='')}"), self._vhost
-        )
+        families = list(METRIC_FAMILIES)
+        if with_channels:
+            families.append(CHANNEL_METRIC_FAMILY)
+        query = "&".join(f"family={family}" for family in families)
+        body = node.request(f"/metrics/detailed?{query}&vhost={quote(self._vhost, safe='')}")
+        scrape = parse_node_metrics(body, self._vhost)
         if scrape is None:
             raise node.wrong_server_error()
         self._counts_by_channel[node] = scrape.counts_by_channel
-        return self._scrape(node) if scrape.counts_by_channel and not with_channels else scrape
+        if scrape.counts_by_channel and not with_channels:
+            return self._scrape(node)  # this time with the channel metrics
+        return scrape
 
     def _build_stats(self, now: float, scrapes: list[NodeMetrics], *, complete: bool) -> Iterator[QueueStats]:
         gauges_by_queue: dict[str, list[Mapping[str, float]]] = defaultdict(list)
@@ -188,24 +189,24 @@ class PrometheusQueueStats:
         previous_scrape_at = self._last_complete_scrape_at
         self._last_complete_scrape_at = now
         totals: dict[str, float | None] = {}
-        for queue in {*self._last_seen_by_queue, *(queue for scrape in scrapes for queue in scrape.dequeue_counts)}:
+        queues = set(self._last_seen_by_queue)
+        for scrape in scrapes:
+            queues.update(scrape.dequeue_counts)
+        for queue in queues:
             counter = self._dequeue_counters.get(queue)
             if counter is None:
-                counter = self._dequeue_counters[queue] = _DequeueCounter(previous_scrape_at)
+                counter = _DequeueCounter(previous_scrape_at)
+                self._dequeue_counters[queue] = counter
             totals[queue] = counter.update(now, _get_dequeue_counts(queue, scrapes))
         return totals
 
     def _forget_deleted_queues(self, now: float) -> None:
-        for queue in [
-            queue for queue, last_seen in self._last_seen_by_queue.items() if now - last_seen > MAX_LEADERLESS_SECONDS
-        ]:
-            del self._last_seen_by_queue[queue]
-        for queue in [
-            queue
-            for queue, counter in self._dequeue_counters.items()
-            if queue not in self._last_seen_by_queue and counter.counts == {}
-        ]:
-            del self._dequeue_counters[queue]
+        for queue, last_seen in list(self._last_seen_by_queue.items()):
+            if now - last_seen > MAX_LEADERLESS_SECONDS:
+                del self._last_seen_by_queue[queue]
+        for queue, counter in list(self._dequeue_counters.items()):
+            if queue not in self._last_seen_by_queue and counter.counts == {}:
+                del self._dequeue_counters[queue]
 
 
 class _DequeueCounter:

@@ -27,9 +27,7 @@ from dataclasses import dataclass
 from functools import partial
 
 from meshq.broker.rabbitmq.channel import Channel, ChannelClosedError, ConfirmedChannel, UnconfirmedMessage
-from meshq.broker.rabbitmq.confirm_timeout import (
-    AdaptiveConfirmTimeout,
-)
+from meshq.broker.rabbitmq.confirm_timeout import AdaptiveConfirmTimeout
 from meshq.broker.rabbitmq.connection import FastConnection
 from meshq.broker.rabbitmq.frames import encode_publication, parse_header
 from meshq.core.protocol.topology import FAST_PATH_KIND
@@ -52,11 +50,12 @@ It is longer than a leader election takes.
 RECENT_CONFIRM_SECONDS = 0.05
 """Time after a publisher confirm during which the queue's leader is assumed not to have changed."""
 CONFIRM_CHECK_INTERVAL_SECONDS = 1.0
-INITIAL_REOPEN_BACKOFF_SECONDS, MAX_REOPEN_BACKOFF_SECONDS = 1.0, 8.0
-"""Bounds of the exponential backoff for opening another channel to a destination that keeps failing.
+INITIAL_REOPEN_BACKOFF_SECONDS = 1.0
+"""Start of the exponential backoff for opening another channel to a destination that keeps failing.
 
 A queue that has reached a limit may nack every message indefinitely.
 """
+MAX_REOPEN_BACKOFF_SECONDS = 8.0
 CHANNEL_OPEN_TIMEOUT_SECONDS = 3.0
 """Timeout for opening a channel. When several hundred messages back up on one channel, for example behind a queue
 without a majority, RabbitMQ stops reading the whole connection. Only reconnecting resolves that.
@@ -97,7 +96,7 @@ class _FailingDestination:
     reopen_backoff_seconds: float = INITIAL_REOPEN_BACKOFF_SECONDS
 
 
-class Publisher:
+class AmqpPublisher:
     """Implements `Broker.send` and `Broker.publish` on the connection passed to `run_session`.
 
     Outside a session, all messages are rejected.
@@ -172,9 +171,7 @@ class Publisher:
         no_confirm_channel = await Channel.open(connection)
         shared_channel = await self._open_confirmed_channel(connection)
         no_confirm_channel.on_closed_by_broker = self._stop_writing
-        connection.return_callbacks[no_confirm_channel.number] = lambda _, header: self._on_unroutable(
-            parse_header(header).message_id
-        )
+        connection.return_callbacks[no_confirm_channel.number] = self._on_call_returned
         self._no_confirm_channel_number = no_confirm_channel.number
         self._shared_channel = shared_channel
         self._channels = [shared_channel]
@@ -256,16 +253,17 @@ class Publisher:
     def _try_skip_confirms(self, destination: Destination) -> bool:
         """Stop using publisher confirms for calls to this destination if that is safe. Return True if so."""
         now = self._clock.monotonic()
-        if (
-            now < self._confirms_required_until
-            or now - self._confirmed_at.get(destination, -math.inf) > RECENT_CONFIRM_SECONDS
-        ):
+        seconds_since_confirm = now - self._confirmed_at.get(destination, -math.inf)
+        if now < self._confirms_required_until or seconds_since_confirm > RECENT_CONFIRM_SECONDS:
             return False
         del self._confirmed_at[destination]
         if len(self._no_confirm_destinations) >= MAX_TRACKED_DESTINATIONS:
             self._no_confirm_destinations.clear()
         self._no_confirm_destinations.add(destination)
         return True
+
+    def _on_call_returned(self, method: bytes, header: bytes) -> None:
+        self._on_unroutable(parse_header(header).message_id)
 
     def _on_call_outcome(self, publication: Publication, outcome: PublishOutcome) -> None:
         if outcome is PublishOutcome.CONFIRMED:
@@ -277,13 +275,15 @@ class Publisher:
         else:  # after a nack, another bound queue or a new leader may have the call
             self._on_unconfirmed(publication.message_id)
 
+    def _get_channel(self, destination: Destination) -> ConfirmedChannel | None:
+        """Return the destination's dedicated channel if it has one, or else the shared channel."""
+        failure_state = self._failing_destinations.get(destination)
+        if failure_state is not None and failure_state.dedicated_channel is not None:
+            return failure_state.dedicated_channel
+        return self._shared_channel
+
     def _write_with_confirm(self, publication: Publication, on_done: Callable[[PublishOutcome], None]) -> None:
-        failure_state = self._failing_destinations.get(publication.destination) if self._failing_destinations else None
-        channel = (
-            self._shared_channel
-            if failure_state is None or failure_state.dedicated_channel is None
-            else failure_state.dedicated_channel
-        )
+        channel = self._get_channel(publication.destination) if self._failing_destinations else self._shared_channel
         assert channel is not None
         if (
             channel is not self._shared_channel
@@ -318,10 +318,13 @@ class Publisher:
         call_logging_errors(message.on_done, outcome)
 
     def _check_confirms(self) -> None:
-        """Time out overdue confirms, forget destinations that have stopped failing, and close unused channels."""
+        self._time_out_overdue_confirms()
+        self._forget_recovered_destinations()
+        self._close_unused_channels()
+
+    def _time_out_overdue_confirms(self) -> None:
         self._confirm_timeout.tick()
-        now = self._clock.monotonic()
-        cutoff = now - self._confirm_timeout.seconds
+        cutoff = self._clock.monotonic() - self._confirm_timeout.seconds
         if not self._blocked and self._unblocked_at < cutoff:
             overdue_messages = [
                 (channel, message) for channel in self._channels for message in channel.pop_overdue(cutoff)
@@ -330,40 +333,40 @@ class Publisher:
                 self._confirm_timeout.record_timeout()
             for channel, message in overdue_messages:
                 self._settle(channel, message, PublishOutcome.UNKNOWN)
+
+    def _forget_recovered_destinations(self) -> None:
+        now = self._clock.monotonic()
         for destination, failure_state in list(self._failing_destinations.items()):
-            if now > failure_state.reopen_at + 2 * MAX_REOPEN_BACKOFF_SECONDS and (
-                failure_state.dedicated_channel is None or not failure_state.dedicated_channel.unconfirmed_messages
-            ):
+            channel = failure_state.dedicated_channel
+            is_idle = channel is None or not channel.unconfirmed_messages
+            if is_idle and now > failure_state.reopen_at + 2 * MAX_REOPEN_BACKOFF_SECONDS:
                 del self._failing_destinations[destination]
-        channels_in_use = [
-            self._shared_channel,
-            *(failure_state.dedicated_channel for failure_state in self._failing_destinations.values()),
-        ]
-        for channel in [
-            candidate
-            for candidate in self._channels
-            if candidate not in channels_in_use and not candidate.expects_confirms
-        ]:
-            self._channels.remove(channel)
-            channel.close()
+
+    def _close_unused_channels(self) -> None:
+        channels_in_use = {failure_state.dedicated_channel for failure_state in self._failing_destinations.values()}
+        channels_in_use.add(self._shared_channel)
+        for channel in list(self._channels):
+            if channel not in channels_in_use and not channel.expects_confirms:
+                self._channels.remove(channel)
+                channel.close()
 
     def _record_destination_failure(self, destination: Destination, channel: ConfirmedChannel) -> None:
         """Record a nack or confirm timeout for this destination on this channel."""
         failure_state = self._failing_destinations.get(destination)
-        if channel is not (
-            self._shared_channel if failure_state is None else failure_state.dedicated_channel or self._shared_channel
-        ):
+        if channel is not self._get_channel(destination):
             return  # the destination already has a newer channel
         if failure_state is None:
             if len(self._failing_destinations) >= MAX_FAILING_DESTINATIONS:
                 return
             now = self._clock.monotonic()
-            failure_state = self._failing_destinations[destination] = _FailingDestination(now)
+            failure_state = _FailingDestination(now)
+            self._failing_destinations[destination] = failure_state
             self._confirms_required_until = now + FORCED_CONFIRM_PERIOD_SECONDS
+            _, routing_key = destination
             logger.warning(
                 "%s: the broker rejected or did not confirm a message (routing_key=%s); switching to a new channel",
                 self._app_id,
-                destination[1],
+                routing_key,
             )
         failure_state.needs_channel = True
         if channel is self._shared_channel:
@@ -424,9 +427,8 @@ class Publisher:
         self._unconfirmed_count = 0
         self._unconfirmed_bytes = 0
         self._all_confirmed.set()
-        for (
-            failure_state
-        ) in self._failing_destinations.values():  # keep them off the next connection's shared channel too
+        # Keep the failing destinations off the next connection's shared channel too.
+        for failure_state in self._failing_destinations.values():
             failure_state.failed_channel = None
             failure_state.dedicated_channel = None
             failure_state.needs_channel = True
@@ -447,7 +449,7 @@ class ExternalPublisher:
     external AMQP clients has none.
     """
 
-    def __init__(self, publisher: Publisher) -> None:
+    def __init__(self, publisher: AmqpPublisher) -> None:
         self.publisher = publisher
         self._channels_needed = asyncio.Event()
         self._pending_messages: list[tuple[Publication, Callable[[PublishOutcome], None]]] = []
@@ -488,7 +490,7 @@ class ExternalPublisher:
                 try:
                     await self.publisher.run_session(connection, partial(self._flush_pending, on_ready))
                 except ChannelClosedError as error:
-                    if error.code == 0:
+                    if error.is_connection_lost:
                         return
                     on_rejected(error)
         finally:

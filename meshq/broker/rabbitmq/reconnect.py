@@ -49,7 +49,7 @@ class ReconnectingConnection:
         url: The broker's hosts, user and virtual host.
         name: The connection name shown by the broker and in log messages.
         get_password: Returns the password for each attempt.
-        tls: Returns the TLS context for each attempt; None disables TLS.
+        get_tls_context: Returns the TLS context for each attempt; None disables TLS.
         session: Runs on each new connection. It must call `mark_ready` once it is set up.
         on_change: Called when `error` may have changed.
     """
@@ -109,7 +109,8 @@ class ReconnectingConnection:
 
     async def _connect_and_run(self, host: str, port: int) -> BaseException:
         try:
-            connection = self.connection = await FastConnection.open(self._build_parameters(host, port))
+            connection = await FastConnection.open(self._build_parameters(host, port))
+            self.connection = connection
         except Exception as error:  # noqa: BLE001 - `run` logs the error and retries
             return error
         try:
@@ -127,16 +128,14 @@ class ReconnectingConnection:
         session_task = asyncio.ensure_future(self.session(connection))
         try:
             await asyncio.wait((session_task, closed_future), return_when=asyncio.FIRST_COMPLETED)
-            if not closed_future.done():
-                error = session_task.exception() or ConnectionError(
-                    "the task that uses the connection ended unexpectedly"
-                )
-                if not isinstance(error, ChannelClosedError | TimeoutError | ConnectionError):
-                    logger.error(
-                        "%s: unexpected error on the broker connection; reconnecting", self.name, exc_info=error
-                    )
-                return error
-            return closed_future.result()
+            if closed_future.done():
+                return closed_future.result()
+            error = session_task.exception()
+            if error is None:
+                return ConnectionError("the task that uses the connection ended unexpectedly")
+            if not isinstance(error, ChannelClosedError | TimeoutError | ConnectionError):
+                logger.error("%s: unexpected error on the broker connection; reconnecting", self.name, exc_info=error)
+            return error
         finally:
             session_task.cancel()
             await asyncio.gather(session_task, return_exceptions=True)

@@ -7,13 +7,14 @@ broker rejects the test message, the error contains the limit, and no real messa
 """
 
 import logging
+import math
 import re
 from collections.abc import Callable
 
 from meshq.broker.rabbitmq import frames
 from meshq.broker.rabbitmq.channel import Channel, ChannelClosedError
 from meshq.broker.rabbitmq.connection import FastConnection
-from meshq.broker.rabbitmq.publisher import MAX_UNCONFIRMED_BYTES, MAX_UNCONFIRMED_MESSAGES, Publisher
+from meshq.broker.rabbitmq.publisher import MAX_UNCONFIRMED_BYTES, MAX_UNCONFIRMED_MESSAGES, AmqpPublisher
 from meshq.core.protocol import topology
 from meshq.interfaces import Publication, PublishOutcome
 from meshq.runtime.tasks import BackgroundTasks
@@ -44,7 +45,7 @@ class MessageSizeProbe:
     """
 
     def __init__(
-        self, publisher: Publisher, user: str, tasks: BackgroundTasks, on_probe_done: Callable[[], None]
+        self, publisher: AmqpPublisher, user: str, tasks: BackgroundTasks, on_probe_done: Callable[[], None]
     ) -> None:
         self.max_message_bytes: int | None = None
         """The broker's message size limit; None until a message on the current connection has exceeded it."""
@@ -94,7 +95,8 @@ class MessageSizeProbe:
         """Extract the size limit from a channel error. Return whether the error contained one."""
         limit_match = _SIZE_LIMIT_PATTERN.search(error.text) if error.code == PRECONDITION_FAILED else None
         if limit_match is not None:
-            self._max_accepted_bytes = self.max_message_bytes = int(limit_match[1])
+            self._max_accepted_bytes = int(limit_match[1])
+            self.max_message_bytes = self._max_accepted_bytes
             logger.warning(
                 "the broker accepts messages of at most %d bytes (its max_message_size)", self.max_message_bytes
             )
@@ -103,12 +105,8 @@ class MessageSizeProbe:
     def _start_probe(self, size: int) -> None:
         if self.max_message_bytes is None and not self._probing and self._connection is not None:
             self._probing = True
-            self._tasks.start(
-                self._run_probe(
-                    self._connection, -(-size // TEST_MESSAGE_SIZE_STEP_BYTES) * TEST_MESSAGE_SIZE_STEP_BYTES
-                ),
-                "message size probe",
-            )
+            probe_size = math.ceil(size / TEST_MESSAGE_SIZE_STEP_BYTES) * TEST_MESSAGE_SIZE_STEP_BYTES
+            self._tasks.start(self._run_probe(self._connection, probe_size), "message size probe")
 
     async def _run_probe(self, connection: FastConnection, size: int) -> None:
         try:
@@ -145,5 +143,5 @@ class MessageSizeProbe:
                 # The error does not state the limit, so use the largest size that is known to work.
                 self.max_message_bytes = self._max_accepted_bytes
             # The broker checks the size first, so any other rejection means that the size is accepted.
-            return error.code not in (0, PRECONDITION_FAILED)
+            return not error.is_connection_lost and error.code != PRECONDITION_FAILED
         return True

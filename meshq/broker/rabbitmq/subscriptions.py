@@ -89,7 +89,9 @@ class ConsumerManager:
         """End each consumer whose queue was deleted without a cancellation from the broker."""
         for subscription in self._subscriptions:
             consumer = subscription.consumer
-            if subscription.is_running and await declarer.stats(subscription.queue) is None and consumer is not None:
+            if consumer is None or not subscription.is_running:
+                continue
+            if await declarer.stats(subscription.queue) is None:
                 logger.error(
                     "%s: queue %s was deleted, but the broker did not cancel its consumer",
                     self._name,
@@ -127,7 +129,7 @@ class ConsumerManager:
         except ChannelClosedError as error:
             if subscription.cancelled and connection.is_open:
                 return []
-            if error.code == 0:
+            if error.is_connection_lost:
                 raise
             return [describe_channel_error(f"queue {queue}", error, self._user, {queue: "read"})]
         for future in (channel.closed, consumer.cancelled):

@@ -50,8 +50,8 @@ _SHARED_TOPOLOGY = shared_topology()
 RequiredPermissions = Mapping[str, str]
 """The permission (configure, write or read) that an operation requires, by queue or exchange name."""
 
-_PUBLISH_DENIED_PATTERN = re.compile(r"access to (?:topic '([^']+)' in )?exchange '([^']+)'")
-_ACCESS_DENIED_PATTERN = re.compile(r"access to (\w+ '([^']+)')")
+_PUBLISH_DENIED_PATTERN = re.compile(r"access to (?:topic '(?P<key>[^']+)' in )?exchange '(?P<exchange>[^']+)'")
+_ACCESS_DENIED_PATTERN = re.compile(r"access to (?P<resource>\w+ '(?P<name>[^']+)')")
 _UNUSABLE_EXCHANGE_PATTERN = re.compile(r"(?:no|publish to internal) exchange '([^']+)'")
 _INEQUIVALENT_ARG_PATTERN = re.compile(r"inequivalent arg '([^']+)' for \w+ '([^']+)' in vhost '[^']*': (.*)")
 
@@ -73,9 +73,10 @@ class TopologyDeclarer:
     async def declare_all(self, desired_topology: Topology) -> list[str]:
         """Declare the topology. Return an error message for each declaration that the broker rejected."""
         service_part = subtract_topology(desired_topology, _SHARED_TOPOLOGY)
-        return await self._declare_shared(
-            subtract_topology(desired_topology, service_part)
-        ) + await self._declare_service_part(service_part)
+        shared_part = subtract_topology(desired_topology, service_part)
+        errors = await self._declare_shared(shared_part)
+        errors += await self._declare_service_part(service_part)
+        return errors
 
     async def _declare_shared(self, shared_part: Topology) -> list[str]:
         """Declare the missing parts of the topology that all services share.
@@ -99,7 +100,9 @@ class TopologyDeclarer:
             return errors
         for binding in shared_part.bindings:
             errors += await self._bind(binding)
-        for exchange in () if errors else marker_exchanges:
+        if errors:
+            return errors
+        for exchange in marker_exchanges:
             errors += await self._declare_exchange(exchange)
         return errors
 
@@ -184,7 +187,7 @@ class TopologyDeclarer:
         try:
             return await operation(await self._get_channel(), name)
         except ChannelClosedError as error:
-            if error.code == 0:
+            if error.is_connection_lost:
                 raise
             if error.code != ACCESS_REFUSED:
                 return None
@@ -208,7 +211,7 @@ class TopologyDeclarer:
         try:
             await channel.call(getattr(channel.pika_channel, operation), **arguments)
         except ChannelClosedError as error:
-            if error.code == 0:
+            if error.is_connection_lost:
                 raise
             return [describe_channel_error(subject, error, self.user, permissions)]
         return []
@@ -216,13 +219,18 @@ class TopologyDeclarer:
 
 def parse_rabbitmq_version(server_properties: Mapping[str, object] | None) -> tuple[int, int]:
     """Return the broker's major and minor version, or (0, 0) for an unknown version or product."""
-    product, version = (_to_text((server_properties or {}).get(name)) for name in ("product", "version"))
-    version_match = re.match(r"(\d+)\.(\d+)", version)
-    return (int(version_match[1]), int(version_match[2])) if version_match and product == "RabbitMQ" else (0, 0)
+    if server_properties is None or _to_text(server_properties.get("product")) != "RabbitMQ":
+        return 0, 0
+    version_match = re.match(r"(\d+)\.(\d+)", _to_text(server_properties.get("version")))
+    if version_match is None:
+        return 0, 0
+    return int(version_match[1]), int(version_match[2])
 
 
 def _to_text(value: object) -> str:
-    return value.decode(errors="replace") if isinstance(value, bytes) else value if isinstance(value, str) else ""
+    if isinstance(value, bytes):
+        return value.decode(errors="replace")
+    return value if isinstance(value, str) else ""
 
 
 async def _declare_exchange_passively(channel: Channel, name: str) -> bool:
@@ -268,14 +276,12 @@ def describe_access_error(text: str, user: str, permissions: RequiredPermissions
         permissions: The permissions that the operation requires, from which the missing one is looked up.
     """
     error_match = _ACCESS_DENIED_PATTERN.search(text)
-    missing_permission = (
-        f"the {permissions[error_match[2]]} permission on {error_match[1]}"
-        if error_match and error_match[2] in permissions
-        else "a permission"
-    )
+    missing_permission = "a permission"
+    if error_match and error_match["name"] in permissions:
+        missing_permission = f"the {permissions[error_match['name']]} permission on {error_match['resource']}"
     return (
-        f"the broker user {user!r} lacks {missing_permission} ({text}): load broker-config/definitions.json for the shared "
-        "topology, and grant the user its service's permissions (rabbitmqctl set_permissions)"
+        f"the broker user {user!r} lacks {missing_permission} ({text}): load broker-config/definitions.json "
+        "for the shared topology, and grant the user its service's permissions (rabbitmqctl set_permissions)"
     )
 
 
@@ -287,7 +293,9 @@ def parse_denied_destination(text: str) -> tuple[str, str] | None:
         at all. The default exchange, which the text calls amq.default, is returned as "".
     """
     error_match = _PUBLISH_DENIED_PATTERN.search(text)
-    return None if error_match is None else (error_match[2].replace("amq.default", ""), error_match[1] or "")
+    if error_match is None:
+        return None
+    return error_match["exchange"].replace("amq.default", ""), error_match["key"] or ""
 
 
 def parse_unusable_exchange(text: str) -> str:
@@ -354,13 +362,10 @@ async def delete_queue_if_empty(connection: FastConnection, queue: str, user: st
                 await channel.call(channel.pika_channel.queue_delete, queue=queue)
                 break
     except ChannelClosedError as error:
-        if error.code == 0:
+        if error.is_connection_lost:
             raise
-        return (
-            []
-            if error.code == NOT_FOUND
-            else [describe_channel_error(f"queue {queue}", error, user, {queue: "configure"})]
-        )
+        if error.code != NOT_FOUND:
+            return [describe_channel_error(f"queue {queue}", error, user, {queue: "configure"})]
     finally:
         channel.close()
     return []
@@ -386,8 +391,8 @@ async def delete_queue_with_messages(connection: FastConnection, queue: str, use
 
 async def _is_empty_and_unused(connection: FastConnection, channel: Channel, queue: str) -> bool:
     """Return whether the queue is verifiably empty and has no other consumer."""
-    deliveries: list[None] = []
-    connection.deliver_callbacks[channel.number] = lambda *_: deliveries.append(None)
+    deliveries: list[object] = []
+    connection.deliver_callbacks[channel.number] = deliveries.append
     pika_channel = channel.pika_channel
     counts = []
     await channel.call(pika_channel.basic_qos, prefetch_count=1)
@@ -396,6 +401,7 @@ async def _is_empty_and_unused(connection: FastConnection, channel: Channel, que
         counts.append(await _get_counts_unless_slow(channel, queue))
         await channel.call(pika_channel.basic_cancel, consumer_tag=tag)
         counts.append(await _get_counts_unless_slow(channel, queue))
+    # Both times, the broker must have counted no message, and this consumer only until its cancellation.
     return not deliveries and counts == [(0, 1), (0, 0)] * 2
 
 

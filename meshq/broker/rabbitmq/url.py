@@ -10,6 +10,8 @@ import pika.exceptions
 from meshq.core.hosts import split_server_url
 from meshq.core.names import parse_host_port
 
+AMQP_PORT = 5672
+AMQPS_PORT = 5671
 _ESCAPING_HINT = "and percent-encode / ? # @ : in names and passwords as %2F %3F %23 %40 %3A"
 
 
@@ -52,11 +54,11 @@ def parse_amqp_url(url: str) -> AmqpUrl:
         )
     vhost = unquote(path) or "/"
     return AmqpUrl(
-        tuple(_parse_host(host, 5671 if tls else 5672) for host in hosts.split(",")),
-        unquote(user) or "guest",
-        unquote(password) or "guest",
-        vhost,
-        tls,
+        hosts=tuple(_parse_host(host, AMQPS_PORT if tls else AMQP_PORT) for host in hosts.split(",")),
+        user=unquote(user) or "guest",
+        password=unquote(password) or "guest",
+        vhost=vhost,
+        tls=tls,
     )
 
 
@@ -77,8 +79,8 @@ def describe_connection_error(cause: BaseException, url: AmqpUrl, host: str, por
             return f"{broker_label} rejected the user {url.user!r}: check user and password in MESHQ_BROKER_URL"
         case pika.exceptions.ProbableAccessDeniedError():
             return (
-                f"user {url.user!r} may not use virtual host {url.vhost!r} of {broker_label}: create it, or grant the user "
-                "permissions on it (rabbitmqctl add_vhost, set_permissions)"
+                f"user {url.user!r} may not use virtual host {url.vhost!r} of {broker_label}: create it, or grant "
+                "the user permissions on it (rabbitmqctl add_vhost, set_permissions)"
             )
         case pika.exceptions.IncompatibleProtocolError():
             return (

@@ -138,10 +138,9 @@ class DiskSpool:
             group = self._pending_groups.popleft()
             self._last_submitted_row += 1
             with self._committer.start() as changes:
-                changes.added_rows.append((self._last_submitted_row, len(group.callbacks), b"".join(group.chunks)))
-                changes.callbacks.append(
-                    CommitCallback(partial(self._on_written, self._last_submitted_row, group), retry=False)
-                )
+                row = SpoolRow(self._last_submitted_row, len(group.callbacks), b"".join(group.chunks))
+                changes.added_rows.append(row)
+                changes.callbacks.append(CommitCallback(partial(self._on_written, row.number, group), retry=False))
 
     def _on_written(self, row_number: int, group: _CommitGroup, written: bool) -> None:
         self._unsynced_bytes -= group.size
@@ -192,9 +191,9 @@ class DiskSpool:
             self._dirty_rows = set()
             finished_rows = [row for row in rows if not self._remaining_positions[row]]
             with self._committer.start() as changes:
-                changes.remaining_positions |= {
-                    row: self._remaining_positions[row] and set(self._remaining_positions[row]) for row in rows
-                }
+                for row in rows:  # the writer thread gets a copy, because further messages may be removed meanwhile
+                    positions = self._remaining_positions[row]
+                    changes.remaining_positions[row] = positions.copy() if positions else _EMPTY_POSITION_SET
                 changes.callbacks.append(CommitCallback(partial(self._on_removals_written, finished_rows), retry=True))
 
     def _on_removals_written(self, finished_rows: list[int], _: bool) -> None:
@@ -206,7 +205,8 @@ class DiskSpool:
         while self._last_read_row < self._last_written_row and not self._closed:
             is_new_connection = self._read_db is None
             try:
-                self._read_db = self._read_db or connect(self._file.path)
+                if self._read_db is None:
+                    self._read_db = connect(self._file.path)
                 row = read_next_row(self._read_db, self._last_read_row)
             except sqlite3.Error as error:
                 log.error(
@@ -233,9 +233,7 @@ class DiskSpool:
         records = _split_row(row.content)
         if row.number not in self._remaining_positions:
             self._remaining_positions[row.number] = row.get_remaining_positions(len(records))
-            missing_count = (row.message_count if row.remaining_count is None else row.remaining_count) - len(
-                self._remaining_positions[row.number]
-            )
+            missing_count = row.count_remaining() - len(self._remaining_positions[row.number])
             if missing_count:
                 self._unread_count -= missing_count
                 self.message_count -= missing_count
@@ -252,15 +250,15 @@ class DiskSpool:
         damaged_positions = set[int]()
         damaged_ids = list[str]()
         for position, (content, checksum) in enumerate(records):
-            if position in remaining_positions:
-                publication = unpack_publication(content)
-                if publication is not None and crc32(content) == checksum:
-                    yield SpoolRecord(row_number * POSITIONS_PER_ROW + position, publication)
-                else:
-                    damaged_positions.add(position)
-                    damaged_ids += (
-                        [publication.message_id] if publication and is_valid_message_id(publication.message_id) else []
-                    )
+            if position not in remaining_positions:
+                continue
+            publication = unpack_publication(content)
+            if publication is not None and crc32(content) == checksum:
+                yield SpoolRecord(row_number * POSITIONS_PER_ROW + position, publication)
+                continue
+            damaged_positions.add(position)
+            if publication is not None and is_valid_message_id(publication.message_id):
+                damaged_ids.append(publication.message_id)
         if damaged_positions:
             self._report_lost(
                 len(damaged_positions),
@@ -270,10 +268,7 @@ class DiskSpool:
 
     def _report_lost(self, count: int, reason: str) -> None:
         self.lost_count += count
-        log.error(
-            "%d messages in the spool are lost: the data in %s is corrupt (%s)",
-            count, self._directory, reason,
-        )  # fmt: skip
+        log.error("%d messages in the spool are lost: the data in %s is corrupt (%s)", count, self._directory, reason)
 
     def _close_reader(self) -> None:
         if self._read_db is not None:

@@ -23,6 +23,8 @@ T = TypeVar("T")
 
 MAX_SKIPPED_ROWS = 10_000
 """Maximum number of row numbers to skip while searching for the next readable row after a corrupt one."""
+_PRIMARY_CODE_MASK = 0xFF
+"""Reduces one of SQLite's extended result codes to its primary code."""
 
 _SCHEMA_SQL = """
 BEGIN;
@@ -45,26 +47,26 @@ class SpoolRow(NamedTuple):
     number: int
     message_count: int
     content: bytes
-    remaining_count: int | None
+    remaining_count: int | None = None
     """The number of messages in this row that have not been removed; None if no message has been removed."""
-    position_flags: bytes | None
+    position_flags: bytes | None = None
     """One byte for each message in this row: 1 if the message remains, 0 if it was removed."""
+
+    def count_remaining(self) -> int:
+        return self.message_count if self.remaining_count is None else self.remaining_count
 
     def get_remaining_positions(self, message_count: int) -> set[int]:
         """Return the positions of the remaining messages, given the number of messages found in `content`."""
-        return {
-            position
-            for position in range(message_count)
-            if self.position_flags is None or self.position_flags[position : position + 1] == b"\1"
-        }
+        if self.position_flags is None:
+            return set(range(message_count))
+        return {position for position, flag in enumerate(self.position_flags[:message_count]) if flag == 1}
 
 
 @dataclass
 class SpoolChanges:
     """The changes that the writer thread commits in one transaction."""
 
-    added_rows: list[tuple[int, int, bytes]] = field(default_factory=list)
-    """New rows of the table `messages`, as (row number, message count, content)."""
+    added_rows: list[SpoolRow] = field(default_factory=list)
     remaining_positions: dict[int, set[int]] = field(default_factory=dict)
     """The positions of the remaining messages by row number. An empty set deletes the row."""
     damaged: bool = False
@@ -73,6 +75,11 @@ class SpoolChanges:
 
     def __bool__(self) -> bool:
         return bool(self.added_rows or self.remaining_positions or self.damaged)
+
+    @property
+    def finished_rows(self) -> list[int]:
+        """The numbers of the rows to delete."""
+        return [row for row, positions in self.remaining_positions.items() if not positions]
 
     def merge_for_retry(self, newer: "SpoolChanges") -> "SpoolChanges":
         callbacks = [callback for callback in self.callbacks if callback.retry] + newer.callbacks
@@ -90,9 +97,9 @@ class SpoolFile:
     def __init__(self, path: Path, max_bytes: int) -> None:
         self.path = path
         self._max_bytes = max_bytes
-        self._wal_limit_bytes = min(max_bytes // 32, 2**23)
+        self._wal_limit_bytes = min(max_bytes // 32, 8 * 2**20)
         """The WAL size at which SQLite checkpoints."""
-        self._page_size = 16384 if max_bytes >= 2**24 else 4096
+        self._page_size = 16384 if max_bytes >= 16 * 2**20 else 4096
         """The page size in bytes. Large pages are faster, but waste too much of a small spool."""
         self._used_bytes = 0
         """Bytes in use in the file, without the WAL."""
@@ -166,6 +173,7 @@ class SpoolFile:
         is_large = self._db is None or self._used_bytes > self._max_bytes // 16
         db = self._db or self._open()
         if changes.remaining_positions and is_large and not _has_remaining_messages(db, changes):
+            # Deleting the file frees its space, and works even on a full disk.
             self.close()
             self.path.unlink()
             _wal_path(self.path).unlink(missing_ok=True)
@@ -189,9 +197,8 @@ class SpoolFile:
         """
         self._used_bytes = os.stat(self.path).st_size
         if self._used_bytes > self._max_bytes // 2:
-            (free_pages,), (page_size,) = (
-                db.execute(f"PRAGMA {pragma}").fetchone() for pragma in ("freelist_count", "page_size")
-            )
+            (free_pages,) = db.execute("PRAGMA freelist_count").fetchone()
+            (page_size,) = db.execute("PRAGMA page_size").fetchone()
             self._used_bytes -= free_pages * page_size
 
     def _open(self) -> sqlite3.Connection:
@@ -232,8 +239,11 @@ class SpoolFile:
         log.error(
             "%s was corrupt; recovered %d messages. The corrupt file was moved to %s: "
             "`sqlite3 %s .recover` may find more; delete it when you no longer need it",
-            self.path, recovered_count, damaged_path, damaged_path,
-        )  # fmt: skip
+            self.path,
+            recovered_count,
+            damaged_path,
+            damaged_path,
+        )
 
 
 def _wal_path(path: Path) -> Path:
@@ -259,11 +269,8 @@ def _create_database(path: Path, page_size: int) -> sqlite3.Connection:
 
 def _has_remaining_messages(db: sqlite3.Connection, changes: SpoolChanges) -> bool:
     """Return whether the file still holds any message after these changes."""
-    finished_rows = json.dumps(
-        [row for row, remaining_positions in changes.remaining_positions.items() if not remaining_positions]
-    )
     sql = "SELECT 1 FROM messages WHERE number NOT IN (SELECT value FROM json_each(?)) LIMIT 1"
-    return db.execute(sql, (finished_rows,)).fetchone() is not None
+    return db.execute(sql, (json.dumps(changes.finished_rows),)).fetchone() is not None
 
 
 def _write(db: sqlite3.Connection, changes: SpoolChanges) -> None:
@@ -275,22 +282,20 @@ def _write(db: sqlite3.Connection, changes: SpoolChanges) -> None:
                 for row, remaining_positions in changes.remaining_positions.items()
                 if remaining_positions
             ]
-            finished_rows = [
-                (row,) for row, remaining_positions in changes.remaining_positions.items() if not remaining_positions
-            ]
+            finished_rows = [(row,) for row in changes.finished_rows]
             db.executemany(_UPSERT_REMAINING, partial_rows)
             db.executemany("DELETE FROM rest WHERE number = ?", finished_rows)
             db.executemany("DELETE FROM messages WHERE number = ?", finished_rows)
-        elif len(changes.added_rows) != 1:
+        elif len(changes.added_rows) != 1:  # a single statement is atomic by itself
             db.execute("BEGIN IMMEDIATE")
         for row in changes.added_rows:
-            db.execute(_INSERT_ROW, row)
+            db.execute(_INSERT_ROW, (row.number, row.message_count, row.content))
         if not changes:  # test whether the disk can be written again
             db.execute("PRAGMA user_version = 1")
 
 
 def _encode_position_flags(positions: set[int]) -> bytes:
-    return bytes([position in positions for position in range(max(positions) + 1)])
+    return bytes([1 if position in positions else 0 for position in range(max(positions) + 1)])
 
 
 def read_next_row(db: sqlite3.Connection, after_row: int) -> SpoolRow | None:
@@ -300,15 +305,18 @@ def read_next_row(db: sqlite3.Connection, after_row: int) -> SpoolRow | None:
     """
     for number in range(after_row, after_row + MAX_SKIPPED_ROWS):
         try:
-            row = db.execute(_SELECT_NEXT_ROW, (number,)).fetchone()
+            columns = db.execute(_SELECT_NEXT_ROW, (number,)).fetchone()
         except sqlite3.Error as error:
             if not _is_corruption(error):
                 raise
-            if error.sqlite_errorcode & 0xFF not in (sqlite3.SQLITE_CORRUPT, sqlite3.SQLITE_IOERR):
+            if error.sqlite_errorcode & _PRIMARY_CODE_MASK not in (sqlite3.SQLITE_CORRUPT, sqlite3.SQLITE_IOERR):
                 return None  # the file is no longer a database, or has other tables
         else:
-            if row is None or row[0] > number:
-                return row and SpoolRow(*row)
+            if columns is None:
+                return None
+            row = SpoolRow(*columns)
+            if row.number > number:  # a corrupt B-tree can return an earlier row
+                return row
     return None
 
 
@@ -319,10 +327,10 @@ def _copy_readable_rows(damaged_db: sqlite3.Connection, target_db: sqlite3.Conne
     damaged_db.execute("PRAGMA writable_schema = ON")  # otherwise SQLite rejects a truncated file
     target_db.execute("BEGIN")
     while (row := read_next_row(damaged_db, after_row)) is not None:
-        target_db.execute(_INSERT_ROW, row[:3])
+        target_db.execute(_INSERT_ROW, (row.number, row.message_count, row.content))
         if row.remaining_count is not None:
             target_db.execute(_UPSERT_REMAINING, (row.number, row.remaining_count, row.position_flags))
-        recovered_count += row.message_count if row.remaining_count is None else row.remaining_count
+        recovered_count += row.count_remaining()
         after_row = row.number
     target_db.execute("COMMIT")
     return recovered_count
@@ -335,7 +343,7 @@ SQLITE_ERRORS = (sqlite3.Error, UnicodeDecodeError)
 def _is_corruption(error: Exception) -> bool:
     """Return whether the error indicates a corrupt file, rather than a full disk or a missing permission."""
     code: int = getattr(error, "sqlite_errorcode", sqlite3.SQLITE_CORRUPT)
-    return code == sqlite3.SQLITE_IOERR_READ or code & 0xFF not in _NON_CORRUPTION_CODES
+    return code == sqlite3.SQLITE_IOERR_READ or code & _PRIMARY_CODE_MASK not in _NON_CORRUPTION_CODES
 
 
 _NON_CORRUPTION_CODES = {

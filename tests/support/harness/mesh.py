@@ -63,7 +63,8 @@ class NativeDelivery(EmbeddedDelivery):
         if entry.publication.native_properties is not None:
             wire = frames.encode_publication(replace(entry.publication, body=b""), 1, False, "", "", 0, 2**17)
             header = wire[frames.peek_frame_size(wire, 0) + 7 : -1]
-            self._native = AmqpDelivery(None, self.queue, 0, False, header, body, b"", b"")
+            raw = frames.RawDelivery(tag=0, redelivered=False, exchange=b"", routing_key=b"", header=header, body=body)
+            self._native = AmqpDelivery(raw, self.queue)
             self.content_type, self.encoded_properties = self._native.content_type, self._native.encoded_properties
 
     def properties(self) -> dict[str, Any]:

@@ -1,5 +1,6 @@
 """Compares meshq's frame codec with pika's, and tests it with malformed input."""
 
+import struct
 from contextlib import suppress
 from typing import Any
 
@@ -7,7 +8,7 @@ import pika.frame
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st
-from msgspec.structs import replace
+from msgspec.structs import astuple, replace
 from pika.spec import Basic, BasicProperties
 
 from meshq.broker.rabbitmq import frames
@@ -145,7 +146,14 @@ def test_deliver_parsing_matches_pika(
     assert frame is not None
     payload = wire[frame[2] : frame[3]]
     assert int.from_bytes(payload[:4], "big") == frames.DELIVER == Basic.Deliver.INDEX
-    assert frames.parse_deliver(payload) == (tag, redelivered, exchange.encode(), key.encode())
+    assert frames.parse_deliver(payload, b"header", b"body") == frames.RawDelivery(
+        tag=tag,
+        redelivered=redelivered,
+        exchange=exchange.encode(),
+        routing_key=key.encode(),
+        header=b"header",
+        body=b"body",
+    )
 
 
 @given(tags, st.booleans(), channels)
@@ -179,10 +187,10 @@ def test_parsing_random_bytes_raises_only_index_error(garbage: bytes, header: by
         with suppress(IndexError):
             read = frames.parse_header(payload)
             # Parsed values can be re-encoded: replacing invalid UTF-8 has not lengthened them.
-            assert all(len(frames.encode_shortstr(text)) <= 256 for text in read if isinstance(text, str))
+            assert all(len(frames.encode_shortstr(text)) <= 256 for text in astuple(read) if isinstance(text, str))
         with suppress(IndexError):
-            frames.parse_deliver(payload)
-        with suppress(IndexError):
+            frames.parse_deliver(payload, header=b"", body=b"")
+        with suppress(struct.error):
             frames.parse_confirm(payload)
         frames.parse_frame(payload, 0)
 

@@ -11,6 +11,7 @@ from meshq.broker.rabbitmq import ack_batcher
 from meshq.broker.rabbitmq.channel import Channel
 from meshq.broker.rabbitmq.connection import FastConnection
 from meshq.broker.rabbitmq.consumer import ChannelConsumer
+from meshq.broker.rabbitmq.frames import RawDelivery
 from meshq.interfaces import Delivery
 from tests.support.fakes.amqp_server import ScriptedBroker
 
@@ -58,7 +59,9 @@ async def test_acks_are_batched_only_while_backlog_is_large(
             consumer = ChannelConsumer(connection, channel, "jobs", deliveries.append, in_order=mode == "in order")
             await consumer.start(prefetch, None)
             for tag in range(1, fetched + 1):
-                connection.deliver_callbacks[channel.number](tag, False, bytes(14), b"", b"", b"")
+                connection.deliver_callbacks[channel.number](
+                    RawDelivery(tag=tag, redelivered=False, exchange=b"", routing_key=b"", header=bytes(14), body=b"")
+                )
             for delivery in deliveries[:handled]:
                 delivery.ack()
                 await channel.call(channel.pika_channel.basic_qos, prefetch_count=prefetch)  # lets the event loop run

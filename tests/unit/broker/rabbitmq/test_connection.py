@@ -182,7 +182,7 @@ async def test_frame_parsing_is_independent_of_chunk_boundaries() -> None:
         whole = feed.feed(STREAM)
         assert feed.received == len(STREAM)
         assert [what[0] for what in whole] == ["deliver", "deliver", "confirm", "deliver", "return", "confirm"]
-        assert [(w[1], w[2], w[4]) for w in whole if w[0] == "deliver"] == [
+        assert [(w[1].tag, w[1].redelivered, w[1].body) for w in whole if w[0] == "deliver"] == [
             (7, True, b"one body"),
             (8, False, b"in several pieces \xce\x01AMQP"),
             (9, False, b""),

@@ -20,8 +20,8 @@ from meshq.broker.rabbitmq.publisher import (
     MAX_UNCONFIRMED_MESSAGES,
     MAX_UNCONFIRMED_PER_FAILING_DESTINATION,
     RECENT_CONFIRM_SECONDS,
+    AmqpPublisher,
     ExternalPublisher,
-    Publisher,
 )
 from meshq.core.protocol.topology import CALLS_EXCHANGE, DEAD_LETTER_EXCHANGE, REPLIES_EXCHANGE
 from meshq.interfaces import Publication, PublishOutcome
@@ -59,7 +59,7 @@ class ConnectedPublisher:
         self,
         connection: FastConnection,
         broker: ScriptedBroker,
-        publisher: Publisher,
+        publisher: AmqpPublisher,
         clock: FakeClock,
         unroutable: list[str],
         unconfirmed: list[str],
@@ -125,7 +125,7 @@ async def connect_publisher() -> AsyncIterator[ConnectedPublisher]:
     parameters = pika.ConnectionParameters("127.0.0.1", server.sockets[0].getsockname()[1])
     connection = await FastConnection.open(parameters)
     clock, unroutable, unconfirmed, ready = FakeClock(), list[str](), list[str](), asyncio.Event()
-    publisher = Publisher("orders", "orders-1", clock, unroutable.append, unconfirmed.append)
+    publisher = AmqpPublisher("orders", "orders-1", clock, unroutable.append, unconfirmed.append)
     assert not publisher.can_publish
     try:
         async with asyncio.timeout(TIMEOUT_SECONDS):
@@ -530,7 +530,7 @@ async def test_missing_external_exchange_does_not_close_mesh_channels() -> None:
     async with connect_publisher() as harness:
         refused: list[int] = []
         external = ExternalPublisher(
-            Publisher("orders", "orders-1", harness.clock, harness.unroutable.append, harness.unconfirmed.append)
+            AmqpPublisher("orders", "orders-1", harness.clock, harness.unroutable.append, harness.unconfirmed.append)
         )
         running = asyncio.ensure_future(
             external.run(harness.connection, lambda: None, lambda lost: refused.append(lost.code))
@@ -566,7 +566,7 @@ async def test_missing_external_exchange_does_not_close_mesh_channels() -> None:
 async def test_message_waiting_for_external_exchange_channel_fails_when_connection_closes() -> None:
     async with connect_publisher() as harness:
         external = ExternalPublisher(
-            Publisher("orders", "orders-1", harness.clock, harness.unroutable.append, harness.unconfirmed.append)
+            AmqpPublisher("orders", "orders-1", harness.clock, harness.unroutable.append, harness.unconfirmed.append)
         )
         external.publish(
             Publication(

@@ -8,6 +8,7 @@ from typing import Any, NamedTuple
 import pytest
 
 from meshq.broker.rabbitmq.delivery import AmqpDelivery
+from meshq.broker.rabbitmq.frames import RawDelivery
 from meshq.core.protocol.declarations import Binding, ExchangeSpec, QueueSpec, Topology
 from meshq.core.protocol.message import NativeMessage, Request
 from meshq.core.protocol.message_codec import CONTENT_TYPE, encode
@@ -673,7 +674,8 @@ def test_charset_in_content_encoding_does_not_become_http_content_encoding() -> 
 
 def test_every_amqp_field_type_converts_losslessly_to_an_http_header_value() -> None:
     header = bytes(12) + encode_header_properties({name: encoded for name, (encoded, _) in FIELD_CASES.items()})
-    request = to_request(AmqpDelivery(None, "invoices", 1, False, header, b"", b"", b""))
+    raw = RawDelivery(tag=1, redelivered=False, exchange=b"", routing_key=b"", header=header, body=b"")
+    request = to_request(AmqpDelivery(raw, "invoices"))
     assert dict(request.headers[1:]) == {name: expected for name, (_, expected) in FIELD_CASES.items()}
 
 
