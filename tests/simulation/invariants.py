@@ -337,6 +337,9 @@ def broken_instance_is_ejected(history: History) -> Iterator[Finding]:
 
 def _was_instance_lost(history: History, call: Message) -> bool:
     """Return whether a call may have gone to a lost instance. Its caller cannot tell whether it has started there."""
+    for freeze in history.find_periods({"broker-freeze"}, call.sent_at, call.submissions[0].ended_at):
+        if any(freeze.started_at <= each.replica.gone_at <= freeze.ended_at for each in call.attempts):
+            return True  # the pod has exited before the broker took its reply
     losses = history.find_periods({"kill", "app-crash"}, call.sent_at - LEASE_SECONDS, call.submissions[0].ended_at)
     return any(period.replica and period.replica.service == call.service for period in losses)
 

@@ -129,6 +129,19 @@ def lost_job_record_is_invented(history: History, finding: Finding) -> bool:
     return history.had(REDIS_LOSS, since=finding.message.last_seen_at - invariants.ROUNDING_SECONDS)
 
 
+@known_defect(invariants.listed_state_is_true, seed=1, options="jobs,redis-outage,restart")
+def unwritten_state_ends_with_its_pod(history: History, finding: Finding) -> bool:
+    """Only a job's holder records its state. If that exits during a Redis outage, a finished job stays unfinished."""
+    job = finding.message
+    ends = [(each.ended_at, each.replica) for each in job.attempts]
+    ends += [(letter.at, each) for letter in job.dead_letters for each in history.list_ready("work", letter.at)]
+    return any(
+        outage.replica in (None, holder) and holder.gone_at <= min(outage.ended_at + 1, finding.at)
+        for at, holder in ends
+        for outage in history.find_periods(REDIS_DOWN, at, at + 1)
+    )
+
+
 @known_defect(
     invariants.dead_letter_has_cause,
     invariants.job_reaches_final_state,
@@ -195,7 +208,9 @@ def prefetched_job_waits_at_full_instance(history: History, finding: Finding) ->
 @known_defect(invariants.dead_letter_has_cause, seed=0, options="selected-pod-restart")
 def selector_does_not_wait_for_starting_pod(history: History, finding: Finding) -> bool:
     """A job is dead-lettered within seconds if no instance matches its selector, even if one is about to."""
-    versions = [replica.version for replica in history.list_ready("work", finding.at + invariants.ROUNDING_SECONDS)]
+    at = finding.at + invariants.ROUNDING_SECONDS
+    drained = [period.replica for period in history.find_periods({"drain"}, until=at)]
+    versions = [replica.version for replica in history.list_ready("work", at) if replica not in drained]
     return "(no-such-version)" in finding.detail and finding.message.version not in versions
 
 

@@ -457,6 +457,8 @@ class BrokerProxy:
                 "lost confirm", self._pod
             ):
                 done(PublishOutcome.UNKNOWN)
+            elif outcome is PublishOutcome.UNAVAILABLE:  # nothing was sent, so there is no confirm to withhold
+                done(outcome)
             elif held := self._faults.hit("confirm", self._pod, publication.exchange):
                 held.on_end.append(lambda: done(outcome))
             else:
