@@ -349,9 +349,11 @@ class EmbeddedRegistry:
         """
         self._apply_due_changes()
         lease = self._leases.get(service, instance)
-        if lease is not None and generation not in (None, lease.record.generation):
-            raise FencedError(f"instance {instance!r} of {service!r} was registered again by another process")
-        return lease
+        if lease is None or generation is None or generation == lease.record.generation:
+            return lease
+        if generation > lease.record.generation:  # the registry has lost the latest registration
+            return None
+        raise FencedError(f"instance {instance!r} of {service!r} was registered again by another process")
 
     def _update_record(self, lease: Lease, record: Instance) -> None:
         if record != lease.record:

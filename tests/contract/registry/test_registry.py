@@ -115,6 +115,14 @@ async def test_earlier_process_is_fenced_when_another_registers_the_same_instanc
     assert await new.heartbeat("orders", "a", second, InstanceLoad()) is not None
 
 
+async def test_process_whose_latest_registration_was_lost_is_unknown_but_not_fenced(
+    registries: RegistryBackend,
+) -> None:
+    registry = await registries.connect()
+    lost_generation = await registry.register(make_instance("a")) + 1
+    assert await registry.heartbeat("orders", "a", lost_generation, InstanceLoad()) is None
+
+
 async def test_state_change_appears_in_snapshot_with_new_revision(registries: RegistryBackend) -> None:
     registry = await registries.connect()
     generation = await registry.register(make_instance(state=InstanceState.STARTING))
