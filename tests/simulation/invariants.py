@@ -449,6 +449,8 @@ def cancellation_stops_job(history: History) -> Iterator[Finding]:
         job = attempt.message
         parent = job.parent if job.parent and job.parent.final_state == "cancelled" else job
         cancelled_at = min(job.cancel_confirmed_at, parent.cancel_confirmed_at)
+        if any(cancelled_at <= at <= attempt.started_at for at in job.replayed_at):  # the later command counts
+            cancelled_at = job.cancel_confirmed_at
         started_late = attempt.started_at > job.cancel_confirmed_at + 1
         ended_late = attempt.ended_at > cancelled_at + PROPAGATION_SECONDS
         if (started_late or ended_late) and not history.had(REDIS_FAULTS, cancelled_at - 1, attempt.ended_at):
