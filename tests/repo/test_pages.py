@@ -71,7 +71,12 @@ def test_every_documented_guarantee_cites_a_test_in_the_main_suite() -> None:
 
 @pytest.mark.parametrize(
     "page",
-    [ROOT / "CONTRIBUTING.md", ROOT / "docs/concepts/security.md", *sorted(ROOT.glob("docs/internals/*.md"))],
+    [
+        ROOT / "README.md",
+        ROOT / "CONTRIBUTING.md",
+        ROOT / "docs/concepts/security.md",
+        *sorted(ROOT.glob("docs/internals/*.md")),
+    ],
     ids=lambda page: str(page.relative_to(ROOT)),
 )
 def test_paths_code_symbols_and_make_targets_cited_in_the_docs_exist(page: Path) -> None:
@@ -87,14 +92,15 @@ def test_paths_code_symbols_and_make_targets_cited_in_the_docs_exist(page: Path)
         if not re.search(rf"\b(def|class) {name}\b|^{name}\b", (ROOT / path).read_text(), re.MULTILINE)
     ]
     assert undefined == []
-    targets = set(re.findall(r"^([a-z0-9-]+):", (ROOT / "Makefile").read_text(), re.MULTILINE))
+    rules = (ROOT / "Makefile").read_text() + (ROOT / "scripts/setup.mk").read_text()
+    targets = set(re.findall(r"^([a-z0-9-]+):", rules, re.MULTILINE))
     assert set(re.findall(r"`make ([a-z0-9-]+)", text)) <= targets
 
 
 def test_docs_pages_and_headings_cited_in_source_exist() -> None:
     """Checks citations such as `docs/reference/cli.md`, or `docs/reference/cli.md, "Exit codes"` with a heading."""
     folders = ("meshq", "sidecar", "tests", "examples", "benchmarks", "scripts", "broker-config", "deploy")
-    suffixes = {".py", ".js", ".lua", ".yaml", ".json", ".conf", ".txt"}
+    suffixes = {".py", ".js", ".lua", ".yaml", ".json", ".conf", ".txt", ".mk"}
     sources = [file for folder in folders for file in (ROOT / folder).rglob("*") if file.suffix in suffixes]
     broken = []
     for source in (*sources, ROOT / "Makefile", ROOT / "pyproject.toml"):

@@ -1,4 +1,4 @@
-"""Runs the recipe in docs/how-to/check-api-compatibility.md, with the oasdiff that the Makefile builds."""
+"""Runs the recipe in docs/how-to/check-api-compatibility.md, with the oasdiff that `make` builds."""
 
 import os
 import subprocess
@@ -60,7 +60,7 @@ def check(project: Path, replacements: dict[str, str]) -> "subprocess.CompletedP
 
 
 def test_makefile_installs_the_oasdiff_version_given_in_the_docs() -> None:
-    assert f"{INSTALL.strip()} " in (ROOT / "Makefile").read_text()
+    assert f"{INSTALL.strip()} " in (ROOT / "scripts/setup.mk").read_text()
 
 
 @pytest.mark.parametrize(
