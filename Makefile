@@ -30,7 +30,7 @@ unexport PYTHONDONTWRITEBYTECODE
 
 help:
 	@awk -F ':.*## ' '/^##@ / { printf "%s\n", substr($$0, 5) } /^[a-z0-9-]+:.*## / { printf "  make %-16s %s\n", $$1, $$2 }' Makefile
-	@echo "docs/internals/contributing.md lists the suites and the less common targets."
+	@echo "docs/internals/development.md lists the suites and the less common targets."
 
 demo: $(demo-packages)  ## Show what meshq does, in four scenes: FOR=20s
 	@exec $(bin)/python examples/demo/demo.py $(if $(FOR),--for "$(FOR)")

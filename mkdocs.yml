@@ -155,7 +155,7 @@ nav:
           - Benchmarks: reference/benchmarks.md
           - Changelog: reference/changelog.md
   - Internals:
-      - Contributing: internals/contributing.md
+      - Development guide: internals/development.md
       - Code tour: internals/code-tour.md
       - Broker topology: internals/broker-topology.md
       - The call protocol: internals/calls.md

@@ -1,4 +1,4 @@
-# Runs the acceptance tests on a disposable kind cluster. CONTRIBUTING.md describes them.
+# Runs the acceptance tests on a disposable kind cluster. tests/cluster/README.md describes them.
 name: Cluster
 
 on:

@@ -1,4 +1,4 @@
-# Publishes a release when a version tag is pushed. docs/internals/contributing.md describes the one-time setup.
+# Publishes a release when a version tag is pushed. docs/internals/development.md describes the one-time setup.
 name: Release
 
 on:

@@ -1,4 +1,4 @@
-"""Helpers that several test folders share. docs/internals/contributing.md describes them."""
+"""Helpers that several test folders share. docs/internals/development.md describes them."""
 
 from pathlib import Path
 
