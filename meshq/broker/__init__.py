@@ -1,1 +1,1 @@
-"""The broker: RabbitMQ, its embedded stand-in, the spool and the store for large bodies."""
+"""Message transport and storage: RabbitMQ, the embedded broker, the spool and the object store for large bodies."""

@@ -1,1 +1,1 @@
-"""HTTP for the data plane: an HTTP/1.1 client, and a server for HTTP/1.1 and HTTP/2."""
+"""HTTP/1.1 and HTTP/2 clients and servers for the data plane, and the ASGI server of meshq's own APIs."""

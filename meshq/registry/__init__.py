@@ -1,1 +1,1 @@
-"""The registry and the store: Redis, and its embedded stand-in."""
+"""The service registry, and the store of job records and idempotency keys: in Redis, or embedded in the process."""

@@ -1,1 +1,1 @@
-"""What every process needs: tasks, clocks, sockets, TLS, logs, metrics and traces."""
+"""Process infrastructure: tasks, clocks, sockets, TLS, SQLite files, logging, metrics and tracing."""

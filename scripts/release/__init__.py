@@ -1,0 +1,1 @@
+"""Builds the release artifacts (`make release`)."""
