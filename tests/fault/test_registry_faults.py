@@ -28,7 +28,7 @@ def orders_and_shop(processes: ProcessMesh) -> tuple[ProcessPod, SidecarProcess]
     orders, shop = processes.pod("orders"), processes.sidecar("shop")
     orders.sidecar.wait_ready()
     shop.wait_ready()
-    shop.wait(lambda: get_orders_state(shop) == "ready", "orders in the picture")
+    shop.wait(lambda: get_orders_state(shop) == "ready", "orders in the snapshot")
     return orders, shop
 
 
@@ -106,7 +106,7 @@ def test_calls_and_service_lookups_succeed_during_a_redis_outage_that_outlasts_t
     fault_redis.start()
     for sidecar in (orders.sidecar, shop):
         sidecar.wait(lambda sidecar=sidecar: not is_stale(sidecar), "the registry found again")
-    shop.wait(lambda: get_orders_state(shop) == "ready", "orders ready in the picture")
+    shop.wait(lambda: get_orders_state(shop) == "ready", "orders ready in the snapshot")
 
 
 @pytest.mark.long
@@ -125,7 +125,7 @@ def test_unresponsive_redis_marks_snapshot_stale_without_delaying_calls(
         fault_redis.resume()
     for sidecar in (orders.sidecar, shop):
         sidecar.wait(lambda sidecar=sidecar: not is_stale(sidecar), "the registry found again")
-    shop.wait(lambda: get_orders_state(shop) == "ready", "orders ready in the picture")
+    shop.wait(lambda: get_orders_state(shop) == "ready", "orders ready in the snapshot")
 
 
 @pytest.mark.parametrize("hours", [1, -1])
@@ -133,7 +133,7 @@ def test_unresponsive_redis_marks_snapshot_stale_without_delaying_calls(
 def test_leases_and_pauses_are_unaffected_by_one_hour_clock_skew(
     broker_url: str, redis_url: str, tmp_path: Path, hours: int
 ) -> None:
-    """Leases and pause expiry use the registry's clock and monotonic clocks (B2)."""
+    """Leases and pause expiry use the registry's clock and monotonic clocks."""
     clocks = [SteppedClock(tmp_path / f"clock-{number}") for number in range(2)]
     for clock, sign in zip(clocks, (1, -1), strict=True):
         clock.step(sign * hours * 3600)
@@ -142,12 +142,12 @@ def test_leases_and_pauses_are_unaffected_by_one_hour_clock_skew(
         shop = processes.sidecar("shop", clocks[1].environment)
         orders.sidecar.wait_ready()
         shop.wait_ready()
-        shop.wait(lambda: get_orders_state(shop) == "ready", "orders in the picture")
+        shop.wait(lambda: get_orders_state(shop) == "ready", "orders in the snapshot")
         seen = datetime.fromisoformat(shop.instances("orders")[0]["lastSeen"]).timestamp()
         assert abs(time.time() - seen) < 60
         paused = time.monotonic()
         http_request(orders.sidecar.port, "/v1/self/pause", "POST", API_HEADERS, b'{"for": "15s"}')
-        shop.wait(lambda: get_orders_state(shop) == "paused", "the pause in the picture")
+        shop.wait(lambda: get_orders_state(shop) == "paused", "the pause in the snapshot")
         shop.wait(lambda: get_orders_state(shop) == "ready", "its end")
         assert 15 <= time.monotonic() - paused < 90
         states = set()

@@ -215,7 +215,7 @@ async def test_lease_expiry_and_recovery_increase_revision(registries: RegistryB
             reader, lambda observed, state=state: get_only_instance(observed).state is state, within
         )
         revisions.append(observed.revision)
-        assert await reader.wait_for_change(observed.revision, 0) == observed.revision, "the picture was as of then"
+        assert await reader.wait_for_change(observed.revision, 0) == observed.revision
     renewal = await owner.heartbeat("orders", "a", generation, InstanceLoad())
     assert renewal is not None
     revisions.append(renewal.revision)

@@ -129,7 +129,7 @@ async def test_callers_are_recorded_per_major_version(registries: RegistryBacken
     after = await reader.heartbeat("orders", "a", generation, InstanceLoad())
     assert before is not None
     assert after is not None
-    assert before.revision == after.revision, "that is no change of the picture"
+    assert before.revision == after.revision, "the snapshot is unchanged"
     callers = await reader.get_callers("orders")
     assert set(callers) == {(1, "checkout"), (2, "checkout"), (2, "gateway")}
     assert all(before.now_ms <= at <= after.now_ms for at in callers.values())

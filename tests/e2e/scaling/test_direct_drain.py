@@ -87,7 +87,7 @@ def test_busy_pod_is_removed_only_after_its_message_completes(process_mesh: Proc
             instance = shop.instance("orders-0")
             return 0 if instance is None else instance.last_seen_ms
 
-        until(lambda: shop.instance("orders-0") and shop.instance("orders-1"), "both in the picture")
+        until(lambda: shop.instance("orders-0") and shop.instance("orders-1"), "both in the snapshot")
         shop.signals.update(make_signal(major=1, desired=0))
         until(lambda: list(pods) == ["orders-0"], "the idle one gone")
         last = last_heartbeat_ms()

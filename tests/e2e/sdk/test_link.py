@@ -66,7 +66,7 @@ class Pod:
             versions = json.loads(http_request(self.sidecar.port, "/v1/services/orders").body).get("versions", ())
             return any(each.get("topic") == "orders.v1" for each in versions)
 
-        self.sidecar.wait(routed, "orders.v1 in its own picture")
+        self.sidecar.wait(routed, "orders.v1 in its own snapshot")
 
     def send(self, name: str) -> str:
         """Make a durable call, and return its ID."""

@@ -42,7 +42,7 @@ class Services:
         self.shop = found.sidecar("shop", host_ports=str(self.host_port))
         for sidecar in (self.old.sidecar, self.new.sidecar, self.shop):
             sidecar.wait_ready()
-        self.shop.wait(lambda: len(self.ready()) == 2, "both in the picture")
+        self.shop.wait(lambda: len(self.ready()) == 2, "both in the snapshot")
 
     @property
     def port(self) -> int:

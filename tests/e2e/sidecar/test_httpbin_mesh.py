@@ -98,7 +98,7 @@ def on_embedded(httpbin: int, request: pytest.FixtureRequest, folder: Path) -> I
 def _wait_for_both(caller: SidecarProcess, callee: SidecarProcess) -> None:
     caller.wait_ready()
     callee.wait_ready()
-    caller.wait(lambda: _can_call(caller.port), "httpbin in the caller's picture")
+    caller.wait(lambda: _can_call(caller.port), "httpbin in the caller's snapshot")
 
 
 def _can_call(port: int) -> bool:
