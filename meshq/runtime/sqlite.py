@@ -1,4 +1,4 @@
-"""Group commit for SQLite files, used by the embedded broker, the embedded store and the spool.
+"""SQLite files with group commit, used by the embedded broker, the embedded store and the spool.
 
 Files use WAL mode and are synced at every commit. New changes accumulate during a commit, so under load many changes
 share one sync. If a commit fails, for example on a full disk, it is rolled back. Its new messages are rejected, because
@@ -7,16 +7,27 @@ their senders are waiting for the outcome. Its other changes are retried until t
 
 import asyncio
 import logging
+import os
 import sqlite3
 import threading
-from collections.abc import Callable
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import ExitStack, closing, contextmanager
+from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Generic, NamedTuple, Protocol, Self, TypeVar
+
+from meshq.runtime import lock
+from meshq.runtime.lock import StorageUnavailableError
 
 log = logging.getLogger(__name__)
 
 RETRY_INTERVAL_SECONDS = 1.0
 """Interval between write attempts after a failure."""
+SCHEMA_VERSION = 1
+"""The version of the database schema, which is stored in SQLite's `user_version` pragma."""
+
+Statement = tuple[str, Sequence[object]]
+"""An SQL statement and its parameters."""
 
 
 def prepare_database(db: sqlite3.Connection, schema_sql: str, *pragmas: str) -> sqlite3.Connection:
@@ -160,3 +171,80 @@ class GroupCommitter(Generic[C]):
                 self._loop.call_soon_threadsafe(report)
             except RuntimeError:  # the loop was closed before the file
                 log.debug("cannot report a commit result: the event loop is closed")
+
+
+@dataclass
+class _Batch:
+    retryable_statements: list[Statement] = field(default_factory=list)
+    """Statements that are retried if the commit fails."""
+    rejectable_statements: list[Statement] = field(default_factory=list)
+    """Statements that are dropped if the commit fails."""
+    callbacks: list[CommitCallback] = field(default_factory=list)
+
+    def __bool__(self) -> bool:
+        return bool(self.retryable_statements or self.rejectable_statements or self.callbacks)
+
+    def merge_for_retry(self, newer: "_Batch") -> "_Batch":
+        callbacks = [callback for callback in self.callbacks if callback.retry] + newer.callbacks
+        return _Batch(self.retryable_statements + newer.retryable_statements, newer.rejectable_statements, callbacks)
+
+
+class SqliteFile:
+    """An exclusively locked SQLite file, with a writer thread and a read connection for the event loop.
+
+    Args:
+        path: The file, which is created if necessary.
+        schema_sql: SQL that creates any missing tables.
+        on_error: Called with an error message when writes start to fail, and with "" when they recover.
+
+    Raises:
+        StorageUnavailableError: The file is locked, corrupt or from a newer version of meshq.
+    """
+
+    def __init__(self, path: Path, schema_sql: str, on_error: Callable[[str], None]) -> None:
+        self._path = path
+        with ExitStack() as stack, self._translate_errors():
+            self._lock_fd = lock.acquire_file_lock(path.with_name(path.name + ".lock"), path)
+            stack.callback(os.close, self._lock_fd)
+            self._db = stack.enter_context(closing(self._connect()))
+            self._create_schema(schema_sql)
+            self._read_db = stack.enter_context(closing(self._connect()))
+            self._exit_stack = stack.pop_all()
+        self._committer = GroupCommitter(path, _Batch, self._commit, on_error)
+
+    async def close(self) -> None:
+        """Write all changes if possible, then close the file."""
+        await self._committer.close()
+        self._exit_stack.close()
+
+    def _connect(self) -> sqlite3.Connection:
+        return prepare_database(
+            sqlite3.connect(self._path, isolation_level=None, check_same_thread=False), schema_sql=""
+        )
+
+    def _create_schema(self, schema_sql: str) -> None:
+        (version,) = self._db.execute("PRAGMA user_version").fetchone()
+        if version > SCHEMA_VERSION:
+            raise StorageUnavailableError(
+                f"{self._path} was written by a later version of meshq: run that version, or use another directory"
+            )
+        if version < SCHEMA_VERSION:
+            self._db.executescript(f"BEGIN IMMEDIATE; {schema_sql} PRAGMA user_version = {SCHEMA_VERSION}; COMMIT")
+
+    def _commit(self, batch: _Batch) -> None:
+        with self._db:
+            cursor = self._db.execute("BEGIN IMMEDIATE")
+            if self._committer.last_error:  # force a write: an empty batch would not show whether writes have recovered
+                cursor.execute(f"PRAGMA user_version = {SCHEMA_VERSION}")
+            for sql, parameters in batch.retryable_statements + batch.rejectable_statements:
+                cursor.execute(sql, parameters)
+
+    @contextmanager
+    def _translate_errors(self, error_type: type[Exception] = StorageUnavailableError) -> Iterator[None]:
+        """Convert SQLite errors to `error_type`."""
+        try:
+            yield
+        except sqlite3.Error as error:
+            raise error_type(
+                f"{self._path} cannot be used ({error}): move it elsewhere to start with no data, or restore a backup"
+            ) from error

@@ -1,4 +1,4 @@
-"""SQLite persistence for the embedded broker, and the base class that it shares with the embedded store.
+"""SQLite persistence for the embedded broker.
 
 Files use WAL mode and are synced at every commit. Only one process at a time can open a file.
 
@@ -13,11 +13,10 @@ Bodies that are not cached in memory are read on the event loop, over a separate
 """
 
 import logging
-import os
 import sqlite3
-from collections.abc import Callable, Iterator, Mapping, Sequence
-from contextlib import ExitStack, closing, contextmanager
-from dataclasses import astuple, dataclass, field
+from collections.abc import Callable, Iterator, Mapping
+from contextlib import closing, contextmanager
+from dataclasses import astuple
 from pathlib import Path
 from typing import Any, TypeVar
 
@@ -28,95 +27,9 @@ from meshq.broker.embedded.delivery import BaseQueue, DeathHistory, DiskBody, Qu
 from meshq.broker.embedded.log import StreamRecord
 from meshq.core.protocol.declarations import Binding, ExchangeSpec, QueueSpec, Topology
 from meshq.interfaces import Publication
-from meshq.runtime import lock
-from meshq.runtime.lock import StorageUnavailableError
-from meshq.runtime.sqlite import CommitCallback, GroupCommitter, prepare_database
+from meshq.runtime.sqlite import CommitCallback, SqliteFile, Statement
 
 log = logging.getLogger(__name__)
-
-SCHEMA_VERSION = 1
-"""The version of the database schema, which is stored in SQLite's `user_version` pragma."""
-
-Statement = tuple[str, Sequence[object]]
-"""An SQL statement and its parameters."""
-
-
-@dataclass
-class _Batch:
-    retryable_statements: list[Statement] = field(default_factory=list)
-    """Statements that are retried if the commit fails."""
-    rejectable_statements: list[Statement] = field(default_factory=list)
-    """Statements that are dropped if the commit fails."""
-    callbacks: list[CommitCallback] = field(default_factory=list)
-
-    def __bool__(self) -> bool:
-        return bool(self.retryable_statements or self.rejectable_statements or self.callbacks)
-
-    def merge_for_retry(self, newer: "_Batch") -> "_Batch":
-        callbacks = [callback for callback in self.callbacks if callback.retry] + newer.callbacks
-        return _Batch(self.retryable_statements + newer.retryable_statements, newer.rejectable_statements, callbacks)
-
-
-class SqliteFile:
-    """An exclusively locked SQLite file, with a writer thread and a read connection for the event loop.
-
-    Args:
-        path: The file, which is created if necessary.
-        schema_sql: SQL that creates any missing tables.
-        on_error: Called with an error message when writes start to fail, and with "" when they recover.
-
-    Raises:
-        StorageUnavailableError: The file is locked, corrupt or from a newer version of meshq.
-    """
-
-    def __init__(self, path: Path, schema_sql: str, on_error: Callable[[str], None]) -> None:
-        self._path = path
-        with ExitStack() as stack, self._translate_errors():
-            self._lock_fd = lock.acquire_file_lock(path.with_name(path.name + ".lock"), path)
-            stack.callback(os.close, self._lock_fd)
-            self._db = stack.enter_context(closing(self._connect()))
-            self._create_schema(schema_sql)
-            self._read_db = stack.enter_context(closing(self._connect()))
-            self._exit_stack = stack.pop_all()
-        self._committer = GroupCommitter(path, _Batch, self._commit, on_error)
-
-    async def close(self) -> None:
-        """Write all changes if possible, then close the file."""
-        await self._committer.close()
-        self._exit_stack.close()
-
-    def _connect(self) -> sqlite3.Connection:
-        return prepare_database(
-            sqlite3.connect(self._path, isolation_level=None, check_same_thread=False), schema_sql=""
-        )
-
-    def _create_schema(self, schema_sql: str) -> None:
-        (version,) = self._db.execute("PRAGMA user_version").fetchone()
-        if version > SCHEMA_VERSION:
-            raise StorageUnavailableError(
-                f"{self._path} was written by a later version of meshq: run that version, or use another directory"
-            )
-        if version < SCHEMA_VERSION:
-            self._db.executescript(f"BEGIN IMMEDIATE; {schema_sql} PRAGMA user_version = {SCHEMA_VERSION}; COMMIT")
-
-    def _commit(self, batch: _Batch) -> None:
-        with self._db:
-            cursor = self._db.execute("BEGIN IMMEDIATE")
-            if self._committer.last_error:  # force a write: an empty batch would not show whether writes have recovered
-                cursor.execute(f"PRAGMA user_version = {SCHEMA_VERSION}")
-            for sql, parameters in batch.retryable_statements + batch.rejectable_statements:
-                cursor.execute(sql, parameters)
-
-    @contextmanager
-    def _translate_errors(self, error_type: type[Exception] = StorageUnavailableError) -> Iterator[None]:
-        """Convert SQLite errors to `error_type`."""
-        try:
-            yield
-        except sqlite3.Error as error:
-            raise error_type(
-                f"{self._path} cannot be used ({error}): move it elsewhere to start with no data, or restore a backup"
-            ) from error
-
 
 SCHEMA_SQL = """
 CREATE TABLE IF NOT EXISTS exchange (name TEXT PRIMARY KEY, spec BLOB) WITHOUT ROWID;

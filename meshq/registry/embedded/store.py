@@ -26,7 +26,6 @@ from typing import Any, NamedTuple, TypeVar
 
 import msgspec
 
-from meshq.broker.embedded.storage import SqliteFile, Statement
 from meshq.core.delivery.completion import is_completed
 from meshq.core.delivery.idempotency import (
     KEY_TTL_SECONDS,
@@ -43,7 +42,7 @@ from meshq.core.jobs import FINISHED_STATES, HistoryGaps, Job, JobListing, JobQu
 from meshq.core.protocol.message import Turn
 from meshq.interfaces import ClaimState, Clock, IdempotencyClaim, RequestRecord, StoreFullError, StoreUnavailableError
 from meshq.registry.embedded.jobs import JobIndex
-from meshq.runtime.sqlite import CommitCallback
+from meshq.runtime.sqlite import CommitCallback, SqliteFile, Statement
 from meshq.runtime.tasks import noop, resolve_future
 
 log = logging.getLogger(__name__)
