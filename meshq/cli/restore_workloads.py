@@ -7,8 +7,9 @@ has no replicas while direct scaling controls it, because direct scaling overrid
 import asyncio
 from collections.abc import Callable, Mapping, Sequence
 
-from meshq.core.scaling.deployment import KubernetesApiError, Pod, ScaleTarget
+from meshq.core.scaling.deployment import Pod, ScaleTarget
 from meshq.kube.client import KubernetesClient
+from meshq.kube.errors import KubernetesApiError
 from meshq.scaling.app import connect_in_cluster
 from meshq.scaling.direct import parse_targets
 from meshq.scaling.mesh_services import list_scaled_workloads

@@ -10,9 +10,9 @@ from meshq.cli.restore_workloads import restore_workloads
 from meshq.core.names import format_service, get_namespace
 from meshq.core.registry.capture import MESH_ONLY_REASONS, CaptureCaller, ServicePort
 from meshq.core.registry.instances import InstanceState, Snapshot
-from meshq.core.scaling.deployment import KubernetesApiError
 from meshq.core.traffic.capture import find_mesh_only_reason
 from meshq.interfaces import RegistryUnavailableError
+from meshq.kube.errors import KubernetesApiError
 from meshq.runtime.clock import SystemClock
 from meshq.runtime.tasks import TimeLimit
 from meshq.settings import InvalidSettingsError

@@ -15,7 +15,6 @@ from typing import TYPE_CHECKING
 
 from meshq.core.diagnostics.findings import abbreviate_list, is_renewal_overdue
 from meshq.core.names import InvalidNameError, format_service, qualify
-from meshq.core.scaling.deployment import KubernetesApiError
 from meshq.core.selectors import Address
 from meshq.gateway.access import AccessGuardFactory
 from meshq.gateway.async_results import AsyncResults
@@ -33,6 +32,7 @@ from meshq.http.client_pool import ClientPool
 from meshq.http.connection import MIN_UPLOAD_RATE_UNDER_MEMORY_PRESSURE
 from meshq.http.server import Limits as HttpLimits
 from meshq.interfaces import Broker, Clock, Registry, Store, Tracer
+from meshq.kube.errors import KubernetesApiError
 from meshq.runtime.tasks import BackgroundTasks
 from meshq.runtime.tls import get_file_fingerprint
 from meshq.settings import InvalidSettingsError, SettingError, Settings

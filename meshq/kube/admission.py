@@ -11,8 +11,8 @@ from weakref import WeakValueDictionary
 
 from pydantic import BaseModel, Field, field_validator
 
-from meshq.core.scaling.deployment import KubernetesApiError
 from meshq.kube.detect import JOB_KINDS, ROLLOUT_HASH_LABEL, DetectionContext, PreviousInjection, Workload, is_selecting
+from meshq.kube.errors import KubernetesApiError
 from meshq.kube.pod import InjectedPod, SidecarDefaults, get_previous_injection, inject, is_disabled, is_injected
 from meshq.kube.quota import MIB, limit_total
 from meshq.kube.sidecar_config import (

@@ -19,7 +19,8 @@ from urllib.parse import quote
 import httpx2
 
 from meshq.core.nested_json import parse_json
-from meshq.core.scaling.deployment import DeploymentScale, KubernetesApiError, Pod, ScaleTarget, get_workloads_path
+from meshq.core.scaling.deployment import DeploymentScale, Pod, ScaleTarget, get_workloads_path
+from meshq.kube.errors import KubernetesApiError
 from meshq.runtime.tasks import TimeLimit
 
 SERVICE_ACCOUNT_DIR = Path("/var/run/secrets/kubernetes.io/serviceaccount")

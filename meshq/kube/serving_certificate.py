@@ -10,10 +10,10 @@ from pathlib import Path
 from tempfile import TemporaryDirectory
 from typing import TYPE_CHECKING
 
-from meshq.core.scaling.deployment import KubernetesApiError
 from meshq.interfaces import Clock
 from meshq.kube import certificates
 from meshq.kube.certificates import IssuedCertificate, PemPair
+from meshq.kube.errors import KubernetesApiError
 from meshq.runtime.tls import create_server_context
 
 if TYPE_CHECKING:

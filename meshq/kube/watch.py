@@ -6,7 +6,7 @@ from collections import Counter
 from collections.abc import AsyncIterator, Callable, Mapping, Sequence
 from typing import Any, NamedTuple, Protocol
 
-from meshq.core.scaling.deployment import KubernetesApiError
+from meshq.kube.errors import KubernetesApiError
 from meshq.kube.quota import MAX_OBJECT_BYTES, STATUS_BYTES, NamespaceQuota, measure
 
 logger = logging.getLogger(__name__)

@@ -13,11 +13,11 @@ from fastapi.responses import PlainTextResponse
 from pydantic import ValidationError
 
 from meshq.core.http import problem_response
-from meshq.core.scaling.deployment import KubernetesApiError
 from meshq.http import apis
 from meshq.http.asgi import AsgiServer, Limits
 from meshq.kube.admission import ObjectLister, ReviewRequest, ReviewResponse, admit
 from meshq.kube.client import SERVICE_ACCOUNT_DIR, KubernetesClient, load_service_account
+from meshq.kube.errors import KubernetesApiError
 from meshq.kube.pod import SidecarDefaults
 from meshq.kube.quota import KIB, MIB, estimate_memory
 from meshq.kube.serving_certificate import (

@@ -14,12 +14,12 @@ from contextlib import suppress
 from starlette.types import ASGIApp, Receive, Scope, Send
 
 from meshq.core.http import problem_response
-from meshq.core.scaling.deployment import KubernetesApiError
 from meshq.http import apis
 from meshq.http.asgi import CLIENT_NAME_KEY
 from meshq.interfaces import Clock
 from meshq.kube.certificates import PemPair
 from meshq.kube.client import KubernetesClient
+from meshq.kube.errors import KubernetesApiError
 from meshq.kube.serving_certificate import SelfManagedCertificate, ServingCertificate
 from meshq.kube.watch import ObjectCache
 

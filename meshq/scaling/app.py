@@ -20,9 +20,10 @@ from meshq.broker.rabbitmq.management import ManagementQueueStats
 from meshq.broker.rabbitmq.prometheus import PrometheusQueueStats
 from meshq.core.names import make_instance_id, parse_topic
 from meshq.core.registry.instances import Instance, Snapshot
-from meshq.core.scaling.deployment import KubernetesApiError, ScaleTarget
+from meshq.core.scaling.deployment import ScaleTarget
 from meshq.http.asgi import READ_ONLY_LIMITS, AsgiServer
 from meshq.interfaces import Clock
+from meshq.kube.errors import KubernetesApiError
 from meshq.runtime import logs
 from meshq.runtime.clock import SystemClock
 from meshq.runtime.metrics import CONTENT_TYPE, SignalMetrics

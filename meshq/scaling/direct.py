@@ -20,7 +20,6 @@ from typing import NamedTuple, Protocol
 from meshq.core.names import InvalidNameError, format_topic, parse_major, topic_name, validate_service_name
 from meshq.core.scaling.deployment import (
     DeploymentScale,
-    KubernetesApiError,
     Pod,
     PodInstance,
     ScaleTarget,
@@ -30,6 +29,7 @@ from meshq.core.scaling.deployment import (
 )
 from meshq.core.scaling.model import SAMPLE_INTERVAL_SECONDS, round_up
 from meshq.interfaces import RegistryUnavailableError
+from meshq.kube.errors import KubernetesApiError
 from meshq.runtime.tasks import wait_for_event
 from meshq.scaling.drain_tracker import DrainTracker
 from meshq.scaling.first_start import needs_first_start

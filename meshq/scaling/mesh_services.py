@@ -12,9 +12,10 @@ from typing import Any, Protocol
 
 from meshq.core.names import format_topic, qualify, topic_name
 from meshq.core.registry.instances import Instance, InstanceState
-from meshq.core.scaling.deployment import SCALABLE_KINDS, KubernetesApiError, ScaleTarget, get_workloads_path
+from meshq.core.scaling.deployment import SCALABLE_KINDS, ScaleTarget, get_workloads_path
 from meshq.core.traffic.eligibility import get_side, order_by_weight
 from meshq.kube.detect import Workload
+from meshq.kube.errors import KubernetesApiError
 from meshq.kube.pod import identify_service, is_injected
 from meshq.kube.quota import MAX_MESH_SERVICE_BYTES, MIB, limit_total, select_mesh_service
 from meshq.kube.sidecar_config import INJECT_METADATA_KEY

@@ -12,11 +12,11 @@ from unittest.mock import patch
 import yaml
 
 from meshq.core.http import HttpRequest, HttpResponse
-from meshq.core.scaling.deployment import KubernetesApiError
 from meshq.gateway.kube.objects import SECRET_TYPES, Kind
 from meshq.http.server import Limits
 from meshq.interfaces import HttpExchange, HttpHandler
 from meshq.kube.client import ServiceAccount
+from meshq.kube.errors import KubernetesApiError
 from tests.support.fakes.doubles import until
 from tests.support.gateway import RunningGateway, poll_until
 from tests.support.http_tools import running_server

@@ -189,8 +189,8 @@ def generate_secrets(names: Annotated[list[str], typer.Argument(metavar="SECRET"
     """Create the installation's Secrets if they do not exist. The chart runs this in an init container."""
     import asyncio
 
-    from meshq.core.scaling.deployment import KubernetesApiError
     from meshq.kube import generated_secrets
+    from meshq.kube.errors import KubernetesApiError
 
     try:
         created_names = asyncio.run(generated_secrets.run(names))

@@ -21,9 +21,9 @@ from meshq.cli.exit_codes import (
 from meshq.cli.options import duration_option, listen_option, port_option, reject_ineffective_options
 from meshq.control import PORT
 from meshq.core.names import GATEWAY_NAME
-from meshq.core.scaling.deployment import KubernetesApiError
 from meshq.core.units import parse_duration_ms
 from meshq.kube.controller import HEALTH_PORT
+from meshq.kube.errors import KubernetesApiError
 from meshq.runtime.extras import describe_missing_package, require_cli_extra
 from meshq.scaling import GRPC_PORT, HTTP_PORT, HTTPS_PORT
 

@@ -30,10 +30,6 @@ _SUFFIX_PLACEHOLDER = "aaaaaa"
 """A dummy value with the same length as the random suffix of an instance ID."""
 
 
-class KubernetesApiError(Exception):
-    """A request to the Kubernetes API failed. The message gives the cause and the fix."""
-
-
 class ScaleTarget(NamedTuple):
     """A workload that meshq scales directly, and the topic that determines its replica count."""
 

@@ -17,7 +17,6 @@ from pathlib import Path
 from tempfile import TemporaryDirectory
 from typing import NamedTuple, Protocol
 
-from meshq.core.scaling.deployment import KubernetesApiError
 from meshq.gateway.backend_client import EndpointTable
 from meshq.gateway.config.model import Certificate, LoadedConfig
 from meshq.gateway.kube.objects import OBJECT_TYPES, SECRET_TYPES, WORKLOAD_KINDS, Kind, ObjectSnapshot, ObjectWarning
@@ -25,6 +24,7 @@ from meshq.gateway.kube.services import DIGEST_ANNOTATION
 from meshq.gateway.kube.sidecars import summarize_pod
 from meshq.gateway.kube.translate import Translation, translate_objects
 from meshq.interfaces import Clock
+from meshq.kube.errors import KubernetesApiError
 from meshq.kube.watch import (
     RETRY_DELAY_SECONDS,
     KubeObject,

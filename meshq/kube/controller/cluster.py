@@ -12,7 +12,7 @@ from pydantic import ValidationError
 
 from meshq.core.names import OPERATOR_NAME, InvalidNameError, validate_service_name
 from meshq.core.registry.capture import TABLE_PREFIX
-from meshq.core.scaling.deployment import KubernetesApiError
+from meshq.kube.errors import KubernetesApiError
 from meshq.kube.quota import MAX_MESH_SERVICE_BYTES, select_mesh_service
 from meshq.kube.sidecar_config import ANNOTATION_PREFIX, INJECT_METADATA_KEY, SERVICE_METADATA_KEY, get_capture_choice
 from meshq.kube.watch import KubeObject, ObjectCache, ObjectSource, get_namespaced_name

@@ -11,8 +11,8 @@ from contextlib import suppress
 from datetime import UTC, datetime
 from typing import Any
 
-from meshq.core.scaling.deployment import KubernetesApiError
 from meshq.kube.controller.cluster import ErrorLog, KubernetesApi
+from meshq.kube.errors import KubernetesApiError
 from meshq.runtime.tasks import BackgroundTasks, run_with_timeout
 
 logger = logging.getLogger(__name__)

@@ -13,7 +13,6 @@ from itertools import islice
 from typing import Any, NamedTuple, TypeVar
 
 from meshq.core.names import GATEWAY_NAME, format_service, qualify, split_namespace
-from meshq.core.scaling.deployment import KubernetesApiError
 from meshq.interfaces import Clock
 from meshq.kube.access_policy import build_secret
 from meshq.kube.controller.access import ALLOW_ALL, DENY_ALL, AccessRules
@@ -34,6 +33,7 @@ from meshq.kube.controller.cluster import (
     join_service,
 )
 from meshq.kube.controller.users import ServerUsers
+from meshq.kube.errors import KubernetesApiError
 from meshq.kube.watch import KubeObject
 
 logger = logging.getLogger(__name__)

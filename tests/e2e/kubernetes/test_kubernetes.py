@@ -24,9 +24,9 @@ from meshq import __version__
 from meshq.cli.cluster_checks import run_post_install_checks
 from meshq.cli.kubectl import Kubectl, get_current_context
 from meshq.cli.main import app
-from meshq.core.scaling.deployment import KubernetesApiError
 from meshq.interfaces import Clock
 from meshq.kube.client import KubernetesClient, ServiceAccount
+from meshq.kube.errors import KubernetesApiError
 from meshq.kube.generated_secrets import GENERATORS, create_missing_secrets
 from meshq.kube.inject import inject
 from meshq.kube.pod import SidecarDefaults

@@ -10,7 +10,6 @@ from typing import Any
 import pytest
 import yaml
 
-from meshq.core.scaling.deployment import KubernetesApiError
 from meshq.gateway.access import AccessGuardFactory
 from meshq.gateway.config.loader import parse_config
 from meshq.gateway.config.model import Certificate, GatewayFile, KubernetesSettings, Listener, LoadedConfig
@@ -20,6 +19,7 @@ from meshq.gateway.kube.objects import Kind, ObjectSnapshot
 from meshq.gateway.kube.translate import Translation, translate_objects
 from meshq.gateway.matching import RequestAttributes
 from meshq.gateway.rules import compile_config
+from meshq.kube.errors import KubernetesApiError
 from meshq.kube.label_selector import matches_selector
 from meshq.kube.watch import get_namespaced_name
 from meshq.runtime.clock import ManualClock, SystemClock

@@ -11,9 +11,9 @@ from pathlib import Path
 import pytest
 import trustme
 
-from meshq.core.scaling.deployment import KubernetesApiError
 from meshq.kube import client as kubernetes
 from meshq.kube.client import KubernetesClient, ServiceAccount
+from meshq.kube.errors import KubernetesApiError
 from tests.support.http_tools import WAIT_TIMEOUT_SECONDS, with_timeout
 from tests.support.servers.processes import LOOPBACK
 

@@ -16,10 +16,10 @@ import pytest
 import trustme
 from fastapi.testclient import TestClient
 
-from meshq.core.scaling.deployment import KubernetesApiError
 from meshq.kube.admission import AdmissionRequest, admit, build_json_patch, get_workload
 from meshq.kube.certificates import PemPair
 from meshq.kube.detect import Workload
+from meshq.kube.errors import KubernetesApiError
 from meshq.kube.pod import SidecarDefaults
 from meshq.kube.serving_certificate import CertificateFiles
 from meshq.kube.webhook import Webhook, create_app

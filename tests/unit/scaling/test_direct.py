@@ -15,7 +15,6 @@ import pytest
 from meshq.core.names import Version, make_instance_id
 from meshq.core.registry.instances import Instance, InstanceLoad, InstanceState, OperatorCommands
 from meshq.core.scaling.deployment import (
-    KubernetesApiError,
     Pod,
     PodInstance,
     ScaleTarget,
@@ -26,6 +25,7 @@ from meshq.core.scaling.deployment import (
 from meshq.core.scaling.model import Decision, Sample, ScalingPolicy
 from meshq.interfaces import RegistryUnavailableError
 from meshq.kube.client import KubernetesClient, ServiceAccount, load_service_account
+from meshq.kube.errors import KubernetesApiError
 from meshq.runtime.clock import ManualClock
 from meshq.runtime.tasks import BackgroundTasks
 from meshq.scaling.direct import DirectScaler, parse_target, parse_targets

@@ -1,0 +1,5 @@
+"""The error of the Kubernetes client. The sidecar image lacks the client's HTTP library, but can import this module."""
+
+
+class KubernetesApiError(Exception):
+    """A request to the Kubernetes API failed. The message gives the cause and the fix."""
