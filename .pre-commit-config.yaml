@@ -11,6 +11,12 @@ repos:
         language: system
         types: [python]
         pass_filenames: false
+      - id: imports
+        name: make check-imports
+        entry: make check-imports
+        language: system
+        types: [python]
+        pass_filenames: false
       - id: check
         name: make check
         entry: make check

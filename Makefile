@@ -22,9 +22,9 @@ unexport PYTHONDONTWRITEBYTECODE
 
 .DEFAULT_GOAL := help
 .DELETE_ON_ERROR:
-.PHONY: help setup demo demo-kubernetes check format clean
+.PHONY: help setup demo demo-kubernetes check check-imports format clean
 .PHONY: test test-all test-kubernetes unit test-python-versions soak compat conformance migration bench
-.PHONY: definitions screenshots docs docs-serve stats proto lock pin image release
+.PHONY: definitions screenshots docs docs-serve proto lock pin image release
 
 ##@ Development
 
@@ -41,14 +41,17 @@ demo-kubernetes: $(test-packages) need-helm  ## Run the example shop on the clus
 
 setup: $(check-packages) try-helm  ## Create the development environment in .venv
 
-# `make test` does not repeat these.
-static-checks := tests/repo/test_layering.py tests/repo/test_pages.py::test_generated_files_are_up_to_date
-check: $(check-packages)  ## Check lint, formatting, types, layering and the docs
+# `make test` does not repeat this test.
+static-checks := tests/repo/test_pages.py::test_generated_files_are_up_to_date
+check: $(check-packages) check-imports  ## Check lint, formatting, types, import rules and the docs
 	@$(bin)/ruff check .
 	@$(bin)/ruff format --check .
 	@$(bin)/mypy
 	@$(pytest) -q $(static-checks) tests/typing
 	@$(build-site)
+
+check-imports: $(check-packages)
+	@$(bin)/lint-imports --no-cache --no-logo
 
 format: $(check-packages)  ## Apply ruff's fixes and format the code
 	@$(bin)/ruff check --fix .
@@ -188,10 +191,6 @@ docs: $(check-packages)  ## Regenerate the reference pages and build the site
 # Preview the documentation site at http://localhost:8000.
 docs-serve: docs
 	@$(bin)/zensical serve $(ARGS)
-
-# Print size and structure statistics of the source.
-stats: $(test-packages)
-	@$(bin)/python -m scripts.stats
 
 # Generate the KEDA protobuf modules in meshq/scaling/keda_proto/.
 proto: $(test-packages)

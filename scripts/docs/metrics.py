@@ -17,8 +17,8 @@ from meshq.runtime.metrics import EVENT_COUNTERS, EVENTS_WITH_REASON, SignalMetr
 from meshq.scaling.signals import GAUGES, LABELS
 from meshq.settings import load_settings
 from meshq_sidecar.app import Sidecar
+from scripts import ROOT
 from scripts.docs.markdown import format_names, format_table, join_blocks
-from scripts.imports import ROOT
 
 ALERT_RULES = ROOT / "deploy" / "monitoring" / "alerts.yaml"
 

@@ -9,10 +9,10 @@ from collections.abc import Mapping
 from pathlib import Path
 
 from meshq.gateway.config.policy import GatewayPolicySpec
+from scripts import ROOT
 from scripts.docs import cli, control_api, kubernetes, metrics, schemas, settings
 from scripts.docs.markdown import Row
 from scripts.docs.schema_reference import SchemaReference
-from scripts.imports import ROOT
 
 REFERENCE_DIR = ROOT / "docs" / "reference"
 MESH_FILE_LINKS = {

@@ -19,9 +19,9 @@ from meshq.policies.route_policy import Retry, RoutePolicy
 from meshq.policies.types import Size
 from meshq.settings.loader import SETTING_RULES, camel_case, variable_name
 from meshq.settings.model import Settings
+from scripts import ROOT
 from scripts.docs.schema_reference import Schema
 from scripts.docs.settings import read_field_docstrings
-from scripts.imports import ROOT
 
 DIRECTORY = ROOT / "docs" / "schemas"
 

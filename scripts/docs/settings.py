@@ -21,10 +21,10 @@ from meshq.dev.sidecars import INHERITED_SETTINGS
 from meshq.settings.loader import SETTING_RULES, variable_name
 from meshq.settings.model import Settings
 from meshq.settings.servers import ServerSettings
+from scripts import ROOT
 from scripts.docs.markdown import escape, format_names, format_table
 from scripts.docs.schema_reference import Schema, SchemaReference
 from scripts.docs.variables import NON_SIDECAR_VARIABLES
-from scripts.imports import ROOT
 
 COMPONENTS_BY_PATH = {
     "meshq/settings/servers.py": ("control", "controller", "signals"),

@@ -15,9 +15,9 @@ from pathlib import Path
 from tempfile import TemporaryDirectory
 
 from meshq import __version__
+from scripts import ROOT
 from scripts.release.images import MAX_SIDECAR_IMAGE_BYTES, has_engine, save_image
 
-ROOT = Path(__file__).parents[2]
 DIST = ROOT / "dist"
 CHART = ROOT / "meshq" / "kube" / "chart"
 IMAGE_LOCK_FILES = {"meshq-sidecar": "requirements.lock", "meshq": "meshq.lock"}
