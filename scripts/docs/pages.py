@@ -10,7 +10,7 @@ from pathlib import Path
 
 from meshq.gateway.config.policy import GatewayPolicySpec
 from scripts import ROOT
-from scripts.docs import cli, control_api, kubernetes, metrics, schemas, settings
+from scripts.docs import cli, control_api, kubernetes, metrics, schemas, settings, version
 from scripts.docs.markdown import Row
 from scripts.docs.schema_reference import SchemaReference
 
@@ -55,7 +55,8 @@ def render_files() -> dict[Path, str]:
         "metrics": metrics.render_parts(),
     }
     pages = {REFERENCE_DIR / f"{name}.md": parts for name, parts in parts_by_page.items()}
-    return {page: _fill_in(page, parts) for page, parts in pages.items()} | schemas.render_files(schema)
+    filled_pages = {page: _fill_in(page, parts) for page, parts in pages.items()}
+    return filled_pages | schemas.render_files(schema) | version.render_files()
 
 
 def _fill_in(page: Path, parts: Mapping[str, str]) -> str:

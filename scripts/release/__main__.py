@@ -91,7 +91,11 @@ def _package_chart(file: Path, epoch: int) -> None:
 def _write_sbom(file: Path, environments: Path, lock: str) -> None:
     """Write a CycloneDX SBOM of the packages in an image, with versions and licences."""
     tool = environments / SBOM_TOOL_LOCK_FILE / "bin" / "cyclonedx-py"
-    options = ("--pyproject", ROOT / "pyproject.toml", "--output-reproducible", "--short-PURLs")
+    # The tool cannot resolve a dynamic version, so it reads a copy that states it.
+    project = (ROOT / "pyproject.toml").read_text().replace('dynamic = ["version"]', f'version = "{__version__}"')
+    (environments / "pyproject.toml").write_text(project)
+    shutil.copy(ROOT / "LICENSE", environments)
+    options = ("--pyproject", environments / "pyproject.toml", "--output-reproducible", "--short-PURLs")
     _run(tool, "environment", environments / lock, *options, "-o", file)
 
 
