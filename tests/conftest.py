@@ -63,7 +63,7 @@ collect_ignore = ["cluster"]  # destructive; only `make test-kubernetes` runs th
 
 SUITES = ("contract", "e2e", "capture", "faults", "broker-faults", "browser", "docker", "kubernetes")
 
-NO_DOCKER_MESSAGE = "no Docker engine answers"
+NO_DOCKER_MESSAGE = "no Docker engine is available"
 
 
 def _should_skip_docker() -> bool:
@@ -124,15 +124,13 @@ def pytest_configure() -> None:
 
 
 def pytest_report_header() -> list[str]:
-    lines = (
-        [f"containers: {NO_DOCKER_MESSAGE}, so the tests marked `docker` are left out"] if _should_skip_docker() else []
-    )
+    lines = []
+    if _should_skip_docker():
+        lines.append(f"skipping the tests marked `docker`: {NO_DOCKER_MESSAGE}")
     if find.IS_LONG_RUN and (missing := _missing_kubernetes_tools()):
-        lines.append(
-            f"no {', '.join(missing)}, so the tests marked `kubernetes` are left out: `make need-kubernetes` brings them"
-        )
+        lines.append(f"skipping the tests marked `kubernetes`: run `make need-kubernetes` for {', '.join(missing)}")
     if find.IS_LONG_RUN and (missing := programs.list_missing_tools()):
-        lines.append(f"not here, so apps and clients of theirs are left out: {', '.join(missing)}")
+        lines.append(f"skipping the apps and clients that need these missing tools: {', '.join(missing)}")
     return lines
 
 

@@ -232,7 +232,7 @@ class Fuzzer:
             while not self._stopped.wait(SEND_INTERVAL_SECONDS):
                 self.send_next()
             self.close()
-        except BaseException as error:  # noqa: BLE001 - the test is to fail of it, not only this thread
+        except BaseException as error:  # noqa: BLE001 - it must fail the test, not only this thread
             self.failure = error
 
     def send_next(self) -> None:

@@ -83,9 +83,7 @@ async def test_resource_alarm_blocks_publishers_immediately_but_not_consumers(no
         finally:
             await asyncio.to_thread(node.nodes[0].rabbitmqctl, *off)
         await states.wait_until(lambda seen: seen[-1] == BrokerState(True, True, ""))
-        assert await outcomes.wait_for_count(1) == [PublishOutcome.CONFIRMED], (
-            "it was not given up, so nobody repeats it"
-        )
+        assert await outcomes.wait_for_count(1) == [PublishOutcome.CONFIRMED], "the publish stayed pending"
         assert await publish_all(client, message(ORDERS, b"after", "after")) == [PublishOutcome.CONFIRMED]
         await deliveries.wait_until(
             lambda seen: [d.body for d in seen if d.message_id in ("first", "after")] == [b"first", b"after"]

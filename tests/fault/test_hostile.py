@@ -200,7 +200,7 @@ def test_hostile_service_cannot_disrupt_or_call_other_services(
         )
         peaks = {service: pod.sidecar.peak_memory_bytes() // 2**20 for service, pod in pods.items()}
         print(f"hostile: {[len(caller.sent_ids) for caller in callers.values()]} honest calls, MiB at most {peaks}")
-        assert sum(pod.sidecar.metric("dead_lettered_total") for pod in pods.values()) > 0, "nothing of it arrived"
+        assert sum(pod.sidecar.metric("dead_lettered_total") for pod in pods.values()) > 0, "no hostile message arrived"
         for service, caller in callers.items():
             assert caller.failures == []
             records = pods[service].app.handled()

@@ -177,7 +177,7 @@ async def test_slow_upload_gets_408_when_another_upload_is_waiting_for_its_buffe
 
     announced = [client(1) for _ in range(100)]
     slow, to_slow = client(READ_AHEAD_BYTES)
-    assert to_slow.reading, "those who only announce a body have no room"
+    assert to_slow.reading, "announcing a body reserves no memory"
     late, to_late = client(READ_AHEAD_BYTES)
     assert not to_late.reading
     for second in range(1, 6):

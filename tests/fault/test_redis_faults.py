@@ -161,10 +161,10 @@ async def test_instance_is_evicted_if_its_deregistration_is_lost_in_a_redis_fail
         old.kill()
         await asyncio.to_thread(replica.start)
         await asyncio.to_thread(fault_sentinel.wait_failed_over, old)
-        assert await watch != before.revision, "who watches is told"
+        assert await watch != before.revision, "watchers are notified"
         after = await retry_until_available(reader.snapshot)
         assert after.epoch != before.epoch, "the loss shows"
-        assert after.epoch.partition("-")[0] == before.epoch, "of the same data"
+        assert after.epoch.partition("-")[0] == before.epoch, "no data was lost"
         assert states(after).keys() == {"stays", "ghost"}
         assert states(after)["stays"] is InstanceState.STARTING
         # The owners detect the loss and write their data again.
@@ -181,7 +181,7 @@ async def test_instance_is_evicted_if_its_deregistration_is_lost_in_a_redis_fail
         lost = [
             state for snapshot in snapshots for instance_id, state in states(snapshot).items() if instance_id != "ghost"
         ]
-        assert not {InstanceState.SUSPECT, InstanceState.DOWN} & set(lost), "nobody flapped"
+        assert not {InstanceState.SUSPECT, InstanceState.DOWN} & set(lost), "no instance flapped"
 
 
 async def test_store_keeps_idempotency_claims_across_sentinel_failover(fault_sentinel: SentinelDeployment) -> None:
@@ -222,7 +222,7 @@ async def test_registry_switches_to_new_master_when_old_one_is_demoted(fault_sen
         snapshots = await collect_snapshots(reader, lambda seen: states(seen) == {"a": InstanceState.PAUSED})
         assert {snapshot.epoch for snapshot in snapshots} == {snapshots[0].epoch}
         with fault_sentinel.master.client() as client:
-            assert client.exists("mq:{test}:state"), "it was asked, not the old one"
+            assert client.exists("mq:{test}:state"), "the new server is used"
 
 
 @pytest.mark.parametrize("back", [False, True], ids=["asked", "answered"])
@@ -239,7 +239,7 @@ async def test_registry_loses_no_change_when_connection_resets_at_any_byte(
                 proxy.reset_after(count, inbound=back)
                 expected_state = InstanceState.PAUSED if expected_state is InstanceState.READY else InstanceState.READY
                 revision = (await reader.snapshot()).revision
-                await retry_until_available(lambda: owner.set_state("orders", "a", generation, expected_state))  # noqa: B023 - at once
+                await retry_until_available(lambda: owner.set_state("orders", "a", generation, expected_state))  # noqa: B023 - called immediately
                 assert (
                     await retry_until_available(lambda: owner.heartbeat("orders", "a", generation, InstanceLoad()))
                     is not None

@@ -212,7 +212,7 @@ class CancelAtAwait:
                 task.cancel()
             try:
                 yield waits_for
-            except BaseException as error:  # noqa: BLE001 - thrown into the work as it was into this
+            except BaseException as error:  # noqa: BLE001 - forwarded to the wrapped coroutine
                 resume = partial(self._work.throw, error)
             else:
                 resume = partial(self._work.send, None)

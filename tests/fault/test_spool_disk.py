@@ -97,7 +97,7 @@ async def test_spool_rejects_appends_on_full_disk_and_recovers_when_space_is_fre
             assert "cannot be written" in spool.error
             assert "free some disk space" in spool.error
             assert await append_all(spool, make_publication(15, bytes(20_000))) == [SpoolOutcome.FAILED]
-            assert record_numbers(take_all(spool)) == [0, 1, 2, 3, 4], "what is there can be had"
+            assert record_numbers(take_all(spool)) == [0, 1, 2, 3, 4], "stored records stay readable"
         await fill(spool, 20, 21)
         assert spool.error == ""
         assert record_numbers(take_all(spool)) == [20, 21]

@@ -130,5 +130,5 @@ class RunningGateway:
 async def poll_until(condition: Callable[[], Awaitable[object]]) -> None:
     """Poll until `condition` is true. The gateway checks its files for changes once a second."""
     async with asyncio.timeout(WAIT_TIMEOUT_SECONDS):
-        while not await condition():  # noqa: ASYNC110 - a file tells nobody that it was read
+        while not await condition():  # noqa: ASYNC110 - there is no event to wait for
             await asyncio.sleep(0.05)

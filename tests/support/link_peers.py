@@ -48,7 +48,7 @@ class ManualTransport(asyncio.Transport):
         return len(self.unsent)
 
     def write(self, data: Any) -> None:
-        assert not self.lost, "written to what is closed"
+        assert not self.lost, "write to a closed transport"
         self.unsent += data
         if len(self.unsent) > HIGH_WATER_BYTES and not self._write_paused:
             self._write_paused = True

@@ -44,7 +44,7 @@ async def append_all(spool: DiskSpool, *publications: Publication) -> list[Spool
     recorder = Recorder[int]()
 
     def done(index: int, outcome: SpoolOutcome) -> None:
-        assert outcomes[index] is None, "told twice"
+        assert outcomes[index] is None, "the outcome was reported twice"
         outcomes[index] = outcome
         recorder(index)
 

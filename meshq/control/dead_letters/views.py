@@ -26,7 +26,7 @@ SHORT_ID_LENGTH = 12
 MIN_ID_PREFIX_LENGTH = 4
 """The minimum length of an id prefix. A shorter prefix matches nothing, so that a typo cannot drop a dead letter."""
 _GENERATED_ID = re.compile(r"[0-9a-f]{32}([0-9a-f]{16})?")
-"""Matches ids that meshq generates. The ids of jobs have a 16-digit suffix (see core/durable_ids.py)."""
+"""Matches ids that meshq generates. The ids of jobs have a 16-digit suffix (see core/protocol/job_ids.py)."""
 
 _CONTROL_CHARS = re.compile(r"[\x00-\x08\x0b\x0c\x0e-\x1f\x7f-\x9f]")
 """Control characters other than tab and line breaks. A terminal would interpret them."""

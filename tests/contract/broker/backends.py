@@ -161,7 +161,7 @@ async def publish_all(client: Broker, *messages: Publication) -> list[PublishOut
     reported = Recorder[PublishOutcome]()
 
     def done(index: int, outcome: PublishOutcome) -> None:
-        assert outcomes[index] is None, "told twice"
+        assert outcomes[index] is None, "the outcome was reported twice"
         outcomes[index] = outcome
         reported(outcome)
 

@@ -103,7 +103,7 @@ async def test_send_without_matching_queue_reports_message_id_as_unroutable(back
     client.open_reply_queue("orders", "a", replies)
     await client.open()
     assert client.send(message("nowhere", message_id="lost-1"))
-    assert replies.unroutable.seen == [], "before send returned, its caller cannot know what it would be about"
+    assert replies.unroutable.seen == [], "a return is never reported before `send` returns"
     assert await replies.unroutable.wait_for_count(1) == ["lost-1"]
 
 
@@ -409,7 +409,7 @@ async def test_state_callback_fires_when_backpressure_ends(backend: BrokerBacken
         pass  # the queue is new
     states = Recorder[BrokerState]()
     client.on_state_change(states)
-    assert not all(client.send(large) for _ in range(1000)), "what is on its way is bounded"
+    assert not all(client.send(large) for _ in range(1000)), "unsent data is bounded"
     assert await publish_all(client, large) == [PublishOutcome.FULL]
     assert (await states.wait_for_count(1))[0] == BrokerState(True, True, "")
     assert client.send(large)

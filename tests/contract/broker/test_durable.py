@@ -230,7 +230,7 @@ async def test_expired_durable_message_is_dead_lettered(backend: BrokerBackend) 
     found = await consume_with_ack(client, topology.dead_letter_queue(topic)).wait_for_count(5)
     assert bodies(found) == numbered_bodies(0, 5)
     assert [headers(delivery)["x-death"][0]["reason"] for delivery in found] == ["expired"] * 5
-    assert "expiration" not in found[0].properties(), "in its dead queue it has time"
+    assert "expiration" not in found[0].properties(), "dead letters do not expire"
     assert bodies(await consume_with_ack(client, topology.work_queue(topic)).wait_for_count(1)) == [b"stays"]
 
 
@@ -273,7 +273,7 @@ async def test_standby_consumer_gets_unacked_messages_in_order_when_the_active_o
     second.subscribe(queue, 100, after)
     held.seen[1].ack()
     assert bodies(await held.wait_for_count(5)) == numbered_bodies(0, 5)
-    assert after.seen == [], "one gets everything"
+    assert after.seen == [], "one consumer gets all messages"
     if end == "closed":
         await first.close()
     else:

@@ -261,7 +261,7 @@ async def test_queue_depth_is_never_falsely_zero_during_node_failure_keda_7180(f
 
     await eventually(all_there_again)
     assert {entry.dequeued_total for entry in await by_metrics.list_stats()} == {None}, (
-        "who was consumed from the missing node is not known"
+        "the missing node's count is unknown"
     )
     assert "set MESHQ_PROMETHEUS_URLS" in metrics.error
     await by_management.close()

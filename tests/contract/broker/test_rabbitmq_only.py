@@ -381,7 +381,7 @@ async def test_undeclare_keeps_queues_that_another_declaration_needs(rabbit: Rab
     client.on_state_change(states)
     await states.wait_until(lambda seen: bool(seen) and seen[-1] == BrokerState(True, True, ""))
     assert rabbit.inventory() == to_inventory(shared_topology() + service_topology("orders.v1")), (
-        "it is not wanted any more"
+        "the topology is no longer desired"
     )
 
 

@@ -151,7 +151,7 @@ async def test_stream_replay_progress_is_reported_to_the_registry_for_autoscalin
 
     payments = await start_publisher(harness, 3)
     shop = await start_subscriber(harness, replay_subscription())
-    assert await reported() == [-1], "not everything is known to be copied"
+    assert await reported() == [-1], "the copy may be incomplete"
 
     await asyncio.sleep(3)
     assert await reported() == [3]

@@ -200,7 +200,7 @@ async def test_paused_state_overrides_all_states_except_draining_and_down(regist
         assert get_only_instance(await registry.snapshot()).state is visible_state
     await registries.advance(EXTRA_TTLS + 1 + STEP_TTLS)
     assert get_only_instance(await registry.snapshot()).state is InstanceState.PAUSED, (
-        "it is no suspect, because those are used"
+        "a suspect instance would receive calls"
     )
     await registries.wait_for_snapshot(
         registry, lambda observed: get_only_instance(observed).state is InstanceState.DOWN, EXTRA_TTLS + DOWN_AFTER_TTLS
@@ -230,7 +230,7 @@ async def test_pause_resume_and_drain_return_false_for_unknown_instance(registri
             assert not await registry.resume(service, instance_id, pause_generation)
             assert not await registry.request_drain(service, instance_id)
     assert (await registry.snapshot()).revision == before
-    assert await registry.resume("orders", "a", generation), "there was nothing to lift, but it is there"
+    assert await registry.resume("orders", "a", generation), "the instance exists, but was not paused"
     assert (await registry.snapshot()).revision == before
 
 
@@ -314,7 +314,7 @@ async def test_drain_request_stays_in_the_snapshot_until_the_instance_reregister
         assert await watch > before.revision
     actual = get_only_instance(await owner.snapshot())
     assert (actual.state, actual.commands) == (InstanceState.READY, OperatorCommands(drain=True)), (
-        "it is the instance that drains"
+        "the instance changes its own state"
     )
     await owner.set_state("orders", "a", generation, InstanceState.DRAINING)
     actual = get_only_instance(await operator.snapshot())

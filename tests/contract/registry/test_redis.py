@@ -82,7 +82,7 @@ async def test_registry_fails_fast_while_redis_is_down_and_recovers(fault_redis:
             await asyncio.wait_for(watch, WATCH_TIMEOUT_SECONDS)
         await assert_unavailable(registry, generation)
         await asyncio.to_thread(fault_redis.start)
-        assert await registry.heartbeat("orders", "a", generation, InstanceLoad()) is None, "it lost all it knew"
+        assert await registry.heartbeat("orders", "a", generation, InstanceLoad()) is None, "Redis lost its data"
         assert (await registry.snapshot()).services == {}
         again = await registry.register(make_instance())
         assert again > generation
@@ -407,7 +407,7 @@ async def test_watcher_reads_only_changed_services(backend: RedisServersRegistry
         assert get_instance_ids(after_removal) == ["b"]
         assert await count_full_reads(client) == 0
         assert replace(await reader.snapshot(), revision=0) == replace(after_removal, revision=0)
-        assert await count_full_reads(client) == 3, "who does not follow gets the whole"
+        assert await count_full_reads(client) == 3, "a client that does not watch reads everything"
 
 
 @pytest.mark.usefixtures("incremental_reads")
@@ -607,7 +607,7 @@ async def test_watchers_are_notified_when_a_partially_failed_state_change_is_ret
         with pytest.raises(RegistryUnavailableError):
             await owner.set_state("orders", "a", generation, InstanceState.PAUSED)
         await client.restore(STATE_KEY, 0, dumped, replace=True)
-    assert (await reader.wait_for_change(before.revision, 0)) == before.revision, "nobody was told"
+    assert (await reader.wait_for_change(before.revision, 0)) == before.revision, "no watcher was notified"
     await owner.set_state("orders", "a", generation, InstanceState.PAUSED)
     assert await owner.heartbeat("orders", "a", generation, InstanceLoad()) is not None
     assert await reader.wait_for_change(before.revision, 60) > before.revision

@@ -216,7 +216,7 @@ async def test_registry_and_store_recover_after_cluster_node_failure(redis_clust
         finally:
             await asyncio.to_thread(lost.start)
             await asyncio.to_thread(redis_cluster.wait_healthy)
-        assert (await registry.snapshot()).revision == 0, "that server lost what the mesh as a whole was"
+        assert (await registry.snapshot()).revision == 0, "the mesh-wide keys were lost"
         await wait_for_store_recovery(store)
 
 

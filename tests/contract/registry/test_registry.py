@@ -276,7 +276,7 @@ async def test_major_version_advertises_the_lowest_semver_among_its_ready_instan
     await registry.deregister("orders", "old", old)
     assert get_majors(await registry.snapshot()) == {2: "2.10.0"}
     await registry.deregister("orders", "new", new)
-    assert get_majors(await registry.snapshot()) == {2: "2.10.0"}, "of the last that was ready"
+    assert get_majors(await registry.snapshot()) == {2: "2.10.0"}, "the last ready version"
     await registry.register(make_instance("next", "2.4.0-rc.1"))
     assert get_majors(await registry.snapshot()) == {2: "2.4.0-rc.1"}
     await registry.register(make_instance("next", "3.0.0"))

@@ -127,7 +127,7 @@ async def test_load_report_is_kept_while_instance_is_suspect_and_dropped_on_evic
     await seen(InstanceState.DOWN)
     assert await get_reports_by_instance(registry) == {}
     assert await registry.heartbeat("orders", "a", generation, InstanceLoad()) is not None
-    assert await get_reports_by_instance(registry) == {}, "it comes back with its next one"
+    assert await get_reports_by_instance(registry) == {}, "the next report restores it"
     assert await registry.heartbeat("orders", "a", generation, InstanceLoad(), REPORT) is not None
     assert await get_reports_by_instance(registry) == {"a": REPORT}
 
@@ -173,7 +173,7 @@ async def test_every_reader_receives_scale_from_zero_broadcast(registries: Regis
         for item, position in zip(watchers, now, strict=True)
     ]
     done, _ = await asyncio.wait(waiting, timeout=0.05)
-    assert not done, "what was before is not told"
+    assert not done, "earlier changes are not reported"
     await sidecar.broadcast(BroadcastChannel.ACTIVATIONS, ["orders.v2", "billing.v1"])
     for _, topics in await asyncio.wait_for(asyncio.gather(*waiting), WATCH_TIMEOUT_SECONDS):
         assert topics == ("orders.v2", "billing.v1")

@@ -106,7 +106,7 @@ async def test_policy_can_be_set_without_registering_service(registries: Registr
     await operator.put_policy("billing", Policy("billing", sticky="x-user"))
     snapshot = await reader.snapshot()
     assert snapshot.policies == {"orders": FULL_POLICY, "billing": Policy("billing", sticky="x-user")}
-    assert snapshot.services == {}, "nobody ever registered"
+    assert snapshot.services == {}, "no instance has registered"
     generation = await operator.register(make_instance())
     await operator.deregister("orders", "a", generation)
     await operator.put_policy("billing", None)
@@ -261,7 +261,7 @@ async def test_retirement_is_blocked_by_instance_with_expired_lease_until_it_is_
     assert await registry.retire("orders", 1)
     assert get_majors(await registry.snapshot()) == {2: "2.0.0"}
     assert await registry.heartbeat("orders", "a", generation, InstanceLoad()) is not None
-    assert get_majors(await registry.snapshot()) == {1: "1.0.0", 2: "2.0.0"}, "it was not gone, after all"
+    assert get_majors(await registry.snapshot()) == {1: "1.0.0", 2: "2.0.0"}, "the version has returned"
 
 
 async def test_retiring_last_major_removes_service(registries: RegistryBackend) -> None:

@@ -74,7 +74,7 @@ async def test_store_fails_fast_while_redis_is_down_and_recovers(fault_redis: Re
         await asyncio.to_thread(fault_redis.start)
         await wait_for_recovery(store)
         assert await store.acquire_lease("back", "b", LONG_TTL_SECONDS) is False
-        assert await store.get_request("shop", "r") is None, "it lost all it knew"
+        assert await store.get_request("shop", "r") is None, "Redis lost its data"
     finally:
         await store.close()
 
@@ -276,7 +276,7 @@ async def test_failed_operation_does_not_affect_the_others_in_its_batch(stores: 
     outcomes = await asyncio.gather(*calls, return_exceptions=True)
     failed = [n for n, outcome in enumerate(outcomes) if isinstance(outcome, StoreUnavailableError)]
     assert failed == [0, 1, 2], "those about that key"
-    assert await store.acquire_lease("r2", "a", LONG_TTL_SECONDS), "and Redis is not away"
+    assert await store.acquire_lease("r2", "a", LONG_TTL_SECONDS), "Redis is still available"
 
 
 # --- round trips ------------------------------------------------------------------------------------------------------------

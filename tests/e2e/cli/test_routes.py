@@ -93,7 +93,7 @@ def check_live_weight_changes(shop: Shop) -> None:
     assert output.splitlines()[0] == "weights: not set -> {1: 100, 2: 0}"
     until(lambda: set(shop.served_by(1)) == {"1"})
     assert set(shop.served_by(20)) == {"1"}
-    assert set(shop.served_by(3, "orders@2")) == {"2"}, "who names a version has it"
+    assert set(shop.served_by(3, "orders@2")) == {"2"}, "an explicit selector takes precedence"
     cli.run_ok("route", "set", "orders", "--weight", "1=50", "--weight", "2=50")
     until(lambda: set(shop.served_by(1)) == {"2"})
     split = shop.served_by(200)
@@ -127,7 +127,7 @@ def check_pause_resume_and_drain(shop: Shop) -> None:
     assert shop.state("2.0.0") == "draining"
     assert shop.call("orders@2", Meshq_Timeout="300ms").status in (503, 504)
     assert shop.dev.pids()["orders@2"], "its app stays"
-    assert shop.get_json("/v1/dead/orders.v2") == [], "nothing was burnt"
+    assert shop.get_json("/v1/dead/orders.v2") == [], "no message was dead-lettered"
 
 
 # --- retiring ---------------------------------------------------------------------------------------------------------------

@@ -59,7 +59,7 @@ VALUES: dict[str, dict[str, Any]] = {
         "podSecurityContext": {"runAsUser": None, "runAsGroup": None, "fsGroup": None},
         "tolerations": [{"key": "infra", "operator": "Exists"}],
     },
-    "brought along": {"password": "0123456789abcdef", "rabbitmq": {"create": True}, "redis": {"create": True}},
+    "bundled": {"password": "0123456789abcdef", "rabbitmq": {"create": True}, "redis": {"create": True}},
     "by the operator": {
         "password": "0123456789abcdef",
         "registryUrl": URLS["registryUrl"],
@@ -92,7 +92,7 @@ def test_manifests_pass_strict_validation(kube: KubernetesCluster, name: str) ->
 
 def test_api_server_accepts_install_and_upgrade_manifests(kube: KubernetesCluster) -> None:
     kube.kubectl("create", "namespace", "versions")
-    for name, version in (("usual", "0.1.0"), ("other", "0.2.0"), ("brought along", "0.3.0")):
+    for name, version in (("usual", "0.1.0"), ("other", "0.2.0"), ("bundled", "0.3.0")):
         text = render_manifests("versions", VALUES[name]).replace('version: "0.1.0"', f'version: "{version}"')
         applied = kube.kubectl("apply", "--server-side", "--validate=strict", "-f", "-", text=text)
         assert applied.count("serverside-applied") == len(parse_objects(text))

@@ -172,7 +172,7 @@ class Side:
     def on_request(self, exchange: LinkExchange) -> None:
         tracked = self.model.by_body[exchange.request.body or b""]
         assert tracked.exchange is None, "one request came twice"
-        assert not self.link.is_draining, "it was given a request after it had said goodbye"
+        assert not self.link.is_draining, "a request arrived after the goodbye"
         tracked.exchange = exchange
         self.received.append(tracked)
         exchange.on_disconnect(lambda: self.on_disconnect(tracked))

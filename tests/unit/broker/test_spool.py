@@ -147,7 +147,7 @@ async def test_emptied_spool_releases_disk_space(tmp_path: Path) -> None:
 
         await eventually(small)
         deleted = [name for name in _open_files() if name.startswith(str(tmp_path)) and name.endswith("(deleted)")]
-        assert not deleted, "they would take room until this process ends"
+        assert not deleted, "deleted files use space while they are open"
         await fill(spool, 81)
         assert record_numbers(take_all(spool)) == [81]
     assert await read_remaining(tmp_path) == [81]

@@ -40,7 +40,7 @@ async def test_gc_deletes_only_empty_queues_of_unknown_services(harness: Harness
         "meshq.orders.v2.call",
     ]
     assert (await harness.control("POST /v1/gc", csrf=False)).status == 403
-    assert (await harness.control("POST /v1/gc")).status == 400, "nobody named a queue"
+    assert (await harness.control("POST /v1/gc")).status == 400, "no queue was named"
 
 
 async def test_gc_fails_if_the_broker_cannot_list_queues(harness: Harness) -> None:

@@ -175,7 +175,7 @@ async def test_blocking_query_waits_for_a_registry_change(harness: Harness, path
         response = await with_timeout(query)
         assert response.headers.get("Meshq-Index", "") == str((await harness.registry.snapshot()).revision)
     behind = await harness.control(f"GET {path}?index={index}&wait=10m")
-    assert behind.headers.get("Meshq-Index", "") != index, "who is behind does not wait"
+    assert behind.headers.get("Meshq-Index", "") != index, "an outdated index returns immediately"
 
 
 async def test_client_disconnect_frees_its_blocking_query_slot(

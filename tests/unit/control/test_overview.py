@@ -41,7 +41,7 @@ def test_topic_backlog_is_unknown_if_any_queue_depth_is_unknown() -> None:
     shop = build_topic_records(EMPTY_SNAPSHOT, rows)["shop.v1"]
     assert (shop["waiting"], shop["inRate"], shop["dead"]) == (None, 0.0, None)
     (nothing,) = build_topic_records(_shop_snapshot(), []).values()
-    assert (nothing["waiting"], nothing["queues"]) == (None, []), "the broker says nothing"
+    assert (nothing["waiting"], nothing["queues"]) == (None, []), "the broker reported no statistics"
 
 
 def test_oldest_message_age_of_a_topic_is_unknown_if_a_queue_with_messages_reports_no_age() -> None:

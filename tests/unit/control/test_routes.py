@@ -65,7 +65,7 @@ async def test_policy_is_accepted_as_yaml(harness: Harness, kind: str) -> None:
     stored = (await harness.registry.snapshot()).policies["orders"]
     assert (stored.when_absent, stored.deprecated[1].link) == (WhenAbsent.FAIL, "https://example.com/migrate")
     again = await harness.control("PUT /v1/routes/orders", json=put.json())
-    assert again.json() == put.json(), "since stays what it was"
+    assert again.json() == put.json(), "`since` is unchanged"
 
 
 @pytest.mark.parametrize(
@@ -222,7 +222,7 @@ async def test_route_set_fallback_option_enables_fallback_unless_when_absent_is_
     warning = await put("--fallback", "1", "--when-absent", "wait")
     assert warning == "meshq: whenAbsent: wait turns fallback off\n"
     await put("--timeout", "5s")
-    assert await stored() == ((1,), WhenAbsent.WAIT), "what has nothing to do with it leaves it"
+    assert await stored() == ((1,), WhenAbsent.WAIT), "an unrelated change keeps it"
 
 
 @pytest.mark.parametrize(
@@ -264,7 +264,7 @@ async def test_route_set_accepts_the_output_of_route_show(harness: Harness, tmp_
     result = await harness.cli("route", "set", "orders", "--file", "-", stdin=shown.out)
     assert result.out == "orders: nothing changed\n"
     result = await harness.cli("route", "set", "orders", "--file", "-", "--weight", "2=1", stdin="timeout: 5s")
-    assert "whenAbsent: fail -> not set" in result.out.splitlines(), "nothing of the present one stays"
+    assert "whenAbsent: fail -> not set" in result.out.splitlines(), "the whole policy is replaced"
     table = await harness.cli("route", "show")
     assert table.out.splitlines()[1].split()[:3] == ["orders", "v2", "100%"]
     assert (await harness.cli("route", "clear", "orders")).out == "the route policy of orders was removed\n"

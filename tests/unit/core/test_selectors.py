@@ -53,7 +53,7 @@ def test_selector_matches_versions_like_npm_semver(text: str, accepted: str, rej
 def test_selector_with_only_a_major_version_matches_prereleases() -> None:
     selector = parse_selector("2")
     assert selector.major == 2
-    assert selector.matches(parse_version("2.4.0-rc.1")), "whoever consumes the topic of major 2 gets what goes there"
+    assert selector.matches(parse_version("2.4.0-rc.1")), "prereleases share their major version's topic"
     assert parse_selector("2.0").major is None
     assert parse_selector("^2").major is None
     assert parse_selector("=2").major is None

@@ -480,7 +480,7 @@ def test_subscriptions_reach_sidecar_settings_unchanged() -> None:
     (spec,) = build_plan(mesh_with_app(written)).replicas
     settings = spec.settings
     assert settings.subscribe == spec.app.subscribe
-    assert settings.log_events == (EventAddress("x.y"),), "what is replayed has to be logged"
+    assert settings.log_events == (EventAddress("x.y"),), "replay needs an event log"
 
 
 def test_subscription_is_rejected_for_app_without_port() -> None:

@@ -139,7 +139,7 @@ async def scaled_worker(folder: Path, **more: Any) -> AsyncIterator[ScaledWorker
 async def test_replica_count_follows_scaling_signal(tmp_path: Path) -> None:
     async with scaled_worker(tmp_path) as harness:
         harness.set_desired(None)
-        assert harness.replicas.all == [], "nothing is known, and so nothing changes"
+        assert harness.replicas.all == [], "an unknown signal changes nothing"
         harness.set_desired(2)
         await harness.until(lambda: harness.ready == ["worker/1", "worker/2"])
         await harness.until(lambda: "worker: 0 -> 2 replicas: 12.5 messages a second come" in harness.text)

@@ -364,7 +364,7 @@ async def test_certificate_is_selected_by_sni_and_reloaded_on_change(tmp_path: P
         trust.check_hostname = False
         assert await names(gateway.port, "") == "first", "a client without SNI gets the default certificate"
         assert await names(gateway.port, "B.example.") == "other"
-        with pytest.raises(OSError):  # noqa: PT011 - a reset or an alert, as the event loop likes
+        with pytest.raises(OSError):  # noqa: PT011 - a reset or an alert, depending on the event loop
             await names(gateway.port, "c.example")
         issue("a.example", "second")
 

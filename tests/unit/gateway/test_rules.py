@@ -238,7 +238,7 @@ def test_request_is_misdirected_when_host_and_sni_select_different_listeners(
     table = RuleTable[int]({443: {host: {} for host in (*hosts, "")}})
     assert table.is_misdirected(443, sni_hostname, host) is misdirected
     known = {"elsewhere", "nowhere"}
-    assert some.is_misdirected(443, sni_hostname, host) is (misdirected and host not in known), "then no route takes it"
+    assert some.is_misdirected(443, sni_hostname, host) is (misdirected and host not in known), "no route matches"
     assert not table.is_misdirected(80, sni_hostname, host)
 
 

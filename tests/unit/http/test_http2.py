@@ -355,7 +355,7 @@ async def test_large_body_is_read_only_after_memory_is_reserved() -> None:
     first, second = client.start_request(sized), client.start_request(sized)
     assert client.send_body(first, body[:-1], end=False) == b""
     rest = client.send_body(second, body)
-    assert len(body) - len(rest) == STREAM_WINDOW_BYTES, "there is no room for it, and the other one does not notice"
+    assert len(body) - len(rest) == STREAM_WINDOW_BYTES, "only this stream is blocked"
     client.request(request_headers(b"/small", method=b"POST"), bytes(STREAM_WINDOW_BYTES // 2))
     client.send_body(first, body[-1:])
     assert [len(exchange.request.body or b"") for exchange in received] == [STREAM_WINDOW_BYTES // 2, len(body)]
@@ -487,7 +487,7 @@ def test_writing_stops_when_client_does_not_read_socket() -> None:
     assert client.transport.reading, "the next request does not wait for the end of a slow download"
     client.transport.buffered_bytes = MAX_WRITE_BUFFER_BYTES
     client.send(frame(PING, bytes(8)))
-    assert not client.transport.reading, "it takes nothing at all"
+    assert not client.transport.reading, "reading is paused"
     client.transport.untaken = 0
     client.connection.resume_writing()
     client.pump()
@@ -543,7 +543,7 @@ def test_streams_over_advertised_concurrency_limit_are_rejected() -> None:
     client.h2.remote_settings.acknowledge()
     client.h2.send_headers(more, request_headers(), end_stream=True)
     client.pump()
-    assert client.resets(more) == [ErrorCodes.REFUSED_STREAM], "it may not have heard of the limit"
+    assert client.resets(more) == [ErrorCodes.REFUSED_STREAM], "the client may not have received the limit"
     assert len(received) == MAX_STREAMS
     received[0].respond(HttpResponse(204, []))
     assert client.status(1) == 204

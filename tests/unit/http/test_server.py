@@ -993,7 +993,7 @@ def test_slow_client_is_disconnected_only_when_it_stops_reading_entirely(monkeyp
         connection.check_timeouts(now)
     assert not aborts
     connection.check_timeouts(160)
-    assert aborts, "it has taken nothing for a minute"
+    assert aborts, "the client read nothing for a minute"
 
 
 async def test_tls_responses_count_toward_memory_budget_until_read() -> None:

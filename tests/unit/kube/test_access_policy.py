@@ -162,7 +162,7 @@ def test_service_may_read_only_its_declared_external_queues_and_routing_keys() -
     shop, invoices = topics["shop"], topics["invoices"]
     assert [bool(re.search(shop["read"], key)) for key in ("order.#", "#", "order.x")] == [True, False, False]
     assert not any(re.search(invoices["read"], key) for key in ("", "#")), (
-        "nor an exchange that is called like the queue"
+        "an exchange with the queue's name is not readable"
     )
 
 

@@ -128,7 +128,7 @@ def test_annotations_override_sidecar_settings() -> None:
         "9090",
     )
     assert (found["MESHQ_RETRY"], found["MESHQ_MAX_MEMORY"]) == ("2:1s", str(2**29))
-    assert "MESHQ_APP_HEALTH" not in found, "that is of another port"
+    assert "MESHQ_APP_HEALTH" not in found, "the probe is for another port"
     assert pod["initContainers"][0]["resources"]["limits"] == {"memory": "1Gi"}
     assert pod["volumes"][0]["secret"] == {"secretName": "meshq-bills"}
     del found["MESHQ_CONFIG"], found["MESHQ_LABELS"]

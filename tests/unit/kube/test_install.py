@@ -192,7 +192,7 @@ def test_every_chart_pod_is_hardened_and_replicated_pods_are_spread_across_nodes
     for each in workloads:
         name, pod = each["metadata"]["name"], each["spec"]["template"]["spec"]
         assert ("NetworkPolicy", name) in named
-        assert pod["enableServiceLinks"] is False, "nothing in it reads what Kubernetes says of Services"
+        assert pod["enableServiceLinks"] is False, "the pod reads no Service variables"
         assert pod["securityContext"]["runAsNonRoot"] is True
         for own in (*pod.get("initContainers", ()), *pod["containers"]):
             assert own["securityContext"] == {

@@ -178,7 +178,7 @@ async def test_reading_pauses_when_peer_floods_without_reading(flood: str) -> No
     raw.transport.pause_reading()  # type: ignore[attr-defined]
     sent = 0
     while local_wire.reading:
-        assert sent <= 2 * (granted + MAX_EXTRA_UNREAD_RESPONSES), "it takes and takes"
+        assert sent <= 2 * (granted + MAX_EXTRA_UNREAD_RESPONSES), "unread responses are bounded"
         frame = link_frames.encode_ping(sent) if flood == "pings" and sent else link_frames.encode_request(sent, GET)
         raw.send(frame)
         remote_wire.transfer()

@@ -136,7 +136,7 @@ def test_oversized_snapshot_is_neither_saved_nor_loaded(
     monkeypatch.setattr("meshq.registry.snapshot_cache.MAX_SNAPSHOT_BYTES", 100)
     file.save(SNAPSHOT, 2)
     assert "more than the limit" in caplog.text
-    assert file.load() is None, "nor read"
+    assert file.load() is None, "the file is not read either"
 
 
 def test_sidecars_in_one_process_can_save_concurrently(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:

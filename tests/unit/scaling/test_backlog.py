@@ -57,7 +57,7 @@ def test_backlog_counts_toward_the_version_that_consumes_the_queue() -> None:
     assert work_by_topic(new, old) == {OLD: (0, ""), NEW: (1, "")}, "MESHQ_SERVES"
     assert work_by_topic(NO_INSTANCES, old) == {OLD: (1, ""), NEW: (0, "")}
     assert work_by_topic(NO_INSTANCES, old, served_last={1: "2.0.0", 2: "2.0.0"}) == {OLD: (0, ""), NEW: (1, "")}, (
-        "who took them last"
+        "the last consumer's version"
     )
 
 
@@ -78,7 +78,7 @@ def test_service_has_pending_work_while_another_service_waits_for_it_to_start() 
     )
     assert work_by_topic(NO_INSTANCES, queues_with_backlog("q"), reports)[NEW] == (0, "")
     assert work_by_topic(NO_INSTANCES, queues_with_backlog("q"), reports, {1: "2.0.0", 2: "2.0.0"})[NEW][1], (
-        "who served it last"
+        "the last serving version"
     )
 
 

@@ -86,12 +86,14 @@ def test_policy_change_applies_from_next_sample() -> None:
 def test_scale_from_zero_request_affects_only_known_topics_with_zero_replicas() -> None:
     driver = TableDriver(ORDERS)
     driver.tick(replicas=0, ready=0)
-    assert not driver.table.activate("orders.v3", driver.at, driver.at_ms), "nobody knows it"
+    assert not driver.table.activate("orders.v3", driver.at, driver.at_ms), "the topic is unknown"
     assert driver.table.activate("orders.v2", driver.at + 1.0, driver.at_ms + 1000)
     signal = driver.table.get_signal("orders.v2")
     assert signal is not None
     assert (signal.decision.desired, signal.at_ms) == (1, driver.at_ms + 1000)
-    assert not driver.table.activate("orders.v2", driver.at + 2.0, driver.at_ms + 2000), "one is ordered"
+    assert not driver.table.activate("orders.v2", driver.at + 2.0, driver.at_ms + 2000), (
+        "a replica is already requested"
+    )
     driver.tick()
     assert driver.desired() == 1
 

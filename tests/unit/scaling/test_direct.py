@@ -184,7 +184,7 @@ async def test_scale_down_drains_least_busy_pods_and_deletes_each_when_idle(tmp_
         shop.start_draining("orders-0", "orders-2")
         await shop.reconcile(2)
         assert len(shop.drain_requests) == 2, "once each"
-        assert shop.api.patched_paths() == [], "one may have begun something since its last renewal"
+        assert shop.api.patched_paths() == [], "work may have started since the last heartbeat"
         shop.heartbeat(orders_0=1, orders_2=0)
         await shop.reconcile(2)
         assert shop.pods == ["orders-0", "orders-1", "orders-3"]
@@ -215,7 +215,7 @@ async def test_draining_pod_is_replaced_when_desired_replicas_rise_again(tmp_pat
         shop.heartbeat(orders_0=1, orders_1=2, orders_2=3)
         await shop.reconcile(2)
         await shop.reconcile(3)
-        assert shop.pods == ["orders-0", "orders-1", "orders-2", "orders-3"], "who drains is no replica any more"
+        assert shop.pods == ["orders-0", "orders-1", "orders-2", "orders-3"], "a draining pod is not a replica"
         shop.heartbeat(orders_3=0)
         await shop.finish_draining("orders-0")
         await shop.reconcile(3)
@@ -300,7 +300,7 @@ async def test_new_leader_continues_drain_in_progress(tmp_path: Path) -> None:
         shop.heartbeat(orders_0=0)
         await shop.reconcile(2)
         assert shop.pods == ["orders-1", "orders-2"]
-        assert shop.drain_requests == [], "another had told it"
+        assert shop.drain_requests == [], "the drain was already requested"
 
 
 async def test_drain_is_requested_again_after_instance_restart(tmp_path: Path) -> None:
@@ -340,7 +340,7 @@ async def test_deletion_cost_is_patched_only_once(tmp_path: Path) -> None:
         await shop.reconcile(2)
         await shop.reconcile(2)
         assert shop.api.patched_paths() == ["pods/orders-1/status", *["deployments/orders/scale"] * 2], (
-            "its annotation said so already"
+            "the annotation was already set"
         )
 
 
@@ -353,7 +353,7 @@ async def test_no_kubernetes_api_request_is_made_while_the_desired_replica_count
         assert shop.api.requests == []
         shop.signals.decisions.clear()
         await shop.direct.reconcile()
-        assert shop.api.requests == [], "nor where the topic is not known"
+        assert shop.api.requests == [], "the topic is unknown"
 
 
 async def test_stale_scaling_decision_can_scale_up_but_not_down(tmp_path: Path) -> None:
@@ -438,7 +438,7 @@ async def test_concurrent_modification_is_logged_and_retried(tmp_path: Path, cap
     async with open_scaler(tmp_path) as shop:
         shop.api.modify_after_read = True
         await shop.reconcile(5)
-        assert shop.replicas == 3, "not on what it was before"
+        assert shop.replicas == 3, "the outdated count is not used"
         shop.api.modify_after_read = False
         await shop.reconcile(5)
         assert shop.replicas == 5
@@ -534,7 +534,7 @@ async def test_deployment_managed_by_another_autoscaler_is_not_scaled(
         shop.api.autoscalers.clear()
         shop.api.scaled_objects = {}
         await shop.reconcile(1)
-        assert shop.replicas == 1, "it is ours once that is gone"
+        assert shop.replicas == 1, "scaling resumes without the other autoscaler"
 
 
 async def test_autoscaler_added_later_is_detected_before_the_next_change(

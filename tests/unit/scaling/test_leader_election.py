@@ -77,7 +77,7 @@ async def test_follower_takes_over_after_lease_of_stopped_leader_expires(clock: 
         assert other.election.is_leader
         one.start()
         await pass_time(LEASE_RENEW_INTERVAL_SECONDS)
-        assert (one.election.is_leader, other.election.is_leader) == (False, True), "it does not take it back"
+        assert (one.election.is_leader, other.election.is_leader) == (False, True), "the former leader stays a follower"
 
 
 async def test_leader_steps_down_when_store_is_unavailable(

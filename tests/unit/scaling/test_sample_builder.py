@@ -248,7 +248,9 @@ def test_external_queue_is_counted_only_once_the_service_starts_consuming_it() -
     assert arrivals.totals[-1] == 25
     driver.snapshot = make_snapshot()
     gone = take_sample(996, 1e6 + 30, [])
-    assert (gone.waiting, gone.other_work, arrivals.totals[-1]) == (996, found.other_work, 26), "nobody else wakes it"
+    assert (gone.waiting, gone.other_work, arrivals.totals[-1]) == (996, found.other_work, 26), (
+        "nothing else activates it"
+    )
 
 
 def test_external_queue_consumed_by_two_major_versions_counts_once() -> None:
@@ -277,11 +279,11 @@ def test_sample_reports_single_consumer_queues_and_the_fraction_of_parallelizabl
         return sample.serial_queues, sample.parallel_share
 
     ledger = topology.subscription_queue("orders", "ledger", "paid.v1")
-    assert distribution(queue(CALL), queue(ledger, single_active_consumer=True)) == (0, 1.0), "there is nothing"
+    assert distribution(queue(CALL), queue(ledger, single_active_consumer=True)) == (0, 1.0), "the queues are empty"
     assert distribution(queue(CALL), queue(ledger, 20, 10, single_active_consumer=True)) == (1, 0.0)
     assert distribution(queue(CALL, 10), queue(ledger, 20, 10, single_active_consumer=True)) == (1, 0.25)
     assert distribution(queue(CALL, 0, 0, 30.0), queue(ledger, 0, 0, 10.0, single_active_consumer=True)) == (1, 0.75), (
-        "what left counts too"
+        "dequeued messages count too"
     )
     assert distribution(queue(CALL, 0, 0, 40.0), queue(ledger, 0, 0, 10.0, single_active_consumer=True)) == (0, 1.0)
     assert distribution(queue(KEY, 1), queue(f"{ledger}.k3", 1), queue(ledger, 2)) == (2, 0.5), (
@@ -305,9 +307,9 @@ def test_instance_reports_are_summed() -> None:
     assert (sample.busy_seconds, sample.busy_squares, sample.handled, sample.failed) == (12.0, 104.0, 120.0, 3.0)
     assert (sample.slots, sample.replicas, sample.ready) == (12.0, 2, 2)
     assert sample.startup_seconds == 9.0
-    assert driver.sample([], [reported("b", work(3.0, 30, 3))]).handled == 130.0, "what others did is done"
+    assert driver.sample([], [reported("b", work(3.0, 30, 3))]).handled == 130.0, "departed instances still count"
     assert driver.sample([], [reported("a", work(1.0, 5)), reported("b", work(3.0, 30, 3))]).handled == 135.0, (
-        "it began anew"
+        "the counter restarted"
     )
 
 
@@ -325,12 +327,10 @@ def test_sample_uses_the_time_of_the_oldest_load_report_among_ready_instances() 
     first = driver.sample([], [reported("a", work(1, 1), 1), reported("b", work(1, 1), 1)])
     assert first.reported_at == first.at
     second = driver.sample([], [reported("a", work(2, 2), 2), reported("b", work(1, 1), 1)])
-    assert second.reported_at == first.at, "b said nothing new"
+    assert second.reported_at == first.at, "b has no new report"
     third = driver.sample([], [reported("a", work(2, 2), 2), reported("b", work(3, 3), 3)])
     assert third.reported_at == second.at
-    assert driver.sample([], [reported("a", work(2, 2), 2)]).reported_at is None, (
-        "b never said anything, as far as is known"
-    )
+    assert driver.sample([], [reported("a", work(2, 2), 2)]).reported_at is None, "b has never reported"
 
 
 def test_report_time_equals_sample_time_if_no_instance_is_ready() -> None:
@@ -343,7 +343,7 @@ def test_counters_are_unknown_when_load_reports_are_unavailable() -> None:
     driver.sample([], [reported("a", work(5.0, 50))])
     sample = driver.sample([], None)
     assert (sample.reported_at, sample.busy_seconds, sample.busy_squares, sample.handled, sample.failed) == (None,) * 5
-    assert sample.slots == 4.0, "its lease says so too"
+    assert sample.slots == 4.0, "the lease has the same value"
     assert (sample.replicas, sample.ready) == (1, 1)
 
 
@@ -381,7 +381,7 @@ def test_expired_request_reply_calls_count_as_dequeued() -> None:
 
 def test_calls_that_expired_before_the_first_report_do_not_inflate_the_dequeue_count() -> None:
     driver = BuilderDriver(make_snapshot(instance("a")))
-    assert driver.sample([queue(CALL, dequeued=100.0)], None).dequeued is None, "nobody told of them yet"
+    assert driver.sample([queue(CALL, dequeued=100.0)], None).dequeued is None, "there are no reports yet"
     first = driver.sample([queue(CALL, dequeued=100.0)], [reported("x", calls(10_000), service="shop")])
     second = driver.sample([queue(CALL, dequeued=101.0)], [reported("x", calls(10_002), service="shop")])
     assert (second.dequeued or 0) - (first.dequeued or 0) == 3

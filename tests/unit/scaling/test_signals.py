@@ -42,7 +42,7 @@ def test_trigger_without_a_version_covers_all_major_versions_of_the_current_depl
     assert served_topics(service(instance(1), instance(2), current=current)) == ("orders.v1", "orders.v2")
     assert served_topics(service(instance(1), instance(2, workload="orders-v2"), current=current)) == ("orders.v1",)
     assert served_topics(service(instance(2), current=current)) == ("orders.v2",)
-    assert served_topics(service(current=current)) == ("orders.v1",), "not the highest that ever was"
+    assert served_topics(service(current=current)) == ("orders.v1",), "not the highest version ever seen"
 
 
 def test_combined_counters_do_not_jump_when_a_major_version_is_added_or_removed() -> None:
@@ -80,7 +80,7 @@ def test_version_stays_marked_scaled_to_zero_until_a_replica_starts_or_scale_up_
     idle = service(instance(1), instance(2, workload="orders-v2"), current=active)
     scaled_to_zero = tracker.get_record_update(idle, 0, 100.0)
     assert scaled_to_zero == CurrentVersionRecord(11, 1, "orders", scaled_to_zero=True), (
-        "said before its last replica goes"
+        "recorded before the last replica stops"
     )
     gone = service(instance(2, workload="orders-v2"), current=scaled_to_zero)
     assert tracker.get_record_update(gone, 0, 200.0) is None
@@ -93,7 +93,7 @@ def test_version_stays_marked_scaled_to_zero_until_a_replica_starts_or_scale_up_
     assert tracker.get_record_update(back, 1, 400.0) == CurrentVersionRecord(12, 1, "orders")
     alone = service(current=scaled_to_zero, majors=(1,))
     assert tracker.get_record_update(alone, 1, 500.0) is None
-    assert tracker.get_record_update(alone, 1, 900.0) is None, "there is no other"
+    assert tracker.get_record_update(alone, 1, 900.0) is None, "there is no other version"
 
 
 def test_rollout_to_next_major_version_keeps_replica_count() -> None:

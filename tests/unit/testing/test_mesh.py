@@ -275,7 +275,7 @@ async def test_send_fails_with_unavailable_while_broker_is_disconnected() -> Non
         with pytest.raises(Problem) as caught:
             await rejected
         assert caught.value.code == "unavailable"
-        assert len(mesh.sent("orders")) == 1, "what was refused was not sent"
+        assert len(mesh.sent("orders")) == 1, "a rejected call is not recorded"
         await mesh.stop_service("orders")
         await mesh.start_service("orders")
         await mesh.reconnect_broker()

@@ -222,9 +222,7 @@ def test_embedded_queue_matches_reference_model_for_any_sequence_of_operations(
         assert sorted(hooks.dead_lettered) == sorted(model.dead)
         if model.waiting and model.waiting[0] in model.expires_at:
             assert queue.next_expiry_at is not None
-            assert queue.next_expiry_at <= model.expires_at[model.waiting[0]], (
-                "nobody would look when it is over its time"
-            )
+            assert queue.next_expiry_at <= model.expires_at[model.waiting[0]], "the expiry would be missed"
 
 
 log_steps = st.lists(

@@ -131,7 +131,7 @@ def test_current_version_follows_rollout_and_rollback() -> None:
     activated = make_service(make_instance(8, 2, InstanceState.READY, "orders"), canary, current=scaled_to_zero)
     assert get_default_weights(activated) == {2: 1}, "it was rolled out while it was at zero"
     night = make_service(make_instance(8, 2, InstanceState.DOWN, "orders"), current=back)
-    assert get_default_weights(night) == {1: 1}, "not the highest that ever was"
+    assert get_default_weights(night) == {1: 1}, "not the highest version ever seen"
 
 
 def test_pinned_version_is_current_until_unpinned() -> None:
@@ -144,7 +144,7 @@ def test_pinned_version_is_current_until_unpinned() -> None:
     mirrored = get_record_update(both, 2)
     assert mirrored == CurrentVersionRecord(11, 2, pinned=True)
     taken_back = replace(both, current=mirrored)
-    assert current_major(taken_back) == 2, "as for a service without a record: the highest that is ready"
+    assert current_major(taken_back) == 2, "the default is the highest ready version"
     assert get_record_update(taken_back, None) == CurrentVersionRecord(12, 2)
-    assert get_first_call_record(taken_back, None, 1) is None, "it was on its way while 1 was the choice"
-    assert current_major(both, 7) == 1, "one that never was there"
+    assert get_first_call_record(taken_back, None, 1) is None, "the call was sent while 1 was current"
+    assert current_major(both, 7) == 1, "version 7 never existed"

@@ -282,8 +282,6 @@ def test_oldest_message_age_is_accurate_to_two_sample_intervals_or_five_percent(
 def _assert_age_estimate(arrivals: ArrivalHistory, waiting: int, now: float, arrived_at: float, slack: float) -> None:
     estimate, true = estimate_oldest_age(arrivals, waiting, now), now - arrived_at
     if estimate is None:
-        assert arrived_at == START_TIME or true >= ARRIVAL_HISTORY_SECONDS - slack, (
-            "it is from before the first look, or older than what is remembered"
-        )
+        assert arrived_at == START_TIME or true >= ARRIVAL_HISTORY_SECONDS - slack, "the message predates the history"
     else:
         assert abs(estimate - true) <= max(slack, 0.05 * true)

@@ -111,7 +111,7 @@ async def test_messages_are_rejected_beyond_message_limit() -> None:
         subscription = broker.subscribe(NAME, 1, inbox)
         (first,) = await inbox.wait_for_count(1)
         subscription.cancel()
-        assert not broker.send(message(NAME)), "what is unsettled counts too"
+        assert not broker.send(message(NAME)), "unacknowledged messages count too"
         first.ack()
         assert broker.send(message(NAME))
         assert not broker.send(message(NAME))
@@ -148,7 +148,7 @@ async def test_exclusive_queue_and_its_messages_are_deleted_when_its_owner_disco
         assert elsewhere.seen == []
         await other.declare(mine)
         assert other.state.error == ""
-        assert [s.consumers for s in await other.stats(["mine"])] == [1], "it is the other's own now"
+        assert [s.consumers for s in await other.stats(["mine"])] == [1], "the other client owns the queue now"
         assert other.send(message(NAME))
         assert other.send(message(NAME))
         assert not other.send(message(NAME))

@@ -139,7 +139,7 @@ async def test_unacked_messages_are_marked_redelivered_after_kill(tmp_path: Path
 
     async with open_broker(path) as broker:
         assert await publish_all(broker, message(NAME, b"7", "m7")) == [PublishOutcome.CONFIRMED], (
-            "its binding is there too"
+            "the binding survived"
         )
         found = await drain(broker, 6)
         assert [d.body for d in found] == [b"1", b"3", b"4", b"5", b"7", b"6"]
@@ -147,7 +147,7 @@ async def test_unacked_messages_are_marked_redelivered_after_kill(tmp_path: Path
         assert {d.message_id: d.reply_to for d in found[:2]} == {"m1": "orders.a.1", "m3": "orders.a.1"}
         assert all(d.user_id == "orders" for d in found)
         await broker.declare(queue(NAME, limit=9))
-        assert "x-delivery-limit is 50 and should be 9" in broker.state.error, "its arguments are there too"
+        assert "x-delivery-limit is 50 and should be 9" in broker.state.error, "the arguments survived"
 
 
 async def test_unacked_messages_are_redelivered_after_restart(tmp_path: Path) -> None:
@@ -234,7 +234,7 @@ async def test_durable_messages_are_rejected_only_while_disk_is_full(tmp_path: P
             assert state.can_publish
             assert str(tmp_path) in state.error
             assert "free some disk space" in state.error
-            assert broker.send(message(NAME, b"waited call")), "what needs no disk goes on"
+            assert broker.send(message(NAME, b"waited call")), "transient messages need no disk"
             for delivery in await inbox.wait_for_count(2):
                 delivery.ack()
             # This publish is rejected in the same commit as the acknowledgement, which proves that the latter was

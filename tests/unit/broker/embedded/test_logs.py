@@ -94,7 +94,7 @@ async def test_stream_drops_old_records_over_size_limit(file: Path | None) -> No
         found = get_offsets(await read_all(harness))
         assert found[-1] == 199
         assert found == list(range(found[0], 200))
-        assert 80_000 - 80_000 // 4 < len(found) * 1500 <= 80_000, "it is cut by segments"
+        assert 80_000 - 80_000 // 4 < len(found) * 1500 <= 80_000, "whole segments are dropped"
         assert (
             get_offsets(await harness.consume_with_ack(STREAM_QUEUE, offset=5).wait_for_count(len(found))) == found
         ), "what is gone is passed over"
@@ -185,7 +185,7 @@ async def test_requeued_stream_record_frees_its_prefetch_slot_and_is_not_redeliv
         assert not inbox.seen[3].can_settle
         await harness.broker.open()
         assert get_offsets((await inbox.wait_for_count(6))[4:]) == [0, 1], (
-            "on a new connection it begins where it was told"
+            "a new connection starts at the requested offset"
         )
 
 
@@ -215,7 +215,7 @@ async def test_failed_stream_write_leaves_offset_gap(tmp_path: Path) -> None:
         assert await publish_all(harness.broker, event(b"after")) == [PublishOutcome.CONFIRMED]
         found = await inbox.wait_for_count(2)
         assert bodies(found) == [b"before", b"after"]
-        assert get_offsets(found) == [0, 2], "its number stays out"
+        assert get_offsets(found) == [0, 2], "the offset is skipped"
 
 
 async def test_stream_records_do_not_count_against_queue_limits(file: Path | None) -> None:

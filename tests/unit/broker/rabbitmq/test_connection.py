@@ -238,7 +238,7 @@ async def test_invalid_frames_close_connection_without_raising(
         assert feed.feed(garbage) == []
         error = await feed.closed
         assert isinstance(error, pika.exceptions.AMQPConnectionError)
-        assert feed.feed(STREAM[:1]) == [], "what comes late is no fault either"
+        assert feed.feed(STREAM[:1]) == [], "late data is ignored"
 
 
 async def test_protocol_version_mismatch_is_reported_by_pika() -> None:

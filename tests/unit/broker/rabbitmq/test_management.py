@@ -143,7 +143,7 @@ def test_dequeued_total_is_unknown_when_broker_keeps_no_counters(overview: Any) 
     assert (found.ready, found.in_flight, found.dequeued_total) == (0, 0, None)
     used = {"name": "used", "message_stats": {"publish": 1}}
     found, requests = fetch_queue_stats([{"name": "q", **empty}, used], overview=overview)
-    assert (found[0].dequeued_total, len(requests)) == (0.0, 1), "one that counts one queue counts all"
+    assert (found[0].dequeued_total, len(requests)) == (0.0, 1), "the broker counts all queues or none"
 
 
 def test_disabled_broker_statistics_raise_error_unless_queue_depths_are_still_reported() -> None:

@@ -110,7 +110,7 @@ def test_queue_depth_comes_from_leader_and_dequeued_total_is_summed_over_nodes(c
     a.add_queue_gauges(WORK, 7, 2, 3)
     b.add_queue_gauges(CALL, 0, 0, 1)
     nothing = cluster.scrape()
-    assert nothing == {WORK: QueueStats(WORK, 7, 2, 3), CALL: QueueStats(CALL, 0, 0, 1)}, "perhaps nobody counts"
+    assert nothing == {WORK: QueueStats(WORK, 7, 2, 3), CALL: QueueStats(CALL, 0, 0, 1)}, "counting may be disabled"
     b.add_ack_count(WORK, 40)
     c.add_ack_count(WORK, 2)
     assert cluster.scrape()[WORK].dequeued_total == 42.0
@@ -161,7 +161,7 @@ def test_channel_metrics_are_scraped_from_nodes_that_count_by_channel(cluster: F
     assert [len(node.requests) for node in cluster.nodes] == [3, 3, 3]
     b.lines = b.lines[1:]
     assert cluster.scrape()[WORK].dequeued_total == 0.0, (
-        "it begins anew: nobody knows what the channel that is gone counted last"
+        "the count restarts, because the closed channel's last value is unknown"
     )
     c.add_ack_count(WORK, 4, "<0.9.0>")
     assert cluster.scrape()[WORK].dequeued_total == 4.0
@@ -270,10 +270,10 @@ def test_queue_stats_are_unknown_during_leader_change_keda_7180(cluster: FakeClu
     c.add_ack_count(WORK, 10)
     cluster.scrape()
     b.add_queue_gauges(WORK, 7, 2, 3)
-    assert cluster.scrape()[WORK] == QueueStats(WORK), "two speak of it: never the sum"
+    assert cluster.scrape()[WORK] == QueueStats(WORK), "two nodes report the queue"
     a.lines.clear()
     b.lines.clear()
-    assert cluster.scrape()[WORK] == QueueStats(WORK), "nobody speaks of it"
+    assert cluster.scrape()[WORK] == QueueStats(WORK), "no node reports the queue"
     b.add_queue_gauges(WORK, 6, 2, 3)
     c.add_ack_count(WORK, 1)
     assert cluster.scrape()[WORK] == QueueStats(WORK, 6, 2, 3, dequeued_total=1.0)

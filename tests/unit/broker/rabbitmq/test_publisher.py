@@ -540,9 +540,7 @@ async def test_missing_external_exchange_does_not_close_mesh_channels() -> None:
         )
         harness.publish("a")
         await harness.broker.wait_for_publishes(1)
-        assert harness.broker.opened_channels == [NO_CONFIRM_CHANNEL, CONFIRM_CHANNEL], (
-            "whoever has no such clients has no such channels"
-        )
+        assert harness.broker.opened_channels == [NO_CONFIRM_CHANNEL, CONFIRM_CHANNEL], "other channels open on demand"
 
         external.publish(placed, partial(harness.record_outcome, "first"))
         channel = (await harness.broker.wait_for_publishes(2))[1][0]

@@ -165,9 +165,7 @@ async def test_durable_call_is_accepted_without_a_location_header(harness: Harne
     response = await harness.control(
         "POST /v1/call/orders@2/list", body=b"x", headers={"Prefer": "respond-async"}, csrf=False
     )
-    assert (response.status, response.headers.get("location")) == (202, None), (
-        "there is nothing here to ask for the result"
-    )
+    assert (response.status, response.headers.get("location")) == (202, None), "there is no status URL"
     accepted = response.json()
     assert (accepted["status"], accepted["topic"]) == ("accepted", ORDERS)
     assert (await harness.depth(topology.work_queue(ORDERS))).ready == 1

@@ -168,7 +168,7 @@ def test_replay_to_a_queue_of_another_topic_requires_force(queue: str) -> None:
     assert expect_replay(foreign, force=True).queue == queue
     assert expect_replay(foreign, Route("orders.v2", "")).queue == WORK_QUEUE
     lost = foreign._replace(stored_in=topology.LOST_QUEUE, topic=None)
-    assert expect_replay(lost).queue == queue, "there the broker itself says where it was to go"
+    assert expect_replay(lost).queue == queue, "the broker recorded the destination"
 
 
 @pytest.mark.parametrize("queue", ["", "celery", "meshq.orders.v2.dead", "meshq.orders.reply.a.b", "meshq.lost"])

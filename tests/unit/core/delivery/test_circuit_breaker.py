@@ -75,7 +75,7 @@ def test_half_open_success_closes_breaker() -> None:
     breaker.enter_half_open()
     assert breaker.record_success()
     assert breaker.state is CircuitState.CLOSED
-    assert [breaker.record_failure() for _ in range(10)] == [None] * 9 + [INITIAL_OPEN_SECONDS], "and all is forgotten"
+    assert [breaker.record_failure() for _ in range(10)] == [None] * 9 + [INITIAL_OPEN_SECONDS], "the backoff was reset"
 
 
 def test_success_of_in_flight_request_closes_open_breaker() -> None:

@@ -151,7 +151,7 @@ def test_report_keeps_only_busiest_topics() -> None:
     assert set(report.retrying_counts) == {f"r.v{n}" for n in busiest}
     assert len(encode_report(report)) < 32 * 1024
     more = msgpack.packb({"s": {f"s.v{n}": n for n in many}})
-    assert len(decode_report(more).spooled_counts) == MAX_TOPICS, "who reads is not made to keep more"
+    assert len(decode_report(more).spooled_counts) == MAX_TOPICS, "the decoder enforces the limit too"
 
 
 def test_invalid_unicode_in_health_message_is_encodable() -> None:

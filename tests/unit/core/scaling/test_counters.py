@@ -26,7 +26,7 @@ def test_counter_increase_during_a_missed_reading_is_reported_by_the_next_readin
     assert counter.update(0.0, None) is None
     counter.update(5.0, {"a": 100.0})
     assert counter.update(10.0, None) is None
-    assert counter.update(15.0, {"a": 120.0}) == exactly(20.0), "of both intervals"
+    assert counter.update(15.0, {"a": 120.0}) == exactly(20.0), "the sum of both intervals"
 
 
 def test_counter_increase_is_marked_inexact_only_for_the_interval_of_a_reset() -> None:
@@ -67,7 +67,7 @@ def test_new_counter_counts_from_zero() -> None:
 def test_increase_is_marked_inexact_only_for_the_interval_in_which_a_counter_disappears() -> None:
     counters = CounterSet()
     counters.update(0.0, {"a": 3.0, "b": 7.0})
-    assert counters.update(5.0, {"a": 5.0}) == at_least(2.0), "what b counted before it went nobody knows"
+    assert counters.update(5.0, {"a": 5.0}) == at_least(2.0), "b's final count is unknown"
     assert counters.update(10.0, {"a": 6.0}) == exactly(1.0)
 
 
@@ -75,7 +75,7 @@ def test_reappearing_counter_contributes_its_increase_during_the_gap() -> None:
     counters = CounterSet()
     counters.update(0.0, {"a": 3.0, "b": 7.0})
     counters.update(5.0, {"a": 3.0})
-    assert counters.update(10.0, {"a": 4.0, "b": 27.0}) == at_least(21.0), "not all of it since the last look"
+    assert counters.update(10.0, {"a": 4.0, "b": 27.0}) == at_least(21.0), "part of it predates the last reading"
 
 
 def test_counter_missing_beyond_ttl_counts_as_new() -> None:

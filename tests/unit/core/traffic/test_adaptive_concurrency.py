@@ -58,7 +58,7 @@ def test_limit_drops_to_one_for_slow_single_worker_app() -> None:
     limiter = AdaptiveConcurrencyLimit(MAX_CONCURRENCY, TIMEOUT)
     simulation = BacklogSimulation(limiter, 1, lambda _: 40.0)
     assert limiter.learned_limit == 1
-    assert simulation.timed_out <= 30, "now and then one more is tried: the app may have got workers"
+    assert simulation.timed_out <= 30, "the limiter occasionally probes for more capacity"
 
 
 @pytest.mark.parametrize(
@@ -87,7 +87,7 @@ def test_limit_rises_to_maximum_after_first_fast_response() -> None:
     limiter.on_finish(1, 0.002)
     assert (limiter.limit, limiter.learned_limit) == (MAX_CONCURRENCY, None)
     limiter.on_start()
-    assert limiter.limit == INITIAL_LIMIT, "what comes after a pause may be of another kind"
+    assert limiter.limit == INITIAL_LIMIT, "the workload may differ after a pause"
 
 
 @given(

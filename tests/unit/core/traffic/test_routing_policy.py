@@ -123,10 +123,12 @@ def test_same_sticky_header_value_goes_to_same_version() -> None:
     first = topics_by_user(driver)
     assert 0.2 < Counter(first.values())["orders.v2"] / 500 < 0.4
     assert topics_by_user(driver) == first
-    assert topics_by_user(driver, "k") == first, "the header says more than the key"
+    assert topics_by_user(driver, "k") == first, "the header overrides the key"
     driver.snapshot = make_snapshot(BOTH_READY, make_policy(weights={1: 60, 2: 40}, sticky="header:X-User"))
     later = topics_by_user(driver)
-    assert {later[n] for n in first if first[n] == "orders.v2"} == {"orders.v2"}, "nobody moves to the one that shrank"
+    assert {later[n] for n in first if first[n] == "orders.v2"} == {"orders.v2"}, (
+        "no key moves to the version that shrank"
+    )
     assert 0.05 < sum(first[n] != later[n] for n in first) / 500 < 0.15
 
 
@@ -352,7 +354,7 @@ def test_mirror_percentage_applies_to_calls_of_every_version() -> None:
     found = Counter(mirrored_calls(driver, 10_000))
     assert set(found) == {("orders.v1", "orders.v3"), ("orders.v2", "orders.v3")}
     assert all(abs(count / 10_000 - 0.1) < 0.015 for count in found.values())
-    assert not mirrored_calls(driver, 200, make_call("orders@3")), "it goes there already"
+    assert not mirrored_calls(driver, 200, make_call("orders@3")), "the call already goes to the mirror"
     assert len(mirrored_calls(driver, 200, make_call("orders@1"))) > 10
 
 

@@ -138,9 +138,9 @@ def test_call_is_encoded_as_celery_task() -> None:
     }
     properties, body = send_task(None, due_ms=NOON_MS)
     assert (body, properties["headers"]["eta"]) == ([[], {}, EMBED], "2026-12-24T12:00:00+00:00")
-    assert "ignore_result" not in properties["headers"], "the task's own setting holds where nobody waits"
+    assert "ignore_result" not in properties["headers"], "without a waiting caller, the task's own setting applies"
     properties, _ = send_task(None, expires_ms=999_999_999_999_999)
-    assert properties["headers"]["expires"] is None, "that is the largest Meshq-Deadline, and later than any calendar"
+    assert properties["headers"]["expires"] is None, "the largest Meshq-Deadline is beyond any valid date"
 
 
 @pytest.mark.parametrize("body", [b"<x/>", b"[2]", b'{"width": 5}', b'{"args": {}}', b'{"kwargs": []}'])

@@ -62,7 +62,7 @@ def test_sinks_are_parsed_from_list_or_json() -> None:
     ],
 )
 def test_invalid_sink_is_rejected_with_reason(raw: Any, message: str) -> None:
-    with pytest.raises(ValueError) as bad:  # noqa: PT011 - the text is looked at below
+    with pytest.raises(ValueError) as bad:  # noqa: PT011 - the message is checked below
         parse_sinks(raw)
     assert message in str(bad.value)
 
@@ -87,7 +87,7 @@ def test_external_worker_setting_accepts_a_queue_or_an_exchange() -> None:
     ],
 )
 def test_invalid_external_worker_setting_is_rejected_with_reason(raw: Any, message: str) -> None:
-    with pytest.raises(ValueError) as bad:  # noqa: PT011 - the text is looked at below
+    with pytest.raises(ValueError) as bad:  # noqa: PT011 - the message is checked below
         parse_workers([raw])
     assert message in str(bad.value)
 

@@ -86,7 +86,7 @@ def test_double_counted_messages_are_deducted_from_later_arrivals() -> None:
 
 def test_queue_purge_does_not_hide_later_arrivals() -> None:
     arrivals = build_history((100, 5000), (110, 5000), (120, 0), (170, 0), (220, 0))
-    assert arrivals.totals[-1] - arrivals.totals[-3] == 100 - 20, "but what may have been counted twice"
+    assert arrivals.totals[-1] - arrivals.totals[-3] == 100 - 20, "minus possible double counts"
     assert arrivals.overcounted_arrivals == 0
 
 
@@ -147,7 +147,7 @@ def test_forecast_is_stable_under_poisson_noise() -> None:
 def test_rate_forecast_follows_a_sudden_increase_with_at_most_50_percent_overshoot() -> None:
     arrivals = add_steady_rate(100.0, SAMPLE_INTERVAL_SECONDS, add_steady_rate(10.0, 300))
     first = forecast_rate(arrivals, LEAD, WAIT) or 0.0
-    assert 50.0 <= first <= 1.5 * 55.0, "of ten seconds, five were so busy"
+    assert 50.0 <= first <= 1.5 * 55.0, "the burst lasted five of ten seconds"
     second = forecast_rate(add_steady_rate(100.0, SAMPLE_INTERVAL_SECONDS, arrivals), LEAD, WAIT) or 0.0
     assert 100.0 <= second <= 150.0
     assert forecast_rate(add_steady_rate(100.0, 60, arrivals), LEAD, WAIT) == pytest.approx(100.0, rel=0.1), (
@@ -178,7 +178,7 @@ def test_rate_forecast_discounts_a_burst_no_larger_than_an_earlier_one() -> None
     assert 500.0 < known < 1000.0
     assert new > 1900.0
     longer = add_steady_rate(1000.0, 4 * SAMPLE_INTERVAL_SECONDS, again)
-    assert (forecast_rate(longer, LEAD, WAIT) or 0.0) > 990.0, "it goes on for longer than the other did"
+    assert (forecast_rate(longer, LEAD, WAIT) or 0.0) > 990.0, "this burst outlasts the earlier one"
 
 
 def test_rate_forecast_discounts_a_burst_if_target_wait_exceeds_replica_startup_time() -> None:
@@ -212,7 +212,7 @@ def test_oldest_message_age_is_derived_from_fifo_position() -> None:
         7.5,
         10.0,
     ]
-    assert estimate_oldest_age(arrivals, 50, now + 3.0) == 8.0, "it goes on waiting between two looks"
+    assert estimate_oldest_age(arrivals, 50, now + 3.0) == 8.0, "the age grows between samples"
 
 
 def test_oldest_message_age_is_unknown_if_message_predates_arrival_history() -> None:
@@ -241,7 +241,7 @@ def test_peak_arrivals_are_the_count_in_the_busiest_window_of_the_given_length()
     arrivals = build_history((0, 0), (10, 0), (40, 0), (40, 0), (45, 0))
     assert count_peak_arrivals(arrivals, 5.0) == 30
     assert count_peak_arrivals(arrivals, 10.0) == 40
-    assert count_peak_arrivals(arrivals, 1.0) == 6, "of a single interval its part"
+    assert count_peak_arrivals(arrivals, 1.0) == 6, "a fraction of one interval"
     assert count_peak_arrivals(arrivals, 1000.0) == 45
     assert count_peak_arrivals(ArrivalHistory(), 5.0) == count_peak_arrivals(build_history((7, 7)), 5.0) == 0
 

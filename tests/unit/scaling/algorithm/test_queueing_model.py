@@ -91,7 +91,7 @@ def test_higher_service_time_variation_needs_more_replicas() -> None:
 def test_only_zero_arrival_rate_needs_zero_replicas() -> None:
     assert replicas_for_arrival_rate(LOAD._replace(arrival_rate=0.0)) == 0
     assert replicas_for_arrival_rate(LOAD._replace(arrival_rate=1e-300, service_seconds=1e-4)) == 1, (
-        "one a century needs one while it is there"
+        "any traffic needs one replica"
     )
 
 
@@ -101,8 +101,8 @@ def test_only_zero_arrival_rate_needs_zero_replicas() -> None:
 def test_backlog_that_clears_within_half_the_target_wait_needs_no_extra_replicas() -> None:
     """By Little's law, this is the queue length at which the mean wait is half of the target."""
     assert replicas_for_backlog(LOAD._replace(waiting=10 * 10.0 / 2)) == 0
-    assert replicas_for_backlog(LOAD._replace(waiting=10 * 10.0 / 2 + 1)) == 2, "what keeps up, and a little more"
-    assert replicas_for_backlog(LOAD._replace(waiting=0.0, ready=0.0)) == 0, "what will come is not there yet"
+    assert replicas_for_backlog(LOAD._replace(waiting=10 * 10.0 / 2 + 1)) == 2, "the steady state plus a small backlog"
+    assert replicas_for_backlog(LOAD._replace(waiting=0.0, ready=0.0)) == 0, "future arrivals are not a backlog"
 
 
 def test_backlog_estimate_gives_enough_replicas_to_empty_the_queue_within_the_target_wait() -> None:
@@ -111,7 +111,7 @@ def test_backlog_estimate_gives_enough_replicas_to_empty_the_queue_within_the_ta
     assert replicas_for_backlog(work) == math.ceil(1000 * 0.1 / 48)
     assert replicas_for_backlog(work._replace(oldest_age=40.0)) == math.ceil(1000 * 0.1 / 20)
     assert replicas_for_backlog(work._replace(oldest_age=55.0)) == math.ceil(1000 * 0.1 / 12), (
-        "nobody is there sooner than in the lead"
+        "new replicas need their startup time"
     )
     assert replicas_for_backlog(work._replace(oldest_age=61.0)) == math.ceil(1000 * 0.1 / 60), (
         "too late: within another wait"

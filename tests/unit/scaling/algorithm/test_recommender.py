@@ -121,7 +121,7 @@ def test_missing_or_stale_data_prevents_scale_down(lacks: dict[str, Any]) -> Non
     for _ in range(100):
         decision = group.take_sample(lacks=lacks)
         assert (decision.desired, decision.stale, decision.limited_by) == (10, True, "stale")
-    assert (group.pass_time(STABILIZATION_SECONDS + 60).desired or 0) < 10, "it goes on once it is known again"
+    assert (group.pass_time(STABILIZATION_SECONDS + 60).desired or 0) < 10, "scaling resumes when statistics return"
 
 
 def test_sample_becomes_stale_after_three_intervals() -> None:
@@ -136,7 +136,7 @@ def test_unknown_dequeue_count_prevents_scale_down_but_allows_scale_up() -> None
     for _ in range(200):
         decision = group.take_sample(lacks={"dequeued": None})
         assert desired_and_limit(decision) == (10, "stale")
-        assert not decision.stale, "what it says may be done"
+        assert not decision.stale, "the decision is usable"
     assert (group.take_sample(lacks={"dequeued": None}, waiting=100_000).desired or 0) > 10
 
 
@@ -152,7 +152,7 @@ def test_decision_is_unknown_without_replica_count_or_history() -> None:
     assert desired_and_limit(group.decision) == (None, "stale")
     group = SimulatedGroup(**NO_REGISTRY)
     assert desired_and_limit(group.decision) == (None, "stale")
-    assert SimulatedGroup(**NO_COUNTS, replicas=4).desired == 4, "it stays"
+    assert SimulatedGroup(**NO_COUNTS, replicas=4).desired == 4, "the count is unchanged"
 
 
 def test_counter_reset_does_not_change_decision() -> None:
@@ -174,7 +174,7 @@ def test_cold_start_requests_one_replica_until_service_time_is_known() -> None:
     group = SimulatedGroup(replicas=0, ready=0)
     assert group.desired == 0
     assert group.take_sample(waiting=1).desired == 1
-    assert group.take_sample(waiting=500).desired == 1, "one shows what a message takes"
+    assert group.take_sample(waiting=500).desired == 1, "one replica measures the service time"
 
 
 def test_scale_from_zero_assumes_last_known_concurrency_per_replica() -> None:
@@ -226,7 +226,7 @@ def test_high_failure_ratio_caps_scale_up() -> None:
 
     many, some, none = decide(0.5), decide(0.1), decide(0.0)
     assert many.limited_by == "failing"
-    assert 6 < (many.desired or 0) <= 9 < (none.desired or 0), "half as many again work off what comes again"
+    assert 6 < (many.desired or 0) <= 9 < (none.desired or 0), "retries add at most 50%"
     assert many.terms["failing"] == 0.5
     assert desired_and_limit(some) == desired_and_limit(none)
 
@@ -529,7 +529,7 @@ def test_zero_idle_timeout_scales_to_zero_as_soon_as_no_message_is_being_process
 
 def test_zero_stabilization_window_allows_scale_down_once_arrival_rate_is_known() -> None:
     policy = ScalingPolicy(stabilization=0.0, max=100)
-    assert SimulatedGroup(policy, replicas=10, ready=10).desired == 10, "one look says nothing of a rate"
+    assert SimulatedGroup(policy, replicas=10, ready=10).desired == 10, "one sample gives no rate"
     group = busy_group(policy, replicas=10)
     assert (group.desired or 0) < 10
 

@@ -97,7 +97,7 @@ def test_missing_reports_leave_service_times_unchanged() -> None:
     app.add_sample(replace(whole, at=whole.at + SAMPLE_INTERVAL_SECONDS, **NO_REPORTS))
     assert app.times == known
     app.add_sample(replace(whole, at=whole.at + 2 * SAMPLE_INTERVAL_SECONDS))
-    assert app.times == known, "not the million messages of before"
+    assert app.times == known, "earlier messages are not counted"
     app.handle(100, 0.5, fails=0.1)
     assert app.service_time == pytest.approx(0.5, rel=0.05)
     assert compute_failure_ratio(app.times) == pytest.approx(0.1, rel=0.1)
@@ -161,7 +161,7 @@ def test_service_time_has_lower_bound() -> None:
 
 def test_service_time_variation_defaults_to_one_and_is_capped_at_ten() -> None:
     app = ReportingApp()
-    assert estimate_variation(app.times) == 1.0, "as of an exponential distribution, where nobody knows"
+    assert estimate_variation(app.times) == 1.0, "the default is an exponential distribution"
     app.handle(100, 0.1)
     assert estimate_variation(app.times) == pytest.approx(0.0, abs=1e-9)
     app = ReportingApp()

@@ -79,13 +79,13 @@ def test_terminating_replica_finishes_in_flight_message() -> None:
     assert outcome.killed == 0
     assert outcome.pod_seconds == 21, "until its message is done"
     assert outcome.messages == 2
-    assert outcome.p99 == 70, "it takes nothing new"
+    assert outcome.p99 == 70, "the replica accepts no new work"
 
 
 def test_message_exceeding_grace_period_is_requeued_and_counted_as_killed() -> None:
     outcome, _ = run_scripted(trace((1, 60), (2, 1), replicas=2, grace=30, duration=200), {5: 0, 10: 1})
     assert outcome.killed == 1
-    assert outcome.p99 == 34, "it waits from when it first came, for what it was worked on is lost"
+    assert outcome.p99 == 34, "the wait counts from the first arrival"
 
 
 def test_draining_replica_is_never_killed_and_runs_until_it_reports_idle() -> None:
@@ -93,7 +93,7 @@ def test_draining_replica_is_never_killed_and_runs_until_it_reports_idle() -> No
     assert outcome.killed == 0
     assert 61 + 5 <= outcome.pod_seconds <= 61 + 10
     assert (controller.observations[6].replicas, controller.observations[6].ready) == (0, 0), (
-        "it is no replica any more"
+        "it no longer counts as a replica"
     )
 
 
@@ -138,7 +138,7 @@ def test_pod_that_became_busy_after_its_last_load_report_can_be_chosen_for_scale
     assert [pod.in_flight for pod in cluster.pods] == [1, 0]
     cluster.scale(1, 0.6)
     assert [pod.in_flight for pod in cluster.pods] == [0]
-    assert cluster.in_flight == 1, "it ends what it has"
+    assert cluster.in_flight == 1, "in-flight work finishes"
 
 
 def test_failed_message_is_retried_after_delay_until_attempts_are_exhausted() -> None:
