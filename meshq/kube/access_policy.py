@@ -59,21 +59,16 @@ def _derive_secret(secret: str, purpose: str) -> str:
 def build_broker_definitions(access_policy: AccessPolicy, password_deriver: PasswordDeriver) -> Definitions:
     """Build the RabbitMQ definitions (shared topology, users, permissions) needed before any sidecar starts."""
     vhost = access_policy.vhost
-    result = definitions.topology_definitions(shared_topology(), vhost) | definitions.permission_definitions(
-        access_policy.iter_permissions(), vhost
-    )
-    result["permissions"].append(
-        {"user": OPERATOR_NAME, "vhost": vhost, "configure": ".*", "write": ".*", "read": ".*"}
-    )
-    users = [
-        definitions.user_definition(name, password_deriver.derive(name)) for name in access_policy.access_by_service
-    ]
-    return result | {
-        "users": [
-            *users,
-            definitions.user_definition(OPERATOR_NAME, password_deriver.derive(OPERATOR_NAME), "management"),
-        ]
-    }
+    result = definitions.topology_definitions(shared_topology(), vhost)
+    result |= definitions.permission_definitions(access_policy.iter_permissions(), vhost)
+    operator_permissions = {"user": OPERATOR_NAME, "vhost": vhost, "configure": ".*", "write": ".*", "read": ".*"}
+    result["permissions"].append(operator_permissions)
+
+    services = access_policy.access_by_service
+    users = [definitions.user_definition(name, password_deriver.derive(name)) for name in services]
+    users.append(definitions.user_definition(OPERATOR_NAME, password_deriver.derive(OPERATOR_NAME), "management"))
+    result["users"] = users
+    return result
 
 
 def redis_user(access_policy: AccessPolicy, name: str) -> str:
@@ -105,12 +100,15 @@ def build_sidecar_settings(access_policy: AccessPolicy, name: str, password_deri
     settings = f"mesh: {access_policy.mesh}\nbrokerUrl: {broker_url}\nregistryUrl: {registry_url}\n"
     if namespace := names.get_namespace(name):
         settings += f"namespace: {json.dumps(namespace)}\n"
-    return settings + (f"blobUrl: {json.dumps(access_policy.blobs)}\n" if access_policy.blobs else "")
+    if access_policy.blobs:
+        settings += f"blobUrl: {json.dumps(access_policy.blobs)}\n"
+    return settings
 
 
 def build_sidecar_files(access_policy: AccessPolicy, settings: str, ca: str) -> dict[str, str]:
     """Return the files of a service's Secret: its settings and, if a server uses TLS, the PEM certificates in `ca`."""
-    if ca and (access_policy.broker.startswith("amqps") or access_policy.registry.startswith("rediss")):
+    uses_tls = access_policy.broker.startswith("amqps") or access_policy.registry.startswith("rediss")
+    if ca and uses_tls:
         return {SETTINGS_FILE: f"{settings}tlsCa: {SETTINGS_DIR}/{CA_FILE}\n", CA_FILE: ca}
     return {SETTINGS_FILE: settings}
 
@@ -126,19 +124,20 @@ def build_cluster_resources(
     for service in access_policy.access_by_service:
         name, namespace = names.split_namespace(service)
         settings = build_sidecar_settings(access_policy, service, password_deriver)
-        resources.append(
-            build_secret(f"meshq-{name}", namespace or "default", build_sidecar_files(access_policy, settings, ca))
-        )
+        files = build_sidecar_files(access_policy, settings, ca)
+        resources.append(build_secret(f"meshq-{name}", namespace or "default", files))
+
     broker_url, registry_url = _build_server_urls(access_policy, OPERATOR_NAME, password_deriver)
     control_settings = {
         "MESHQ_MESH": access_policy.mesh,
         "MESHQ_BROKER_URL": broker_url,
         "MESHQ_REGISTRY_URL": registry_url,
-        **({"MESHQ_BLOB_URL": access_policy.blobs} if access_policy.blobs else {}),
     }
-    resources.append(
-        build_secret(OPERATOR_NAME, control_namespace, control_settings | password_deriver.derive_control_settings())
-    )
+    if access_policy.blobs:
+        control_settings["MESHQ_BLOB_URL"] = access_policy.blobs
+    control_settings |= password_deriver.derive_control_settings()
+    resources.append(build_secret(OPERATOR_NAME, control_namespace, control_settings))
+
     if access_policy.network:
         namespaces = dict.fromkeys(names.get_namespace(name) or "default" for name in access_policy.access_by_service)
         resources += [
@@ -148,11 +147,16 @@ def build_cluster_resources(
 
 
 def _build_server_urls(access_policy: AccessPolicy, name: str, password_deriver: PasswordDeriver) -> tuple[str, str]:
+    """Return the broker URL and the registry URL, with the credentials of the user `name`."""
     scheme, _, rest = access_policy.broker.partition("://")
-    broker_url = f"{scheme}://{name}:{password_deriver.derive(name)}@{rest.partition('/')[0]}/{quote(access_policy.vhost, safe='')}"
+    hosts, _, _ = rest.partition("/")
+    vhost = quote(access_policy.vhost, safe="")
+    broker_url = f"{scheme}://{name}:{password_deriver.derive(name)}@{hosts}/{vhost}"
+
     scheme, _, rest = access_policy.registry.partition("://")
     user = redis_user(access_policy, name)
-    return broker_url, f"{scheme}://{user}:{password_deriver.derive(user)}@{rest}"
+    registry_url = f"{scheme}://{user}:{password_deriver.derive(user)}@{rest}"
+    return broker_url, registry_url
 
 
 def build_secret(name: str, namespace: str, values: dict[str, str]) -> dict[str, Any]:
@@ -166,7 +170,15 @@ def build_secret(name: str, namespace: str, values: dict[str, str]) -> dict[str,
 
 def _build_network_policy(access_policy: AccessPolicy, network: Network, namespace: str) -> dict[str, Any]:
     """Build the NetworkPolicy for all pods with a sidecar. It restricts only egress; ingress is out of scope."""
+    egress = [
+        {"to": network.broker, "ports": _build_egress_ports(access_policy.broker)},
+        {"to": network.registry, "ports": _build_egress_ports(access_policy.registry)},
+    ]
+    if network.blobs:
+        egress.append({"to": network.blobs})  # any port: the URL need not name the endpoint
+    dns_peers = DEFAULT_DNS_PEERS if network.dns is None else network.dns
     dns_ports = [{"port": 53, "protocol": protocol} for protocol in ("UDP", "TCP")]
+    egress.append({"to": dns_peers, "ports": dns_ports})
     return {
         "apiVersion": "networking.k8s.io/v1",
         "kind": "NetworkPolicy",
@@ -174,12 +186,7 @@ def _build_network_policy(access_policy: AccessPolicy, network: Network, namespa
         "spec": {
             "podSelector": {"matchExpressions": [{"key": SERVICE_METADATA_KEY, "operator": "Exists"}]},
             "policyTypes": ["Egress"],
-            "egress": [
-                {"to": network.broker, "ports": _build_egress_ports(access_policy.broker)},
-                {"to": network.registry, "ports": _build_egress_ports(access_policy.registry)},
-                *([{"to": network.blobs}] if network.blobs else []),  # any port: the URL need not name the endpoint
-                {"to": DEFAULT_DNS_PEERS if network.dns is None else network.dns, "ports": dns_ports},
-            ],
+            "egress": egress,
         },
     }
 
@@ -188,7 +195,9 @@ def _build_egress_ports(url: str) -> list[dict[str, Any]]:
     scheme, _, rest = url.partition("://")
     base_scheme, _, scheme_variant = scheme.partition("+")
     default_port = SENTINEL_PORT if scheme_variant == "sentinel" else DEFAULT_PORTS[base_scheme]
-    ports = {names.parse_host_port(host, default_port)[1] for host in rest.partition("/")[0].split(",")}
+    hosts, _, _ = rest.partition("/")
+    addresses = [names.parse_host_port(host, default_port) for host in hosts.split(",")]
+    ports = {port for _, port in addresses}
     if scheme_variant == "sentinel":
         ports.add(DEFAULT_PORTS[base_scheme])  # for the master that Sentinel points to
     return [{"port": port, "protocol": "TCP"} for port in sorted(ports)]

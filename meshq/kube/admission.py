@@ -119,7 +119,8 @@ async def admit(request: AdmissionRequest, defaults: SidecarDefaults, api: Objec
     if is_injected(pod) or is_disabled(pod):
         return AdmissionResponse(uid=uid)
     is_requested = asks_for_mesh(pod)
-    defaults, capture_warnings = await _choose_capture(request, defaults._replace(requires_secret=is_requested), api)
+    defaults = defaults._replace(requires_secret=is_requested)
+    defaults, capture_warnings = await _choose_capture(request, defaults, api)
     try:
         injected_pod = await _inject(request, defaults, api)
     except InjectionError as error:
@@ -127,16 +128,26 @@ async def admit(request: AdmissionRequest, defaults: SidecarDefaults, api: Objec
             status = Rejection(message=f"meshq cannot inject a sidecar into this pod: {error}")
             return AdmissionResponse(uid=uid, allowed=False, status=status)
         new_pod = pod
-        record = {SKIPPED_ANNOTATION: str(error)}
+        added_annotations = {SKIPPED_ANNOTATION: str(error)}
         warnings = [f"sidecar not injected: {error}"]
     else:
         new_pod = injected_pod.template
         warnings = injected_pod.warnings + capture_warnings
-        record = {WARNINGS_ANNOTATION: "\n".join(warnings)} if warnings else {}
-    metadata = {**new_pod["metadata"], "annotations": get_mapping(new_pod["metadata"], "annotations") | record}
-    patch = json.dumps(list(build_json_patch(pod, {**new_pod, "metadata": metadata}))).encode()
-    warnings = [f"meshq: {warning}" for warning in warnings]
-    return AdmissionResponse(uid=uid, patchType="JSONPatch", patch=b64encode(patch).decode(), warnings=warnings)
+        added_annotations = {WARNINGS_ANNOTATION: "\n".join(warnings)} if warnings else {}
+
+    operations = list(build_json_patch(pod, _with_annotations(new_pod, added_annotations)))
+    return AdmissionResponse(
+        uid=uid,
+        patchType="JSONPatch",
+        patch=b64encode(json.dumps(operations).encode()).decode(),
+        warnings=[f"meshq: {warning}" for warning in warnings],
+    )
+
+
+def _with_annotations(pod: dict[str, Any], annotations: dict[str, str]) -> dict[str, Any]:
+    metadata = dict(pod["metadata"])
+    metadata["annotations"] = get_mapping(metadata, "annotations") | annotations
+    return {**pod, "metadata": metadata}
 
 
 async def _choose_capture(
@@ -151,13 +162,17 @@ async def _choose_capture(
         async with asyncio.timeout(NAMESPACE_TIMEOUT_SECONDS):
             namespaces, _ = await api.list_objects(path, lambda namespace: namespace["metadata"])
     except (KubernetesApiError, TimeoutError) as error:
+        if not defaults.installs_capture_rules:
+            return defaults, []
         warning = f"its calls are not captured, because the lookup of its namespace failed: {error!r:.200}"
-        return without_rules, [warning] if defaults.installs_capture_rules else []
-    metadata: dict[str, Any] = next(iter(namespaces), {})
-    level = get_mapping(metadata, "labels").get(POD_SECURITY_LABEL, "privileged")
-    if get_capture_choice(metadata) == "disabled":
+        return without_rules, [warning]
+
+    metadata = namespaces[0] if namespaces else {}
+    choice = get_capture_choice(metadata)
+    if choice == "disabled":
         return without_rules, []
-    defaults = defaults._replace(is_strict=get_capture_choice(metadata) == "strict")
+    defaults = defaults._replace(is_strict=choice == "strict")
+    level = get_mapping(metadata, "labels").get(POD_SECURITY_LABEL, "privileged")
     if level == "privileged" or not defaults.installs_capture_rules:
         return defaults, []
     warning = (
@@ -185,9 +200,11 @@ async def _inject(request: AdmissionRequest, defaults: SidecarDefaults, api: Obj
             inject(pod, workload, defaults)  # raises for a pod that gets no sidecar, such as a database
             raise KubernetesApiError(str(error) or "the Kubernetes API did not respond in time") from error
         injected_pod = inject(pod, workload, defaults, DetectionContext(services, previous))
-        if previous or not injected_pod.lacks_service or (delay := next(delays, None)) is None:
+        is_name_final = previous is not None or not injected_pod.lacks_service
+        delay = next(delays, None)
+        if is_name_final or delay is None:
             return injected_pod
-        del services, injected_pod  # any number of reviews can wait here
+        del services, injected_pod  # free their memory, because any number of reviews can wait here
         await asyncio.sleep(delay)
 
 
@@ -212,11 +229,14 @@ async def _find_sibling_injection(
     revision = [f"{label}={labels[label]}" for label in REVISION_LABELS if label in labels]
     if not owner or not revision:
         return None
+
+    def select(other_pod: Any) -> PreviousInjection | None:
+        is_sibling = _get_owner(other_pod).get("uid") == owner.get("uid")
+        return get_previous_injection(other_pod) if is_sibling else None
+
     selector = quote(",".join([SERVICE_METADATA_KEY, *revision]))
-    injections, _ = await api.list_objects(
-        f"{namespace_path}/pods?labelSelector={selector}&limit={MAX_SIBLING_PODS}",
-        lambda other: get_previous_injection(other) if _get_owner(other).get("uid") == owner.get("uid") else None,
-    )
+    path = f"{namespace_path}/pods?labelSelector={selector}&limit={MAX_SIBLING_PODS}"
+    injections, _ = await api.list_objects(path, select)
     return next(filter(None, injections), None)
 
 
@@ -229,8 +249,8 @@ def _get_owner(pod: dict[str, Any]) -> dict[str, Any]:
 def get_workload(pod: dict[str, Any]) -> Workload:
     """Return the workload that owns the pod.
 
-    The pods of a Deployment or an Argo Rollout are owned by a ReplicaSet, and those of a CronJob by a Job. The workload's name is that
-    owner's name without its generated suffix.
+    The pods of a Deployment or an Argo Rollout are owned by a ReplicaSet, and those of a CronJob by a Job. The
+    workload's name is that owner's name without its generated suffix.
     """
     metadata = pod["metadata"]
     owner = _get_owner(pod)
@@ -242,16 +262,19 @@ def get_workload(pod: dict[str, Any]) -> Workload:
         template_hash = get_mapping(metadata, "labels").get(label)
         if kind == "ReplicaSet" and template_hash and name.endswith(f"-{template_hash}"):
             return Workload(owner_kind, name.removesuffix(f"-{template_hash}"))
-    cron_job_match = re.fullmatch(r"(.+)-\d{8}", name) if kind == "Job" else None  # the suffix is minutes since 1970
-    return Workload("CronJob", cron_job_match[1]) if cron_job_match else Workload(kind, name)
+    cron_job_match = re.fullmatch(r"(.+)-\d{8}", name)  # the suffix is minutes since 1970
+    if kind == "Job" and cron_job_match:
+        return Workload("CronJob", cron_job_match[1])
+    return Workload(kind, name)
 
 
 def build_json_patch(
     old_object: dict[str, Any], new_object: dict[str, Any], path: str = ""
 ) -> Iterator[dict[str, Any]]:
-    """Yield the JSON Patch (RFC 6902) operations that turn `old_object` into `new_object`. Lists are replaced as a whole."""
+    """Yield the JSON Patch (RFC 6902) operations that turn one object into the other. Lists are replaced as a whole."""
     for name in {**old_object, **new_object}:
-        pointer = f"{path}/{name.replace('~', '~0').replace('/', '~1')}"
+        escaped_name = name.replace("~", "~0").replace("/", "~1")  # RFC 6901, section 3
+        pointer = f"{path}/{escaped_name}"
         if name not in new_object:
             yield {"op": "remove", "path": pointer}
         elif name not in old_object:

@@ -22,6 +22,8 @@ MAX_CLOCK_SKEW = timedelta(hours=1)
 """How far an API server's clock may lag. Certificates are backdated by this much."""
 CA_PROPAGATION_DELAY = timedelta(hours=1)
 """Time within which every API server is assumed to have read a changed `caBundle`."""
+MAX_COMMON_NAME_CHARS = 64
+"""The limit of RFC 5280, appendix A.1."""
 
 
 class PemPair(NamedTuple):
@@ -64,10 +66,10 @@ def rotate_authorities(authorities: Sequence[IssuedCertificate], now: datetime) 
 
 def select_signer(authorities: Sequence[IssuedCertificate], now: datetime) -> IssuedCertificate:
     """Return the newest CA that has propagated to every API server, or the oldest CA if none has."""
-    return next(
-        (authority for authority in reversed(authorities) if now >= authority.issued_at + CA_PROPAGATION_DELAY),
-        authorities[0],
-    )
+    for authority in reversed(authorities):
+        if now >= authority.issued_at + CA_PROPAGATION_DELAY:
+            return authority
+    return authorities[0]
 
 
 def issue_server_certificate(authority: IssuedCertificate, host: str, now: datetime) -> IssuedCertificate:
@@ -97,16 +99,23 @@ def _issue_certificate(
 ) -> IssuedCertificate:
     """Issue a server certificate for `hosts`, or a self-signed CA if `issuer` is None."""
     key = ec.generate_private_key(ec.SECP256R1())
-    signing_key = key if issuer is None else issuer.key
-    subject = x509.Name([x509.NameAttribute(NameOID.COMMON_NAME, name[:64])])
+    subject = x509.Name([x509.NameAttribute(NameOID.COMMON_NAME, name[:MAX_COMMON_NAME_CHARS])])
+    if issuer is None:
+        signing_key = key
+        issuer_name = subject
+        expires_at = now + lifetime
+    else:
+        signing_key = issuer.key
+        issuer_name = issuer.cert.subject
+        expires_at = min(now + lifetime, issuer.cert.not_valid_after_utc)
     builder = (
         x509.CertificateBuilder()
         .subject_name(subject)
-        .issuer_name(subject if issuer is None else issuer.cert.subject)
+        .issuer_name(issuer_name)
         .public_key(key.public_key())
         .serial_number(x509.random_serial_number())
         .not_valid_before(now - MAX_CLOCK_SKEW)
-        .not_valid_after(now + lifetime if issuer is None else min(now + lifetime, issuer.cert.not_valid_after_utc))
+        .not_valid_after(expires_at)
         .add_extension(x509.BasicConstraints(ca=issuer is None, path_length=None), critical=True)
         .add_extension(x509.SubjectKeyIdentifier.from_public_key(key.public_key()), critical=False)
         .add_extension(x509.AuthorityKeyIdentifier.from_issuer_public_key(signing_key.public_key()), critical=False)
@@ -147,9 +156,10 @@ def from_secret(secret_data: Mapping[str, bytes]) -> list[IssuedCertificate]:
     keys = re.findall(rb"-----BEGIN .*?-----END [A-Z ]+-----\n", secret_data.get(CA_KEY_FIELD, b""), re.DOTALL)
     try:
         certs = x509.load_pem_x509_certificates(secret_data.get(CA_CERT_FIELD, b""))
-        return [
-            IssuedCertificate(cert, cast(ec.EllipticCurvePrivateKey, serialization.load_pem_private_key(key, None)))
-            for cert, key in zip(certs, keys, strict=True)
-        ]
+        return [IssuedCertificate(cert, _parse_key(key)) for cert, key in zip(certs, keys, strict=True)]
     except ValueError:
         return []
+
+
+def _parse_key(pem: bytes) -> ec.EllipticCurvePrivateKey:
+    return cast(ec.EllipticCurvePrivateKey, serialization.load_pem_private_key(pem, password=None))

@@ -13,13 +13,18 @@ from meshq.core.diagnostics.findings import (
     Finding,
     abbreviate_list,
     check_expiry,
-    finding_for_problem,
     ok_finding,
     parse_major_minor,
 )
 from meshq.core.units import pluralize
 from meshq.kube.pod import SETTINGS_VOLUME, is_disabled
-from meshq.kube.sidecar_config import INJECT_METADATA_KEY, INJECTED_ANNOTATION, SKIPPED_ANNOTATION, WARNINGS_ANNOTATION
+from meshq.kube.sidecar_config import (
+    INJECT_METADATA_KEY,
+    INJECTED_ANNOTATION,
+    SKIPPED_ANNOTATION,
+    WARNINGS_ANNOTATION,
+    get_mapping,
+)
 
 MIN_KUBERNETES_VERSION_FOR_NATIVE_SIDECARS = (1, 29)
 """The first Kubernetes version with native sidecar containers, which stop after the app."""
@@ -86,17 +91,23 @@ class ClusterFacts(NamedTuple):
 
 def select_server_pods(component_pods: list[KubeResource]) -> list[tuple[KubeResource, int]]:
     """Return the ready pods of the bundled servers, each with its TLS port."""
-    pods = [
-        pod for pod in component_pods if _get_component(pod) in SERVER_PORT_NAMES and _is_active(pod) and _is_ready(pod)
-    ]
-    return [(pod, port) for pod in pods if (port := _find_port(pod, SERVER_PORT_NAMES[_get_component(pod)]))]
+    server_pods = []
+    for pod in component_pods:
+        port_name = SERVER_PORT_NAMES.get(_get_component(pod))
+        if port_name is None or not _is_active(pod) or not _is_ready(pod):
+            continue
+        if port := _find_port(pod, port_name):
+            server_pods.append((pod, port))
+    return server_pods
 
 
 def select_sidecar_pods(injected_pods: list[KubeResource]) -> list[tuple[KubeResource, int]]:
     """Return the oldest running pod that uses each Secret of credentials, with its sidecar's admin port."""
     pods_by_secret: dict[tuple[str, str], tuple[KubeResource, int]] = {}
     for pod in sorted(filter(_is_active, injected_pods), key=lambda pod: pod["metadata"]["creationTimestamp"]):
-        if pod["status"].get("phase") == "Running" and (port := _find_port(pod, "meshq-admin")):
+        if pod["status"].get("phase") != "Running":
+            continue
+        if port := _find_port(pod, "meshq-admin"):
             volumes = {volume["name"]: volume for volume in pod["spec"].get("volumes", ())}
             secret_name = volumes.get(SETTINGS_VOLUME, {}).get("secret", {}).get("secretName", "")
             pods_by_secret.setdefault((pod["metadata"]["namespace"], secret_name), (pod, port))
@@ -105,13 +116,14 @@ def select_sidecar_pods(injected_pods: list[KubeResource]) -> list[tuple[KubeRes
 
 def get_excluded_namespaces(webhook: KubeResource | None) -> set[str]:
     """Return the namespaces that the webhook's `namespaceSelector` excludes regardless of their labels."""
-    selector = webhook["webhooks"][0].get("namespaceSelector") if webhook else None
-    return {
-        name
-        for rule in (selector or {}).get("matchExpressions", ())
-        if (rule["key"], rule["operator"]) == ("kubernetes.io/metadata.name", "NotIn")
-        for name in rule["values"]
-    }
+    if not webhook:
+        return set()
+    selector = webhook["webhooks"][0].get("namespaceSelector") or {}
+    namespaces: set[str] = set()
+    for rule in selector.get("matchExpressions", ()):
+        if rule["key"] == "kubernetes.io/metadata.name" and rule["operator"] == "NotIn":
+            namespaces.update(rule["values"])
+    return namespaces
 
 
 def check_version(version: KubeResource) -> Finding:
@@ -121,166 +133,165 @@ def check_version(version: KubeResource) -> Finding:
     if major_minor < MIN_KUBERNETES_VERSION_FOR_NATIVE_SIDECARS:
         hint += " and `webhook.classic: true`, or use `meshq inject --classic`; Jobs cannot be injected"
         return Finding(CheckStatus.WARNING, f"Kubernetes {text} does not support native sidecars", hint)
-    return finding_for_problem(
-        major_minor < MIN_KUBERNETES_VERSION_FOR_ADMISSION_POLICIES,
-        f"Kubernetes {text}",
-        Finding(CheckStatus.WARNING, f"Kubernetes {text} does not support admission policies", hint),
-    )
+    if major_minor < MIN_KUBERNETES_VERSION_FOR_ADMISSION_POLICIES:
+        return Finding(CheckStatus.WARNING, f"Kubernetes {text} does not support admission policies", hint)
+    return ok_finding(f"Kubernetes {text}")
 
 
 def check_rbac(is_allowed_by_resource: Mapping[str, bool]) -> Finding:
-    """Check that the user may install meshq. `is_allowed_by_resource` maps each resource to whether the user may create it."""
+    """Check that the user may install meshq, given whether they may create each kind of resource."""
     forbidden_resources = [resource for resource, is_allowed in is_allowed_by_resource.items() if not is_allowed]
-    hint = (
-        "ask an administrator to install meshq; "
-        f"verify with `kubectl auth can-i create {forbidden_resources[0] if forbidden_resources else ''}`"
-    )
-    return finding_for_problem(
-        forbidden_resources,
-        "you have permission to install meshq",
-        Finding(CheckStatus.FAILED, f"you lack permission to create {abbreviate_list(forbidden_resources)}", hint),
-    )
+    if not forbidden_resources:
+        return ok_finding("you have permission to install meshq")
+    hint = f"ask an administrator to install meshq; verify with `kubectl auth can-i create {forbidden_resources[0]}`"
+    return Finding(CheckStatus.FAILED, f"you lack permission to create {abbreviate_list(forbidden_resources)}", hint)
 
 
 def check_dns(dns_services: list[KubeResource]) -> Iterator[Finding]:
     """Check that cluster DNS runs in `kube-system`. `dns_services` lists the DNS Services found in that namespace."""
+    if dns_services:
+        yield ok_finding("the cluster's DNS is in kube-system")
+        return
     hint = (
         "select your DNS pods under `network` in the `meshq policy` file, "
         "or the generated NetworkPolicy will block DNS for your services"
     )
-    yield finding_for_problem(
-        not dns_services,
-        "the cluster's DNS is in kube-system",
-        Finding(CheckStatus.WARNING, "no DNS Service found in kube-system", hint),
-    )
+    yield Finding(CheckStatus.WARNING, "no DNS Service found in kube-system", hint)
 
 
 def check_nodes(nodes: list[KubeResource]) -> Iterator[Finding]:
     """Check that each pod of the bundled RabbitMQ can have its own node, as its anti-affinity requires."""
-    count = sum(
-        _is_ready(node)
-        and not node["spec"].get("unschedulable")
-        and all(taint["effect"] == "PreferNoSchedule" for taint in node["spec"].get("taints", ()))
-        for node in nodes
-    )
+    count = sum(_is_schedulable(node) for node in nodes)
     message = f"the cluster has {pluralize(count, 'schedulable node')}"
+    if count >= BROKER_REPLICAS:
+        yield ok_finding(message)
+        return
     hint = "add nodes, or install with `--profile dev`, which does not survive the loss of its node"
-    yield finding_for_problem(
-        count < BROKER_REPLICAS,
-        message,
-        Finding(CheckStatus.WARNING, f"{message}, but the bundled RabbitMQ needs {BROKER_REPLICAS}", hint),
-    )
+    yield Finding(CheckStatus.WARNING, f"{message}, but the bundled RabbitMQ needs {BROKER_REPLICAS}", hint)
+
+
+def _is_schedulable(node: KubeResource) -> bool:
+    if not _is_ready(node) or node["spec"].get("unschedulable"):
+        return False
+    return all(taint["effect"] == "PreferNoSchedule" for taint in node["spec"].get("taints", ()))
 
 
 def check_storage_classes(storage_classes: list[KubeResource]) -> Iterator[Finding]:
     default_names = [
-        each["metadata"]["name"]
-        for each in storage_classes
-        if each["metadata"].get("annotations", {}).get("storageclass.kubernetes.io/is-default-class") == "true"
+        storage_class["metadata"]["name"]
+        for storage_class in storage_classes
+        if _get_annotations(storage_class).get("storageclass.kubernetes.io/is-default-class") == "true"
     ]
+    if default_names:
+        yield ok_finding(f"the default StorageClass is {abbreviate_list(default_names)}")
+        return
     hint = (
         "the bundled RabbitMQ and Redis need volumes: mark a StorageClass as the default, or set "
         "`rabbitmq.storageClassName` and `redis.storageClassName`"
     )
-    yield finding_for_problem(
-        not default_names,
-        f"the default StorageClass is {abbreviate_list(default_names)}",
-        Finding(CheckStatus.WARNING, "the cluster has no default StorageClass", hint),
-    )
+    yield Finding(CheckStatus.WARNING, "the cluster has no default StorageClass", hint)
 
 
 def check_api_service(api_service: KubeResource | None, now: datetime) -> Iterator[Finding]:
     """Check that the External Metrics API is available, if its APIService points to meshq."""
-    service = (api_service or {}).get("spec", {}).get("service") or {}
-    if api_service is None or service.get("name") != "meshq-signals":
+    if api_service is None:
+        return
+    service = api_service.get("spec", {}).get("service") or {}
+    if service.get("name") != "meshq-signals":
         return
     available = _get_condition(api_service, "Available")
+    if available.get("status") == "True":
+        yield ok_finding("meshq serves the External Metrics API")
+        return
     hint = (
         f"{available.get('message', 'it has no status')}. This stops HPAs and blocks the deletion of every namespace: "
         f"repair Deployment {service['namespace']}/meshq-signals, or run "
         f"`kubectl delete apiservice {api_service['metadata']['name']}`"
     )
     status = CheckStatus.FAILED if available.get("reason") == "ServiceNotFound" else _get_severity(available, now)
-    yield finding_for_problem(
-        available.get("status") != "True",
-        "meshq serves the External Metrics API",
-        Finding(status, "the External Metrics APIService points to meshq, but is unavailable", hint),
-    )
+    yield Finding(status, "the External Metrics APIService points to meshq, but is unavailable", hint)
 
 
 def check_cluster(facts: ClusterFacts, now: datetime) -> Iterator[Finding]:
+    component_pods = [pod for pod in facts.component_pods if _is_active(pod)]
+    injected_pods = [pod for pod in facts.injected_pods if _is_active(pod)]
+    uninjected_pods = [pod for pod in facts.uninjected_pods if _is_active(pod)]
     yield check_version(facts.version)
     yield from _check_webhook(facts, now)
-    yield from _check_components(list(filter(_is_active, facts.component_pods)), now)
+    yield from _check_components(component_pods, now)
     yield from _check_server_certificates(facts.certificate_expiries, now)
     yield from check_api_service(facts.api_service, now)
-    injected_pods = list(filter(_is_active, facts.injected_pods))
     yield from _check_injected_pods(injected_pods, now)
     yield from _check_credentials(facts.sidecar_checks)
-    yield from _report_webhook_warnings([*injected_pods, *filter(_is_active, facts.uninjected_pods)])
+    yield from _report_webhook_warnings(injected_pods + uninjected_pods)
     yield from _check_mesh_services(facts.mesh_services, now)
-    pods_without_sidecar = [
-        pod
-        for pod in facts.uninjected_pods
-        if _is_active(pod) and not (is_disabled(dict(pod)) or _uses_host_network(pod) or _was_skipped(pod))
-    ]
-    if facts.injection_namespaces or pods_without_sidecar:
-        hint = (
-            "the webhook injects only new pods: "
-            f"kubectl -n {_get_first_namespace(pods_without_sidecar)} rollout restart deployment"
-        )
-        yield finding_for_problem(
-            pods_without_sidecar,
-            "every pod that should have a sidecar has one",
-            Finding(
-                CheckStatus.FAILED,
-                f"{len(pods_without_sidecar)} pods are missing their sidecar: {_format_names(pods_without_sidecar)}",
-                hint,
-            ),
-        )
+    yield from _check_missing_sidecars(uninjected_pods, facts.injection_namespaces)
+
+
+def _check_missing_sidecars(uninjected_pods: list[KubeResource], injection_namespaces: list[str]) -> Iterator[Finding]:
+    pods = [pod for pod in uninjected_pods if not _is_exempt_from_injection(pod)]
+    if pods:
+        namespace = pods[0]["metadata"]["namespace"]
+        hint = f"the webhook injects only new pods: kubectl -n {namespace} rollout restart deployment"
+        yield Finding(CheckStatus.FAILED, f"{len(pods)} pods are missing their sidecar: {_format_names(pods)}", hint)
+    elif injection_namespaces:
+        yield ok_finding("every pod that should have a sidecar has one")
 
 
 def _check_components(pods: list[KubeResource], now: datetime) -> Iterator[Finding]:
     """Check that meshq's own pods are ready, and that the loss of one node would not stop a component."""
     if not pods:
         return
+    yield _check_component_readiness(pods, now)
+
     pods_by_component: dict[str, list[KubeResource]] = defaultdict(list)
     for pod in pods:
         pods_by_component[_get_component(pod)].append(pod)
-    unready_pods = [pod for pod in pods if not _is_ready(pod)]
-    is_rollout = all(_is_new(pod, now) for pod in unready_pods) and all(
-        any(map(_is_ready, replicas)) for replicas in pods_by_component.values()
-    )
-    yield finding_for_problem(
-        unready_pods,
-        "all meshq components are ready",
-        Finding(
-            CheckStatus.WARNING if is_rollout else CheckStatus.FAILED,
-            f"{_format_names(unready_pods)} {'is' if len(unready_pods) == 1 else 'are'} not ready",
-            f"{_format_kubectl_command(unready_pods, 'describe pod')} shows the cause",
-        ),
-    )
     # The bundled Redis always has one pod, and most traffic continues without it.
-    if single := [name for name, replicas in pods_by_component.items() if len(replicas) == 1 and name != REDIS_NAME]:
+    unreplicated = [name for name, replicas in pods_by_component.items() if len(replicas) == 1 and name != REDIS_NAME]
+    if unreplicated:
+        message = f"the installation is not replicated: one pod of {abbreviate_list(unreplicated)}"
         hint = "one lost pod or node interrupts the mesh. For production, install the default profile on three nodes"
-        yield Finding(
-            CheckStatus.WARNING, f"the installation is not replicated: one pod of {abbreviate_list(single)}", hint
-        )
-    findings = []
+        yield Finding(CheckStatus.WARNING, message, hint)
+
+    findings: list[Finding] = []
     for component, replicas in pods_by_component.items():
-        scheduled_pods = [pod for pod in replicas if pod["spec"].get("nodeName")]
-        for node, count in Counter(pod["spec"]["nodeName"] for pod in scheduled_pods).items():
-            # Two brokers on one node can be the majority of a quorum queue's members.
-            if count > 1 and (component == BROKER_NAME or count == len(scheduled_pods)):
-                pods_on_node = [pod for pod in scheduled_pods if pod["spec"]["nodeName"] == node]
-                hint = (
-                    f"the loss of that node would interrupt {component}. When another node has room, move a pod: "
-                    f"{_format_kubectl_command(pods_on_node[-1:], 'delete pod')}"
-                )
-                message = f"{count} of {len(scheduled_pods)} {component} pods are on node {node}"
-                findings.append(Finding(CheckStatus.WARNING, message, hint))
-    if len(pods) > len(pods_by_component):
-        yield from findings or [ok_finding("replicas are spread over nodes")]
+        findings += _report_shared_nodes(component, replicas)
+    if findings:
+        yield from findings
+    elif any(len(replicas) > 1 for replicas in pods_by_component.values()):
+        yield ok_finding("replicas are spread over nodes")
+
+
+def _check_component_readiness(pods: list[KubeResource], now: datetime) -> Finding:
+    unready_pods = [pod for pod in pods if not _is_ready(pod)]
+    if not unready_pods:
+        return ok_finding("all meshq components are ready")
+    available_components = {_get_component(pod) for pod in pods if _is_ready(pod)}
+    is_rollout = all(_is_new(pod, now) and _get_component(pod) in available_components for pod in unready_pods)
+    status = CheckStatus.WARNING if is_rollout else CheckStatus.FAILED
+    verb = "is" if len(unready_pods) == 1 else "are"
+    hint = f"{_format_kubectl_command('describe pod', unready_pods[0])} shows the cause"
+    return Finding(status, f"{_format_names(unready_pods)} {verb} not ready", hint)
+
+
+def _report_shared_nodes(component: str, replicas: list[KubeResource]) -> Iterator[Finding]:
+    """Yield a warning for each node whose loss would interrupt a replicated component."""
+    scheduled_pods = [pod for pod in replicas if pod["spec"].get("nodeName")]
+    pods_by_node: dict[str, list[KubeResource]] = defaultdict(list)
+    for pod in scheduled_pods:
+        pods_by_node[pod["spec"]["nodeName"]].append(pod)
+    # Two brokers on one node can be the majority of a quorum queue's members. Other components need only one pod.
+    if component != BROKER_NAME and len(pods_by_node) > 1:
+        return
+    for node, pods in pods_by_node.items():
+        if len(pods) > 1:
+            message = f"{len(pods)} of {len(scheduled_pods)} {component} pods are on node {node}"
+            hint = (
+                f"the loss of that node would interrupt {component}. When another node has room, move a pod: "
+                f"{_format_kubectl_command('delete pod', pods[-1])}"
+            )
+            yield Finding(CheckStatus.WARNING, message, hint)
 
 
 def _check_webhook(facts: ClusterFacts, now: datetime) -> Iterator[Finding]:
@@ -294,18 +305,14 @@ def _check_webhook(facts: ClusterFacts, now: datetime) -> Iterator[Finding]:
             )
         return
     service = facts.webhook["webhooks"][0]["clientConfig"].get("service") or {}
-    logs_command = (
-        f"kubectl -n {service.get('namespace', 'meshq')} logs deployment/{service.get('name', 'meshq-webhook')}"
-    )
-    yield finding_for_problem(
-        not facts.dry_run.sidecar_version,
-        f"the webhook injects sidecar version {facts.dry_run.sidecar_version}",
-        Finding(
-            CheckStatus.FAILED,
-            "the webhook does not inject sidecars",
-            f"{facts.dry_run.error or 'it does not respond'}: {logs_command}",
-        ),
-    )
+    namespace = service.get("namespace", "meshq")
+    name = service.get("name", "meshq-webhook")
+    logs_command = f"kubectl -n {namespace} logs deployment/{name}"
+    if facts.dry_run.sidecar_version:
+        yield ok_finding(f"the webhook injects sidecar version {facts.dry_run.sidecar_version}")
+    else:
+        cause = facts.dry_run.error or "it does not respond"
+        yield Finding(CheckStatus.FAILED, "the webhook does not inject sidecars", f"{cause}: {logs_command}")
     if facts.ca_expires_at is not None:
         subject = "the webhook's certificates"
         hint = f"automatic renewal is overdue: {logs_command}"
@@ -313,10 +320,6 @@ def _check_webhook(facts: ClusterFacts, now: datetime) -> Iterator[Finding]:
 
 
 def _check_injected_pods(pods: list[KubeResource], now: datetime) -> Iterator[Finding]:
-    pod_counts_by_version = Counter(
-        str((pod["metadata"].get("annotations") or {}).get(INJECTED_ANNOTATION, "unknown")) for pod in pods
-    )
-    version_summary = ", ".join(f"{number} of {version}" for version, number in sorted(pod_counts_by_version.items()))
     if not pods:
         yield Finding(
             CheckStatus.WARNING,
@@ -324,32 +327,29 @@ def _check_injected_pods(pods: list[KubeResource], now: datetime) -> Iterator[Fi
             f"run `kubectl label namespace NAME {INJECT_METADATA_KEY}=enabled`, and then deploy or restart your app",
         )
         return
-    yield finding_for_problem(
-        len(pod_counts_by_version) > 1,
-        f"all sidecars have the same version: {version_summary}",
-        Finding(
-            CheckStatus.WARNING,
-            f"sidecar versions differ: {version_summary}",
-            "finish the upgrade: docs/how-to/upgrade.md",
-        ),
-    )
-    crash_loops = [
-        (pod, name)
-        for pod in pods
-        for name, state in _iter_waiting_states(pod)
-        if state.get("reason") == CRASH_LOOP_REASON
-    ]
-    crashing_pods = [pod for pod, _ in crash_loops]
-    hint = f"{_format_kubectl_command(crashing_pods, 'logs')} -c {crash_loops[0][1] if crash_loops else ''} --previous"
-    yield finding_for_problem(
-        crash_loops,
-        "no container is in a crash loop",
-        Finding(CheckStatus.FAILED, f"containers are in a crash loop: {_format_names(crashing_pods)}", hint),
-    )
+    yield _check_sidecar_versions(pods)
+
+    crashing_pods = [pod for pod in pods if _find_crashing_container(pod)]
+    if crashing_pods:
+        first_pod = crashing_pods[0]
+        hint = f"{_format_kubectl_command('logs', first_pod)} -c {_find_crashing_container(first_pod)} --previous"
+        yield Finding(CheckStatus.FAILED, f"containers are in a crash loop: {_format_names(crashing_pods)}", hint)
+    else:
+        yield ok_finding("no container is in a crash loop")
+
     stuck_pods = [pod for pod in pods if pod not in crashing_pods and _is_stuck_pending(pod, now)]
     if stuck_pods:
-        hint = f"{_format_kubectl_command(stuck_pods, 'describe pod')} shows the cause"
+        hint = f"{_format_kubectl_command('describe pod', stuck_pods[0])} shows the cause"
         yield Finding(CheckStatus.FAILED, f"pods are stuck in Pending: {_format_names(stuck_pods)}", hint)
+
+
+def _check_sidecar_versions(pods: list[KubeResource]) -> Finding:
+    pod_counts = Counter(str(_get_annotations(pod).get(INJECTED_ANNOTATION, "unknown")) for pod in pods)
+    summary = ", ".join(f"{count} of {version}" for version, count in sorted(pod_counts.items()))
+    if len(pod_counts) == 1:
+        return ok_finding(f"all sidecars have the same version: {summary}")
+    hint = "finish the upgrade: docs/how-to/upgrade.md"
+    return Finding(CheckStatus.WARNING, f"sidecar versions differ: {summary}", hint)
 
 
 def _check_server_certificates(queries: list[PodQuery], now: datetime) -> Iterator[Finding]:
@@ -364,24 +364,23 @@ def _check_server_certificates(queries: list[PodQuery], now: datetime) -> Iterat
 def _check_credentials(queries: list[PodQuery]) -> Iterator[Finding]:
     """Check that sidecars are logged in to both servers. A pod stays ready without that, so its status does not show it."""
     yield from _report_failed_queries("the credentials", queries)
-    failures = [
-        (query.pod, errors[0])
-        for query in queries
-        if query.result
-        and (
-            errors := [
-                error for name in ("settings", "broker", "registry") if (error := query.result.get(name, "ok")) != "ok"
-            ]
-        )
-    ]
+    failures = [query for query in queries if _find_login_error(query) is not None]
     if failures:
-        pods = [pod for pod, _ in failures]
-        hint = f"{failures[0][1]}. See `{_format_kubectl_command(pods, 'describe pod')}` and its sidecar's log"
-        yield Finding(
-            CheckStatus.FAILED, f"pods have no working credentials or connection: {_format_names(pods)}", hint
-        )
+        message = f"pods have no working credentials or connection: {_format_names(query.pod for query in failures)}"
+        command = _format_kubectl_command("describe pod", failures[0].pod)
+        hint = f"{_find_login_error(failures[0])}. See `{command}` and its sidecar's log"
+        yield Finding(CheckStatus.FAILED, message, hint)
     elif any(query.result for query in queries):
         yield ok_finding("the services' credentials work")
+
+
+def _find_login_error(query: PodQuery) -> str | None:
+    """Return the first failure among the `/readyz` checks that depend on the sidecar's credentials."""
+    checks = query.result or {}
+    for name in ("settings", "broker", "registry"):
+        if checks.get(name, "ok") != "ok":
+            return str(checks[name])
+    return None
 
 
 def _report_failed_queries(subject: str, queries: list[PodQuery]) -> Iterator[Finding]:
@@ -394,7 +393,7 @@ def _report_webhook_warnings(pods: list[KubeResource]) -> Iterator[Finding]:
     """Yield one finding for each distinct warning that the webhook has recorded on the pods."""
     pods_by_warning: dict[tuple[str, str], list[KubeResource]] = defaultdict(list)
     for pod in pods:
-        annotations = pod["metadata"].get("annotations") or {}
+        annotations = _get_annotations(pod)
         for warning in annotations.get(WARNINGS_ANNOTATION, "").splitlines():
             pods_by_warning["the webhook has a warning for", warning].append(pod)
         if reason := annotations.get(SKIPPED_ANNOTATION):
@@ -412,10 +411,11 @@ def _check_mesh_services(mesh_services: list[KubeResource] | None, now: datetime
     for mesh_service in mesh_services:
         metadata = mesh_service["metadata"]
         ready = _get_condition(mesh_service, "Ready")
+        accepted = _get_condition(mesh_service, "Accepted")
         if not ready or ready.get("observedGeneration") != metadata["generation"]:
             status = CheckStatus.WARNING
             hint = "its status is out of date: see the logs of Deployment meshq-controller"
-        elif (accepted := _get_condition(mesh_service, "Accepted")).get("status") == "False":
+        elif accepted.get("status") == "False":
             status = CheckStatus.FAILED
             hint = accepted.get("message", "")
         elif ready["status"] != "True":
@@ -424,8 +424,14 @@ def _check_mesh_services(mesh_services: list[KubeResource] | None, now: datetime
         else:
             continue
         findings.append(Finding(status, f"MeshService {_format_names([mesh_service])} is not ready", hint))
-    if mesh_services:
-        yield from findings or [ok_finding("every MeshService is ready")]
+    if findings:
+        yield from findings
+    elif mesh_services:
+        yield ok_finding("every MeshService is ready")
+
+
+def _get_annotations(resource: KubeResource) -> Mapping[str, str]:
+    return resource["metadata"].get("annotations") or {}
 
 
 def _get_condition(resource: KubeResource, condition_type: str) -> KubeResource:
@@ -444,11 +450,15 @@ def _get_severity(condition: KubeResource, now: datetime) -> CheckStatus:
 # --- Pod helpers ------------------------------------------------------------------------------------------------------
 
 
-def _iter_waiting_states(pod: KubeResource) -> Iterator[tuple[str, KubeResource]]:
-    """Yield each container's name and its `waiting` state, which is empty if it is not waiting."""
+def _find_crashing_container(pod: KubeResource) -> str | None:
+    """Return the name of the pod's first container that is in a crash loop."""
     status = pod.get("status") or {}
-    for container in (*(status.get("initContainerStatuses") or ()), *(status.get("containerStatuses") or ())):
-        yield container["name"], (container.get("state") or {}).get("waiting") or {}
+    for field in ("initContainerStatuses", "containerStatuses"):
+        for container in status.get(field) or ():
+            waiting = get_mapping(container, "state", "waiting")
+            if waiting.get("reason") == CRASH_LOOP_REASON:
+                return str(container["name"])
+    return None
 
 
 def _get_component(pod: KubeResource) -> str:
@@ -479,24 +489,16 @@ def _is_stuck_pending(pod: KubeResource, now: datetime) -> bool:
     return pod.get("status", {}).get("phase") == "Pending" and not _is_new(pod, now)
 
 
-def _was_skipped(pod: KubeResource) -> bool:
-    """Return whether the webhook saw the pod and decided against a sidecar."""
-    return SKIPPED_ANNOTATION in (pod["metadata"].get("annotations") or {})
-
-
-def _uses_host_network(pod: KubeResource) -> bool:
-    """Return whether the pod uses the host network, in which case it cannot have a sidecar."""
-    return bool(pod["spec"].get("hostNetwork"))
+def _is_exempt_from_injection(pod: KubeResource) -> bool:
+    was_skipped_by_webhook = SKIPPED_ANNOTATION in _get_annotations(pod)
+    uses_host_network = bool(pod["spec"].get("hostNetwork"))
+    return is_disabled(dict(pod)) or was_skipped_by_webhook or uses_host_network
 
 
 def _format_names(resources: Iterable[KubeResource]) -> str:
-    return abbreviate_list(f"{each['metadata']['namespace']}/{each['metadata']['name']}" for each in resources)
+    return abbreviate_list(f"{item['metadata']['namespace']}/{item['metadata']['name']}" for item in resources)
 
 
-def _get_first_namespace(pods: list[KubeResource]) -> str:
-    return str(pods[0]["metadata"]["namespace"]) if pods else ""
-
-
-def _format_kubectl_command(pods: list[KubeResource], subcommand: str) -> str:
-    """Return a kubectl command for the first pod, or an empty string if there are no pods."""
-    return f"kubectl -n {_get_first_namespace(pods)} {subcommand} {pods[0]['metadata']['name']}" if pods else ""
+def _format_kubectl_command(subcommand: str, pod: KubeResource) -> str:
+    metadata = pod["metadata"]
+    return f"kubectl -n {metadata['namespace']} {subcommand} {metadata['name']}"

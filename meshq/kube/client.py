@@ -51,9 +51,9 @@ def load_service_account(environment: Mapping[str, str], folder: Path = SERVICE_
         raise KubernetesApiError(
             f"this process does not run in a Kubernetes pod: {HOST_ENV_VAR} and {PORT_ENV_VAR} are not set"
         )
-    account = ServiceAccount(
-        f"https://{f'[{host}]' if ':' in host else host}:{port}", folder / "token", folder / "ca.crt"
-    )
+    if ":" in host:  # an IPv6 address
+        host = f"[{host}]"
+    account = ServiceAccount(url=f"https://{host}:{port}", token_path=folder / "token", ca_path=folder / "ca.crt")
     for file in (account.token_path, account.ca_path):
         if not file.is_file():
             raise KubernetesApiError(
@@ -71,7 +71,8 @@ _SECRET_PATH = "/api/v1/namespaces/{}/secrets/{}"
 JSON_MEDIA_TYPE = "application/json"
 MERGE_PATCH_MEDIA_TYPE = "application/merge-patch+json"
 APPLY_PATCH_MEDIA_TYPE = "application/apply-patch+yaml"
-_METADATA_MEDIA_TYPE = "application/json;as=PartialObjectMetadata{};g=meta.k8s.io;v=v1"
+_METADATA_MEDIA_TYPE = "application/json;as=PartialObjectMetadata;g=meta.k8s.io;v=v1"
+_METADATA_LIST_MEDIA_TYPE = "application/json;as=PartialObjectMetadataList;g=meta.k8s.io;v=v1"
 LIST_PAGE_SIZE = 500
 """The number of objects per list request, as in kubectl."""
 MAX_PAGE_BYTES = 2 * 2**20
@@ -108,11 +109,8 @@ class KubernetesClient:
 
     def __init__(self, account: ServiceAccount, *, metadata_only: bool = False) -> None:
         self._account = account
-        self._list_type, self._watch_type = (
-            (_METADATA_MEDIA_TYPE.format("List"), _METADATA_MEDIA_TYPE.format(""))
-            if metadata_only
-            else (JSON_MEDIA_TYPE, JSON_MEDIA_TYPE)
-        )
+        self._list_type = _METADATA_LIST_MEDIA_TYPE if metadata_only else JSON_MEDIA_TYPE
+        self._watch_type = _METADATA_MEDIA_TYPE if metadata_only else JSON_MEDIA_TYPE
         with self._translate_errors("the service account"):
             tls = ssl.create_default_context(cafile=account.ca_path)
         # The CA certificates of many clusters lack extensions that Python 3.13 and later require. The chain and the
@@ -134,9 +132,8 @@ class KubernetesClient:
         with self._translate_errors(target.description):
             resource = await self._request("GET", _get_scale_path(target))
             replicas = int(resource.get("spec", {}).get("replicas", 0))  # the response omits a count of 0
-            return DeploymentScale(
-                replicas, resource.get("status", {}).get("selector", ""), resource["metadata"]["resourceVersion"]
-            )
+            selector = resource.get("status", {}).get("selector", "")
+            return DeploymentScale(replicas, selector, resource["metadata"]["resourceVersion"])
 
     async def set_replicas(self, target: ScaleTarget, replicas: int, resource_version: str) -> None:
         """Set a workload's replica count. This fails if the workload was modified since `resource_version`."""
@@ -146,11 +143,14 @@ class KubernetesClient:
 
     async def list_pods(self, namespace: str, selector: str) -> Sequence[Pod]:
         """Return the pods that match the label selector, except for those that have succeeded or failed."""
-        pods, _ = await self.list_objects(
-            f"/api/v1/namespaces/{namespace}/pods?labelSelector={quote(selector)}",
-            lambda item: None if item["status"].get("phase") in ("Succeeded", "Failed") else _parse_pod(item),
-        )
-        return list(filter(None, pods))
+
+        def select(item: Any) -> Pod | None:
+            has_finished = item["status"].get("phase") in ("Succeeded", "Failed")
+            return None if has_finished else _parse_pod(item)
+
+        path = f"/api/v1/namespaces/{namespace}/pods?labelSelector={quote(selector)}"
+        pods, _ = await self.list_objects(path, select)
+        return [pod for pod in pods if pod is not None]
 
     async def set_deletion_cost(self, namespace: str, pod: str, cost: int) -> None:
         patch = {"metadata": {"annotations": {DELETION_COST_ANNOTATION: str(cost)}}}
@@ -165,7 +165,7 @@ class KubernetesClient:
 
         def select_name(item: Any) -> str:
             reference = item["spec"]["scaleTargetRef"]
-            is_match = (reference.get("kind", "Deployment"), reference.get("name")) == (target.kind, target.name)
+            is_match = reference.get("kind", "Deployment") == target.kind and reference.get("name") == target.name
             return item["metadata"]["name"] if is_match else ""
 
         autoscalers: list[str] = []
@@ -182,7 +182,7 @@ class KubernetesClient:
             return Secret(values, resource["metadata"]["resourceVersion"])
 
     async def set_secret(self, namespace: str, name: str, secret: Secret) -> None:
-        """Update a Secret's data. This fails if the Secret was modified since `new.version`."""
+        """Update a Secret's data. This fails if the Secret was modified since `secret.resource_version`."""
         data = {key: b64encode(value).decode() for key, value in secret.values.items()}
         patch = {"metadata": {"resourceVersion": secret.resource_version}, "data": data}
         with self._translate_errors(f"Secret {namespace}/{name}"):
@@ -193,13 +193,14 @@ class KubernetesClient:
         path = f"/apis/admissionregistration.k8s.io/v1/mutatingwebhookconfigurations/{name}"
         bundle = b64encode(ca_pem).decode()
         with self._translate_errors(f"MutatingWebhookConfiguration {name}"):
-            webhooks = (await self._request("GET", path)).get("webhooks", ())
-            outdated_webhooks = [item["name"] for item in webhooks if item["clientConfig"].get("caBundle") != bundle]
-            if outdated_webhooks:
-                patch = {
-                    "webhooks": [{"name": item, "clientConfig": {"caBundle": bundle}} for item in outdated_webhooks]
-                }
-                await self._request("PATCH", path, patch, STRATEGIC_MERGE_PATCH_MEDIA_TYPE)
+            configuration = await self._request("GET", path)
+            updates = [
+                {"name": webhook["name"], "clientConfig": {"caBundle": bundle}}
+                for webhook in configuration.get("webhooks", ())
+                if webhook["clientConfig"].get("caBundle") != bundle
+            ]
+            if updates:
+                await self._request("PATCH", path, {"webhooks": updates}, STRATEGIC_MERGE_PATCH_MEDIA_TYPE)
 
     async def send(self, method: str, path: str, body: object = None, ignored_statuses: Container[int] = ()) -> Any:
         """Send a request and return the JSON response, or None for an ignored status. PATCH is a merge patch."""
@@ -211,6 +212,11 @@ class KubernetesClient:
     # The following methods implement meshq.gateway.kube.controller.KubernetesApi.
 
     async def list_objects(self, path: str, select: Callable[[Any], Any] = dict) -> tuple[Sequence[Any], str]:
+        """Return `select(obj)` for each object at `path`, and the list's resource version, which is "" after a 404.
+
+        The page size adapts to the size of the objects: it shrinks sharply after a page above `MAX_PAGE_BYTES`, and
+        doubles after a page well below it.
+        """
         with self._translate_errors(path, ignored_statuses={404}):
             url = httpx2.URL(path)
             max_count = int(url.params.get("limit", sys.maxsize))
@@ -254,17 +260,13 @@ class KubernetesClient:
             async with self._client.stream("GET", url, headers={"Accept": self._watch_type}) as response:
                 await _raise_for_status(response)
                 with suppress(httpx2.ReadTimeout):  # the caller lists everything again when the watch ends
-                    partial_line = b""
-                    # Not `aiter_lines`, which also splits at U+0085 inside a JSON string.
-                    async for chunk in response.aiter_bytes():
-                        *lines, partial_line = (partial_line + chunk).split(b"\n")
-                        for event in map(parse_json, lines):
-                            if event["type"] == "ERROR":  # for instance 410 Gone: the version is too old
-                                raise KubernetesApiError(
-                                    f"the Kubernetes API ended the watch: {event['object']['message']}"
-                                )
-                            if event["type"] != "BOOKMARK":
-                                yield event["type"], _strip_unused_fields(event["object"])
+                    async for line in _iter_lines(response):
+                        event = parse_json(line)
+                        if event["type"] == "ERROR":  # for instance 410 Gone: the version is too old
+                            message = event["object"]["message"]
+                            raise KubernetesApiError(f"the Kubernetes API ended the watch: {message}")
+                        if event["type"] != "BOOKMARK":
+                            yield event["type"], _strip_unused_fields(event["object"])
 
     async def apply(self, path: str, manifest: Mapping[str, Any]) -> None:
         with self._translate_errors(path):
@@ -284,10 +286,12 @@ class KubernetesClient:
     async def create_warning_event(self, obj: Mapping[str, Any], message: str) -> None:
         metadata = obj["metadata"]
         now = datetime.now(UTC).strftime("%Y-%m-%dT%H:%M:%SZ")
+        # The same warning gets the same name, so a repetition is ignored as a conflict. A name has 253 characters at most.
         digest = sha256(f"{metadata['uid']} {message}".encode()).hexdigest()[:16]
+        name_prefix = metadata["name"][:200].rstrip("-.")
         object_ref = {key: metadata[key] for key in ("namespace", "name", "uid")}
         event = {
-            "metadata": {"namespace": metadata["namespace"], "name": f"{metadata['name'][:200].rstrip('-.')}.{digest}"},
+            "metadata": {"namespace": metadata["namespace"], "name": f"{name_prefix}.{digest}"},
             "involvedObject": {"apiVersion": obj["apiVersion"], "kind": obj["kind"], **object_ref},
             "type": "Warning",
             "reason": "NotApplied",
@@ -342,10 +346,20 @@ async def _raise_for_status(response: httpx2.Response) -> None:
         response.raise_for_status()
 
 
+async def _iter_lines(response: httpx2.Response) -> AsyncIterator[bytes]:
+    """Yield the lines of a response. `aiter_lines` would also split at U+0085 inside a JSON string."""
+    partial_line = b""
+    async for chunk in response.aiter_bytes():
+        *lines, partial_line = (partial_line + chunk).split(b"\n")
+        for line in lines:
+            yield line
+
+
 def _parse_page(text: bytes, select: Callable[[Any], Any]) -> tuple[list[Any], Any]:
     """Return the selected parts of a page's objects, and the list's metadata. The rest is freed on return."""
     page = parse_json(text)
-    return [select(_strip_unused_fields(item)) for item in page["items"] or ()], page["metadata"]
+    objects = [select(_strip_unused_fields(item)) for item in page["items"] or ()]
+    return objects, page["metadata"]
 
 
 def _strip_unused_fields(resource: Any) -> Any:
@@ -354,11 +368,9 @@ def _strip_unused_fields(resource: Any) -> Any:
     Items in list responses lack the first two fields anyway, and `managedFields` often makes up most of an object's
     size.
     """
-    metadata = {key: value for key, value in resource["metadata"].items() if key != "managedFields"}
-    return {
-        **{key: value for key, value in resource.items() if key not in ("apiVersion", "kind")},
-        "metadata": metadata,
-    }
+    stripped = {key: value for key, value in resource.items() if key not in ("apiVersion", "kind")}
+    stripped["metadata"] = {key: value for key, value in resource["metadata"].items() if key != "managedFields"}
+    return stripped
 
 
 def _get_scale_path(target: ScaleTarget) -> str:

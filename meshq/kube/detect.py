@@ -30,9 +30,11 @@ MAX_BUILD_CHARS = 120
 """A version has at most 128 characters. A longer tag loses its start, because it usually ends with the commit."""
 
 _VERSION = re.compile(r"v?(\d+)(?:\.(\d+))?(?:\.(\d+))?(-[^+]*)?(\+.*)?", re.ASCII)
+"""Captures the major, minor and patch numbers, the `-suffix` and the `+build` of a version that may be abbreviated."""
 _BUILD_LABEL = re.compile(r"[0-9]{3,40}|[0-9a-f]{7,40}", re.ASCII)
 """A build number or a commit. As a major version, each would get its own queues, and strand those of the previous one."""
 _IMAGE_TAG = re.compile(r"[^@]*:v?(\d+\.\d+\.\d+(?:[+-][^/@]*)?)(?:@.*)?", re.ASCII)
+"""Captures an image's tag, if it is a full version."""
 _IMAGE_BUILD = re.compile(r"[^@]*?(?::latest|:([\w.-]+))?(?:@\w+:([0-9a-f]{12})[0-9a-f]*)?", re.ASCII)
 """Captures the parts of an image reference that identify a build: a tag other than `latest`, and a short digest."""
 _PRE_RELEASE = re.compile(
@@ -88,8 +90,7 @@ class SelectingService(NamedTuple):
     name: str
     is_headless: bool
     ports: list[Port]
-    is_flaggers: bool
-    """Whether a Flagger Canary owns the Service."""
+    is_owned_by_flagger: bool
 
 
 class DetectedApp(NamedTuple):
@@ -117,41 +118,66 @@ def detect_app(template: Mapping[str, Any], workload: Workload, context: Detecti
     containers = template["spec"]["containers"][:MAX_EXAMINED_ITEMS]
     # A chart's Jobs often carry the labels of its Deployment, but they do not serve its calls.
     services = [] if workload.kind in JOB_KINDS else _find_selecting_services(labels, containers, context.services)
-    target_ports = [port for service in services for port in service.ports]
-    targeted_numbers = {port.number for port in target_ports}
-    ports = target_ports + [port for port in list_container_ports(containers) if port.number not in targeted_numbers]
-    candidates = _select_main_services(services)
-    name, warning = _choose_name(_detect_name_from_labels(labels, workload.name), workload.name, candidates)
+    main_services = _select_main_services(services)
+
     if flagger_name := _find_flagger_name(services):
         name = DetectedValue(flagger_name, "Flagger's Service")
         warning = ""
-    named_ports = [port for service in candidates if service.name == name.value for port in service.ports]
-    # Health servers and telemetry agents use gRPC too, so such a port needs a Service or, without any, the first container.
-    public_numbers = targeted_numbers if services else {port.number for port in list_container_ports(containers[:1])}
+    else:
+        label_name = _detect_name_from_labels(labels, workload.name)
+        name, warning = _choose_name(label_name, workload.name, main_services)
+
+    main_ports = [port for service in main_services if service.name == name.value for port in service.ports]
+    target_ports = [port for service in services for port in service.ports]
+    targeted_numbers = {port.number for port in target_ports}
+    ports = target_ports + [port for port in list_container_ports(containers) if port.number not in targeted_numbers]
+
+    # Health servers and telemetry agents use gRPC too. A gRPC port therefore counts only if a Service forwards to it
+    # or, without any Service, if the first container declares it.
+    if services:
+        public_numbers = targeted_numbers
+    else:
+        public_numbers = {port.number for port in list_container_ports(containers[:1])}
     public_ports = [port for port in ports if port.protocol != GRPC or port.number in public_numbers]
-    app_ports = select_app_ports(named_ports) or select_app_ports(target_ports) or select_app_ports(public_ports)
-    grpc_ports = select_grpc_ports(named_ports) or select_grpc_ports(public_ports)
-    if previous := context.previous:
-        if previous.service != name.value:
-            if candidates and not warning:
-                warning = (
-                    f"Service {name.value} selects the pod, but the workload's other pods are service "
-                    f"{previous.service}: restart the workload to rename them all, or keep the name"
-                )
-            name = DetectedValue(previous.service, "previous injection")
-        if previous.port and not ports:
-            app_ports = [Port(previous.port, name="", protocol="", is_internal=False)]
-        app_ports = [port for port in ports if port.number == previous.port and not candidates][:1] or app_ports
-        if previous.grpc_port and not (candidates or grpc_ports):
-            grpc_ports = [Port(previous.grpc_port, name="", protocol=GRPC, is_internal=False)]
-    return DetectedApp(
+
+    app = DetectedApp(
         service=name,
         service_warning=warning,
-        app_ports=app_ports,
-        grpc_ports=grpc_ports,
+        app_ports=select_app_ports(main_ports) or select_app_ports(target_ports) or select_app_ports(public_ports),
+        grpc_ports=select_grpc_ports(main_ports) or select_grpc_ports(public_ports),
         ports=list(dict.fromkeys(ports)),
-        has_service=bool(candidates),
+        has_service=bool(main_services),
     )
+    if context.previous is not None:
+        app = _keep_previous_name(app, context.previous)
+        app = _keep_previous_ports(app, context.previous)
+    return app
+
+
+def _keep_previous_name(app: DetectedApp, previous: PreviousInjection) -> DetectedApp:
+    if previous.service == app.service.value:
+        return app
+    warning = app.service_warning
+    if app.has_service and not warning:
+        warning = (
+            f"Service {app.service.value} selects the pod, but the workload's other pods are service "
+            f"{previous.service}: restart the workload to rename them all, or keep the name"
+        )
+    return app._replace(service=DetectedValue(previous.service, "previous injection"), service_warning=warning)
+
+
+def _keep_previous_ports(app: DetectedApp, previous: PreviousInjection) -> DetectedApp:
+    """Use the ports of the previous injection, unless a Service determines them."""
+    if app.has_service:
+        return app
+    known_port = next((port for port in app.ports if port.number == previous.port), None)
+    if known_port is not None:
+        app = app._replace(app_ports=[known_port])
+    elif previous.port and not app.ports:
+        app = app._replace(app_ports=[Port(previous.port)])
+    if previous.grpc_port and not app.grpc_ports:
+        app = app._replace(grpc_ports=[Port(previous.grpc_port, protocol=GRPC)])
+    return app
 
 
 def _find_selecting_services(
@@ -164,14 +190,15 @@ def _find_selecting_services(
             name = str(service["metadata"].get("name"))
             is_headless = service["spec"].get("clusterIP") == "None"
             owners = service["metadata"].get("ownerReferences") or ()
-            is_flaggers = any(str(owner.get("apiVersion")).startswith("flagger.app/") for owner in owners)
-            matches.append(SelectingService(name, is_headless, list_target_ports(service, containers), is_flaggers))
+            is_owned_by_flagger = any(str(owner.get("apiVersion")).startswith("flagger.app/") for owner in owners)
+            ports = list_target_ports(service, containers)
+            matches.append(SelectingService(name, is_headless, ports, is_owned_by_flagger))
     return sorted(matches)
 
 
 def _find_flagger_name(services: Sequence[SelectingService]) -> str:
     """Return `orders` if Flagger's Service `orders-primary` or `orders-canary` selects the pod, or else ""."""
-    longest_name = max((service.name for service in services if service.is_flaggers), key=len, default="")
+    longest_name = max((service.name for service in services if service.is_owned_by_flagger), key=len, default="")
     name = re.sub("-(primary|canary)$", "", longest_name)
     return "" if _find_name_problem(name) else name
 
@@ -183,18 +210,17 @@ def is_selecting(service: Mapping[str, Any], labels: Mapping[str, Any]) -> bool:
     if not (isinstance(spec, dict) and isinstance(metadata, dict) and isinstance(spec.get("selector"), dict)):
         return False
     selector = {key: value for key, value in spec["selector"].items() if key != ROLLOUT_HASH_LABEL}
-    return (
-        bool(selector)
-        and selector.items() <= labels.items()
-        and PER_POD_LABELS.isdisjoint(selector)
-        and spec.get("type") != "ExternalName"
-    )
+    if not selector or spec.get("type") == "ExternalName":
+        return False
+    matches_labels = selector.items() <= labels.items()
+    return matches_labels and PER_POD_LABELS.isdisjoint(selector)
 
 
 def _select_main_services(services: Sequence[SelectingService]) -> list[SelectingService]:
     """Return the Services that callers most likely use, without those that charts and Argo Rollouts add beside them."""
 
     def rank(service: SelectingService) -> tuple[bool, ...]:
+        """Return the signs that this is not the main Service, the strongest first. The lowest rank wins."""
         return (
             service.name.endswith(("-canary", "-preview")),
             service.is_headless,
@@ -232,15 +258,21 @@ def _detect_name_from_labels(labels: Mapping[str, Any], workload_name: str) -> D
     component_label = next((label for label in COMPONENT_LABELS if labels.get(label)), "")
     component = str(labels.get(component_label, ""))
     candidates = []
-    for label in filter(labels.get, SERVICE_LABELS):
+    for label in SERVICE_LABELS:
+        if not labels.get(label):
+            continue
         name = str(labels[label])
-        if not component or f"-{name}".endswith(f"-{component}"):
+        includes_component = name == component or name.endswith(f"-{component}")
+        if not component or includes_component:
             candidates.append(DetectedValue(name, f"label {label}"))
         else:
-            full_name = f"{name}-{component.removeprefix(f'{name}-')}"
-            candidates.append(DetectedValue(full_name, f"labels {label} and {component_label}"))
+            suffix = component.removeprefix(f"{name}-")
+            candidates.append(DetectedValue(f"{name}-{suffix}", f"labels {label} and {component_label}"))
     candidates.append(DetectedValue(workload_name, "workload name"))
-    return next((name for name in candidates if not _find_name_problem(name.value)), DetectedValue(value="", source=""))
+    for candidate in candidates:
+        if not _find_name_problem(candidate.value):
+            return candidate
+    return DetectedValue(value="", source="")
 
 
 def _find_name_problem(text: str) -> str:
@@ -266,21 +298,36 @@ def detect_version(labels: Mapping[str, Any], containers: list[dict[str, Any]]) 
         if text := _to_semver(value):
             return DetectedValue(text, f"label {label}")
     image = str(containers[0].get("image", ""))[:MAX_IMAGE_CHARS] if containers else ""
-    if (match := _IMAGE_TAG.fullmatch(image)) and (text := _to_semver(match[1])):
+    tag_match = _IMAGE_TAG.fullmatch(image)
+    tag = tag_match[1] if tag_match else ""
+    if text := _to_semver(tag):
         return DetectedValue(text, "image tag")
-    build = ".".join(match.groups("")) if (match := _IMAGE_BUILD.fullmatch(image)) else ""
-    if identifiers := re.findall(r"[^.]+", build.replace("_", "-")[-MAX_BUILD_CHARS:]):
-        return DetectedValue(f"{DEFAULT_VERSION}+{'.'.join(identifiers)}", "image")
+    if build := _to_build_metadata(image):
+        return DetectedValue(f"{DEFAULT_VERSION}+{build}", "image")
     return DetectedValue(DEFAULT_VERSION, "default")
 
 
+def _to_build_metadata(image: str) -> str:
+    """Return an image's tag and short digest as SemVer build metadata, or "" if it has neither."""
+    match = _IMAGE_BUILD.fullmatch(image)
+    if match is None:
+        return ""
+    tag, digest = match.groups(default="")
+    # SemVer allows neither underscores nor empty identifiers.
+    build = f"{tag}.{digest}".replace("_", "-")[-MAX_BUILD_CHARS:]
+    return ".".join(identifier for identifier in build.split(".") if identifier)
+
+
 def _to_semver(text: str) -> str:
+    """Return the full SemVer version for text such as `v2` or `1.4-rc1-alpine`, or "" if it is not a version."""
     match = _VERSION.fullmatch(text)
     if match is None:
         return ""
-    numbers = ".".join(str(int(number or 0)) for number in match.groups()[:3])
-    pre_release = _PRE_RELEASE.search(match[4] or "")
+    major, minor, patch, suffix, build = match.groups(default="")
+    version = f"{int(major)}.{int(minor or 0)}.{int(patch or 0)}"
+    if pre_release := _PRE_RELEASE.search(suffix):
+        version += pre_release[0]
     try:
-        return str(parse_version(numbers + (pre_release[0] if pre_release else "") + (match[5] or "")))
+        return str(parse_version(version + build))
     except InvalidNameError:
         return ""

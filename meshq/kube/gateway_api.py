@@ -27,7 +27,9 @@ def is_set(value: object) -> bool:
 
 
 def creation_order_key(obj: KubeObject) -> tuple[str, NamespacedName]:
-    return obj["metadata"].get("creationTimestamp") or "", get_namespaced_name(obj)
+    """Sort by age and then by name, which is the order of precedence among conflicting objects."""
+    created_at = obj["metadata"].get("creationTimestamp") or ""
+    return created_at, get_namespaced_name(obj)
 
 
 class Condition(NamedTuple):
@@ -85,10 +87,8 @@ def serialize_conditions(
         }
         for condition in conditions
     ]
-    return [
-        *managed_conditions,
-        *(condition for condition in previous_conditions if condition["type"] not in MANAGED_CONDITION_TYPES),
-    ]
+    other_conditions = [item for item in previous_conditions if item["type"] not in MANAGED_CONDITION_TYPES]
+    return [*managed_conditions, *other_conditions]
 
 
 def build_parent_statuses(
@@ -106,10 +106,16 @@ def build_parent_statuses(
     """
     current_parents = (route.get("status") or {}).get("parents") or ()
     keys = [(entry["controllerName"], entry["parentRef"]) for entry in current_parents]
-    entries = [(index, entry) for index, entry in enumerate(current_parents) if keys[index][0] != controller_name]
+    entries = [
+        (index, entry) for index, entry in enumerate(current_parents) if entry["controllerName"] != controller_name
+    ]
     for ref, conditions in results:
-        index = [*keys, (controller_name, ref)].index((controller_name, ref))
-        previous_conditions = current_parents[index].get("conditions") or () if index < len(keys) else ()
+        if (controller_name, ref) in keys:
+            index = keys.index((controller_name, ref))
+            previous_conditions = current_parents[index].get("conditions") or ()
+        else:
+            index = len(keys)  # new entries go last
+            previous_conditions = ()
         serialized = serialize_conditions(conditions, route, previous_conditions, now)
         entries.append((index, {"parentRef": ref, "controllerName": controller_name, "conditions": serialized}))
     return [entry for _, entry in sorted(entries, key=lambda item: item[0])]

@@ -60,35 +60,23 @@ def inject(text: str, defaults: SidecarDefaults) -> InjectionResult:
     manifest = Manifest(text)
     reports: list[WorkloadReport] = []
     workloads_by_service: dict[tuple[str, int], str] = {}
+    rollouts = [rollout for rollout in manifest.resources(["Rollout"]) if _get_workload_ref(rollout)]
+    for rollout in rollouts:
+        reference = _get_workload_ref(rollout)
+        kind = str(reference.get("kind")).lower()
+        message = f"skipped: its pods get the sidecar of {kind}/{reference.get('name')} (workloadRef)"
+        reports.append(WorkloadReport(_format_resource_name(rollout), message))
+
     services = [resource for resource in manifest.resources(["Service"]) if not _get_api_group(resource)]
-    rollout_names = {}
-    for rollout in manifest.resources(["Rollout"]):
-        if reference := _get_workload_ref(rollout):
-            target = (reference.get("kind"), reference.get("name"))
-            rollout_names[_get_metadata(rollout, "namespace"), *target] = _get_metadata(rollout, "name")
-            message = f"skipped: its pods get the sidecar of {str(target[0]).lower()}/{target[1]} (workloadRef)"
-            reports.append(WorkloadReport(_format_resource_name(rollout), message))
     for resource, template in _iter_pod_templates(manifest):
-        document = resource.value
         name = _format_resource_name(resource)
         if is_disabled(template):
             reports.append(WorkloadReport(name, f"skipped: disabled by annotation {INJECT_METADATA_KEY}"))
             continue
-        namespace = _get_metadata(resource, "namespace")
-        workload = Workload(resource.kind, _get_metadata(resource, "name"))
-        if rollout_name := rollout_names.get((namespace, *workload)):
-            workload = Workload("Rollout", rollout_name)
-        # An object without a namespace may be applied to any namespace.
-        local_services = [
-            service.value
-            for service in services
-            if not namespace or _get_metadata(service, "namespace") in ("", namespace)
-        ]
+        workload = _identify_workload(resource, rollouts)
         try:
-            injected_pod = _inject_or_update(template, workload, defaults, local_services)
-            manifest.update(
-                resource, _replace_template(document, POD_TEMPLATE_PATHS[resource.kind], injected_pod.template)
-            )
+            injected_pod = _inject_or_update(template, workload, defaults, _select_local_services(resource, services))
+            _set_template(manifest, resource, injected_pod.template)
         except UnsuitablePodError as error:
             reports.append(WorkloadReport(name, f"skipped: {error}"))
             continue
@@ -96,20 +84,45 @@ def inject(text: str, defaults: SidecarDefaults) -> InjectionResult:
             reports.append(WorkloadReport(name, f"NOT injected: {error}", failed=True))
             continue
         reports.append(WorkloadReport(name, f"injected: {injected_pod.summary}"))
+
+        warnings = list(injected_pod.warnings)
         first_workload = workloads_by_service.setdefault((injected_pod.service, injected_pod.version.major), name)
         if first_workload != name:
-            injected_pod.warnings.append(
+            warnings.append(
                 f"{first_workload} is also service {injected_pod.service}, so the two share its calls; "
                 f"if they are different apps, rename one with the annotation {ANNOTATION_PREFIX}service"
             )
-        if template is not document and any(
-            key.startswith(ANNOTATION_PREFIX) for key in (document["metadata"].get("annotations") or ())
-        ):
-            injected_pod.warnings.append(
+        if _has_misplaced_annotations(resource):
+            warnings.append(
                 f"{ANNOTATION_PREFIX}* annotations apply only in the pod template, not on the {resource.kind} itself"
             )
-        reports += [WorkloadReport(name, f"warning: {warning}") for warning in injected_pod.warnings]
+        reports += [WorkloadReport(name, f"warning: {warning}") for warning in warnings]
     return InjectionResult(manifest.render(), reports)
+
+
+def _identify_workload(resource: Resource, rollouts: list[Resource]) -> Workload:
+    """Return the workload that runs the resource's pods: an Argo Rollout that refers to it, or else the resource."""
+    name = _get_metadata(resource, "name")
+    namespace = _get_metadata(resource, "namespace")
+    for rollout in reversed(rollouts):
+        reference = _get_workload_ref(rollout)
+        is_referenced = reference.get("kind") == resource.kind and reference.get("name") == name
+        rollout_name = _get_metadata(rollout, "name")
+        if is_referenced and rollout_name and _get_metadata(rollout, "namespace") == namespace:
+            return Workload("Rollout", rollout_name)
+    return Workload(resource.kind, name)
+
+
+def _select_local_services(resource: Resource, services: list[Resource]) -> list[dict[str, Any]]:
+    """Return the Services in the resource's namespace. An object without a namespace may be applied to any."""
+    if namespace := _get_metadata(resource, "namespace"):
+        services = [service for service in services if _get_metadata(service, "namespace") in ("", namespace)]
+    return [service.value for service in services]
+
+
+def _has_misplaced_annotations(resource: Resource) -> bool:
+    annotations = get_mapping(resource.value, "metadata", "annotations")
+    return resource.kind != "Pod" and any(key.startswith(ANNOTATION_PREFIX) for key in annotations)
 
 
 def _inject_or_update(
@@ -122,8 +135,8 @@ def _inject_or_update(
     """
     if not is_injected(template):
         return inject_pod(template, workload, defaults, DetectionContext(services))
-    context = DetectionContext(services, None if services else get_previous_injection(template))
-    return inject_pod(uninject_pod(template), workload, defaults, context)
+    previous = None if services else get_previous_injection(template)
+    return inject_pod(uninject_pod(template), workload, defaults, DetectionContext(services, previous))
 
 
 def uninject(text: str) -> InjectionResult:
@@ -138,9 +151,7 @@ def uninject(text: str) -> InjectionResult:
         if not is_injected(template):
             continue
         try:
-            manifest.update(
-                resource, _replace_template(resource.value, POD_TEMPLATE_PATHS[resource.kind], uninject_pod(template))
-            )
+            _set_template(manifest, resource, uninject_pod(template))
             reports.append(WorkloadReport(_format_resource_name(resource), "uninjected"))
         except AliasedValueError as error:
             reports.append(WorkloadReport(_format_resource_name(resource), f"NOT uninjected: {error}", failed=True))
@@ -153,11 +164,8 @@ def _iter_pod_templates(manifest: Manifest) -> Iterator[tuple[Resource, dict[str
         template: Any = resource.value
         for name in POD_TEMPLATE_PATHS[resource.kind]:
             template = template.get(name) if isinstance(template, dict) else None
-        if (
-            isinstance(template, dict)
-            and _get_api_group(resource) in WORKLOAD_API_GROUPS
-            and not _get_workload_ref(resource)
-        ):
+        is_workload = _get_api_group(resource) in WORKLOAD_API_GROUPS
+        if is_workload and isinstance(template, dict) and not _get_workload_ref(resource):
             yield resource, template
 
 
@@ -171,11 +179,19 @@ def _get_metadata(resource: Resource, field: str) -> str:
 
 def _get_workload_ref(resource: Resource) -> dict[str, Any]:
     """Return the reference to the workload from which an Argo Rollout takes its pod template; empty if there is none."""
-    return get_mapping(get_mapping(resource.value, "spec"), "workloadRef") if resource.kind == "Rollout" else {}
+    return get_mapping(resource.value, "spec", "workloadRef") if resource.kind == "Rollout" else {}
 
 
-def _replace_template(document: dict[str, Any], path: tuple[str, ...], template: dict[str, Any]) -> dict[str, Any]:
-    return {**document, path[0]: _replace_template(document[path[0]], path[1:], template)} if path else template
+def _set_template(manifest: Manifest, resource: Resource, template: dict[str, Any]) -> None:
+    manifest.update(resource, _replace_at(resource.value, POD_TEMPLATE_PATHS[resource.kind], template))
+
+
+def _replace_at(document: dict[str, Any], path: tuple[str, ...], value: dict[str, Any]) -> dict[str, Any]:
+    """Return a copy of `document` that has `value` at the path of keys."""
+    if not path:
+        return value
+    key = path[0]
+    return {**document, key: _replace_at(document[key], path[1:], value)}
 
 
 def _format_resource_name(resource: Resource) -> str:

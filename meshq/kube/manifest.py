@@ -15,8 +15,11 @@ from yaml.nodes import MappingNode, Node, ScalarNode, SequenceNode
 _Loader = getattr(yaml, "CSafeLoader", yaml.SafeLoader)  # the pure-Python loader is 20 times slower
 
 _ALIAS = re.compile(r"(?:[^*#]|#[^\n]*)*\*[^\s,\[\]{}]+")
+"""Matches up to the end of the next `*alias`, skipping comments."""
 _BLOCK_LIST = re.compile(r"^( *)[^\s#-][^\n#]*:[ \t]*\r?\n( *)- ", re.MULTILINE)
+"""Captures the indentation of a key, and that of the list below it."""
 _UNQUOTED_SCALAR = re.compile(r"[A-Za-z/][A-Za-z0-9_./?=-]*(:[A-Za-z0-9_./?=-]+)*|[0-9]+([smh]|[KMG]i)", re.ASCII)
+"""Matches the names, paths and quantities that are safe without quotes."""
 _NON_STRING_SCALARS = frozenset(["y", "n", "yes", "no", "on", "off", "true", "false", "null"])
 _TRUE_SCALARS = frozenset(["yes", "on", "true"])
 
@@ -42,6 +45,13 @@ class Resource(NamedTuple):
     value: dict[str, Any]
 
 
+class _Span(NamedTuple):
+    """The text offsets of a node. `end` is exclusive."""
+
+    start: int
+    end: int
+
+
 class _Edit(NamedTuple):
     start: int
     end: int
@@ -65,12 +75,10 @@ class Manifest:
         self._bom = BYTE_ORDER_MARK if text.startswith(BYTE_ORDER_MARK) else ""
         text = text.removeprefix(BYTE_ORDER_MARK)
         self._newline = "\r\n" if "\r\n" in text else "\n"
-        self._is_json = text.lstrip()[:1] in ("{", "[")
+        self._is_json = text.lstrip().startswith(("{", "["))
         self._lacks_final_newline = not text.endswith("\n")
         self._text = text + self._newline if self._lacks_final_newline else text
-        list_match = _BLOCK_LIST.search(text)
-        self._list_indent = max(0, len(list_match[2]) - len(list_match[1])) if list_match else 0
-        """The number of spaces by which this file indents a list relative to its key."""
+        self._list_indent = _detect_list_indent(text)
         self._edits: list[_Edit] = []
         try:
             self._documents = list(yaml.compose_all(text, _Loader))
@@ -85,7 +93,7 @@ class Manifest:
             yield from _iter_resources(document, kinds)
 
     def update(self, resource: Resource, new_value: dict[str, Any]) -> None:
-        """Edit the text of `resource` so that it parses as `new`.
+        """Edit the text of `resource` so that it parses as `new_value`.
 
         Raises:
             AliasedValueError: A changed value is an alias or is merged in. No edit is made.
@@ -126,26 +134,28 @@ class Manifest:
         for name in changed_keys:
             if name in new_value:
                 key, value = node.value[index_by_key[name]]
-                if value.start_mark.index < key.start_mark.index:
-                    raise AliasedValueError(f"{name} is a YAML alias: replace it with its value")
-                next_line = self._find_next_line(key.end_mark.index)
-                if value.start_mark.index == value.end_mark.index and not node.flow_style:
-                    self._insert_lines(
-                        next_line, _format_nested(new_value[name], self._list_indent), key.start_mark.column
-                    )
-                elif new_value[name] is None and isinstance(value, CollectionNode) and not value.flow_style:
-                    self._edits.append(
-                        _Edit(next_line, self._find_next_line(self._find_end_offset(value, previous_end=0)), text="")
-                    )
-                else:
-                    self._update_node(value, old_value[name], new_value[name])
-        for next_index, names in _group_added_keys(
-            [name for name in new_value if name in index_by_key or name not in old_value], index_by_key
-        ):
+                self._update_entry(node, key, value, old_value[name], new_value[name])
+        # Keys that come from a `<<` merge are not in this node's text, and must not be added to it.
+        own_keys = [name for name in new_value if name in index_by_key or name not in old_value]
+        for next_index, names in _group_added_keys(own_keys, index_by_key):
             self._add_entries(node, next_index, {name: new_value[name] for name in names})
 
+    def _update_entry(self, parent: MappingNode, key: Node, value: Node, old_value: Any, new_value: Any) -> None:
+        if value.start_mark.index < key.start_mark.index:
+            raise AliasedValueError(f"{key.value} is a YAML alias: replace it with its value")
+        next_line = self._find_next_line(key.end_mark.index)
+        is_blank = value.start_mark.index == value.end_mark.index
+        is_block = isinstance(value, CollectionNode) and not value.flow_style
+        if is_blank and not parent.flow_style:
+            self._insert_lines(next_line, _format_nested(new_value, self._list_indent), key.start_mark.column)
+        elif is_block and new_value is None:  # a key with nothing below it is null
+            block_end = self._find_next_line(self._find_end_offset(value, previous_end=0))
+            self._edits.append(_Edit(next_line, block_end, text=""))
+        else:
+            self._update_node(value, old_value, new_value)
+
     def _update_sequence(self, node: SequenceNode, old_value: list[Any], new_value: list[Any]) -> None:
-        """Record the edits that turn list `old_value` into `new`. Items are matched by name, and keep their order."""
+        """Record the edits that turn one list into the other. Items are matched by name, and keep their order."""
         index_by_key = {name: index for index, name in enumerate(_build_item_keys(old_value))}
         new_items = dict(zip(_build_item_keys(new_value), new_value, strict=True))
         self._remove_entries(node, {index for name, index in index_by_key.items() if name not in new_items})
@@ -163,23 +173,22 @@ class Manifest:
         """Insert `entries` before the child at `next_index`, or at the end if that is None."""
         spans = self._get_child_spans(node)
         if node.flow_style or not spans:
-            text = self._format_inline(entries)[1:-1]
+            text = self._format_inline(entries)[1:-1]  # without the brackets
             if not spans:
                 offset = node.end_mark.index - 1
             elif next_index is None:
-                offset = spans[-1][1]
+                offset = spans[-1].end
                 text = f", {text}"
             else:
-                offset = spans[next_index][0]
+                offset = spans[next_index].start
                 text = f"{text}, "
             self._edits.append(_Edit(offset, offset, text))
             return
-        column = len(self._get_line_prefix(spans[0][0]))
-        offset = self._find_next_line(spans[-1][1])
-        if next_index is not None and not self._get_line_prefix(spans[next_index][0]).strip():
-            offset = self._find_line_start(spans[next_index][0])
-            while self._text[self._find_line_start(offset - 1) : offset].lstrip().startswith("#") and offset:
-                offset = self._find_line_start(offset - 1)  # a comment belongs to the entry below it
+        column = len(self._get_line_prefix(spans[0].start))
+        if next_index is not None and self._begins_line(spans[next_index].start):
+            offset = self._find_start_of_comments(spans[next_index].start)
+        else:
+            offset = self._find_next_line(spans[-1].end)
         self._insert_lines(offset, _format_block_style(entries, self._list_indent), column)
 
     def _format_inline(self, value: Any) -> str:
@@ -191,38 +200,38 @@ class Manifest:
 
     def _remove_entries(self, node: CollectionNode, removed_indexes: set[int]) -> None:
         spans = self._get_child_spans(node) if removed_indexes else []
-        for first_index in sorted(removed_indexes):
-            if first_index - 1 in removed_indexes:
-                continue
-            last_index = first_index
-            while last_index + 1 in removed_indexes:
-                last_index += 1
-            start = spans[first_index][0]
-            end = spans[last_index][1]
-            begins_its_line = not self._get_line_prefix(start).strip()
-            if not node.flow_style and (begins_its_line or last_index + 1 == len(spans)):
-                start = self._find_line_start(start) if begins_its_line else start
+        for first_index, last_index in _iter_consecutive_runs(removed_indexes):
+            start = spans[first_index].start
+            end = spans[last_index].end
+            has_successor = last_index + 1 < len(spans)
+            if not node.flow_style and self._begins_line(start):  # remove whole lines
+                start = self._find_line_start(start)
                 end = self._find_next_line(end)
-            elif last_index + 1 < len(spans):
-                end = spans[last_index + 1][0]
-            elif first_index:
-                start = spans[first_index - 1][1]
+            elif has_successor:  # the next entry moves into their place
+                end = spans[last_index + 1].start
+            elif not node.flow_style:
+                end = self._find_next_line(end)
+            elif first_index > 0:  # also remove the comma before them
+                start = spans[first_index - 1].end
             self._edits.append(_Edit(start, end, text=""))
 
-    def _get_child_spans(self, node: CollectionNode) -> list[tuple[int, int]]:
-        """Return the (start, end) text offsets of each child of `node`. A block list item starts at its dash."""
-        spans: list[tuple[int, int]] = []
+    def _get_child_spans(self, node: CollectionNode) -> list[_Span]:
+        """Return the span of each child of `node`. A block list item starts at its dash."""
+        if isinstance(node, MappingNode):
+            return [
+                _Span(key.start_mark.index, self._find_end_offset(value, key.end_mark.index))
+                for key, value in node.value
+            ]
+        spans: list[_Span] = []
         for child in node.value:
-            if isinstance(node, MappingNode):
-                key, value = child
-                spans.append((key.start_mark.index, self._find_end_offset(value, key.end_mark.index)))
-                continue
-            previous_end = spans[-1][1] if spans else node.start_mark.index
+            previous_end = spans[-1].end if spans else node.start_mark.index
             start = child.start_mark.index
             end = self._find_end_offset(child, previous_end)
             if start < previous_end:  # an alias
                 start = self._text.rindex("*", previous_end, end)
-            spans.append((start if node.flow_style else self._text.rindex("-", previous_end, start), end))
+            if not node.flow_style:
+                start = self._text.rindex("-", previous_end, start)
+            spans.append(_Span(start, end))
         return spans
 
     def _find_end_offset(self, node: Node, previous_end: int) -> int:
@@ -239,9 +248,10 @@ class Manifest:
             # The parser includes trailing blank lines, which belong to the scalar only with `|+` or `>+`.
             text = self._text[node.start_mark.index : end]
             keeps_blank_lines = "+" in text.partition("\n")[0] and text.endswith("\n")
-            return end - 1 if keeps_blank_lines else end - len(text) + len(text.rstrip())
+            trailing_length = 1 if keeps_blank_lines else len(text) - len(text.rstrip())
+            return end - trailing_length
         if isinstance(node, CollectionNode) and node.value and not node.flow_style:
-            return self._get_child_spans(node)[-1][1]
+            return self._get_child_spans(node)[-1].end
         return end
 
     def _find_line_start(self, offset: int) -> int:
@@ -249,10 +259,40 @@ class Manifest:
         return self._text.rfind("\n", 0, max(offset, 0)) + 1
 
     def _find_next_line(self, offset: int) -> int:
-        return self._text.find("\n", offset) + 1 or len(self._text)
+        newline_offset = self._text.find("\n", offset)
+        return len(self._text) if newline_offset < 0 else newline_offset + 1
+
+    def _find_start_of_comments(self, offset: int) -> int:
+        """Return the start of the line at `offset`, or of the comment lines above it, which belong to that line."""
+        start = self._find_line_start(offset)
+        while start > 0:
+            previous_start = self._find_line_start(start - 1)
+            if not self._text[previous_start:start].lstrip().startswith("#"):
+                break
+            start = previous_start
+        return start
+
+    def _begins_line(self, offset: int) -> bool:
+        return not self._get_line_prefix(offset).strip()
 
     def _get_line_prefix(self, offset: int) -> str:
         return self._text[self._find_line_start(offset) : offset]
+
+
+def _detect_list_indent(text: str) -> int:
+    """Return the number of spaces by which the file indents a list relative to its key."""
+    match = _BLOCK_LIST.search(text)
+    if match is None:
+        return 0
+    key_indent, item_indent = match.groups()
+    return max(0, len(item_indent) - len(key_indent))
+
+
+def _iter_consecutive_runs(indexes: set[int]) -> Iterator[tuple[int, int]]:
+    """Yield the first and the last index of each run: (1, 3) and (7, 7) for {1, 2, 3, 7}."""
+    firsts = sorted(index for index in indexes if index - 1 not in indexes)
+    lasts = sorted(index for index in indexes if index + 1 not in indexes)
+    yield from zip(firsts, lasts, strict=True)
 
 
 def _iter_resources(node: Node, kinds: Container[str]) -> Iterator[Resource]:
@@ -305,7 +345,7 @@ def _build_item_keys(items: list[Any]) -> list[tuple[str, int]]:
 def _group_added_keys(
     new_keys: Iterable[KeyT], index_by_key: Mapping[KeyT, int]
 ) -> Iterable[tuple[int | None, list[KeyT]]]:
-    """Yield each run of consecutive keys in `new` that `index_by_key` lacks.
+    """Yield each run of consecutive keys in `new_keys` that `index_by_key` lacks.
 
     Each run is paired with the index of the existing key that follows it, or with None at the end.
     """
@@ -328,12 +368,12 @@ def _format_block_style(value: Any, list_indent: int) -> list[str]:
     lines: list[str] = []
     if isinstance(value, list):
         for item in value:
-            first_line, *other_lines = (
-                _format_block_style(item, list_indent)
-                if item and isinstance(item, dict | list)
-                else [_format_scalar(item)]
-            )
-            lines += [f"- {first_line}", *(f"  {line}" for line in other_lines)]
+            if item and isinstance(item, dict | list):
+                first_line, *other_lines = _format_block_style(item, list_indent)
+                lines.append(f"- {first_line}")
+                lines += [f"  {line}" for line in other_lines]
+            else:
+                lines.append(f"- {_format_scalar(item)}")
         return lines
     for key, item in value.items():
         if item and isinstance(item, dict | list):
@@ -351,12 +391,13 @@ def _format_nested(value: Any, list_indent: int) -> list[str]:
 
 def _format_flow_style(value: Any) -> str:
     if isinstance(value, dict):
-        return (
-            f"{{{', '.join(f'{_format_flow_style(key)}: {_format_flow_style(item)}' for key, item in value.items())}}}"
-        )
+        entries = [f"{_format_flow_style(key)}: {_format_flow_style(item)}" for key, item in value.items()]
+        return "{" + ", ".join(entries) + "}"
     if isinstance(value, list):
-        return f"[{', '.join(map(_format_flow_style, value))}]"
-    return _format_json(value) if re.search("[:?]", str(value)) else _format_scalar(value)
+        return "[" + ", ".join(map(_format_flow_style, value)) + "]"
+    if re.search("[:?]", str(value)):  # inside brackets, these characters need quotes
+        return _format_json(value)
+    return _format_scalar(value)
 
 
 def _format_scalar(value: Any) -> str:

@@ -7,7 +7,7 @@ from typing import Any, NamedTuple
 from meshq.core.diagnostics.findings import CheckStatus, Finding, abbreviate_list, ok_finding
 from meshq.kube.label_selector import matches_selector
 from meshq.kube.pod import get_previous_injection
-from meshq.kube.sidecar_config import SERVICE_METADATA_KEY
+from meshq.kube.sidecar_config import SERVICE_METADATA_KEY, get_mapping
 from meshq.kube.watch import KubeObject, NamespacedName, get_namespaced_name
 
 NETWORK_POLICIES_PATH = "/apis/networking.k8s.io/v1/networkpolicies"
@@ -28,16 +28,19 @@ class AppPod(NamedTuple):
 def to_app_pod(pod: KubeObject) -> AppPod | None:
     """Return None for a pod that has no sidecar or no app port, or has finished."""
     injection = get_previous_injection(dict(pod))
-    labels = pod["metadata"].get("labels") or {}
-    is_finished = (pod.get("status") or {}).get("phase") in ("Succeeded", "Failed")
-    ports = () if injection is None else (injection.port, injection.grpc_port)
-    if is_finished or not (valid_ports := tuple(port for port in ports if port and port <= MAX_PORT)):
+    is_finished = get_mapping(pod, "status").get("phase") in ("Succeeded", "Failed")
+    if injection is None or is_finished:
         return None
-    return AppPod(get_namespaced_name(pod)[0], labels.get(SERVICE_METADATA_KEY, ""), valid_ports, labels)
+    ports = tuple(port for port in (injection.port, injection.grpc_port) if port and port <= MAX_PORT)
+    if not ports:
+        return None
+    namespace, _ = get_namespaced_name(pod)
+    labels = get_mapping(pod, "metadata", "labels")
+    return AppPod(namespace, labels.get(SERVICE_METADATA_KEY, ""), ports, labels)
 
 
 def restricts_callers(mesh_service: KubeObject) -> bool:
-    return ((mesh_service.get("spec") or {}).get("route") or {}).get("allow") is not None
+    return get_mapping(mesh_service, "spec", "route").get("allow") is not None
 
 
 def is_managed(policy: KubeObject) -> bool:
@@ -63,11 +66,8 @@ def find_other_policies(pods: Sequence[AppPod], policies: Iterable[KubeObject]) 
 
 def build_spec(pods: Sequence[AppPod]) -> dict[str, Any]:
     """Return the spec that admits everything to the pods of one service, except TCP connections to the app's ports."""
-    ports = [
-        *_iter_open_ranges({port for pod in pods for port in pod.ports}),
-        {"protocol": "UDP"},
-        {"protocol": "SCTP"},
-    ]
+    app_ports = {port for pod in pods for port in pod.ports}
+    ports = [*_iter_open_ranges(app_ports), {"protocol": "UDP"}, {"protocol": "SCTP"}]
     return {
         "podSelector": {"matchLabels": {SERVICE_METADATA_KEY: pods[0].service}},
         "policyTypes": ["Ingress"],
@@ -76,6 +76,7 @@ def build_spec(pods: Sequence[AppPod]) -> dict[str, Any]:
 
 
 def _iter_open_ranges(closed_ports: set[int]) -> Iterator[dict[str, Any]]:
+    """Yield the TCP port ranges between the closed ports. A NetworkPolicy can only list what it admits."""
     first = 1
     for closed in (*sorted(closed_ports), MAX_PORT + 1):
         if first < closed:
@@ -90,7 +91,8 @@ def _protects(spec: KubeObject, pods: Sequence[AppPod]) -> bool:
         for entry in rule.get("ports") or ():
             if "endPort" in entry:
                 closed_ports.difference_update(range(entry["port"], entry["endPort"] + 1))
-    return spec == build_spec([*pods, pods[0]._replace(ports=tuple(closed_ports))])
+    pod_with_closed_ports = pods[0]._replace(ports=tuple(closed_ports))
+    return spec == build_spec([*pods, pod_with_closed_ports])
 
 
 def check_app_ports(

@@ -6,6 +6,7 @@ restores the original manifest exactly.
 """
 
 import json
+import re
 from collections.abc import Iterator, Mapping, Sequence
 from copy import deepcopy
 from typing import Any, NamedTuple
@@ -52,6 +53,7 @@ INJECTED_VOLUMES = (SETTINGS_VOLUME, EPHEMERAL_SPOOL_VOLUME, CACHE_VOLUME, LABEL
 SETTINGS_DIR = "/etc/meshq"
 SETTINGS_FILE = "sidecar.yaml"
 UNPRIVILEGED_PORT_SYSCTL = "net.ipv4.ip_unprivileged_port_start"
+FIRST_UNPRIVILEGED_PORT = 1024
 NULL_SUFFIX = "=null"
 """Marks a field whose original value was null in the `meshq.io/kept` annotation, which `uninject` reads."""
 DRAINED_PATH_PREFIX = "/drained?timeout="
@@ -94,7 +96,7 @@ class InjectedPod(NamedTuple):
 
 
 def is_injected(template: dict[str, Any]) -> bool:
-    return INJECTED_ANNOTATION in get_mapping(get_mapping(template, "metadata"), "annotations")
+    return INJECTED_ANNOTATION in get_mapping(template, "metadata", "annotations")
 
 
 def is_disabled(template: dict[str, Any]) -> bool:
@@ -108,8 +110,7 @@ def is_disabled(template: dict[str, Any]) -> bool:
 
 def get_sidecar_environment(template: Mapping[str, Any]) -> dict[str, str]:
     """Return the variables of the pod's sidecar, if it has one. A variable with `valueFrom` has the value ""."""
-    spec = template.get("spec") or {}
-    for container in (*(spec.get("initContainers") or ()), *(spec.get("containers") or ())):
+    for container in _iter_containers(get_mapping(template, "spec")):
         if container.get("name") == SIDECAR_CONTAINER:
             return {entry.get("name"): str(entry.get("value") or "") for entry in container.get("env") or ()}
     return {}
@@ -120,9 +121,15 @@ def get_previous_injection(template: dict[str, Any]) -> PreviousInjection | None
     environment = get_sidecar_environment(template)
     if "MESHQ_SERVICE" not in environment:
         return None
-    texts = (environment.get(name, "") for name in ("MESHQ_APP_PORT", "MESHQ_APP_GRPC_PORT"))
-    port, grpc_port = (int(text) if text.isdecimal() and len(text) <= 5 else None for text in texts)
-    return PreviousInjection(environment["MESHQ_SERVICE"], port, grpc_port)
+    return PreviousInjection(
+        service=environment["MESHQ_SERVICE"],
+        port=_parse_port(environment.get("MESHQ_APP_PORT", "")),
+        grpc_port=_parse_port(environment.get("MESHQ_APP_GRPC_PORT", "")),
+    )
+
+
+def _parse_port(text: str) -> int | None:
+    return int(text) if re.fullmatch(r"\d{1,5}", text) else None
 
 
 def identify_service(
@@ -195,80 +202,115 @@ def _with_sidecar(
 ) -> tuple[dict[str, Any], list[str]]:
     """Return a copy of the template with the sidecar added, and a list of warnings."""
     new_template = deepcopy(template)
-    settings = sidecar_config.settings
-    preserved_fields = (
-        [SERVICE_METADATA_KEY]
-        if SERVICE_METADATA_KEY in get_mapping(get_mapping(template, "metadata"), "labels")
-        else []
-    )
-    metadata = _ensure_field(
-        new_template, "metadata", empty_value={}, preserved_fields=preserved_fields, before_field="spec"
-    )
-    _ensure_field(metadata, "labels", empty_value={}, preserved_fields=preserved_fields)[SERVICE_METADATA_KEY] = (
-        sidecar_config.service.value
-    )
-    annotations = _ensure_field(metadata, "annotations", empty_value={}, preserved_fields=preserved_fields)
     spec = new_template["spec"]
+    settings = sidecar_config.settings
+
+    preserved_fields: list[str] = []
+    if SERVICE_METADATA_KEY in get_mapping(template, "metadata", "labels"):
+        preserved_fields.append(SERVICE_METADATA_KEY)
+    metadata = _ensure_field(new_template, "metadata", dict, preserved_fields, before_field="spec")
+    labels = _ensure_field(metadata, "labels", dict, preserved_fields)
+    labels[SERVICE_METADATA_KEY] = sidecar_config.service.value
+    annotations = _ensure_field(metadata, "annotations", dict, preserved_fields)
+
     warnings = _add_pre_stop_hooks(spec["containers"], settings, preserved_fields)
     _allow_privileged_ports(spec, settings, preserved_fields)
-    container = _build_sidecar_container(sidecar_config, defaults, spec)
-    volumes: list[dict[str, Any]] = [{"name": SETTINGS_VOLUME, "secret": {"secretName": sidecar_config.secret_name}}]
-    if not defaults.requires_secret:
-        volumes[0]["secret"]["optional"] = True
-        container["env"].append({"name": env_var_name("wait_for_config"), "value": "true"})
-    # Otherwise the sidecar runs as the pod's user, the user that OpenShift assigns, or the image's user.
-    if get_mapping(spec, "securityContext").get("runAsUser") == 0:
-        container["securityContext"] |= {"runAsUser": SIDECAR_UID, "runAsGroup": SIDECAR_UID}
-    if blob_secret := sidecar_config.injection_options.get("blob-secret"):
-        container["envFrom"] = [{"secretRef": {"name": blob_secret}}]
-    own_volumes = {volume.get("name") for volume in spec.get("volumes") or ()}
-    if settings.blob_url and not (location := parse_blob_url(settings.blob_url)).bucket:
-        if BLOB_VOLUME not in own_volumes:
-            raise InjectionError(
-                f"the object store is the directory {location.path}, but the pod has no volume for it: "
-                f"add a ReadWriteMany volume named {BLOB_VOLUME}, or use an s3:// URL"
-            )
-        container["volumeMounts"].append({"name": BLOB_VOLUME, "mountPath": location.path})
-    if settings.spool_dir is not None:
-        spool_volume_name = SPOOL_VOLUME
-        if SPOOL_VOLUME not in own_volumes:
-            spool_volume_name = EPHEMERAL_SPOOL_VOLUME
-            volumes.append({"name": spool_volume_name, "emptyDir": {}})
-        container["volumeMounts"].append({"name": spool_volume_name, "mountPath": str(settings.spool_dir)})
-    else:  # a spool directory also holds the snapshot cache
-        volumes.append({"name": CACHE_VOLUME, "emptyDir": dict(CACHE_EMPTY_DIR)})
-        container["volumeMounts"].append({"name": CACHE_VOLUME, "mountPath": CACHE_DIR})
-        container["env"].append({"name": "XDG_CACHE_HOME", "value": CACHE_DIR})
-    labels_item = {"path": LABELS_FILE, "fieldRef": {"fieldPath": "metadata.labels"}}
-    volumes.append({"name": LABELS_VOLUME, "downwardAPI": {"items": [labels_item]}})
-    container["volumeMounts"].append({"name": LABELS_VOLUME, "mountPath": LABELS_DIR, "readOnly": True})
-    container["env"].append({"name": env_var_name("labels"), "value": f"{LABELS_DIR}/{LABELS_FILE}"})
+
+    sidecar = _build_sidecar_container(sidecar_config, defaults, spec)
+    volumes = [_mount_settings(sidecar, sidecar_config.secret_name, is_required=defaults.requires_secret)]
+    _connect_object_store(sidecar, sidecar_config, spec)
+    volumes += _mount_spool_or_cache(sidecar, settings, spec)
+    volumes.append(_mount_labels(sidecar))
     if defaults.native:
-        _ensure_field(
-            spec, "initContainers", empty_value=[], preserved_fields=preserved_fields, before_field="containers"
-        ).insert(0, container)
+        _prepend_init_container(spec, sidecar, preserved_fields)
     else:
-        if DEFAULT_CONTAINER_ANNOTATION in annotations:
-            preserved_fields.append(DEFAULT_CONTAINER_ANNOTATION)
-        annotations.setdefault(DEFAULT_CONTAINER_ANNOTATION, str(spec["containers"][0].get("name")))
-        spec["containers"].insert(0, container)
-    capture = get_capture_choice(metadata)
-    if defaults.is_strict and capture != "disabled":
-        capture = "strict"
-    if capture in ("strict", "disabled"):
-        container["env"].append({"name": env_var_name("capture"), "value": capture})
-    if defaults.installs_capture_rules and capture != "disabled":
-        init_containers = _ensure_field(
-            spec, "initContainers", empty_value=[], preserved_fields=preserved_fields, before_field="containers"
-        )
-        init_containers.insert(0, _build_capture_container(container))
-    _ensure_field(spec, "volumes", empty_value=[], preserved_fields=preserved_fields).extend(volumes)
+        _keep_default_container(spec, annotations, preserved_fields)
+        spec["containers"].insert(0, sidecar)
+    _configure_capture(new_template, sidecar, defaults, preserved_fields)
+    _ensure_field(spec, "volumes", list, preserved_fields).extend(volumes)
+
     if sidecar_config.grace_seconds > _get_grace_seconds(spec):
         _raise_grace_period(spec, sidecar_config.grace_seconds, preserved_fields)
     annotations[INJECTED_ANNOTATION] = __version__
     if preserved_fields:
         annotations[PRESERVED_ANNOTATION] = " ".join(preserved_fields)
     return new_template, warnings
+
+
+def _mount_settings(sidecar: dict[str, Any], secret_name: str, *, is_required: bool) -> dict[str, Any]:
+    """Mount the Secret with the sidecar's settings, and return the volume to add to the pod."""
+    sidecar["volumeMounts"].append({"name": SETTINGS_VOLUME, "mountPath": SETTINGS_DIR, "readOnly": True})
+    sidecar["env"].append({"name": "MESHQ_CONFIG", "value": f"{SETTINGS_DIR}/{SETTINGS_FILE}"})
+    secret: dict[str, Any] = {"secretName": secret_name}
+    if not is_required:
+        secret["optional"] = True
+        sidecar["env"].append({"name": env_var_name("wait_for_config"), "value": "true"})
+    return {"name": SETTINGS_VOLUME, "secret": secret}
+
+
+def _connect_object_store(sidecar: dict[str, Any], sidecar_config: SidecarConfig, spec: dict[str, Any]) -> None:
+    """Give the sidecar the credentials for a bucket, or mount the pod's volume for a directory."""
+    if blob_secret := sidecar_config.injection_options.get("blob-secret"):
+        sidecar["envFrom"] = [{"secretRef": {"name": blob_secret}}]
+    if not sidecar_config.settings.blob_url:
+        return
+    location = parse_blob_url(sidecar_config.settings.blob_url)
+    if location.bucket:
+        return
+    if not _has_item(spec, "volumes", BLOB_VOLUME):
+        raise InjectionError(
+            f"the object store is the directory {location.path}, but the pod has no volume for it: "
+            f"add a ReadWriteMany volume named {BLOB_VOLUME}, or use an s3:// URL"
+        )
+    sidecar["volumeMounts"].append({"name": BLOB_VOLUME, "mountPath": location.path})
+
+
+def _mount_spool_or_cache(sidecar: dict[str, Any], settings: Settings, spec: dict[str, Any]) -> list[dict[str, Any]]:
+    """Mount one writable directory, and return the volumes to add to the pod. A spool also holds the snapshot cache."""
+    mounts = sidecar["volumeMounts"]
+    if settings.spool_dir is None:
+        mounts.append({"name": CACHE_VOLUME, "mountPath": CACHE_DIR})
+        sidecar["env"].append({"name": "XDG_CACHE_HOME", "value": CACHE_DIR})
+        return [{"name": CACHE_VOLUME, "emptyDir": dict(CACHE_EMPTY_DIR)}]
+    if _has_item(spec, "volumes", SPOOL_VOLUME):
+        mounts.append({"name": SPOOL_VOLUME, "mountPath": str(settings.spool_dir)})
+        return []
+    mounts.append({"name": EPHEMERAL_SPOOL_VOLUME, "mountPath": str(settings.spool_dir)})
+    return [{"name": EPHEMERAL_SPOOL_VOLUME, "emptyDir": {}}]
+
+
+def _mount_labels(sidecar: dict[str, Any]) -> dict[str, Any]:
+    """Mount a file with the pod's current labels, and return the volume to add to the pod."""
+    sidecar["volumeMounts"].append({"name": LABELS_VOLUME, "mountPath": LABELS_DIR, "readOnly": True})
+    sidecar["env"].append({"name": env_var_name("labels"), "value": f"{LABELS_DIR}/{LABELS_FILE}"})
+    item = {"path": LABELS_FILE, "fieldRef": {"fieldPath": "metadata.labels"}}
+    return {"name": LABELS_VOLUME, "downwardAPI": {"items": [item]}}
+
+
+def _keep_default_container(spec: dict[str, Any], annotations: dict[str, Any], preserved_fields: list[str]) -> None:
+    """Make `kubectl logs` and `kubectl exec` choose the app, even after the sidecar has become the first container."""
+    if DEFAULT_CONTAINER_ANNOTATION in annotations:
+        preserved_fields.append(DEFAULT_CONTAINER_ANNOTATION)
+    else:
+        annotations[DEFAULT_CONTAINER_ANNOTATION] = str(spec["containers"][0].get("name"))
+
+
+def _configure_capture(
+    template: dict[str, Any], sidecar: dict[str, Any], defaults: SidecarDefaults, preserved_fields: list[str]
+) -> None:
+    choice = get_capture_choice(template["metadata"])
+    if choice == "disabled":
+        sidecar["env"].append({"name": env_var_name("capture"), "value": "disabled"})
+        return
+    if choice == "strict" or defaults.is_strict:
+        sidecar["env"].append({"name": env_var_name("capture"), "value": "strict"})
+    if defaults.installs_capture_rules:
+        _prepend_init_container(template["spec"], _build_capture_container(sidecar), preserved_fields)
+
+
+def _prepend_init_container(spec: dict[str, Any], container: dict[str, Any], preserved_fields: list[str]) -> None:
+    init_containers = _ensure_field(spec, "initContainers", list, preserved_fields, before_field="containers")
+    init_containers.insert(0, container)
 
 
 def _get_grace_seconds(spec: dict[str, Any]) -> int:
@@ -291,29 +333,31 @@ def _raise_grace_period(spec: dict[str, Any], grace_seconds: int, preserved_fiel
 
 def _iter_restarting_probes(spec: dict[str, Any]) -> Iterator[tuple[str, dict[str, Any]]]:
     """Yield each probe whose failure restarts a container, with its key for the `meshq.io/kept` annotation."""
-    for container in (*(spec.get("initContainers") or ()), *spec["containers"]):
+    for container in _iter_containers(spec):
         for name in ("livenessProbe", "startupProbe"):
-            if isinstance(probe := container.get(name), dict):
+            probe = container.get(name)
+            if isinstance(probe, dict):
                 yield f"{name}/{container.get('name')}", probe
 
 
 def _validate_structure(template: dict[str, Any]) -> None:
     """Check the types of the fields that this module reads. Kubernetes validates the rest."""
-    spec = template.get("spec")
-    metadata = template.get("metadata")
-    for parent, names, expected_type in (
-        (template, ("metadata", "spec"), dict),
-        (metadata, ("labels", "annotations"), dict),
-        (spec, ("securityContext", "dnsConfig", "os", "nodeSelector"), dict),
-        (spec, ("containers", "initContainers", "volumes"), list),
-    ):
-        for name in names:
-            value = (parent or {}).get(name)
-            if value and not (
-                isinstance(value, expected_type)
-                and (expected_type is dict or all(isinstance(item, dict) for item in value))
-            ):
-                raise InjectionError(f"the pod's {name} field does not have the structure that Kubernetes expects")
+    _check_field_types(template, ("metadata", "spec"), dict)
+    _check_field_types(get_mapping(template, "metadata"), ("labels", "annotations"), dict)
+    spec = get_mapping(template, "spec")
+    _check_field_types(spec, ("securityContext", "dnsConfig", "os", "nodeSelector"), dict)
+    _check_field_types(spec, ("containers", "initContainers", "volumes"), list)
+
+
+def _check_field_types(parent: dict[str, Any], names: Sequence[str], field_type: type) -> None:
+    """Check that the fields are empty or have this type. The items of a list must be mappings."""
+    for name in names:
+        value = parent.get(name)
+        if not value:
+            continue
+        has_invalid_items = isinstance(value, list) and not all(isinstance(item, dict) for item in value)
+        if not isinstance(value, field_type) or has_invalid_items:
+            raise InjectionError(f"the pod's {name} field does not have the structure that Kubernetes expects")
 
 
 def _check_injectable(spec: dict[str, Any], workload: Workload, defaults: SidecarDefaults) -> None:
@@ -328,20 +372,12 @@ def _check_injectable(spec: dict[str, Any], workload: Workload, defaults: Sideca
         raise InjectionError(
             f"the sidecar does not run on Windows: exclude the pod with the annotation {INJECT_METADATA_KEY}: disabled"
         )
-    existing_names = {
-        (kind, str(item.get("name")))
-        for field, kind in (("initContainers", "container"), ("containers", "container"), ("volumes", "volume"))
-        for item in spec.get(field) or ()
-    }
-    for kind, name in sorted(
-        existing_names
-        & {
-            ("container", SIDECAR_CONTAINER),
-            ("container", CAPTURE_CONTAINER),
-            *(("volume", name) for name in INJECTED_VOLUMES),
-        }
-    ):
-        raise InjectionError(f"the pod has a {kind} named {name} that `meshq inject` did not add: remove it")
+    for name in (SIDECAR_CONTAINER, CAPTURE_CONTAINER):
+        if _has_item(spec, "initContainers", name) or _has_item(spec, "containers", name):
+            raise InjectionError(f"the pod has a container named {name} that `meshq inject` did not add: remove it")
+    for name in sorted(INJECTED_VOLUMES):
+        if _has_item(spec, "volumes", name):
+            raise InjectionError(f"the pod has a volume named {name} that `meshq inject` did not add: remove it")
     if not defaults.native and workload.kind in JOB_KINDS:
         raise InjectionError("a Job with a classic sidecar never completes: use Kubernetes 1.29+ without --classic")
 
@@ -353,15 +389,9 @@ def _add_pre_stop_hooks(containers: list[dict[str, Any]], settings: Settings, pr
     warnings = []
     for container in containers:
         name = str(container.get("name"))
-        existing_hook = get_mapping(get_mapping(container, "lifecycle"), "preStop")
+        existing_hook = get_mapping(container, "lifecycle", "preStop")
         if not existing_hook:
-            lifecycle = _ensure_field(
-                container,
-                "lifecycle",
-                empty_value={},
-                preserved_fields=preserved_fields,
-                preserved_key=f"lifecycle/{name}",
-            )
+            lifecycle = _ensure_field(container, "lifecycle", dict, preserved_fields, preserved_key=f"lifecycle/{name}")
             lifecycle["preStop"] = {"httpGet": {"path": path, "port": port}}
         elif _is_drain_hook(existing_hook):
             preserved_fields.append(f"preStop/{name}")
@@ -389,65 +419,83 @@ def _allow_privileged_ports(spec: dict[str, Any], settings: Settings, preserved_
                 f"sysctl {UNPRIVILEGED_PORT_SYSCTL} is {value}, but the sidecar listens on port {lowest_port}: "
                 f"set it to {lowest_port}"
             )
-    if not existing_sysctls and lowest_port < 1024:
-        sysctls = _ensure_field(
-            _ensure_field(spec, "securityContext", empty_value={}, preserved_fields=preserved_fields),
-            "sysctls",
-            empty_value=[],
-            preserved_fields=preserved_fields,
-        )
+    if not existing_sysctls and lowest_port < FIRST_UNPRIVILEGED_PORT:
+        security_context = _ensure_field(spec, "securityContext", dict, preserved_fields)
+        sysctls = _ensure_field(security_context, "sysctls", list, preserved_fields)
         sysctls.append({"name": UNPRIVILEGED_PORT_SYSCTL, "value": str(lowest_port)})
 
 
 def _build_sidecar_container(
     sidecar_config: SidecarConfig, defaults: SidecarDefaults, spec: dict[str, Any]
 ) -> dict[str, Any]:
-    values = sidecar_config.raw_settings
-    settings = sidecar_config.settings
     options = sidecar_config.injection_options
-    resources: dict[str, dict[str, str]] = {"requests": {}, "limits": {}}
-    for name, amount in (DEFAULT_RESOURCES | options).items():
-        if name.endswith(("-request", "-limit")):
-            _, resource, kind = name.split("-")
-            resources[f"{kind}s"][resource] = amount
-    # The app's hook waits only briefly for the drain to begin. On a saturated node, starting Python takes longer than
-    # that, so a signal is used wherever the sidecar is process 1.
-    is_process_1 = not (spec.get("shareProcessNamespace") or spec.get("hostPID"))
-    drain_command = ["sh", "-c", "kill -USR1 1"] if is_process_1 else ["meshq-sidecar", "drain"]
-    lifecycle: dict[str, Any] = {"preStop": {"exec": {"command": drain_command}}}
-    if not defaults.native:  # the kubelet starts the next container only after this hook completes
-        lifecycle = {"postStart": {"exec": {"command": ["meshq-sidecar", "wait"]}}, **lifecycle}
+    container: dict[str, Any] = {"name": SIDECAR_CONTAINER, "image": options.get("sidecar-image", defaults.image)}
+    if defaults.native:
+        container["restartPolicy"] = "Always"
+    return container | {
+        "env": _build_env(sidecar_config.raw_settings),
+        "ports": [{"name": "meshq-admin", "containerPort": sidecar_config.settings.admin_port}],
+        # The sidecar delays the app by up to 40 s: 20 s for its settings, and 20 s for the broker and the registry.
+        "startupProbe": {**_build_probe("/startupz", period_seconds=1), "failureThreshold": 120},
+        "livenessProbe": _build_probe("/livez", period_seconds=10),
+        "readinessProbe": _build_probe("/readyz/pod", period_seconds=5),
+        "lifecycle": _build_lifecycle(spec, defaults),
+        "securityContext": _build_security_context(spec),
+        "resources": _build_resources(options),
+        "volumeMounts": [],
+    }
+
+
+def _build_env(values: dict[str, str]) -> list[dict[str, Any]]:
     env: list[dict[str, Any]] = [{"name": env_var_name(name), "value": value} for name, value in values.items()]
     env.append({"name": "MESHQ_NAMESPACE", "valueFrom": {"fieldRef": {"fieldPath": "metadata.namespace"}}})
     if "app_port" in values and "pod_ips" not in values:
         env.append({"name": "MESHQ_POD_IPS", "valueFrom": {"fieldRef": {"fieldPath": "status.podIPs"}}})
     if "instance" not in values:
         env.append({"name": "MESHQ_INSTANCE", "valueFrom": {"fieldRef": {"fieldPath": "metadata.name"}}})
-    return {
-        "name": SIDECAR_CONTAINER,
-        "image": options.get("sidecar-image", defaults.image),
-        **({"restartPolicy": "Always"} if defaults.native else {}),
-        "env": [*env, {"name": "MESHQ_CONFIG", "value": f"{SETTINGS_DIR}/{SETTINGS_FILE}"}],
-        "ports": [{"name": "meshq-admin", "containerPort": settings.admin_port}],
-        # The sidecar delays the app by up to 40 s: 20 s for its settings, and 20 s for the broker and the registry.
-        "startupProbe": {**_build_probe("/startupz", period_seconds=1), "failureThreshold": 120},
-        "livenessProbe": _build_probe("/livez", period_seconds=10),
-        "readinessProbe": _build_probe("/readyz/pod", period_seconds=5),
-        "lifecycle": lifecycle,
-        "securityContext": {
-            "runAsNonRoot": True,
-            "allowPrivilegeEscalation": False,
-            "readOnlyRootFilesystem": True,
-            "capabilities": {"drop": ["ALL"]},
-            "seccompProfile": {"type": "RuntimeDefault"},
-        },
-        "resources": resources,
-        "volumeMounts": [{"name": SETTINGS_VOLUME, "mountPath": SETTINGS_DIR, "readOnly": True}],
+    return env
+
+
+def _build_lifecycle(spec: dict[str, Any], defaults: SidecarDefaults) -> dict[str, Any]:
+    lifecycle = {}
+    if not defaults.native:  # the kubelet starts the next container only after this hook completes
+        lifecycle["postStart"] = {"exec": {"command": ["meshq-sidecar", "wait"]}}
+    # The app's hook waits only briefly for the drain to begin. On a saturated node, starting Python takes longer than
+    # that, so a signal is used wherever the sidecar is process 1.
+    is_process_1 = not (spec.get("shareProcessNamespace") or spec.get("hostPID"))
+    drain_command = ["sh", "-c", "kill -USR1 1"] if is_process_1 else ["meshq-sidecar", "drain"]
+    lifecycle["preStop"] = {"exec": {"command": drain_command}}
+    return lifecycle
+
+
+def _build_security_context(spec: dict[str, Any]) -> dict[str, Any]:
+    context: dict[str, Any] = {
+        "runAsNonRoot": True,
+        "allowPrivilegeEscalation": False,
+        "readOnlyRootFilesystem": True,
+        "capabilities": {"drop": ["ALL"]},
+        "seccompProfile": {"type": "RuntimeDefault"},
     }
+    # Only root is overridden. Any other user will do: the pod's, the one that OpenShift assigns, or the image's.
+    if get_mapping(spec, "securityContext").get("runAsUser") == 0:
+        context |= {"runAsUser": SIDECAR_UID, "runAsGroup": SIDECAR_UID}
+    return context
+
+
+def _build_resources(options: dict[str, str]) -> dict[str, dict[str, str]]:
+    amounts = DEFAULT_RESOURCES | options
+    requests = {"cpu": amounts["sidecar-cpu-request"], "memory": amounts["sidecar-memory-request"]}
+    limits = {"memory": amounts["sidecar-memory-limit"]}
+    if "sidecar-cpu-limit" in amounts:
+        limits["cpu"] = amounts["sidecar-cpu-limit"]
+    return {"requests": requests, "limits": limits}
 
 
 def _build_capture_container(sidecar: dict[str, Any]) -> dict[str, Any]:
-    """It has the sidecar's resources, which a ResourceQuota may demand, and which add nothing to the pod's total."""
+    """Build the init container that installs the capture rules.
+
+    It has the sidecar's resources, which a ResourceQuota may demand, and which add nothing to the pod's total.
+    """
     privileges = {"runAsNonRoot": False, "runAsUser": 0, "capabilities": {"drop": ["ALL"], "add": ["NET_ADMIN"]}}
     return {
         "name": CAPTURE_CONTAINER,
@@ -476,38 +524,46 @@ def uninject(template: dict[str, Any]) -> dict[str, Any]:
     spec = new_template["spec"]
     annotations = metadata["annotations"]
     security_context = get_mapping(spec, "securityContext")
+    # The fields that injection may have created. A child precedes its parent, which its removal can leave empty.
     fields = (
-        *((security_context, "sysctls"), (spec, "securityContext"), (spec, "initContainers"), (spec, "volumes")),
-        *((metadata, "labels"), (metadata, "annotations"), (new_template, "metadata")),
+        (security_context, "sysctls"),
+        (spec, "securityContext"),
+        (spec, "initContainers"),
+        (spec, "volumes"),
+        (metadata, "labels"),
+        (metadata, "annotations"),
+        (new_template, "metadata"),
     )
     preserved_fields = str(annotations.pop(PRESERVED_ANNOTATION, "")).split()
     preserved_fields += [name for parent, name in fields if name in parent and not parent[name]]
+
     del annotations[INJECTED_ANNOTATION]
     annotations.pop(WARNINGS_ANNOTATION, None)
     if SERVICE_METADATA_KEY not in preserved_fields:
         get_mapping(metadata, "labels").pop(SERVICE_METADATA_KEY, None)
-    if (
-        any(container.get("name") == SIDECAR_CONTAINER for container in spec["containers"])
-        and DEFAULT_CONTAINER_ANNOTATION not in preserved_fields
-    ):
+    is_classic_sidecar = _has_item(spec, "containers", SIDECAR_CONTAINER)
+    if is_classic_sidecar and DEFAULT_CONTAINER_ANNOTATION not in preserved_fields:
         annotations.pop(DEFAULT_CONTAINER_ANNOTATION, None)
+
     _remove_items(spec, "initContainers", SIDECAR_CONTAINER, CAPTURE_CONTAINER)
     _remove_items(spec, "containers", SIDECAR_CONTAINER)
     _remove_items(spec, "volumes", *INJECTED_VOLUMES)
     _restore_grace_period(spec, preserved_fields)
     if UNPRIVILEGED_PORT_SYSCTL not in preserved_fields:
         _remove_items(security_context, "sysctls", UNPRIVILEGED_PORT_SYSCTL)
-    for container in spec["containers"]:
-        lifecycle = get_mapping(container, "lifecycle")
-        if (
-            _is_drain_hook(get_mapping(lifecycle, "preStop"))
-            and f"preStop/{container.get('name')}" not in preserved_fields
-        ):
-            del lifecycle["preStop"]
-            _drop_empty_field(container, "lifecycle", f"lifecycle/{container.get('name')}", preserved_fields)
+    _remove_pre_stop_hooks(spec["containers"], preserved_fields)
     for parent, name in fields:
-        _drop_empty_field(parent, name, name, preserved_fields)
+        _drop_empty_field(parent, name, preserved_fields, preserved_key=name)
     return new_template
+
+
+def _remove_pre_stop_hooks(containers: list[dict[str, Any]], preserved_fields: list[str]) -> None:
+    for container in containers:
+        name = container.get("name")
+        hook = get_mapping(container, "lifecycle", "preStop")
+        if _is_drain_hook(hook) and f"preStop/{name}" not in preserved_fields:
+            del container["lifecycle"]["preStop"]
+            _drop_empty_field(container, "lifecycle", preserved_fields, preserved_key=f"lifecycle/{name}")
 
 
 def _restore_grace_period(spec: dict[str, Any], preserved_fields: list[str]) -> None:
@@ -535,7 +591,8 @@ def _remove_items(parent: dict[str, Any], name: str, *item_names: str) -> None:
         parent[name] = [item for item in parent[name] if item.get("name") not in item_names]
 
 
-def _drop_empty_field(parent: dict[str, Any], name: str, preserved_key: str, preserved_fields: list[str]) -> None:
+def _drop_empty_field(parent: dict[str, Any], name: str, preserved_fields: list[str], *, preserved_key: str) -> None:
+    """Undo `_ensure_field`, if the field is empty again."""
     if name in parent and not parent[name]:
         if preserved_key + NULL_SUFFIX in preserved_fields:
             parent[name] = None
@@ -546,30 +603,38 @@ def _drop_empty_field(parent: dict[str, Any], name: str, preserved_key: str, pre
 # --- Helpers ----------------------------------------------------------------------------------------------------------
 
 
+def _iter_containers(spec: dict[str, Any]) -> Iterator[dict[str, Any]]:
+    yield from spec.get("initContainers") or ()
+    yield from spec.get("containers") or ()
+
+
+def _has_item(parent: dict[str, Any], name: str, item_name: str) -> bool:
+    return any(item.get("name") == item_name for item in parent.get(name) or ())
+
+
 def _ensure_field(
     parent: dict[str, Any],
     name: str,
-    empty_value: Any,
+    field_type: type,
     preserved_fields: list[str],
+    *,
     preserved_key: str = "",
     before_field: str = "",
 ) -> Any:
-    """Return `parent[name]` for modification, setting it to `empty_value` if it is missing or empty.
+    """Return `parent[name]` for modification, setting it to an empty `field_type` if it is missing or null.
 
     A missing field is inserted before the field `before_field`, or at the end. An existing empty field is recorded in
     `preserved_fields`, so that `uninject` keeps it.
     """
-    if not parent.get(name):
-        if name in parent:
-            preserved_fields.append((preserved_key or name) + (NULL_SUFFIX if parent[name] is None else ""))
-        following_fields = (
-            {key: parent.pop(key) for key in list(parent)[list(parent).index(before_field) :]}
-            if before_field in parent
-            else {}
-        )
-        if name in following_fields:  # the field already follows `before_field`, so keep its position
-            following_fields[name] = empty_value
-        else:
-            parent[name] = empty_value
-        parent.update(following_fields)
+    if name not in parent:
+        keys = list(parent)
+        parent[name] = field_type()
+        if before_field in keys:
+            # A dict keeps its insertion order, so reinserting the later fields moves them behind the new one.
+            for key in keys[keys.index(before_field) :]:
+                parent[key] = parent.pop(key)
+    elif not parent[name]:
+        key = preserved_key or name
+        preserved_fields.append(key + NULL_SUFFIX if parent[name] is None else key)
+        parent[name] = field_type()
     return parent[name]

@@ -26,11 +26,14 @@ DATA_STORE_PORTS = {
 """The default ports of databases and message brokers. The chart's webhook configuration lists the same numbers."""
 _PROTOCOL_BY_NUMBER = {
     **DATA_STORE_PORTS,
-    **dict.fromkeys((80, 8000, 8080), HTTP),
-    **dict.fromkeys((443, 8443), "TLS"),
     22: "SSH",
     25: "SMTP",
     53: "DNS",
+    80: HTTP,
+    443: "TLS",
+    8000: HTTP,
+    8080: HTTP,
+    8443: "TLS",
     50051: GRPC,
 }
 _PROTOCOL_BY_NAME = {
@@ -58,10 +61,10 @@ class Port(NamedTuple):
     """A port on which a pod listens."""
 
     number: int
-    name: str
-    protocol: str
+    name: str = ""
+    protocol: str = ""
     """`HTTP` (HTTP/1.1) or `GRPC`, both without TLS, another protocol's name for display, or "" if it is unknown."""
-    is_internal: bool
+    is_internal: bool = False
     """Whether the port serves only metrics, debugging tools or the workload's other pods."""
 
     @property
@@ -70,7 +73,7 @@ class Port(NamedTuple):
         return self.protocol not in (HTTP, GRPC, "")
 
     def __str__(self) -> str:
-        return f"port {self.number}" + (f" ({self.name})" if self.name else "")
+        return f"port {self.number} ({self.name})" if self.name else f"port {self.number}"
 
 
 def list_container_ports(containers: Sequence[Mapping[str, Any]]) -> list[Port]:
@@ -96,11 +99,12 @@ def list_known_ports(containers: Sequence[Mapping[str, Any]]) -> list[Port]:
 
 def list_target_ports(service: Mapping[str, Any], containers: Sequence[Mapping[str, Any]]) -> list[Port]:
     """Return the pod's ports to which a Service forwards. As in Kubernetes, only named ports must be declared."""
-    return [
-        describe_port(containers, number, entry)
-        for entry in _iter_mappings(service["spec"].get("ports"))
-        if (number := _resolve_port(entry.get("targetPort") or entry.get("port"), containers))
-    ]
+    ports = []
+    for entry in _iter_mappings(service["spec"].get("ports")):
+        number = _resolve_port(entry.get("targetPort") or entry.get("port"), containers)
+        if number:
+            ports.append(describe_port(containers, number, entry))
+    return ports
 
 
 def describe_port(containers: Sequence[Mapping[str, Any]], number: int, service_port: Mapping[str, Any]) -> Port:
@@ -113,39 +117,61 @@ def describe_port(containers: Sequence[Mapping[str, Any]], number: int, service_
     """
     entries = [entry for entry in _iter_port_entries(containers) if entry["containerPort"] == number]
     names = [str(entry["name"]) for entry in (*entries, service_port) if entry.get("name")]
-    app_protocol = str(service_port.get("appProtocol") or "")
-    protocols = (
-        service_port.get("protocol") if service_port.get("protocol") != "TCP" else "",
-        _parse_protocol(app_protocol) or app_protocol,
-        *(protocol for probed, protocol in _iter_probed_ports(containers) if probed == number),
-        *map(_parse_protocol, names),
-        _PROTOCOL_BY_NUMBER.get(number),
-    )
-    protocol = str(next(filter(None, protocols), ""))
-    if protocol == HTTP2 and GRPC in protocols:  # `kubernetes.io/h2c` is the standard `appProtocol` for gRPC
-        protocol = GRPC
-    if protocol == GRPC:  # CockroachDB serves SQL on its port `grpc`
-        protocol = DATA_STORE_PORTS.get(number, GRPC)
+    protocol = _infer_protocol(containers, number, names, service_port)
+    if not names:
+        return Port(number, protocol=protocol)
     # Some charts call the main port `http-metrics`. An exporter with such a port is never the first container.
     is_main_port = "http-metrics" in names and find_readiness_probe(containers[:1], number, "httpGet") is not None
-    is_internal = bool(names) and all(map(_INTERNAL_NAME.search, names)) and not is_main_port
-    return Port(number, next(iter(names), ""), protocol, is_internal)
+    is_internal = not is_main_port and all(_INTERNAL_NAME.search(name) for name in names)
+    return Port(number, names[0], protocol, is_internal)
+
+
+def _infer_protocol(
+    containers: Sequence[Mapping[str, Any]], number: int, names: list[str], service_port: Mapping[str, Any]
+) -> str:
+    transport = service_port.get("protocol") or "TCP"
+    if transport != "TCP":
+        return str(transport)
+
+    app_protocol = str(service_port.get("appProtocol") or "")
+    guesses = [_parse_protocol(app_protocol) or app_protocol]
+    guesses += [protocol for probed, protocol in _iter_probed_ports(containers) if probed == number]
+    guesses += [_parse_protocol(name) for name in names]
+    guesses.append(_PROTOCOL_BY_NUMBER.get(number, ""))
+
+    protocol = next((guess for guess in guesses if guess), "")
+    if protocol == HTTP2 and GRPC in guesses:  # `kubernetes.io/h2c` is the standard `appProtocol` for gRPC
+        protocol = GRPC
+    if protocol == GRPC and number in DATA_STORE_PORTS:  # CockroachDB serves SQL on its port `grpc`
+        return DATA_STORE_PORTS[number]
+    return protocol
 
 
 def select_app_ports(ports: Sequence[Port]) -> list[Port]:
     """Return the ports that are equally likely to be the app's port, in their original order. gRPC is the last choice."""
-    candidates = list({port.number: port for port in ports if not (port.is_unsupported or port.is_internal)}.values())
+    candidates = _deduplicate(port for port in ports if not port.is_unsupported and not port.is_internal)
     http_ports = [port for port in candidates if port.protocol == HTTP]
-    if http_ports or any(port.protocol in _DATA_STORE_PROTOCOLS for port in ports):
-        # A data store's other ports are for replication and clustering.
-        return [port for port in http_ports if port.name == "http"] or http_ports
+    if http_ports:
+        return _prefer_name(http_ports, "http")
+    if any(port.protocol in _DATA_STORE_PROTOCOLS for port in ports):
+        return []  # a data store's other ports are for replication and clustering
     return [port for port in candidates if port.protocol != GRPC] or select_grpc_ports(candidates)
 
 
 def select_grpc_ports(ports: Sequence[Port]) -> list[Port]:
     """Return the ports that are equally likely to be the app's gRPC port, in their original order."""
-    candidates = list({port.number: port for port in ports if port.protocol == GRPC and not port.is_internal}.values())
-    return [port for port in candidates if port.name == "grpc"] or candidates
+    candidates = _deduplicate(port for port in ports if port.protocol == GRPC and not port.is_internal)
+    return _prefer_name(candidates, "grpc")
+
+
+def _deduplicate(ports: Iterable[Port]) -> list[Port]:
+    ports_by_number = {port.number: port for port in ports}
+    return list(ports_by_number.values())
+
+
+def _prefer_name(ports: list[Port], name: str) -> list[Port]:
+    """Return the ports with this name, or all ports if none has it."""
+    return [port for port in ports if port.name == name] or ports
 
 
 def find_readiness_probe(containers: Sequence[Mapping[str, Any]], number: int, kind: str) -> Mapping[str, Any] | None:
@@ -159,16 +185,24 @@ def find_readiness_probe(containers: Sequence[Mapping[str, Any]], number: int, k
 
 
 def _parse_protocol(name: str) -> str:
-    patterns = _PROTOCOL_BY_NAME.items()
-    return next((protocol for word, protocol in patterns if re.search(rf"\b({word})\b", name, re.IGNORECASE)), "")
+    for word, protocol in _PROTOCOL_BY_NAME.items():
+        if re.search(rf"\b({word})\b", name, re.IGNORECASE):
+            return protocol
+    return ""
 
 
 def _iter_probed_ports(containers: Sequence[Mapping[str, Any]]) -> Iterator[tuple[int | None, str]]:
     """Yield the port and the protocol of each HTTP or gRPC probe."""
     for container in containers:
-        for probe in _iter_mappings([container.get(f"{kind}Probe") for kind in ("readiness", "liveness", "startup")]):
+        probes = [container.get(name) for name in ("readinessProbe", "livenessProbe", "startupProbe")]
+        for probe in _iter_mappings(probes):
             request = probe.get("httpGet") or probe.get("grpc") or {}
-            protocol = GRPC if probe.get("grpc") else "TLS" if request.get("scheme") == "HTTPS" else HTTP
+            if probe.get("grpc"):
+                protocol = GRPC
+            elif request.get("scheme") == "HTTPS":
+                protocol = "TLS"
+            else:
+                protocol = HTTP
             yield _resolve_port(request.get("port"), [container]), protocol
 
 
@@ -182,11 +216,12 @@ def _resolve_port(reference: object, containers: Sequence[Mapping[str, Any]]) ->
 
 def _iter_port_entries(containers: Iterable[Mapping[str, Any]]) -> Iterator[Mapping[str, Any]]:
     for container in containers:
-        yield from (
-            entry for entry in _iter_mappings(container.get("ports")) if type(entry.get("containerPort")) is int
-        )
+        for entry in _iter_mappings(container.get("ports")):
+            if type(entry.get("containerPort")) is int:  # `isinstance` would accept a bool
+                yield entry
 
 
 def _iter_mappings(items: object) -> Iterator[Mapping[str, Any]]:
     """Yield the mappings in a list. `meshq inject` reads manifests that Kubernetes has not validated yet."""
-    return (item for item in (items[:MAX_EXAMINED_ITEMS] if isinstance(items, list) else ()) if isinstance(item, dict))
+    if isinstance(items, list):
+        yield from (item for item in items[:MAX_EXAMINED_ITEMS] if isinstance(item, dict))

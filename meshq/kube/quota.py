@@ -18,11 +18,13 @@ MAX_NAMESPACE_BYTES = 8 * MIB
 """The limit for all objects of one kind in one namespace."""
 STATUS_BYTES = 16 * KIB
 """The part of an object's status that is not counted. Otherwise, writing a status could get its object rejected."""
+_ABOVE_EVERY_LIMIT_BYTES = 2**40
 
 
 def estimate_memory(text: bytes) -> int:
     """Return the approximate size in bytes of JSON text once it is parsed, which can be 40 times its length."""
-    return len(text) + BYTES_PER_VALUE * sum(map(text.count, b"[{,:"))
+    value_count = sum(text.count(delimiter) for delimiter in b"[{,:")  # one of these precedes each key and value
+    return len(text) + BYTES_PER_VALUE * value_count
 
 
 def measure(value: object) -> int:
@@ -30,7 +32,7 @@ def measure(value: object) -> int:
     try:
         return estimate_memory(repr(value).encode())
     except RecursionError:
-        return 2**40
+        return _ABOVE_EVERY_LIMIT_BYTES
 
 
 def select_mesh_service(obj: Mapping[str, Any]) -> Mapping[str, Any]:
@@ -48,7 +50,7 @@ class NamespaceQuota:
 
     def reserve(self, name: tuple[str, str], obj: Mapping[str, Any]) -> str:
         """Account for a new or changed object, given by (namespace, name). Return why it is rejected, or ""."""
-        namespace = name[0]
+        namespace, _ = name
         if not namespace:  # only operators create cluster-scoped objects
             return ""
         self.release(name)
@@ -68,9 +70,10 @@ class NamespaceQuota:
         return ""
 
     def release(self, name: tuple[str, str]) -> None:
-        self._used[name[0]] -= self._sizes.pop(name, 0)
-        if not self._used[name[0]]:
-            del self._used[name[0]]
+        namespace, _ = name
+        self._used[namespace] -= self._sizes.pop(name, 0)
+        if not self._used[namespace]:
+            del self._used[namespace]
 
     def retain(self, names: Container[tuple[str, str]]) -> None:
         """Release all objects except these."""

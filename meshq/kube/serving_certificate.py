@@ -68,12 +68,8 @@ class SelfManagedCertificate:
             logger.info("updated the CA certificates in Secret %s/%s", self._namespace, self._name)
         await self._publish(secret_values[certificates.CA_CERT_FIELD])
         signer = certificates.select_signer(authorities, now)
-        if (
-            self._certificate is None
-            or self._signer is None
-            or self._signer.cert != signer.cert
-            or self._certificate.is_due_for_renewal(now)
-        ):
+        has_new_signer = self._signer is None or self._signer.cert != signer.cert
+        if self._certificate is None or has_new_signer or self._certificate.is_due_for_renewal(now):
             host = f"{self._name}.{self._namespace}.svc"
             self._certificate = certificates.issue_server_certificate(signer, host, now)
             self._signer = signer
@@ -144,6 +140,6 @@ def _load_cert_chain(context: ssl.SSLContext, pem: PemPair) -> None:
         cert.write_bytes(pem.cert)
         key.write_bytes(pem.key)
         try:
-            context.load_cert_chain(cert, key, "")
+            context.load_cert_chain(cert, key, password="")  # without one, OpenSSL would prompt for it
         except ssl.SSLError as error:
             raise OSError(f"invalid PEM certificate or private key: {error}") from error

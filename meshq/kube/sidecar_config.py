@@ -18,11 +18,14 @@ from meshq.settings.loader import SETTING_RULES
 from meshq.settings.model import find_longest_timeout
 
 ANNOTATION_PREFIX = "meshq.io/"
-INJECT_METADATA_KEY, INJECTED_ANNOTATION, PRESERVED_ANNOTATION, SERVICE_METADATA_KEY = (
-    ANNOTATION_PREFIX + name for name in ("inject", "injected", "kept", "service")
-)
-SKIPPED_ANNOTATION, WARNINGS_ANNOTATION = ANNOTATION_PREFIX + "skipped", ANNOTATION_PREFIX + "warnings"
-"""Annotations in which the webhook records why a pod has no sidecar, and its warnings (one per line).
+INJECT_METADATA_KEY = ANNOTATION_PREFIX + "inject"
+SERVICE_METADATA_KEY = ANNOTATION_PREFIX + "service"
+INJECTED_ANNOTATION = ANNOTATION_PREFIX + "injected"
+PRESERVED_ANNOTATION = ANNOTATION_PREFIX + "kept"
+SKIPPED_ANNOTATION = ANNOTATION_PREFIX + "skipped"
+"""The annotation in which the webhook records why a pod has no sidecar."""
+WARNINGS_ANNOTATION = ANNOTATION_PREFIX + "warnings"
+"""The annotation in which the webhook records its warnings, one per line.
 
 Kubernetes shows a webhook's warnings only to the client that creates the pod, which is usually a controller.
 """
@@ -71,7 +74,7 @@ class SidecarConfig(NamedTuple):
     injection_options: dict[str, str]
     """The values of the annotations in `OPTION_ANNOTATIONS`."""
     warnings: list[str]
-    """Doubts about the detected service name and port."""
+    """Warnings about the detected service name and port."""
     lacks_service: bool
     """Whether a Kubernetes Service that selected the pod would determine its name, but there is none."""
     grace_seconds: int
@@ -97,10 +100,14 @@ def asks_for_mesh(template: dict[str, Any]) -> bool:
 
 def get_capture_choice(metadata: Mapping[str, Any]) -> str:
     """Return an object's `meshq.io/capture`, or "" if it has none. An unknown value counts as `disabled`."""
-    values = {(metadata.get(field) or {}).get(CAPTURE_METADATA_KEY) for field in ("labels", "annotations")} - {None}
+    label = get_mapping(metadata, "labels").get(CAPTURE_METADATA_KEY)
+    annotation = get_mapping(metadata, "annotations").get(CAPTURE_METADATA_KEY)
+    values = {value for value in (label, annotation) if value is not None}
+    if not values:
+        return ""
     if "strict" in values:
         return "strict"
-    return "enabled" if values == {"enabled"} else "disabled" if values else ""
+    return "enabled" if values == {"enabled"} else "disabled"
 
 
 def resolve_sidecar_config(
@@ -119,18 +126,8 @@ def resolve_sidecar_config(
     app = detect.detect_app(template, workload, context)
     if not asks_for_mesh(template) and context.previous is None:
         _check_suitable(labels, app)
-    service = app.service
-    warnings = []
-    if "service" in annotated_settings:
-        service = detect.DetectedValue(annotated_settings["service"], source="")
-    elif app.service_warning:
-        warnings.append(f"{app.service_warning} with the annotation {SERVICE_METADATA_KEY}")
-    if labels.get(SERVICE_METADATA_KEY, service.value) != service.value:
-        raise InjectionError(
-            f"label {SERVICE_METADATA_KEY} is {labels[SERVICE_METADATA_KEY]}, but the service is {service.value}: remove the label"
-        )
-    if not service.value:
-        raise InjectionError(f"cannot detect the service name: set the annotation {SERVICE_METADATA_KEY}")
+
+    service, service_warnings = _resolve_service(app, labels, annotated_settings.get("service"))
     version = detect.detect_version(labels, spec["containers"])
     if "service_version" in annotated_settings:
         version = detect.DetectedValue(annotated_settings["service_version"], source="")
@@ -142,38 +139,20 @@ def resolve_sidecar_config(
     if workload.kind != "Pod" and workload.name:
         values["workload"] = workload.name
     if port is not None:
-        values["app_port"] = str(port.number)
-        if grpc_port is not None and grpc_port.number != port.number:
-            values["app_grpc_port"] = str(grpc_port.number)
-        values |= _copy_readiness_probe(spec["containers"], port, grpc_port or port)
-        if named_ports := ports.list_named_ports(spec["containers"]):
-            values["pod_ports"] = ",".join(f"{name}={number}" for name, number in sorted(named_ports.items()))
-        if annotated_settings.keys() & {"app_port", "app_grpc_port"}:
-            values["app_loopback"] = "true"
-    drain_seconds = max(1, grace_seconds - min(EXIT_MARGIN_SECONDS, grace_seconds // 2))
-    values["drain_timeout"] = f"{drain_seconds}s"
-    if "sidecar-memory-limit" in options:
-        values["max_memory"] = str(_parse_quantity(options["sidecar-memory-limit"]) // 2)
-    if "127.0.0.1" in (get_mapping(spec, "dnsConfig").get("nameservers") or ()):
-        values["dns_port"] = "53"  # resolv.conf cannot specify a port
+        values |= _derive_port_settings(spec["containers"], port, grpc_port or port)
+    if "app_port" in annotated_settings or "app_grpc_port" in annotated_settings:
+        values["app_loopback"] = "true"
+    values |= _derive_pod_settings(spec, options, grace_seconds)
     values |= annotated_settings
-    settings = _validate_settings(values)
-    longest_timeout = find_longest_timeout(settings.app_timeout or 0.0, settings.path_timeouts, settings.subscribe)
-    if longest_timeout > drain_seconds:
-        if "drain_timeout" not in annotated_settings:
-            values["drain_timeout"] = f"{math.ceil(longest_timeout) + SETTLEMENT_MARGIN_SECONDS}s"
-            settings = _validate_settings(values)
-        grace_seconds = max(grace_seconds, math.ceil(settings.drain_timeout) + EXIT_MARGIN_SECONDS)
-    elif "drain_timeout" in annotated_settings and settings.drain_timeout >= grace_seconds:
-        raise InjectionError(
-            f"grace period is {grace_seconds} s, but the sidecar takes up to {settings.drain_timeout:g} s to drain: "
-            f"set terminationGracePeriodSeconds to {settings.drain_timeout + EXIT_MARGIN_SECONDS:g}"
-        )
+    is_drain_annotated = "drain_timeout" in annotated_settings
+    settings, grace_seconds = _fit_shutdown_timeouts(values, grace_seconds, is_drain_annotated)
     _check_port_conflicts(app, settings)
+
     port_description = str(port or "no port (outbound calls only)")
     if "app_grpc_port" in values and grpc_port != port:
         port_description += f", gRPC {grpc_port}"
-    lacks_service = bool(port and service.source) and not app.has_service and workload.kind not in detect.JOB_KINDS
+    serves_calls = port is not None and workload.kind not in detect.JOB_KINDS
+    is_name_detected = "service" not in annotated_settings
     return SidecarConfig(
         service=service,
         version=version,
@@ -181,10 +160,79 @@ def resolve_sidecar_config(
         raw_settings=values,
         settings=settings,
         injection_options=options,
-        warnings=warnings + port_warnings + grpc_warnings,
-        lacks_service=lacks_service,
+        warnings=service_warnings + port_warnings + grpc_warnings,
+        lacks_service=serves_calls and is_name_detected and not app.has_service,
         grace_seconds=grace_seconds,
     )
+
+
+def _resolve_service(
+    app: detect.DetectedApp, labels: dict[str, Any], annotation: str | None
+) -> tuple[detect.DetectedValue, list[str]]:
+    """Return the service name and any warnings."""
+    service = app.service
+    warnings = []
+    if annotation is not None:
+        service = detect.DetectedValue(annotation, source="")
+    elif app.service_warning:
+        warnings.append(f"{app.service_warning} with the annotation {SERVICE_METADATA_KEY}")
+    label = labels.get(SERVICE_METADATA_KEY, service.value)
+    if label != service.value:
+        raise InjectionError(
+            f"label {SERVICE_METADATA_KEY} is {label}, but the service is {service.value}: remove the label"
+        )
+    if not service.value:
+        raise InjectionError(f"cannot detect the service name: set the annotation {SERVICE_METADATA_KEY}")
+    return service, warnings
+
+
+def _derive_port_settings(containers: list[dict[str, Any]], port: ports.Port, grpc_port: ports.Port) -> dict[str, str]:
+    values = {"app_port": str(port.number)}
+    if grpc_port.number != port.number:
+        values["app_grpc_port"] = str(grpc_port.number)
+    values |= _copy_readiness_probe(containers, port, grpc_port)
+    if named_ports := ports.list_named_ports(containers):
+        values["pod_ports"] = ",".join(f"{name}={number}" for name, number in sorted(named_ports.items()))
+    return values
+
+
+def _derive_pod_settings(spec: dict[str, Any], options: dict[str, str], grace_seconds: int) -> dict[str, str]:
+    """Return the settings that follow from the pod's grace period, memory limit and DNS configuration."""
+    values = {"drain_timeout": f"{_get_drain_seconds(grace_seconds)}s"}
+    if "sidecar-memory-limit" in options:
+        values["max_memory"] = str(_parse_quantity(options["sidecar-memory-limit"]) // 2)
+    nameservers = get_mapping(spec, "dnsConfig").get("nameservers") or ()
+    if "127.0.0.1" in nameservers:
+        values["dns_port"] = "53"  # resolv.conf cannot specify a port
+    return values
+
+
+def _get_drain_seconds(grace_seconds: int) -> int:
+    exit_margin = min(EXIT_MARGIN_SECONDS, grace_seconds // 2)
+    return max(1, grace_seconds - exit_margin)
+
+
+def _fit_shutdown_timeouts(
+    values: dict[str, str], grace_seconds: int, is_drain_annotated: bool
+) -> tuple[Settings, int]:
+    """Give the app's slowest message time to finish when the pod stops, raising `drain_timeout` in `values` if needed.
+
+    Returns:
+        The validated settings, and the grace period that the pod needs, in seconds.
+    """
+    settings = _validate_settings(values)
+    longest_timeout = find_longest_timeout(settings.app_timeout or 0.0, settings.path_timeouts, settings.subscribe)
+    if longest_timeout > _get_drain_seconds(grace_seconds):
+        if not is_drain_annotated:
+            values["drain_timeout"] = f"{math.ceil(longest_timeout) + SETTLEMENT_MARGIN_SECONDS}s"
+            settings = _validate_settings(values)
+        grace_seconds = max(grace_seconds, math.ceil(settings.drain_timeout) + EXIT_MARGIN_SECONDS)
+    elif is_drain_annotated and settings.drain_timeout >= grace_seconds:
+        raise InjectionError(
+            f"grace period is {grace_seconds} s, but the sidecar takes up to {settings.drain_timeout:g} s to drain: "
+            f"set terminationGracePeriodSeconds to {settings.drain_timeout + EXIT_MARGIN_SECONDS:g}"
+        )
+    return settings, grace_seconds
 
 
 def _check_suitable(labels: dict[str, Any], app: detect.DetectedApp) -> None:
@@ -200,30 +248,29 @@ def _check_suitable(labels: dict[str, Any], app: detect.DetectedApp) -> None:
 def _resolve_app_port(
     app: detect.DetectedApp, containers: list[dict[str, Any]], annotation: str | None
 ) -> tuple[ports.Port | None, list[str]]:
-    """Return the app's port and any warnings. An annotation settles all doubts about the pod's other ports."""
+    """Return the app's port and any warnings. An annotation suppresses the warnings about the pod's other ports."""
     if annotation is not None:
         number = _parse_port_annotation("app_port", annotation)
-        port = next(
-            (port for port in app.ports if port.number == number),
-            ports.describe_port(containers, number, service_port={}),
-        )
-        return port, [f"{_describe_unsupported_port(port)}: calls to it will fail"] if port.is_unsupported else []
+        port = _find_port(app, number) or ports.describe_port(containers, number, service_port={})
+        if port.is_unsupported:
+            return port, [f"{_describe_unsupported_port(port)}: calls to it will fail"]
+        return port, []
     unsupported_ports = {port.number: port for port in app.ports if port.is_unsupported and not port.is_internal}
     warnings = [
         f"{_describe_unsupported_port(port)}: its clients must connect directly" for port in unsupported_ports.values()
     ]
-    return next(iter(app.app_ports), None), warnings + _describe_choice("calls", app.app_ports, "app_port")
+    warnings += _describe_choice("calls", app.app_ports, "app_port")
+    return next(iter(app.app_ports), None), warnings
 
 
 def _resolve_grpc_port(
     app: detect.DetectedApp, app_port: ports.Port | None, annotation: str | None
 ) -> tuple[ports.Port | None, list[str]]:
+    """Return the app's gRPC port and any warnings."""
     if annotation is not None:
         number = _parse_port_annotation("app_grpc_port", annotation)
-        return next(
-            (port for port in app.ports if port.number == number),
-            ports.Port(number, name="", protocol=ports.GRPC, is_internal=False),
-        ), []
+        port = _find_port(app, number) or ports.Port(number, protocol=ports.GRPC)
+        return port, []
     if app_port is None or app_port.protocol == ports.GRPC:
         return app_port, []
     grpc_port = next(iter(app.grpc_ports), None)
@@ -232,7 +279,12 @@ def _resolve_grpc_port(
     return grpc_port, _describe_choice("gRPC calls", candidates, "app_grpc_port")
 
 
+def _find_port(app: detect.DetectedApp, number: int) -> ports.Port | None:
+    return next((port for port in app.ports if port.number == number), None)
+
+
 def _parse_port_annotation(name: str, annotation: str) -> int:
+    """Validate `app_port` or `app_grpc_port`. The loaded `app_port` holds either, as it defaults to the gRPC port."""
     number = _validate_settings({"service": "app", "service_version": "1.0.0", name: annotation}).app_port
     assert number is not None
     return number
@@ -259,8 +311,10 @@ def _copy_readiness_probe(containers: list[dict[str, Any]], port: ports.Port, gr
             values["app_health_headers"] = "\n".join(lines)
     elif probe := ports.find_readiness_probe(containers, grpc_port.number, "grpc"):
         service = quote(str(probe["grpc"].get("service") or ""), safe="")
-        values["app_health"] = HEALTH_PATH + (service and f"?service={service}")
-    elif not (probe := ports.find_readiness_probe(containers, port.number, "tcpSocket")):
+        values["app_health"] = f"{HEALTH_PATH}?service={service}" if service else HEALTH_PATH
+    else:
+        probe = ports.find_readiness_probe(containers, port.number, "tcpSocket")
+    if not probe:
         return {}
     # The defaults are those of Kubernetes.
     return values | {
@@ -272,12 +326,12 @@ def _copy_readiness_probe(containers: list[dict[str, Any]], port: ports.Port, gr
 
 
 def _check_port_conflicts(app: detect.DetectedApp, settings: Settings) -> None:
-    if CAPTURE_PORT in (port.number for port in app.ports):
+    if _find_port(app, CAPTURE_PORT):
         raise InjectionError(f"the pod uses port {CAPTURE_PORT}, on which the sidecar receives captured calls")
-    for name in ("port", "admin_port"):
-        if getattr(settings, name) in (port.number for port in app.ports):
+    for name, number in (("port", settings.port), ("admin_port", settings.admin_port)):
+        if _find_port(app, number):
             raise InjectionError(
-                f"the pod uses port {getattr(settings, name)}, which the sidecar needs: "
+                f"the pod uses port {number}, which the sidecar needs: "
                 f"move the sidecar's port with the annotation {_annotation_key(name)}"
             )
 
@@ -291,36 +345,37 @@ def find_ignored_config(template: dict[str, Any], sidecar_config: SidecarConfig)
             f"annotation {_annotation_key(otel_settings[0])} has no effect "
             f"without {ANNOTATION_PREFIX}otel-exporter-otlp-endpoint"
         )
-    metadata = get_mapping(template, "metadata")
     if sidecar_config.injection_options.get("capture", "enabled") not in ("enabled", "strict", "disabled"):
         yield f"annotation {CAPTURE_METADATA_KEY} is not enabled, strict or disabled, so the pod captures no calls"
+    yield from _find_ignored_metadata(get_mapping(template, "metadata"))
+    for container in template["spec"]["containers"]:
+        yield from _find_ignored_variables(container, sidecar_config.raw_settings)
+
+
+def _find_ignored_metadata(metadata: dict[str, Any]) -> Iterator[str]:
+    effective_labels = (INJECT_METADATA_KEY, SERVICE_METADATA_KEY, CAPTURE_METADATA_KEY)
     for key in map(str, get_mapping(metadata, "labels")):
-        if key.startswith(ANNOTATION_PREFIX) and key not in (
-            INJECT_METADATA_KEY,
-            SERVICE_METADATA_KEY,
-            CAPTURE_METADATA_KEY,
-        ):
+        if key.startswith(ANNOTATION_PREFIX) and key not in effective_labels:
             yield f"label {key} has no effect: the sidecar is configured by annotations"
     for key in map(str, get_mapping(metadata, "annotations")):
         prefix, slash, name = key.partition("/")
         if slash and "meshq" in prefix.split(".") and not key.startswith(ANNOTATION_PREFIX):
             yield f"annotation {key} has no effect; did you mean {ANNOTATION_PREFIX}{name}?"
-    for container in template["spec"]["containers"]:
-        env = container.get("env")
-        values = (
-            {str(entry.get("name")): entry.get("value") for entry in env if isinstance(entry, dict)}
-            if isinstance(env, list)
-            else {}
-        )
-        for variable, name in find_misplaced_variables(values):
-            # No warning for MESHQ_APP_PORT, which the SDK also reads, or for a value that equals the sidecar's.
-            if variable != "MESHQ_APP_PORT" and (
-                name not in sidecar_config.raw_settings or sidecar_config.raw_settings[name] != values[variable]
-            ):
-                yield (
-                    f"{variable} of container {container.get('name')} has no effect on the sidecar: "
-                    f"use the annotation {_annotation_key(name)}"
-                )
+
+
+def _find_ignored_variables(container: dict[str, Any], raw_settings: dict[str, str]) -> Iterator[str]:
+    env = container.get("env")
+    if not isinstance(env, list):
+        return
+    values = {str(entry.get("name")): entry.get("value") for entry in env if isinstance(entry, dict)}
+    for variable, name in find_misplaced_variables(values):
+        is_read_by_sdk = variable == "MESHQ_APP_PORT"
+        matches_sidecar = name in raw_settings and raw_settings[name] == values[variable]
+        if not is_read_by_sdk and not matches_sidecar:
+            yield (
+                f"{variable} of container {container.get('name')} has no effect on the sidecar: "
+                f"use the annotation {_annotation_key(name)}"
+            )
 
 
 def _annotation_key(name: str) -> str:
@@ -349,14 +404,16 @@ def _parse_annotations(annotations: dict[str, Any]) -> tuple[dict[str, str], dic
         elif name.replace("-", "_") in SETTING_RULES or name.startswith("otel-"):
             annotated_settings[name.replace("-", "_")] = value
         else:
-            suggestions = get_close_matches(
-                name, [*OPTION_ANNOTATIONS, *(rule.replace("_", "-") for rule in SETTING_RULES)], n=1
-            )
-            raise InjectionError(
-                f"unknown annotation {key}"
-                + (f"; did you mean {ANNOTATION_PREFIX}{suggestions[0]}?" if suggestions else "")
-            )
+            raise InjectionError(_describe_unknown_annotation(name))
     return annotated_settings, options
+
+
+def _describe_unknown_annotation(name: str) -> str:
+    message = f"unknown annotation {ANNOTATION_PREFIX}{name}"
+    known_names = list(OPTION_ANNOTATIONS) + [setting.replace("_", "-") for setting in SETTING_RULES]
+    if suggestions := get_close_matches(name, known_names, n=1):
+        message += f"; did you mean {ANNOTATION_PREFIX}{suggestions[0]}?"
+    return message
 
 
 def _validate_settings(values: dict[str, str]) -> Settings:
@@ -393,7 +450,9 @@ def _parse_quantity(quantity: str) -> int:
     return parse_size(f"{quantity}B")
 
 
-def get_mapping(parent: dict[str, Any], name: str) -> dict[str, Any]:
-    """Return a mapping field for reading, or an empty dict if it is missing or null."""
+def get_mapping(parent: Mapping[str, Any], name: str, *nested_names: str) -> dict[str, Any]:
+    """Return the mapping at a path of fields for reading, or an empty dict if one of them is missing or null."""
     mapping: dict[str, Any] = parent.get(name) or {}
+    for nested_name in nested_names:
+        mapping = mapping.get(nested_name) or {}
     return mapping

@@ -17,6 +17,7 @@ The control API's user is its administrator, so no User resource is generated th
 """
 
 _SERVICE_URL = re.compile(r"amqps?://([a-z][a-z0-9-]*)(?:\.([a-z0-9-]+)(?:\.svc(?:\.[^:/]+)?)?)?(?::\d+)?(?:/.*)?")
+"""Captures the name and the optional namespace in a URL such as `amqp://rabbitmq.infra.svc.cluster.local:5672/`."""
 
 
 def build_topology_operator_resources(
@@ -28,7 +29,7 @@ def build_topology_operator_resources(
     operator cannot create internal exchanges; `meshq control` declares them at startup.
 
     Raises:
-        InvalidSettingsError: `access.broker` is not the URL of a RabbitmqCluster's Service.
+        InvalidSettingsError: `access_policy.broker` is not the URL of a RabbitmqCluster's Service.
     """
     service_match = _SERVICE_URL.fullmatch(access_policy.broker)
     if service_match is None:
@@ -37,39 +38,45 @@ def build_topology_operator_resources(
     cluster_name = service_match[1]
     namespace = service_match[2] or access_policy.namespace or "default"
 
-    def metadata(*names: str) -> dict[str, str]:
-        return {"name": ".".join(("meshq", *names)).replace("_", "."), "namespace": namespace}
+    def build_resource(kind: str, name: str, spec: dict[str, Any]) -> dict[str, Any]:
+        return {
+            "apiVersion": "rabbitmq.com/v1beta1",
+            "kind": kind,
+            "metadata": {"name": name, "namespace": namespace},
+            "spec": {**spec, "rabbitmqClusterReference": {"name": cluster_name}},
+        }
 
-    def build_resource(kind: str, *names: str, **spec: object) -> dict[str, Any]:
-        spec["rabbitmqClusterReference"] = {"name": cluster_name}
-        return {"apiVersion": "rabbitmq.com/v1beta1", "kind": kind, "metadata": metadata(*names), "spec": spec}
+    # `retain`, so that deleting the resource does not delete the virtual host and all its messages.
+    vhost_spec = {"name": access_policy.vhost, "deletionPolicy": "retain"}
+    resources = [build_resource("Vhost", _build_name(access_policy.mesh), vhost_spec)]
 
     broker_definitions = build_broker_definitions(access_policy, password_deriver)
-    # `retain`, so that deleting the resource does not delete the virtual host and all its messages.
-    resources = [build_resource("Vhost", access_policy.mesh, name=access_policy.vhost, deletionPolicy="retain")]
     tags_by_user = {entry["name"]: entry["tags"] for entry in broker_definitions["users"]}
     if cluster_name == BUNDLED_RABBITMQ_NAME:
         del tags_by_user[OPERATOR_NAME]
     for user, tags in tags_by_user.items():
+        name = _build_name(user)
         credentials = {"username": user, "password": password_deriver.derive(user)}
-        resources.append(build_secret(metadata(user)["name"], namespace, credentials))
-        secret = {"name": metadata(user)["name"]}
-        resources.append(
-            build_resource(
-                "User", user, importCredentialsSecret=secret, tags=[tag for tag in tags if tag != MESHQ_USER_TAG]
-            )
-        )
-    for kind, key in (("Permission", "permissions"), ("TopicPermission", "topic_permissions")):
-        for entry in broker_definitions[key]:
-            permissions = {name: value for name, value in entry.items() if name not in ("user", "vhost")}
-            if entry["user"] in tags_by_user:
-                names = [access_policy.mesh, entry["user"]]
-                if "exchange" in entry:  # hashed, because its name may not be a valid resource name
-                    names.append(sha256(entry["exchange"].encode()).hexdigest()[:8])
-                user_reference = {"name": metadata(entry["user"])["name"]}
-                resources.append(
-                    build_resource(
-                        kind, *names, vhost=access_policy.vhost, userReference=user_reference, permissions=permissions
-                    )
-                )
+        user_spec = {"importCredentialsSecret": {"name": name}, "tags": [tag for tag in tags if tag != MESHQ_USER_TAG]}
+        resources.append(build_secret(name, namespace, credentials))
+        resources.append(build_resource("User", name, user_spec))
+
+    for kind, section in (("Permission", "permissions"), ("TopicPermission", "topic_permissions")):
+        for entry in broker_definitions[section]:
+            if entry["user"] not in tags_by_user:
+                continue
+            name = _build_name(access_policy.mesh, entry["user"])
+            if "exchange" in entry:  # hashed, because its name may not be a valid resource name
+                name += "." + sha256(entry["exchange"].encode()).hexdigest()[:8]
+            permission_spec = {
+                "vhost": access_policy.vhost,
+                "userReference": {"name": _build_name(entry["user"])},
+                "permissions": {key: value for key, value in entry.items() if key not in ("user", "vhost")},
+            }
+            resources.append(build_resource(kind, name, permission_spec))
     return resources
+
+
+def _build_name(*parts: str) -> str:
+    """Return a valid resource name, such as `meshq.orders.shop` for the user `orders_shop`."""
+    return ".".join(("meshq", *parts)).replace("_", ".")

@@ -98,7 +98,11 @@ class ObjectCache:
         self._quota.retain(self.objects)
         self.is_listed = bool(version)
         self.is_known = True
-        self.is_failing = self._is_crd_removed = not version and (bool(old) or self._is_crd_removed)
+        if version:
+            self._is_crd_removed = False
+        elif old:
+            self._is_crd_removed = True
+        self.is_failing = self._is_crd_removed
         if changed := [name for name in old.keys() | entries.keys() if old.get(name) != entries.get(name)]:
             self._on_change(changed)
         return version
@@ -124,10 +128,16 @@ class ObjectCache:
 
     def _apply_event(self, event_type: str, obj: KubeObject) -> None:
         name = get_namespaced_name(obj)
-        self._rejection_counts[name[0]] -= name in self.rejected
+        namespace, _ = name
+        if name in self.rejected:
+            self._rejection_counts[namespace] -= 1
         old = self.rejected.pop(name, None) or self.objects.pop(name, None)
         self._quota.release(name)
-        _, entry = (event_type != "DELETED" and self._admit(obj)) or (name, None)
+
+        entry = None
+        admitted = None if event_type == "DELETED" else self._admit(obj)
+        if admitted is not None:
+            _, entry = admitted
         if isinstance(entry, RejectedObject):
             self.rejected[name] = entry
         elif entry is not None:
@@ -143,15 +153,21 @@ class ObjectCache:
         except Exception as error:  # noqa: BLE001 - one tenant's object must not end the watch of all others
             reason = f"meshq cannot read it: {error!r:.200}"
         else:
-            if not (reason := self._quota.reserve(name, selected)):
+            reason = self._quota.reserve(name, selected)
+            if not reason:
                 return name, selected
-        if self._rejection_counts[name[0]] >= MAX_REJECTIONS_PER_NAMESPACE:
+        namespace, _ = name
+        if self._rejection_counts[namespace] >= MAX_REJECTIONS_PER_NAMESPACE:
             return None
-        self._rejection_counts[name[0]] += 1
-        keys = ("namespace", "name", "uid", "generation", "resourceVersion", "creationTimestamp")
-        status = obj.get("status") or {}
-        stub = {
-            "metadata": {key: obj["metadata"].get(key) for key in keys},
-            "status": status if measure(status) <= STATUS_BYTES else {},
-        }
-        return name, RejectedObject(stub, reason)
+        self._rejection_counts[namespace] += 1
+        return name, RejectedObject(_build_stub(obj), reason)
+
+
+def _build_stub(obj: KubeObject) -> KubeObject:
+    """Return the parts of an object that are needed to report its rejection."""
+    keys = ("namespace", "name", "uid", "generation", "resourceVersion", "creationTimestamp")
+    status = obj.get("status") or {}
+    return {
+        "metadata": {key: obj["metadata"].get(key) for key in keys},
+        "status": status if measure(status) <= STATUS_BYTES else {},
+    }

@@ -66,13 +66,16 @@ class _ReviewBudget:
 
     def __init__(self) -> None:
         self._used = Counter[tuple[str, ...]]()
-        """The bytes in total, by client, and by client and namespace."""
+        """The bytes in use for each scope: `()` for the total, `(client,)` and `(client, namespace)`."""
 
     @contextmanager
     def reserve(self, client: str, namespace: str, size: int) -> Iterator[None]:
-        """Raises _OverloadedError."""
+        """Hold `size` bytes during the block, or raise _OverloadedError."""
         reservation = Counter[tuple[str, ...]]({(): size, (client,): size, (client, namespace): size})
-        if sum(self._used[key] + size for key in reservation) > MAX_IN_FLIGHT_BYTES:
+        free_bytes = MAX_IN_FLIGHT_BYTES - self._used[()] - size
+        client_bytes = self._used[(client,)] + size
+        namespace_bytes = self._used[(client, namespace)] + size
+        if client_bytes + namespace_bytes > free_bytes:
             raise _OverloadedError
         self._used += reservation
         try:
@@ -97,7 +100,8 @@ def create_app(defaults: SidecarDefaults, api: ObjectLister | None = None) -> Fa
         body = await request.body()
         size = estimate_memory(body)
         if size > MAX_REVIEW_BYTES:
-            return PlainTextResponse("this pod is too large for meshq: make it smaller, or disable injection", 413)
+            message = "this pod is too large for meshq: make it smaller, or disable injection"
+            return PlainTextResponse(message, status_code=413)
         try:
             # Parsed by hand: FastAPI would reject a body parameter unless the Content-Type is JSON.
             review = ReviewRequest.model_validate_json(body)
@@ -108,11 +112,11 @@ def create_app(defaults: SidecarDefaults, api: ObjectLister | None = None) -> Fa
             with budget.reserve(client, review.request.namespace, size + REVIEW_OVERHEAD_BYTES):
                 return ReviewResponse(response=await admit(review.request, defaults, api))
         except _OverloadedError:
-            return PlainTextResponse("meshq is admitting too many pods concurrently: retry", 503)
+            return PlainTextResponse("meshq is admitting too many pods concurrently: retry", status_code=503)
         except KubernetesApiError as error:
             logger.warning("failed to look up the Services in namespace %s: %s", review.request.namespace, error)
             # The API server applies the webhook's failurePolicy, and quotes a plain-text body in its own error.
-            return PlainTextResponse(f"meshq cannot look up the pod's Services: {error}", 500)
+            return PlainTextResponse(f"meshq cannot look up the pod's Services: {error}", status_code=500)
 
     @router.get("/livez", response_class=PlainTextResponse)
     @router.get("/readyz", response_class=PlainTextResponse)
@@ -181,9 +185,8 @@ async def _run(host: str, port: int, defaults: SidecarDefaults, files: Certifica
             source = files or _create_self_managed_certificate(client)
         except (KubernetesApiError, OSError) as error:
             if files is None:
-                raise InvalidSettingsError(
-                    [SettingError("--tls-cert", f"is not set, and meshq cannot manage the certificate itself: {error}")]
-                ) from error
+                message = f"is not set, and meshq cannot manage the certificate itself: {error}"
+                raise InvalidSettingsError([SettingError("--tls-cert", message)]) from error
             logger.warning("cannot read Services, so service names come only from annotations and labels: %s", error)
             source = files
         webhook = Webhook(source, defaults, client)
@@ -191,9 +194,8 @@ async def _run(host: str, port: int, defaults: SidecarDefaults, files: Certifica
         try:
             bound_port = await webhook.start(host, port)
         except OSError as error:
-            raise InvalidSettingsError(
-                [SettingError("--port", f"cannot listen on {host} port {port}: {error.strerror or error}")]
-            ) from error
+            message = f"cannot listen on {host} port {port}: {error.strerror or error}"
+            raise InvalidSettingsError([SettingError("--port", message)]) from error
         shutdown_event = create_shutdown_event()  # installed late: until now there is nothing to shut down gracefully
         logger.info("webhook listening on %s port %d", host, bound_port)
         await shutdown_event.wait()
