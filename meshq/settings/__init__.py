@@ -35,6 +35,5 @@ def with_instance_defaults(settings: Settings) -> Settings:
     host = socket.gethostname()
     random_suffix = b32encode(secrets.token_bytes(5)).decode()
     workload = settings.workload or names.infer_workload(settings.instance or host)
-    return replace(
-        settings, workload=workload, instance=settings.instance or names.make_instance_id(host, random_suffix)
-    )
+    instance = settings.instance or names.make_instance_id(host, random_suffix)
+    return replace(settings, workload=workload, instance=instance)

@@ -16,7 +16,7 @@ def parse_secrets(text: str) -> tuple[str, ...]:
     Raises:
         ValueError: A secret is shorter than `MIN_SECRET_LENGTH`.
     """
-    secrets = tuple(secret for part in text.split(",") if (secret := part.strip()))
+    secrets = tuple(part.strip() for part in text.split(",") if part.strip())
     if any(len(secret) < MIN_SECRET_LENGTH for secret in secrets):
         raise ValueError(
             f"a secret needs at least {MIN_SECRET_LENGTH} characters: `openssl rand -hex 32` prints a good one"
@@ -46,6 +46,5 @@ def load_control_settings(environment: Mapping[str, str]) -> ControlSettings:
     secrets: tuple[str, ...] = ()
     with collect_errors(errors, "MESHQ_CONTROL_SECRET"):
         secrets = parse_secrets(environment.get("MESHQ_CONTROL_SECRET", ""))
-    return ControlSettings(
-        load_server_settings(environment, errors), secrets, environment.get("MESHQ_API_READ_TOKEN", "")
-    )
+    server = load_server_settings(environment, errors)
+    return ControlSettings(server, secrets, read_token=environment.get("MESHQ_API_READ_TOKEN", ""))

@@ -47,26 +47,20 @@ def find_unused_variables(
     """
     yield from find_unknown_variables(environment)
     for variable, text in meshq_variables(environment).items():
-        if text and (
-            variable == "MESHQ_CONFIG"
-            or (variable in FIELD_BY_VARIABLE and FIELD_BY_VARIABLE[variable] not in used_fields)
-        ):
+        field = FIELD_BY_VARIABLE.get(variable)
+        is_unused_setting = field is not None and field not in used_fields
+        if text and (is_unused_setting or variable == "MESHQ_CONFIG"):
             yield SettingError(variable, f"is ignored, because it configures a sidecar and not `{command}`")
 
 
 def find_misplaced_variables(app_environment: Iterable[str]) -> Iterator[tuple[str, str]]:
     """Yield the app's environment variables that look like sidecar settings, each with its `Settings` field."""
     for variable in app_environment:
-        if (
-            variable.startswith("MESHQ_")
-            and variable not in SDK_VARIABLES
-            and variable not in OTHER_COMPONENT_VARIABLES
-        ):
-            suggestion = closest_variable(
-                variable, FIELD_BY_VARIABLE, cutoff=0.9
-            )  # an app may have MESHQ_* names of its own
-            if suggestion:
-                yield variable, FIELD_BY_VARIABLE[suggestion]
+        if not variable.startswith("MESHQ_") or variable in SDK_VARIABLES | OTHER_COMPONENT_VARIABLES:
+            continue
+        # The cutoff is strict, because an app may have MESHQ_* names of its own.
+        if suggestion := closest_variable(variable, FIELD_BY_VARIABLE, cutoff=0.9):
+            yield variable, FIELD_BY_VARIABLE[suggestion]
 
 
 def find_non_default_fields(settings: Settings, names: Collection[str]) -> Iterator[str]:
@@ -79,17 +73,22 @@ def find_non_default_fields(settings: Settings, names: Collection[str]) -> Itera
 
 def find_ineffective_settings(settings: Settings) -> Iterator[SettingError]:
     """Yield a warning for each setting that has no effect because another setting is missing or off."""
+
+    def warn_if_set(*names: str, reason: str) -> Iterator[SettingError]:
+        for name in find_non_default_fields(settings, names):
+            yield SettingError(variable_name(name), f"has no effect {reason}")
+
+    if settings.spool_dir is None:
+        yield from warn_if_set("ack", "spool_limit", reason="without MESHQ_SPOOL_DIR")
+    if not settings.app_health:
+        yield from warn_if_set("app_health_headers", reason="without MESHQ_APP_HEALTH")
+    if settings.app_health.startswith(HEALTH_PATH):
+        yield from warn_if_set("app_health_headers", reason="on a gRPC health check")
+    if not settings.blob_url:
+        yield from warn_if_set("blob_retention", reason="without MESHQ_BLOB_URL")
+    if not settings.durable:
+        yield from warn_if_set("retry", "result_ttl", reason="while MESHQ_DURABLE is off")
     has_tls = settings.broker_url.startswith("amqps:") or settings.registry_url.startswith("rediss")
-    for names, is_effective, reason in (
-        (("ack", "spool_limit"), settings.spool_dir is not None, "without MESHQ_SPOOL_DIR"),
-        (("app_health_headers",), bool(settings.app_health), "without MESHQ_APP_HEALTH"),
-        (("app_health_headers",), not settings.app_health.startswith(HEALTH_PATH), "on a gRPC health check"),
-        (("blob_retention",), bool(settings.blob_url), "without MESHQ_BLOB_URL"),
-        (("retry", "result_ttl"), settings.durable, "while MESHQ_DURABLE is off"),
-        (TLS_FIELDS, has_tls, "without an amqps:// or rediss:// URL: the connections are not encrypted"),
-    ):
-        if not is_effective:
-            yield from (
-                SettingError(variable_name(name), f"has no effect {reason}")
-                for name in find_non_default_fields(settings, names)
-            )
+    if not has_tls:
+        reason = "without an amqps:// or rediss:// URL: the connections are not encrypted"
+        yield from warn_if_set(*TLS_FIELDS, reason=reason)

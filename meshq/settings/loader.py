@@ -3,7 +3,7 @@
 import math
 import os
 import re
-from collections.abc import Callable, Iterable, Mapping
+from collections.abc import Callable, Iterable, Iterator, Mapping
 from contextlib import suppress
 from dataclasses import replace
 from ipaddress import ip_address
@@ -27,11 +27,17 @@ from meshq.settings.model import InvalidSettingsError, SettingError, Settings, c
 
 BROKER_SCHEMES = ("amqp", "amqps", "embedded")
 REGISTRY_SCHEMES = (
-    *("redis", "redis+sentinel", "redis+cluster"),
-    *("rediss", "rediss+sentinel", "rediss+cluster"),
+    "redis",
+    "redis+sentinel",
+    "redis+cluster",
+    "rediss",
+    "rediss+sentinel",
+    "rediss+cluster",
     "embedded",
 )
-
+SECONDS_PER_DAY = 86_400
+MAX_PROBE_THRESHOLD = 2**31 - 1
+"""The largest threshold that Kubernetes accepts in a probe, from which injection copies it."""
 
 Item = TypeVar("Item")
 
@@ -71,9 +77,11 @@ def _choice_rule(*choices: str) -> SettingRule:
 
 def parse_flag(value: Any) -> bool:
     text = str(value).lower()
-    if text not in ("0", "false", "no", "off", "1", "true", "yes", "on"):
-        raise ValueError("expected 0 or 1")
-    return text in ("1", "true", "yes", "on")
+    if text in ("1", "true", "yes", "on"):
+        return True
+    if text in ("0", "false", "no", "off"):
+        return False
+    raise ValueError("expected 0 or 1")
 
 
 def _integer_parser(minimum: int, maximum: int) -> Callable[[Any], int]:
@@ -86,19 +94,19 @@ def _integer_parser(minimum: int, maximum: int) -> Callable[[Any], int]:
     return parse_value
 
 
-def _duration_rule() -> SettingRule:
-    def parse_value(value: Any) -> float:
-        is_number = isinstance(value, int | float) and not isinstance(value, bool)
-        seconds = float(value) if is_number else parse_duration_ms(str(value)) / 1000
-        if not 0 < seconds < math.inf:
-            raise ValueError("expected a duration above 0")
-        return seconds
-
-    return SettingRule("duration", parse_value)
+def _parse_duration(value: Any) -> float:
+    """Parse text such as `1.5m`, or a YAML number of seconds, into seconds."""
+    is_number = isinstance(value, int | float) and not isinstance(value, bool)
+    seconds = float(value) if is_number else parse_duration_ms(str(value)) / 1000
+    if not 0 < seconds < math.inf:
+        raise ValueError("expected a duration above 0")
+    return seconds
 
 
 def _size_rule(minimum: str = "", maximum: str = "") -> SettingRule:
-    bounds_text = (f" from {minimum}" if minimum else "") + (f" up to {maximum}" if maximum else "")
+    bounds_text = f" from {minimum}" if minimum else ""
+    if maximum:
+        bounds_text += f" up to {maximum}"
     min_bytes = parse_size(minimum) if minimum else 1
     max_bytes = parse_size(maximum) if maximum else math.inf
 
@@ -132,16 +140,19 @@ def _list_parser(parse: Callable[[str], Item], example: str) -> Callable[[Any], 
     """Return a parser for comma-separated text or a YAML list. Its error names every invalid item."""
 
     def parse_value(value: Any) -> tuple[Item, ...]:
-        items = value.split(",") if isinstance(value, str) else [value] if isinstance(value, int) else value
-        if not isinstance(items, list | tuple):
+        if isinstance(value, str | int):
+            value = str(value).split(",")
+        if not isinstance(value, list | tuple):
             raise ValueError(f"expected {example}")  # noqa: TRY004
-        return parse_each((text for item in items if (text := str(item).strip())), parse)
+        items = [str(item).strip() for item in value]
+        return parse_each((item for item in items if item), parse)
 
     return parse_value
 
 
 def _parse_majors(value: Any) -> tuple[int, ...]:
-    return tuple(sorted(set(_list_parser(names.parse_major, "major versions such as 1,2")(value))))
+    parse_list = _list_parser(names.parse_major, "major versions such as 1,2")
+    return tuple(sorted(set(parse_list(value))))
 
 
 def _parse_address(text: str) -> Address:
@@ -166,7 +177,8 @@ def _parse_intercepts(value: Any) -> dict[int, Address]:
     """
     if isinstance(value, str):
         items = re.split(r",(?!\s*[^\d\s,])", value)
-        pairs = [item.partition("=")[::2] for item in items if item.strip()]
+        parts = [item.partition("=") for item in items if item.strip()]
+        pairs = [(port, address) for port, _, address in parts]
     elif isinstance(value, Mapping):
         pairs = [(str(port), str(address)) for port, address in value.items()]
     else:
@@ -180,23 +192,29 @@ def _parse_intercepts(value: Any) -> dict[int, Address]:
     return intercepts
 
 
-def _parse_named_port(text: str) -> tuple[str, int]:
-    name, _, number = text.partition("=")
-    return name, _parse_port(number)
+def _parse_named_ports(value: Any) -> dict[str, int]:
+    def parse_item(text: str) -> tuple[str, int]:
+        name, _, number = text.partition("=")
+        return name, _parse_port(number)
+
+    parse_list = _list_parser(parse_item, "ports such as http=80")
+    return dict(parse_list(value))
 
 
 def _parse_path_timeouts(value: Any) -> dict[str, float]:
     """Parse `/convert=2h,/reports=10m` or `{/convert: 2h}` into seconds by path prefix."""
+    usage = "expected path prefixes and durations such as /convert=2h, without wildcards or queries"
     if isinstance(value, str):
-        pairs = [item.strip().rpartition("=")[::2] for item in value.split(",") if item.strip()]
+        parts = [item.strip().rpartition("=") for item in value.split(",") if item.strip()]
+        pairs = [(path, timeout) for path, _, timeout in parts]
     elif isinstance(value, Mapping):
         pairs = [(str(path), timeout) for path, timeout in value.items()]
     else:
-        pairs = [("", "")]
+        raise ValueError(usage)  # noqa: TRY004
     timeouts: dict[str, float] = {}
     for path, timeout in pairs:
         if not path.startswith("/") or "?" in path or "*" in path:
-            raise ValueError("expected path prefixes and durations such as /convert=2h, without wildcards or queries")
+            raise ValueError(usage)
         prefix = validate_path(path).rstrip("/") or "/"
         if prefix in timeouts:
             raise ValueError(f"path {prefix} is listed twice")
@@ -208,11 +226,13 @@ def parse_labels(text: str) -> dict[str, str]:
     """Parse `track=stable,zone=a`, or the lines `track="stable"` of a Kubernetes downward API file."""
 
     def parse_label(item: str) -> tuple[str, str]:
-        if (match := re.fullmatch(r'([\w./-]+)=("?)([\w.-]*)\2', item, re.ASCII)) is None:
+        match = re.fullmatch(r'(?P<name>[\w./-]+)=(?P<quote>"?)(?P<value>[\w.-]*)(?P=quote)', item, re.ASCII)
+        if match is None:
             raise ValueError(f"{item[:80]!r} is not a label such as track=stable")
-        return match[1], match[3]
+        return match["name"], match["value"]
 
-    return dict(_list_parser(parse_label, "labels")(text.replace("\n", ",")))
+    parse_list = _list_parser(parse_label, "labels")
+    return dict(parse_list(text.replace("\n", ",")))
 
 
 def _parse_labels_or_file(value: Any) -> Mapping[str, str] | Path:
@@ -223,7 +243,7 @@ def _parse_labels_or_file(value: Any) -> Mapping[str, str] | Path:
 
 
 def _parse_consumer_timeout(value: Any) -> float:
-    seconds: float = _duration_rule().parse(value)
+    seconds = _parse_duration(value)
     if seconds < DEFAULT_CONSUMER_TIMEOUT_SECONDS:
         raise ValueError("expected at least 30m: raise consumer_timeout in rabbitmq.conf to 1800000 or more")
     return seconds
@@ -250,15 +270,15 @@ def _parse_blob_url(value: Any) -> str:
 
 
 def _parse_result_ttl(value: Any) -> float:
-    seconds: float = _duration_rule().parse(value)
-    if seconds > 7 * 86400:
+    seconds = _parse_duration(value)
+    if seconds > 7 * SECONDS_PER_DAY:
         raise ValueError("expected at most 7d: use Meshq-Callback to keep results in your own database")
     return seconds
 
 
 def _parse_blob_retention(value: Any) -> float:
-    seconds: float = _duration_rule().parse(value)
-    if seconds < 86400:
+    seconds = _parse_duration(value)
+    if seconds < SECONDS_PER_DAY:
         raise ValueError("expected at least 1d, because a message that is being handled or retried needs its body")
     return seconds
 
@@ -271,7 +291,8 @@ def _parse_host(text: str) -> str:
     return text.lower().replace("[", "").replace("]", "")
 
 
-_parse_port = _integer_parser(1, maximum=65535)
+_parse_port = _integer_parser(minimum=1, maximum=65535)
+_DURATION_RULE = SettingRule("duration", _parse_duration)
 _LISTEN_PORT_RULE = SettingRule("port", _integer_parser(minimum=0, maximum=65535))
 _PATH_RULE = SettingRule("path", lambda value: Path(_parse_text(value)))
 _FLAG_RULE = SettingRule("`0` or `1`", parse_flag)
@@ -287,19 +308,17 @@ SETTING_RULES = {
     "app_grpc_port": SettingRule("port", _parse_port),
     "app_health": _pattern_rule(r'/[!"$-~]*', "a path such as /healthz"),
     "app_health_headers": SettingRule("list of headers", _parse_headers),
-    "app_health_timeout": _duration_rule(),
-    "app_health_interval": _duration_rule(),
-    "app_health_failures": SettingRule("number", _integer_parser(1, 2**31 - 1)),
-    "app_health_successes": SettingRule("number", _integer_parser(1, 2**31 - 1)),
+    "app_health_timeout": _DURATION_RULE,
+    "app_health_interval": _DURATION_RULE,
+    "app_health_failures": SettingRule("number", _integer_parser(minimum=1, maximum=MAX_PROBE_THRESHOLD)),
+    "app_health_successes": SettingRule("number", _integer_parser(minimum=1, maximum=MAX_PROBE_THRESHOLD)),
     "app_loopback": _FLAG_RULE,
     "pod_ips": SettingRule("list", _list_parser(lambda text: str(ip_address(text)), "addresses such as 10.0.0.7")),
-    "pod_ports": SettingRule(
-        "list", lambda value: dict(_list_parser(_parse_named_port, "ports such as http=80")(value))
-    ),
+    "pod_ports": SettingRule("list", _parse_named_ports),
     "capture": _choice_rule("enabled", "strict", "disabled"),
     "app_host": _pattern_rule(r"[A-Za-z0-9._\[\]:-]{0,255}", "a host such as shop.example or shop.example:8000"),
-    "app_concurrency": SettingRule("number from 1 to 10000", _integer_parser(1, maximum=10_000)),
-    "app_max_open": SettingRule("number from 1 to 100000", _integer_parser(1, maximum=100_000)),
+    "app_concurrency": SettingRule("number from 1 to 10000", _integer_parser(minimum=1, maximum=10_000)),
+    "app_max_open": SettingRule("number from 1 to 100000", _integer_parser(minimum=1, maximum=100_000)),
     "app_timeout": SettingRule("duration up to 24h", parse_app_timeout),
     "path_timeouts": SettingRule("map of path to duration", _parse_path_timeouts),
     "broker_consumer_timeout": SettingRule("duration", _parse_consumer_timeout),
@@ -322,7 +341,7 @@ SETTING_RULES = {
     "max_stream_body": _size_rule(),
     "blob_url": SettingRule("text", _parse_blob_url),
     "blob_retention": SettingRule("duration", _parse_blob_retention),
-    "stream_idle_timeout": _duration_rule(),
+    "stream_idle_timeout": _DURATION_RULE,
     "max_header": _size_rule(maximum="120 KiB"),
     "max_memory": _size_rule(minimum="16 MiB"),
     "retry": SettingRule("attempts and delays", parse_retry_policy),
@@ -340,7 +359,7 @@ SETTING_RULES = {
     "ack": _choice_rule("confirm", "spool"),
     "spool_dir": _PATH_RULE,
     "spool_limit": _size_rule(),
-    "drain_timeout": _duration_rule(),
+    "drain_timeout": _DURATION_RULE,
     "api_token": SettingRule("text", _parse_text),
     "app_token": _pattern_rule(r"[!-~]*", "printable ASCII without spaces"),
     "access_log": _FLAG_RULE,
@@ -412,31 +431,41 @@ def load_settings(environment: Mapping[str, str], **defaults: str) -> Settings:
     errors: list[SettingError] = []
     raw_values: dict[str, Any] = {}
     config_path = environment.get("MESHQ_CONFIG")
+    from_file = bool(config_path)
     if config_path:
         file_values = read_yaml(Path(config_path), errors)
         raw_values = {name: file_values.pop(camel_case(name), None) for name in SETTING_RULES}
         errors += [SettingError(key, "no such setting") for key in file_values]
-    for variable, text in meshq_variables(environment).items():
-        if variable in FIELD_BY_VARIABLE:
-            if text != "":
-                raw_values[FIELD_BY_VARIABLE[variable]] = text
-        elif variable not in OTHER_COMPONENT_VARIABLES and (
-            suggestion := closest_variable(variable, FIELD_BY_VARIABLE)
-        ):
-            errors.append(SettingError(variable, f"no such setting; did you mean {suggestion}?"))
+    raw_values |= _collect_variables(environment, errors)
     raw_values |= {name: value for name, value in defaults.items() if not raw_values.get(name)}
     errors += [
-        SettingError(_display_name(name, bool(config_path)), "is required")
+        SettingError(_display_name(name, from_file), "is required")
         for name in _REQUIRED_PLACEHOLDERS
         if not raw_values.get(name)
     ]
-    settings = Settings(**_REQUIRED_PLACEHOLDERS | parse_values(raw_values, errors, bool(config_path)))
+
+    values = _REQUIRED_PLACEHOLDERS | parse_values(raw_values, errors, from_file)
+    settings = Settings(**values)
     with collect_errors(errors, "MESHQ_NAMESPACE"):
         settings = _qualify_names(settings)
     errors += find_conflicts(settings)
     if errors:
         raise InvalidSettingsError(errors)
     return replace(settings, app_port=settings.app_port or settings.app_grpc_port)
+
+
+def _collect_variables(environment: Mapping[str, str], errors: list[SettingError]) -> dict[str, str]:
+    """Return the non-empty variables by field name. Append an error for each one that looks like a misspelt setting."""
+    raw_values = {}
+    for variable, text in meshq_variables(environment).items():
+        if variable in OTHER_COMPONENT_VARIABLES:
+            continue
+        if variable in FIELD_BY_VARIABLE:
+            if text:
+                raw_values[FIELD_BY_VARIABLE[variable]] = text
+        elif suggestion := closest_variable(variable, FIELD_BY_VARIABLE):
+            errors.append(SettingError(variable, f"no such setting; did you mean {suggestion}?"))
+    return raw_values
 
 
 def _qualify_names(settings: Settings) -> Settings:
@@ -499,12 +528,9 @@ def parse_values(raw_values: Mapping[str, Any], errors: list[SettingError], from
             values[name] = SETTING_RULES[name].parse(value)
         except ValueError as error:
             message = str(error)
-            omit_value = name in _SECRET_FIELDS or repr(value) in message
-            errors.append(
-                SettingError(
-                    _display_name(name, from_file), message if omit_value else f"{message} (given: {str(value)[:80]!r})"
-                )
-            )
+            if name not in _SECRET_FIELDS and repr(value) not in message:
+                message += f" (given: {str(value)[:80]!r})"
+            errors.append(SettingError(_display_name(name, from_file), message))
     return values
 
 
@@ -523,43 +549,40 @@ def find_conflicts(settings: Settings) -> list[SettingError]:
     if settings.tls_key is not None and settings.tls_cert is None:
         errors.append(SettingError("MESHQ_TLS_KEY", "needs MESHQ_TLS_CERT: set both for a client certificate"))
     errors += find_unreadable_files((settings.tls_ca, settings.tls_cert, settings.tls_key))
-    errors += [
-        SettingError("MESHQ_WAIT_FOR", f"{address} is this service itself: it would wait forever")
-        for address in settings.wait_for
-        if address.service == settings.service
-        and (address.selector is None or address.selector.matches(settings.service_version))
-    ]
-    ports = (settings.port, settings.admin_port, settings.dns_port, *settings.intercept, *settings.host_ports)
-    used_ports = [port for port in ports if port]
-    errors += [
-        SettingError(
-            "MESHQ_PORT",
-            f"port {port} is used twice among MESHQ_PORT, MESHQ_ADMIN_PORT, MESHQ_DNS_PORT, MESHQ_INTERCEPT "
-            "and MESHQ_HOST_PORTS",
-        )
-        for port in sorted({port for port in used_ports if used_ports.count(port) > 1})
-    ]
-    settings_requiring_durable = {
-        "MESHQ_ORDERED": settings.ordered,
-        "MESHQ_SUBSCRIBE": settings.subscribe,
-        "MESHQ_SPOOL_DIR": settings.spool_dir,
-    }
+    for address in settings.wait_for:
+        matches_version = address.selector is None or address.selector.matches(settings.service_version)
+        if address.service == settings.service and matches_version:
+            errors.append(SettingError("MESHQ_WAIT_FOR", f"{address} is this service itself: it would wait forever"))
+    errors += _find_port_conflicts(settings)
     if not settings.durable:
-        errors += [
-            SettingError(name, "needs MESHQ_DURABLE=1") for name, is_set in settings_requiring_durable.items() if is_set
-        ]
+        dependents = {
+            "MESHQ_ORDERED": settings.ordered,
+            "MESHQ_SUBSCRIBE": settings.subscribe,
+            "MESHQ_SPOOL_DIR": settings.spool_dir,
+        }
+        errors += [SettingError(name, "needs MESHQ_DURABLE=1") for name, value in dependents.items() if value]
+    return errors
+
+
+def _find_port_conflicts(settings: Settings) -> Iterator[SettingError]:
+    ports = (settings.port, settings.admin_port, settings.dns_port, *settings.intercept, *settings.host_ports)
+    used_ports = [port for port in ports if port]  # 0 stands for any free port
+    for port in sorted(set(used_ports)):
+        if used_ports.count(port) > 1:
+            yield SettingError(
+                "MESHQ_PORT",
+                f"port {port} is used twice among MESHQ_PORT, MESHQ_ADMIN_PORT, MESHQ_DNS_PORT, MESHQ_INTERCEPT "
+                "and MESHQ_HOST_PORTS",
+            )
     for variable, app_port in (("MESHQ_APP_PORT", settings.app_port), ("MESHQ_APP_GRPC_PORT", settings.app_grpc_port)):
         if app_port in settings.host_ports:
-            errors.append(
-                SettingError(
-                    "MESHQ_HOST_PORTS",
-                    f"port {app_port} is also the app's port, so the sidecar cannot listen on it: "
-                    "remove it from the list, or move the app to another port",
-                )
+            yield SettingError(
+                "MESHQ_HOST_PORTS",
+                f"port {app_port} is also the app's port, so the sidecar cannot listen on it: "
+                "remove it from the list, or move the app to another port",
             )
-        elif app_port is not None and app_port in used_ports:
-            errors.append(SettingError(variable, f"port {app_port} is also a port of the sidecar"))
-    return errors
+        elif app_port in used_ports:
+            yield SettingError(variable, f"port {app_port} is also a port of the sidecar")
 
 
 def find_unreadable_files(files: tuple[Path | None, Path | None, Path | None]) -> list[SettingError]:
@@ -575,20 +598,18 @@ def find_unreadable_files(files: tuple[Path | None, Path | None, Path | None]) -
 def read_yaml(path: Path, errors: list[SettingError]) -> dict[str, Any]:
     """Return the top-level mapping of a settings file. On failure, append to `errors` and return {}."""
     from ruamel.yaml import YAML  # imported lazily: needed only with a settings file
-    from ruamel.yaml.error import YAMLError
+    from ruamel.yaml.error import MarkedYAMLError, YAMLError
 
     try:
         values = YAML(typ="safe", pure=True).load(path.read_text())
     except OSError as error:
         errors.append(SettingError("MESHQ_CONFIG", f"{path} cannot be read: {error.strerror}"))
     except (YAMLError, ValueError, RecursionError) as error:  # ValueError: not UTF-8, or an impossible date
-        problem_mark = getattr(
-            error, "problem_mark", None
-        )  # the error's own text quotes the file, which may hold a password
-        location = (
-            f", line {problem_mark.line + 1}: {getattr(error, 'problem', None)}" if problem_mark is not None else ""
-        )
-        errors.append(SettingError("MESHQ_CONFIG", f"{path} is not YAML{location}"))
+        # The error's own text is not used, because it quotes the file, which may hold a password.
+        message = f"{path} is not YAML"
+        if isinstance(error, MarkedYAMLError) and error.problem_mark is not None:
+            message += f", line {error.problem_mark.line + 1}: {error.problem}"
+        errors.append(SettingError("MESHQ_CONFIG", message))
     else:
         if isinstance(values, dict):
             return {str(key): value for key, value in values.items()}
@@ -601,7 +622,8 @@ def closest_variable(variable: str, candidates: Iterable[str], cutoff: float = 0
     """Return the candidate most similar to `variable`, or "" if none reaches the similarity `cutoff` (0 to 1)."""
     from difflib import get_close_matches  # imported lazily: needed only for a misspelt setting
 
-    return next(iter(get_close_matches(variable, list(candidates), n=1, cutoff=cutoff)), "")
+    matches = get_close_matches(variable, list(candidates), n=1, cutoff=cutoff)
+    return matches[0] if matches else ""
 
 
 def make_password_reader(environment: Mapping[str, str], variable: str, setting: str) -> Callable[[], str] | None:
@@ -624,15 +646,20 @@ def make_password_reader(environment: Mapping[str, str], variable: str, setting:
 
     def read_password() -> str:
         nonlocal last_password
-        # The file may be missing for a moment while it is replaced.
-        last_password = _parse_password(str(read_yaml(Path(file), errors=[]).get(setting, ""))) or last_password
+        url = read_yaml(Path(file), errors=[]).get(setting, "")
+        if password := _parse_password(str(url)):  # the file may be missing for a moment while it is replaced
+            last_password = password
         return last_password
 
-    return read_password if read_password() else None  # a server without passwords rejects an empty one
+    if not read_password():  # a server without passwords rejects an empty one
+        return None
+    return read_password
 
 
 def _parse_password(url: str) -> str:
     try:
-        return unquote(split_server_url(url).netloc.rpartition("@")[0].partition(":")[2])
+        credentials, _, _ = split_server_url(url).netloc.rpartition("@")
     except ValueError:
         return ""
+    _, _, password = credentials.partition(":")
+    return unquote(password)

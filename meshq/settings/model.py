@@ -324,4 +324,5 @@ def find_longest_timeout(
     app_timeout: float, path_timeouts: Mapping[str, float], subscriptions: tuple[Subscription, ...]
 ) -> float:
     """Return the most time that these settings give the app for one message, in seconds."""
-    return max([app_timeout, *path_timeouts.values(), *(subscription.timeout or 0 for subscription in subscriptions)])
+    subscription_timeouts = [subscription.timeout for subscription in subscriptions if subscription.timeout]
+    return max([app_timeout, *path_timeouts.values(), *subscription_timeouts])

@@ -50,9 +50,8 @@ def load_server_settings(environment: Mapping[str, str], extra_errors: list[Sett
 
 def warn_about_unused(environment: Mapping[str, str], command: str) -> None:
     """Log a warning for each `MESHQ_*` environment variable that `command` ignores."""
-    log_warnings(
-        find_unused_variables(environment, command, [*TLS_FIELDS, *(field.name for field in fields(ServerSettings))])
-    )
+    server_fields = [field.name for field in fields(ServerSettings)]
+    log_warnings(find_unused_variables(environment, command, used_fields=[*TLS_FIELDS, *server_fields]))
 
 
 def get_variables(environment: Mapping[str, str], *names: str) -> dict[str, str | None]:
@@ -62,5 +61,9 @@ def get_variables(environment: Mapping[str, str], *names: str) -> dict[str, str 
 
 def tls_files(environment: Mapping[str, str]) -> tuple[Path | None, Path | None, Path | None]:
     """Return the CA, certificate and key files for connections to the broker and the registry."""
-    ca, cert, key = (environment.get(name) for name in ("MESHQ_TLS_CA", "MESHQ_TLS_CERT", "MESHQ_TLS_KEY"))
-    return Path(ca) if ca else None, Path(cert) if cert else None, Path(key) if key else None
+
+    def get_path(variable: str) -> Path | None:
+        text = environment.get(variable)
+        return Path(text) if text else None
+
+    return get_path("MESHQ_TLS_CA"), get_path("MESHQ_TLS_CERT"), get_path("MESHQ_TLS_KEY")
