@@ -36,7 +36,7 @@ def override_getaddrinfo(nameservers: Sequence[str]) -> None:
             raise socket.gaierror(socket.EAI_AGAIN, str(error)) from error
         except DNSException as error:
             raise socket.gaierror(socket.EAI_NONAME, str(error)) from error
-        return sorted(addresses, key=lambda address: ":" in address)  # a pod may have no IPv6 route
+        return sorted(addresses, key=lambda address: ":" in address)  # IPv4 first: a pod may have no IPv6 route
 
     def getaddrinfo(host: Any, *args: Any, **options: Any) -> list[Any]:
         if not host or not isinstance(host, str) or is_ip_address(host) or _is_in_hosts_file(host):
@@ -55,4 +55,9 @@ def _is_in_hosts_file(host: str) -> bool:
         lines = HOSTS_PATH.read_text(errors="replace").lower().splitlines()
     except OSError:
         return False
-    return any(host.lower() in line.partition("#")[0].split()[1:] for line in lines)
+    for line in lines:
+        entry, _, _ = line.partition("#")
+        names = entry.split()[1:]  # the first column is the address
+        if host.lower() in names:
+            return True
+    return False

@@ -95,11 +95,13 @@ class ResponseCache:
 
     def put(self, question: Question, response: Message, now: float) -> None:
         self._pop(question)
-        entry = _CacheEntry(response.wire or response.to_wire(), now, now + get_cache_ttl(response))
+        packet = response.wire or response.to_wire()
+        entry = _CacheEntry(packet, stored_at=now, expires_at=now + get_cache_ttl(response))
         if entry.expires_at > now and entry.size <= MAX_CACHE_BYTES:
             self._add(question, entry)
             while self.size_bytes > MAX_CACHE_BYTES or len(self._entries) > MAX_CACHE_ENTRIES:
-                self._pop(next(iter(self._entries)))
+                least_recently_used = next(iter(self._entries))
+                self._pop(least_recently_used)
 
     def _pop(self, question: Question) -> _CacheEntry | None:
         entry = self._entries.pop(question, None)
@@ -123,8 +125,9 @@ def get_cache_ttl(response: Message) -> int:
     ]
     if not response.answer and not soa_records:
         return 0
-    ttls = (rrset.ttl for rrset in (*response.answer, *response.authority, *response.additional))
-    return min(MAX_TTL_SECONDS, *ttls, *(soa.minimum for soa in soa_records))
+    ttls = [rrset.ttl for rrset in (*response.answer, *response.authority, *response.additional)]
+    ttls += [soa.minimum for soa in soa_records]
+    return min(MAX_TTL_SECONDS, *ttls)
 
 
 class UpstreamError(Exception):
@@ -159,13 +162,15 @@ async def _send_query(server: ServerAddress, question: Question, *, edns: bool) 
     """
     query = dns.message.make_query(question.name, question.rdtype, flags=question.flags)
     if edns:
-        query.use_edns(0, dns.flags.DO if question.dnssec_ok else 0, EDNS_PAYLOAD_BYTES)
-    family = dns.inet.af_for_address(server[0])
+        edns_flags = dns.flags.DO if question.dnssec_ok else 0
+        query.use_edns(edns=0, ednsflags=edns_flags, payload=EDNS_PAYLOAD_BYTES)
+    address, port = server
+    family = dns.inet.af_for_address(address)
     # dnspython would use an unconnected socket, on which the kernel does not report a closed port.
     udp_socket = await dns.asyncbackend.get_default_backend().make_socket(family, socket.SOCK_DGRAM, destination=server)
     async with udp_socket:
         response, _ = await dns.asyncquery.udp_with_fallback(
-            query, server[0], port=server[1], udp_sock=udp_socket, ignore_errors=True
+            query, address, port=port, udp_sock=udp_socket, ignore_errors=True
         )
     return response
 
@@ -196,19 +201,24 @@ class Forwarder:
         cached_response = self._cache.get(question, self._clock.monotonic())
         if cached_response is not None:
             on_done(cached_response, "cached")
-        elif self._callback_count >= MAX_WAITING_CLIENTS or (
-            question not in self._callbacks_by_question and len(self._callbacks_by_question) >= MAX_IN_FLIGHT_QUERIES
-        ):
+            return
+        if not self._has_capacity_for(question):
             on_done(None, "failed")
-        else:
-            self._callback_count += 1
-            if question not in self._callbacks_by_question:
-                self._callbacks_by_question[question] = []
-                self._tasks.start(self._fetch(question), "query the upstream resolvers")
-            self._callbacks_by_question[question].append(on_done)
+            return
+        if question not in self._callbacks_by_question:
+            self._callbacks_by_question[question] = []
+            self._tasks.start(self._fetch(question), "query the upstream resolvers")
+        self._callbacks_by_question[question].append(on_done)
+        self._callback_count += 1
 
     async def close(self) -> None:
         await self._tasks.close()
+
+    def _has_capacity_for(self, question: Question) -> bool:
+        if self._callback_count >= MAX_WAITING_CLIENTS:
+            return False
+        is_in_flight = question in self._callbacks_by_question
+        return is_in_flight or len(self._callbacks_by_question) < MAX_IN_FLIGHT_QUERIES
 
     async def _fetch(self, question: Question) -> None:
         response = None
@@ -223,6 +233,7 @@ class Forwarder:
                 on_done(response, "failed" if response is None else "forwarded")
 
     async def _query_servers(self, question: Question) -> Message | None:
+        """Try each resolver up to twice, starting with the preferred one. Return None if all attempts fail."""
         started_at = self._clock.monotonic()
         server_indexes = [
             (self._preferred_server_index + step) % len(self.servers) for step in range(len(self.servers))
@@ -230,11 +241,10 @@ class Forwarder:
         for is_retry in (False, True):
             for tried_count, index in enumerate(server_indexes):
                 remaining_seconds = TOTAL_TIMEOUT_SECONDS - (self._clock.monotonic() - started_at)
-                timeout = (
-                    remaining_seconds / (len(server_indexes) - tried_count)
-                    if is_retry
-                    else min(FIRST_ATTEMPT_TIMEOUT_SECONDS, remaining_seconds)
-                )
+                if is_retry:
+                    timeout = remaining_seconds / (len(server_indexes) - tried_count)
+                else:
+                    timeout = min(FIRST_ATTEMPT_TIMEOUT_SECONDS, remaining_seconds)
                 try:
                     response = await query_server(self.servers[index], question, timeout)
                 except UpstreamError as error:

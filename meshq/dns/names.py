@@ -23,6 +23,7 @@ import dns.message
 import dns.name
 import dns.rcode
 import dns.rdata
+import dns.rdtypes.ANY.SOA
 import dns.rdtypes.IN.SRV
 import dns.reversename
 import dns.rrset
@@ -44,6 +45,7 @@ NEGATIVE_TTL_SECONDS = 1
 """TTL of negative responses. It is short because a new service is often called soon after it registers."""
 MAX_RECORDS_PER_ANSWER = 200
 """Maximum number of records in a DNS answer. This many TXT records (50 KiB at most) fit into a TCP message."""
+MAX_TXT_STRING_BYTES = 255
 LOOPBACK_V4, LOOPBACK_V6 = LOOPBACK_ADDRESSES
 
 
@@ -72,7 +74,7 @@ class MeshResolver:
         """Return a message with the records and the rcode, or None if the query must be forwarded upstream."""
         labels = _split_labels(name)
         if labels[-1] == self.zone.domain:
-            if self.snapshot.revision < 0:
+            if self.snapshot.revision < 0:  # the registry has not been read yet
                 return empty_response(Rcode.SERVFAIL)
             return self._build_response(name, rdtype, self._resolve_mesh_name(labels, rdtype), self.zone.domain)
         if labels[-1] == "localhost":  # RFC 6761 section 6.3
@@ -85,11 +87,11 @@ class MeshResolver:
         """Return the records of a name in the mesh domain, or None if the name does not exist."""
         if len(labels) == 1:
             return [self._soa_record(self.zone.domain)] if rdtype == SOA else []
-        start = labels.index("_tcp") + 1 if "_tcp" in labels else 0
-        host = self._find_host(".".join(labels[start:]))
+        host_start = labels.index("_tcp") + 1 if "_tcp" in labels else 0  # after the DNS-SD prefix, if there is one
+        host = self._find_host(".".join(labels[host_start:]))
         if host is None:
             return None
-        match labels[:start]:
+        match labels[:host_start]:
             case ():
                 return self._host_records(host, rdtype)
             case ("_tcp",):  # an empty non-terminal: it must exist because names below it do (RFC 8020)
@@ -106,15 +108,17 @@ class MeshResolver:
             name = parse_host(text, self.zone.domain)
         except InvalidNameError:
             return None
-        service = None if name is None else self.zone.find_service(name.service, self.snapshot)
-        if name is None or service is None:
+        if name is None:
+            return None
+        service = self.zone.find_service(name.service, self.snapshot)
+        if service is None:
             return None
         instances = _exclude_down(service.instances)
         if name.instance is not None:
-            matching_instances = [i for i in instances if i.id == name.instance]
+            matching_instances = [instance for instance in instances if instance.id == name.instance]
             return _MeshHost(text, matching_instances, is_instance=True) if matching_instances else None
         if name.major is not None:
-            instances = [i for i in instances if name.major in i.majors]
+            instances = [instance for instance in instances if name.major in instance.majors]
             if not instances and name.major not in service.majors:
                 return None
         return _MeshHost(text, instances, is_instance=False)
@@ -124,7 +128,7 @@ class MeshResolver:
             return [_txt_record(instance) for instance in _select_instances(host.instances)]
         if host.is_instance:
             ips = [ip for instance in host.instances for ip in get_instance_ips(instance)]
-            return [_build_rdata(rdtype, ip) for ip in ips if rdtype == (AAAA if ":" in ip else A)]
+            return [_build_rdata(rdtype, ip) for ip in ips if _get_address_type(ip) == rdtype]
         return self._loopback_records(rdtype)
 
     def _dns_sd_records(self, host: _MeshHost, rdtype: RdataType) -> list[Rdata]:
@@ -133,17 +137,17 @@ class MeshResolver:
         if host.is_instance:
             return self._instance_srv_records(host.instances[0]) if rdtype == SRV else []
         if rdtype == SRV:
-            return [_build_rdata(SRV, 0, 0, self.zone.port, dns.name.from_text(host.name))]
+            return [_srv_record(dns.name.from_text(host.name), self.zone.port)]
         if rdtype == PTR:
-            http_instances = [i for i in host.instances if get_http_port(i) is not None]
-            return [
-                _build_rdata(PTR, dns.name.from_text(f"{i.id}._http._tcp.{host.name}"))
-                for i in _select_instances(http_instances)
-            ]
+            http_instances = [instance for instance in host.instances if get_http_port(instance) is not None]
+            names = [f"{instance.id}._http._tcp.{host.name}" for instance in _select_instances(http_instances)]
+            return [_build_rdata(PTR, dns.name.from_text(name)) for name in names]
         return []
 
     def _endpoint_records(self, instance_id: str, host: _MeshHost, rdtype: RdataType) -> list[Rdata] | None:
-        instance = next((i for i in host.instances if i.id == instance_id and not host.is_instance), None)
+        if host.is_instance:
+            return None
+        instance = next((instance for instance in host.instances if instance.id == instance_id), None)
         if instance is None or get_http_port(instance) is None:
             return None
         if rdtype == SRV:
@@ -152,38 +156,42 @@ class MeshResolver:
 
     def _instance_srv_records(self, instance: Instance) -> list[Rdata]:
         port = get_http_port(instance)
-        return [] if port is None else [_build_rdata(SRV, 0, 0, port, self._instance_name(instance))]
+        return [] if port is None else [_srv_record(self._instance_name(instance), port)]
 
     def _instance_name(self, instance: Instance) -> Name:
-        return dns.name.from_text(f"{instance.id}.{split_namespace(instance.service)[0]}.{self.zone.domain}")
+        service, _ = split_namespace(instance.service)
+        return dns.name.from_text(f"{instance.id}.{service}.{self.zone.domain}")
 
     def _loopback_records(self, rdtype: RdataType) -> list[Rdata]:
         if rdtype == A:
             return [_build_rdata(A, LOOPBACK_V4)]
-        return [_build_rdata(AAAA, LOOPBACK_V6)] if rdtype == AAAA and self.zone.has_ipv6 else []
+        if rdtype == AAAA and self.zone.has_ipv6:
+            return [_build_rdata(AAAA, LOOPBACK_V6)]
+        return []
 
     def _resolve_reverse(self, name: Name, rdtype: RdataType) -> Message | None:
+        if rdtype != PTR:
+            return None
         try:
-            ip = dns.reversename.to_address(name) if rdtype == PTR else ""
+            ip = dns.reversename.to_address(name)
         except dns.exception.SyntaxError:
             return None
         hostnames = [self._instance_name(instance) for instance in self._instances_by_ip.get(ip, ())]
         if not hostnames and ip in LOOPBACK_ADDRESSES:
             hostnames = [dns.name.from_text("localhost")]
-        return (
-            self._build_response(name, rdtype, [_build_rdata(PTR, hostname) for hostname in hostnames], "arpa")
-            if hostnames
-            else None
-        )
+        if not hostnames:
+            return None
+        records = [_build_rdata(PTR, hostname) for hostname in hostnames]
+        return self._build_response(name, rdtype, records, "arpa")
 
     @cached_property
     def _instances_by_ip(self) -> dict[str, list[Instance]]:
         """The namespace's instances that are not down, indexed by IP address."""
         instances_by_ip: defaultdict[str, list[Instance]] = defaultdict(list)
         for service in self.snapshot.services.values():
-            for instance in _exclude_down(
-                service.instances if get_namespace(service.name) == self.zone.namespace else ()
-            ):
+            if get_namespace(service.name) != self.zone.namespace:
+                continue
+            for instance in _exclude_down(service.instances):
                 for ip in get_instance_ips(instance):
                     if len(instances_by_ip[ip]) < MAX_RECORDS_PER_ANSWER:
                         instances_by_ip[ip].append(instance)
@@ -209,9 +217,17 @@ class MeshResolver:
 
     def _soa_record(self, zone: str) -> Rdata:
         """Return the zone's SOA record. The zone is never transferred, so the refresh timers are arbitrary."""
-        serial = max(self.snapshot.revision, 0) & 0xFFFFFFFF
-        names = dns.name.from_text(zone), dns.name.from_text(f"hostmaster.{zone}")
-        return _build_rdata(SOA, *names, serial, 3600, 600, 86_400, NEGATIVE_TTL_SECONDS)
+        return dns.rdtypes.ANY.SOA.SOA(
+            rdclass=IN,
+            rdtype=SOA,
+            mname=dns.name.from_text(zone),
+            rname=dns.name.from_text(f"hostmaster.{zone}"),
+            serial=max(self.snapshot.revision, 0) % 2**32,
+            refresh=3600,
+            retry=600,
+            expire=86_400,
+            minimum=NEGATIVE_TTL_SECONDS,
+        )
 
 
 def _split_labels(name: Name) -> tuple[str, ...]:
@@ -220,8 +236,17 @@ def _split_labels(name: Name) -> tuple[str, ...]:
 
 
 def _build_rdata(rdtype: RdataType, *fields: Any) -> Rdata:
-    rdata: Rdata = dns.rdata.get_rdata_class(IN, rdtype)(IN, rdtype, *fields)
+    rdata_class = dns.rdata.get_rdata_class(IN, rdtype)
+    rdata: Rdata = rdata_class(IN, rdtype, *fields)
     return rdata
+
+
+def _srv_record(target: Name, port: int) -> Rdata:
+    return dns.rdtypes.IN.SRV.SRV(IN, SRV, priority=0, weight=0, port=port, target=target)
+
+
+def _get_address_type(ip: str) -> RdataType:
+    return AAAA if ":" in ip else A
 
 
 def _exclude_down(instances: Iterable[Instance]) -> list[Instance]:
@@ -230,13 +255,14 @@ def _exclude_down(instances: Iterable[Instance]) -> list[Instance]:
 
 def _select_instances(instances: Iterable[Instance]) -> list[Instance]:
     """Return up to `MAX_RECORDS_PER_ANSWER` instances, ready ones first."""
-    return sorted(instances, key=lambda i: (i.state is not InstanceState.READY, i.id))[:MAX_RECORDS_PER_ANSWER]
+    ready_first = sorted(instances, key=lambda instance: (instance.state is not InstanceState.READY, instance.id))
+    return ready_first[:MAX_RECORDS_PER_ANSWER]
 
 
 def _txt_record(instance: Instance) -> Rdata:
     """Return the instance's TXT record, with key=value attributes as in RFC 6763 section 6."""
     attributes = (f"instance={instance.id}", f"version={instance.version}", f"state={instance.state.value}")
-    return _build_rdata(TXT, [attribute[:255] for attribute in attributes])
+    return _build_rdata(TXT, [attribute[:MAX_TXT_STRING_BYTES] for attribute in attributes])
 
 
 def get_instance_ips(instance: Instance) -> list[str]:
@@ -244,11 +270,17 @@ def get_instance_ips(instance: Instance) -> list[str]:
 
     Host names are ignored rather than resolved.
     """
-    for addresses in (instance.endpoints.values(), [instance.address]):
-        ips = dict.fromkeys(ip for ip in (_normalize_ip(_split_host_port(address)[0]) for address in addresses) if ip)
-        if ips:
-            return list(ips)
-    return []
+    return _extract_ips(instance.endpoints.values()) or _extract_ips([instance.address])
+
+
+def _extract_ips(endpoints: Iterable[str]) -> list[str]:
+    ips = []
+    for endpoint in endpoints:
+        host, _ = _split_host_port(endpoint)
+        ip = _normalize_ip(host)
+        if ip and ip not in ips:
+            ips.append(ip)
+    return ips
 
 
 def get_http_port(instance: Instance) -> int | None:
@@ -259,7 +291,8 @@ def get_http_port(instance: Instance) -> int | None:
 
 def _split_host_port(endpoint: str) -> tuple[str, int | None]:
     """Parse `10.0.0.7:8080`, `[fd00::7]:8080`, a bare address or a URL into host and port."""
-    if endpoint.count(":") > 1 and "[" not in endpoint and "//" not in endpoint:
+    is_bare_ipv6 = endpoint.count(":") > 1 and "[" not in endpoint and "//" not in endpoint
+    if is_bare_ipv6:
         return endpoint, None
     try:
         parts = urlsplit(endpoint if "//" in endpoint else f"//{endpoint}")

@@ -26,13 +26,19 @@ class Zone(NamedTuple):
 
     def find_service(self, name: str, snapshot: Snapshot) -> ServiceRecord | None:
         """Return the registered service that one label of a host name refers to."""
-        return None if "_" in name else snapshot.services.get(qualify(name, self.namespace))
+        if "_" in name:  # `orders_shop` is an internal identifier, not a host name
+            return None
+        return snapshot.services.get(qualify(name, self.namespace))
 
 
 def parse_nameservers(text: str) -> tuple[str, ...]:
     """Return the nameservers in resolv.conf(5), skipping invalid lines. An IPv6 address may end in `%interface`."""
-    lines = [tokens for line in text.splitlines() if len(tokens := line.split()) > 1 and tokens[0] == "nameserver"]
-    return tuple(tokens[1] for tokens in lines if is_ip_address(tokens[1]))[:MAX_NAMESERVERS]
+    servers = []
+    for line in text.splitlines():
+        match line.split():
+            case ["nameserver", address, *_] if is_ip_address(address):
+                servers.append(address)
+    return tuple(servers[:MAX_NAMESERVERS])
 
 
 def filter_upstream_servers(servers: Iterable[str], own_port: int) -> tuple[str, ...]:
@@ -41,7 +47,9 @@ def filter_upstream_servers(servers: Iterable[str], own_port: int) -> tuple[str,
     Servers in resolv.conf always use port 53. 0.0.0.0 and :: count as this sidecar, but 127.0.0.53 does not, because
     127.0.0.1 is the only IPv4 address that the sidecar binds.
     """
-    return tuple(server for server in servers if own_port != DNS_PORT or not _is_local_address(server))
+    if own_port != DNS_PORT:
+        return tuple(servers)
+    return tuple(server for server in servers if not _is_local_address(server))
 
 
 def _is_local_address(server: str) -> bool:

@@ -29,9 +29,15 @@ from meshq.interfaces import Clock
 
 ReplyCallback = Callable[[bytes], None]
 
+# The header starts with the message ID, a byte of flags, and a byte that ends in the rcode (RFC 1035 section 4.1.1).
 HEADER_BYTES = 12
+ID_BYTES = 2
+FLAGS_OFFSET = 2
+RESPONSE_FLAG = 0x80
 OPCODE_MASK = 0x78
-"""The opcode bits in the third byte of the DNS header."""
+RECURSION_DESIRED_FLAG = 0x01
+
+FORWARDED_CACHE_SECONDS = 1
 MAX_UDP_BYTES = 4096
 """Maximum size of a UDP query or response.
 
@@ -95,48 +101,54 @@ class Responder:
         if self._get_snapshot() is not self._resolver.snapshot:
             self._resolver = MeshResolver(self._resolver.zone, self._get_snapshot())
             self._clear_cache()
-        cached_response = self._cache.get((packet[2:], tcp))
+        cache_key = (packet[ID_BYTES:], tcp)
+        cached_response = self._cache.get(cache_key)
         if cached_response is not None and self._clock.monotonic() < cached_response.expires_at:
             self._query_counts[cached_response.result_label] += 1
-            reply(packet[:2] + cached_response.packet)
+            reply(packet[:ID_BYTES] + cached_response.packet)
             return True
-        if len(packet) < HEADER_BYTES or packet[2] & 0x80:  # answering a response could start a loop
+
+        if len(packet) < HEADER_BYTES or packet[FLAGS_OFFSET] & RESPONSE_FLAG:  # answering one could start a loop
             self._query_counts["dropped"] += 1
             return False
         try:
             query = _parse_query(packet)
         except DNSException:
-            # Reply with only a header, because the packet is malformed or has an unsupported opcode.
-            rcode = Rcode.NOTIMP if packet[2] & OPCODE_MASK else Rcode.FORMERR
             self._query_counts["malformed"] += 1
-            reply(packet[:2] + bytes([0x80 | packet[2] & (OPCODE_MASK | 1), rcode]) + bytes(HEADER_BYTES - 4))
+            reply(_build_error_header(packet))
             return True
         if query.options:
-            query.use_edns(query.edns, query.ednsflags, query.payload)
+            query.use_edns(query.edns, query.ednsflags, query.payload, options=[])
             return self.handle_query(query.to_wire(max_size=MAX_TCP_BYTES), reply, tcp=tcp)
+
         response, result_label = self._resolve_locally(query)
         if response is None:
             self._forward(packet, query, reply, tcp)
         else:
             self._query_counts[result_label] += 1
             response_packet = _to_wire(response, query, tcp)
-            self._cache_response((packet[2:], tcp), _CachedResponse(response_packet[2:], result_label, math.inf))
+            entry = _CachedResponse(response_packet[ID_BYTES:], result_label, expires_at=math.inf)
+            self._cache_response(cache_key, entry)
             reply(response_packet)
         return True
 
     def _resolve_locally(self, query: Message) -> tuple[Message | None, str]:
         """Return the response (None if the query must be forwarded) and its `result` metric label."""
         question = query.question[0]
-        if query.edns > 0:
+        if query.edns > 0:  # only EDNS version 0 exists
             return empty_response(Rcode.BADVERS), "refused"
         if question.rdclass != IN or (is_metatype(question.rdtype) and question.rdtype != ANY):
             return empty_response(Rcode.REFUSED), "refused"
         response = self._resolver.resolve(question.name, question.rdtype)
         if response is None:
-            return (None, "forwarded") if self.forwarder.servers else (empty_response(Rcode.REFUSED), "refused")
-        if response.rcode() == Rcode.NOERROR:
-            return response, "mesh" if response.answer else "nodata"
-        return response, "nxdomain" if response.rcode() == Rcode.NXDOMAIN else "not-ready"
+            if not self.forwarder.servers:
+                return empty_response(Rcode.REFUSED), "refused"
+            return None, "forwarded"
+        if response.rcode() == Rcode.NXDOMAIN:
+            return response, "nxdomain"
+        if response.rcode() != Rcode.NOERROR:
+            return response, "not-ready"
+        return response, "mesh" if response.answer else "nodata"
 
     def _forward(self, packet: bytes, query: Message, reply: ReplyCallback, tcp: bool) -> None:
         question = query.question[0]
@@ -144,19 +156,23 @@ class Responder:
 
         def on_done(response: Message | None, result_label: str) -> None:
             self._query_counts[result_label] += 1
-            response_packet = _to_wire(empty_response(Rcode.SERVFAIL) if response is None else response, query, tcp)
+            if response is None:
+                response = empty_response(Rcode.SERVFAIL)
+            response_packet = _to_wire(response, query, tcp)
             if result_label == "cached":
-                self._cache_response(
-                    (packet[2:], tcp), _CachedResponse(response_packet[2:], result_label, self._clock.monotonic() + 1)
-                )
+                expires_at = self._clock.monotonic() + FORWARDED_CACHE_SECONDS
+                entry = _CachedResponse(response_packet[ID_BYTES:], result_label, expires_at)
+                self._cache_response((packet[ID_BYTES:], tcp), entry)
             reply(response_packet)
 
         self.forwarder.forward(Question(question.name, question.rdtype, flags, _is_dnssec_requested(query)), on_done)
 
     def _cache_response(self, key: tuple[bytes, bool], entry: _CachedResponse) -> None:
-        if (previous_entry := self._cache.pop(key, None)) is not None:
-            self._cache_bytes -= len(key[0]) + len(previous_entry.packet)
-        size = len(key[0]) + len(entry.packet)
+        query_packet, _ = key
+        previous_entry = self._cache.pop(key, None)
+        if previous_entry is not None:
+            self._cache_bytes -= len(query_packet) + len(previous_entry.packet)
+        size = len(query_packet) + len(entry.packet)
         if len(self._cache) >= MAX_CACHE_ENTRIES or self._cache_bytes + size > MAX_CACHE_BYTES:
             self._clear_cache()
         self._cache[key] = entry
@@ -169,12 +185,21 @@ class Responder:
 
 def _parse_query(packet: bytes) -> Message:
     """Parse a standard query with exactly one question. Raise `DNSException` for any other packet."""
-    if packet[2] & OPCODE_MASK:
+    if packet[FLAGS_OFFSET] & OPCODE_MASK:
         raise FormError("the DNS opcode is not QUERY")
     query = dns.message.from_wire(packet, keyring=False)
     if len(query.question) != 1 or query.question[0].rdtype == OPT:
         raise FormError("a DNS query must have exactly one question")
     return query
+
+
+def _build_error_header(packet: bytes) -> bytes:
+    """Return the response to a packet that is malformed or has an unsupported opcode: a header without records."""
+    opcode = packet[FLAGS_OFFSET] & OPCODE_MASK
+    recursion_desired = packet[FLAGS_OFFSET] & RECURSION_DESIRED_FLAG
+    rcode = Rcode.NOTIMP if opcode else Rcode.FORMERR
+    header = packet[:ID_BYTES] + bytes([RESPONSE_FLAG | opcode | recursion_desired, rcode])
+    return header.ljust(HEADER_BYTES, b"\0")
 
 
 def _is_dnssec_requested(query: Message) -> bool:
@@ -188,12 +213,15 @@ def _to_wire(source_message: Message, query: Message, tcp: bool) -> bytes:
     the client's size limit.
     """
     response = dns.message.make_response(query, recursion_available=True, our_payload=MAX_UDP_BYTES)
-    response.flags |= query.flags & dns.flags.CD | source_message.flags & dns.flags.AA
+    response.flags |= query.flags & dns.flags.CD
+    response.flags |= source_message.flags & dns.flags.AA
     if _is_dnssec_requested(query):
         response.want_dnssec()  # echo the DO bit, although mesh records are unsigned (RFC 3225 section 3)
     if query.flags & dns.flags.AD or _is_dnssec_requested(query):  # RFC 6840 section 5.8
         response.flags |= source_message.flags & dns.flags.AD
     response.set_rcode(source_message.rcode())
-    response.sections[1:] = source_message.sections[1:]
+    response.answer = source_message.answer
+    response.authority = source_message.authority
+    response.additional = source_message.additional
     max_size = MAX_TCP_BYTES if tcp else min(MAX_UDP_BYTES, max(MAX_UDP_BYTES_WITHOUT_EDNS, query.payload))
     return response.to_wire(max_size=max_size, prefer_truncation=True, want_shuffle=False)

@@ -26,6 +26,7 @@ if TYPE_CHECKING:
 logger = logging.getLogger(__name__)
 MAX_QUERY_BYTES = 4096
 """Maximum size of a query. A larger one is truncated (UDP) or closes the connection (TCP)."""
+LENGTH_PREFIX_BYTES = 2
 MAX_PENDING_QUERIES_PER_CONNECTION = 32
 """Maximum number of pending queries per TCP connection. At this limit, the server stops reading from it."""
 TCP_IDLE_TIMEOUT_SECONDS = 10.0
@@ -98,9 +99,10 @@ class DnsServer:
         return self._responder
 
     async def listen(self, host: str, port: int) -> int:
-        for _ in range(0 if port else MAX_BIND_RETRIES):
-            with suppress(OSError):  # the port that the kernel picked for TCP is in use for UDP
-                return await self._listen(host, port)
+        if port == 0:
+            for _ in range(MAX_BIND_RETRIES):
+                with suppress(OSError):  # the port that the kernel picked for TCP is in use for UDP
+                    return await self._listen(host, port)
         return await self._listen(host, port)
 
     async def _listen(self, host: str, port: int) -> int:
@@ -117,7 +119,7 @@ class DnsServer:
             udp_socket.close()
             listener.close()
             raise
-        self._listeners += listener, transport
+        self._listeners += [listener, transport]
         return bound_port
 
     async def close(self) -> None:
@@ -141,14 +143,14 @@ class DnsServer:
         def reply(response: bytes) -> None:
             query_slots.release()
             if not writer.is_closing():
-                writer.write(len(response).to_bytes(2, "big") + response)
+                writer.write(len(response).to_bytes(LENGTH_PREFIX_BYTES, "big") + response)
 
         try:
             while True:
                 async with asyncio.timeout(TCP_IDLE_TIMEOUT_SECONDS):
                     await writer.drain()
                     await query_slots.acquire()
-                    size = int.from_bytes(await reader.readexactly(2), "big")
+                    size = int.from_bytes(await reader.readexactly(LENGTH_PREFIX_BYTES), "big")
                     if not 0 < size <= MAX_QUERY_BYTES:
                         return
                     query = await reader.readexactly(size)
@@ -157,6 +159,7 @@ class DnsServer:
         except EOFError:  # a client that has half-closed still gets its responses
             with suppress(TimeoutError):
                 async with asyncio.timeout(TCP_IDLE_TIMEOUT_SECONDS):
+                    # Each response frees a slot, and the interrupted read holds one.
                     for _ in range(MAX_PENDING_QUERIES_PER_CONNECTION - 1):
                         await query_slots.acquire()
             writer.close()
