@@ -3,13 +3,23 @@
 import re
 from collections.abc import Callable, Iterable, Sequence
 from pathlib import Path
+from typing import NamedTuple
 
 from meshq.control import DEFAULT_URL
 from meshq.dev.plan import REPLICA_PORT_STEP, Plan, PlannedReplica
 
-Row = tuple[str, ...]
 
-HEADINGS: Row = ("APP", "VERSION", "SIDECAR", "PORT", "INTERCEPTS")
+class Row(NamedTuple):
+    """One line of the table of apps."""
+
+    app: str
+    version: str
+    sidecar: str
+    port: str
+    intercepts: str
+
+
+HEADINGS = Row("APP", "VERSION", "SIDECAR", "PORT", "INTERCEPTS")
 
 
 def format_banner(plan: Plan, file: Path, control_url: str, format_bold: Callable[[str], str]) -> Iterable[str]:
@@ -27,15 +37,17 @@ def format_banner(plan: Plan, file: Path, control_url: str, format_bold: Callabl
     sidecar_port = next((spec.sidecar_port for spec in plan.replicas if spec.is_initial), None)
     if server_replica is not None:
         yield f"call one:  {_format_call_example(server_replica.app.service, sidecar_port, control_option)}"
-    if variables := sorted({variable for spec in plan.replicas for variable in spec.service_urls}):
-        yield f"from apps: ${', $'.join(variables)}"
+    variables = {f"${name}" for spec in plan.replicas for name in spec.service_urls}
+    if variables:
+        yield f"from apps: {', '.join(sorted(variables))}"
     yield from format_gateway(plan)
     yield f"inspect:   {control_url}    or  meshq services{control_option}    or  meshq queues{control_option}"
     yield ""
 
 
 def format_gateway(plan: Plan) -> Iterable[str]:
-    if (gateway := plan.gateway) is not None:
+    gateway = plan.gateway
+    if gateway is not None:
         yield f"gateway:   {', '.join(gateway.urls_by_port.values())}, from {gateway.loaded_config.file.name}"
 
 
@@ -52,7 +64,10 @@ def format_summary(plan: Plan) -> str:
 def format_table(plan: Plan) -> Iterable[str]:
     rows = [HEADINGS]
     for specs in plan.replicas_by_app:
-        rows += [_format_row(spec) for spec in specs] if specs[0].app.scale is None else [_format_scaled_row(specs)]
+        if specs[0].app.scale is None:
+            rows += [_format_row(spec) for spec in specs]
+        else:
+            rows.append(_format_scaled_row(specs))
     widths = [max(len(row[column]) for row in rows) for column in range(len(HEADINGS))]
     for row in rows:
         yield "  " + "  ".join(f"{cell:{width}}" for cell, width in zip(row, widths, strict=True)).rstrip()
@@ -69,20 +84,23 @@ def _format_call_example(service: str, sidecar_port: int | None, control_option:
 
 
 def _format_row(spec: PlannedReplica) -> Row:
-    port = "client only" if spec.port is None else str(spec.port)
-    return spec.label, str(spec.app.version), str(spec.sidecar_port), port, _format_intercepts(spec)
+    return Row(
+        app=spec.label,
+        version=str(spec.app.version),
+        sidecar=str(spec.sidecar_port),
+        port="client only" if spec.port is None else str(spec.port),
+        intercepts=_format_intercepts(spec),
+    )
 
 
 def _format_scaled_row(specs: Sequence[PlannedReplica]) -> Row:
     first_replica = specs[0]
-    name = f"{first_replica.name}, {first_replica.app.initial_replicas}..{len(specs)} replicas"
-    ports = _format_port_range([spec.port for spec in specs if spec.port is not None])
-    return (
-        name,
-        str(first_replica.app.version),
-        _format_port_range([spec.sidecar_port for spec in specs]),
-        ports,
-        _format_intercepts(first_replica),
+    return Row(
+        app=f"{first_replica.name}, {first_replica.app.initial_replicas}..{len(specs)} replicas",
+        version=str(first_replica.app.version),
+        sidecar=_format_port_range([spec.sidecar_port for spec in specs]),
+        port=_format_port_range([spec.port for spec in specs if spec.port is not None]),
+        intercepts=_format_intercepts(first_replica),
     )
 
 
@@ -99,4 +117,5 @@ def _format_port_range(ports: Sequence[int]) -> str:
 
 
 def _format_server_url(url: str) -> str:
+    """Return the URL with its password masked."""
     return "embedded" if url == "embedded:" else re.sub(r"(?<=:)[^:@/]*(?=@)", "***", url)

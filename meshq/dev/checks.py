@@ -13,11 +13,14 @@ from typing import NamedTuple
 
 from meshq.core.diagnostics.findings import abbreviate_list
 from meshq.dev.meshfile import format_location
-from meshq.dev.plan import GATEWAY_HOST, Plan, PlannedGateway, PlannedReplica
+from meshq.dev.plan import GATEWAY_HOST, MAX_PORT, Plan, PlannedGateway, PlannedReplica
 from meshq.settings import SettingError
 
 SHELL = "/bin/sh"
 _ENV_ASSIGNMENT = re.compile(r"[A-Za-z_][A-Za-z0-9_]*=")
+_SHELL_OPERATOR = re.compile(r"[;&|<>()\n`]")
+_SHELL_METACHARACTER = re.compile(r"[$`()&;|<>{}*?\[\]]")
+_TCP_LISTEN_STATE = "0A"
 MAX_LISTED_PORTS = 6
 """Maximum number of ports listed in one message."""
 
@@ -30,7 +33,7 @@ class _RequiredPort(NamedTuple):
 
 
 def find_free_port(preferred_port: int, taken_ports: frozenset[int]) -> int:
-    if preferred_port not in taken_ports and preferred_port <= 65535 and _can_listen("127.0.0.1", preferred_port):
+    if preferred_port not in taken_ports and preferred_port <= MAX_PORT and _can_listen("127.0.0.1", preferred_port):
         return preferred_port
     while True:
         with socket.create_server(("127.0.0.1", 0)) as temporary_socket:
@@ -42,11 +45,11 @@ def find_free_port(preferred_port: int, taken_ports: frozenset[int]) -> int:
 def check_directories_and_commands(plan: Plan) -> list[SettingError]:
     errors: list[SettingError] = []
     for index, (spec, *_) in enumerate(plan.replicas_by_app):
+        executable = parse_executable(spec.app.command)
         if not spec.directory.is_dir():
-            errors.append(
-                SettingError(format_location(spec.app, index, "directory"), f"{spec.directory} is not a directory")
-            )
-        elif (executable := parse_executable(spec.app.command)) and not _is_on_path(executable, spec):
+            message = f"{spec.directory} is not a directory"
+            errors.append(SettingError(format_location(spec.app, index, "directory"), message))
+        elif executable and not _is_on_path(executable, spec):
             message = f"{executable!r} was not found: install it, or add its directory to PATH"
             errors.append(SettingError(format_location(spec.app, index, "command"), message))
     return errors
@@ -76,8 +79,11 @@ def build_command_line(command: str, path: str | None = None) -> str:
     `path` is the app's PATH. Shell built-ins are not on it, and cannot be run with `exec`.
     """
     executable = parse_executable(command)
-    is_simple = executable and not re.search(r"[;&|<>()\n`]", command) and command.lstrip().startswith(executable)
-    return f"exec {command.lstrip()}" if is_simple and shutil.which(executable, path=path) else command
+    if not executable or _SHELL_OPERATOR.search(command):
+        return command
+    if command.lstrip().startswith(executable) and shutil.which(executable, path=path):
+        return f"exec {command.lstrip()}"
+    return command
 
 
 def parse_executable(command: str) -> str:
@@ -86,9 +92,11 @@ def parse_executable(command: str) -> str:
         tokens = shlex.split(command)
     except ValueError:
         return ""
-    while tokens and (_ENV_ASSIGNMENT.match(tokens[0]) or tokens[0] == "exec"):
-        tokens.pop(0)
-    return tokens[0] if tokens and not re.search(r"[$`()&;|<>{}*?\[\]]", tokens[0]) else ""
+    for token in tokens:
+        if token == "exec" or _ENV_ASSIGNMENT.match(token):
+            continue
+        return "" if _SHELL_METACHARACTER.search(token) else token
+    return ""
 
 
 def _is_on_path(executable: str, spec: PlannedReplica) -> bool:
@@ -139,7 +147,9 @@ def _can_listen(host: str, port: int) -> bool:
 def _describe_port_owner(port: int) -> str:
     """Describe the process that listens on `port`, as in `python3 (process 4711)`; return "" if it is unknown."""
     sockets = {socket for socket, listening_port in _read_listening_sockets().items() if listening_port == port}
-    for process in _list_processes() if sockets else ():
+    if not sockets:
+        return ""
+    for process in _list_processes():
         if sockets & _read_open_sockets(process):
             with suppress(OSError):
                 return f"{(process / 'comm').read_text().strip()} (process {process.name})"
@@ -150,24 +160,29 @@ def get_listening_ports(session_id: int) -> list[int] | None:
     """Return the ports on which the processes of a POSIX session listen, or None on a system without /proc."""
     if not Path("/proc/net/tcp").exists():
         return None
-    ports_by_socket = _read_listening_sockets()
-    ports = {
-        port
-        for process in _list_processes()
-        if _read_session_id(process) == session_id
-        for port in map(ports_by_socket.get, _read_open_sockets(process))
-        if port
-    }
-    return sorted(ports)
+    session_sockets: set[str] = set()
+    for process in _list_processes():
+        if _read_session_id(process) == session_id:
+            session_sockets |= _read_open_sockets(process)
+    return sorted({port for name, port in _read_listening_sockets().items() if name in session_sockets})
 
 
 def _read_listening_sockets() -> dict[str, int]:
     """Return the port of every listening TCP socket on this machine, keyed by `socket:[inode]`."""
-    rows: list[list[str]] = []
+    lines: list[str] = []
     for table_path in ("/proc/net/tcp", "/proc/net/tcp6"):
         with suppress(OSError):
-            rows += map(str.split, Path(table_path).read_text().splitlines()[1:])
-    return {f"socket:[{row[9]}]": int(row[1].rpartition(":")[2], 16) for row in rows if row[3] == "0A"}
+            lines += Path(table_path).read_text().splitlines()[1:]  # without the heading
+    ports_by_socket = {}
+    for line in lines:
+        columns = line.split()  # see proc_net(5)
+        local_address = columns[1]
+        state = columns[3]
+        inode = columns[9]
+        if state == _TCP_LISTEN_STATE:
+            _, _, hex_port = local_address.rpartition(":")
+            ports_by_socket[f"socket:[{inode}]"] = int(hex_port, 16)
+    return ports_by_socket
 
 
 def _list_processes() -> Iterator[Path]:
@@ -186,6 +201,10 @@ def _read_open_sockets(process_dir: Path) -> set[str]:
 
 def _read_session_id(process_dir: Path) -> int | None:
     try:
-        return int((process_dir / "stat").read_text().rpartition(")")[2].split()[3])
+        stat = (process_dir / "stat").read_text()
     except OSError:
         return None
+    # The fields follow the command name, which is in parentheses and may contain spaces. See proc_pid_stat(5).
+    _, _, fields = stat.rpartition(")")
+    _state, _parent_id, _group_id, session_id, *_ = fields.split()
+    return int(session_id)

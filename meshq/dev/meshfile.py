@@ -106,7 +106,8 @@ def _url_validator(schemes: tuple[str, ...], example: str) -> AfterValidator:
     def check(text: str) -> str:
         if text.removesuffix(":") == "embedded":
             return "embedded:"
-        if text.partition("://")[0] not in schemes or "://" not in text:
+        scheme, separator, _ = text.partition("://")
+        if not separator or scheme not in schemes:
             raise ValueError(f"must be embedded, or a URL such as {example}")
         # Imported lazily, because the parsers load the client libraries.
         if schemes is BROKER_SCHEMES:
@@ -244,9 +245,8 @@ class MeshFile(StrictModel):
             return MeshFile(mesh=self.mesh, broker=broker, registry=registry, gateway=self.gateway, apps=self.apps)
         except ValidationError as error:
             messages = {f"--{detail['loc'][0]}": detail["msg"] for detail in error.errors()}
-            raise InvalidSettingsError(
-                [SettingError(option, message) for option, message in messages.items()]
-            ) from error
+            errors = [SettingError(option, message) for option, message in messages.items()]
+            raise InvalidSettingsError(errors) from error
 
 
 def read_mesh_file(path: Path) -> MeshFile:
@@ -278,7 +278,9 @@ def format_location(app: App, index: int, key: str) -> str:
 
 def _parse_apps(document: YamlDocument, errors: list[SettingError]) -> Iterator[App]:
     entries = document.get("apps")
-    for index, entry in enumerate(entries if isinstance(entries, list) else ()):
+    if not isinstance(entries, list):  # the validation of `MeshFile` has reported it
+        return
+    for index, entry in enumerate(entries):
         if not isinstance(entry, dict):
             errors.append(document.error_at(("apps", index), "is not a map with service, version and command"))
             continue
@@ -304,27 +306,32 @@ def _parse_sidecar_block(
     names_by_key = {camel_case(name): name for name in SETTING_RULES}
     values: dict[str, Any] = {}
     line_numbers = {}
-    for key, value in (block or {}).items():
+    for key, raw_value in (block or {}).items():
+        location = (*base_location, key)
         name = names_by_key.get(key)
-        key_errors = list[SettingError]()
         if name is None:
             hint = did_you_mean(str(key).removeprefix("MESHQ_"), list(names_by_key))
-            key_errors.append(SettingError("", f"no such setting{hint}"))
+            errors.append(document.error_at(location, f"no such setting{hint}"))
         elif name == "namespace":
-            key_errors.append(SettingError("", "`meshq dev` has no namespaces: remove this key"))
+            errors.append(document.error_at(location, "`meshq dev` has no namespaces: remove this key"))
         elif name in TOP_LEVEL_KEYS_BY_SETTING:
             shared_key = TOP_LEVEL_KEYS_BY_SETTING[name]
-            shared_value = document.get(shared_key) or MeshFile.model_fields[shared_key].default
-            if str(value).removesuffix(":") != str(shared_value).removesuffix(":"):  # `embedded` has two spellings
+            if not _matches_top_level_value(document, shared_key, raw_value):
                 message = f"differs from `{shared_key}:` at the top of the file, which all apps share: set it there"
-                key_errors.append(SettingError("", message))
+                errors.append(document.error_at(location, message))
         else:
-            values |= parse_values({name: value}, key_errors)
-            line_numbers[name] = document.find_line((*base_location, key))
+            value_errors: list[SettingError] = []
+            values |= parse_values({name: raw_value}, value_errors)
+            line_numbers[name] = document.find_line(location)
+            errors += [document.error_at(location, error.message) for error in value_errors]
             if name in ("port", "admin_port", "dns_port") and values.get(name) == 0:
-                key_errors.append(SettingError("", "`meshq dev` needs a fixed port: use a number above 0"))
-        errors += [document.error_at((*base_location, key), error.message) for error in key_errors]
+                errors.append(document.error_at(location, "`meshq dev` needs a fixed port: use a number above 0"))
     return SidecarBlock(values, line_numbers)
+
+
+def _matches_top_level_value(document: YamlDocument, key: str, value: Any) -> bool:
+    top_level_value = document.get(key) or MeshFile.model_fields[key].default
+    return str(value).removesuffix(":") == str(top_level_value).removesuffix(":")  # `embedded` has two spellings
 
 
 def _merge_sidecar_block(app: App, index: int, written_keys: set[str], errors: list[SettingError]) -> App:
@@ -362,8 +369,7 @@ def _parse_subscriptions(
             subscriptions.append(parse_short_form(entry) if isinstance(entry, str) else parse_subscription(entry))
         except MappingValidationError as error:
             for key, message in error.errors:
-                errors.append(
-                    document.error_at((*base_location, index, key) if key else (*base_location, index), message)
-                )
+                location = (*base_location, index, key) if key else (*base_location, index)
+                errors.append(document.error_at(location, message))
     errors += [document.error_at(base_location, message) for message in find_duplicates(subscriptions)]
     return tuple(subscriptions)

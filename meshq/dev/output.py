@@ -18,6 +18,8 @@ import sys
 import threading
 from collections import defaultdict, deque
 from collections.abc import AsyncIterator, Callable, Iterable, Mapping
+from dataclasses import dataclass
+from itertools import cycle
 from typing import TextIO
 
 from meshq.runtime.logs import JsonLinesFormatter
@@ -37,7 +39,9 @@ SUMMARY_INTERVAL_SECONDS = 10.0
 RUNNER_LABEL = "meshq"
 
 _NUMBER_OR_ID = re.compile(r"\b[0-9a-f-]{16,}\b|(?<!status )(?<![\w@])\d+(\.\d+)?")
-_COLOURS = ("36", "33", "35", "32", "34", "96", "93", "95", "92", "94")
+"""Matches the parts in which repeats of a warning differ: IDs, and numbers other than a status or a version."""
+_COLOURS = tuple(f"\033[{code}m" for code in (36, 33, 35, 32, 34, 96, 93, 95, 92, 94))
+"""Cyan, yellow, magenta, green and blue, and then their bright variants."""
 _DIM = "\033[2m"
 _RED = "\033[31m"
 _BOLD = "\033[1m"
@@ -53,7 +57,7 @@ class TerminalOutput:
     Args:
         stream: The stream to write to.
         labels: The labels of all replicas, which determine the prefix width and colours.
-        colour: Whether to use ANSI colours.
+        use_colour: Whether to use ANSI colours.
         on_closed: Called from the writer thread when the stream has been closed.
     """
 
@@ -63,10 +67,11 @@ class TerminalOutput:
         self._stream = stream
         self._use_colour = use_colour
         self._on_closed = on_closed
-        all_labels = [*labels, RUNNER_LABEL]
-        self._label_width = max(map(len, all_labels))
-        self._colours_by_label = {label: _COLOURS[i % len(_COLOURS)] for i, label in enumerate(all_labels[:-1])}
-        self._app_separator, self._mesh_separator = ("│", "┆") if _can_encode_box_chars(stream) else ("|", ":")
+        self._colours_by_label = dict(zip(labels, cycle(_COLOURS)))
+        self._label_width = max(len(label) for label in (*self._colours_by_label, RUNNER_LABEL))
+        has_box_chars = _can_encode_box_chars(stream)
+        self._app_separator = "│" if has_box_chars else "|"
+        self._mesh_separator = "┆" if has_box_chars else ":"
         self._recent_lines_by_label: defaultdict[str, deque[str]] = defaultdict(lambda: deque(maxlen=MAX_RECENT_LINES))
         self._line_queue: queue.Queue[str | None] = queue.Queue(MAX_QUEUED_LINES)
         self._dropped_line_count = 0
@@ -79,8 +84,8 @@ class TerminalOutput:
 
     def write_mesh_line(self, label: str, line: str, is_error: bool = False) -> None:
         """Write a message from a sidecar or `meshq dev` under a replica's label (`RUNNER_LABEL` if it is general)."""
-        colour_start, colour_end = ((_RED if is_error else _DIM), _RESET) if self._use_colour else ("", "")
-        self.write_line(f"{self._format_prefix(label, self._mesh_separator)} {colour_start}{line}{colour_end}")
+        text = self._apply_style(line, _RED if is_error else _DIM)
+        self.write_line(f"{self._format_prefix(label, self._mesh_separator)} {text}")
 
     def write_line(self, line: str) -> None:
         try:
@@ -92,7 +97,7 @@ class TerminalOutput:
             self._dropped_line_count += 1
 
     def bold(self, text: str) -> str:
-        return f"{_BOLD}{text}{_RESET}" if self._use_colour else text
+        return self._apply_style(text, _BOLD)
 
     def tail(self, label: str) -> list[str]:
         return list(self._recent_lines_by_label[label])
@@ -105,8 +110,10 @@ class TerminalOutput:
 
     def _format_prefix(self, label: str, separator: str) -> str:
         text = f"{label:{self._label_width}} {separator}"
-        colour = self._colours_by_label.get(label, "1")
-        return f"\033[{colour}m{text}{_RESET}" if self._use_colour else text
+        return self._apply_style(text, self._colours_by_label.get(label, _BOLD))
+
+    def _apply_style(self, text: str, style: str) -> str:
+        return f"{style}{text}{_RESET}" if self._use_colour else text
 
     def _write_loop(self) -> None:
         try:
@@ -116,8 +123,16 @@ class TerminalOutput:
                     self._stream.flush()
         except (OSError, ValueError):  # the terminal was closed
             self._on_closed()
-            while self._line_queue.get() is not None:
+            while self._line_queue.get() is not None:  # discard the lines, so that `close` does not block
                 pass
+
+
+@dataclass
+class _Repeats:
+    """The repeats of a warning that have not been written yet."""
+
+    count: int = 0
+    last_message: str = ""
 
 
 class TerminalLogHandler(logging.Handler):
@@ -134,26 +149,24 @@ class TerminalLogHandler(logging.Handler):
     def __init__(self, output: TerminalOutput, settings_by_label: Mapping[str, Settings], level: str) -> None:
         super().__init__()
         self._output = output
-        level_names = {label: settings.log_level for label, settings in settings_by_label.items()} | {
-            RUNNER_LABEL: level
-        }
+        levels = logging.getLevelNamesMapping()
         self.levels_by_label = {
-            label: logging.getLevelNamesMapping()[name.upper()] for label, name in level_names.items()
+            label: levels[settings.log_level.upper()] for label, settings in settings_by_label.items()
         }
+        self.levels_by_label[RUNNER_LABEL] = levels[level.upper()]
         self._json_labels = {label for label, settings in settings_by_label.items() if settings.log_format == "json"}
-        self._repeats: dict[tuple[str, str], tuple[int, str]] = {}
-        """The number of unwritten repeats and the last of them, by label and warning without its numbers."""
+        self._repeats: dict[tuple[str, str], _Repeats] = {}
+        """The recent warnings, by label and by text without its numbers."""
 
     def flush(self) -> None:
         """Write one line for each repeated warning, and forget those that were not repeated."""
         assert self.lock is not None
         with self.lock:
-            for (label, _), (count, message) in self._repeats.items():
-                if count:
-                    self._output.write_mesh_line(
-                        label, f"{count} more in the last {SUMMARY_INTERVAL_SECONDS:g} s like: {message}", is_error=True
-                    )
-            self._repeats = {key: (0, "") for key, (count, _) in self._repeats.items() if count}
+            repeated = {key: repeats for key, repeats in self._repeats.items() if repeats.count}
+            for (label, _), repeats in repeated.items():
+                line = f"{repeats.count} more in the last {SUMMARY_INTERVAL_SECONDS:g} s like: {repeats.last_message}"
+                self._output.write_mesh_line(label, line, is_error=True)
+            self._repeats = {key: _Repeats() for key in repeated}
 
     async def flush_periodically(self) -> None:
         while True:
@@ -162,22 +175,24 @@ class TerminalLogHandler(logging.Handler):
 
     def emit(self, record: logging.LogRecord) -> None:
         label = current_label.get()
-        if (
-            record.levelno < self.levels_by_label.get(label, self.levels_by_label[RUNNER_LABEL])
-            and record.name != access_log.logger.name
-        ):
+        min_level = self.levels_by_label.get(label, self.levels_by_label[RUNNER_LABEL])
+        if record.levelno < min_level and record.name != access_log.logger.name:
             return
+        is_error = record.levelno >= logging.WARNING
         if label in self._json_labels:
-            self._output.write_mesh_line(label, JsonLinesFormatter().format(record), record.levelno >= logging.WARNING)
+            self._output.write_mesh_line(label, JsonLinesFormatter().format(record), is_error)
             return
         message = record.getMessage()
-        if is_error := record.levelno >= logging.WARNING:
+        if is_error:
             message = f"{record.levelname.lower()}: {message}"
-            key = label, _NUMBER_OR_ID.sub("", message)
-            if key in self._repeats and not record.exc_info:
-                self._repeats[key] = self._repeats[key][0] + 1, message
+            key = (label, _NUMBER_OR_ID.sub("", message))
+            repeats = self._repeats.get(key)
+            if repeats is None:
+                self._repeats[key] = _Repeats()
+            elif not record.exc_info:
+                repeats.count += 1
+                repeats.last_message = message
                 return
-            self._repeats.setdefault(key, (0, ""))
         self._output.write_mesh_line(label, message, is_error)
         if record.exc_info:
             for line in logging.Formatter().formatException(record.exc_info).splitlines():
@@ -192,7 +207,8 @@ async def open_terminal(
     use_colour = sys.stdout.isatty() and not os.environ.get("NO_COLOR") and os.environ.get("TERM") != "dumb"
     output = TerminalOutput(sys.stdout, settings_by_label, use_colour, on_closed)
     root_logger = logging.getLogger()
-    saved_logging_state = root_logger.handlers[:], root_logger.level
+    saved_handlers = list(root_logger.handlers)
+    saved_level = root_logger.level
     handler = TerminalLogHandler(output, settings_by_label, os.environ.get("MESHQ_LOG_LEVEL") or "warning")
     root_logger.handlers = [handler]
     root_logger.setLevel(min(handler.levels_by_label.values()))
@@ -205,7 +221,8 @@ async def open_terminal(
     finally:
         await tasks.close()
         handler.flush()
-        root_logger.handlers, root_logger.level = saved_logging_state
+        root_logger.handlers = saved_handlers
+        root_logger.level = saved_level
         await asyncio.to_thread(output.close)
 
 
@@ -225,7 +242,8 @@ async def read_lines(reader: asyncio.StreamReader, on_line: Callable[[str], None
 
 def _decode_line(line: bytes) -> str:
     """Decode a line, dropping any text that a carriage return would overwrite (as in a progress bar)."""
-    return line.decode("utf-8", "replace").rstrip("\r").rpartition("\r")[2]
+    text = line.decode(errors="replace").rstrip("\r")
+    return text.split("\r")[-1]
 
 
 def _can_encode_box_chars(stream: TextIO) -> bool:

@@ -66,7 +66,7 @@ class PlannedReplica:
     """The app's port, or None for a client-only app."""
     sidecar_port: int
     intercept: Mapping[int, Address]
-    """Local port to target service, for the `intercept` ports in mesh.yaml and the ports in `urls`."""
+    """Local port to target service, for the `intercept` ports in mesh.yaml and the ports in `service_urls`."""
     service_urls: Mapping[str, str]
     """The URLs of the other services, by environment variable name."""
     environment: Mapping[str, str]
@@ -96,7 +96,7 @@ class PlannedReplica:
 
         This happens in every run, since the app's code may have changed.
         """
-        return self.ordinal == self.app.initial_replicas == 0
+        return self.app.initial_replicas == 0 and self.ordinal == 0
 
 
 class AutoscaledApp(NamedTuple):
@@ -116,10 +116,11 @@ class PlannedGateway(NamedTuple):
 
     @property
     def urls_by_port(self) -> dict[int, str]:
-        return {
-            listener.port: f"{'http' if listener.tls is None else 'https'}://{GATEWAY_HOST}:{listener.port}"
-            for listener in self.loaded_config.config.listeners
-        }
+        urls = {}
+        for listener in self.loaded_config.config.listeners:
+            scheme = "http" if listener.tls is None else "https"
+            urls[listener.port] = f"{scheme}://{GATEWAY_HOST}:{listener.port}"
+        return urls
 
 
 @dataclass(frozen=True, slots=True)
@@ -149,9 +150,14 @@ class Plan:
         for spec in self.replicas:
             service = spec.app.service
             version = spec.app.version
-            topic = names.topic_name(service, version.major)
-            selectors = (version.major, version, version._replace(build=""))
-            for alias in (service, topic, *(f"{service}@{selector}" for selector in selectors)):
+            aliases = (
+                service,
+                names.topic_name(service, version.major),
+                f"{service}@{version.major}",
+                f"{service}@{version}",
+                f"{service}@{version._replace(build='')}",
+            )
+            for alias in aliases:
                 indexes_by_name[alias].add(spec.app_index)
         if name in indexes_by_name:
             return indexes_by_name[name]
@@ -167,11 +173,13 @@ class Plan:
 
     @property
     def autoscaled_apps(self) -> tuple[AutoscaledApp, ...]:
-        return tuple(
-            AutoscaledApp(specs[0].name, names.topic_name(app.service, app.version.major), app.scale, specs)
-            for specs in self.replicas_by_app
-            if (app := specs[0].app).scale is not None
-        )
+        apps = []
+        for specs in self.replicas_by_app:
+            app = specs[0].app
+            if app.scale is not None:
+                topic = names.topic_name(app.service, app.version.major)
+                apps.append(AutoscaledApp(specs[0].name, topic, app.scale, specs))
+        return tuple(apps)
 
     @property
     def current_versions(self) -> dict[str, CurrentVersionRecord]:
@@ -179,11 +187,13 @@ class Plan:
 
         It is the highest major version in the file, and is marked as scaled to zero if it has no initial replica.
         """
-        specs = sorted(self.replicas, key=lambda spec: (spec.app.version.major, spec.is_initial))
-        return {
-            spec.app.service: CurrentVersionRecord(1, spec.app.version.major, scaled_to_zero=not spec.is_initial)
-            for spec in specs
-        }
+        records = {}
+        # In this order, the last replica of each service is the one that decides.
+        for spec in sorted(self.replicas, key=lambda spec: (spec.app.version.major, spec.is_initial)):
+            records[spec.app.service] = CurrentVersionRecord(
+                revision=1, major=spec.app.version.major, scaled_to_zero=not spec.is_initial
+            )
+        return records
 
 
 def make_plan(
@@ -212,9 +222,11 @@ def make_plan(
     errors: list[SettingError] = []
     inherited_settings = sidecars.read_inherited_settings(environment, errors)
     blob_url = inherited_settings.setdefault("blob_url", (config_dir.absolute() / STATE_DIR_NAME / "blobs").as_uri())
+
     gateway = None
     if gateway_config is not None:
-        admin_port = max(map(max, sidecar_ports)) + REPLICA_PORT_STEP + 1  # as if it were the next sidecar
+        highest_port = max(max(ports) for ports in sidecar_ports)
+        admin_port = highest_port + REPLICA_PORT_STEP + 1  # as if it were the next sidecar
         gateway = PlannedGateway(gateway_config, _build_gateway_settings(mesh_file, inherited_settings, admin_port))
         port_claims.append(("the gateway's admin port", admin_port))
         port_claims += [(f"gateway: a listener in {mesh_file.gateway}", port) for port in gateway.urls_by_port]
@@ -226,55 +238,29 @@ def make_plan(
     policies = _build_policies(mesh_file.apps, errors)
     if errors:
         raise InvalidSettingsError(errors)
-    taken_ports = {port for _, port in port_claims}
-    labels = iter(_assign_labels(mesh_file.apps))
-    specs: list[PlannedReplica] = []
-    warnings = [*map(str, sidecars.collect_environment_warnings(environment)), *_collect_warnings(mesh_file)]
+
+    planner = _ReplicaPlanner(
+        mesh_file=mesh_file,
+        config_dir=config_dir,
+        environment=environment,
+        inherited_settings=inherited_settings,
+        find_free_port=find_free_port,
+        taken_ports={port for _, port in port_claims},
+    )
+    specs = planner.plan_all(sidecar_ports)
+
+    warnings = [str(warning) for warning in sidecars.collect_environment_warnings(environment)]
+    warnings += _collect_warnings(mesh_file)
     if gateway_config is not None:
         warnings += _collect_gateway_warnings(mesh_file, gateway_config)
-    for index, app in enumerate(mesh_file.apps):
-        for ordinal, sidecar_port in enumerate(sidecar_ports[index]):
-            fixed_port = app.port if ordinal == 0 else None
-            port = (
-                None
-                if not app.is_server
-                else fixed_port or find_free_port(sidecar_port + APP_PORT_OFFSET, frozenset(taken_ports))
-            )
-            taken_ports.add(port or 0)
-            # All replicas share one localhost, so the first replica's sidecar serves these ports for all.
-            intercepted_ports = dict(app.intercept) if ordinal == 0 else {}
-            urls, extra_intercepts = assign_service_urls(mesh_file.apps, app, sidecar_port, find_free_port, taken_ports)
-            intercepted_ports |= extra_intercepts
-            configured_settings = sidecars.merge_settings(app, inherited_settings, config_dir, ordinal) | {
-                "intercept": intercepted_ports
-            }
-            settings = _build_settings(
-                mesh_file, app, configured_settings, _get_listener_ports(app, ordinal, sidecar_port), port
-            )
-            if ordinal == 0:
-                errors += sidecars.check_settings(app, index, settings)
-                warnings += map(str, sidecars.collect_app_warnings(mesh_file, app, index, settings))
-            specs.append(
-                PlannedReplica(
-                    *next(labels),
-                    app,
-                    index,
-                    ordinal,
-                    (config_dir / app.directory).resolve(),
-                    port,
-                    sidecar_port,
-                    intercepted_ports,
-                    urls,
-                    _build_app_environment(app, environment, port, sidecar_port, urls),
-                    settings,
-                )
-            )
+    for spec in specs:
+        if spec.ordinal == 0:
+            errors += sidecars.check_settings(spec.app, spec.app_index, spec.settings)
+            warnings += map(str, sidecars.collect_app_warnings(mesh_file, spec.app, spec.app_index, spec.settings))
     if errors:
         raise InvalidSettingsError(list(dict.fromkeys(errors)))  # deduplicate: inherited settings fail once per app
-    max_drain_seconds = max(
-        values.get("drain_timeout", 0)
-        for values in (inherited_settings, *(app.sidecar.values for app in mesh_file.apps))
-    )
+
+    configured_settings = [inherited_settings] + [app.sidecar.values for app in mesh_file.apps]
     return Plan(
         mesh=mesh_file.mesh,
         broker=mesh_file.broker,
@@ -282,25 +268,83 @@ def make_plan(
         control_port=control_port,
         replicas=tuple(specs),
         warnings=tuple(dict.fromkeys(warnings)),
-        max_drain_seconds=max_drain_seconds,
+        max_drain_seconds=max(values.get("drain_timeout", 0) for values in configured_settings),
         gateway=gateway,
         blob_url=blob_url,
         policies=policies,
     )
 
 
+@dataclass(kw_only=True, repr=False)  # the environment may contain secrets
+class _ReplicaPlanner:
+    """Plans the replicas of a valid mesh file, and adds the ports that it chooses for them to `taken_ports`."""
+
+    mesh_file: MeshFile
+    config_dir: Path
+    environment: Mapping[str, str]
+    inherited_settings: Mapping[str, Any]
+    find_free_port: FreePortFinder
+    taken_ports: set[int]
+
+    def plan_all(self, sidecar_ports: list[list[int]]) -> list[PlannedReplica]:
+        labels = iter(_assign_labels(self.mesh_file.apps))
+        specs = []
+        for app_index, ports in enumerate(sidecar_ports):
+            for ordinal, sidecar_port in enumerate(ports):
+                specs.append(self._plan(next(labels), app_index, ordinal, sidecar_port))
+        return specs
+
+    def _plan(self, label: str, app_index: int, ordinal: int, sidecar_port: int) -> PlannedReplica:
+        apps = self.mesh_file.apps
+        app = apps[app_index]
+        port = self._choose_app_port(app, ordinal, sidecar_port)
+        urls, intercept = assign_service_urls(apps, app, sidecar_port, self.find_free_port, self.taken_ports)
+        if ordinal == 0:  # all replicas share one localhost, so the first one's sidecar serves these ports for all
+            intercept = app.intercept | intercept
+        configured_settings = sidecars.merge_settings(app, self.inherited_settings, self.config_dir, ordinal)
+        configured_settings["intercept"] = intercept
+        listener_ports = _get_listener_ports(app, ordinal, sidecar_port)
+        return PlannedReplica(
+            label=label,
+            name=_get_app_name(app, apps),
+            app=app,
+            app_index=app_index,
+            ordinal=ordinal,
+            directory=(self.config_dir / app.directory).resolve(),
+            port=port,
+            sidecar_port=sidecar_port,
+            intercept=intercept,
+            service_urls=urls,
+            environment=_build_app_environment(app, self.environment, port, sidecar_port, urls),
+            settings=_build_settings(self.mesh_file, app, configured_settings, listener_ports, port),
+        )
+
+    def _choose_app_port(self, app: App, ordinal: int, sidecar_port: int) -> int | None:
+        if not app.is_server:
+            return None
+        if app.port and ordinal == 0:
+            return app.port
+        port = self.find_free_port(sidecar_port + APP_PORT_OFFSET, frozenset(self.taken_ports))
+        self.taken_ports.add(port)
+        return port
+
+
 def _build_policies(apps: tuple[App, ...], errors: list[SettingError]) -> tuple[Policy, ...]:
     policies: dict[str, Policy] = {}
     for index, app in enumerate(apps):
-        if app.route is not None:
-            try:
-                policy = app.route.to_policy(app.service, now_ms=SystemClock().mesh_ms())
-            except ValueError as error:
-                errors.append(SettingError(format_location(app, index, "route"), str(error)))
-                continue
-            if policies.setdefault(app.service, policy) is not policy:
-                message = f"a route policy covers all versions of {app.service}: set it for only one of its apps"
-                errors.append(SettingError(format_location(app, index, "route"), message))
+        if app.route is None:
+            continue
+        location = format_location(app, index, "route")
+        try:
+            policy = app.route.to_policy(app.service, now_ms=SystemClock().mesh_ms())
+        except ValueError as error:
+            errors.append(SettingError(location, str(error)))
+            continue
+        if app.service in policies:
+            message = f"a route policy covers all versions of {app.service}: set it for only one of its apps"
+            errors.append(SettingError(location, message))
+        else:
+            policies[app.service] = policy
     return tuple(policies.values())
 
 
@@ -319,12 +363,10 @@ def add_python_to_path(environment: Mapping[str, str], python: Path) -> dict[str
 
 def _get_listener_ports(app: App, ordinal: int, sidecar_port: int) -> dict[str, int]:
     """Return a sidecar's ports by `Settings` field. The admin and DNS ports default to `sidecar_port` + 1 and + 2."""
-    ports = {"port": sidecar_port}
-    for offset, name in enumerate(("admin_port", "dns_port"), 1):
-        first_replica_port = app.sidecar.values.get(name)
-        ports[name] = (
-            sidecar_port + offset if first_replica_port is None else first_replica_port + REPLICA_PORT_STEP * ordinal
-        )
+    ports = {"port": sidecar_port, "admin_port": sidecar_port + 1, "dns_port": sidecar_port + 2}
+    for name in ("admin_port", "dns_port"):
+        if name in app.sidecar.values:
+            ports[name] = app.sidecar.values[name] + REPLICA_PORT_STEP * ordinal
     return ports
 
 
@@ -333,37 +375,36 @@ def _assign_sidecar_ports(apps: tuple[App, ...]) -> list[list[int]]:
     ports: list[list[int]] = []
     assigned_count = 0
     for app in apps:
-        first_port = (
-            FIRST_SIDECAR_PORT + REPLICA_PORT_STEP * assigned_count if app.sidecar_port is None else app.sidecar_port
-        )
+        first_port = app.sidecar_port
+        if first_port is None:
+            first_port = FIRST_SIDECAR_PORT + REPLICA_PORT_STEP * assigned_count
         ports.append([first_port + REPLICA_PORT_STEP * ordinal for ordinal in range(app.max_replicas)])
         assigned_count += app.max_replicas
     return ports
 
 
-def _assign_labels(apps: tuple[App, ...]) -> Iterable[tuple[str, str]]:
-    """Yield the label and app name of each replica.
+def _get_app_name(app: App, apps: tuple[App, ...]) -> str:
+    """Return the service name, with as much of the version as is needed to tell its apps apart: `billing@1`."""
+    service_versions = [other.version for other in apps if other.service == app.service]
+    versions = {str(version) for version in service_versions}
+    majors = {version.major for version in service_versions}
+    if len(versions) == 1:
+        return app.service
+    if len(majors) == len(versions):
+        return f"{app.service}@{app.version.major}"
+    return f"{app.service}@{app.version}"
 
-    The name is the service, plus its version if the file has several (`billing@1`). The label adds a replica number if
-    the name is not unique.
-    """
+
+def _assign_labels(apps: tuple[App, ...]) -> Iterable[str]:
+    """Yield the label of each replica: its app's name, plus a replica number if the name is not unique."""
     app_names: list[str] = []
     for app in apps:
-        service_versions = [other.version for other in apps if other.service == app.service]
-        versions = set(map(str, service_versions))
-        majors = {version.major for version in service_versions}
-        if len(versions) == 1:
-            app_name = app.service
-        elif len(majors) == len(versions):
-            app_name = f"{app.service}@{app.version.major}"
-        else:
-            app_name = f"{app.service}@{app.version}"
-        app_names += [app_name] * app.max_replicas
+        app_names += [_get_app_name(app, apps)] * app.max_replicas
     total_counts = Counter(app_names)
     seen_counts = Counter[str]()
     for app_name in app_names:
         seen_counts[app_name] += 1
-        yield f"{app_name}/{seen_counts[app_name]}" if total_counts[app_name] > 1 else app_name, app_name
+        yield f"{app_name}/{seen_counts[app_name]}" if total_counts[app_name] > 1 else app_name
 
 
 def _collect_port_claims(
@@ -372,54 +413,60 @@ def _collect_port_claims(
     """Return (setting that requests the port, port number) for every port that the configuration fixes."""
     claims = [("the control API (--control-port)", control_port)] if control_port else []
     for index, app in enumerate(apps):
-        location = format_location(app, index, "sidecarPort")
-        for ordinal, sidecar_port in enumerate(sidecar_ports[index]):
-            for name, port in _get_listener_ports(app, ordinal, sidecar_port).items():
-                if name in app.sidecar.values:
-                    claims.append((format_location(app, index, f"sidecar.{camel_case(name)}"), port))
-                else:
-                    claims.append((location if name == "port" else f"{location} + {port - sidecar_port}", port))
         claims += [
-            (format_location(app, index, "sidecar.hostPorts"), port)
-            for port in app.sidecar.values.get("host_ports", ())
+            (format_location(app, index, key), port) for key, port in _iter_fixed_ports(app, sidecar_ports[index])
         ]
-        claims += [(format_location(app, index, f"intercept.{port}"), port) for port in app.intercept]
-        if app.port:
-            claims.append((format_location(app, index, "port"), app.port))
     return claims
 
 
-def _check_ports(apps: tuple[App, ...], claims: list[tuple[str, int]]) -> list[SettingError]:
-    errors = [
-        SettingError(
-            format_location(app, index, "port"),
-            f"{app.port} can be used by only one replica, but there are {app.replicas}: "
-            "omit port, so that each replica gets a free port in $PORT",
-        )
-        for index, app in enumerate(apps)
-        if app.port and app.scale is None and app.replicas > 1
-    ]
+def _iter_fixed_ports(app: App, sidecar_ports: list[int]) -> Iterable[tuple[str, int]]:
+    """Yield (key in mesh.yaml, port number) for each fixed port of an app and its sidecars."""
+    for ordinal, sidecar_port in enumerate(sidecar_ports):
+        for name, port in _get_listener_ports(app, ordinal, sidecar_port).items():
+            if name in app.sidecar.values:
+                yield f"sidecar.{camel_case(name)}", port
+            elif name == "port":
+                yield "sidecarPort", port
+            else:
+                yield f"sidecarPort + {port - sidecar_port}", port
+    for port in app.sidecar.values.get("host_ports", ()):
+        yield "sidecar.hostPorts", port
+    for port in app.intercept:
+        yield f"intercept.{port}", port
+    if app.port:
+        yield "port", app.port
+
+
+def _check_ports(apps: tuple[App, ...], claims: list[tuple[str, int]]) -> Iterable[SettingError]:
+    for index, app in enumerate(apps):
+        if app.port and app.scale is None and app.replicas > 1:
+            yield SettingError(
+                format_location(app, index, "port"),
+                f"{app.port} can be used by only one replica, but there are {app.replicas}: "
+                "omit port, so that each replica gets a free port in $PORT",
+            )
     owners_by_port: dict[int, list[str]] = defaultdict(list)
     for owner, port in claims:
         owners_by_port[port].append(owner)
     for port, owners in sorted(owners_by_port.items()):
         if port > MAX_PORT:
-            errors.append(SettingError(owners[0], f"{port} is above 65535, the highest port"))
+            yield SettingError(owners[0], f"{port} is above {MAX_PORT}, the highest port")
         elif len(owners) > 1:
-            errors.append(
-                SettingError(owners[-1], f"port {port} is also used by {', '.join(owners[:-1])}: change one of them")
-            )
-    return errors
+            *other_owners, last_owner = owners
+            yield SettingError(last_owner, f"port {port} is also used by {', '.join(other_owners)}: change one of them")
 
 
 def _check_instance_ids(apps: tuple[App, ...]) -> Iterable[SettingError]:
-    instance_keys = [(app.service, app.sidecar.values.get("instance")) for app in apps]
+    ids_by_service: dict[str, set[str]] = defaultdict(set)
     for index, app in enumerate(apps):
-        if instance_keys[index][1] is not None and instance_keys[index] in instance_keys[:index]:
+        instance_id = app.sidecar.values.get("instance")
+        if instance_id is None:
+            continue
+        if instance_id in ids_by_service[app.service]:
+            location = format_location(app, index, "sidecar.instance")
             message = f"another app of {app.service} has this instance id: each must be unique"
-            yield SettingError(
-                format_location(app, index, "sidecar.instance"), message, app.sidecar.line_numbers["instance"]
-            )
+            yield SettingError(location, message, app.sidecar.line_numbers["instance"])
+        ids_by_service[app.service].add(instance_id)
 
 
 def _check_subscriptions(mesh_file: MeshFile) -> Iterable[SettingError]:
@@ -481,10 +528,11 @@ def _check_gateway(mesh_file: MeshFile, gateway_config: "LoadedConfig") -> Itera
 
 def _collect_gateway_warnings(mesh_file: MeshFile, gateway_config: "LoadedConfig") -> Iterable[str]:
     services = list(dict.fromkeys(app.service for app in mesh_file.apps))
-    for rule in (rule for route in gateway_config.config.routes for rule in route.rules):
-        for backend in rule.backend_refs or ():
-            if backend.name is not None and (service := backend.name.service) not in services:
-                yield f"{mesh_file.gateway}: no app is named {service}{did_you_mean(service, services)}"
+    rules = [rule for route in gateway_config.config.routes for rule in route.rules]
+    addresses = [backend.name for rule in rules for backend in rule.backend_refs or ()]
+    for address in addresses:
+        if address is not None and address.service not in services:
+            yield f"{mesh_file.gateway}: no app is named {address.service}{did_you_mean(address.service, services)}"
 
 
 def _collect_warnings(mesh_file: MeshFile) -> Iterable[str]:
@@ -515,9 +563,10 @@ def _build_app_environment(
     if port is not None:
         variables["PORT"] = str(port)
     no_proxy = NO_PROXY
+    inherited_no_proxy = environment.get("no_proxy") or environment.get("NO_PROXY")
     if app.proxy:
         variables |= {"HTTP_PROXY": url, "http_proxy": url}
-    elif inherited_no_proxy := environment.get("no_proxy") or environment.get("NO_PROXY"):
+    elif inherited_no_proxy:
         no_proxy = f"{inherited_no_proxy},{NO_PROXY}"
     # A corporate proxy cannot reach this machine's ports.
     variables |= {"NO_PROXY": no_proxy, "no_proxy": no_proxy}
@@ -540,7 +589,8 @@ def _build_settings(
         "subscribe": app.subscribe,
         "log_events": tuple(dict.fromkeys(logged_events)),
     }
-    return Settings(**configured_settings | planned_settings | listener_ports)
+    values = configured_settings | planned_settings | listener_ports
+    return Settings(**values)
 
 
 def _build_gateway_settings(mesh_file: MeshFile, inherited_settings: dict[str, Any], admin_port: int) -> Settings:

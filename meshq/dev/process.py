@@ -8,6 +8,7 @@ from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass
 from enum import Enum
 from pathlib import Path
+from typing import Protocol
 
 from meshq.dev import reaper
 from meshq.dev.output import read_lines
@@ -23,7 +24,14 @@ OUTPUT_DRAIN_SECONDS = 1.0
 CHILD_EXIT_TIMEOUT_SECONDS = 10.0
 """Time allowed for child processes to exit once their parent has exited on SIGTERM."""
 CLEAN_EXIT_CODES = frozenset({0, -signal.SIGTERM, 128 + signal.SIGTERM})
-"""Exit codes that indicate a clean shutdown on SIGTERM."""
+"""Exit codes that indicate a clean shutdown on SIGTERM. A shell reports a signal as 128 plus its number."""
+COMMAND_NOT_FOUND_EXIT_CODE = 127
+
+
+class StatusCallback(Protocol):
+    """Receives a message when a process exits or fails to start."""
+
+    def __call__(self, message: str, /, *, is_error: bool) -> None: ...
 
 
 def next_restart_delay(previous_delay: float, uptime: float) -> float:
@@ -33,11 +41,9 @@ def next_restart_delay(previous_delay: float, uptime: float) -> float:
         previous_delay: The last restart delay in seconds, or 0 if there was none.
         uptime: How long the process ran before it exited, in seconds.
     """
-    return (
-        INITIAL_BACKOFF_SECONDS
-        if not previous_delay or uptime >= BACKOFF_RESET_SECONDS
-        else min(MAX_BACKOFF_SECONDS, 2 * previous_delay)
-    )
+    if not previous_delay or uptime >= BACKOFF_RESET_SECONDS:
+        return INITIAL_BACKOFF_SECONDS
+    return min(MAX_BACKOFF_SECONDS, 2 * previous_delay)
 
 
 class RestartPolicy(Enum):
@@ -46,6 +52,11 @@ class RestartPolicy(Enum):
     ALWAYS = "always"
     ON_FAILURE = "on-failure"
     NEVER = "never"
+
+    def should_restart(self, exit_code: int | None) -> bool:
+        if self is RestartPolicy.ON_FAILURE:
+            return exit_code != 0
+        return self is RestartPolicy.ALWAYS
 
 
 class ProcessReaper:
@@ -85,8 +96,7 @@ class SupervisedProcess:
     environment: Mapping[str, str]
     on_line: Callable[[str], None]
     """Called with each line of the command's output."""
-    on_status: Callable[[str, bool], None]
-    """Called with (message, is_error) when the process exits or fails to start."""
+    on_status: StatusCallback
     reaper: ProcessReaper
     clock: Clock
     restart_policy: RestartPolicy
@@ -106,8 +116,10 @@ class SupervisedProcess:
         # State of the current run:
         self.pid: int | None = None
         """The process ID, or None while the process is not running."""
-        self.started_at = self.exited_at = 0.0
-        """Monotonic times of the last start and the last exit."""
+        self.started_at = 0.0
+        """Monotonic time of the last start."""
+        self.exited_at = 0.0
+        """Monotonic time of the last exit."""
 
     @property
     def uptime(self) -> float:
@@ -143,16 +155,13 @@ class SupervisedProcess:
             uptime = await self._run_once()
             if self._stop_requested.is_set():
                 return
-            if self.restart_policy is RestartPolicy.NEVER or (
-                self.restart_policy is RestartPolicy.ON_FAILURE and self.exit_code == 0
-            ):
+            message = f"exited {_describe_exit(self.exit_code)} after {uptime:.1f} s"
+            if not self.restart_policy.should_restart(self.exit_code):
                 self.has_finished = True
-                self.on_status(f"exited {_describe_exit(self.exit_code)} after {uptime:.1f} s", self.exit_code != 0)
+                self.on_status(message, is_error=self.exit_code != 0)
                 return
             delay = next_restart_delay(delay, uptime)
-            self.on_status(
-                f"exited {_describe_exit(self.exit_code)} after {uptime:.1f} s; starting again in {delay:g} s", True
-            )
+            self.on_status(f"{message}; starting again in {delay:g} s", is_error=True)
             await wait_for_event(self._stop_requested, delay)
 
     async def _run_once(self) -> float:
@@ -170,8 +179,8 @@ class SupervisedProcess:
                 start_new_session=True,  # its own process group, so the terminal's Ctrl-C does not reach it
             )
         except OSError as error:
-            self.on_status(f"failed to start: {error}", True)
-            self.exit_code = 127
+            self.on_status(f"failed to start: {error}", is_error=True)
+            self.exit_code = COMMAND_NOT_FOUND_EXIT_CODE
             return 0.0
         self.reaper.add_group(process.pid)
         self.pid = process.pid

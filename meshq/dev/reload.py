@@ -37,7 +37,9 @@ class Reloader:
 
     async def run(self, stop_event: asyncio.Event) -> None:
         logging.getLogger("watchfiles").setLevel(logging.ERROR)
-        roots = {self._mesh_file.parent}.union(*map(sources.get_watch_roots, self._apps))
+        roots = {self._mesh_file.parent}
+        for spec in self._apps:
+            roots |= sources.get_watch_roots(spec)
         self._output.write_mesh_line(RUNNER_LABEL, "watching for changes to the apps' files")
         try:
             async for changes in watchfiles.awatch(
@@ -72,7 +74,8 @@ class Reloader:
             age = time.time() - file.stat().st_mtime  # noqa: TID251 - file times follow the wall clock
         except OSError:
             age = 0.0
-        if not any(replica.was_starting_at(self._clock.monotonic() - age) for replica in self._replicas.all):
+        modified_at = self._clock.monotonic() - age
+        if not any(replica.was_starting_at(modified_at) for replica in self._replicas.all):
             self._has_seen_edit = True
             return False
         if file in self._generated_files:

@@ -40,6 +40,8 @@ TERMINATION_GRACE_SECONDS = 25.0
 """Time allowed for a drained app to exit after SIGTERM."""
 MAX_STARTUP_PERIOD_SECONDS = 10.0
 """An app that is still not ready after this long is assumed to have finished generating files."""
+MAX_FILE_TIME_LAG_SECONDS = 0.01
+"""How far a file's modification time can lag behind the clock."""
 
 
 @dataclass(eq=False, repr=False)  # the environments may contain secrets
@@ -117,9 +119,13 @@ class Replica:
         while not (self.ready or self.terminating):  # noqa: ASYNC110 - readiness is itself polled
             await asyncio.sleep(POLL_INTERVAL_SECONDS)
         quiet_seconds = SUBSCRIPTION_QUIET_SECONDS if self.spec.is_initial else SUBSCRIPTION_QUIET_SECONDS_BEFORE_STOP
-        ready_since = now = self.clock.monotonic()
+        now = self.clock.monotonic()
+        ready_since = now
         deadline = now + MAX_SUBSCRIPTION_WAIT_SECONDS
-        while min(now - ready_since, self.sidecar.seconds_since_subscription_change) < quiet_seconds and now < deadline:
+        while now < deadline:
+            unchanged_seconds = min(now - ready_since, self.sidecar.seconds_since_subscription_change)
+            if unchanged_seconds >= quiet_seconds:
+                return
             await asyncio.sleep(POLL_INTERVAL_SECONDS)
             now = self.clock.monotonic()
             if not self.spec.is_initial and self._get_not_ready_reason():
@@ -168,7 +174,8 @@ class Replica:
         while self.can_restart:
             if self.app.exit_code:
                 return f"it exited with code {self.app.exit_code}"
-            if not (reason := self._get_not_ready_reason()) or self.clock.monotonic() >= deadline:
+            reason = self._get_not_ready_reason()
+            if not reason or self.clock.monotonic() >= deadline:
                 return reason
             await asyncio.sleep(POLL_INTERVAL_SECONDS)
         return "it is being stopped"
@@ -177,8 +184,9 @@ class Replica:
         """Return whether the app's latest process was running, but not ready yet, at this monotonic time."""
         started_at = self.app.started_at
         max_seconds = MIN_READY_UPTIME_SECONDS if self.spec.port is None else MAX_STARTUP_PERIOD_SECONDS
-        ends = (end for end in (self._ready_at, self.app.exited_at, started_at + max_seconds) if end > started_at)
-        return started_at - 0.01 <= moment <= min(ends)  # file times lag by up to 10 ms
+        possible_ends = (self._ready_at, self.app.exited_at, started_at + max_seconds)
+        ended_at = min(end for end in possible_ends if end > started_at)  # earlier times belong to a previous process
+        return started_at - MAX_FILE_TIME_LAG_SECONDS <= moment <= ended_at
 
     async def stop_within_grace_period(self, termination: Awaitable[None]) -> None:
         """Await `termination`, and kill the app if that takes longer than `TERMINATION_GRACE_SECONDS`."""
@@ -234,7 +242,9 @@ class Replica:
         await self._wait_until_ready()
         port = self.spec.port
         health_path = self.spec.app.health
-        while port is not None:
+        if port is None:
+            return
+        while True:
             self.app.started_event.clear()
             await self.app.started_event.wait()
             await self._wait_until_healthy(port, health_path)
@@ -253,10 +263,9 @@ class Replica:
             if elapsed >= next_port_check:
                 next_port_check += PORT_CHECK_INTERVAL_SECONDS
                 await self._check_port(elapsed)
-            attempts_exhausted = self.app.has_finished or (
-                self.app.start_count >= MAX_START_ATTEMPTS and self.app.pid is None
-            )
-            if not has_failed and (attempts_exhausted or elapsed >= self.ready_timeout):
+            is_last_attempt_over = self.app.start_count >= MAX_START_ATTEMPTS and self.app.pid is None
+            is_failing = self.app.has_finished or is_last_attempt_over or elapsed >= self.ready_timeout
+            if is_failing and not has_failed:
                 has_failed = True
                 self.on_startup_failed(self)
             await asyncio.sleep(POLL_INTERVAL_SECONDS)
@@ -281,9 +290,12 @@ class Replica:
         errors = self.sidecar.failed_checks
         app_error = errors.pop("app", "")
         self.is_blocked_by_app = not errors
-        return next(
-            (f"{name}: {error}" for name, error in errors.items()), app_error and (self._port_hint or app_error)
-        )
+        if errors:
+            name, error = next(iter(errors.items()))
+            return f"{name}: {error}"
+        if app_error and self._port_hint:
+            return self._port_hint
+        return app_error
 
     async def _check_port(self, elapsed: float) -> None:
         """Update `_port_hint`. Warn only about a wrong port, because an app that uses the SDK needs none."""
@@ -308,7 +320,9 @@ class Replica:
                 "for a client-only app, set port: 0 in mesh.yaml"
             )
         if hint and hint != self._port_hint:
-            line = f"not ready after {elapsed:.0f} s" + (f": {hint}" if is_wrong_port else "")
+            line = f"not ready after {elapsed:.0f} s"
+            if is_wrong_port:
+                line += f": {hint}"
             self.output.write_mesh_line(self.label, line, is_error=is_wrong_port)
         self._port_hint = hint
 
@@ -316,13 +330,14 @@ class Replica:
         """Wait until a restarted app passes its health probe or, if it uses the SDK, has reconnected to its sidecar."""
         was_unavailable = False
         settings = self.spec.settings
-        while not (
-            await probe(port, health_path, PROBE_TIMEOUT_SECONDS, settings.app_host, settings.app_token)
-        ).healthy:
-            is_unavailable = bool(self.sidecar.failed_checks)
-            if was_unavailable and not is_unavailable:
+        while True:
+            result = await probe(port, health_path, PROBE_TIMEOUT_SECONDS, settings.app_host, settings.app_token)
+            if result.healthy:
                 return
-            was_unavailable = was_unavailable or is_unavailable
+            if self.sidecar.failed_checks:
+                was_unavailable = True
+            elif was_unavailable:
+                return
             await asyncio.sleep(POLL_INTERVAL_SECONDS)
 
 

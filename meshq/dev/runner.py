@@ -37,6 +37,8 @@ if TYPE_CHECKING:
 MIN_SHUTDOWN_TIMEOUT_SECONDS = 25.0
 IDLE_WAIT_SECONDS = 5.0
 """At shutdown, how long to wait for requests between apps to finish before draining anything."""
+REQUIRED_IDLE_POLLS = 2
+"""Consecutive polls that must find no request in flight. A single poll could miss one that is between two sidecars."""
 STOP_STAGGER_SECONDS = 2.0
 """At shutdown, how long to wait for an app to exit before stopping the next app, which the first may call."""
 PORT_RELEASE_TIMEOUT_SECONDS = 3.0
@@ -49,12 +51,13 @@ def _as_settings_error() -> Iterator[None]:
     try:
         yield
     except OSError as error:
-        setting_error = (
-            SettingError(str(error.filename), str(error.strerror)) if error.filename else SettingError("", str(error))
-        )
+        if error.filename:
+            setting_error = SettingError(location=str(error.filename), message=str(error.strerror))
+        else:
+            setting_error = SettingError(location="", message=str(error))
         raise InvalidSettingsError([setting_error]) from error
     except (AlreadyRunningError, PortUnavailableError, StorageUnavailableError, ValueError) as error:
-        raise InvalidSettingsError([SettingError("", str(error))]) from error
+        raise InvalidSettingsError([SettingError(location="", message=str(error))]) from error
 
 
 class Runner:
@@ -96,7 +99,8 @@ class Runner:
         """
         request_stop = partial(asyncio.get_running_loop().call_soon_threadsafe, self.stop)
         settings_by_label = {spec.label: spec.settings for spec in self._plan.replicas}
-        if (gateway := self._plan.gateway) is not None:
+        gateway = self._plan.gateway
+        if gateway is not None:
             settings_by_label[gateway.settings.service] = gateway.settings
         async with open_terminal(settings_by_label, request_stop) as self._output:
             async with AsyncExitStack() as stack:
@@ -112,10 +116,45 @@ class Runner:
         """Request a graceful shutdown, as Ctrl-C does. A second call kills the apps immediately."""
         self._stop_request_count += 1
         self._stop_requested.set()
-        if self._stop_request_count > 1 and self._shutdown_timeout is not None and not self._shutdown_timeout.expired():
+        if self._is_kill_requested and self._shutdown_timeout is not None and not self._shutdown_timeout.expired():
             self._shutdown_timeout.reschedule(asyncio.get_running_loop().time())
 
+    @property
+    def _is_kill_requested(self) -> bool:
+        return self._stop_request_count > 1
+
     async def _start(self, stack: AsyncExitStack) -> None:
+        """Start everything, and register it with `stack`, which closes it in reverse order."""
+        self._handle_stop_signals(stack)
+        state_dir = StateDirectory(self._mesh_file_path.parent)
+        stack.callback(state_dir.release)
+        await self._check_ports(state_dir.had_unclean_exit)
+        await self._reaper.start()
+        stack.push_async_callback(self._reaper.close)
+
+        backends = servers.connect(self._plan, state_dir.path, self._clock, stack)
+        self._replicas = ReplicaPool(lambda spec: self._create_replica(spec, backends))
+        self._starting_replicas = [
+            self._replicas.add(spec) for spec in self._plan.replicas if spec.is_initial or spec.starts_only_to_subscribe
+        ]
+        control_url = await self._start_control_api(backends, state_dir, stack)
+        stack.push_async_callback(self._replicas.close)
+        await self._store_routing(backends)
+        for replica in self._starting_replicas:
+            await replica.start_sidecar()
+        await asyncio.gather(self._start_gateway(backends, stack))  # as a task, so that it gets its own context
+        state_dir.write_run_info(RunInfo(control_url, os.getpid(), str(self._mesh_file_path), self._plan.mesh))
+        self._print_banner(control_url)
+
+        stack.push_async_callback(self._tasks.close)
+        if self._reload:
+            self._start_reloader()
+        self._start_apps()
+        if self._plan.autoscaled_apps:
+            self._start_scaling(backends, stack)
+        self._tasks.start(self._announce_ready(), "wait until all apps are ready")
+
+    def _handle_stop_signals(self, stack: AsyncExitStack) -> None:
         loop = asyncio.get_running_loop()
         stop_signals = [signal.SIGINT, signal.SIGTERM]
         if signal.getsignal(signal.SIGHUP) is not signal.SIG_IGN:  # nohup ignores it
@@ -123,16 +162,9 @@ class Runner:
         for signum in stop_signals:
             loop.add_signal_handler(signum, self.stop)
             stack.callback(loop.remove_signal_handler, signum)
-        state_dir = StateDirectory(self._mesh_file_path.parent)
-        stack.callback(state_dir.release)
-        await self._check_ports(state_dir.had_unclean_exit)
-        await self._reaper.start()
-        stack.push_async_callback(self._reaper.close)
-        backends = servers.connect(self._plan, state_dir.path, self._clock, stack)
-        self._replicas = ReplicaPool(lambda spec: self._create_replica(spec, backends))
-        self._starting_replicas = initial_replicas = [
-            self._replicas.add(spec) for spec in self._plan.replicas if spec.is_initial or spec.starts_only_to_subscribe
-        ]
+
+    async def _start_control_api(self, backends: Backends, state_dir: StateDirectory, stack: AsyncExitStack) -> str:
+        """Start the control API, and return its URL."""
         control_server = ControlServer(
             backends.mesh,
             self._as_json,
@@ -146,42 +178,46 @@ class Runner:
         except OSError as error:
             location = f"control API port {self._plan.control_port}"
             raise InvalidSettingsError([SettingError(location, str(error.strerror))]) from error
-        stack.push_async_callback(self._replicas.close)
-        # Set these before any app can call. Otherwise, unversioned calls would go to the first version that is ready.
+        return f"http://127.0.0.1:{port}"
+
+    async def _store_routing(self, backends: Backends) -> None:
+        """Store the current versions and route policies before any app can call.
+
+        Otherwise, unversioned calls would go to the first version that is ready.
+        """
+        registry = backends.mesh.registry_cache.registry
         with suppress(RegistryUnavailableError):
             for service, current_version in self._plan.current_versions.items():
-                await backends.mesh.registry_cache.registry.put_current_version(service, current_version)
+                await registry.put_current_version(service, current_version)
         for policy in self._plan.policies:
-            await backends.mesh.registry_cache.registry.put_policy(policy.service, policy)
-        for replica in initial_replicas:
-            await replica.start_sidecar()
-        await asyncio.gather(self._start_gateway(backends, stack))  # as a task, so that it gets its own context
-        url = f"http://127.0.0.1:{port}"
-        state_dir.write_run_info(RunInfo(url, os.getpid(), str(self._mesh_file_path), self._plan.mesh))
-        for line in banner.format_banner(self._plan, self._mesh_file_path, url, self._output.bold):
+            await registry.put_policy(policy.service, policy)
+
+    def _print_banner(self, control_url: str) -> None:
+        for line in banner.format_banner(self._plan, self._mesh_file_path, control_url, self._output.bold):
             self._output.write_line(line)
         for warning in self._plan.warnings:
             self._output.write_mesh_line(RUNNER_LABEL, f"warning: {warning}", is_error=True)
-        stack.push_async_callback(self._tasks.close)
-        if self._reload:
-            from meshq.dev.reload import Reloader
 
-            reloader = Reloader(self._plan, self._mesh_file_path, self._replicas, self._output, self._clock)
-            self._tasks.start(reloader.run(self._stop_requested), "watch the apps' files")
-        for replica in initial_replicas:
+    def _start_reloader(self) -> None:
+        from meshq.dev.reload import Reloader
+
+        reloader = Reloader(self._plan, self._mesh_file_path, self._replicas, self._output, self._clock)
+        self._tasks.start(reloader.run(self._stop_requested), "watch the apps' files")
+
+    def _start_apps(self) -> None:
+        for replica in self._starting_replicas:
             if replica.spec.starts_only_to_subscribe:
                 self._output.write_mesh_line(replica.label, "starting once so that it can subscribe")
             replica.start_app()
-        if self._plan.autoscaled_apps:
-            self._start_scaling(backends, stack)
-        self._tasks.start(self._announce_ready(), "wait until all apps are ready")
 
     async def _start_gateway(self, backends: Backends, stack: AsyncExitStack) -> None:
-        if (spec := self._plan.gateway) is not None:
-            current_label.set(spec.settings.service)
-            self._gateway = backends.make_gateway(spec)
-            stack.push_async_callback(self._gateway.stop)
-            await self._gateway.start()
+        spec = self._plan.gateway
+        if spec is None:
+            return
+        current_label.set(spec.settings.service)
+        self._gateway = backends.make_gateway(spec)
+        stack.push_async_callback(self._gateway.stop)
+        await self._gateway.start()
 
     async def _restart_app(self, name: str) -> list[dict[str, Any]]:
         try:
@@ -210,10 +246,11 @@ class Runner:
             raise InvalidSettingsError([SettingError("MESHQ_CONTROL_SECRET", str(error))]) from error
 
     async def _check_ports(self, after_unclean_exit: bool) -> None:
-        deadline = self._clock.monotonic() + (PORT_RELEASE_TIMEOUT_SECONDS if after_unclean_exit else 0)
+        timeout = PORT_RELEASE_TIMEOUT_SECONDS if after_unclean_exit else 0
+        deadline = self._clock.monotonic() + timeout
         while conflicts := checks.check_ports(self._plan.replicas, self._plan.control_port, self._plan.gateway):
             if self._clock.monotonic() >= deadline:
-                raise InvalidSettingsError([SettingError("", message) for message in conflicts])
+                raise InvalidSettingsError([SettingError(location="", message=message) for message in conflicts])
             await asyncio.sleep(POLL_INTERVAL_SECONDS)
 
     def _create_replica(self, spec: PlannedReplica, backends: Backends) -> Replica:
@@ -229,17 +266,18 @@ class Runner:
 
     def _start_scaling(self, backends: Backends, stack: AsyncExitStack) -> None:
         stack.push_async_callback(backends.registry.close)
-        apps_by_topic = {app.topic: app for app in self._plan.autoscaled_apps}
+        apps = self._plan.autoscaled_apps
+        policies_by_topic = {app.topic: app.policy for app in apps}
         self._sampler = Sampler(
             backends.list_queues,
             backends.registry,
             self._clock,
             interval=backends.stats_interval,
-            fallback_policy=lambda topic: apps_by_topic[topic.name].policy if topic.name in apps_by_topic else None,
-            initially_zero={app.topic for app in apps_by_topic.values() if not app.policy.min},
+            fallback_policy=lambda topic: policies_by_topic.get(topic.name),
+            initially_zero={app.topic for app in apps if app.policy.min == 0},
         )
         backends.mesh.scaler = OnDemandSampler(self._sampler, self._clock, already_running=True)
-        self._scaler = ReplicaScaler(tuple(apps_by_topic.values()), self._replicas, self._sampler, self._output)
+        self._scaler = ReplicaScaler(apps, self._replicas, self._sampler, self._output)
         self._scaler.start()
         self._tasks.start(self._sampler.run(), "compute the scaling signals")
 
@@ -292,11 +330,11 @@ class Runner:
         )
         timeout = max(MIN_SHUTDOWN_TIMEOUT_SECONDS, IDLE_WAIT_SECONDS + self._plan.max_drain_seconds)
         try:
-            async with asyncio.timeout(timeout if self._stop_request_count < 2 else 0) as self._shutdown_timeout:
+            async with asyncio.timeout(0 if self._is_kill_requested else timeout) as self._shutdown_timeout:
                 await self._stop_gracefully()
             self._shutdown_timeout = None  # a finished timeout cannot be rescheduled
         except TimeoutError:
-            if self._stop_request_count < 2:
+            if not self._is_kill_requested:
                 running_labels = [replica.label for replica in self._replicas.all if replica.app.pid is not None]
                 self._output.write_mesh_line(
                     RUNNER_LABEL,
@@ -309,8 +347,9 @@ class Runner:
     async def _stop_gracefully(self) -> None:
         client_only_replicas = [replica for replica in self._replicas.all if replica.spec.port is None]
         server_replicas = [replica for replica in self._replicas.all if replica.spec.port is not None]
-        gateway_drains = [] if self._gateway is None else [self._gateway.drain()]
-        await asyncio.gather(*gateway_drains, *(replica.terminate() for replica in client_only_replicas))
+        caller_stops = [] if self._gateway is None else [self._gateway.drain()]
+        caller_stops += [replica.terminate() for replica in client_only_replicas]
+        await asyncio.gather(*caller_stops)
         await self._wait_until_idle(server_replicas)
         server_replicas.sort(key=lambda replica: replica.spec.app_index)
         async with asyncio.TaskGroup() as task_group:
@@ -322,8 +361,9 @@ class Runner:
         """Wait until no requests are in flight between apps, because draining an app would block its callers."""
         deadline = self._clock.monotonic() + IDLE_WAIT_SECONDS
         idle_polls = 0
-        while idle_polls < 2 and self._clock.monotonic() < deadline:
-            idle_polls = 0 if any(replica.sidecar.in_flight for replica in server_replicas) else idle_polls + 1
+        while idle_polls < REQUIRED_IDLE_POLLS and self._clock.monotonic() < deadline:
+            is_busy = any(replica.sidecar.in_flight for replica in server_replicas)
+            idle_polls = 0 if is_busy else idle_polls + 1
             await asyncio.sleep(POLL_INTERVAL_SECONDS / 2)
 
     def _collect_failures(self) -> None:

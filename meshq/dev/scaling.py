@@ -59,17 +59,17 @@ class ReplicaScaler:
             activate: Called with the app's topic if the replica has received messages, which the scaling signal may not
                 show yet.
         """
-        (app,) = (app for app in self._apps_by_topic.values() if replica.spec in app.replicas)
+        app = next(app for app in self._apps_by_topic.values() if replica.spec in app.replicas)
         self._subscribing_app_indexes.discard(replica.spec.app_index)
         if replica.sidecar.has_received_messages:
             activate(app.topic)
             return
         signal = self._signal_source.get_signal(app.topic)
-        if self._closed or replica.terminating or (signal is not None and signal.decision.desired):
+        is_needed = signal is not None and bool(signal.decision.desired)
+        if self._closed or replica.terminating or is_needed:
             return
-        replica.terminating = True
-        stop_coroutine = self._remove_replica(app, replica, "stopped: scaled to zero until a message arrives")
-        await asyncio.wait([self._tasks.start(stop_coroutine, f"stop {replica.label}")], timeout=STOP_WAIT_SECONDS)
+        stop_task = self._begin_removal(app, replica, "stopped: scaled to zero until a message arrives")
+        await asyncio.wait([stop_task], timeout=STOP_WAIT_SECONDS)
 
     def as_json(self) -> list[dict[str, Any]]:
         return [self._app_as_json(app) for app in self._apps_by_topic.values()]
@@ -96,27 +96,27 @@ class ReplicaScaler:
         signal = self._signal_source.get_signal(app.topic)
         if self._closed or signal is None or signal.decision.desired is None:
             return
-        replicas = self._replicas.for_app(app.replicas[0].app_index)
+        app_index = app.replicas[0].app_index
+        replicas = self._replicas.for_app(app_index)
         active_replicas = [replica for replica in replicas if not replica.terminating]
-        min_count = 1 if app.replicas[0].app_index in self._subscribing_app_indexes else app.policy.min
+        min_count = 1 if app_index in self._subscribing_app_indexes else app.policy.min
         desired_count = min(max(signal.decision.desired, min_count), app.policy.max)
-        if desired_count > len(active_replicas):
+
+        old_count = len(active_replicas)
+        new_count = old_count
+        if desired_count > old_count:
             used_labels = {replica.label for replica in replicas}
             free_specs = [spec for spec in app.replicas if spec.label not in used_labels]
-            start_results = [self._add_replica(spec) for spec in free_specs[: desired_count - len(active_replicas)]]
-            self._log_scaling(
-                app, len(active_replicas), len(active_replicas) + sum(start_results), signal.decision.reason
-            )
-        elif desired_count < len(active_replicas):
-            for replica in select_replicas_to_remove(active_replicas, len(active_replicas) - desired_count):
-                replica.terminating = True
-                stop_coroutine = self._remove_replica(app, replica, "stopped: it is not needed any more")
-                self._tasks.start(stop_coroutine, f"stop {replica.label}")
-            self._log_scaling(app, len(active_replicas), desired_count, signal.decision.reason)
-
-    def _log_scaling(self, app: AutoscaledApp, old_count: int, new_count: int, reason: str) -> None:
-        if old_count != new_count:
-            self._output.write_mesh_line(RUNNER_LABEL, f"{app.name}: {old_count} -> {new_count} replicas: {reason}")
+            for spec in free_specs[: desired_count - old_count]:
+                if self._add_replica(spec):
+                    new_count += 1
+        elif desired_count < old_count:
+            for replica in select_replicas_to_remove(active_replicas, old_count - desired_count):
+                self._begin_removal(app, replica, "stopped: it is not needed any more")
+                new_count -= 1
+        if new_count != old_count:
+            message = f"{app.name}: {old_count} -> {new_count} replicas: {signal.decision.reason}"
+            self._output.write_mesh_line(RUNNER_LABEL, message)
 
     def _add_replica(self, spec: PlannedReplica) -> bool:
         """Start a replica, and return whether that succeeded. The next scaling decision retries a failure."""
@@ -147,6 +147,10 @@ class ReplicaScaler:
             self._output.write_mesh_line(spec.label, f"failed to start: {reason}", is_error=True)
         self._start_errors[spec.label] = reason
 
+    def _begin_removal(self, app: AutoscaledApp, replica: Replica, message: str) -> asyncio.Task[None]:
+        replica.terminating = True
+        return self._tasks.start(self._remove_replica(app, replica, message), f"stop {replica.label}")
+
     async def _remove_replica(self, app: AutoscaledApp, replica: Replica, message: str) -> None:
         await replica.drain()
         await replica.stop_within_grace_period(replica.terminate())
@@ -160,7 +164,6 @@ def select_replicas_to_remove(active_replicas: Sequence[Replica], count: int) ->
 
     The replica that serves the shared ports is chosen last. `active_replicas` must be ordered oldest first.
     """
-    youngest_first = reversed(active_replicas)
-    return sorted(
-        youngest_first, key=lambda replica: (bool(replica.spec.shared_intercept_ports), replica.sidecar.in_flight)
-    )[:count]
+    candidates = list(reversed(active_replicas))  # the sort is stable, so the newest stays first among equals
+    candidates.sort(key=lambda replica: (bool(replica.spec.shared_intercept_ports), replica.sidecar.in_flight))
+    return candidates[:count]

@@ -60,9 +60,7 @@ def connect(plan: Plan, state_dir: Path, clock: Clock, stack: AsyncExitStack) ->
         ValueError: A URL is invalid.
         OSError: A file cannot be accessed.
     """
-    # If the environment specifies no certificates, the runner's own connections use those of a sidecar.
-    tls_file_candidates = (tls_files(os.environ), *(_get_tls_files(spec.settings) for spec in plan.replicas))
-    default_tls_files = next(filter(any, tls_file_candidates), tls_file_candidates[0])
+    default_tls_files = _choose_own_tls_files(plan)
     embedded_hub = None
     embedded_registry = None
     embedded_store = None
@@ -79,13 +77,6 @@ def connect(plan: Plan, state_dir: Path, clock: Clock, stack: AsyncExitStack) ->
 
     def make_store(files: ClientTlsFiles = default_tls_files) -> Store:
         return embedded_store or backends.create_store(plan.registry, plan.mesh, clock, files)
-
-    def make_broker(name: str) -> Broker:
-        return (
-            embedded_hub.connect(SERVICE)
-            if embedded_hub is not None
-            else backends.create_broker(plan.broker, name, SERVICE, clock, default_tls_files)
-        )
 
     def make_instance(constructor: Callable[..., T], settings: Settings, label: str) -> T:
         settings = with_instance_defaults(settings)
@@ -110,21 +101,21 @@ def connect(plan: Plan, state_dir: Path, clock: Clock, stack: AsyncExitStack) ->
     def make_gateway(spec: PlannedGateway) -> "Gateway":
         from meshq.gateway.app import Gateway  # imported lazily: it needs optional packages
 
-        return make_instance(
-            partial(Gateway, spec.loaded_config, (GATEWAY_HOST,)), spec.settings, spec.settings.service
-        )
+        constructor = partial(Gateway, spec.loaded_config, (GATEWAY_HOST,))
+        return make_instance(constructor, spec.settings, label=spec.settings.service)
 
     if embedded_hub is not None:
+        control_broker: Broker = embedded_hub.connect(SERVICE)
         list_queues = _make_queue_lister(embedded_hub)
         stats_interval = EMBEDDED_STATS_INTERVAL_SECONDS
     else:
-        list_queues = build_queue_lister(
-            plan.broker, os.environ.get("MESHQ_MANAGEMENT_URL", ""), clock, default_tls_files
-        )
+        control_broker = backends.create_broker(plan.broker, "meshq control", SERVICE, clock, default_tls_files)
+        management_url = os.environ.get("MESHQ_MANAGEMENT_URL", "")
+        list_queues = build_queue_lister(plan.broker, management_url, clock, default_tls_files)
         stats_interval = SAMPLE_INTERVAL_SECONDS
     blob_store = backends.create_blob_store(plan.blob_url, plan.mesh)
     mesh = build_mesh(
-        broker=make_broker("meshq control"),
+        broker=control_broker,
         registry=make_registry(),
         list_queues=list_queues,
         clock=clock,
@@ -140,6 +131,17 @@ def connect(plan: Plan, state_dir: Path, clock: Clock, stack: AsyncExitStack) ->
         list_queues=list_queues,
         stats_interval=stats_interval,
     )
+
+
+def _choose_own_tls_files(plan: Plan) -> ClientTlsFiles:
+    """Return the files for the runner's own connections: those in the environment, or else those of a sidecar."""
+    environment_files = tls_files(os.environ)
+    if not any(environment_files):
+        for spec in plan.replicas:
+            sidecar_files = _get_tls_files(spec.settings)
+            if any(sidecar_files):
+                return sidecar_files
+    return environment_files
 
 
 def _get_tls_files(settings: Settings) -> ClientTlsFiles:

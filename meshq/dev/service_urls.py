@@ -75,13 +75,10 @@ def _find_intercept_port(address: Address, intercepted_ports: Mapping[int, Addre
 
     A port for a specific version also matches an address without a version.
     """
-    exact_ports = [port for port, target in intercepted_ports.items() if target == address]
-    same_service_ports = [
-        port
-        for port, target in intercepted_ports.items()
-        if target.service == address.service and address.selector is None
-    ]
-    return next(iter(exact_ports + same_service_ports), None)
+    ports = [port for port, target in intercepted_ports.items() if target == address]
+    if not ports and address.selector is None:
+        ports = [port for port, target in intercepted_ports.items() if target.service == address.service]
+    return ports[0] if ports else None
 
 
 def _url_variable_name(service: str) -> str:

@@ -32,10 +32,29 @@ from meshq.settings.loader import (
 from meshq.settings.model import DEFAULT_APP_CONCURRENCY, find_longest_timeout
 
 INHERITED_SETTINGS = (
-    "access_log", "app_concurrency", "app_host", "app_max_open", "app_timeout", "blob_retention", "blob_url",
-    "broker_consumer_timeout", "drain_timeout", "log_events", "log_format", "log_level", "max_body", "max_header",
-    "max_memory", "max_stream_body", "ordered", "origins", "passthrough", "retry", "stream_idle_timeout", *TLS_FIELDS,
-)  # fmt: skip
+    "access_log",
+    "app_concurrency",
+    "app_host",
+    "app_max_open",
+    "app_timeout",
+    "blob_retention",
+    "blob_url",
+    "broker_consumer_timeout",
+    "drain_timeout",
+    "log_events",
+    "log_format",
+    "log_level",
+    "max_body",
+    "max_header",
+    "max_memory",
+    "max_stream_body",
+    "ordered",
+    "origins",
+    "passthrough",
+    "retry",
+    "stream_idle_timeout",
+    *TLS_FIELDS,
+)
 """The settings that every sidecar inherits from the environment of `meshq dev`.
 
 The others are specific to one app, or are often exported to point the `meshq` CLI at another mesh.
@@ -62,7 +81,7 @@ def merge_settings(app: App, inherited_settings: Mapping[str, Any], config_dir: 
     overrides = {
         name: config_dir / value if isinstance(value, Path) else value for name, value in app.sidecar.values.items()
     }
-    if ordinal:
+    if ordinal > 0:
         # All replicas share one localhost and one file system.
         overrides.pop("host_ports", None)
         if "spool_dir" in overrides:
@@ -104,35 +123,37 @@ def collect_environment_warnings(environment: Mapping[str, str]) -> Iterator[Set
     """Yield a warning for each `MESHQ_*` variable in the environment that no sidecar inherits."""
     yield from find_unknown_variables(environment)
     for variable, text in meshq_variables(environment).items():
-        if text and variable == "MESHQ_CONFIG":
+        if not text:
+            continue
+        name = FIELD_BY_VARIABLE.get(variable)
+        if variable == "MESHQ_CONFIG":
             yield SettingError(variable, _CONFIG_IGNORED_MESSAGE)
-        elif text and variable in FIELD_BY_VARIABLE and FIELD_BY_VARIABLE[variable] not in INHERITED_SETTINGS:
-            yield SettingError(
-                variable, f"`meshq dev` ignores this environment variable: {_suggest_fix(FIELD_BY_VARIABLE[variable])}"
-            )
+        elif name is not None and name not in INHERITED_SETTINGS:
+            yield SettingError(variable, f"`meshq dev` ignores this environment variable: {_suggest_fix(name)}")
 
 
 _CONFIG_IGNORED_MESSAGE = "`meshq dev` does not read this file: move its settings to the app's `sidecar:` block"
 
 
 def _suggest_fix(setting_name: str) -> str:
-    if setting_name in TOP_LEVEL_KEYS_BY_SETTING:
-        return f"set `{TOP_LEVEL_KEYS_BY_SETTING[setting_name]}:` at the top of the file; it cannot differ in an app's `sidecar:` block"
-    block_setting_text = f"{camel_case(setting_name)} in the app's `sidecar:` block"
-    return (
-        f"set the app's `{APP_KEYS_BY_SETTING[setting_name]}:`, or {block_setting_text}"
-        if setting_name in APP_KEYS_BY_SETTING
-        else f"set {block_setting_text}"
-    )
+    if key := TOP_LEVEL_KEYS_BY_SETTING.get(setting_name):
+        return f"set `{key}:` at the top of the file; it cannot differ in an app's `sidecar:` block"
+    block_setting = f"{camel_case(setting_name)} in the app's `sidecar:` block"
+    if key := APP_KEYS_BY_SETTING.get(setting_name):
+        return f"set the app's `{key}:`, or {block_setting}"
+    return f"set {block_setting}"
 
 
 def _locate_in_file(app: App, index: int, error: SettingError) -> SettingError:
     """Rewrite an error about a `MESHQ_*` variable to use mesh.yaml's keys, unless the value was inherited."""
     name = FIELD_BY_VARIABLE[error.location]
-    if name not in app.sidecar.line_numbers and name not in APP_KEYS_BY_SETTING:
+    if name in app.sidecar.line_numbers:
+        key = f"sidecar.{camel_case(name)}"
+    elif name in APP_KEYS_BY_SETTING:
+        key = APP_KEYS_BY_SETTING[name]
+    else:
         return error
-    key = f"sidecar.{camel_case(name)}" if name in app.sidecar.line_numbers else APP_KEYS_BY_SETTING[name]
+    # For example, `MESHQ_DURABLE=1` becomes `sidecar.durable: true`.
     message = re.sub(r"MESHQ_([A-Z_]+)", lambda match: f"sidecar.{camel_case(match[1].lower())}", error.message)
-    return SettingError(
-        format_location(app, index, key), message.replace("=1", ": true"), app.sidecar.line_numbers.get(name)
-    )
+    message = message.replace("=1", ": true")
+    return SettingError(format_location(app, index, key), message, app.sidecar.line_numbers.get(name))

@@ -25,9 +25,27 @@ from meshq.dev.plan import PlannedReplica
 
 JAVASCRIPT_SUFFIXES = (".js", ".mjs", ".cjs", ".jsx", ".ts", ".mts", ".cts", ".tsx")
 SOURCE_SUFFIXES = (
-    ".py", *JAVASCRIPT_SUFFIXES, ".c", ".cc", ".cpp", ".cs", ".ex", ".exs", ".go", ".h", ".java", ".kt", ".lua", ".php",
-    ".pl", ".rb", ".rs", ".scala", ".sh", ".swift",
-)  # fmt: skip
+    ".py",
+    *JAVASCRIPT_SUFFIXES,
+    ".c",
+    ".cc",
+    ".cpp",
+    ".cs",
+    ".ex",
+    ".exs",
+    ".go",
+    ".h",
+    ".java",
+    ".kt",
+    ".lua",
+    ".php",
+    ".pl",
+    ".rb",
+    ".rs",
+    ".scala",
+    ".sh",
+    ".swift",
+)
 DEPENDENCY_DIRECTORIES = frozenset({"__pycache__", "node_modules", "site-packages"})
 """Directories that are never watched, like hidden directories and virtual environments."""
 NON_SOURCE_DIRECTORIES = frozenset({"build", "dist", "obj", "target", "test", "tests"})
@@ -39,7 +57,13 @@ _RELATIVE_JAVASCRIPT_IMPORT = re.compile(r"""\b(?:from|import|require)[\s(]*["']
 def get_watch_roots(spec: PlannedReplica) -> set[Path]:
     """Return the existing directories that contain the files to watch for an app."""
     paths = [spec.directory] if spec.app.watch is None else [root for root, _ in _iter_watch_patterns(spec)]
-    return {next(parent for parent in (path, *path.parents) if parent.is_dir()) for path in paths}
+    return {_find_closest_directory(path) for path in paths}
+
+
+def _find_closest_directory(path: Path) -> Path:
+    while not path.is_dir():
+        path = path.parent
+    return path
 
 
 def find_affected_apps(apps: Sequence[PlannedReplica], files: Iterable[Path]) -> dict[Path, set[int]]:
@@ -52,30 +76,37 @@ def find_affected_apps(apps: Sequence[PlannedReplica], files: Iterable[Path]) ->
         indexes |= {
             spec.app_index for spec in default_apps if file == spec.directory / parse_executable(spec.app.command)
         }
-        enclosing_apps = [spec for spec in apps if _is_watched_under(spec.directory, file)]
-        if enclosing_apps and file.suffix in SOURCE_SUFFIXES and not file.name.startswith("."):
+        if _is_source_file(apps, file):
             if imports_by_app is None:  # read them only when needed, and again for each change
                 imports_by_app = {spec.app_index: _find_imported_files(spec) for spec in apps}
-            importers = {index for index, imported_files in imports_by_app.items() if file in imported_files}
-            indexes |= importers & {spec.app_index for spec in default_apps}
-            closest = max((spec.directory for spec in enclosing_apps), key=lambda directory: len(directory.parts))
-            if not _TEST_FILE.fullmatch(file.name) and NON_SOURCE_DIRECTORIES.isdisjoint(
-                file.relative_to(closest).parts
-            ):
-                indexes |= {
-                    spec.app_index
-                    for spec in default_apps
-                    if spec.directory == closest
-                    and file.is_relative_to(_find_code_directory(spec))
-                    and not (importers and imports_by_app[spec.app_index])
-                }
+            indexes |= {spec.app_index for spec in default_apps if file in imports_by_app[spec.app_index]}
+            indexes |= _find_possible_users(apps, file, imports_by_app)
         if indexes and not file.is_dir():
             indexes_by_file[file] = indexes
     return indexes_by_file
 
 
+def _is_source_file(apps: Sequence[PlannedReplica], file: Path) -> bool:
+    if file.suffix not in SOURCE_SUFFIXES or file.name.startswith("."):
+        return False
+    return any(_is_watched_under(spec.directory, file) for spec in apps)
+
+
+def _find_possible_users(apps: Sequence[PlannedReplica], file: Path, imports_by_app: dict[int, set[Path]]) -> set[int]:
+    """Return the apps that may use a source file without a known import. This is rule 2 of the module docstring."""
+    directories = [spec.directory for spec in apps if _is_watched_under(spec.directory, file)]
+    closest = max(directories, key=lambda directory: len(directory.parts))
+    if _TEST_FILE.fullmatch(file.name) or NON_SOURCE_DIRECTORIES.intersection(file.relative_to(closest).parts):
+        return set()
+    candidates = [spec for spec in apps if spec.app.watch is None and spec.directory == closest]
+    has_known_importer = any(file in imported_files for imported_files in imports_by_app.values())
+    if has_known_importer:
+        candidates = [spec for spec in candidates if not imports_by_app[spec.app_index]]
+    return {spec.app_index for spec in candidates if file.is_relative_to(_find_code_directory(spec))}
+
+
 def imports_sdk(spec: PlannedReplica) -> bool:
-    """Return whether the app is known to import meshq."""
+    """Return whether the app is known to import meshq, in which case `meshq.py` is among the paths that it may load."""
     return spec.directory / "meshq.py" in _find_imported_files(spec)
 
 
@@ -92,7 +123,9 @@ def _iter_watch_patterns(spec: PlannedReplica) -> Iterator[tuple[Path, str]]:
     for entry in spec.app.watch or ():
         parts = Path(entry).parts
         fixed_parts = list(takewhile(lambda part: not re.search(r"[*?\[]", part), parts))
-        yield spec.directory.joinpath(*fixed_parts).resolve(), "/".join(parts[len(fixed_parts) :]).replace("**/", "*")
+        root = spec.directory.joinpath(*fixed_parts).resolve()
+        pattern = "/".join(parts[len(fixed_parts) :])
+        yield root, pattern.replace("**/", "*")  # in fnmatch, `*` also matches `/`
 
 
 def _matches_watch_list(spec: PlannedReplica, file: Path) -> bool:
@@ -104,12 +137,14 @@ def _matches_watch_list(spec: PlannedReplica, file: Path) -> bool:
 
 def _is_watched_under(root: Path, file: Path) -> bool:
     """Return whether `file` is `root` or is below it, outside hidden directories, caches and installed packages."""
-    return file.is_relative_to(root) and not any(
-        parent.name.startswith(".")
-        or parent.name in DEPENDENCY_DIRECTORIES
-        or os.path.exists(root / parent / "pyvenv.cfg")
-        for parent in file.relative_to(root).parents[:-1]
-    )
+    if not file.is_relative_to(root):
+        return False
+    directory = root
+    for name in file.relative_to(root).parent.parts:
+        directory /= name
+        if name.startswith(".") or name in DEPENDENCY_DIRECTORIES or os.path.exists(directory / "pyvenv.cfg"):
+            return False
+    return True
 
 
 def _find_imported_files(spec: PlannedReplica) -> set[Path]:
@@ -118,15 +153,18 @@ def _find_imported_files(spec: PlannedReplica) -> set[Path]:
     The result includes the paths at which an import was not found, since creating a file there changes the app.
     """
     pending = [file for file in _iter_entry_files(spec) if os.path.isfile(file)]
-    search_path = {spec.directory, spec.directory / "src", *(file.parent for file in pending)}
+    search_path = {spec.directory, spec.directory / "src"} | {file.parent for file in pending}
     files: set[Path] = set()
     while pending:
-        if (file := Path(os.path.normpath(pending.pop()))) not in files:
-            files.add(file)
-            with suppress(OSError, SyntaxError, ValueError, RecursionError):  # missing, or being edited
-                pending += (
-                    _iter_python_imports(file, search_path) if file.suffix == ".py" else _iter_javascript_imports(file)
-                )
+        file = Path(os.path.normpath(pending.pop()))
+        if file in files:
+            continue
+        files.add(file)
+        with suppress(OSError, SyntaxError, ValueError, RecursionError):  # missing, or being edited
+            if file.suffix == ".py":
+                pending += _iter_python_imports(file, search_path)
+            else:
+                pending += _iter_javascript_imports(file)
     return files
 
 
@@ -154,11 +192,17 @@ def _iter_python_imports(file: Path, search_path: Iterable[Path]) -> Iterator[Pa
     with warnings.catch_warnings(action="ignore"):  # the app itself reports them
         tree = ast.parse(file.read_bytes())
     for node in ast.walk(tree):
-        if isinstance(node, ast.Import | ast.ImportFrom):
-            package, level = (node.module or "", node.level) if isinstance(node, ast.ImportFrom) else ("", 0)
-            for directory in file.parents[level - 1 : level] if level else search_path:
-                for alias in node.names:
-                    yield from _iter_module_files(directory, f"{package}.{alias.name}")
+        if not isinstance(node, ast.Import | ast.ImportFrom):
+            continue
+        package = ""
+        directories = search_path
+        if isinstance(node, ast.ImportFrom):
+            package = node.module or ""
+            if node.level:  # the number of leading dots; the slice is empty if they lead beyond the root
+                directories = file.parents[node.level - 1 : node.level]
+        for directory in directories:
+            for alias in node.names:
+                yield from _iter_module_files(directory, f"{package}.{alias.name}")
 
 
 def _iter_javascript_imports(file: Path) -> Iterator[Path]:

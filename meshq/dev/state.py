@@ -109,7 +109,7 @@ def find_dev_mesh(start_dir: Path) -> DevMeshLookup:
 
 
 def read_secret(state_dir: Path) -> str:
-    """Return the secret stored in `folder`, or an empty string if there is none."""
+    """Return the secret stored in `state_dir`, or an empty string if there is none."""
     with contextlib.suppress(OSError, ValueError):
         return (state_dir / SECRET_FILE).read_text("utf-8").strip()
     return ""
@@ -124,7 +124,9 @@ def _read_run_info(file: Path) -> RunInfo | None:
 
 def _is_alive(pid: int) -> bool:
     try:
-        os.kill(pid, 0)
-    except OSError as error:
-        return isinstance(error, PermissionError)
+        os.kill(pid, 0)  # signal 0 only checks that the process exists
+    except PermissionError:  # it belongs to another user
+        return True
+    except OSError:
+        return False
     return True
