@@ -50,12 +50,10 @@ class ServerAdmin:
             self.broker = BrokerAdmin(settings.broker_url, management_url, clock, files)
             self._stats_sources: dict[str, ListQueues] = {}
             if urls := os.environ.get("MESHQ_PROMETHEUS_URLS"):
-                self._stats_sources["the Prometheus endpoints"] = PrometheusQueueStats(
-                    settings.broker_url, urls, clock, files
-                ).queues
-            self._stats_sources["the management API"] = ManagementQueueStats(
-                settings.broker_url, management_url, clock, files
-            ).queues
+                prometheus_stats = PrometheusQueueStats(settings.broker_url, urls, clock, files)
+                self._stats_sources["the Prometheus endpoints"] = prometheus_stats.queues
+            management_stats = ManagementQueueStats(settings.broker_url, management_url, clock, files)
+            self._stats_sources["the management API"] = management_stats.queues
             self._mesh_name = settings.mesh
             self._redis_tls = ReloadingTlsContext(files) if settings.registry_url.startswith("rediss") else None
             self.redis = RedisUserAdmin(settings.registry_url, self._redis_tls)
@@ -80,18 +78,21 @@ class ServerAdmin:
                 hint = (
                     "the management API responds, so forward the AMQP port too, as in `kubectl port-forward ... 5672`"
                 )
-                message = f"the broker operations were not tested: nothing listens on local port {url.hosts[0][1]}"
+                _, port = url.hosts[0]
+                message = f"the broker operations were not tested: nothing listens on local port {port}"
                 yield Finding(CheckStatus.WARNING, message, hint)
                 return
-        yield from _run_operation_checks(
-            probe_broker(url, create_client_context(*tls_files(os.environ)) if url.tls else None, self._stats_sources)
-        )
+        ssl_context = create_client_context(*tls_files(os.environ)) if url.tls else None
+        yield from _run_operation_checks(probe_broker(url, ssl_context, self._stats_sources))
 
     def _fetch_broker_info(self) -> BrokerInfo:
         broker = self.broker
         vhost = self._broker_url.vhost
         vhosts = broker.get_json("vhosts?columns=name")
-        vhost_exists = vhost in {item["name"] for item in vhosts}
+        queues = []
+        if any(item["name"] == vhost for item in vhosts):
+            columns = "name,members,online,arguments,effective_policy_definition"
+            queues = broker.get_json(f"queues/{quote(vhost, safe='')}?columns={columns}")
         operator_policies = [{**item, "operator": True} for item in broker.get_json("operator-policies")]
         return BrokerInfo(
             overview=as_object(broker.get_json("overview?columns=rabbitmq_version,rates_mode,disable_stats")),
@@ -99,11 +100,7 @@ class ServerAdmin:
             vhosts=vhosts,
             policies=[*broker.get_json("policies"), *operator_policies],
             limits=broker.get_json("vhost-limits"),
-            queues=broker.get_json(
-                f"queues/{quote(vhost, safe='')}?columns=name,members,online,arguments,effective_policy_definition"
-            )
-            if vhost_exists
-            else [],
+            queues=queues,
         )
 
     def check_redis(self, mesh_size: MeshSize) -> Iterator[Finding]:
@@ -120,10 +117,13 @@ class ServerAdmin:
 
 def _is_closed_local_port(hosts: Sequence[tuple[str, int]]) -> bool:
     """Return whether the only host is this machine, and it refuses connections on that port."""
-    if len(hosts) != 1 or hosts[0][0] not in ("localhost", "127.0.0.1", "::1"):
+    if len(hosts) != 1:
+        return False
+    host, port = hosts[0]
+    if host not in ("localhost", "127.0.0.1", "::1"):
         return False
     try:
-        socket.create_connection(hosts[0], CONNECT_TIMEOUT_SECONDS).close()
+        socket.create_connection((host, port), CONNECT_TIMEOUT_SECONDS).close()
     except OSError as error:
         return isinstance(error, ConnectionRefusedError)
     return False
@@ -148,15 +148,11 @@ def _check_certificates(hosts: Iterable[tuple[str, int]]) -> Iterator[Finding]:
     for host, port in hosts:
         address = f"{host}:{port}"
         try:
-            certificates.append(
-                ServerCertificate(address, fetch_certificate_expiry((host, port), ssl_context, CONNECT_TIMEOUT_SECONDS))
-            )
+            expires_at = fetch_certificate_expiry((host, port), ssl_context, CONNECT_TIMEOUT_SECONDS)
+            certificates.append(ServerCertificate(address, expires_at))
         except ssl.SSLError as error:
-            certificates.append(
-                ServerCertificate(
-                    address, expires_at=None, error=getattr(error, "verify_message", None) or error.reason or str(error)
-                )
-            )
+            message = getattr(error, "verify_message", None) or error.reason or str(error)
+            certificates.append(ServerCertificate(address, expires_at=None, error=message))
         except OSError:
             continue
     yield from check_certificates(certificates, datetime.now(UTC))
@@ -179,41 +175,29 @@ class AccessChanges:
         self._redis = servers.redis
         self._redis_acls = build_redis_acls(access_policy, password_deriver, cluster=self._redis.is_cluster)
         self._broker_changes = self._broker.diff(build_broker_definitions(access_policy, password_deriver))
-        self._redis_changes = asyncio.run(self._redis.diff_users(self._redis_acls, redis_user(access_policy, name="")))
         self._redis_prefix = redis_user(access_policy, name="")
+        self._redis_changes = asyncio.run(self._redis.diff_users(self._redis_acls, self._redis_prefix))
         self._services = access_policy.access_by_service
 
     def list_controller_services(self) -> list[str]:
         """Return the policy's services whose users `meshq controller` manages. Raises OSError."""
-        broker_users = self._broker.get_json("users")
-        markers = [(user["name"], " ".join(get_tags(user))) for user in broker_users]
+        # The controller marks its users with a RabbitMQ tag and with a Redis ACL rule.
+        names = {user["name"] for user in self._broker.get_json("users") if _has_controller_marker(get_tags(user))}
         for user, rules in asyncio.run(self._redis.list_users()).items():
-            if user.startswith(self._redis_prefix):
-                markers.append((user.removeprefix(self._redis_prefix), " ".join(rules)))
-        return sorted(
-            {
-                format_service(name)
-                for name, text in markers
-                if name in self._services and CONTROLLER_MARKER_PREFIX in text
-            }
-        )
+            if user.startswith(self._redis_prefix) and _has_controller_marker(rules):
+                names.add(user.removeprefix(self._redis_prefix))
+        return sorted(format_service(name) for name in names if name in self._services)
 
     def to_rows(self) -> list[dict[str, str]]:
         """Return one output row per change, with the keys `change`, `server`, `kind` and `name`."""
-        broker_rows = [
-            (
-                difference.change,
-                "broker",
-                difference.kind.replace("_", " ").rstrip("s"),
-                _format_item_name(difference.item),
-            )
-            for difference in self._broker_changes
-        ]
-        redis_rows = [(change, server, "user", user) for change, server, user in self._redis_changes]
-        return [
-            {"change": change, "server": server, "kind": kind, "name": name}
-            for change, server, kind, name in broker_rows + redis_rows
-        ]
+        rows = []
+        for difference in self._broker_changes:
+            kind = difference.kind.replace("_", " ").rstrip("s")  # `topic_permissions` becomes `topic permission`
+            name = _format_item_name(difference.item)
+            rows.append({"change": difference.change, "server": "broker", "kind": kind, "name": name})
+        for change, server, user in self._redis_changes:
+            rows.append({"change": change, "server": server, "kind": "user", "name": user})
+        return rows
 
     def apply(self, prune: bool) -> bool:
         """Apply the changes to the servers.
@@ -227,21 +211,30 @@ class AccessChanges:
         Raises:
             OSError: A server could not be updated.
         """
-        if upserts := [difference for difference in self._broker_changes if difference.change != "remove"]:
-            self._broker.apply(upserts)
+        broker_updates = [difference for difference in self._broker_changes if difference.change != "remove"]
+        broker_removals = [difference for difference in self._broker_changes if difference.change == "remove"]
+        users_to_put = {difference.user for difference in self._redis_changes if difference.change != "remove"}
+        users_to_remove = {difference.user for difference in self._redis_changes if difference.change == "remove"}
+
         is_persistent = True
-        if users_to_put := {difference.user for difference in self._redis_changes if difference.change != "remove"}:
+        if broker_updates:
+            self._broker.apply(broker_updates)
+        if users_to_put:
             is_persistent = asyncio.run(self._redis.put_users({user: self._redis_acls[user] for user in users_to_put}))
         if prune:
-            self._broker.remove(difference for difference in self._broker_changes if difference.change == "remove")
-            if users_to_remove := {
-                difference.user for difference in self._redis_changes if difference.change == "remove"
-            }:
-                is_persistent = asyncio.run(self._redis.remove_users(sorted(users_to_remove))) and is_persistent
+            self._broker.remove(broker_removals)
+            if users_to_remove:
+                is_removal_persistent = asyncio.run(self._redis.remove_users(sorted(users_to_remove)))
+                is_persistent = is_persistent and is_removal_persistent
         return is_persistent
+
+
+def _has_controller_marker(tags_or_rules: Iterable[str]) -> bool:
+    return any(CONTROLLER_MARKER_PREFIX in text for text in tags_or_rules)
 
 
 def _format_item_name(item: dict[str, Any]) -> str:
     if "source" in item:
         return f"{item['source']} -> {item['destination']}"
-    return " ".join(filter(None, (item.get("name") or item.get("user"), item.get("exchange"))))
+    parts = (item.get("name") or item.get("user"), item.get("exchange"))
+    return " ".join(part for part in parts if part)

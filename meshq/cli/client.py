@@ -9,7 +9,6 @@ import threading
 import time
 from collections.abc import Iterator
 from contextlib import AbstractContextManager, ExitStack, closing, contextmanager, suppress
-from functools import partial
 from typing import TYPE_CHECKING, Any, NamedTuple, Protocol
 from urllib.parse import quote, urlsplit
 
@@ -206,7 +205,8 @@ class ControlApiClient:
     def _check_token(self, result: HttpResponse) -> None:
         """Raise `ApiError` with a hint if the control API denied a request because this client has no token."""
         # Only the control API's own 403 mentions the header; that of a called app is returned unchanged.
-        if result.status == 403 and not self.token and self.missing_token_hint and b"Meshq-Token" in result.body:
+        is_token_required = result.status == 403 and b"Meshq-Token" in result.body
+        if is_token_required and not self.token and self.missing_token_hint:
             try:
                 check_response(result, self.api_name)
             except ApiError as error:
@@ -251,20 +251,32 @@ class ControlApiClient:
 
 
 def _get_head(response: "http.client.HTTPResponse") -> HttpResponse:
-    return HttpResponse(response.status, [(n.encode("latin-1"), v.encode("latin-1")) for n, v in response.getheaders()])
+    headers = [(name.encode("latin-1"), value.encode("latin-1")) for name, value in response.getheaders()]
+    return HttpResponse(response.status, headers)
 
 
 def _read_chunks(response: "http.client.HTTPResponse") -> Iterator[bytes]:
     import http.client
 
     try:
-        yield from iter(partial(response.read1, READ_BYTES), b"")
+        while chunk := response.read1(READ_BYTES):
+            yield chunk
     except (OSError, http.client.HTTPException):
         is_complete = False
     else:
         is_complete = not response.length  # `read1` does not check Content-Length
     if not is_complete:
         raise TruncatedBodyError("the stream broke, or the connection to the mesh was lost")
+
+
+def _encode_body(upload: StreamedBody) -> Iterator[bytes]:
+    """Yield the bytes to send, in chunked transfer coding (RFC 9112, section 7.1) if the length is unknown."""
+    if upload.length is not None:
+        yield from upload.chunks
+        return
+    for chunk in upload.chunks:
+        yield b"%x\r\n%b\r\n" % (len(chunk), chunk)
+    yield b"0\r\n\r\n"
 
 
 @contextmanager
@@ -281,19 +293,14 @@ def _uploading(connection: "http.client.HTTPConnection", upload: StreamedBody) -
 
     def send_body() -> None:
         try:
-            for chunk in upload.chunks:
-                if not send(b"%x\r\n%b\r\n" % (len(chunk), chunk) if upload.length is None else chunk):
+            for data in _encode_body(upload):
+                try:
+                    sock.sendall(data)
+                except OSError:  # the main thread gets an early response or the same error
                     return
-            send(b"0\r\n\r\n" if upload.length is None else b"")
         except Exception as error:  # noqa: BLE001 - raised in the main thread
             errors.append(error)
             shut_down()
-
-    def send(data: bytes) -> bool:
-        with suppress(OSError):  # the main thread gets an early response or the same error
-            sock.sendall(data)
-            return True
-        return False
 
     def shut_down() -> None:
         with suppress(OSError):
@@ -301,10 +308,11 @@ def _uploading(connection: "http.client.HTTPConnection", upload: StreamedBody) -
 
     class Response(http.client.HTTPResponse):
         def _read_status(self) -> tuple[str, int, str]:  # http.client has no public hook for 100 Continue
-            line: tuple[str, int, str] = super()._read_status()  # type: ignore[misc]
-            if line[1] == http.client.CONTINUE and thread.ident is None:
+            version, status, reason = super()._read_status()  # type: ignore[misc]
+            has_started = thread.ident is not None
+            if status == http.client.CONTINUE and not has_started:
                 thread.start()
-            return line
+            return version, status, reason
 
     thread = threading.Thread(target=send_body, daemon=True)  # it may be blocked on stdin when the call ends
     connection.response_class = Response
@@ -317,7 +325,8 @@ def _uploading(connection: "http.client.HTTPConnection", upload: StreamedBody) -
     sock = connection.sock
     sock.settimeout(None)
     # Close with a reset, because a FIN would wait behind the data that a slow app has not read yet.
-    sock.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, struct.pack("ii", 1, 0))
+    linger_for_zero_seconds = struct.pack("ii", 1, 0)
+    sock.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, linger_for_zero_seconds)
     try:
         yield
     finally:

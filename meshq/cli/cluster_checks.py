@@ -23,7 +23,7 @@ from meshq.core.nested_json import parse_json
 from meshq.kube import checks
 from meshq.kube.checks import ClusterFacts, DryRunResult, KubeResource, PodQuery
 from meshq.kube.network_policy import NETWORK_POLICIES_PATH, check_app_ports
-from meshq.kube.sidecar_config import INJECT_METADATA_KEY, INJECTED_ANNOTATION, SERVICE_METADATA_KEY
+from meshq.kube.sidecar_config import INJECT_METADATA_KEY, INJECTED_ANNOTATION, SERVICE_METADATA_KEY, get_mapping
 
 MAX_CONCURRENT_REQUESTS = 4
 MAX_READINESS_BYTES = 2**16
@@ -67,21 +67,23 @@ def run_pre_install_checks(kubectl: Kubectl) -> Iterable[Finding]:
     """
     version = kubectl.get("/version")  # first, so that an unreachable cluster costs only one timeout
     with ThreadPoolExecutor(MAX_CONCURRENT_REQUESTS) as executor:
-        submit: Callable[..., Future[Any]] = executor.submit
-        optional_checks: dict[Future[Any], Callable[[Any], Iterable[Finding]]] = {
-            submit(kubectl.list_items, "/api/v1/nodes"): checks.check_nodes,
-            submit(kubectl.list_items, "/apis/storage.k8s.io/v1/storageclasses"): checks.check_storage_classes,
-            submit(kubectl.get, API_SERVICE_PATH, missing_ok=True): partial(
-                checks.check_api_service, now=datetime.now(UTC)
-            ),
-            submit(kubectl.list_items, "/api/v1/namespaces/kube-system/services", "k8s-app=kube-dns"): checks.check_dns,
-        }
+        nodes = executor.submit(kubectl.list_items, "/api/v1/nodes")
+        storage_classes = executor.submit(kubectl.list_items, "/apis/storage.k8s.io/v1/storageclasses")
+        api_service = executor.submit(kubectl.get, API_SERVICE_PATH, missing_ok=True)
+        dns = executor.submit(kubectl.list_items, "/api/v1/namespaces/kube-system/services", "k8s-app=kube-dns")
         permissions = executor.map(partial(_can_create, kubectl), PRIVILEGED_RESOURCES)
         can_create_by_resource = dict(zip(PRIVILEGED_RESOURCES, permissions, strict=True))
+
     findings = [checks.check_version(version), checks.check_rbac(can_create_by_resource)]
-    for future, check in optional_checks.items():
-        with suppress(KubectlError):  # not every user may read these resources
-            findings.extend(check(future.result()))
+    # Not every user may read these resources, so each check is optional.
+    with suppress(KubectlError):
+        findings += checks.check_nodes(nodes.result())
+    with suppress(KubectlError):
+        findings += checks.check_storage_classes(storage_classes.result())
+    with suppress(KubectlError):
+        findings += checks.check_api_service(api_service.result(), datetime.now(UTC))
+    with suppress(KubectlError):
+        findings += checks.check_dns(dns.result())
     return findings
 
 
@@ -103,13 +105,13 @@ def run_post_install_checks(kubectl: Kubectl) -> Iterable[Finding]:
         mesh_services_future = list_items("/apis/meshq.io/v1alpha1/meshservices")
         network_policies_future = list_items(NETWORK_POLICIES_PATH)
         api_service_future = submit(kubectl.get, API_SERVICE_PATH, missing_ok=True)
-        dry_run_future = submit(_dry_run_injection, kubectl) if webhook_future.result() else None
-        excluded_namespaces = checks.get_excluded_namespaces(webhook_future.result())
-        enabled_namespaces = [
-            name
-            for namespace in namespaces_future.result()
-            if (name := namespace["metadata"]["name"]) not in excluded_namespaces
-        ]
+
+        # The remaining queries depend on the results of those above.
+        webhook = webhook_future.result()
+        dry_run_future = submit(_dry_run_injection, kubectl) if webhook else None
+        excluded_namespaces = checks.get_excluded_namespaces(webhook)
+        labeled_namespaces = [namespace["metadata"]["name"] for namespace in namespaces_future.result()]
+        enabled_namespaces = [name for name in labeled_namespaces if name not in excluded_namespaces]
         unlabeled_pod_futures = [
             list_items(f"/api/v1/namespaces/{namespace}/pods", f"!{INJECT_METADATA_KEY},!{SERVICE_METADATA_KEY}")
             for namespace in enabled_namespaces
@@ -118,28 +120,28 @@ def run_post_install_checks(kubectl: Kubectl) -> Iterable[Finding]:
         expiry_futures = [submit(_query_pod, kubectl, pod, port, _fetch_expiry) for pod, port in servers]
         sidecars = checks.select_sidecar_pods(injected_pods_future.result())
         readiness_futures = [submit(_query_pod, kubectl, pod, port, _fetch_readiness_checks) for pod, port in sidecars]
+
+        uninjected_pods = opted_in_pods_future.result()
+        for future in unlabeled_pod_futures:
+            uninjected_pods += future.result()
         facts = ClusterFacts(
             version=version,
             injection_namespaces=enabled_namespaces,
-            webhook=webhook_future.result(),
+            webhook=webhook,
             dry_run=dry_run_future.result() if dry_run_future else None,
-            ca_expires_at=_get_ca_bundle_expiry(webhook_future.result()),
+            ca_expires_at=_get_ca_bundle_expiry(webhook),
             component_pods=component_pods_future.result(),
             injected_pods=injected_pods_future.result(),
-            uninjected_pods=[
-                pod for future in (opted_in_pods_future, *unlabeled_pod_futures) for pod in future.result()
-            ],
+            uninjected_pods=uninjected_pods,
             mesh_services=_get_result_if_allowed(mesh_services_future),
             api_service=_get_result_if_allowed(api_service_future),
             certificate_expiries=[future.result() for future in expiry_futures],
             sidecar_checks=[future.result() for future in readiness_futures],
         )
-    return [
-        *checks.check_cluster(facts, datetime.now(UTC)),
-        *check_app_ports(
-            facts.mesh_services or (), facts.injected_pods, _get_result_if_allowed(network_policies_future)
-        ),
-    ]
+    findings = list(checks.check_cluster(facts, datetime.now(UTC)))
+    network_policies = _get_result_if_allowed(network_policies_future)
+    findings += check_app_ports(facts.mesh_services or (), facts.injected_pods, network_policies)
+    return findings
 
 
 def _get_result_if_allowed(future: Future[Any]) -> Any:
@@ -166,7 +168,9 @@ def _fetch_expiry(port: int) -> datetime:
     """Return the expiry time of the presented certificate. A server may not have loaded the one in its Secret."""
     from meshq.kube.certificates import parse_validity
 
-    return parse_validity(ssl.get_server_certificate(("127.0.0.1", port), timeout=REQUEST_TIMEOUT_SECONDS).encode())[1]
+    pem = ssl.get_server_certificate(("127.0.0.1", port), timeout=REQUEST_TIMEOUT_SECONDS)
+    _, expires_at = parse_validity(pem.encode())
+    return expires_at
 
 
 def _fetch_readiness_checks(port: int) -> Mapping[str, Any]:
@@ -191,7 +195,8 @@ def _dry_run_injection(kubectl: Kubectl) -> DryRunResult:
         pod = kubectl.create("/api/v1/namespaces/default/pods?dryRun=All", DRY_RUN_POD)
     except KubectlError as error:
         return DryRunResult(sidecar_version="", error=str(error))
-    return DryRunResult((pod["metadata"].get("annotations") or {}).get(INJECTED_ANNOTATION, ""), error="")
+    annotations = get_mapping(pod, "metadata", "annotations")
+    return DryRunResult(sidecar_version=annotations.get(INJECTED_ANNOTATION, ""), error="")
 
 
 def _get_ca_bundle_expiry(webhook: Mapping[str, Any] | None) -> datetime | None:

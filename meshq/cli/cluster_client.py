@@ -6,7 +6,7 @@ import threading
 from base64 import b64decode
 from collections import Counter
 from collections.abc import Iterator, Mapping
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from typing import Any
 from urllib.parse import urlsplit
 
@@ -39,7 +39,7 @@ class ClusterClient(ControlApiClient):
     """
 
     def __init__(self, context: str, namespace: str) -> None:
-        super().__init__("", f"the control API in Kubernetes context {context}")
+        super().__init__(url="", api_name=f"the control API in Kubernetes context {context}")  # `_connect` sets the URL
         self._kubectl = Kubectl(context)
         self.namespace = namespace
         self._lock = threading.Lock()
@@ -63,7 +63,8 @@ class ClusterClient(ControlApiClient):
                 can_retry = request.method == b"GET" and self._has_responded and clock.monotonic() < deadline
                 if not can_retry or self._closed.wait(RECONNECT_INTERVAL_SECONDS):
                     raise
-                if last_message != (last_message := str(error)):
+                if str(error) != last_message:
+                    last_message = str(error)
                     print(f"meshq: reconnecting: {error}", file=sys.stderr)
 
     def close(self) -> None:
@@ -76,7 +77,9 @@ class ClusterClient(ControlApiClient):
         self, request: HttpRequest, timeout: float, upload: StreamedBody | None = None, *, is_call: bool = False
     ) -> Iterator[http.client.HTTPResponse]:
         with self._lock:
-            forward = self._forward if self._forward and self._forward.is_running else self._connect()
+            forward = self._forward
+            if forward is None or not forward.is_running:
+                forward = self._connect()
             self._request_counts[forward] += 1
         try:
             with super().open_response(request, timeout, upload, is_call=is_call) as response:
@@ -91,26 +94,20 @@ class ClusterClient(ControlApiClient):
         finally:
             with self._lock:
                 self._request_counts[forward] -= 1
-                for unused in [each for each, count in self._request_counts.items() if not count]:
-                    if unused is not self._forward:
-                        unused.close()
-                        del self._request_counts[unused]
+                self._close_replaced_forwards()
+
+    def _close_replaced_forwards(self) -> None:
+        for forward, request_count in list(self._request_counts.items()):
+            if request_count == 0 and forward is not self._forward:
+                forward.close()
+                del self._request_counts[forward]
 
     def _connect(self) -> PortForward:
         """Start a port-forward to a ready pod, and read that pod's token."""
         try:
             if self._closed.is_set():
                 raise KubectlError("the connection is closed")
-            # The pod of a failed node is still listed as ready for about 40 s, so try it last.
-            pods = sorted(self._find_ready_pods(), key=lambda pod: pod["metadata"]["name"] == self._failed_pod)
-            for pod in pods:
-                self._read_token(pod)
-                try:
-                    forward = PortForward(self._kubectl.context, self.namespace, pod["metadata"]["name"], PORT)
-                    break
-                except KubectlError:
-                    if pod is pods[-1]:
-                        raise
+            forward = self._forward_to_any_pod()
         except KubectlError as error:
             raise ConnectionFailedError(f"{self.api_name} cannot be reached: {error}") from error
         self._forward = forward
@@ -118,28 +115,47 @@ class ClusterClient(ControlApiClient):
         self.url = urlsplit(f"http://127.0.0.1:{forward.local_port}")
         return forward
 
+    def _forward_to_any_pod(self) -> PortForward:
+        """Try each ready pod in turn. If all of them fail, raise the last one's KubectlError."""
+        # The pod of a failed node is still listed as ready for about 40 s, so try it last.
+        *pods, last_pod = sorted(self._find_ready_pods(), key=lambda pod: pod["metadata"]["name"] == self._failed_pod)
+        for pod in pods:
+            self._read_token(pod)
+            with suppress(KubectlError):
+                return self._forward_to(pod)
+        self._read_token(last_pod)
+        return self._forward_to(last_pod)
+
+    def _forward_to(self, pod: Pod) -> PortForward:
+        return PortForward(self._kubectl.context, self.namespace, pod["metadata"]["name"], PORT)
+
     def _find_namespace(self) -> str:
         """Return the namespace that meshq's webhook configuration names, or else the default one.
 
         Only a cluster operator can write that object. A search for pods would also find any tenant's imitation.
         """
         try:
-            configuration = self._kubectl.get(WEBHOOK_PATH, missing_ok=True)
+            configuration = self._kubectl.get(WEBHOOK_PATH, missing_ok=True) or {}
         except KubectlError as error:
             if not error.is_forbidden:
                 raise
             return DEFAULT_NAMESPACE
-        services = (webhook["clientConfig"].get("service") for webhook in (configuration or {}).get("webhooks", ()))
-        return next((service["namespace"] for service in services if service), DEFAULT_NAMESPACE)
+        for webhook in configuration.get("webhooks", ()):
+            if service := webhook["clientConfig"].get("service"):
+                return str(service["namespace"])
+        return DEFAULT_NAMESPACE
 
     def _find_ready_pods(self) -> list[Pod]:
         """Return the control API's ready pods, at least one."""
-        self.namespace = self.namespace or self._find_namespace()
+        if not self.namespace:
+            self.namespace = self._find_namespace()
         try:
             pods = self._kubectl.list_items(f"/api/v1/namespaces/{self.namespace}/pods", POD_SELECTOR)
         except KubectlError as error:
-            hint = "; if meshq is in another namespace, pass --control kubernetes:NAMESPACE"
-            raise KubectlError(f"{error}{hint if error.is_forbidden else ''}") from error
+            if not error.is_forbidden:
+                raise
+            hint = "if meshq is in another namespace, pass --control kubernetes:NAMESPACE"
+            raise KubectlError(f"{error}; {hint}") from error
         if not pods:
             raise KubectlError(
                 f"namespace {self.namespace} has no meshq-control pod: install meshq, or select another mesh with "
@@ -150,7 +166,7 @@ class ClusterClient(ControlApiClient):
         raise KubectlError(f"no pod is ready: see `kubectl -n {self.namespace} describe pods -l {POD_SELECTOR}`")
 
     def _read_token(self, pod: Pod) -> None:
-        variables = {each["name"]: each for container in pod["spec"]["containers"] for each in container.get("env", ())}
+        variables = {item["name"]: item for container in pod["spec"]["containers"] for item in container.get("env", ())}
         variable = variables.get("MESHQ_API_TOKEN", {})
         token = variable.get("value", "")
         hint = "the pod's environment has no MESHQ_API_TOKEN"
@@ -159,7 +175,8 @@ class ClusterClient(ControlApiClient):
             key = reference["key"]
             try:
                 secret = self._kubectl.get(f"/api/v1/namespaces/{self.namespace}/secrets/{name}", missing_ok=True)
-                token = b64decode((secret or {}).get("data", {}).get(key, "")).decode().strip()
+                data = secret.get("data", {}) if secret else {}
+                token = b64decode(data.get(key, "")).decode().strip()
                 hint = f"Secret {self.namespace}/{name} has no value for {key}"
             except KubectlError as error:
                 if not error.is_forbidden:
@@ -171,5 +188,5 @@ class ClusterClient(ControlApiClient):
 
 def _is_serving(pod: Pod) -> bool:
     conditions = pod.get("status", {}).get("conditions", ())
-    is_ready = any((condition["type"], condition["status"]) == ("Ready", "True") for condition in conditions)
+    is_ready = any(condition["type"] == "Ready" and condition["status"] == "True" for condition in conditions)
     return is_ready and "deletionTimestamp" not in pod["metadata"]

@@ -53,8 +53,8 @@ def create_client(control: str | None) -> client.MeshClient:
         MeshUnreachableError: No mesh was found.
     """
     environment = os.environ
-    control = control or environment.get("MESHQ_CONTROL_URL") or None
-    if control is not None:
+    control = control or environment.get("MESHQ_CONTROL_URL")
+    if control:
         if split_server_url(control).scheme in ("http", "https"):
             token = environment.get("MESHQ_API_TOKEN", "")
             return client.ControlApiClient(control, f"the control API at {control}", token)
@@ -67,6 +67,7 @@ def create_client(control: str | None) -> client.MeshClient:
 
 
 def _connect_to_dev_mesh(folder: Path | None) -> client.MeshClient:
+    """Connect to the dev mesh in `folder`. If that is None, try steps 3 to 5 of the module docstring."""
     from meshq.dev.state import RUN_INFO_FILE, find_dev_mesh
 
     dev_mesh = find_dev_mesh((folder or Path.cwd()).resolve())
@@ -100,7 +101,8 @@ def _connect_to_cluster(namespace: str) -> client.MeshClient:
             EXIT_INVALID_SETTINGS,
             f"--control or MESHQ_CONTROL_URL: {namespace!r} is not a namespace; use a value such as kubernetes:meshq",
         )
-    if not (context := get_current_context()):
+    context = get_current_context()
+    if not context:
         raise client.MeshUnreachableError("a mesh in Kubernetes needs kubectl on the PATH, with a current context")
     from meshq.cli.cluster_client import ClusterClient
 
@@ -128,7 +130,8 @@ def _check_state_file_trusted(url: str, file: Path) -> None:
 
 def _is_control_api(url: str) -> bool:
     with suppress(client.MeshUnreachableError, client.ApiError):
-        return "meshq" in request_json(client.ControlApiClient(url, url), build_request("GET", "/v1/status"))
+        status = request_json(client.ControlApiClient(url, api_name=url), build_request("GET", "/v1/status"))
+        return "meshq" in status
     return False
 
 
@@ -169,9 +172,8 @@ def build_request(method: str, path: str, body: Any = None, **query: Any) -> Htt
     target = f"{path}?{urlencode(params, doseq=True)}" if params else path
     if body is None:
         return HttpRequest(method.encode(), target.encode(), headers=[], body=None)
-    return HttpRequest(
-        method.encode(), target.encode(), [(b"Content-Type", b"application/json")], json.dumps(body).encode()
-    )
+    headers = [(b"Content-Type", b"application/json")]
+    return HttpRequest(method.encode(), target.encode(), headers, json.dumps(body).encode())
 
 
 def request_json(

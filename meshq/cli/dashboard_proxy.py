@@ -12,7 +12,7 @@ from meshq.control.authorization import ApiAccessRules
 from meshq.core.errors import Code, Problem, ProblemError, problem_error
 from meshq.core.http import HttpRequest
 
-MAX_BODY_BYTES = 1 << 20
+MAX_BODY_BYTES = 2**20
 """The dashboard's largest request body is a route policy."""
 CHANGE_TIMEOUT_SECONDS = 3600.0
 """Timeout for a request other than GET. A dead-letter replay responds only when it has finished."""
@@ -55,7 +55,9 @@ class _Handler(BaseHTTPRequestHandler):
         has_started = False
         try:
             with self.server.client.open_response(self._read_request(), timeout) as response:
-                headers = [header for header in response.getheaders() if header[0].lower() not in _HOP_BY_HOP_HEADERS]
+                headers = [
+                    (name, value) for name, value in response.getheaders() if name.lower() not in _HOP_BY_HOP_HEADERS
+                ]
                 has_started = True
                 self._send_head(response.status, headers)
                 while chunk := response.read1():
@@ -82,7 +84,9 @@ class _Handler(BaseHTTPRequestHandler):
         length = self.headers.get("Content-Length", "0")
         if not length.isdecimal() or int(length) > MAX_BODY_BYTES:
             raise problem_error(Code.TOO_LARGE, f"Content-Length must be a number of at most {MAX_BODY_BYTES}")
-        headers = [header for header in headers if header[0].decode("latin-1").title() in _FORWARDED_REQUEST_HEADERS]
+        headers = [
+            (name, value) for name, value in headers if name.decode("latin-1").title() in _FORWARDED_REQUEST_HEADERS
+        ]
         token = self.headers.get("Meshq-Token", "").encode("latin-1")
         if not hmac.compare_digest(token, self.server.session_key):
             headers.append((b"Meshq-Token", token))  # even if it is empty, this stops the client from adding its token

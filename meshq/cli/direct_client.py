@@ -30,6 +30,8 @@ if TYPE_CHECKING:
 
 T = TypeVar("T")
 
+SERVER_SHUTDOWN_TIMEOUT_SECONDS = 0.5
+
 
 def _run_interruptibly(runner: asyncio.Runner, coroutine: Coroutine[Any, Any, T]) -> T:
     try:
@@ -85,9 +87,8 @@ class DirectClient:
             with self._lock:
                 if self._closed:
                     raise MeshUnreachableError("this connection to the mesh is closed")
-                return check_response(
-                    _run_interruptibly(self._runner, asyncio.wait_for(self._api.respond(request), timeout)), api_name=""
-                )
+                response = _run_interruptibly(self._runner, asyncio.wait_for(self._api.respond(request), timeout))
+                return check_response(response, api_name="")
         except TimeoutError as error:
             raise MeshUnreachableError(
                 f"the broker or the registry did not respond within {timeout:g} s: try again"
@@ -126,10 +127,8 @@ class DirectClient:
         try:
             response = run(lambda: _send(send, request._replace(accepts_stream=True), upload))
             stream = response.stream
-            yield (
-                response._replace(body=b"", stream=None),
-                iter([response.body]) if stream is None else read_chunks(stream),
-            )
+            chunks = iter([response.body]) if stream is None else read_chunks(stream)
+            yield response._replace(body=b"", stream=None), chunks
         finally:
             if stream is not None:
                 loop.call_soon_threadsafe(stream.cancel)
@@ -137,8 +136,13 @@ class DirectClient:
             thread.join()
 
     def publish(self, request: HttpRequest, upload: StreamedBody | None = None) -> HttpResponse:
-        namespace = dict(parse_qsl(request.target.partition(b"?")[2].decode())).get("namespace", "")
-        return self._run(_send(partial(self._mesh.publish, namespace=namespace), request, upload))
+        _, _, query = request.target.partition(b"?")
+        namespace = dict(parse_qsl(query.decode())).get("namespace", "")
+        publish = partial(self._mesh.publish, namespace=namespace)
+        try:
+            return _run_interruptibly(self._runner, _send(publish, request, upload))
+        except UnavailableError as error:
+            raise MeshUnreachableError(str(error)) from error
 
     def serve(self, port: int, token: str, on_listening: Callable[[int], None]) -> None:
         """Serve the control API and the dashboard on a loopback port until interrupted. Changes require `token`.
@@ -150,9 +154,9 @@ class DirectClient:
         from meshq.http.asgi import AsgiServer
 
         async def run() -> None:
-            api = ControlApplication(
-                self._mesh, ApiAccessRules(DOMAIN, operator_token=token), tokens=None, get_extra_status=lambda: status
-            )
+            rules = ApiAccessRules(DOMAIN, operator_token=token)
+            status = {"meshq": __version__, "mesh": self._mesh_name}
+            api = ControlApplication(self._mesh, rules, tokens=None, get_extra_status=lambda: status)
             server = AsgiServer()
             try:
                 on_listening(await server.listen("127.0.0.1", port, api))
@@ -160,36 +164,30 @@ class DirectClient:
                 await asyncio.Event().wait()
             finally:
                 api.overview.end_streams()
-                await server.close(0.5)
+                await server.close(SERVER_SHUTDOWN_TIMEOUT_SECONDS)
                 await api.overview.close()
 
-        status = {"meshq": __version__, "mesh": self._mesh_name}
         _run_interruptibly(self._runner, run())
 
     def sleep(self, seconds: float) -> None:
         with self._lock:
             if not self._closed:
-                _run_interruptibly(
-                    self._runner, asyncio.sleep(seconds)
-                )  # running the event loop keeps the connections alive
+                # Running the event loop keeps the connections alive.
+                _run_interruptibly(self._runner, asyncio.sleep(seconds))
 
     def close(self) -> None:
         with self._lock:
             self._closed = True
-            if "_api" in vars(self):
+            if "_api" in vars(self):  # the cached property has been used
                 _run_interruptibly(self._runner, self._api.overview.close())
             _run_interruptibly(self._runner, self._mesh.close())
         self._runner.close()
         logging.disable(logging.NOTSET)
 
-    def _run(self, coroutine: Coroutine[Any, Any, T]) -> T:
-        try:
-            return _run_interruptibly(self._runner, coroutine)
-        except UnavailableError as error:
-            raise MeshUnreachableError(str(error)) from error
-
 
 async def _send(
     send: Callable[[HttpRequest], Awaitable[HttpResponse]], request: HttpRequest, upload: StreamedBody | None
 ) -> HttpResponse:
-    return await (send(request) if upload is None else Upload(upload.chunks, upload.length).send(send, request, 0))
+    if upload is None:
+        return await send(request)
+    return await Upload(upload.chunks, upload.length).send(send, request, max_body=0)

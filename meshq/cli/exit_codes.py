@@ -27,6 +27,6 @@ def exit_on_invalid_settings(file: str = "") -> Iterator[None]:
     try:
         yield
     except InvalidSettingsError as settings_error:
-        exit_with_error(
-            EXIT_INVALID_SETTINGS, *(f"{file}: {error}" if file else str(error) for error in settings_error.errors)
-        )
+        prefix = f"{file}: " if file else ""
+        messages = [f"{prefix}{error}" for error in settings_error.errors]
+        exit_with_error(EXIT_INVALID_SETTINGS, *messages)

@@ -90,14 +90,16 @@ class SectionedCommandGroup(TyperGroup):
     """Lists commands under the headings of SECTIONS. Typer's own help panels need rich, which is slow to import."""
 
     def list_commands(self, ctx: Any) -> list[str]:
-        return sorted(self.commands, key=[name for names in SECTIONS.values() for name in names].index)
+        ordered_names = [name for names in SECTIONS.values() for name in names]
+        return sorted(self.commands, key=ordered_names.index)
 
     def format_commands(self, ctx: Any, formatter: Any) -> None:
         commands = {name: self.commands[name] for name in self.list_commands(ctx) if not self.commands[name].hidden}
         name_width = max(map(len, commands))
+        help_width = formatter.width - name_width - 4  # click puts two spaces before each column
         for heading, names in SECTIONS.items():
             rows = [
-                (name.ljust(name_width), command.get_short_help_str(formatter.width - name_width - 4))
+                (name.ljust(name_width), command.get_short_help_str(help_width))
                 for name, command in commands.items()
                 if name in names
             ]
@@ -119,8 +121,9 @@ def add_examples(app: typer.Typer, group: str = "") -> None:
 
 def format_examples(command: str) -> str:
     """Return the "Examples" section of the help for a command or group."""
-    examples = EXAMPLES.get(command) or [
-        command_examples[0] for name, command_examples in EXAMPLES.items() if name.startswith(f"{command} ")
-    ]
+    if command in EXAMPLES:
+        examples = list(EXAMPLES[command])
+    else:
+        examples = [EXAMPLES[name][0] for name in EXAMPLES if name.startswith(f"{command} ")]
     lines = "\n".join(f"  meshq {example}" for example in examples)
     return f"\b\nExamples:\n{lines}"  # \b stops click from rewrapping these lines

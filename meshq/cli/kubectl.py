@@ -64,7 +64,8 @@ class Kubectl:
 
     def list_items(self, path: str, selector: str = "") -> list[Mapping[str, Any]]:
         """Return the objects that match a label selector. A resource type that is not installed has no objects."""
-        return list((self.get(f"{path}?labelSelector={quote(selector)}", missing_ok=True) or {}).get("items", ()))
+        listing = self.get(f"{path}?labelSelector={quote(selector)}", missing_ok=True) or {}
+        return list(listing.get("items", ()))
 
     def create(self, path: str, body: Mapping[str, Any]) -> Any:
         return json.loads(self.run("create", "--raw", path, "-f", "-", stdin=json.dumps(body)))
@@ -129,7 +130,7 @@ class PortForward:
         assert self._process.stdin is not None
         self._process.stdin.close()
         try:
-            self._process.wait(1)
+            self._process.wait(timeout=1)
         except subprocess.TimeoutExpired:
             os.killpg(self._process.pid, signal.SIGKILL)
             self._process.wait()

@@ -5,10 +5,10 @@ import json
 import os
 import sys
 from collections.abc import Callable, Iterable, Iterator, Mapping
-from contextlib import nullcontext, suppress
+from contextlib import AbstractContextManager, nullcontext, suppress
 from itertools import chain
 from pathlib import Path
-from typing import TYPE_CHECKING, Annotated, Any
+from typing import TYPE_CHECKING, Annotated, Any, BinaryIO
 
 import typer
 
@@ -78,12 +78,18 @@ EveryNamespaceOption = Annotated[
 ]
 
 
+def check_namespace_options(namespace: str | None, all_namespaces: bool) -> None:
+    """Raise a usage error if -A is combined with a namespace."""
+    if namespace:
+        reject_ineffective_options("with a namespace", {"--all-namespaces": all_namespaces})
+
+
 def require_namespace_choice(affected_namespaces: Iterable[str | None]) -> None:
     """Raise a usage error if a change that names no namespace would affect one."""
-    if namespaces := sorted(set(filter(None, affected_namespaces))):
-        raise typer.BadParameter(
-            f"this can affect the namespaces {abbreviate_list(namespaces, max_items=10)}: choose one with -n, or all with -A"
-        )
+    namespaces = {namespace for namespace in affected_namespaces if namespace}
+    if namespaces:
+        names = abbreviate_list(sorted(namespaces), max_items=10)
+        raise typer.BadParameter(f"this can affect the namespaces {names}: choose one with -n, or all with -A")
 
 
 def require_terminal(action: str, remedy: str) -> None:
@@ -116,10 +122,8 @@ def check_positive_duration(text: str) -> None:
         raise ValueError("the duration must be greater than 0")
 
 
-def duration_option(
-    *names: str, help: str, metavar: str = "DURATION", check: Callable[[str], object] = parse_duration_ms
-) -> Any:
-    return typer.Option(*names, metavar=metavar, help=help, callback=make_validator(check))
+def duration_option(*names: str, help: str, check: Callable[[str], object] = parse_duration_ms) -> Any:
+    return typer.Option(*names, metavar="DURATION", help=help, callback=make_validator(check))
 
 
 def since_option(subject: str) -> Any:
@@ -150,71 +154,85 @@ def _validate_listen_address(text: str) -> None:
         raise ValueError(f"{text!r} is not an IP address such as 127.0.0.1, 0.0.0.0 or ::") from None
 
 
-def parse_headers_and_body(
-    raw_headers: list[str] | None, data: str | bytes | StreamedBody | None, content_type: bytes
-) -> tuple[Headers, bytes | None]:
-    """Parse the -H and -d options into headers and a body.
-
-    Unless -H sets a Content-Type, it is `application/json` if the body is valid JSON, and `content_type` otherwise.
-    `data` may be the result of `open_data`. A `StreamedBody` is not returned, and counts as JSON if it begins like it.
-    """
+def parse_headers(
+    raw_headers: list[str] | None, body: bytes | StreamedBody | None, default_content_type: bytes
+) -> Headers:
+    """Parse the -H options. For a body without a Content-Type, add `application/json` if it is JSON, or the default."""
     headers = [_parse_header(text) for text in raw_headers or ()]
-    if data is None:
-        return headers, None
-    if isinstance(data, str):
-        data = read_file(data[1:], "-d") if data.startswith("@") else data.encode()
-    if get_header(headers, b"content-type") is None:
-        with suppress(ValueError):
-            if isinstance(data, bytes):
-                json.loads(data)
-            if isinstance(data, bytes) or data.looks_like_json:
-                content_type = b"application/json"
+    if body is not None and get_header(headers, b"content-type") is None:
+        content_type = b"application/json" if _is_json(body) else default_content_type
         headers.append((b"Content-Type", content_type))
-    return headers, data if isinstance(data, bytes) else None
+    return headers
+
+
+def _parse_header(text: str) -> tuple[bytes, bytes]:
+    raw_name, colon, raw_value = text.partition(":")
+    name = raw_name.strip().encode()
+    value = raw_value.strip().encode()
+    if not colon or not are_valid_header_names([name]) or has_control_chars(value):
+        raise typer.BadParameter(f"{text!r} is not a header such as 'Accept: text/plain'", param_hint="-H")
+    return name, value
+
+
+def _is_json(body: bytes | StreamedBody) -> bool:
+    if isinstance(body, StreamedBody):
+        return body.looks_like_json
+    try:
+        json.loads(body)
+    except ValueError:
+        return False
+    return True
 
 
 def open_data(data: str | None) -> bytes | StreamedBody | None:
     """Return the body that the -d option specifies. Of a large file, only the beginning is read now."""
-    if data is None or not data.startswith("@"):
-        return None if data is None else data.encode()
-    file = data[1:]
-    length = None
-
-    def read_chunks() -> Iterator[bytes]:
-        nonlocal length
-        # Unbuffered, because Python cannot exit while another thread is blocked in the buffered stdin.
-        stdin = nullcontext(getattr(sys.stdin.buffer, "raw", sys.stdin.buffer)) if file == "-" else None
-        try:
-            with stdin or Path(file).open("rb", buffering=0) as source:
-                with suppress(OSError):  # a pipe's size is unknown
-                    length = os.fstat(source.fileno()).st_size - source.tell()
-                size = 0
-                while chunk := source.read(READ_BYTES):
-                    size += len(chunk)
-                    if length and MAX_BUFFERED_DATA_BYTES < length < size:
-                        break
-                    yield chunk
-        except OSError as error:
-            raise typer.BadParameter(f"{file} cannot be read: {error.strerror}", param_hint="-d") from error
-        if length and MAX_BUFFERED_DATA_BYTES < length != size:
-            raise typer.BadParameter(f"the size of {file} changed during the upload", param_hint="-d")
-
-    chunks = read_chunks()
+    if data is None:
+        return None
+    if not data.startswith("@"):
+        return data.encode()
+    file = _DataFile(data.removeprefix("@"))
+    chunks = file.read_chunks()
     start = bytearray()
     for chunk in chunks:
         start += chunk
         if len(start) > MAX_BUFFERED_DATA_BYTES:
             looks_like_json = start.lstrip().startswith((b"{", b"["))
-            known_length = length if length and length >= len(start) else None
-            return StreamedBody(chain([bytes(start)], chunks), known_length, looks_like_json)
+            return StreamedBody(chain([bytes(start)], chunks), file.content_length, looks_like_json)
     return bytes(start)
 
 
-def _parse_header(text: str) -> tuple[bytes, bytes]:
-    name, colon, value = text.partition(":")
-    if not colon or not are_valid_header_names([name.strip().encode()]) or has_control_chars(value.strip().encode()):
-        raise typer.BadParameter(f"{text!r} is not a header such as 'Accept: text/plain'", param_hint="-H")
-    return name.strip().encode(), value.strip().encode()
+class _DataFile:
+    """The file of `-d @FILE`, or stdin for the name `-`."""
+
+    def __init__(self, name: str) -> None:
+        self._name = name
+        self.content_length: int | None = None
+        """The size to announce for a streamed upload, once reading has begun. None for a pipe or a small file."""
+
+    def read_chunks(self) -> Iterator[bytes]:
+        """Yield the data. Raise a usage error if it is unreadable, or does not have the announced size."""
+        size = 0
+        try:
+            with self._open() as source:
+                with suppress(OSError):  # a pipe's size is unknown
+                    remaining_bytes = os.fstat(source.fileno()).st_size - source.tell()
+                    if remaining_bytes > MAX_BUFFERED_DATA_BYTES:
+                        self.content_length = remaining_bytes
+                while chunk := source.read(READ_BYTES):
+                    size += len(chunk)
+                    if self.content_length is not None and size > self.content_length:
+                        break
+                    yield chunk
+        except OSError as error:
+            raise typer.BadParameter(f"{self._name} cannot be read: {error.strerror}", param_hint="-d") from error
+        if self.content_length is not None and size != self.content_length:
+            raise typer.BadParameter(f"the size of {self._name} changed during the upload", param_hint="-d")
+
+    def _open(self) -> AbstractContextManager[BinaryIO]:
+        if self._name == "-":
+            # Unbuffered, because Python cannot exit while another thread is blocked in the buffered stdin.
+            return nullcontext(getattr(sys.stdin.buffer, "raw", sys.stdin.buffer))
+        return Path(self._name).open("rb", buffering=0)
 
 
 def read_file(file: str, param_hint: str) -> bytes:

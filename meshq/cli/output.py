@@ -80,10 +80,11 @@ ControlOption = Annotated[
 def show_resource(
     control: str | None,
     path: str,
-    query: dict[str, Any],
     table_builder: TableBuilder,
     output: OutputFormat,
+    *,
     watch: bool,
+    query: dict[str, Any] | None = None,
     select: Callable[[Any], Any] = lambda body: body,
     target: Target | None = None,
 ) -> None:
@@ -92,36 +93,33 @@ def show_resource(
     Args:
         control: The value of `--control`.
         path: The path of the resource.
-        query: The query parameters, as for `build_request`.
         table_builder: Converts the selected JSON to a table.
         output: The output format.
         watch: Whether to keep printing updates until Ctrl-C.
+        query: The query parameters, as for `build_request`.
         select: Extracts the part of the JSON response to print.
         target: The result of `select_target`, by which the selected records are filtered.
     """
+    query = dict(query or {})
     with open_client(control) as mesh_client:
-        target = target and resolve_target(mesh_client, target, must_exist=False)
-        if target and target.service and target.namespace is not None:
-            query = {**query, "service": target.name}
+        if target is not None:
+            target = resolve_target(mesh_client, target, must_exist=False)
+            if target.service and target.namespace is not None:
+                query["service"] = target.name
         bodies = map(select, watch_resource(mesh_client, path, query))
-        describe = describe_absent if path in ("/v1/instances", "/v1/stats") else check_registered
-        show_matching(
-            bodies=bodies,
-            target=target,
-            describe_unknown=partial(describe, mesh_client),
-            table_builder=table_builder,
-            output=output,
-            watch=watch,
-        )
+        is_empty_at_zero_replicas = path in ("/v1/instances", "/v1/stats")
+        describe = partial(describe_absent if is_empty_at_zero_replicas else check_registered, mesh_client)
+        show_matching(bodies, table_builder, output, watch=watch, target=target, describe_unknown=describe)
 
 
 def show_matching(
     bodies: Iterator[Any],
-    target: Target | None,
-    describe_unknown: Callable[[Target], str],
     table_builder: TableBuilder,
     output: OutputFormat,
+    *,
     watch: bool,
+    target: Target | None,
+    describe_unknown: Callable[[Target], str],
 ) -> None:
     """Like `show`, but print only the records that match `target`. If none does, print the reason to stderr.
 
@@ -134,8 +132,10 @@ def show_matching(
 
     def select_rows(body: list[dict[str, Any]]) -> list[dict[str, Any]]:
         nonlocal message
-        rows = list(filter(target.matches, body))
-        if message != (message := "" if rows else describe_unknown(target)) and message and not output.is_table:
+        rows = [row for row in body if target.matches(row)]
+        previous_message = message
+        message = "" if rows else describe_unknown(target)
+        if message and message != previous_message and not output.is_table:  # an empty table prints it itself
             print(message, file=sys.stderr)
         return rows
 
@@ -155,12 +155,13 @@ def watch_resource(mesh_client: client.MeshClient, path: str, query: dict[str, A
     blocking_query_params: dict[str, str] = {}
     last_warning = None
     while True:
-        response = mesh_client.request(
-            build_request("GET", path, **query, **blocking_query_params), client.REQUEST_TIMEOUT_SECONDS
-        )
-        if (index := get_header(response.headers, b"meshq-index")) is not None:
+        request = build_request("GET", path, **query, **blocking_query_params)
+        response = mesh_client.request(request, client.REQUEST_TIMEOUT_SECONDS)
+        index = get_header(response.headers, b"meshq-index")
+        if index is not None:
             blocking_query_params = {"index": index.decode(), "wait": f"{REFRESH_INTERVAL_SECONDS:g}s"}
-        if (warning := get_header(response.headers, b"meshq-incomplete")) is not None and warning != last_warning:
+        warning = get_header(response.headers, b"meshq-incomplete")
+        if warning is not None and warning != last_warning:
             typer.echo(f"meshq: {warning.decode()}", err=True)
             last_warning = warning
         yield parse_json_body(response)
@@ -204,7 +205,9 @@ def write_output(body: Any, table_builder: TableBuilder, output: OutputFormat) -
     """Print `body` in the given format. For an empty table, print its `empty_message` to stderr instead."""
     if not output.is_table:
         write_document(body, output)
-    elif (table := table_builder(body)).rows:
+        return
+    table = table_builder(body)
+    if table.rows:
         _create_console().print(render_table(table, get_table_width(output)))
     else:
         print(table.empty_message, file=sys.stderr)
@@ -220,16 +223,18 @@ def write_summary(body: Any, summary: str, output: OutputFormat) -> None:
 
 def write_document(body: Any, output: OutputFormat) -> None:
     """Print `body` as YAML or as indented JSON."""
-    sys.stdout.write(
-        as_yaml(body) if output is OutputFormat.YAML else f"{json.dumps(body, indent=2, ensure_ascii=False)}\n"
-    )
+    if output is OutputFormat.YAML:
+        sys.stdout.write(as_yaml(body))
+    else:
+        sys.stdout.write(json.dumps(body, indent=2, ensure_ascii=False) + "\n")
 
 
 def write_stream_document(body: Any, output: OutputFormat) -> None:
     """Print one document of a stream: a line of JSON, or a YAML document with a separator."""
-    sys.stdout.write(
-        f"---\n{as_yaml(body)}" if output is OutputFormat.YAML else f"{json.dumps(body, ensure_ascii=False)}\n"
-    )
+    if output is OutputFormat.YAML:
+        sys.stdout.write("---\n" + as_yaml(body))
+    else:
+        sys.stdout.write(json.dumps(body, ensure_ascii=False) + "\n")
     sys.stdout.flush()
 
 
@@ -253,16 +258,15 @@ def progress_bar(description: str, total: float) -> Iterator[ProgressCallback]:
     if not sys.stderr.isatty():
         yield lambda completed, note: None
         return
-    from rich import progress as bars
     from rich.console import Console
+    from rich.progress import BarColumn, Progress, TextColumn
 
-    text_columns = (
-        bars.TextColumn("{task.description}"),
-        bars.TextColumn("{task.percentage:>3.0f} % {task.fields[note]}"),
+    columns = (
+        TextColumn("{task.description}"),
+        BarColumn(),
+        TextColumn("{task.percentage:>3.0f} % {task.fields[note]}"),
     )
-    with bars.Progress(
-        text_columns[0], bars.BarColumn(), text_columns[1], console=Console(stderr=True), transient=True
-    ) as bar:
+    with Progress(*columns, console=Console(stderr=True), transient=True) as bar:
         task = bar.add_task(description, total=total, note="")
         yield lambda completed, note: bar.update(task, completed=completed, note=note)
 
@@ -290,8 +294,10 @@ def fit_text(text: str, prefix: str = "") -> str:
     if width is None:
         return prefix + text
     first_line, *more_lines = text.split("\n")
-    indented_lines = (line for each in more_lines for line in _wrap(each, width, " " * len(prefix)))
-    return "\n".join([*_wrap(first_line, width, prefix), *indented_lines])
+    lines = _wrap(first_line, width, prefix)
+    for line in more_lines:
+        lines += _wrap(line, width, " " * len(prefix))
+    return "\n".join(lines)
 
 
 def format_properties(properties: Sequence[tuple[str, str | None]]) -> str:
@@ -302,7 +308,9 @@ def format_properties(properties: Sequence[tuple[str, str | None]]) -> str:
 
 def get_table_width(output: OutputFormat) -> int | None:
     """Return the width that a table must fit, or None for `-o wide` or if stdout is not a terminal."""
-    return shutil.get_terminal_size().columns if output is OutputFormat.TABLE and sys.stdout.isatty() else None
+    if output is OutputFormat.TABLE and sys.stdout.isatty():
+        return shutil.get_terminal_size().columns
+    return None
 
 
 def render_table(table: Table, width: int | None = None) -> "Text":
@@ -317,7 +325,8 @@ def render_table(table: Table, width: int | None = None) -> "Text":
         return Text("\n").join(_render_lines(table.columns, sys.maxsize))
     columns = table.fit(width).columns
     lines = list(_render_lines(columns, width))
-    if dropped_headings := [column.heading for column in table.columns if column not in columns]:
+    dropped_headings = [column.heading for column in table.columns if column not in columns]
+    if dropped_headings:
         lines += (Text(line, "dim") for line in _wrap(f"(-o wide adds {', '.join(dropped_headings)})", width))
     return Text("\n").join(lines)
 
@@ -325,38 +334,54 @@ def render_table(table: Table, width: int | None = None) -> "Text":
 def _render_lines(columns: Sequence[Column], width: int) -> Iterator["Text"]:
     from rich.text import Text
 
-    widths: list[int] = []  # of the columns that are printed side by side
+    widths = _lay_out_columns(columns, width)
+    inline_count = len(widths)
+    yield _join_cells([Cell(column.heading, "bold") for column in columns], columns, widths)
+    for row_index in range(len(columns[0].cells)):
+        *leading_cells, last_cell = [column.cells[row_index] for column in columns[:inline_count]]
+        wrapped_lines = _wrap(last_cell.text, widths[-1]) or [""]
+        for text in wrapped_lines:
+            yield _join_cells([*leading_cells, Cell(text, last_cell.style)], columns, widths)
+            leading_cells = [Cell(text="")] * len(leading_cells)  # further lines continue only the last cell
+
+        for column in columns[inline_count:]:
+            cell = column.cells[row_index]
+            if not cell.text:
+                continue
+            text = cell.text if column.heading == "NOTE" else f"{column.heading.lower()}: {cell.text}"
+            for line in _wrap(text, width, CONTINUATION_PREFIX):
+                yield Text(line, cell.style)
+
+
+def _lay_out_columns(columns: Sequence[Column], width: int) -> list[int]:
+    """Return the widths of the leading columns that fit side by side. The others are printed below their row."""
+    widths: list[int] = []
     for column in columns:
-        room = width - sum(widths) - len(COLUMN_GAP) * len(widths)
-        if not widths or column.width <= room:
+        remaining_width = width - sum(widths) - len(COLUMN_GAP) * len(widths)
+        if not widths or column.width <= remaining_width:
             widths.append(column.width)
-        elif column is columns[-1] and room >= max(MIN_WRAPPED_WIDTH, *map(_longest_word, column.cells)):
-            widths.append(room)
+        elif column is columns[-1] and _can_wrap(column, remaining_width):
+            widths.append(remaining_width)
         else:
             break
-
-    def join(cells: Sequence[Cell]) -> Text:
-        line = Text(COLUMN_GAP).join(
-            Text(cell.text.rjust(cell_width) if column.align_right else cell.text.ljust(cell_width), cell.style)
-            for cell, column, cell_width in zip(cells, columns, widths, strict=False)
-        )
-        line.rstrip()
-        return line
-
-    yield join([Cell(column.heading, "bold") for column in columns])
-    last_index = len(widths) - 1
-    for row in zip(*(column.cells for column in columns), strict=True):
-        for number, text in enumerate(_wrap(row[last_index].text, widths[last_index]) or [""]):
-            yield join(
-                [*([Cell(text="")] * last_index if number else row[:last_index]), Cell(text, row[last_index].style)]
-            )
-        for column, cell in zip(columns[len(widths) :], row[len(widths) :], strict=True):
-            label = "" if column.heading == "NOTE" or not cell.text else f"{column.heading.lower()}: "
-            yield from (Text(line, cell.style) for line in _wrap(label + cell.text, width, CONTINUATION_PREFIX))
+    return widths
 
 
-def _longest_word(cell: Cell) -> int:
-    return max(map(len, cell.text.split()), default=0)
+def _can_wrap(column: Column, width: int) -> bool:
+    words = (word for cell in column.cells for word in cell.text.split())
+    return width >= MIN_WRAPPED_WIDTH and all(len(word) <= width for word in words)
+
+
+def _join_cells(cells: Sequence[Cell], columns: Sequence[Column], widths: Sequence[int]) -> "Text":
+    from rich.text import Text
+
+    parts = []
+    for cell, column, width in zip(cells, columns, widths, strict=False):
+        text = cell.text.rjust(width) if column.align_right else cell.text.ljust(width)
+        parts.append(Text(text, cell.style))
+    line = Text(COLUMN_GAP).join(parts)
+    line.rstrip()
+    return line
 
 
 def _wrap(text: str, width: int, prefix: str = "") -> list[str]:

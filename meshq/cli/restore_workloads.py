@@ -65,7 +65,8 @@ async def _start_workloads(
             scale = await cluster.get_scale(target)
             if scale.replicas:
                 continue
-            if autoscalers := ", ".join(await cluster.list_autoscalers(target)):
+            autoscalers = ", ".join(await cluster.list_autoscalers(target))
+            if autoscalers:
                 report(f"warning: {target.description} stays at zero replicas, because {autoscalers} scales it")
                 continue
             await cluster.set_replicas(target, replicas=1, resource_version=scale.resource_version)

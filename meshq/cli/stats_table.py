@@ -1,8 +1,7 @@
 """The golden metrics as table columns, for `meshq stat` and `meshq top`."""
 
 from collections.abc import Callable, Iterable, Mapping
-from functools import partial
-from typing import Any
+from typing import Any, NamedTuple
 
 from meshq.cli import tables
 from meshq.cli.tables import Cell, Table
@@ -12,8 +11,19 @@ from meshq.core.units import pluralize
 Row = Mapping[str, Any]
 
 
+class Metric(NamedTuple):
+    """A column of `GET /v1/stats`."""
+
+    get_value: Callable[[Row], Any]
+    format_value: Callable[[Any], object]
+
+    def format_cell(self, row: Row) -> object:
+        return self.format_value(self.get_value(row))
+
+
 def _success_cell(success_rate: float | None) -> Cell:
-    return Cell(tables.format_success_rate(success_rate), "" if success_rate in (None, 1) else "red")
+    has_failures = success_rate is not None and success_rate < 1
+    return Cell(tables.format_success_rate(success_rate), "red" if has_failures else "")
 
 
 def _format_rate(rate: float | None) -> str:
@@ -22,35 +32,41 @@ def _format_rate(rate: float | None) -> str:
 
 def _format_percentile(seconds: float | None) -> str:
     """Format a percentile with two significant digits, because it is only accurate to 9 %."""
-    if seconds is None or seconds >= 0.995:
+    if seconds is None or seconds >= 0.995:  # which rounds to 1.0 s
         return tables.format_duration(seconds)
-    return f"{seconds * 1000:.1f}ms" if seconds < 0.00995 else f"{float(f'{seconds * 1000:.2g}'):.0f}ms"
+    milliseconds = seconds * 1000
+    if milliseconds < 9.95:
+        return f"{milliseconds:.1f}ms"
+    rounded = float(f"{milliseconds:.2g}")
+    return f"{rounded:.0f}ms"
 
 
-def _get_percentile(metric: str, percentile: str, row: Row) -> Any:
-    return (row.get(metric) or {}).get(percentile)
+def _percentile_metric(field: str, percentile: str) -> Metric:
+    def get_value(row: Row) -> Any:
+        percentiles = row.get(field) or {}
+        return percentiles.get(percentile)
+
+    return Metric(get_value, _format_percentile)
 
 
-METRIC_COLUMNS: dict[str, tuple[Callable[[Row], Any], Callable[[Any], object]]] = {
-    "SUCCESS": (lambda row: row.get("successRate"), _success_cell),
-    "RPS": (lambda row: row.get("requestsPerSecond"), _format_rate),
-    **{
-        f"{prefix}{percentile.upper()}": (partial(_get_percentile, metric, percentile), _format_percentile)
-        for prefix, metric in (("", "latencySeconds"), ("WAIT ", "queueWaitSeconds"), ("PROC ", "processingSeconds"))
-        for percentile in ("p50", "p95", "p99")
-    },
+METRIC_COLUMNS = {
+    "SUCCESS": Metric(lambda row: row.get("successRate"), _success_cell),
+    "RPS": Metric(lambda row: row.get("requestsPerSecond"), _format_rate),
+    "P50": _percentile_metric("latencySeconds", "p50"),
+    "P95": _percentile_metric("latencySeconds", "p95"),
+    "P99": _percentile_metric("latencySeconds", "p99"),
+    "WAIT P50": _percentile_metric("queueWaitSeconds", "p50"),
+    "WAIT P95": _percentile_metric("queueWaitSeconds", "p95"),
+    "WAIT P99": _percentile_metric("queueWaitSeconds", "p99"),
+    "PROC P50": _percentile_metric("processingSeconds", "p50"),
+    "PROC P95": _percentile_metric("processingSeconds", "p95"),
+    "PROC P99": _percentile_metric("processingSeconds", "p99"),
 }
-"""Maps each heading to a function that reads its value from a row of `GET /v1/stats`, and one that formats it."""
 DROP_ORDER = ("WAIT P99", "PROC P99", "WAIT P50", "PROC P50", "P50", "P99", "WAIT P95", "PROC P95")
 
 
-def _format_metric(heading: str, row: Row) -> object:
-    get_value, format_value = METRIC_COLUMNS[heading]
-    return format_value(get_value(row))
-
-
 def _build_table(rows: Iterable[Row], key_columns: tables.Columns) -> Table:
-    metric_columns = {f">{heading}": partial(_format_metric, heading) for heading in METRIC_COLUMNS}
+    metric_columns = {f">{heading}": metric.format_cell for heading, metric in METRIC_COLUMNS.items()}
     columns: tables.Columns = {
         **tables.NAMESPACE_COLUMN,
         **key_columns,
@@ -70,12 +86,14 @@ def _format_note(row: Row) -> str:
         return f"event {tables.sanitize_line(format_topic(row['event']))}"
     if row["version"] is None:
         return f"calls to {format_topic(row['topic'])} that got no reply"
-    notes = (
-        "no recent report from its instances" if row["requestsPerSecond"] is None else "",
-        f"{pluralize(row['ejected'], 'instance')} ejected" if row.get("ejected") else "",
-        tables.format_subsets_note(row),
-    )
-    return "; ".join(filter(None, notes))
+    notes = []
+    if row["requestsPerSecond"] is None:
+        notes.append("no recent report from its instances")
+    if row.get("ejected"):
+        notes.append(f"{pluralize(row['ejected'], 'instance')} ejected")
+    if subsets_note := tables.format_subsets_note(row):
+        notes.append(subsets_note)
+    return "; ".join(notes)
 
 
 def versions_table(body: list[dict[str, Any]]) -> Table:
@@ -86,12 +104,12 @@ def versions_table(body: list[dict[str, Any]]) -> Table:
 def callers_table(body: list[dict[str, Any]]) -> Table:
     """Return the totals of all versions, followed by one row per version and caller."""
     rows = [{**version, "caller": "(all)"} for version in body]
-    rows += [
-        {key: version.get(key) for key in ("namespace", "topic", "version", "destination", "passthrough", "detail")}
-        | caller
-        for version in body
-        for caller in version["callers"]
-    ]
-    return _build_table(
-        rows, {"VERSION": "version", "CALLER": lambda row: tables.sanitize_line(row["caller"] or "(unknown)")}
-    )
+    shared_keys = ("namespace", "topic", "version", "destination", "passthrough", "detail")
+    for version in body:
+        shared_fields = {key: version.get(key) for key in shared_keys}
+        rows += [shared_fields | caller for caller in version["callers"]]
+    key_columns: tables.Columns = {
+        "VERSION": "version",
+        "CALLER": lambda row: tables.sanitize_line(row["caller"] or "(unknown)"),
+    }
+    return _build_table(rows, key_columns)

@@ -48,7 +48,8 @@ class Column(NamedTuple):
 
     @property
     def width(self) -> int:
-        return max([len(self.heading), *(len(cell.text) for cell in self.cells)])
+        widest_cell = max((len(cell.text) for cell in self.cells), default=0)
+        return max(len(self.heading), widest_cell)
 
 
 class Table(NamedTuple):
@@ -62,7 +63,8 @@ class Table(NamedTuple):
 
     @property
     def rows(self) -> list[tuple[Cell, ...]]:
-        return list(zip(*(column.cells for column in self.columns), strict=True))
+        cells_by_column = [column.cells for column in self.columns]
+        return list(zip(*cells_by_column, strict=True))
 
     def fit(self, width: int) -> "Table":
         """Return the table without as many of its optional columns as necessary to fit `width` characters.
@@ -71,8 +73,10 @@ class Table(NamedTuple):
         """
         columns = self.columns
         for heading in self.drop_order:
-            if len(COLUMN_GAP.join(" " * column.width for column in columns if column.heading != "NOTE")) > width:
-                columns = [column for column in columns if column.heading != heading]
+            widths = [column.width for column in columns if column.heading != "NOTE"]
+            if sum(widths) + len(COLUMN_GAP) * (len(widths) - 1) <= width:
+                break
+            columns = [column for column in columns if column.heading != heading]
         return self._replace(columns=columns)
 
 
@@ -99,16 +103,21 @@ def build_table(body: Iterable[Any], empty_message: str, columns: Columns, drop_
             The other columns are always shown.
     """
     rows = list(body)
-    built_columns = [
-        Column(heading.lstrip(">"), [_build_cell(row, source) for row in rows], heading.startswith(">"))
-        for heading, source in columns.items()
-    ]
-    return Table([column for column in built_columns if not _is_omitted(column)], empty_message, drop_order)
+    built_columns = []
+    for heading, source in columns.items():
+        cells = [_build_cell(row, source) for row in rows]
+        column = Column(heading.removeprefix(">"), cells, align_right=heading.startswith(">"))
+        if not _is_omitted(column):
+            built_columns.append(column)
+    return Table(built_columns, empty_message, drop_order)
 
 
 def _is_omitted(column: Column) -> bool:
-    empty_text = {"NOTE": "", "NAMESPACE": UNKNOWN_PLACEHOLDER, "WEIGHT": UNKNOWN_PLACEHOLDER}.get(column.heading)
-    return empty_text is not None and all(cell.text == empty_text for cell in column.cells)
+    if column.heading == "NOTE":
+        return not any(cell.text for cell in column.cells)
+    if column.heading in ("NAMESPACE", "WEIGHT"):
+        return all(cell.text == UNKNOWN_PLACEHOLDER for cell in column.cells)
+    return False
 
 
 def _build_cell(row: Any, column: str | Callable[[Any], object]) -> Cell:
@@ -130,7 +139,7 @@ def services_table(body: list[dict[str, Any]], major: int | None = None) -> Tabl
         "VERSION": "version",
         "TOPIC": topic_cell,
         ">READY": lambda row: ready_cell(row["ready"], row["instances"], row.get("scaledToZero", False)),
-        ">WEIGHT": lambda row: row["topic"] and format_share(_get_topic_share(row) * row.get("share", 1)),
+        ">WEIGHT": lambda row: format_share(_get_topic_share(row) * row.get("share", 1)) if row["topic"] else None,
         "STATES": lambda row: _states_cell(row["states"]),
         "NOTE": _format_version_note,
     }
@@ -138,7 +147,8 @@ def services_table(body: list[dict[str, Any]], major: int | None = None) -> Tabl
 
 
 def topic_cell(row: Mapping[str, Any]) -> Cell:
-    return Cell(format_value(row["topic"] and format_topic(row["topic"])))
+    topic = row["topic"]
+    return Cell(UNKNOWN_PLACEHOLDER if topic is None else format_topic(topic))
 
 
 def ready_cell(ready_count: int | None, instance_count: int | None, is_scaled_to_zero: bool) -> Cell:
@@ -153,12 +163,16 @@ def ready_cell(ready_count: int | None, instance_count: int | None, is_scaled_to
 def _get_topic_share(version: dict[str, Any]) -> float:
     """Return the topic's share of the unversioned calls. As in routing, weights of unknown versions are ignored."""
     service = version["service"]
-    majors = {row["topic"]: row["topic"].rpartition(".v")[2] for row in service["versions"] if row["topic"]}
-    weights = service.get("weights") or dict.fromkeys(
-        [str(service["current"])] if "current" in service else majors.values(), 1
-    )
-    total = sum(weights.get(major, 0) for major in majors.values()) or 1
-    return float(weights.get(majors[version["topic"]], 0) / total)
+    major_by_topic = {row["topic"]: row["topic"].rpartition(".v")[2] for row in service["versions"] if row["topic"]}
+    if service.get("weights"):
+        weights = service["weights"]
+    elif "current" in service:
+        weights = {str(service["current"]): 1}
+    else:
+        weights = dict.fromkeys(major_by_topic.values(), 1)
+    weight_by_topic = {topic: weights.get(major, 0) for topic, major in major_by_topic.items()}
+    total = sum(weight_by_topic.values())
+    return weight_by_topic[version["topic"]] / total if total else 0.0
 
 
 def format_share(share: float | None) -> str:
@@ -175,19 +189,26 @@ def format_subsets_note(version: Mapping[str, Any]) -> str:
 
 def _format_version_note(row: dict[str, Any]) -> str:
     service = row["service"]
-    service_id = service_from_fields(service, "name")
+    topic = row["topic"]
+    notes = [_format_pause(pause, now=None) for pause in _select_pauses(service, row["version"])]
+    current_topic = f"{service_from_fields(service, 'name')}.v{service.get('current')}"
+    if topic == current_topic and "weights" not in service:
+        notes.append("current")
+    release_count = sum(other["topic"] == topic for other in service["versions"])
+    if topic and release_count > 1 and "share" not in row:
+        notes.append(f"the weight is for all of {format_topic(topic)}")
+    if subsets_note := format_subsets_note(row):
+        notes.append(subsets_note)
+    return "; ".join(notes)
+
+
+def _select_pauses(service: dict[str, Any], version: str) -> list[dict[str, Any]]:
+    """Return the service's pauses that apply to this version."""
     name = format_service_field(service, "name")
-    is_current = "weights" not in service and row["topic"] == f"{service_id}.v{service.get('current')}"
-    shares_topic = row["topic"] and sum(other["topic"] == row["topic"] for other in service["versions"]) > 1
-    notes = (
-        "current" if is_current else "",
-        f"the weight is for all of {format_topic(row['topic'])}" if shares_topic and "share" not in row else "",
-        format_subsets_note(row),
-    )
-    selectors = (row["version"], row["version"].partition("+")[0], row["version"].partition(".")[0])
-    addresses = (name, *(f"{name}@{selector}" for selector in selectors))
-    pauses = [_format_pause(pause, now=None) for pause in service.get("pauses", ()) if pause["address"] in addresses]
-    return "; ".join(filter(None, (*pauses, *notes)))
+    major, _, _ = version.partition(".")
+    release, _, _ = version.partition("+")
+    addresses = (name, f"{name}@{major}", f"{name}@{release}", f"{name}@{version}")
+    return [pause for pause in service.get("pauses", ()) if pause["address"] in addresses]
 
 
 def instances_table(body: list[dict[str, Any]], now: datetime | None = None) -> Table:
@@ -211,25 +232,31 @@ def policies_table(body: list[dict[str, Any]]) -> Table:
         **NAMESPACE_COLUMN,
         "SERVICE": "service",
         "WEIGHT": _format_policy_weights,
-        "OPTIONS": lambda row: "; ".join(
-            f"{key}: {format_policy_value(row, key)}" for key in row if key not in _POLICY_COLUMN_KEYS
-        ),
+        "OPTIONS": _format_policy_options,
     }
     rows = [row | service_as_fields(parse_service(row["service"])) for row in body]
     return build_table(rows, "no route policies: unversioned calls go to the current major version", columns)
 
 
+def _format_policy_options(policy: Mapping[str, Any]) -> str:
+    keys_with_own_column = ("service", "namespace", "weights", "split")
+    return "; ".join(f"{key}: {format_policy_value(policy, key)}" for key in policy if key not in keys_with_own_column)
+
+
 def _format_policy_weights(policy: Mapping[str, Any]) -> str | None:
     majors = _format_weights([(f"v{major}", weight) for major, weight in policy.get("weights", {}).items()])
-    return "; ".join(filter(None, (majors, _format_split(policy.get("split", ()))))) or None
+    split = _format_split(policy.get("split", ()))
+    return "; ".join(part for part in (majors, split) if part) or None
 
 
 def _format_split(split: Iterable[Mapping[str, Any]]) -> str:
     """Format a split as `1.4.2 90%, 1.4.3 10%`, or `track=stable 90%, track=canary 10%`."""
-    matches = [
-        (row["match"].get("version"), tuple(row["match"].get("labels", {}).items()), row["weight"]) for row in split
-    ]
-    return sanitize_line(_format_weights([(str(Subset(*match)), match[2]) for match in matches]))
+    weights = []
+    for row in split:
+        labels = tuple(row["match"].get("labels", {}).items())
+        subset = Subset(version=row["match"].get("version"), labels=labels, weight=row["weight"])
+        weights.append((str(subset), subset.weight))
+    return sanitize_line(_format_weights(weights))
 
 
 def _format_weights(weights: Sequence[tuple[str, int]]) -> str:
@@ -276,10 +303,9 @@ def _subscription_note_cell(row: dict[str, Any]) -> Cell:
     service = format_service_field(row)
     if row["state"] == "orphaned":
         return Cell(f"no consumers; remove it with: meshq subscriptions remove {service} {row['name']}", "red")
-    return Cell(
-        "" if row["state"] == "active" else f"no instance is consuming now: see meshq instances {service}",
-        "yellow",
-    )
+    if row["state"] == "active":
+        return Cell(text="")
+    return Cell(f"no instance is consuming now: see meshq instances {service}", "yellow")
 
 
 def topics_table(body: list[dict[str, Any]]) -> Table:
@@ -287,11 +313,13 @@ def topics_table(body: list[dict[str, Any]]) -> Table:
     from meshq.control.overview.state import build_topic_records
     from meshq.core.registry.instances import EMPTY_SNAPSHOT
 
-    notes_by_topic: defaultdict[str, dict[str, None]] = defaultdict(dict)
+    notes_by_topic: defaultdict[str, list[str]] = defaultdict(list)
     consumed_topics = _get_consumed_topics(body)
     for queue in body:
-        if note := _format_queue_note(queue, consumed_topics):
-            notes_by_topic[queue["topic"] or queue["queue"]][note] = None
+        notes = notes_by_topic[queue["topic"] or queue["queue"]]
+        note = _format_queue_note(queue, consumed_topics)
+        if note and note not in notes:
+            notes.append(note)
     topics = [
         {**record, "topic": name}
         for name, record in build_topic_records(EMPTY_SNAPSHOT, body).items()
@@ -304,25 +332,26 @@ def topics_table(body: list[dict[str, Any]]) -> Table:
         ">IN FLIGHT": "inFlight",
         ">RETRYING": lambda row: Cell(format_value(row["retrying"]), "yellow" if row["retrying"] else ""),
         ">DEAD": lambda row: error_count_cell(row["dead"]),
-        ">CONSUMERS": lambda row: Cell(
-            format_value(row["consumers"]),
-            "red" if row["consumers"] == 0 and row["waiting"] and not row["inFlight"] else "",
-        ),
+        ">CONSUMERS": _topic_consumers_cell,
         **_TRAFFIC_COLUMNS,
         "NOTE": lambda row: Cell("; ".join(notes_by_topic[row["topic"]]), "red"),
     }
-    return build_table(
-        topics, "no topics", columns, drop_order=("NAMESPACE", "OUT/S", "IN/S", "CONSUMERS", "IN FLIGHT", "OLDEST")
-    )
+    drop_order = ("NAMESPACE", "OUT/S", "IN/S", "CONSUMERS", "IN FLIGHT", "OLDEST")
+    return build_table(topics, "no topics", columns, drop_order)
+
+
+def _topic_consumers_cell(topic: dict[str, Any]) -> Cell:
+    is_stalled = topic["consumers"] == 0 and topic["waiting"] and not topic["inFlight"]
+    return Cell(format_value(topic["consumers"]), "red" if is_stalled else "")
 
 
 def is_idle_internal_topic(queues: Sequence[Mapping[str, Any]]) -> bool:
     """Return whether a topic's row can be omitted: its queues are empty, and none of them is for calls or events."""
     from meshq.control.overview.state import WORK_QUEUE_KINDS
 
-    return bool(queues) and all(
-        queue["kind"] not in WORK_QUEUE_KINDS and queue["ready"] == 0 and not queue["inFlight"] for queue in queues
-    )
+    if not queues or any(queue["kind"] in WORK_QUEUE_KINDS for queue in queues):
+        return False
+    return all(queue["ready"] == 0 and not queue["inFlight"] for queue in queues)
 
 
 def queues_table(body: list[dict[str, Any]]) -> Table:
@@ -363,7 +392,7 @@ def _format_queue_note(queue: dict[str, Any], consumed_topics: Collection[str]) 
     if failures := queue.get("failures"):
         return f"messages await a retry; the last attempt failed with {sanitize_line(', '.join(failures))}"
     if reasons := queue.get("limitedBy"):
-        return sanitize_line(describe_reasons({*reasons} - ORDINARY_REASONS))
+        return sanitize_line(describe_reasons(set(reasons) - ORDINARY_REASONS))
     is_orphaned = queue["kind"] == "event" and queue["consumers"] == 0 and queue["topic"] in consumed_topics
     return "a subscription has no consumers: see meshq subscriptions" if is_orphaned else ""
 
@@ -382,12 +411,10 @@ def published_events_table(body: dict[str, Any] | list[dict[str, Any]]) -> Table
     return build_table(body if isinstance(body, list) else [body], "no events: the batch is empty", columns)
 
 
-_POLICY_COLUMN_KEYS = ("service", "namespace", "weights", "split")
-
-
 def format_policy_value(policy: Mapping[str, Any], key: str) -> str:
     """Format a value of a route policy on one line, in the style of YAML."""
-    if (value := policy.get(key)) is None:
+    value = policy.get(key)
+    if value is None:
         return "not set"
     if key == "split":
         return _format_split(value)
@@ -398,7 +425,8 @@ def format_pause_duration(pause: dict[str, Any], now: datetime | None = None) ->
     """Format the remaining time of a pause, such as `for 4m10s` or `until it is resumed`."""
     if pause["until"] is None:
         return "until it is resumed" if pause["by"] == "operator" else "until it resumes"
-    remaining_seconds = (datetime.fromisoformat(pause["until"]) - (now or datetime.now(UTC))).total_seconds()
+    now = now or datetime.now(UTC)
+    remaining_seconds = (datetime.fromisoformat(pause["until"]) - now).total_seconds()
     return f"for {format_duration(max(0.0, remaining_seconds))}"
 
 
@@ -409,12 +437,16 @@ def format_instance_note(instance: dict[str, Any], now: datetime) -> str:
     if error := instance.get("error"):
         duration_text = f" for {_format_age(error['since'], now)}" if error["since"] else ""
         return f"{instance['state']}{duration_text}: {sanitize_line(error['reason'])}"
-    notes = [(instance.get("metadata") or {}).get("error", "")]
-    if instance["state"] == "ready" and (admission := instance.get("admission")):
-        notes.insert(0, f"limit {admission['limit']}, because {admission['detail']}")
+    notes = []
     if caller_count := instance.get("ejectedBy"):
-        notes.insert(0, f"ejected as an outlier by {pluralize(caller_count, 'caller')}")
-    return sanitize_line("; ".join(filter(None, notes)))
+        notes.append(f"ejected as an outlier by {pluralize(caller_count, 'caller')}")
+    admission = instance.get("admission")
+    if admission and instance["state"] == "ready":
+        notes.append(f"limit {admission['limit']}, because {admission['detail']}")
+    metadata = instance.get("metadata") or {}
+    if metadata.get("error"):
+        notes.append(metadata["error"])
+    return sanitize_line("; ".join(notes))
 
 
 def _format_pause(pause: dict[str, Any], now: datetime | None) -> str:
@@ -476,7 +508,7 @@ def format_value(value: Any) -> str:
 
 def format_estimate(value: float | None, formatter: Callable[[float | None], str]) -> str:
     """Format an estimated value with the prefix `~`, unless it is 0 or unknown."""
-    return f"{'~' if value else ''}{formatter(value)}"
+    return f"~{formatter(value)}" if value else formatter(value)
 
 
 def format_rate(value: float | None) -> str:
@@ -485,7 +517,10 @@ def format_rate(value: float | None) -> str:
 
 def format_success_rate(ratio: float | None) -> str:
     """Format a ratio as a percentage, rounded down so that only a run without failures shows 100%."""
-    return UNKNOWN_PLACEHOLDER if ratio is None else f"{int(ratio * 1000 + 1e-9) / 10:.1f}%"
+    if ratio is None:
+        return UNKNOWN_PLACEHOLDER
+    per_mille = int(ratio * 1000 + 1e-9)  # the addition keeps a floating-point error from lowering an exact value
+    return f"{per_mille / 10:.1f}%"
 
 
 def format_time_ago(timestamp: str | None, now: datetime) -> str:

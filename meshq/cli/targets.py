@@ -12,7 +12,7 @@ import typer
 
 from meshq.cli.client import ApiError, ConnectionFailedError, MeshClient, MeshUnreachableError
 from meshq.cli.connect import build_request, open_client, request_json
-from meshq.cli.options import make_validator, reject_ineffective_options
+from meshq.cli.options import check_namespace_options, make_validator
 from meshq.core.diagnostics.findings import suggest_name
 from meshq.core.names import (
     InvalidNameError,
@@ -80,13 +80,16 @@ class Target:
 
     def matches(self, row: Mapping[str, Any]) -> bool:
         """Return whether a control API record, such as an instance, a queue or a service, belongs to the target."""
-        return self.includes(get_service_id(row)) and self.major in (None, *get_majors(row))
+        if not self.includes(get_service_id(row)):
+            return False
+        return self.major is None or self.major in get_majors(row)
 
 
 def get_service_id(row: Mapping[str, Any]) -> str:
     """Return the identifier of the service that a control API record belongs to. A queue's may have an empty name."""
     if row.get("topic"):
-        return str(row["topic"]).rpartition(".v")[0]
+        service_id, _, _ = str(row["topic"]).rpartition(".v")
+        return service_id
     return service_from_fields({"service": row.get("name", ""), **row})
 
 
@@ -96,7 +99,12 @@ def get_majors(row: Mapping[str, Any]) -> set[int]:
         return {major for version in row["versions"] for major in get_majors(version)}
     if "major" in row:
         return {row["major"]}
-    major = (row.get("topic") or "").rpartition(".v")[2] or (row.get("version") or "").partition(".")[0]
+    if row.get("topic"):
+        _, _, major = row["topic"].rpartition(".v")
+    elif row.get("version"):
+        major, _, _ = row["version"].partition(".")
+    else:
+        return set()
     return {int(major)} if major.isdecimal() else set()
 
 
@@ -111,16 +119,17 @@ def parse_target(text: str) -> Target:
 
 def select_target(target: Target | None, namespace: str | None, all_namespaces: bool) -> Target | None:
     """Combine a listing's SERVICE argument with -n and -A. Return None if they select everything."""
-    if namespace or (target and target.namespace):
-        reject_ineffective_options("with a namespace", {"--all-namespaces": all_namespaces})
-        return (target or Target(service="")).within(namespace)
-    return target and replace(target, all_namespaces=all_namespaces)
+    if target is None:
+        check_namespace_options(namespace, all_namespaces)
+        return Target(service="", namespace=namespace) if namespace else None
+    check_namespace_options(namespace or target.namespace, all_namespaces)
+    return replace(target.within(namespace), all_namespaces=all_namespaces)
 
 
 def address_callback(validate: Callable[[str], object]) -> Callable[[str | None], str | None]:
     """Return a typer callback for an address that may have a version selector, and may be written as a topic."""
     check = make_validator(validate)
-    return lambda text: check(text and format_topic(text))
+    return lambda text: None if text is None else check(format_topic(text))
 
 
 def target_argument(help: str) -> Any:
@@ -169,14 +178,16 @@ def resolve_target(mesh_client: MeshClient, target: Target, *, must_exist: bool 
     except (ApiError, MeshUnreachableError):
         return target
     target = find_namespace(target, services)
-    if must_exist and target.namespace is None and services and all(map(get_namespace, services)):
+    all_have_namespaces = bool(services) and all(get_namespace(service) for service in services)
+    if must_exist and target.namespace is None and all_have_namespaces:
         raise ApiError(f"{describe_unknown(target, services)} (to name a service that is not registered, add -n)")
     return target
 
 
 def suggest_service(target: Target, known_services: Collection[str]) -> str:
     """Like `suggest_name`, with the names of the known services written in the same form as the target's."""
-    names = map(format_service, known_services) if target.namespace else (split_namespace(s)[0] for s in known_services)
+    known_targets = [Target.from_id(service) for service in known_services]
+    names = [known.name if target.namespace else known.service for known in known_targets]
     return suggest_name(target.name, names)
 
 
@@ -184,14 +195,16 @@ def describe_unknown(target: Target, majors_by_service: MajorsByService) -> str:
     """Return a message that suggests the closest name if the target does not exist, and "" if it does."""
     services = list(filter(target.includes, majors_by_service))
     if not services and not target.service:
-        suggestion = suggest_name(str(target.namespace), filter(None, map(get_namespace, majors_by_service)))
+        namespaces = [get_namespace(service) for service in majors_by_service if get_namespace(service)]
+        suggestion = suggest_name(str(target.namespace), namespaces)
         return f"no service is registered in {target}{suggestion}"
     if not services:
         return f"no service named {target.name} is registered{suggest_service(target, majors_by_service)}"
     majors = sorted({major for service in services for major in majors_by_service[service]})
     if target.major is None or target.major in majors:
         return ""
-    return f"{target.name} has no v{target.major}; it has {', '.join(f'v{major}' for major in majors)}"
+    existing_versions = ", ".join(f"v{major}" for major in majors)
+    return f"{target.name} has no v{target.major}; it has {existing_versions}"
 
 
 def check_registered(mesh_client: MeshClient, target: Target) -> str:
@@ -252,6 +265,8 @@ def open_client_for(control: str | None, target: Target, namespace: str | None) 
         try:
             yield mesh_client, target
         except ApiError as error:
-            if error.status == 404 and (message := check_registered(mesh_client, replace(target, major=None))):
+            if error.status != 404:
+                raise
+            if message := check_registered(mesh_client, replace(target, major=None)):
                 raise ApiError(message, error.status, error.body) from error
             raise

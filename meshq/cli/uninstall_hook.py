@@ -7,6 +7,7 @@ from collections.abc import Callable, Mapping
 
 from meshq import backends
 from meshq.cli.restore_workloads import restore_workloads
+from meshq.core.diagnostics.findings import abbreviate_list
 from meshq.core.names import format_service, get_namespace
 from meshq.core.registry.capture import MESH_ONLY_REASONS, CaptureCaller, ServicePort
 from meshq.core.registry.instances import InstanceState, Snapshot
@@ -76,13 +77,10 @@ def _describe_failing_callers(snapshot: Snapshot, port: ServicePort, callers: Ma
     for name in sorted(callers):
         if reason := find_mesh_only_reason(snapshot, port, callers[name]):
             names_by_reason.setdefault(reason, []).append(name)
-    descriptions = []
-    for reason, names in names_by_reason.items():
-        listed = ", ".join(names[:MAX_LISTED_CALLERS])
-        if len(names) > MAX_LISTED_CALLERS:
-            listed += f" and {len(names) - MAX_LISTED_CALLERS} more"
-        descriptions.append(f"from {listed}: {MESH_ONLY_REASONS[reason]}")
-    return descriptions
+    return [
+        f"from {abbreviate_list(names, MAX_LISTED_CALLERS)}: {MESH_ONLY_REASONS[reason]}"
+        for reason, names in names_by_reason.items()
+    ]
 
 
 async def _read_snapshot(environment: Mapping[str, str]) -> Snapshot:

@@ -8,7 +8,7 @@ from typing import Annotated, NoReturn
 import typer
 
 from meshq.cli import tables
-from meshq.cli.client import StreamedBody, TruncatedBodyError
+from meshq.cli.client import MeshClient, StreamedBody, TruncatedBodyError
 from meshq.cli.connect import build_request, open_client
 from meshq.cli.exit_codes import EXIT_FAILURE, exit_with_error
 from meshq.cli.options import (
@@ -19,7 +19,7 @@ from meshq.cli.options import (
     make_validator,
     namespace_option,
     open_data,
-    parse_headers_and_body,
+    parse_headers,
 )
 from meshq.cli.output import ControlOption, OutputFormat, format_option, write_output
 from meshq.cli.targets import (
@@ -54,7 +54,6 @@ TimeoutOption = Annotated[
     str | None,
     duration_option(
         help="How long to wait for the response headers, such as 500ms or 2s. Default: 30s, restarted while an upload makes progress.",
-        metavar="DURATION",
     ),
 ]
 AsyncOption = Annotated[
@@ -111,42 +110,51 @@ def call(
     if timeout is not None:
         timeout_seconds = parse_duration_ms(timeout) / 1000
         request.headers.append((b"Meshq-Timeout", timeout.strip().encode()))
+
+    upload = body if isinstance(body, StreamedBody) else None
     with open_client(control) as client:
-        upload = body if isinstance(body, StreamedBody) else None
         try:
             with client.call(request, address, timeout_seconds, upload) as (response, chunks):
                 if include:
                     _print_head(response)
-                code = get_error_code(response)
-                is_receipt = output is not None and response.status == 202
-                if code or is_receipt:
+                if get_error_code(response):
                     response = response._replace(body=b"".join(chunks))
+                elif output is not None and response.status == 202:
+                    write_output(json.loads(b"".join(chunks)), tables.accepted_call_table, output)
                 else:
                     _print_body(chunks)
         except TruncatedBodyError as error:
             exit_with_error(EXIT_FAILURE, f"the response is incomplete: {error}")
-        if code in (Code.UNKNOWN_SERVICE, Code.NO_SUCH_VERSION) and (message := check_registered(client, service)):
+        _exit_if_failed(client, service, response)
+
+
+def _exit_if_failed(client: MeshClient, service: Target, response: HttpResponse) -> None:
+    """Exit with code 1 if the mesh or the app reported an error. For an unknown name, suggest the closest one."""
+    code = get_error_code(response)
+    if code in (Code.UNKNOWN_SERVICE, Code.NO_SUCH_VERSION):
+        message = check_registered(client, service)
+        if message:
             exit_with_error(EXIT_FAILURE, f"{message} ({code})")
     if code:
         _exit_with_problem(response)
-    if output is not None and is_receipt:
-        write_output(json.loads(response.body), tables.accepted_call_table, output)
     if response.status >= 400 or get_header(response.headers, b"meshq-request-status") == b"failed":
         exit_with_error(EXIT_FAILURE, f"the app returned status {response.status}")
 
 
 def _build_call_request(
-    path: str, method: str | None, data: str | bytes | StreamedBody | None, raw_headers: list[str] | None
+    path: str, method: str | None, body: bytes | StreamedBody | None, raw_headers: list[str] | None
 ) -> HttpRequest:
     """Build a request from the PATH argument and the -X, -d and -H options."""
     target = path if path.startswith("/") else f"/{path}"
     if not target.isascii() or any(character <= " " for character in target):
         raise typer.BadParameter(f"{path!r} has characters that must be percent-encoded", param_hint="PATH")
-    verb = (method or ("GET" if data is None else "POST")).encode("ascii", "replace")
+    if not method:
+        method = "GET" if body is None else "POST"
+    verb = method.encode("ascii", "replace")
     if not are_valid_header_names([verb]):  # a method has the same syntax as a header name: an RFC 9110 token
         raise typer.BadParameter(f"{method!r} is not a valid HTTP method", param_hint="-X")
-    headers, body = parse_headers_and_body(raw_headers, data, b"application/x-www-form-urlencoded")
-    return HttpRequest(verb, target.encode(), headers, body)
+    headers = parse_headers(raw_headers, body, default_content_type=b"application/x-www-form-urlencoded")
+    return HttpRequest(verb, target.encode(), headers, body if isinstance(body, bytes) else None)
 
 
 def _format_labels(labels: list[str], is_durable: bool) -> bytes:
@@ -201,10 +209,13 @@ def publish(
     with 1 if any were rejected.
     """
     body = open_data(data)
-    target = build_request("POST", f"/v1/publish/{parse_event(event)}", namespace=namespace).target
-    request = HttpRequest(b"POST", target, *parse_headers_and_body(headers, body, b"text/plain"))
+    request = build_request("POST", f"/v1/publish/{parse_event(event)}", namespace=namespace)
+    request = request._replace(headers=parse_headers(headers, body, default_content_type=b"text/plain"))
     with open_client(control) as client:
-        response = client.publish(request, body if isinstance(body, StreamedBody) else None)
+        if isinstance(body, StreamedBody):
+            response = client.publish(request, upload=body)
+        else:
+            response = client.publish(request._replace(body=body))
     _print_publish_response(response, output)
 
 
@@ -215,17 +226,18 @@ def _print_publish_response(response: HttpResponse, output: OutputFormat | None)
         body = None
     if not isinstance(body, dict) or (response.status >= 400 and "events" not in body):
         _exit_with_problem(response)
-    outcomes = body.get("events")
+    is_batch = "events" in body
+    outcomes = body.get("events", [])
     if output is None:
         sys.stdout.buffer.write(response.body)
         sys.stdout.flush()
     else:
         event_topic = body.get("topic")
-        document = body if outcomes is None else [{"topic": event_topic, **outcome} for outcome in outcomes]
+        document = [{"topic": event_topic, **outcome} for outcome in outcomes] if is_batch else body
         write_output(document, tables.published_events_table, output)
-    rejected_count = sum(outcome["status"] == "rejected" for outcome in outcomes or ())
+    rejected_count = sum(outcome["status"] == "rejected" for outcome in outcomes)
     if rejected_count:
-        exit_with_error(EXIT_FAILURE, f"{rejected_count} of {len(outcomes or ())} events were rejected")
+        exit_with_error(EXIT_FAILURE, f"{rejected_count} of {len(outcomes)} events were rejected")
     if get_header(response.headers, b"meshq-subscribers") == b"0":
         typer.echo("meshq: the event has no subscribers", err=True)
 

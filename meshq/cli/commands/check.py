@@ -20,6 +20,8 @@ if TYPE_CHECKING:
     from meshq.control.checks import MeshSize
 
 SERVER_URL_VARIABLES = ("MESHQ_BROKER_URL", "MESHQ_REGISTRY_URL")
+DEFAULT_PLANNED_SERVICES = 10
+DEFAULT_PLANNED_PODS = 30
 
 
 def check(
@@ -49,27 +51,48 @@ def check(
 
     if not pre:
         reject_ineffective_options("without --pre", {"--services": services, "--pods": pods})
-    mesh_size = MeshSize(services or 10, pods or 30)
+    planned_size = MeshSize(services or DEFAULT_PLANNED_SERVICES, pods or DEFAULT_PLANNED_PODS)
+    findings_by_group = _run_checks(control, planned_size, pre=pre)
+
+    statuses = {finding.status for findings in findings_by_group.values() for finding in findings}
+    result = CheckStatus.FAILED if CheckStatus.FAILED in statuses else CheckStatus.OK
+    if output.is_table:  # the format of `linkerd check`
+        for group, findings in findings_by_group.items():
+            print_findings(group, findings)
+        typer.echo(f"Status check results are {result.value}")
+    else:
+        rows = [_as_json(group, finding) for group, findings in findings_by_group.items() for finding in findings]
+        write_document(rows, output)
+    if result is CheckStatus.FAILED:
+        raise typer.Exit(EXIT_FAILURE)
+
+
+def _as_json(group: str, finding: Finding) -> dict[str, str]:
+    row = {"group": group, "status": finding.status.label, "message": finding.message, "hint": finding.hint}
+    if finding.command:
+        row["command"] = finding.command
+    return row
+
+
+def _run_checks(control: str | None, mesh_size: "MeshSize", *, pre: bool) -> dict[str, list[Finding]]:
+    """Run the checks that apply, and return their findings by heading. A running mesh's size replaces `mesh_size`."""
     findings_by_group: dict[str, list[Finding]] = {}
     if context := _get_context_to_check(control):
-        from meshq.cli import cluster_checks
-        from meshq.cli.kubectl import Kubectl
+        findings_by_group["Kubernetes"] = _check_cluster(context, pre=pre)
 
-        run_checks = cluster_checks.run_pre_install_checks if pre else cluster_checks.run_post_install_checks
-        findings_by_group["Kubernetes"] = _collect_findings(lambda: run_checks(Kubectl(context)))
     if not pre:
         try:
             mesh_findings, mesh_size = _check_mesh(control)
             findings_by_group |= mesh_findings
-        except client.MeshUnreachableError as unreachable_error:
+        except client.MeshUnreachableError as error:
             if not findings_by_group:
-                exit_with_error(EXIT_UNREACHABLE, str(unreachable_error))
-            findings_by_group["Mesh"] = [
-                Finding(CheckStatus.WARNING, "cannot connect to the mesh", str(unreachable_error))
-            ]
+                exit_with_error(EXIT_UNREACHABLE, str(error))
+            findings_by_group["Mesh"] = [Finding(CheckStatus.WARNING, "cannot connect to the mesh", str(error))]
         except client.ApiError as error:
             exit_with_error(EXIT_FAILURE, str(error))
-    if all(os.environ.get(name) for name in SERVER_URL_VARIABLES) or not findings_by_group:
+
+    has_server_urls = all(os.environ.get(name) for name in SERVER_URL_VARIABLES)
+    if has_server_urls or not findings_by_group:  # with nothing else to check, `ServerAdmin` reports the missing URLs
         from meshq.cli.admin import ServerAdmin
 
         servers = ServerAdmin()
@@ -78,25 +101,18 @@ def check(
     elif pre:
         hint = f"the bundled servers need none; to check your own, set {' and '.join(SERVER_URL_VARIABLES)}"
         findings_by_group["RabbitMQ and Redis"] = [Finding(CheckStatus.WARNING, "checks were skipped", hint)]
+
     if blob_url := os.environ.get("MESHQ_BLOB_URL"):
         findings_by_group["Object store"] = [_check_blob_store(blob_url, os.environ.get("MESHQ_MESH") or "default")]
-    has_errors = any(
-        finding.status is CheckStatus.FAILED for findings in findings_by_group.values() for finding in findings
-    )
-    if output.is_table:  # the format of `linkerd check`
-        for group, findings in findings_by_group.items():
-            print_findings(group, findings)
-        typer.echo(f"Status check results are {(CheckStatus.FAILED if has_errors else CheckStatus.OK).value}")
-    else:
-        rows = [
-            {"group": group, "status": finding.status.label, "message": finding.message, "hint": finding.hint}
-            | ({"command": finding.command} if finding.command else {})
-            for group, findings in findings_by_group.items()
-            for finding in findings
-        ]
-        write_document(rows, output)
-    if has_errors:
-        raise typer.Exit(EXIT_FAILURE)
+    return findings_by_group
+
+
+def _check_cluster(context: str, *, pre: bool) -> list[Finding]:
+    from meshq.cli import cluster_checks
+    from meshq.cli.kubectl import Kubectl
+
+    run_checks = cluster_checks.run_pre_install_checks if pre else cluster_checks.run_post_install_checks
+    return _collect_findings(lambda: run_checks(Kubectl(context)))
 
 
 def _get_context_to_check(control: str | None) -> str:
@@ -105,9 +121,8 @@ def _get_context_to_check(control: str | None) -> str:
     from meshq.dev.state import find_dev_mesh
 
     location = control or os.environ.get("MESHQ_CONTROL_URL", "")
-    is_mesh_explicit = (
-        "://" in location or location.startswith(CLUSTER_PREFIX) or any(map(os.environ.get, SERVER_URL_VARIABLES))
-    )
+    has_server_url = any(os.environ.get(name) for name in SERVER_URL_VARIABLES)
+    is_mesh_explicit = "://" in location or location.startswith(CLUSTER_PREFIX) or has_server_url
     is_dev_mesh = not is_mesh_explicit and find_dev_mesh(Path(location).resolve()).run_info is not None
     return "" if is_dev_mesh else get_current_context()
 
@@ -119,7 +134,8 @@ def _check_mesh(control: str | None) -> "tuple[dict[str, list[Finding]], MeshSiz
         overview = request_json(mesh_client, build_request("GET", "/v1/overview"))["overview"]
     services, instances = get_mesh_size(overview)
     findings = {"Mesh": list(check_mesh(overview)), "Capture": list(check_capture(overview))}
-    return {group: items for group, items in findings.items() if items}, MeshSize(max(1, services), max(1, instances))
+    mesh_size = MeshSize(max(1, services), max(1, instances))
+    return {group: items for group, items in findings.items() if items}, mesh_size
 
 
 def _check_blob_store(url: str, mesh: str) -> Finding:

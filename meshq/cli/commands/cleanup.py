@@ -63,26 +63,26 @@ def retire(
         if dry_run:
             result = request_json(mesh_client, build_request("GET", path, idleFor=idle_for))
         else:
-            try:
-                result = request_json(
-                    mesh_client,
-                    build_request("POST", path, {"idleFor": idle_for, "force": force}),
-                    RETIRE_TIMEOUT_SECONDS,
-                )
-            except client.ApiError as error:
-                if not isinstance(error.body, dict) or "reasons" not in error.body:
-                    raise
-                result = {name: value for name, value in error.body.items() if name not in _PROBLEM_FIELDS}
+            result = _send_retire_request(mesh_client, path, {"idleFor": idle_for, "force": force})
     _print_retire_result(result, output)
-    blockers = [reason for reason in result["reasons"] if not (dry_run and force and reason["forcible"])]
+    blockers = result["reasons"]
+    if dry_run and force:
+        blockers = [reason for reason in blockers if not reason["forcible"]]
     if blockers and not result["retired"]:
+        topic = format_topic(result["topic"])
         verb = "would not be" if dry_run else "was not"
-        exit_with_error(
-            EXIT_FAILURE, f"{format_topic(result['topic'])} {verb} retired: {pluralize(len(blockers), 'blocker')} found"
-        )
+        exit_with_error(EXIT_FAILURE, f"{topic} {verb} retired: {pluralize(len(blockers), 'blocker')} found")
 
 
-_PROBLEM_FIELDS = ("type", "title", "status", "detail")
+def _send_retire_request(mesh_client: client.MeshClient, path: str, body: dict[str, Any]) -> Any:
+    """Return the result. If the version is in use, the result is part of the error response."""
+    try:
+        return request_json(mesh_client, build_request("POST", path, body), RETIRE_TIMEOUT_SECONDS)
+    except client.ApiError as error:
+        if not isinstance(error.body, dict) or "reasons" not in error.body:
+            raise
+        problem_fields = ("type", "title", "status", "detail")
+        return {name: value for name, value in error.body.items() if name not in problem_fields}
 
 
 def _print_retire_result(result: dict[str, Any], output: OutputFormat) -> None:
@@ -134,18 +134,22 @@ def gc(
                 # Print the preview to stderr, so that stdout contains only the final result.
                 typer.echo(f"{render_table(_gc_table(rows, dry_run=True), get_table_width(output))}\n", err=True)
                 typer.confirm(f"delete {pluralize(len(deletable_queues), 'queue')}?", abort=True, err=True)
-            outcomes: dict[str, Any] = {}
-            with progress_bar("deleting queues", len(deletable_queues)) as on_progress:
-                for start in range(0, len(deletable_queues), GC_BATCH_SIZE):
-                    batch_request = build_request(
-                        "POST", "/v1/gc", {"queues": deletable_queues[start : start + GC_BATCH_SIZE]}, force=force
-                    )
-                    outcomes |= {
-                        row["queue"]: row for row in request_json(mesh_client, batch_request, GC_TIMEOUT_SECONDS)
-                    }
-                    on_progress(min(start + GC_BATCH_SIZE, len(deletable_queues)), "")
+            outcomes = _delete_queues(mesh_client, deletable_queues, force=force)
             rows = [outcomes.get(row["queue"], {**row, "outcome": "kept"}) for row in rows]
     write_output(rows, lambda body: _gc_table(body, dry_run=dry_run), output)
+
+
+def _delete_queues(mesh_client: client.MeshClient, queues: list[str], *, force: bool) -> dict[str, Any]:
+    """Delete queues in batches, and return the resulting rows by queue name."""
+    outcomes = {}
+    with progress_bar("deleting queues", len(queues)) as on_progress:
+        for start in range(0, len(queues), GC_BATCH_SIZE):
+            batch = queues[start : start + GC_BATCH_SIZE]
+            request = build_request("POST", "/v1/gc", {"queues": batch}, force=force)
+            for row in request_json(mesh_client, request, GC_TIMEOUT_SECONDS):
+                outcomes[row["queue"]] = row
+            on_progress(start + len(batch), "")
+    return outcomes
 
 
 def _gc_table(body: list[dict[str, Any]], dry_run: bool) -> Table:

@@ -20,6 +20,7 @@ from meshq.cli.options import (
     AllNamespacesOption,
     EveryNamespaceOption,
     NamespaceOption,
+    check_namespace_options,
     make_validator,
     reject_ineffective_options,
     require_namespace_choice,
@@ -71,11 +72,10 @@ from meshq.core.names import (
 from meshq.core.selectors import parse_address
 from meshq.core.units import pluralize
 
-LIST_TIMEOUT_SECONDS, ACTION_TIMEOUT_SECONDS = 45.0, 180.0
-"""Timeouts for listing dead letters, and for replaying, returning or dropping them.
+# These are longer than the control API's own timeouts, so that its error response arrives before the CLI stops waiting.
+LIST_TIMEOUT_SECONDS = 45.0
+ACTION_TIMEOUT_SECONDS = 180.0
 
-They are longer than the control API's own timeouts, so that its error response arrives before the CLI stops waiting.
-"""
 PROGRESS_INTERVAL_SECONDS = 1.0
 
 app = typer.Typer(help="Inspect, replay and delete dead letters.", no_args_is_help=True)
@@ -99,7 +99,9 @@ def _parse_topic(text: str, namespace: str | None = None, known_services: Collec
 
 def _resolve_topic(client: MeshClient, text: str, namespace: str | None, all_namespaces: bool) -> Target | str:
     """Like `_parse_topic`, but query the mesh for the namespace."""
-    topic = _parse_topic(text, namespace, _fetch_queue_owners(client) if "." in format_topic(text) else ())
+    # Only a name with a dot is ambiguous: `orders.shop` can be an event, or a service with its namespace.
+    known_services = _fetch_queue_owners(client) if "." in format_topic(text) else ()
+    topic = _parse_topic(text, namespace, known_services)
     if isinstance(topic, str):
         return topic
     return resolve_target(client, select_target(topic, namespace, all_namespaces) or topic)
@@ -107,7 +109,8 @@ def _resolve_topic(client: MeshClient, text: str, namespace: str | None, all_nam
 
 def _fetch_queue_owners(client: MeshClient) -> set[str]:
     """Return the services that have queues, which are known even while the registry is unavailable."""
-    return set(map(get_service_id, connect.request_json(client, connect.build_request("GET", "/v1/queues"))))
+    queues = connect.request_json(client, connect.build_request("GET", "/v1/queues"))
+    return {get_service_id(queue) for queue in queues}
 
 
 def _to_topic(version: Target) -> str:
@@ -209,11 +212,11 @@ def show(
         exit_with_error(EXIT_FAILURE, _format_not_found(topic, ids, remaining_count))
     if not rows and (output.is_table or reason):
         _print_no_match(topic, reason, since)
-    if output.is_table:
-        for number, dead_letter in enumerate(rows):
-            typer.echo("\n" * bool(number) + format_dead_letter(dead_letter))
-    else:
-        write_document(rows[0] if ids and len(ids) == 1 and len(rows) == 1 else rows, output)
+    if not output.is_table:
+        is_single = ids is not None and len(ids) == 1 and len(rows) == 1
+        write_document(rows[0] if is_single else rows, output)
+    elif rows:
+        typer.echo("\n\n".join(format_dead_letter(row) for row in rows))
     if not ids:
         _print_remaining_count(remaining_count)
 
@@ -346,30 +349,42 @@ def _fetch_dead_letters(
     """Return the matching dead letters, oldest first, and the number of remaining ones."""
     rows = []
     remaining_count = 0
-    select_target(target=None, namespace=namespace, all_namespaces=all_namespaces)
+    check_namespace_options(namespace, all_namespaces)
     with connect.open_client(control) as client:
-        topic = text and _resolve_topic(client, text, namespace, all_namespaces)
-        topics = list(map(_to_topic, resolve_versions(client, topic))) if isinstance(topic, Target) else [topic]
-        for each in topics:
-            request = connect.build_request("GET", "/v1/dead", topic=each, namespace=namespace, limit=limit, **query)
+        topics = _list_topics(client, text, namespace, all_namespaces) if text else [None]  # None selects all topics
+        for topic in topics:
+            request = connect.build_request("GET", "/v1/dead", topic=topic, namespace=namespace, limit=limit, **query)
             response = client.request(request, LIST_TIMEOUT_SECONDS)
             rows += json.loads(response.body)
             remaining_count += int(get_header(response.headers, b"meshq-remaining") or 0)
     if len(topics) > 1:
         rows.sort(key=lambda row: row["at"] or "")
-    return rows[:limit], remaining_count + len(rows) - len(rows[:limit])
+    shown_rows = rows[:limit]
+    remaining_count += len(rows) - len(shown_rows)
+    return shown_rows, remaining_count
+
+
+def _list_topics(client: MeshClient, text: str, namespace: str | None, all_namespaces: bool) -> list[str]:
+    """Return the topics that an argument stands for. A service has one for each major version."""
+    target = _resolve_topic(client, text, namespace, all_namespaces)
+    if isinstance(target, str):
+        return [target]
+    return [_to_topic(version) for version in resolve_versions(client, target)]
 
 
 def _print_no_match(topic: str | None, reason: str | None, since: str | None) -> None:
     from meshq.core.protocol.dead_letters import REASONS
 
-    filters = "".join(
-        f" {label} {value}"
-        for label, value in (("in", format_topic(topic or "")), ("since", since), ("with reason", reason))
-        if value
-    )
-    suggestion = suggest_name(reason, REASONS) if reason and reason not in REASONS else ""
-    typer.echo(f"no dead letters{filters}{suggestion}", err=True)
+    message = "no dead letters"
+    if topic:
+        message += f" in {format_topic(topic)}"
+    if since:
+        message += f" since {since}"
+    if reason:
+        message += f" with reason {reason}"
+        if reason not in REASONS:
+            message += suggest_name(reason, REASONS)
+    typer.echo(message, err=True)
 
 
 def _print_remaining_count(remaining_count: int) -> None:
@@ -380,13 +395,14 @@ def _print_remaining_count(remaining_count: int) -> None:
 def _format_not_found(topic: str, ids: list[str], remaining_count: int) -> str:
     from meshq.control.dead_letters.views import format_short_id_hint
 
-    unread_note = (
-        f"; {remaining_count:,} more were not read, because one command reads at most 10,000" if remaining_count else ""
-    )
-    return f"{format_topic(topic)} has no dead letter {' or '.join(ids)}{format_short_id_hint(ids)}{unread_note}"
+    message = f"{format_topic(topic)} has no dead letter {' or '.join(ids)}{format_short_id_hint(ids)}"
+    if remaining_count:
+        message += f"; {remaining_count:,} more were not read, because one command reads at most 10,000"
+    return message
 
 
 def _run_action(
+    *,
     action: str,
     topic: str,
     options: dict[str, Any],
@@ -403,29 +419,26 @@ def _run_action(
     """
     from meshq.core.protocol.dead_letters import LOST_TOPIC
 
-    if "" in (options["reason"], *(options["ids"] or ())):  # probably an unset shell variable
+    ids = options["ids"] or []
+    if "" in ids or options["reason"] == "":  # probably an unset shell variable
         raise typer.BadParameter("an ID or --reason is empty: give it a value, or omit it")
-    has_filter = bool(options["ids"] or options["reason"] or options["since"])
-    if namespace or topic != LOST_TOPIC:
+    has_filter = bool(ids or options["reason"] or options["since"])
+    spans_namespaces = topic == LOST_TOPIC and not namespace
+    if not spans_namespaces:
         reject_ineffective_options("except on `lost` without -n", {"-A": all_namespaces})
-    body = {name: value for name, value in {**options, "namespace": namespace}.items() if value is not None} | {
-        "all": not has_filter,
-        "dryRun": dry_run,
-    }
+    fields = {**options, "namespace": namespace, "all": not has_filter, "dryRun": dry_run}
+    body = {name: value for name, value in fields.items() if value is not None}
+
     with connect.open_client(control) as client:
-        if topic == LOST_TOPIC and not (namespace or all_namespaces or dry_run or options["ids"]):
+        if spans_namespaces and not (all_namespaces or dry_run or ids):
             require_namespace_choice(map(get_namespace, _fetch_queue_owners(client)))
         target = _resolve_topic(client, topic, namespace, all_namespaces=False)
         topic = target if isinstance(target, str) else _to_topic(resolve_version(client, target))
         request = connect.build_request("POST", f"/v1/dead/{connect.quote_segment(topic)}/{action}", body)
         if not (has_filter or select_all or dry_run):
-            require_terminal(f"the {action} of all dead letters", "add IDs, --reason, --since or --all")
-            limit_prefix = f"the {options['limit']} oldest of " if options["limit"] else ""
-            count_text = pluralize(_count_dead_letters(client, topic), "dead letter")
-            if namespace and topic == LOST_TOPIC:  # the broker counts those of all namespaces
-                count_text = f"the namespace {namespace}'s dead letters"
-            typer.confirm(f"{action} {limit_prefix}{count_text} of {format_topic(topic)}?", abort=True, err=True)
+            _confirm_action_on_all(client, action, topic, namespace, options["limit"])
         result = json.loads(_send_with_progress(client, request, topic, action).body)
+
     if output.is_table:
         _print_action_result(result, action, output)
     else:
@@ -436,12 +449,32 @@ def _run_action(
         _print_no_match(topic, options["reason"], options["since"])
 
 
+def _confirm_action_on_all(
+    client: MeshClient, action: str, topic: str, namespace: str | None, limit: int | None
+) -> None:
+    from meshq.core.protocol.dead_letters import LOST_TOPIC
+
+    require_terminal(f"the {action} of all dead letters", "add IDs, --reason, --since or --all")
+    selection = pluralize(_count_dead_letters(client, topic), "dead letter")
+    if namespace and topic == LOST_TOPIC:  # the broker counts those of all namespaces
+        selection = f"the namespace {namespace}'s dead letters"
+    if limit:
+        selection = f"the {limit} oldest of {selection}"
+    typer.confirm(f"{action} {selection} of {format_topic(topic)}?", abort=True, err=True)
+
+
 def _count_dead_letters(client: MeshClient, topic: str) -> int | None:
     """Return the number of dead letters of a topic, or None if the broker does not report it."""
+    from meshq.core.protocol.dead_letters import LOST_TOPIC
+
     rows = connect.request_json(client, connect.build_request("GET", "/v1/queues"))
-    queues = [row for row in rows if (row["kind"] == "dead" and row["topic"] == topic) or row["kind"] == topic]
-    counts = [row["ready"] + (row["inFlight"] or 0) for row in queues if row["ready"] is not None]
-    return sum(counts) if len(counts) == len(queues) else None
+    if topic == LOST_TOPIC:
+        queues = [row for row in rows if row["kind"] == "lost"]
+    else:
+        queues = [row for row in rows if row["kind"] == "dead" and row["topic"] == topic]
+    if any(queue["ready"] is None for queue in queues):
+        return None
+    return sum(queue["ready"] + (queue["inFlight"] or 0) for queue in queues)
 
 
 def _send_with_progress(client: MeshClient, request: HttpRequest, topic: str, action: str) -> HttpResponse:
@@ -451,11 +484,13 @@ def _send_with_progress(client: MeshClient, request: HttpRequest, topic: str, ac
     from concurrent.futures import ThreadPoolExecutor, wait
 
     total = _count_dead_letters(client, topic) or 0
-    with ThreadPoolExecutor(1) as pool, progress_bar(f"{action} {format_topic(topic)}", total) as on_progress:
+    description = f"{action} {format_topic(topic)}"
+    with ThreadPoolExecutor(max_workers=1) as pool, progress_bar(description, total) as on_progress:
         future = pool.submit(client.request, request, ACTION_TIMEOUT_SECONDS)
         while not wait([future], PROGRESS_INTERVAL_SECONDS).done:
             with suppress(MeshUnreachableError, ApiError):  # a failed progress poll does not affect the action itself
-                if (remaining_count := _count_dead_letters(client, topic)) is not None:
+                remaining_count = _count_dead_letters(client, topic)
+                if remaining_count is not None:
                     on_progress(total - remaining_count, f"{remaining_count:,} left")
         return future.result()
 
@@ -469,8 +504,9 @@ def _print_action_result(result: dict[str, Any], action: str, output: OutputForm
     if rows:
         write_output(rows, lambda body: outcomes_table(body, dry_run=result["dryRun"]), output)
     verb = {"drop": "dropped", "replay": "replayed", "return": "returned"}[action]
-    if queues := sorted({sanitize_line(row["queue"]) for row in result["deadLetters"] if row["outcome"] == "returned"}):
-        verb += f" to {', '.join(queues)}"
+    queues = {sanitize_line(row["queue"]) for row in result["deadLetters"] if row["outcome"] == "returned"}
+    if queues:
+        verb += f" to {', '.join(sorted(queues))}"
     remaining_note = f", {result['remaining']:,} more left" if result["remaining"] else ""
     skipped_note = f", {result['skipped']:,} skipped" if result["skipped"] else ""
     dry_run_prefix = "would be " if result["dryRun"] else ""
@@ -490,8 +526,10 @@ def _collect_errors(result: dict[str, Any], topic: str) -> list[str]:
     return errors
 
 
-def _format_path_or_event(path: str | None) -> object:
-    return format_path(format_topic(path) if path and not path.startswith("/") else path)
+def _format_path_or_event(path: str | None) -> str:
+    if path and not path.startswith("/"):
+        path = format_topic(path)
+    return format_path(path)
 
 
 def dead_letters_table(body: list[dict[str, Any]], now: datetime | None = None) -> Table:
@@ -519,18 +557,21 @@ def dead_letters_table(body: list[dict[str, Any]], now: datetime | None = None) 
 def _summarize_cause(cause: dict[str, Any] | None) -> str:
     from meshq.core.protocol.cause import Cause
 
-    return format_path(Cause(cause["type"], location=cause["location"] or "").summary if cause else None)
+    summary = Cause(cause["type"], location=cause["location"] or "").summary if cause else None
+    return format_path(summary)
 
 
 def outcomes_table(body: list[dict[str, Any]], dry_run: bool) -> Table:
     from meshq.control.dead_letters.views import shorten_id
 
+    def outcome_cell(row: dict[str, Any]) -> Cell:
+        text = f"would be {row['outcome']}" if dry_run else row["outcome"]
+        return Cell(text, "red" if row["outcome"] == "skipped" else "")
+
     columns: Columns = {
         "ID": lambda row: shorten_id(row["id"]),
         "REASON": lambda row: sanitize_line(row["reason"]),
-        "OUTCOME": lambda row: Cell(
-            "would be " * dry_run + row["outcome"], "red" if row["outcome"] == "skipped" else ""
-        ),
+        "OUTCOME": outcome_cell,
         "QUEUE": "queue",
         "NOTE": lambda row: sanitize_line(row["detail"]),
     }
@@ -540,56 +581,65 @@ def outcomes_table(body: list[dict[str, Any]], dry_run: bool) -> Table:
 def format_dead_letter(body: dict[str, Any], now: datetime | None = None) -> str:
     """Format one dead letter as text: its properties, its traceback, its headers and its body."""
     now = now or datetime.now(UTC)
-    lines = [format_properties(_list_properties(body, now))]
+    sections = [format_properties(_list_failure_properties(body, now) + _list_message_properties(body))]
     if body.get("traceback"):
-        lines += ["", sanitize_text(body["traceback"]).rstrip("\n")]
+        sections.append(sanitize_text(body["traceback"]).rstrip("\n"))
     if body.get("headers"):
-        lines += ["", *(f"{sanitize_line(name)}: {sanitize_line(value)}" for name, value in body["headers"])]
+        sections.append("\n".join(sanitize_line(f"{name}: {value}") for name, value in body["headers"]))
     if body["body"]:
-        lines += ["", sanitize_text(body["body"]).rstrip("\n")]
+        sections.append(sanitize_text(body["body"]).rstrip("\n"))
     if body["bodyTruncated"]:
-        lines += ["", f"(truncated; use --full-body to show all {_format_size(body['size'])})"]
-    return "\n".join(lines)
+        sections.append(f"(truncated; use --full-body to show all {_format_size(body['size'])})")
+    return "\n\n".join(sections)
 
 
-def _list_properties(body: dict[str, Any], now: datetime) -> list[tuple[str, str | None]]:
-    get_field = body.get
+def _list_failure_properties(body: dict[str, Any], now: datetime) -> list[tuple[str, str | None]]:
     dead_lettered_at = None if body["at"] is None else f"{body['at']} ({format_time_ago(body['at'], now)})"
     reason = body["reason"] if body["status"] is None else f"{body['reason']}, status {body['status']}"
-    request = f"{get_field('method')} {body['path']}" if get_field("method") else None
-    cause = get_field("cause")
+    cause = body.get("cause") or {}
     return [
         ("id", body["id"]),
-        ("topic", body["topic"] and format_topic(body["topic"])),
+        ("topic", format_topic(body["topic"] or "")),
         ("reason", reason),
         ("detail", body["detail"]),
-        ("cause", cause and ": ".join(filter(None, (cause["type"], cause["message"])))),
-        ("raised at", cause and cause["location"]),
+        ("cause", ": ".join(cause[key] for key in ("type", "message") if cause.get(key))),
+        ("raised at", cause.get("location")),
         ("response", " ".join(body["excerpt"].split()) if body["excerpt"] else None),
         ("dead-lettered", dead_lettered_at),
         ("attempts", None if body["attempts"] is None else str(body["attempts"])),
         ("instance", body["servedBy"]),
         ("queue", body["queue"]),
-        ("external queue", get_field("externalQueue")),
-        (
-            "event" if get_field("event") else "request",
-            format_topic(get_field("event") or "") or request or body["path"],
-        ),
-        (
-            "sender",
-            body["sender"] or (f"{get_field('claimedCaller')} (claimed)" if get_field("claimedCaller") else None),
-        ),
-        ("accepted", get_field("acceptedAt")),
-        ("deadline", get_field("deadline")),
-        ("key", get_field("key")),
-        ("selector", get_field("selector")),
-        ("replayed", f"{get_field('replays')} times" if get_field("replays") else None),
-        ("body", f"{_format_size(body['size'])}{', shown in base64' if body['bodyEncoding'] == 'base64' else ''}"),
-        ("stored at", get_field("bodyObject") and f"{body['bodyObject']} in the object store (MESHQ_BLOB_URL)"),
+        ("external queue", body.get("externalQueue")),
+    ]
+
+
+def _list_message_properties(body: dict[str, Any]) -> list[tuple[str, str | None]]:
+    if body.get("event"):
+        subject = ("event", format_topic(body["event"]))
+    elif body.get("method"):
+        subject = ("request", f"{body['method']} {body['path']}")
+    else:
+        subject = ("request", body["path"])
+    sender = body["sender"]
+    if not sender and body.get("claimedCaller"):
+        sender = f"{body['claimedCaller']} (claimed)"
+    size = _format_size(body["size"])
+    return [
+        subject,
+        ("sender", sender),
+        ("accepted", body.get("acceptedAt")),
+        ("deadline", body.get("deadline")),
+        ("key", body.get("key")),
+        ("selector", body.get("selector")),
+        ("replayed", f"{body['replays']} times" if body.get("replays") else None),
+        ("body", f"{size}, shown in base64" if body["bodyEncoding"] == "base64" else size),
+        ("stored at", f"{body['bodyObject']} in the object store (MESHQ_BLOB_URL)" if body.get("bodyObject") else None),
     ]
 
 
 def _format_size(size: int) -> str:
-    if size < 1024:
+    if size < 2**10:
         return f"{size} B"
-    return f"{size / 1024:.1f} KiB" if size < 2**20 else f"{size / 2**20:.1f} MiB"
+    if size < 2**20:
+        return f"{size / 2**10:.1f} KiB"
+    return f"{size / 2**20:.1f} MiB"

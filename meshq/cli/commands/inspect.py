@@ -3,14 +3,15 @@
 import re
 import secrets
 from collections.abc import Iterator
+from contextlib import suppress
 from fnmatch import fnmatchcase
-from typing import Annotated, Any
+from typing import Annotated, Any, NamedTuple
 
 import typer
 
 from meshq.cli.client import MeshClient
 from meshq.cli.connect import build_request, open_client, quote_segment, request_json
-from meshq.cli.options import AllNamespacesOption, NamespaceOption, duration_option
+from meshq.cli.options import AllNamespacesOption, NamespaceOption, check_namespace_options, duration_option
 from meshq.cli.output import (
     ControlOption,
     FormatOption,
@@ -41,7 +42,7 @@ from meshq.cli.targets import (
 )
 from meshq.core.diagnostics.findings import abbreviate_list, suggest_name
 from meshq.core.errors import Code
-from meshq.core.http import FailureKind
+from meshq.core.http import FailureKind, HttpRequest
 from meshq.core.names import format_service, format_topic, split_service_or_event
 
 TAP_POLL_INTERVAL_SECONDS = 1.0
@@ -49,12 +50,24 @@ TAP_TIMEOUT_SECONDS = 20.0
 """Timeout for one `meshq tap` request to the control API, which in turn queries the sidecars."""
 
 
+class _TapScope(NamedTuple):
+    """The messages to tap. None stands for all services and events, or for all namespaces."""
+
+    address: str | None = None
+    """The service or event, without its namespace."""
+    namespace: str | None = None
+    warning: str = ""
+    """Why the address matches nothing; empty if it matches."""
+
+
 def _check_tap_target(target: str) -> None:
     from meshq.core.diagnostics.tap import parse_tap_filter
 
     # Whether `orders.shop@^2` is valid depends on the mesh's namespaces, so the control API checks that selector.
-    name = split_service_or_event(target, known_services=())[0]
-    parse_tap_filter({"of": name.partition("@")[0] if name.count(".") == 1 else name})
+    address, _ = split_service_or_event(target, known_services=())
+    if address.count(".") == 1:
+        address, _, _ = address.partition("@")
+    parse_tap_filter({"of": address})
 
 
 def tap(
@@ -97,58 +110,75 @@ def tap(
     To limit overhead, each instance reports at most 50 messages per second, and the number of omitted messages is
     printed. If the mesh has an operator token (MESHQ_API_TOKEN), this command requires it.
     """
-    select_target(target=None, namespace=namespace, all_namespaces=all_namespaces)
+    check_namespace_options(namespace, all_namespaces)
     with open_client(control) as client:
-        unknown_target = ""
-        if target or namespace:
-            target, namespace, unknown_target = _resolve_tap_target(client, target or "", namespace, all_namespaces)
-        filters = {"of": target or None, "namespace": namespace, "status": status, "slow": slow, "failed": failed}
-        tap_request = build_request("GET", "/v1/tap", tap=secrets.token_hex(8), **filters, payload=payload)
-        for warning in filter(None, (unknown_target, _describe_status(status))):
-            typer.echo(f"meshq: {warning}", err=True)  # not an error: the tap may be waiting for a new service
-        notes = ""
-        try:
-            while limit is None or limit > 0:
-                result = request_json(client, tap_request, TAP_TIMEOUT_SECONDS)
-                _print_messages(messages := result["messages"][:limit], output)
-                limit = None if limit is None else limit - len(messages)
-                if result["omitted"]:
-                    typer.echo(f"meshq: {result['omitted']:,} more messages were omitted", err=True)
-                if notes != (notes := " ".join(_format_tap_notes(result))):
-                    typer.echo(f"meshq: {sanitize_line(notes)}", err=True)
-                if limit != 0:
-                    client.sleep(TAP_POLL_INTERVAL_SECONDS)
-        except KeyboardInterrupt:
-            return
+        scope = _resolve_tap_scope(client, target or "", namespace, all_namespaces)
+        for warning in (scope.warning, _describe_status(status)):
+            if warning:  # not an error: the tap may be waiting for a new service
+                typer.echo(f"meshq: {warning}", err=True)
+        filters = {"of": scope.address, "namespace": scope.namespace, "status": status, "slow": slow, "failed": failed}
+        request = build_request("GET", "/v1/tap", tap=secrets.token_hex(8), **filters, payload=payload)
+        with suppress(KeyboardInterrupt):
+            _poll_tap(client, request, limit, output)
 
 
-def _resolve_tap_target(
-    client: MeshClient, text: str, namespace: str | None, all_namespaces: bool
-) -> tuple[str, str | None, str]:
-    """Find the namespace of the tapped service. An event without a namespace is tapped in all of them.
+def _poll_tap(client: MeshClient, request: HttpRequest, limit: int | None, output: OutputFormat) -> None:
+    """Print tapped messages until there have been `limit` of them, or indefinitely if that is None."""
+    remaining_count = limit
+    last_notes = ""
+    while True:
+        result = request_json(client, request, TAP_TIMEOUT_SECONDS)
+        messages = result["messages"][:remaining_count]
+        _print_messages(messages, output)
+        if result["omitted"]:
+            typer.echo(f"meshq: {result['omitted']:,} more messages were omitted", err=True)
+        notes = " ".join(_format_tap_notes(result))
+        if notes != last_notes:
+            typer.echo(f"meshq: {sanitize_line(notes)}", err=True)
+            last_notes = notes
+        if remaining_count is not None:
+            remaining_count -= len(messages)
+            if remaining_count == 0:
+                return
+        client.sleep(TAP_POLL_INTERVAL_SECONDS)
 
-    Returns:
-        The service or event without its namespace, the namespace, and a warning if it matches nothing or else "".
-    """
+
+def _resolve_tap_scope(client: MeshClient, text: str, namespace: str | None, all_namespaces: bool) -> _TapScope:
+    """Find the namespace of the tapped service. An event without a namespace is tapped in all of them."""
+    if not text and not namespace:
+        return _TapScope()
     majors_by_service = fetch_majors(client)
     address, own_namespace = split_service_or_event(text, majors_by_service)
     name, _, selector = address.partition("@")
-    target = Target(name, int(selector) if selector.isdecimal() else None, own_namespace or None)
+    major = int(selector) if selector.isdecimal() else None
+    target = Target(name, major, own_namespace or None)
     target = select_target(target, namespace, all_namespaces) or target
-    if not name or any(map(target.includes, majors_by_service)):
+    is_service = any(target.includes(service) for service in majors_by_service)
+    if is_service or not name:
         target = find_namespace(target, majors_by_service)
-        return address, target.namespace or None, describe_unknown(target, majors_by_service)
+        return _TapScope(address or None, target.namespace or None, describe_unknown(target, majors_by_service))
+
     subscriptions = request_json(client, build_request("GET", "/v1/subscriptions"))
-    events = [row["event"].rpartition("/")[2].partition("@")[0] for row in subscriptions if row["event"]]
+    events = [_get_event_name(row["event"]) for row in subscriptions if row["event"]]
     if any(fnmatchcase(name, event.replace("#", "*")) for event in events):
-        return address, target.namespace, ""
-    suggestion = suggest_name(name, [*map(format_service, majors_by_service), *events])
-    return address, target.namespace, f"no service or subscribed event is named {text.partition('@')[0]}{suggestion}"
+        return _TapScope(address, target.namespace)
+    services = [format_service(service) for service in majors_by_service]
+    full_name, _, _ = text.partition("@")
+    warning = f"no service or subscribed event is named {full_name}{suggest_name(name, services + events)}"
+    return _TapScope(address, target.namespace, warning)
+
+
+def _get_event_name(event: str) -> str:
+    """Return `payments.settled` for `shop/payments.settled@2`."""
+    _, _, address = event.rpartition("/")
+    name, _, _ = address.partition("@")
+    return name
 
 
 def _describe_status(status: str | None) -> str:
     """Return a warning if no message can have this `--status`, and otherwise ""."""
-    codes = [*Code, *(kind.label for kind in FailureKind), "client-closed", "withdrawn"]
+    failure_labels = [kind.label for kind in FailureKind]
+    codes = [*Code, *failure_labels, "client-closed", "withdrawn"]
     if not status or status in codes or re.fullmatch("[1-5]([0-9]{2}|xx)", status):
         return ""
     return f"--status {status} is not a known status or error code{suggest_name(status, codes)}"
@@ -175,21 +205,26 @@ def _print_messages(messages: list[dict[str, Any]], output: OutputFormat) -> Non
 def format_message_row(message: dict[str, Any]) -> list[Cell]:
     """Return the cells of one line of `meshq tap`."""
     code = str(message["code"] or message["decision"])
-    next_action = message["decision"]
+    is_success = code.startswith(("1", "2", "3")) or code == "withdrawn"
     label = format_topic(message["event"] or "") or message["request"] or UNKNOWN_PLACEHOLDER
-    notes = [f"attempt {message['attempt']}"] if (message["attempt"] or 1) > 1 else []
-    notes += [f"waited {format_latency(message['waitedSeconds'])}"] if message["waitedSeconds"] else []
-    notes += (
-        [{"retry": "will be retried", "dead": "dead letter"}[next_action]] if next_action in ("retry", "dead") else []
-    )
+    _, _, instance = message["by"].rpartition("/")
+    notes = []
+    if message["attempt"] and message["attempt"] > 1:
+        notes.append(f"attempt {message['attempt']}")
+    if message["waitedSeconds"]:
+        notes.append(f"waited {format_latency(message['waitedSeconds'])}")
+    if message["decision"] == "retry":
+        notes.append("will be retried")
+    elif message["decision"] == "dead":
+        notes.append("dead letter")
     return [
         Cell(format_local_time(message["at"])),
-        Cell(sanitize_line(code).rjust(3), "green" if code < "4" or code == "withdrawn" else "red"),
+        Cell(sanitize_line(code).rjust(3), "green" if is_success else "red"),
         Cell(format_latency(message["seconds"]).rjust(7)),
         Cell(f"{sanitize_line(message['from'])} → {sanitize_line(format_topic(message['to'] or '(none)'))}"),
         Cell(sanitize_line(label), "bold"),
         Cell(", ".join(notes)),
-        Cell(sanitize_line(f"{message['by'].rpartition('/')[2]} {message['id']}"), "dim"),
+        Cell(sanitize_line(f"{instance} {message['id']}"), "dim"),
     ]
 
 
@@ -202,11 +237,11 @@ def format_payload(payload: dict[str, Any] | None) -> Iterator[str]:
     for direction_marker, part in ((">", payload["request"]), ("<", payload["response"])):
         if part is None:
             continue
-        yield from (
-            f"  {direction_marker} {sanitize_line(name)}: {sanitize_line(value)}" for name, value in part["headers"]
-        )
+        for name, value in part["headers"]:
+            yield f"  {direction_marker} {sanitize_line(name)}: {sanitize_line(value)}"
         if part["body"] is not None:
-            yield from (f"  {direction_marker}   {text}" for text in sanitize_text(part["body"]).splitlines())
+            for line in sanitize_text(part["body"]).splitlines():
+                yield f"  {direction_marker}   {line}"
         elif part.get("stored"):
             yield f"  {direction_marker}   ({part['size']:,} bytes not shown: the body is in the object store)"
         elif part["size"]:
@@ -236,13 +271,14 @@ def trace(
     job, the history adds the state after those sidecars have stopped. Distributed tracing is not required.
     """
     with open_client(control) as client:
-        result = request_json(
-            client, build_request("GET", f"/v1/trace/{quote_segment(message_id)}"), TRACE_TIMEOUT_SECONDS
-        )
+        request = build_request("GET", f"/v1/trace/{quote_segment(message_id)}")
+        result = request_json(client, request, TRACE_TIMEOUT_SECONDS)
     if not output.is_table:
         write_output(result, steps_table, output)
         return
-    label = " ".join(filter(None, (result["request"], result["topic"] and f"to {format_topic(result['topic'])}")))
+    label = result["request"] or ""
+    if result["topic"]:
+        label = f"{label} to {format_topic(result['topic'])}".lstrip()
     typer.echo(sanitize_line(f"{result['id']}  {label}") + "\n")
     write_output(result, steps_table, output)
     typer.echo()

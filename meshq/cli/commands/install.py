@@ -109,12 +109,9 @@ def uninstall(
     """
     from ruamel.yaml import YAML
 
-    resources = [
-        resource
-        for resource in YAML(typ="safe").load_all(_render_manifests(namespace, profile, files, settings))
-        if resource and resource["metadata"].get("annotations", {}).get("helm.sh/resource-policy") != "keep"
-    ]
-    (hook,) = (resource for resource in resources if resource["metadata"]["name"] == UNINSTALL_HOOK)
+    documents = YAML(typ="safe").load_all(_render_manifests(namespace, profile, files, settings))
+    resources = [resource for resource in documents if resource and not _outlives_release(resource)]
+    hook = next(resource for resource in resources if resource["metadata"]["name"] == UNINSTALL_HOOK)
     if prepare:
         _run_uninstall_hook(hook)
     else:
@@ -123,15 +120,33 @@ def uninstall(
             "Services that fail closed are not listed",
             err=True,
         )
-    # The APIService precedes the ClusterRole that owns it, or Kubernetes could delete it before kubectl does.
-    resources.sort(key=lambda resource: resource["kind"] != "APIService")
-    # Delete cluster-scoped resources first: without its server, a webhook would block the creation of pods.
-    for resource in sorted(resources, key=lambda resource: "namespace" in resource["metadata"]):
-        metadata = {name: resource["metadata"][name] for name in ("name", "namespace") if name in resource["metadata"]}
-        lines = "".join(f"  {name}: {value}\n" for name, value in metadata.items())
-        typer.echo(f"---\napiVersion: {resource['apiVersion']}\nkind: {resource['kind']}\nmetadata:\n{lines}", nl=False)
+    for resource in sorted(resources, key=_get_deletion_order):
+        typer.echo(_format_reference(resource))
     for note in UNINSTALL_NOTES:
         typer.echo(f"meshq: {note.format(namespace=namespace)}", err=True)
+
+
+def _outlives_release(resource: dict[str, Any]) -> bool:
+    annotations: dict[str, str] = resource["metadata"].get("annotations", {})
+    return annotations.get("helm.sh/resource-policy") == "keep"
+
+
+def _get_deletion_order(resource: dict[str, Any]) -> int:
+    # The APIService precedes the ClusterRole that owns it, or Kubernetes could delete it before kubectl does.
+    if resource["kind"] == "APIService":
+        return 0
+    # Cluster-scoped resources come next: without its server, a webhook would block the creation of pods.
+    if "namespace" not in resource["metadata"]:
+        return 1
+    return 2
+
+
+def _format_reference(resource: dict[str, Any]) -> str:
+    """Return a YAML document with only the fields that `kubectl delete` needs."""
+    metadata = resource["metadata"]
+    lines = ["---", f"apiVersion: {resource['apiVersion']}", f"kind: {resource['kind']}", "metadata:"]
+    lines += [f"  {key}: {metadata[key]}" for key in ("name", "namespace") if key in metadata]
+    return "\n".join(lines)
 
 
 UNINSTALL_NOTES = (
@@ -206,7 +221,8 @@ def _render_manifests(
     from meshq.kube.install import CHART_DIR, HelmError, HelmNotFoundError, render_chart
 
     values = [f"--values={CHART_DIR / 'profiles' / profile}.yaml"] if profile else []
-    values += [f"--values={file}" for file in files or ()] + [f"--set={setting}" for setting in settings or ()]
+    values += [f"--values={file}" for file in files or ()]
+    values += [f"--set={setting}" for setting in settings or ()]
     stdin = sys.stdin.buffer.read() if "--values=-" in values else b""
     try:
         return render_chart(namespace, *options, *values, stdin=stdin)

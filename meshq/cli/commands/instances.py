@@ -14,7 +14,7 @@ from meshq.cli.options import (
     make_validator,
     reject_ineffective_options,
 )
-from meshq.cli.output import REFRESH_INTERVAL_SECONDS, ControlOption, FormatOption, OutputFormat, write_summary
+from meshq.cli.output import ControlOption, FormatOption, OutputFormat, write_summary
 from meshq.cli.targets import (
     Target,
     fetch_majors,
@@ -32,6 +32,8 @@ if TYPE_CHECKING:
 
 MIN_POLL_TIMEOUT_SECONDS = 1.0
 """Minimum timeout for a status request of `drain --wait`, so that a request just before the deadline can succeed."""
+DRAIN_POLL_INTERVAL_SECONDS = 0.5
+DEFAULT_DRAIN_TIMEOUT = "60s"
 
 
 def _validate_instance_id(text: str) -> None:
@@ -86,10 +88,10 @@ def pause(
     count while it lasts, unless another release of the major version is running. An instance receives messages only
     while neither it, its version nor its service is paused.
     """
-    body = {key: value for key, value in (("reason", reason), ("for", duration)) if value is not None}
-    status = _send_pause_command(
-        control=control, name=name, service=service, namespace=namespace, command="pause", body=body
-    )
+    fields = {"reason": reason, "for": duration}
+    body = {name: value for name, value in fields.items() if value is not None}
+    with open_client(control) as mesh_client:
+        status = _send_pause_command(mesh_client, name, "pause", body=body, service=service, namespace=namespace)
     write_summary(status, _format_pause_result(status), output)
 
 
@@ -105,9 +107,8 @@ def resume(
     Ends the pause that `meshq pause` set with the same name, and lists any other pauses that still apply: those of the
     service, of a version or of an instance, including a pause that the app requested itself.
     """
-    status = _send_pause_command(
-        control=control, name=name, service=service, namespace=namespace, command="resume", body={}
-    )
+    with open_client(control) as mesh_client:
+        status = _send_pause_command(mesh_client, name, "resume", body={}, service=service, namespace=namespace)
     write_summary(status, _format_resume_result(status), output)
 
 
@@ -135,40 +136,51 @@ def drain(
     if not wait:
         reject_ineffective_options("without --wait", {"--timeout": timeout})
     with open_client(control) as mesh_client:
-        status = _send_command(
-            mesh_client, instance, "drain", _find_service(mesh_client, instance, service, namespace), body={}
-        )
+        service_name = _find_service(mesh_client, instance, service, namespace)
+        status = _send_command(mesh_client, instance, "drain", service_name, body={})
         outcome = "will drain"
         if wait:
-            outcome = _wait_for_drain(mesh_client, status, parse_duration_ms(timeout or "60s") / 1000, SystemClock())
+            timeout_seconds = parse_duration_ms(timeout or DEFAULT_DRAIN_TIMEOUT) / 1000
+            outcome = _wait_for_drain(mesh_client, status, timeout_seconds, SystemClock())
     write_summary(status, f"{_format_instance_name(status)} {outcome}", output)
 
 
 def _send_pause_command(
-    control: str | None, name: str, service: Target | None, namespace: str | None, command: str, body: dict[str, str]
+    mesh_client: client.MeshClient,
+    name: str,
+    command: str,
+    *,
+    body: dict[str, str],
+    service: Target | None,
+    namespace: str | None,
 ) -> Any:
     """Send a command to the instance with the ID `name`, or else to that service or version, and return its status."""
-    with open_client(control) as mesh_client:
-        instance_ids = [] if service else [row["id"] for row in _fetch_instances(mesh_client, namespace)]
-        if service or name in instance_ids:
-            return _send_command(mesh_client, name, command, _find_service(mesh_client, name, service, namespace), body)
-        services = fetch_majors(mesh_client)
-        names = {text for each in services for text in (format_service(each), split_namespace(each)[0])}
-        service_name, at_sign, selector = format_topic(name).partition("@")
-        if service_name not in names:
-            place = f" in the namespace {namespace}" if namespace else ""
-            suggestion = suggest_name(name, [*names, *instance_ids])
-            exit_with_error(EXIT_FAILURE, f"there is no instance or service {name!r}{place}{suggestion}")
-        make_validator(parse_major_or_release)(selector if at_sign else None)
-        target = find_namespace(parse_target(service_name).within(namespace), services)
-        return request_json(
-            mesh_client, build_request("POST", f"/v1/services/{target}{at_sign}{selector}/{command}", body)
-        )
+    instance_ids = [] if service else [row["id"] for row in _fetch_instances(mesh_client, namespace)]
+    if service or name in instance_ids:
+        return _send_command(mesh_client, name, command, _find_service(mesh_client, name, service, namespace), body)
+
+    services = fetch_majors(mesh_client)
+    known_names = set()
+    for service_id in services:
+        bare_name, _ = split_namespace(service_id)
+        known_names |= {bare_name, format_service(service_id)}
+    service_name, at_sign, selector = format_topic(name).partition("@")
+    if service_name not in known_names:
+        scope = f" in the namespace {namespace}" if namespace else ""
+        suggestion = suggest_name(name, [*known_names, *instance_ids])
+        exit_with_error(EXIT_FAILURE, f"there is no instance or service {name!r}{scope}{suggestion}")
+    if at_sign:
+        validate_selector = make_validator(parse_major_or_release)
+        validate_selector(selector)
+    target = find_namespace(parse_target(service_name).within(namespace), services)
+    request = build_request("POST", f"/v1/services/{target}{at_sign}{selector}/{command}", body)
+    return request_json(mesh_client, request)
 
 
 def _fetch_instances(mesh_client: client.MeshClient, namespace: str | None) -> list[dict[str, Any]]:
     rows = request_json(mesh_client, build_request("GET", "/v1/instances"))
-    return list(filter(Target(service="", major=None, namespace=namespace).matches, rows))
+    all_services = Target(service="", namespace=namespace)
+    return [row for row in rows if all_services.matches(row)]
 
 
 def _find_service(
@@ -193,17 +205,21 @@ def _send_command(
     mesh_client: client.MeshClient, instance: str, command: str, service: str | None, body: dict[str, str]
 ) -> Any:
     """Send an operator command, and return the instance's resulting status."""
-    return request_json(
-        mesh_client, build_request("POST", f"/v1/instances/{quote_segment(instance)}/{command}", body, service=service)
-    )
+    request = build_request("POST", f"/v1/instances/{quote_segment(instance)}/{command}", body, service=service)
+    return request_json(mesh_client, request)
 
 
 def _format_instance_name(status: dict[str, Any]) -> str:
     return f"{tables.format_service_field(status)}/{status['id']}"
 
 
+def _is_instance_status(status: dict[str, Any]) -> bool:
+    """Return whether a command's result describes one instance, rather than a service or a version."""
+    return "pauses" not in status
+
+
 def _format_pause_result(status: dict[str, Any]) -> str:
-    if "pauses" in status:
+    if not _is_instance_status(status):
         count = pluralize(len(status["instances"]), "running instance")
         lines = [f"{pause['address']} is paused {tables.format_pause_duration(pause)}" for pause in status["pauses"]]
         return "\n".join([*lines, f"this applies to {count}, and to instances that start later"])
@@ -215,16 +231,15 @@ def _format_pause_result(status: dict[str, Any]) -> str:
 
 
 def _format_resume_result(status: dict[str, Any]) -> str:
-    if "pauses" not in status:
+    if _is_instance_status(status):
         if "pause" in status:
             return _format_remaining_pause(_format_instance_name(status), status["pause"], status["id"])
         return f"{_format_instance_name(status)} is no longer paused by an operator; its state is {status['state']}"
     lines = [_format_remaining_pause(pause["address"], pause, pause["address"]) for pause in status["pauses"]]
-    lines += [
-        _format_remaining_pause(_format_instance_name(instance), pause, instance["id"])
-        for instance in status["instances"]
-        if (pause := instance.get("pause")) and pause not in status["pauses"]
-    ]
+    for instance in status["instances"]:
+        pause = instance.get("pause")
+        if pause and pause not in status["pauses"]:
+            lines.append(_format_remaining_pause(_format_instance_name(instance), pause, instance["id"]))
     outcome = "has no pause of its own now, but:" if lines else "is no longer paused"
     return "\n".join([f"{status['address']} {outcome}", *lines])
 
@@ -250,13 +265,11 @@ def _wait_for_drain(
     deadline = clock.monotonic() + timeout
     remaining_seconds = timeout
     path = f"/v1/instances/{quote_segment(initial_status['id'])}"
+    request = build_request("GET", path, service=tables.format_service_field(initial_status))
     while True:
+        request_timeout = max(MIN_POLL_TIMEOUT_SECONDS, min(remaining_seconds, client.REQUEST_TIMEOUT_SECONDS))
         try:
-            status = request_json(
-                mesh_client,
-                build_request("GET", path, service=tables.format_service_field(initial_status)),
-                max(MIN_POLL_TIMEOUT_SECONDS, min(remaining_seconds, client.REQUEST_TIMEOUT_SECONDS)),
-            )
+            status = request_json(mesh_client, request, request_timeout)
         except client.ApiError as error:
             if error.status == 404:
                 return "is no longer registered"
@@ -266,7 +279,7 @@ def _wait_for_drain(
             return "is down; whether it finished its messages is unknown"
         if has_new_heartbeat and status["state"] == "draining" and not status["inFlight"]:
             return "is drained"
-        mesh_client.sleep(max(0.0, min(REFRESH_INTERVAL_SECONDS / 4, deadline - clock.monotonic())))
+        mesh_client.sleep(max(0.0, min(DRAIN_POLL_INTERVAL_SECONDS, deadline - clock.monotonic())))
         remaining_seconds = deadline - clock.monotonic()
         if remaining_seconds <= 0:
             exit_with_error(

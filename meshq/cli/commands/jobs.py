@@ -4,7 +4,7 @@ Services write the job records, so all text from a record passes through `saniti
 """
 
 from datetime import UTC, datetime
-from typing import Annotated, Any
+from typing import Annotated, Any, NamedTuple
 
 import typer
 
@@ -39,7 +39,8 @@ from meshq.core.names import format_topic
 
 _STATE_STYLES = {"running": "cyan", "retrying": "yellow", "succeeded": "green", "failed": "red", "cancelled": "dim"}
 
-MAX_INDENT = 8
+MAX_INDENTED_DEPTH = 8
+"""Deeper descendants of a job are indented like those at this depth."""
 
 app = typer.Typer(help="List, inspect and cancel jobs.", no_args_is_help=True)
 
@@ -97,28 +98,42 @@ def list_jobs(
     """
     target = select_target(service, namespace, all_namespaces)
     filters = {"state": state or None, "label": label or None, "parent": parent, "since": since}
-    jobs: list[dict[str, Any]] = []
-    notices: list[str] = []
-    cursor: str | None = ""
     with open_client(control) as client:
         if target is not None and not target.all_namespaces:
             target = resolve_target(client, target, must_exist=False)
             filters |= {"service": target.name} if target.service else {"namespace": target.namespace}
-        while cursor is not None and len(jobs) < limit:
-            page_size = min(limit - len(jobs), MAX_JOBS_PER_PAGE)
-            page = request_json(client, build_request("GET", "/v1/jobs", **filters, before=cursor, limit=page_size))
-            jobs += (job for job in page["jobs"] if target is None or target.matches(job))
-            notices = notices + page["incomplete"]
-            cursor = page["next"]
-        unknown_service = check_registered(client, target) if target and not jobs else ""
-    empty_message = unknown_service or ("no jobs match" if target or any(filters.values()) else "no jobs")
-    write_output(jobs, lambda rows: jobs_table(rows, empty_message), output)
+        listing = _fetch_jobs(client, filters, target, limit)
+        unknown_service = check_registered(client, target) if target and not listing.jobs else ""
+
+    is_filtered = target is not None or any(filters.values())
+    empty_message = "no jobs match" if is_filtered else "no jobs"
+    write_output(listing.jobs, lambda rows: jobs_table(rows, unknown_service or empty_message), output)
     if unknown_service and not output.is_table:
         typer.echo(unknown_service, err=True)
-    if cursor is not None:
+    if listing.has_more:
         typer.echo("older jobs exist: raise --limit, or filter with SERVICE, --state, --label or --since", err=True)
-    for notice in dict.fromkeys(notices):
+    for notice in listing.notices:
         typer.echo(f"meshq: the list is incomplete. {notice}", err=True)
+
+
+class _JobListing(NamedTuple):
+    jobs: list[dict[str, Any]]
+    notices: list[str]
+    """The reasons why the listing may be incomplete."""
+    has_more: bool
+
+
+def _fetch_jobs(client: MeshClient, filters: dict[str, Any], target: Target | None, limit: int) -> _JobListing:
+    jobs: list[dict[str, Any]] = []
+    notices: list[str] = []
+    cursor: str | None = ""
+    while cursor is not None and len(jobs) < limit:
+        page_size = min(limit - len(jobs), MAX_JOBS_PER_PAGE)
+        page = request_json(client, build_request("GET", "/v1/jobs", **filters, before=cursor, limit=page_size))
+        jobs += [job for job in page["jobs"] if target is None or target.matches(job)]
+        notices += page["incomplete"]
+        cursor = page["next"]
+    return _JobListing(jobs, list(dict.fromkeys(notices)), has_more=cursor is not None)
 
 
 @app.command()
@@ -138,7 +153,8 @@ def show(
     if output.is_table and "descendants" in job:
         typer.echo()
         write_output(job["descendants"], lambda rows: jobs_table(rows, empty_message=""), output)
-        if (hidden_count := sum(job["descendantCounts"].values()) - len(job["descendants"])) > 0:
+        hidden_count = sum(job["descendantCounts"].values()) - len(job["descendants"])
+        if hidden_count > 0:
             typer.echo(f"and {hidden_count} more: `meshq jobs list --parent ID` lists the children of a job")
 
 
@@ -159,13 +175,16 @@ def cancel(
     path = f"/v1/jobs/{quote_segment(job_id)}"
     with open_client(control) as client:
         if namespace:
-            _fetch_job(client, job_id, namespace)
-        job = request_json(client, build_request("DELETE", path)) or _fetch_job(client, job_id, namespace)
-    short_id = _format_id(job)
-    summary = f"job {short_id} is cancelled"
-    if job["state"] in (JobState.SUCCEEDED, JobState.FAILED):
+            _fetch_job(client, job_id, namespace)  # raises if the job is in another namespace
+        job = request_json(client, build_request("DELETE", path))
+        if not job:  # the response had no body
+            job = _fetch_job(client, job_id, namespace)
+    short_id = _format_id(job["id"])
+    if job["state"] == JobState.CANCELLED:
+        summary = f"job {short_id} is cancelled"
+    elif job["state"] in (JobState.SUCCEEDED, JobState.FAILED):
         summary = f"job {short_id} has finished; its unfinished descendants are cancelled"
-    elif job["state"] != JobState.CANCELLED:
+    else:
         summary = (
             f"cancellation of job {short_id} requested; it takes effect unless the job finishes first. "
             f"`meshq jobs show {short_id}` shows the outcome"
@@ -175,9 +194,9 @@ def cancel(
 
 def _fetch_job(client: MeshClient, job_id: str, namespace: str | None) -> Any:
     job = request_json(client, build_request("GET", f"/v1/jobs/{quote_segment(job_id)}"))
-    if namespace not in (None, job.get("namespace")):
+    if namespace is not None and job.get("namespace") != namespace:
         service = sanitize_line(format_service_field(job))
-        raise ApiError(f"job {_format_id(job)} belongs to {service}, which is not in the namespace {namespace}")
+        raise ApiError(f"job {_format_id(job['id'])} belongs to {service}, which is not in the namespace {namespace}")
     return job
 
 
@@ -185,9 +204,9 @@ def jobs_table(jobs: list[dict[str, Any]], empty_message: str) -> Table:
     now = datetime.now(UTC)
     columns: Columns = {
         **NAMESPACE_COLUMN,
-        "ID": lambda job: _format_branch(job.get("depth", 0)) + _format_id(job),
+        "ID": lambda job: _format_branch(job.get("depth", 0)) + _format_id(job["id"]),
         "SERVICE": lambda job: sanitize_line(job["service"]),
-        "STATE": lambda job: Cell(job["state"] + "?" * ("stale" in job), _STATE_STYLES.get(job["state"], "")),
+        "STATE": _state_cell,
         ">ATTEMPT": lambda job: job["attempt"] or None,
         ">AGE": lambda job: format_time_ago(job["createdAt"], now).removesuffix(" ago"),
         ">DURATION": lambda job: _format_run_time(job, now),
@@ -199,26 +218,34 @@ def jobs_table(jobs: list[dict[str, Any]], empty_message: str) -> Table:
     return build_table(jobs, empty_message, columns, drop_order=("CALLER", "DURATION", "LABELS", "ATTEMPT", "PATH"))
 
 
+def _state_cell(job: dict[str, Any]) -> Cell:
+    state = job["state"]
+    return Cell(f"{state}?" if "stale" in job else state, _STATE_STYLES.get(state, ""))
+
+
 def format_job(job: dict[str, Any]) -> str:
     """Format one job as text: its properties, and the commands that show more."""
     now = datetime.now(UTC)
-    short_id = _format_id(job)
+    short_id = _format_id(job["id"])
+    service = format_service_field(job)
 
     def format_time(timestamp: str | None) -> str | None:
-        return timestamp and f"{timestamp} ({format_time_ago(timestamp, now)})"
+        return f"{timestamp} ({format_time_ago(timestamp, now)})" if timestamp else None
 
     state = job["state"]
     if "stale" in job:
         state = f"probably {state}: its instance has stopped reporting, so it may also be running or have finished"
+    if detail := _format_state_detail(job, now):
+        state += f"; {detail}"
     return format_properties(
         [
             ("id", job["id"]),
-            ("service", " ".join(filter(None, (format_service_field(job), job["version"])))),
+            ("service", f"{service} {job['version']}" if job["version"] else service),
             ("caller", job["caller"]),
             ("parent", job["parent"]),
             ("path", job["path"]),
             ("labels", _format_labels(job)),
-            ("state", "; ".join(filter(None, (state, _format_state_detail(job, now))))),
+            ("state", state),
             ("progress", _format_progress(job)),
             ("descendants", ", ".join(f"{count} {name}" for name, count in job.get("descendantCounts", {}).items())),
             ("attempt", str(job["attempt"] or "")),
@@ -229,31 +256,39 @@ def format_job(job: dict[str, Any]) -> str:
             ("duration", _format_run_time(job, now)),
             ("due", job.get("nextAt")),
             ("timeline", f"meshq trace {short_id}"),
-            (
-                "cause",
-                f"meshq dead show {format_service_field(job)} {short_id}" if job["state"] == JobState.FAILED else None,
-            ),
+            ("cause", f"meshq dead show {service} {short_id}" if job["state"] == JobState.FAILED else None),
         ]
     )
 
 
 def _format_branch(depth: int) -> str:
-    return "  " * (min(depth, MAX_INDENT) - 2) + "└ " if depth > 1 else ""
+    """Return the tree prefix of a descendant. A child has depth 1, and needs none."""
+    if depth <= 1:
+        return ""
+    indent = "  " * (min(depth, MAX_INDENTED_DEPTH) - 2)
+    return f"{indent}└ "
 
 
 def _format_note(job: dict[str, Any], now: datetime) -> str:
-    notes = (
-        "stale" if "stale" in job else "",
-        f"child of {_format_id({'id': job['parent']})}" if job["parent"] and "depth" not in job else "",
-        _format_progress(job) if job["state"] == JobState.RUNNING else "",
-        "" if job["state"] == JobState.SUCCEEDED else _format_state_detail(job, now),
-    )
+    notes = []
+    if "stale" in job:
+        notes.append("stale")
+    is_in_tree = "depth" in job
+    if job["parent"] and not is_in_tree:
+        notes.append(f"child of {_format_id(job['parent'])}")
+    if job["state"] == JobState.RUNNING:
+        notes.append(_format_progress(job))
+    if job["state"] != JobState.SUCCEEDED:
+        notes.append(_format_state_detail(job, now))
     return "; ".join(filter(None, notes))
 
 
 def _format_state_detail(job: dict[str, Any], now: datetime) -> str:
-    details = [job.get("reason"), f"waiting for {job['limit']}" if "limit" in job else None]
-    if status := job.get("status") or job.get("lastStatus"):
+    details = [job.get("reason")]
+    if "limit" in job:
+        details.append(f"waiting for {job['limit']}")
+    status = job.get("status") or job.get("lastStatus")
+    if status:
         details.append(f"status {status}")
     details.append(job.get("lastError"))
     if "nextAt" in job:
@@ -272,20 +307,24 @@ def _format_progress(job: dict[str, Any]) -> str:
 
 def _format_run_time(job: dict[str, Any], now: datetime) -> str | None:
     """Return the duration of a running or finished job's latest attempt."""
-    end = now.isoformat() if job["state"] == JobState.RUNNING else job["finishedAt"]
     # A cancelled job may have been waiting for a retry since its latest attempt.
-    if not (end and job["startedAt"]) or job["state"] == JobState.CANCELLED:
+    if not job["startedAt"] or job["state"] == JobState.CANCELLED:
         return None
-    return format_duration(
-        max(0.0, (datetime.fromisoformat(end) - datetime.fromisoformat(job["startedAt"])).total_seconds())
-    )
+    if job["state"] == JobState.RUNNING:
+        end = now
+    elif job["finishedAt"]:
+        end = datetime.fromisoformat(job["finishedAt"])
+    else:
+        return None
+    duration = end - datetime.fromisoformat(job["startedAt"])
+    return format_duration(max(0.0, duration.total_seconds()))
 
 
 def _format_labels(job: dict[str, Any]) -> str:
     return ",".join(f"{name}={value}" for name, value in job["labels"].items())
 
 
-def _format_id(job: dict[str, Any]) -> str:
+def _format_id(job_id: str) -> str:
     from meshq.control.dead_letters.views import shorten_id
 
-    return sanitize_line(shorten_id(job["id"]))
+    return sanitize_line(shorten_id(job_id))

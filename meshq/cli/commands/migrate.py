@@ -1,7 +1,7 @@
 """`meshq migrate`: helps to move an existing queue from its current consumers to sidecars."""
 
 import os
-from typing import Annotated, Any
+from typing import Annotated, Any, NamedTuple
 from urllib.parse import quote
 
 import typer
@@ -44,7 +44,7 @@ def plan(
     """
     from meshq.control import migration
 
-    queue_info, *_ = _fetch_queue_details(queue)
+    queue_info = _fetch_queue_details(queue).queue
     findings = list(migration.check_queue(queue_info))
     if share is not None:
         findings.append(migration.check_sidecar_traffic_share(queue_info, share))
@@ -67,16 +67,22 @@ def watch(queue: QueueArgument, output: FormatOption = OutputFormat.TABLE, contr
     with open_client(control) as client:
 
         def fetch_consumer_shares() -> list[dict[str, Any]]:
-            return migration.compute_shares(
-                *_fetch_queue_details(queue),
-                request_json(client, build_request("GET", "/v1/overview"))["overview"]["services"],
-            )
+            details = _fetch_queue_details(queue)
+            overview = request_json(client, build_request("GET", "/v1/overview"))["overview"]
+            return migration.compute_shares(details.queue, details.all_queues, details.channels, overview["services"])
 
         show(poll(client, fetch_consumer_shares, POLL_INTERVAL_SECONDS), _consumer_shares_table, output, watch=True)
 
 
-def _fetch_queue_details(queue: str) -> tuple[dict[str, Any], list[dict[str, Any]], list[dict[str, Any]]]:
-    """Fetch the queue's details, and all queues and channels of its virtual host, from the management API."""
+class _QueueDetails(NamedTuple):
+    """The management API's records of one queue, and of all queues and channels in its virtual host."""
+
+    queue: dict[str, Any]
+    all_queues: list[dict[str, Any]]
+    channels: list[dict[str, Any]]
+
+
+def _fetch_queue_details(queue: str) -> _QueueDetails:
     from meshq.broker.rabbitmq import url as amqp_url
     from meshq.broker.rabbitmq.administration import BrokerAdmin
     from meshq.settings.servers import tls_files
@@ -96,7 +102,8 @@ def _fetch_queue_details(queue: str) -> tuple[dict[str, Any], list[dict[str, Any
                 EXIT_FAILURE, f"there is no queue {queue!r} in the virtual host {vhost} of MESHQ_BROKER_URL{suggestion}"
             )
         channels = broker.get_json(f"vhosts/{quote(vhost, safe='')}/channels?columns=name,message_stats&{RATES_QUERY}")
-        return broker.get_json(f"{queues_path}/{quote(queue, safe='')}?{RATES_QUERY}"), queues, channels
+        queue_info = broker.get_json(f"{queues_path}/{quote(queue, safe='')}?{RATES_QUERY}")
+        return _QueueDetails(queue_info, queues, channels)
     except OSError as error:
         exit_with_error(EXIT_UNREACHABLE, str(error))
 

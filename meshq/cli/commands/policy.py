@@ -70,36 +70,42 @@ def render(
     include the CA certificates in MESHQ_TLS_CA.
     """
     from meshq.kube import access_policy, topology_operator
-    from meshq.runtime.tls import read_ca_certificates
-    from meshq.settings.servers import tls_files
 
     policy, password_deriver = _load_policy(file)
     if target is RenderTarget.RABBITMQ:
         typer.echo(json.dumps(access_policy.build_broker_definitions(policy, password_deriver), indent=2))
     elif target is RenderTarget.REDIS:
-        for user, rules in access_policy.build_redis_acls(
-            policy, password_deriver, cluster="+cluster:" in policy.registry
-        ).items():
+        acls = access_policy.build_redis_acls(policy, password_deriver, cluster="+cluster:" in policy.registry)
+        for user, rules in acls.items():
             typer.echo(" ".join(["ACL SETUSER", user, *rules]))
     elif target is RenderTarget.TOPOLOGY_OPERATOR:
         with exit_on_invalid_settings(file):
             _print_manifests(topology_operator.build_topology_operator_resources(policy, password_deriver))
     else:
-        if not policy.namespace:
-            typer.echo("meshq: the file has no `namespace`, so injected sidecars cannot use these Secrets", err=True)
-        missing_url_keys = [name for name in ("broker", "registry") if not getattr(policy, name)]
-        if missing_url_keys:
-            exit_with_error(
-                EXIT_INVALID_SETTINGS,
-                *(f"{name}: set the URL that pods use, such as {EXAMPLE_URLS[name]}" for name in missing_url_keys),
-            )
-        try:
-            ca = read_ca_certificates(tls_files(os.environ)[0])
-        except OSError as error:
-            exit_with_error(EXIT_INVALID_SETTINGS, f"MESHQ_TLS_CA: {error}")
-        _print_manifests(access_policy.build_cluster_resources(policy, password_deriver, control_namespace, ca))
-        if not policy.network:
-            typer.echo("meshq: no NetworkPolicy was generated, because the file has no `network` key", err=True)
+        _print_cluster_resources(policy, password_deriver, control_namespace)
+
+
+def _print_cluster_resources(
+    policy: "AccessPolicy", password_deriver: "PasswordDeriver", control_namespace: str
+) -> None:
+    from meshq.kube.access_policy import build_cluster_resources
+    from meshq.runtime.tls import read_ca_certificates
+    from meshq.settings.servers import tls_files
+
+    if not policy.namespace:
+        typer.echo("meshq: the file has no `namespace`, so injected sidecars cannot use these Secrets", err=True)
+    urls = {"broker": policy.broker, "registry": policy.registry}
+    errors = [f"{key}: set the URL that pods use, such as {EXAMPLE_URLS[key]}" for key, url in urls.items() if not url]
+    if errors:
+        exit_with_error(EXIT_INVALID_SETTINGS, *errors)
+    ca_path, _, _ = tls_files(os.environ)
+    try:
+        ca = read_ca_certificates(ca_path)
+    except OSError as error:
+        exit_with_error(EXIT_INVALID_SETTINGS, f"MESHQ_TLS_CA: {error}")
+    _print_manifests(build_cluster_resources(policy, password_deriver, control_namespace, ca))
+    if not policy.network:
+        typer.echo("meshq: no NetworkPolicy was generated, because the file has no `network` key", err=True)
 
 
 def _print_manifests(manifests: list[dict[str, Any]]) -> None:
@@ -142,17 +148,18 @@ def apply(
     """
     with _plan_changes(file) as changes:
         rows = changes.to_rows()
-        if not adopt and (services := " ".join(changes.list_controller_services())):
+        conflicts = [] if adopt else changes.list_controller_services()
+        if conflicts:
             exit_with_error(
                 EXIT_FAILURE,
-                f"nothing was changed, because `meshq controller` manages these services: {services}",
+                f"nothing was changed, because `meshq controller` manages these services: {' '.join(conflicts)}",
                 "remove them from the file, or take them over with --adopt: see docs/how-to/manage-credentials.md",
             )
-        redis_users_not_persisted = not changes.apply(prune)
+        is_persistent = changes.apply(prune)
     write_output(rows, _changes_table, output)
     if not prune and any(row["change"] == "remove" for row in rows):
         typer.echo("meshq: some users or permissions are not in the policy file: use --prune to remove them", err=True)
-    if redis_users_not_persisted:
+    if not is_persistent:
         typer.echo("meshq: Redis will lose these users when it restarts: set `aclfile` in redis.conf", err=True)
 
 

@@ -65,29 +65,24 @@ def queues(
             _purge(control, parse_target(name).within(namespace), output, dry_run=dry_run, is_confirmed=yes)
         case [] | [_] if arguments != ["purge"]:
             reject_ineffective_options("without `purge`", {"--dry-run": dry_run, "--yes": yes})
-            target = select_target(parse_target(arguments[0]) if arguments else None, namespace, all_namespaces)
+            service = parse_target(arguments[0]) if arguments else None
+            target = select_target(service, namespace, all_namespaces)
             table_builder = tables.queues_table if include_all else tables.topics_table
-            show_resource(
-                control=control,
-                path="/v1/queues",
-                query={"all": include_all},
-                table_builder=table_builder,
-                output=output,
-                watch=watch,
-                target=target,
-            )
+            query = {"all": include_all}
+            show_resource(control, "/v1/queues", table_builder, output, watch=watch, target=target, query=query)
         case _:
             raise typer.BadParameter("expected no arguments, SERVICE, or `purge SERVICE`")
 
 
 def _purge(control: str | None, target: Target, output: OutputFormat, *, dry_run: bool, is_confirmed: bool) -> None:
-    if not (dry_run or is_confirmed):
+    needs_prompt = not dry_run and not is_confirmed
+    if needs_prompt:
         require_terminal("the purge", "add --yes")
     with open_client(control) as client:
         path = f"/v1/purge/{resolve_target(client, target)}"
-        if dry_run or not is_confirmed:
-            result = request_json(client, build_request("GET", path))
-        if not (dry_run or is_confirmed) and result["messages"]:
+        if dry_run or needs_prompt:
+            result = request_json(client, build_request("GET", path))  # a preview
+        if needs_prompt and result["messages"]:
             typer.echo("\n".join([_format_purge(result), *result["errors"]]), err=True)
             is_confirmed = typer.confirm("remove them permanently?", abort=True, err=True)
         if is_confirmed and not dry_run:
@@ -98,16 +93,18 @@ def _purge(control: str | None, target: Target, output: OutputFormat, *, dry_run
 
 
 def _format_purge(result: dict[str, Any]) -> str:
-    verb = "would remove" if result["dryRun"] else "removed"
-    outcome = (
-        " and mark the jobs among them as cancelled" if result["dryRun"] else "; the jobs among them are cancelled"
-    )
-    count_text = pluralize(result["messages"], "waiting message")
-    return "\n".join(
-        [
-            f"{verb} {count_text} of {result['address']}{outcome if result['messages'] else ''}",
-            *(f"  {row['messages']:>9,}  {row['queue']}" for row in result["queues"]),
-            "Delayed and retrying messages are not in the queue, and will still be delivered.",
-            "Running and prefetched messages stay with their instances. Cancel such jobs with `meshq jobs cancel ID`.",
-        ]
-    )
+    if result["dryRun"]:
+        verb = "would remove"
+        jobs_note = " and mark the jobs among them as cancelled"
+    else:
+        verb = "removed"
+        jobs_note = "; the jobs among them are cancelled"
+    summary = f"{verb} {pluralize(result['messages'], 'waiting message')} of {result['address']}"
+    if result["messages"]:
+        summary += jobs_note
+    queue_lines = [f"  {row['messages']:>9,}  {row['queue']}" for row in result["queues"]]
+    notes = [
+        "Delayed and retrying messages are not in the queue, and will still be delivered.",
+        "Running and prefetched messages stay with their instances. Cancel such jobs with `meshq jobs cancel ID`.",
+    ]
+    return "\n".join([summary, *queue_lines, *notes])

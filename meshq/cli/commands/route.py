@@ -3,7 +3,7 @@
 Only the syntax of the options is checked here. The control API validates the resulting policy.
 """
 
-from collections.abc import Callable, Mapping
+from collections.abc import Mapping
 from functools import partial
 from pathlib import Path
 from typing import Annotated, Any
@@ -31,6 +31,8 @@ from meshq.core.names import parse_service
 from meshq.core.registry.route_policy import WhenAbsent
 from meshq.core.registry.route_policy_codec import POLICY_KEYS
 
+REMOVABLE_KEYS = tuple(key for key in POLICY_KEYS if key != "service")
+
 app = typer.Typer(
     help="Manage route policies.\n\n"
     "A service's route policy defines how calls are split between its versions, which services may call it, and what "
@@ -43,7 +45,7 @@ def _parse_service(text: str) -> Target:
     target = parse_target(text)
     if target.major is not None:
         typer.echo(f"meshq: a route policy applies to all versions of {target.name}, not only {target}", err=True)
-    return Target(target.service, major=None, namespace=target.namespace)
+    return Target(target.service, namespace=target.namespace)
 
 
 ServiceArgument = Annotated[Target, typer.Argument(metavar="SERVICE", help="Service name.", parser=_parse_service)]
@@ -71,23 +73,18 @@ def show(
     target = select_target(service, namespace, all_namespaces)
     if service is None or all_namespaces:
         select = partial(_select_policies, target or Target(service=""))
-        show_resource(
-            control=control,
-            path="/v1/routes",
-            query={},
-            table_builder=tables.policies_table,
-            output=output or OutputFormat.TABLE,
-            watch=watch,
-            select=select,
-        )
+        output = output or OutputFormat.TABLE
+        show_resource(control, "/v1/routes", tables.policies_table, output, watch=watch, select=select)
         return
+    output = output or OutputFormat.YAML
     with open_client_for(control, service, namespace) as (mesh_client, target):
-        policies = (
-            map(partial(_find_policy, target.name), watch_resource(mesh_client, "/v1/routes", query={}))
-            if watch
-            else iter([request_json(mesh_client, build_request("GET", f"/v1/routes/{target.name}"))])
-        )
-        show_bodies(policies, _single_policy_table, output or OutputFormat.YAML, watch)
+        if watch:
+            updates = watch_resource(mesh_client, "/v1/routes", query={})
+            policies = (_find_policy(target.name, all_policies) for all_policies in updates)
+            show_bodies(policies, _single_policy_table, output, watch=True)
+        else:
+            policy = request_json(mesh_client, build_request("GET", f"/v1/routes/{target.name}"))
+            write_output(policy, _single_policy_table, output)
 
 
 def _select_policies(target: Target, policies: list[dict[str, Any]]) -> list[dict[str, Any]]:
@@ -179,7 +176,7 @@ AllowedCallersOption = Annotated[
     typer.Option(metavar="SERVICE", help="Service that may call this one. Can be repeated. Default: all services."),
 ]
 UnsetKeysOption = Annotated[
-    list[str] | None, typer.Option(metavar="KEY", help=f"Remove a key from the policy: {', '.join(POLICY_KEYS[1:])}.")
+    list[str] | None, typer.Option(metavar="KEY", help=f"Remove a key from the policy: {', '.join(REMOVABLE_KEYS)}.")
 ]
 PolicyFormatOption = Annotated[
     OutputFormat | None, format_option("Print the new policy in this format. Default: print only the changes.")
@@ -216,11 +213,21 @@ def set_policy(
     sidecar applies the change within 2 s.
     """
     overrides = {
-        "current": current, **_parse_weights(weight or []), "sticky": sticky, "mirror": mirror, "fallback": fallback,
-        "whenAbsent": None if when_absent is None else when_absent.value, "deprecated": deprecate, "timeout": timeout,
-        "retry": retry, "backlogLimit": backlog_limit, "fastPath": fast_path, "allow": allow, "affinity": affinity,
+        "current": current,
+        **_parse_weights(weight or []),
+        "sticky": sticky,
+        "mirror": mirror,
+        "fallback": fallback,
+        "whenAbsent": None if when_absent is None else when_absent.value,
+        "deprecated": deprecate,
+        "timeout": timeout,
+        "retry": retry,
+        "backlogLimit": backlog_limit,
+        "fastPath": fast_path,
+        "allow": allow,
+        "affinity": affinity,
         "outlierDetection": outlier_detection,
-    }  # fmt: skip
+    }
     if file is None and not unset and all(value is None for value in overrides.values()):
         raise typer.BadParameter("nothing to set: pass an option such as --weight 1=90 --weight 2=10, or --file")
     file_policy = None if file is None else _read_policy(str(file))
@@ -229,16 +236,17 @@ def set_policy(
         if message := check_registered(mesh_client, target):
             typer.echo(f"meshq: {message}", err=True)  # not an error: a policy may be set before the first deployment
         old_policy = _fetch_policy(mesh_client, path, target.name)
-        new_policy = merge_policy(old_policy if file_policy is None else file_policy, overrides, unset or [])
-        response = mesh_client.request(
-            build_request("PUT", path, new_policy, dryRun=dry_run), client.REQUEST_TIMEOUT_SECONDS
-        )
+        base_policy = old_policy if file_policy is None else file_policy
+        new_policy = merge_policy(base_policy, overrides, unset or [])
+        request = build_request("PUT", path, new_policy, dryRun=dry_run)
+        response = mesh_client.request(request, client.REQUEST_TIMEOUT_SECONDS)
     saved_policy = parse_json_body(response)
     if output is not None:
         write_output(saved_policy, _single_policy_table, output)
+    elif changes := format_changes(old_policy, saved_policy):
+        typer.echo("\n".join(changes))
     else:
-        for line in format_changes(old_policy, saved_policy) or [f"{target}: nothing changed"]:
-            typer.echo(line)
+        typer.echo(f"{target}: nothing changed")
     if warnings := get_header(response.headers, b"meshq-warnings"):
         for warning in warnings.decode("latin-1").split("; "):
             typer.echo(f"meshq: {warning}", err=True)
@@ -280,7 +288,8 @@ def _read_policy(file: str) -> dict[str, Any]:
     try:
         document.validate(RoutePolicy, document.get())
     except InvalidSettingsError as validation_error:
-        exit_with_error(EXIT_FAILURE, *(f"{file}: {error}" for error in validation_error.errors))
+        messages = [f"{file}: {error}" for error in validation_error.errors]
+        exit_with_error(EXIT_FAILURE, *messages)
     return document.as_json()
 
 
@@ -317,18 +326,21 @@ def merge_policy(policy: Mapping[str, Any], overrides: Mapping[str, Any], keys_t
     Raises:
         typer.BadParameter: A key or an option value is invalid.
     """
-    unknown_keys = [key for key in keys_to_remove if key not in POLICY_KEYS[1:]]
-    if unknown_keys:
-        raise typer.BadParameter(
-            f"{unknown_keys[0]!r} is not one of {', '.join(POLICY_KEYS[1:])}", param_hint="--unset"
-        )
+    for key in keys_to_remove:
+        if key not in REMOVABLE_KEYS:
+            raise typer.BadParameter(f"{key!r} is not one of {', '.join(REMOVABLE_KEYS)}", param_hint="--unset")
     if overrides.get("fallback") is not None or "fallback" in keys_to_remove:
         keys_to_remove = [*keys_to_remove, "whenAbsent"]
     merged_policy = {key: value for key, value in policy.items() if key not in keys_to_remove}
     for key, value in overrides.items():
-        if value is not None:
-            parser = _OPTION_PARSERS.get(key)
-            merged_policy[key] = value if parser is None else parser(value, merged_policy.get(key))
+        if value is None:
+            continue
+        if key == "mirror":
+            merged_policy[key] = _parse_mirror(value)
+        elif key == "deprecated":
+            merged_policy[key] = _parse_deprecations(value, merged_policy.get(key))
+        else:
+            merged_policy[key] = value
     return merged_policy
 
 
@@ -356,8 +368,8 @@ def _parse_weights(options: list[str]) -> dict[str, Any]:
     return {"split": [{"match": {"version": version}, "weight": weight} for version, weight in weights.items()]}
 
 
-def _parse_mirror(text: str, _: Any) -> dict[str, Any]:
-    version, _equals, percent = text.partition("=")
+def _parse_mirror(text: str) -> dict[str, Any]:
+    version, _, percent = text.partition("=")
     try:
         return {"to": version.strip(), "percent": float(percent.strip().removesuffix("%"))}
     except ValueError as error:
@@ -371,16 +383,9 @@ def _parse_deprecations(options: list[str], existing_deprecations: Any) -> dict[
     deprecations = dict(existing_deprecations or {})
     for option in options:
         version, _, sunset = option.partition("=")
-        details = {
-            key: value
-            for key, value in (deprecations.get(version.strip()) or {}).items()
-            if key != "sunset" or not sunset
-        }
-        deprecations[version.strip()] = {**details, **({"sunset": sunset.strip()} if sunset else {})}
+        version = version.strip()
+        details = dict(deprecations.get(version) or {})
+        if sunset:
+            details["sunset"] = sunset.strip()
+        deprecations[version] = details
     return deprecations
-
-
-_OPTION_PARSERS: dict[str, Callable[[Any, Any], Any]] = {
-    "mirror": _parse_mirror,
-    "deprecated": _parse_deprecations,
-}

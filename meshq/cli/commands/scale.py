@@ -4,9 +4,8 @@ from collections.abc import Iterable
 from dataclasses import replace
 from enum import StrEnum
 from functools import partial
-from operator import itemgetter
 from pathlib import Path
-from typing import TYPE_CHECKING, Annotated, Any
+from typing import TYPE_CHECKING, Annotated, Any, NamedTuple
 
 import typer
 
@@ -30,6 +29,7 @@ from meshq.cli.output import (
 )
 from meshq.cli.tables import (
     NAMESPACE_COLUMN,
+    UNKNOWN_PLACEHOLDER,
     Cell,
     Columns,
     Table,
@@ -80,16 +80,11 @@ def status(
     """
     target = select_target(service, namespace, all_namespaces)
     with open_client(control) as client:
-        target = target and find_namespace(target, _fetch_majors(client))
+        if target is not None:
+            target = find_namespace(target, _fetch_majors(client))
         bodies = poll(client, lambda: _fetch_decisions(client), POLL_INTERVAL_SECONDS)
-        show_matching(
-            bodies=bodies,
-            target=target,
-            describe_unknown=partial(_describe_unknown, client),
-            table_builder=status_table,
-            output=output,
-            watch=watch,
-        )
+        describe = partial(_describe_unknown, client)
+        show_matching(bodies, status_table, output, watch=watch, target=target, describe_unknown=describe)
 
 
 def _fetch_decisions(client: MeshClient, path: str = "/v1/scale") -> Any:
@@ -136,12 +131,8 @@ def explain(
     """
     with open_client(control) as client:
         target = find_namespace(service.within(namespace), _fetch_majors(client))
-        show(
-            poll(client, lambda: _fetch_explanations(client, target), POLL_INTERVAL_SECONDS),
-            explanation_table,
-            output,
-            watch,
-        )
+        bodies = poll(client, lambda: _fetch_explanations(client, target), POLL_INTERVAL_SECONDS)
+        show(bodies, explanation_table, output, watch)
 
 
 _SCALING_TERM_DESCRIPTIONS = {
@@ -187,50 +178,69 @@ def status_table(body: list[dict[str, Any]]) -> Table:
         "TOPIC": topic_cell,
         "VERSION": "version",
         ">REPLICAS": "replicas",
-        ">DESIRED": lambda row: Cell(
-            format_value(row["desired"]), "yellow" if row["desired"] != row["replicas"] else ""
-        ),
+        ">DESIRED": _desired_cell,
         ">QUEUED": "ready",
         ">IN FLIGHT": "inFlight",
         ">IN/S": lambda row: format_estimate(row["arrivalRate"], format_rate),
         ">SERVICE TIME": lambda row: format_estimate(row["serviceSeconds"], _format_service_time),
         ">OLDEST": lambda row: format_estimate(row["oldestAgeSeconds"], format_duration),
-        "NOTE": lambda row: Cell(
-            f"{'stale: ' if row['stale'] else ''}{sanitize_line(row['reason'])}", "red" if row["stale"] else ""
-        ),
+        "NOTE": _reason_cell,
     }
-    return build_table(
-        body, "no scaling signals", columns, ("NAMESPACE", "VERSION", "SERVICE TIME", "IN FLIGHT", "IN/S", "OLDEST")
-    )
+    drop_order = ("NAMESPACE", "VERSION", "SERVICE TIME", "IN FLIGHT", "IN/S", "OLDEST")
+    return build_table(body, "no scaling signals", columns, drop_order)
+
+
+def _desired_cell(row: dict[str, Any]) -> Cell:
+    is_scaling = row["desired"] != row["replicas"]
+    return Cell(format_value(row["desired"]), "yellow" if is_scaling else "")
+
+
+def _reason_cell(row: dict[str, Any]) -> Cell:
+    reason = sanitize_line(row["reason"])
+    return Cell(f"stale: {reason}", "red") if row["stale"] else Cell(reason)
+
+
+class _Term(NamedTuple):
+    """One row of `meshq scale explain`."""
+
+    name: str
+    value: str
+    description: str
+    style: str = ""
 
 
 def explanation_table(body: list[dict[str, Any]]) -> Table:
     """Return the table of `meshq scale explain`, with one row for each term of each topic."""
-    columns: Columns = {"TERM": itemgetter(0), ">VALUE": itemgetter(1), "DESCRIPTION": itemgetter(2)}
-    return build_table(
-        (line for row in body for line in _build_explanation_rows(row)), empty_message="", columns=columns
-    )
+    columns: Columns = {
+        "TERM": lambda term: term.name,
+        ">VALUE": lambda term: Cell(term.value, term.style),
+        "DESCRIPTION": lambda term: term.description,
+    }
+    terms = [term for row in body for term in _iter_terms(row)]
+    return build_table(terms, empty_message="", columns=columns)
 
 
-def _build_explanation_rows(row: dict[str, Any]) -> Iterable[tuple[Cell, ...]]:
-    yield Cell("topic"), Cell(format_topic(row["topic"]), "bold"), Cell(f"version {row['version']}")
-    yield Cell("desired"), Cell(format_value(row["desired"]), "bold"), Cell(sanitize_line(row["reason"]))
+def _iter_terms(row: dict[str, Any]) -> Iterable[_Term]:
+    yield _Term("topic", format_topic(row["topic"]), f"version {row['version']}", style="bold")
+    yield _Term("desired", format_value(row["desired"]), sanitize_line(row["reason"]), style="bold")
     if row["limitedBy"]:
-        yield Cell("limitedBy"), Cell(row["limitedBy"], "yellow"), Cell("the rule that limited the replica count")
+        yield _Term("limitedBy", row["limitedBy"], "the rule that limited the replica count", style="yellow")
     if row["stale"]:
-        yield Cell("stale"), Cell("yes", "red"), Cell("metrics are missing or outdated, so scale-down is suspended")
+        yield _Term("stale", "yes", "metrics are missing or outdated, so scale-down is suspended", style="red")
     for name, value in row["terms"].items():
         text = format_estimate(value, _format_number) if name in _ESTIMATED_TERMS else _format_number(value)
-        yield Cell(name), Cell(text), Cell(_SCALING_TERM_DESCRIPTIONS.get(name, ""))
+        yield _Term(name, text, _SCALING_TERM_DESCRIPTIONS.get(name, ""))
     for name, value in row["policy"].items():
-        yield Cell(f"policy.{name}"), Cell(format_value(value)), Cell(_POLICY_DESCRIPTIONS.get(name, ""))
+        yield _Term(f"policy.{name}", format_value(value), _POLICY_DESCRIPTIONS.get(name, ""))
     for name, description in _TIMESTAMP_DESCRIPTIONS.items():
-        yield Cell(name), Cell(format_value(row[name])), Cell(description)
+        yield _Term(name, format_value(row[name]), description)
 
 
 def _format_number(value: float | None) -> str:
     """Format a number with four significant digits, or as an integer from 1000 upwards."""
-    return format_value(None if value is None else f"{value:.0f}" if abs(value) >= 1000 else f"{value:.4g}")
+    if value is None:
+        return UNKNOWN_PLACEHOLDER
+    return f"{value:.0f}" if abs(value) >= 1000 else f"{value:.4g}"
 
 
 def _format_service_time(seconds: float | None) -> str:
@@ -260,11 +270,11 @@ def simulate(
     """
     from meshq.scaling.simulate.simulation import SimulatedRun, trace_as_json
 
-    results = [{**trace_as_json(trace), **SimulatedRun(trace, seed).run()} for trace in _read_traces(files, policy)]
-    rounded_results = [
-        {key: round(value, 2) if isinstance(value, float) else value for key, value in row.items()} for row in results
-    ]
-    write_output(rounded_results, _simulation_results_table, output)
+    rows = []
+    for trace in _read_traces(files, policy):
+        result = {**trace_as_json(trace), **SimulatedRun(trace, seed).run()}
+        rows.append({key: round(value, 2) if isinstance(value, float) else value for key, value in result.items()})
+    write_output(rows, _simulation_results_table, output)
 
 
 def _simulation_results_table(body: list[dict[str, Any]]) -> Table:
@@ -280,16 +290,21 @@ def _simulation_results_table(body: list[dict[str, Any]]) -> Table:
     return build_table(body, "no traces", columns, drop_order=("REVERSALS/H", "P50 WAIT", "TARGET"))
 
 
+def _split_policy_option(text: str) -> dict[str, Any]:
+    settings = {}
+    for part in text.split(","):
+        key, separator, value = part.partition("=")
+        if not separator:
+            raise typer.BadParameter(f"{part!r} is not a setting such as wait=10s", param_hint="--policy")
+        settings[key.strip()] = value.strip()
+    return settings
+
+
 def _read_traces(files: list[Path], policy: str | None) -> "list[Trace]":
     from meshq.policies.scaling_policy import parse_text_settings
     from meshq.scaling.simulate.traces import InvalidTraceError, read_trace
 
-    overrides: dict[str, Any] = {}
-    for part in () if policy is None else policy.split(","):
-        key, separator, value = (text.strip() for text in part.partition("="))
-        if not separator:
-            raise typer.BadParameter(f"{part!r} is not a setting such as wait=10s", param_hint="--policy")
-        overrides[key] = value
+    overrides = {} if policy is None else _split_policy_option(policy)
     try:
         traces = [read_trace(file) for file in files]
         return [replace(trace, policy=parse_text_settings(overrides, trace.policy)) for trace in traces]

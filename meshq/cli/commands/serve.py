@@ -45,9 +45,7 @@ def dev(
         str | None,
         typer.Option(metavar="APP", help="Restart an app of the running dev mesh: orders or orders@2."),
     ] = None,
-    duration: Annotated[
-        str | None, duration_option("--for", help="Stop after this time, such as 20s.", metavar="DURATION")
-    ] = None,
+    duration: Annotated[str | None, duration_option("--for", help="Stop after this time, such as 20s.")] = None,
     broker: Annotated[
         str | None,
         typer.Option(metavar="URL", help="Override the file's broker: embedded, or amqp://user:password@host/vhost."),
@@ -58,7 +56,7 @@ def dev(
     ] = None,
     control_port: Annotated[int, port_option("Port of the control API. 0 picks a free port.")] = PORT,
     ready_within: Annotated[
-        str, duration_option(help="Exit with 1 if an app is not ready within this time.", metavar="DURATION")
+        str, duration_option(help="Exit with 1 if an app is not ready within this time.")
     ] = READY_WITHIN,
 ) -> None:
     """Run the apps of a mesh.yaml locally.
@@ -72,8 +70,15 @@ def dev(
     Exits with 1 if an app never became ready or, with --for, if a client-only app failed.
     """
     if restart is not None:
-        options = {"--check": check, "--reload": reload, "--for": duration, "--broker": broker, "--registry": registry}
-        options |= {"--control-port": control_port != PORT, "--ready-within": ready_within != READY_WITHIN}
+        options = {
+            "--check": check,
+            "--reload": reload,
+            "--for": duration,
+            "--broker": broker,
+            "--registry": registry,
+            "--control-port": control_port != PORT,
+            "--ready-within": ready_within != READY_WITHIN,
+        }
         reject_ineffective_options("with --restart", options)
         _restart_app(restart, file)
         return
@@ -107,11 +112,14 @@ def _restart_app(name: str, file: Path) -> None:
         replicas = request_json(client, request, RESTART_TIMEOUT_SECONDS)
     if not replicas:
         typer.echo(f"{name} has no running replica to restart; the next one will start with the current code")
+    errors = []
     for replica in replicas:
-        if not replica["error"]:
+        if replica["error"]:
+            errors.append(f"{replica['name']} is not ready: {replica['error']}; see the output of `meshq dev`")
+        else:
             typer.echo(f"{replica['name']} restarted")
-    if errors := [f"{replica['name']} is not ready: {replica['error']}" for replica in replicas if replica["error"]]:
-        exit_with_error(EXIT_FAILURE, *(f"{error}; see the output of `meshq dev`" for error in errors))
+    if errors:
+        exit_with_error(EXIT_FAILURE, *errors)
 
 
 def _load_plan(file: Path, broker: str | None, registry: str | None, control_port: int) -> "Plan":
@@ -266,7 +274,8 @@ def gateway(
     _, hard_limit = resource.getrlimit(resource.RLIMIT_NOFILE)
     resource.setrlimit(resource.RLIMIT_NOFILE, (hard_limit, hard_limit))  # each waiting client holds a connection
     all_addresses = ("0.0.0.0", "::") if has_ipv6_loopback() else ("0.0.0.0",)
-    create_gateway = partial(Gateway, loaded_config, (listen,) if listen else all_addresses, account=service_account)
+    addresses = (listen,) if listen else all_addresses
+    create_gateway = partial(Gateway, loaded_config, addresses, account=service_account)
     sys.exit(run(settings, create_gateway, "meshq gateway"))
 
 

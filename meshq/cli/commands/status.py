@@ -23,15 +23,7 @@ def services(
     """
     table_builder = partial(tables.services_table, major=service.major if service else None)
     target = select_target(service, namespace, all_namespaces)
-    show_resource(
-        control=control,
-        path="/v1/services",
-        query={},
-        table_builder=table_builder,
-        output=output,
-        watch=watch,
-        target=target,
-    )
+    show_resource(control, "/v1/services", table_builder, output, watch=watch, target=target)
 
 
 def instances(
@@ -44,15 +36,7 @@ def instances(
 ) -> None:
     """List instances and their states."""
     target = select_target(service, namespace, all_namespaces)
-    show_resource(
-        control=control,
-        path="/v1/instances",
-        query={},
-        table_builder=tables.instances_table,
-        output=output,
-        watch=watch,
-        target=target,
-    )
+    show_resource(control, "/v1/instances", tables.instances_table, output, watch=watch, target=target)
 
 
 def stat(
@@ -78,12 +62,4 @@ def stat(
     """
     table_builder = stats_table.versions_table if service is None else stats_table.callers_table
     target = select_target(service, namespace, all_namespaces)
-    show_resource(
-        control=control,
-        path="/v1/stats",
-        query={},
-        table_builder=table_builder,
-        output=output,
-        watch=watch,
-        target=target,
-    )
+    show_resource(control, "/v1/stats", table_builder, output, watch=watch, target=target)

@@ -54,16 +54,9 @@ def subscriptions(
     match arguments or []:
         case [] | [_]:
             reject_ineffective_options("without `remove`", {"--dry-run": dry_run, "--yes": yes})
-            target = select_target(parse_target(arguments[0]) if arguments else None, namespace, all_namespaces)
-            show_resource(
-                control=control,
-                path="/v1/subscriptions",
-                query={},
-                table_builder=tables.subscriptions_table,
-                output=output,
-                watch=watch,
-                target=target,
-            )
+            target = parse_target(arguments[0]) if arguments else None
+            target = select_target(target, namespace, all_namespaces)
+            show_resource(control, "/v1/subscriptions", tables.subscriptions_table, output, watch=watch, target=target)
         case ["remove", service, name]:
             reject_ineffective_options("with `remove`", {"--watch": watch, "-A": all_namespaces})
             _remove_subscription(control, parse_target(service), namespace, name, output, dry_run=dry_run, yes=yes)
@@ -87,7 +80,7 @@ def _remove_subscription(
         if dry_run or not yes:
             result = request_json(client, build_request("GET", path), REMOVE_TIMEOUT_SECONDS)
             event_count_text = pluralize(result["dropped"], "event")
-            if result["dropped"] != 0 and not dry_run:
+            if result["dropped"] != 0 and not dry_run:  # an unknown count (None) needs confirmation too
                 require_terminal(f"dropping {event_count_text}", "add --yes")
                 typer.confirm(
                     f"drop {event_count_text} queued in subscription {name} of {service}?", abort=True, err=True
@@ -95,6 +88,5 @@ def _remove_subscription(
         if not dry_run:
             result = request_json(client, build_request("DELETE", path), REMOVE_TIMEOUT_SECONDS)
     verb = "would be" if dry_run else "was"
-    write_summary(
-        result, f"{name} of {service} {verb} removed; {pluralize(result['dropped'], 'event')} dropped", output
-    )
+    summary = f"{name} of {service} {verb} removed; {pluralize(result['dropped'], 'event')} dropped"
+    write_summary(result, summary, output)

@@ -4,9 +4,8 @@ import sys
 
 from meshq.cli.connect import build_request, open_client, request_json
 from meshq.cli.exit_codes import EXIT_USAGE, exit_with_error
-from meshq.cli.options import AllNamespacesOption, NamespaceOption
+from meshq.cli.options import AllNamespacesOption, NamespaceOption, check_namespace_options
 from meshq.cli.output import ControlOption
-from meshq.cli.targets import select_target
 
 
 def top(
@@ -19,7 +18,7 @@ def top(
     Keys: 1 to 5 switch views, Enter opens a row, Escape goes back, / filters and s sorts. On an instance, p pauses, u
     resumes and d drains. On a queue, r replays its dead letters. Every action prompts for confirmation.
     """
-    select_target(target=None, namespace=namespace, all_namespaces=all_namespaces)
+    check_namespace_options(namespace, all_namespaces)
     if not (sys.stdin.isatty() and sys.stdout.isatty()):
         exit_with_error(EXIT_USAGE, "top needs a terminal: use `meshq queues --watch` instead, optionally with -o json")
     with open_client(control) as client:

@@ -47,27 +47,36 @@ class Overview:
         event_type, body = event
         self.connection_error = body if event_type == "unreachable" else ""
         if event_type == "overview":
-            self.records_by_kind |= {
-                record_kind: _to_records_by_name(raw_records)
-                for record_kind, raw_records in body.get("overview", {}).items()
-            }
-            history = body.get("history", {}).get("topics", {})
-            self.backlog_history = {
-                topic: deque(series.get("waiting", ()), MAX_HISTORY_POINTS) for topic, series in history.items()
-            }
+            self._replace_records(body)
         elif event_type == "change":
-            for record_kind, raw_records in body.get("changes", {}).items():
-                records = self.records_by_kind.setdefault(record_kind, {})
-                changed_records = _to_records_by_name(raw_records)
-                records.update(changed_records)
-                for name in raw_records.keys() - changed_records.keys():
+            self._apply_changes(body.get("changes", {}))
+            self._sample_backlogs()
+
+    def _replace_records(self, body: Mapping[str, Any]) -> None:
+        for kind, raw_records in body.get("overview", {}).items():
+            self.records_by_kind[kind] = _to_records_by_name(raw_records)
+        history = body.get("history", {}).get("topics", {})
+        self.backlog_history = {
+            topic: deque(series.get("waiting", ()), maxlen=MAX_HISTORY_POINTS) for topic, series in history.items()
+        }
+
+    def _apply_changes(self, changes: Mapping[str, Any]) -> None:
+        for kind, raw_records in changes.items():
+            records = self.records_by_kind.setdefault(kind, {})
+            for name, raw_record in raw_records.items():
+                if raw_record is None:
                     records.pop(name, None)
-            topics = self.get_records("topics")
-            self.backlog_history = {
-                topic: self.backlog_history.get(topic, deque(maxlen=MAX_HISTORY_POINTS)) for topic in topics
-            }
-            for topic, record in topics.items():
-                self.backlog_history[topic].append(record["waiting"])
+                else:
+                    records[name] = Record(raw_record)
+
+    def _sample_backlogs(self) -> None:
+        """Append each topic's backlog to its history, and forget the topics that no longer exist."""
+        history = {}
+        for topic, record in self.get_records("topics").items():
+            samples = self.backlog_history.get(topic, deque(maxlen=MAX_HISTORY_POINTS))
+            samples.append(record["waiting"])
+            history[topic] = samples
+        self.backlog_history = history
 
     def get_records(self, kind: str) -> dict[str, Record]:
         records = self.records_by_kind.get(kind, {})

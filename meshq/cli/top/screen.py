@@ -39,6 +39,7 @@ from meshq.core.protocol.topology import LOST_QUEUE
 from meshq.core.units import pluralize
 
 COMMAND_TIMEOUT_SECONDS = 120.0
+_VIEW_BINDINGS = [Binding(str(index + 1), f"view({index})", view.name, show=False) for index, view in enumerate(VIEWS)]
 
 
 class OverviewUpdate(Message):
@@ -72,32 +73,36 @@ class RowsWidget(Widget):
         self.rows = rows
         self.sort_column = sort_column
         self.empty_message = empty_message
-        indexes = [
-            number
-            for number, row in enumerate(rows)
-            if previous_selection is not None and row["key"] == previous_selection["key"]
-        ]
-        self.select_row(indexes[0] if indexes else min(self.selected_index, len(rows) - 1) if previous_selection else 0)
+        keys = [row["key"] for row in rows]
+        if previous_selection is None:
+            self.select_row(0)
+        elif previous_selection["key"] in keys:
+            self.select_row(keys.index(previous_selection["key"]))
+        else:
+            self.select_row(self.selected_index)
+
+    @property
+    def visible_row_count(self) -> int:
+        return max(1, self.size.height - 1)  # the first line is the heading
 
     @property
     def selected_row(self) -> Record | None:
         return self.rows[self.selected_index] if self.selected_index < len(self.rows) else None
 
     def select_row(self, index: int) -> None:
+        """Select the row closest to `index`, and scroll as little as possible to show it."""
         self.selected_index = max(0, min(index, len(self.rows) - 1))
-        visible_row_count = max(1, self.size.height - 1)
-        self._first_visible_index = max(
-            0,
-            min(
-                max(self._first_visible_index, self.selected_index - visible_row_count + 1),
-                self.selected_index,
-                len(self.rows) - visible_row_count,
-            ),
-        )
+        first_index = self._first_visible_index
+        if self.selected_index < first_index:
+            first_index = self.selected_index
+        elif self.selected_index >= first_index + self.visible_row_count:
+            first_index = self.selected_index - self.visible_row_count + 1
+        last_page_start = max(0, len(self.rows) - self.visible_row_count)
+        self._first_visible_index = min(first_index, last_page_start)
         self.refresh()
 
     def render(self) -> Text:
-        visible_rows = self.rows[self._first_visible_index : self._first_visible_index + max(1, self.size.height - 1)]
+        visible_rows = self.rows[self._first_visible_index : self._first_visible_index + self.visible_row_count]
         if not visible_rows:
             return Text(self.empty_message)
         table = views.as_table(self.view, visible_rows, self.sort_column).fit(self.size.width)
@@ -112,7 +117,7 @@ class RowsWidget(Widget):
         self.select_row(self.selected_index)
 
     def on_click(self, event: events.Click) -> None:
-        if event.y:
+        if event.y > 0:  # not the heading
             self.select_row(self._first_visible_index + event.y - 1)
 
 
@@ -147,7 +152,7 @@ class TopApp(App[None]):
     #question { width: auto; max-width: 76; height: auto; border: solid ansi_default; padding: 1 2; }
     """
     BINDINGS: ClassVar[list[BindingType]] = [
-        *(Binding(str(number), f"view({number - 1})", view.name, show=False) for number, view in enumerate(VIEWS, 1)),
+        *_VIEW_BINDINGS,
         Binding("up,k", "move(-1)", show=False),
         Binding("down,j", "move(1)", show=False),
         Binding("pageup", "page(-1)", show=False),
@@ -261,18 +266,22 @@ class TopApp(App[None]):
         if row is None:
             return
         if self._view is SERVICES_VIEW:
-            self._switch_view(INSTANCES_VIEW, row["of"])
+            self._switch_view(INSTANCES_VIEW, row["scope"])
         elif self._view is TOPICS_VIEW:
-            self._switch_view(QUEUES_VIEW, row["of"])
+            self._switch_view(QUEUES_VIEW, row["scope"])
         elif self._view is PROBLEMS_VIEW:
-            self._switch_view(
-                *((INSTANCES_VIEW, row["service"]) if row["service"] else (TOPICS_VIEW, row["topic"] or ""))
-            )
+            if row["service"]:
+                self._switch_view(INSTANCES_VIEW, row["service"])
+            else:
+                self._switch_view(TOPICS_VIEW, row["topic"] or "")
 
     def action_leave(self) -> None:
-        self._switch_view(
-            {QUEUES_VIEW.name: TOPICS_VIEW, INSTANCES_VIEW.name: SERVICES_VIEW}.get(self._view.name, self._view)
-        )
+        if self._view is QUEUES_VIEW:
+            self._switch_view(TOPICS_VIEW)
+        elif self._view is INSTANCES_VIEW:
+            self._switch_view(SERVICES_VIEW)
+        else:
+            self._switch_view(self._view)  # clears the scope and the filter
 
     def action_move(self, step: int) -> None:
         rows = self.query_one(RowsWidget)
@@ -280,12 +289,12 @@ class TopApp(App[None]):
         self.query_one("#detail", Static).update(self._render_detail())
 
     def action_page(self, step: int) -> None:
-        self.action_move(step * max(1, self.query_one(RowsWidget).size.height - 2))
+        page_size = max(1, self.query_one(RowsWidget).visible_row_count - 1)  # pages overlap by one row
+        self.action_move(step * page_size)
 
     def action_sort(self, step: int) -> None:
-        self._view_options = self._view_options._replace(
-            sort_column=(self._view_options.sort_column + step) % len(self._view.columns)
-        )
+        sort_column = (self._view_options.sort_column + step) % len(self._view.columns)
+        self._view_options = self._view_options._replace(sort_column=sort_column)
         self._draw()
 
     def action_filter(self) -> None:
@@ -319,22 +328,28 @@ class TopApp(App[None]):
         except (MeshUnreachableError, ApiError) as error:
             self.notify(str(error), severity="error", markup=False)
             return
-        rows = [Record(row, of=format_service_field(row)) for row in to_records(body)]
-        self._overview.records_by_kind["instances"] = {
-            (key := f"{row['of']}/{row['id']}"): Record(row, key=key) for row in rows
-        }
+        records = {}
+        for row in to_records(body):
+            scope = format_service_field(row)
+            key = f"{scope}/{row['id']}"
+            records[key] = Record(row, key=key, scope=scope)
+        self._overview.records_by_kind["instances"] = records
         self._draw()
 
     # --- Actions that change the mesh ---
 
     def check_action(self, action: str, parameters: tuple[object, ...]) -> bool:
         """Return whether a key binding applies to the current view. Textual hides the other bindings."""
-        return {
-            "instance_command": self._view is INSTANCES_VIEW,
-            "replay": self._view is TOPICS_VIEW,
-            "open": self._view in (SERVICES_VIEW, TOPICS_VIEW, PROBLEMS_VIEW),
-            "leave": bool(self._view_options.scope or self._view_options.filter),
-        }.get(action, True)
+        match action:
+            case "instance_command":
+                return self._view is INSTANCES_VIEW
+            case "replay":
+                return self._view is TOPICS_VIEW
+            case "open":
+                return self._view in (SERVICES_VIEW, TOPICS_VIEW, PROBLEMS_VIEW)
+            case "leave":
+                return bool(self._view_options.scope or self._view_options.filter)
+        return True
 
     def action_instance_command(self, command: str) -> None:
         row = self.query_one(RowsWidget).selected_row
@@ -346,7 +361,7 @@ class TopApp(App[None]):
             "drain": "It finishes in-flight messages and receives no more until restarted.",
         }[command]
         path = f"/v1/instances/{quote_segment(row['id'])}/{command}"
-        command_request = build_request("POST", path, body={}, service=row["of"])
+        command_request = build_request("POST", path, body={}, service=row["scope"])
         self._confirm_and_send(
             f"{command} {row['key']}?\n{explanation}",
             command_request,

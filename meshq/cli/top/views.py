@@ -29,7 +29,10 @@ class View(NamedTuple):
 
     name: str
     rows: Callable[[Overview], Iterable[Record]]
-    """Builds the view's rows from the overview. Each row has a `key` that identifies it across updates."""
+    """Builds the view's rows from the overview.
+
+    Each row has a `key` that identifies it across updates, and may have a `scope`: its service or topic.
+    """
     columns: Mapping[str, Column]
     empty_message: str
     drop_order: Sequence[str] = ()
@@ -48,25 +51,26 @@ class ViewOptions(NamedTuple):
 
 def select_rows(view: View, overview: Overview, options: ViewOptions) -> list[Record]:
     """Return the rows that match the filter, sorted: text ascending, numbers descending, unknown values last."""
-    rows = [row for row in view.rows(overview) if options.scope in ("", row.get("of"))]
+    rows = [row for row in view.rows(overview) if options.scope in ("", row.get("scope"))]
     if terms := options.filter.lower().split():
         rows = [row for row in rows if all(term in _get_search_text(view, row) for term in terms)]
     get_sort_value = list(view.columns.values())[options.sort_column].value
     rows.sort(key=lambda row: row["key"])
     rows_with_value = [row for row in rows if get_sort_value(row) is not None]
-    rows_with_value.sort(
-        key=get_sort_value, reverse=any(isinstance(get_sort_value(row), int | float) for row in rows_with_value[:1])
-    )
+    is_numeric = bool(rows_with_value) and isinstance(get_sort_value(rows_with_value[0]), int | float)
+    rows_with_value.sort(key=get_sort_value, reverse=is_numeric)
     return rows_with_value + [row for row in rows if get_sort_value(row) is None]
 
 
 def get_empty_message(view: View, overview: Overview, options: ViewOptions) -> str:
-    if not overview.records_by_kind or (view is INSTANCES_VIEW and "instances" not in overview.records_by_kind):
+    awaits_instances = view is INSTANCES_VIEW and "instances" not in overview.records_by_kind
+    if not overview.records_by_kind or awaits_instances:
         return "loading"
     if not options.filter:
         return describe_no_problems(overview) if view is PROBLEMS_VIEW else view.empty_message
     rows = select_rows(view, overview, options._replace(filter=""))
-    names = [] if view is PROBLEMS_VIEW else [str(next(iter(view.columns.values())).value(row)) for row in rows]
+    first_column = next(iter(view.columns.values()))
+    names = [] if view is PROBLEMS_VIEW else [str(first_column.value(row)) for row in rows]
     return f"no rows match {options.filter!r}{tables.sanitize_line(suggest_name(options.filter, names))}"
 
 
@@ -74,7 +78,8 @@ def describe_no_problems(overview: Overview) -> str:
     """Return the message for an overview without problems. It names any checks that lacked their data."""
     if overview.connection_error:
         return "unknown: the data is stale"
-    if missing_data := overview.get_records("mesh").get("mesh", Record())["missingData"]:
+    mesh = overview.get_records("mesh").get("mesh", Record())
+    if missing_data := mesh["missingData"]:
         return tables.sanitize_line(f"cannot check {' or '.join(missing_data)}")
     return PROBLEMS_VIEW.empty_message
 
@@ -84,11 +89,11 @@ def _get_search_text(view: View, row: Record) -> str:
 
 
 def as_table(view: View, rows: Sequence[Record], sort_column: int) -> Table:
-    headings = [f"{name}{'▾' if number == sort_column else ''}" for number, name in enumerate(view.columns)]
-    columns = {
-        f"{'>' if column.align_right else ''}{heading}": partial(_format_cell, column)
-        for heading, column in zip(headings, view.columns.values(), strict=True)
-    }
+    columns = {}
+    for index, (name, column) in enumerate(view.columns.items()):
+        alignment = ">" if column.align_right else ""
+        sort_marker = "▾" if index == sort_column else ""
+        columns[alignment + name + sort_marker] = partial(_format_cell, column)
     return tables.build_table(rows, view.empty_message, columns, view.drop_order)
 
 
@@ -99,35 +104,47 @@ def _format_cell(column: Column, row: Record) -> object:
 # --- Columns ---
 
 
+def _format_text(value: object) -> str:
+    return tables.sanitize_line(format_value(value))
+
+
 def text_column(name: str) -> Column:
-    return Column(lambda row: row[name], lambda value: tables.sanitize_line(format_value(value)), align_right=False)
+    return Column(lambda row: row[name], _format_text, align_right=False)
 
 
 def topic_column(name: str) -> Column:
-    return Column(
-        lambda row: row[name] and format_topic(row[name]),
-        lambda value: tables.sanitize_line(format_value(value)),
-        align_right=False,
-    )
+    return Column(lambda row: None if row[name] is None else format_topic(row[name]), _format_text, align_right=False)
 
 
 def number_column(name: str, formatter: Callable[[Any], object] = format_value) -> Column:
     return Column(lambda row: row[name], formatter)
 
 
-def _severity_cell(text: str, status: CheckStatus) -> Cell:
+def _get_readiness(row: Record) -> tuple[int, int, bool] | None:
+    """Return the arguments of `tables.ready_cell`, which are also the column's sort key."""
+    if row["ready"] is None:
+        return None
+    return row["ready"], row["instances"], bool(row["scaledToZero"])
+
+
+def _get_problem(row: Record) -> tuple[bool, str]:
+    """Return whether a problem is only a warning, and its summary. Failures therefore sort first."""
+    return row["severity"] != "bad", row["summary"]
+
+
+def _problem_cell(problem: tuple[bool, str]) -> Cell:
     """Return a cell with a status symbol, so that the severity is visible without colour."""
-    return Cell(f"{status.value} {text}", "red" if status is CheckStatus.FAILED else "yellow")
+    is_warning, summary = problem
+    status = CheckStatus.WARNING if is_warning else CheckStatus.FAILED
+    return Cell(f"{status.value} {tables.sanitize_line(summary)}", "yellow" if is_warning else "red")
 
 
 def format_sparkline(values: Sequence[int | None]) -> str:
     """Return a sparkline of the last `SPARKLINE_WIDTH` values. An unknown value is drawn as a space."""
     recent_values = list(values)[-SPARKLINE_WIDTH:]
-    peak = max((value for value in recent_values if value), default=0)
-    bars = [
-        " " if value is None else SPARKLINE_BARS[round(value / peak * (len(SPARKLINE_BARS) - 1)) if peak else 0]
-        for value in recent_values
-    ]
+    peak = max((value for value in recent_values if value), default=1)
+    top_level = len(SPARKLINE_BARS) - 1
+    bars = [" " if value is None else SPARKLINE_BARS[round(value / peak * top_level)] for value in recent_values]
     return "".join(bars).rjust(SPARKLINE_WIDTH)
 
 
@@ -139,36 +156,37 @@ def _version_rows(overview: Overview) -> Iterable[Record]:
         for version in to_records(service["versions"]):
             stats = overview.get_records("stats").get(f"{version['topic']} {version['version']}", Record())
             backlog = overview.get_records("topics").get(version["topic"] or "", Record())["waiting"]
-            yield Record({**stats, **version}, key=f"{name} {version['version']}", of=name, waiting=backlog)
+            yield Record({**stats, **version}, key=f"{name} {version['version']}", scope=name, waiting=backlog)
 
 
 def _caller_rows(overview: Overview) -> Iterable[Record]:
     for name, stats in overview.get_records("stats").items():
         service = tables.format_service_field(stats)
         for caller in to_records(stats["callers"]):
-            yield Record({**stats, **caller}, key=f"{name} {caller['caller']} {caller['event']}", of=service)
+            yield Record({**stats, **caller}, key=f"{name} {caller['caller']} {caller['event']}", scope=service)
 
 
 def _topic_rows(overview: Overview) -> Iterable[Record]:
     for name, topic in overview.get_records("topics").items():
         if not tables.is_idle_internal_topic(to_records(topic["queues"])):
-            yield Record(topic, key=name, of=name, spark=format_sparkline(overview.backlog_history.get(name, ())))
+            yield Record(topic, key=name, scope=name, spark=format_sparkline(overview.backlog_history.get(name, ())))
 
 
 def _queue_rows(overview: Overview) -> Iterable[Record]:
     for name, topic in overview.get_records("topics").items():
-        yield from (Record(queue, key=queue["queue"] or "", of=name) for queue in to_records(topic["queues"]))
+        yield from (Record(queue, key=queue["queue"] or "", scope=name) for queue in to_records(topic["queues"]))
 
 
 def _problem_rows(overview: Overview) -> Iterable[Record]:
     for name, problem in overview.get_records("problems").items():
-        yield Record(problem, key=name, bad=problem["severity"] == "bad", summary=problem["summary"] or name)
+        yield Record(problem, key=name, summary=problem["summary"] or name)
 
 
 def _age_seconds(timestamp: str | None) -> float | None:
-    return (
-        None if timestamp is None else max(0.0, (datetime.now(UTC) - datetime.fromisoformat(timestamp)).total_seconds())
-    )
+    if timestamp is None:
+        return None
+    age = datetime.now(UTC) - datetime.fromisoformat(timestamp)
+    return max(0.0, age.total_seconds())
 
 
 _TRAFFIC_COLUMNS = {
@@ -177,41 +195,52 @@ _TRAFFIC_COLUMNS = {
     "IN/S": number_column("inRate", format_rate),
     "OUT/S": number_column("outRate", format_rate),
 }
-_METRIC_COLUMNS = {heading: Column(*functions) for heading, functions in stats_table.METRIC_COLUMNS.items()}
+_METRIC_COLUMNS = {
+    heading: Column(metric.get_value, metric.format_value) for heading, metric in stats_table.METRIC_COLUMNS.items()
+}
 SERVICES_VIEW = View(
-    "services",
-    _version_rows,
-    {
-        "SERVICE": text_column("of"),
+    name="services",
+    rows=_version_rows,
+    columns={
+        "SERVICE": text_column("scope"),
         "VERSION": text_column("version"),
-        "READY": Column(
-            lambda row: None if row["ready"] is None else (row["ready"], row["instances"], bool(row["scaledToZero"])),
-            lambda counts: counts and tables.ready_cell(*counts),
-        ),
+        "READY": Column(_get_readiness, lambda readiness: tables.ready_cell(*readiness) if readiness else None),
         "WEIGHT": number_column("share", tables.format_share),
         "QUEUED": number_column("waiting"),
         **_METRIC_COLUMNS,
     },
-    "no services",
-    ("WAIT P99", "PROC P99", "WAIT P50", "PROC P50", "WAIT P95", "PROC P95", "P50", "P99", "RPS", "QUEUED", "WEIGHT"),
+    empty_message="no services",
+    drop_order=(
+        "WAIT P99",
+        "PROC P99",
+        "WAIT P50",
+        "PROC P50",
+        "WAIT P95",
+        "PROC P95",
+        "P50",
+        "P99",
+        "RPS",
+        "QUEUED",
+        "WEIGHT",
+    ),
 )
 CALLERS_VIEW = View(
-    "callers",
-    _caller_rows,
-    {
-        "SERVICE": text_column("of"),
+    name="callers",
+    rows=_caller_rows,
+    columns={
+        "SERVICE": text_column("scope"),
         "VERSION": text_column("version"),
         "CALLER": text_column("caller"),
         "EVENT": topic_column("event"),
         **_METRIC_COLUMNS,
     },
-    "no requests in the last minute",
-    (*stats_table.DROP_ORDER, "EVENT"),
+    empty_message="no requests in the last minute",
+    drop_order=(*stats_table.DROP_ORDER, "EVENT"),
 )
 TOPICS_VIEW = View(
-    "queues",
-    _topic_rows,
-    {
+    name="queues",
+    rows=_topic_rows,
+    columns={
         "TOPIC": topic_column("key"),
         "QUEUED": number_column("waiting"),
         "TREND": Column(lambda row: row["spark"], align_right=False),
@@ -220,26 +249,26 @@ TOPICS_VIEW = View(
         "DEAD": number_column("dead", tables.error_count_cell),
         **_TRAFFIC_COLUMNS,
     },
-    "no queues",
-    ("CONSUMERS", "TREND", "OUT/S", "IN/S", "IN FLIGHT", "OLDEST"),
+    empty_message="no queues",
+    drop_order=("CONSUMERS", "TREND", "OUT/S", "IN/S", "IN FLIGHT", "OLDEST"),
 )
 QUEUES_VIEW = View(
-    "topic queues",
-    _queue_rows,
-    {
+    name="topic queues",
+    rows=_queue_rows,
+    columns={
         "QUEUE": text_column("queue"),
         "KIND": text_column("kind"),
         "QUEUED": number_column("ready"),
         "IN FLIGHT": number_column("inFlight"),
         **_TRAFFIC_COLUMNS,
     },
-    "this topic has no queues",
-    ("KIND", "OUT/S", "IN/S", "OLDEST", "IN FLIGHT", "CONSUMERS"),
+    empty_message="this topic has no queues",
+    drop_order=("KIND", "OUT/S", "IN/S", "OLDEST", "IN FLIGHT", "CONSUMERS"),
 )
 INSTANCES_VIEW = View(
-    "instances",
-    lambda overview: overview.get_records("instances").values(),
-    {
+    name="instances",
+    rows=lambda overview: overview.get_records("instances").values(),
+    columns={
         "INSTANCE": text_column("id"),
         "STATE": Column(
             lambda row: row["state"],
@@ -251,25 +280,19 @@ INSTANCES_VIEW = View(
         "CAPACITY": number_column("capacity"),
         "LIMITED BY": Column(lambda row: row.get("admission", {}).get("reason"), align_right=False),
         "VERSION": text_column("version"),
-        "SERVICE": text_column("of"),
+        "SERVICE": text_column("scope"),
     },
-    "no instances",
-    ("CAPACITY", "LAST SEEN", "LIMITED BY", "IN FLIGHT", "SERVICE"),
+    empty_message="no instances",
+    drop_order=("CAPACITY", "LAST SEEN", "LIMITED BY", "IN FLIGHT", "SERVICE"),
 )
 PROBLEMS_VIEW = View(
-    "problems",
-    _problem_rows,
-    {
+    name="problems",
+    rows=_problem_rows,
+    columns={
         "AGE": Column(lambda row: _age_seconds(row["since"]), format_duration),
-        "MESSAGE": Column(
-            lambda row: (not row["bad"], row["summary"]),
-            lambda value: _severity_cell(
-                tables.sanitize_line(value[1]), CheckStatus.WARNING if value[0] else CheckStatus.FAILED
-            ),
-            align_right=False,
-        ),
+        "MESSAGE": Column(_get_problem, _problem_cell, align_right=False),
     },
-    "no problems detected",
+    empty_message="no problems detected",
 )
 VIEWS = (SERVICES_VIEW, TOPICS_VIEW, INSTANCES_VIEW, PROBLEMS_VIEW, CALLERS_VIEW)
 """The views that the user selects with the keyboard keys 1 to 5."""
