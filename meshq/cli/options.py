@@ -93,7 +93,7 @@ def require_namespace_choice(affected_namespaces: Iterable[str | None]) -> None:
 
 
 def require_terminal(action: str, remedy: str) -> None:
-    """Raise a usage error if there is no terminal for a confirmation prompt, because a missing prompt is not consent."""
+    """Raise a usage error if there is no terminal for a confirmation prompt. A missing prompt is not consent."""
     if not sys.stdin.isatty():
         raise typer.BadParameter(f"there is no terminal to confirm {action}: preview it with --dry-run, then {remedy}")
 

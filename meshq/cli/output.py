@@ -1,7 +1,7 @@
 """Writes command output as kubectl-style tables, JSON or YAML, either once or on every change (`--watch`).
 
-On a terminal, a table is fitted to the width, unless the format is `wide`. A pipe always receives every column, with one
-line per row.
+On a terminal, a table is fitted to the width, unless the format is `wide`. A pipe always receives every column, with
+one line per row.
 
 rich is imported lazily, so that `meshq --help` is fast.
 """
@@ -272,7 +272,7 @@ def progress_bar(description: str, total: float) -> Iterator[ProgressCallback]:
 
 
 def print_row(cells: Sequence[Cell], output: OutputFormat) -> None:
-    """Print one row of a streaming table. If it does not fit the terminal, omit the last cell and wrap between cells."""
+    """Print one row of a streaming table. If it is too wide, omit the last cell and wrap between cells."""
     from rich.text import Text
 
     width = get_table_width(output) or sys.maxsize

@@ -109,7 +109,7 @@ def get_majors(row: Mapping[str, Any]) -> set[int]:
 
 
 def parse_target(text: str) -> Target:
-    """Parse `ocr`, `ocr@1` or `ocr.v1`, each with an optional namespace. Raise `typer.BadParameter` for anything else."""
+    """Parse `ocr`, `ocr@1` or `ocr.v1`, each with an optional namespace. Raise `typer.BadParameter` otherwise."""
     name, at_sign, major = format_topic(text).partition("@")
     try:
         return Target.from_name(name, parse_major(major) if at_sign else None)

@@ -502,9 +502,10 @@ def _check_scaling(apps: tuple[App, ...]) -> Iterable[SettingError]:
                 "a client-only app (port: 0) receives no messages to scale by: use replicas instead",
             )
         elif other_index is not None:
+            other_location = format_location(apps[other_index], other_index, "version")
             yield SettingError(
                 location,
-                f"{format_location(apps[other_index], other_index, 'version')} also serves {format_topic(topics[index])}: "
+                f"{other_location} also serves {format_topic(topics[index])}: "
                 "only a topic with a single app can be scaled, so use replicas instead",
             )
         elif not app.scale.min and any(subscription.mode is SubscriptionMode.REPLAY for subscription in app.subscribe):

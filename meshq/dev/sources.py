@@ -4,8 +4,8 @@ An app with a `watch:` list is affected only by the files that match it. For the
 that logs and databases cannot cause a reload loop. Apps often share a directory, so a source file affects:
 
 1. The Python and JavaScript apps that import it, directly or indirectly, starting from the files in their commands.
-2. The apps whose directory is the closest one above the file, if their imports are unknown (`npm start`, `go run .`), or
-   if no app is known to import the file, which may be loaded dynamically. Tests are excluded, and so are files
+2. The apps whose directory is the closest one above the file, if their imports are unknown (`npm start`, `go run .`),
+   or if no app is known to import the file, which may be loaded dynamically. Tests are excluded, and so are files
    outside the directory of the app's script (`ocr/` for `python ocr/main.py`).
 """
 

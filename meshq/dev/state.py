@@ -54,7 +54,8 @@ class StateDirectory:
             other_run = _read_run_info(self.path / RUN_INFO_FILE)
             owner_description = f" (process {other_run.pid}, {other_run.control})" if other_run is not None else ""
             raise AlreadyRunningError(
-                f"`meshq dev` is already running in {parent}{owner_description}: stop it first, or use a copy of the directory"
+                f"`meshq dev` is already running in {parent}{owner_description}: "
+                "stop it first, or use a copy of the directory"
             ) from error
         self.had_unclean_exit = (self.path / RUN_INFO_FILE).exists()
         """Whether the previous run was killed before it could clean up."""

@@ -153,7 +153,7 @@ def _with_annotations(pod: dict[str, Any], annotations: dict[str, str]) -> dict[
 async def _choose_capture(
     request: AdmissionRequest, defaults: SidecarDefaults, api: ObjectLister | None
 ) -> tuple[SidecarDefaults, list[str]]:
-    """Apply the namespace's `meshq.io/capture`, and omit the init container, with a warning, if it might be rejected."""
+    """Apply the namespace's `meshq.io/capture`. Omit the init container, with a warning, if it might be rejected."""
     without_rules = defaults._replace(installs_capture_rules=False)
     if api is None or get_capture_choice(request.pod["metadata"]) == "disabled":
         return without_rules, []
@@ -183,7 +183,7 @@ async def _choose_capture(
 
 
 async def _inject(request: AdmissionRequest, defaults: SidecarDefaults, api: ObjectLister | None) -> InjectedPod:
-    """Inject a sidecar, using the current state of the namespace. A cache could miss a Service that was just created."""
+    """Inject a sidecar, using the current state of the namespace. A cache could miss a new Service."""
     pod = request.pod
     workload = get_workload(request.pod)
     if api is None or workload.kind in JOB_KINDS:

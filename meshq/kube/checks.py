@@ -356,13 +356,16 @@ def _check_server_certificates(queries: list[PodQuery], now: datetime) -> Iterat
     yield from _report_failed_queries("the certificate", queries)
     if results := [query for query in queries if query.result]:
         pod, expires_at, _ = min(results, key=lambda query: query.result)
-        hint = "replace the certificate in the Secret meshq-tls, and restart the servers: docs/how-to/manage-certificates.md"
+        hint = (
+            "replace the certificate in the Secret meshq-tls, and restart the servers: "
+            "docs/how-to/manage-certificates.md"
+        )
         subject = f"the certificate of {_format_names([pod])}"
         yield check_expiry("the bundled servers' certificates are", subject, expires_at, now, hint)
 
 
 def _check_credentials(queries: list[PodQuery]) -> Iterator[Finding]:
-    """Check that sidecars are logged in to both servers. A pod stays ready without that, so its status does not show it."""
+    """Check that sidecars are logged in to both servers. A pod's readiness does not depend on that."""
     yield from _report_failed_queries("the credentials", queries)
     failures = [query for query in queries if _find_login_error(query) is not None]
     if failures:

@@ -76,7 +76,7 @@ _METADATA_LIST_MEDIA_TYPE = "application/json;as=PartialObjectMetadataList;g=met
 LIST_PAGE_SIZE = 500
 """The number of objects per list request, as in kubectl."""
 MAX_PAGE_BYTES = 2 * 2**20
-"""The size above which a page of several objects is requested again with fewer. Tenants decide how large objects are."""
+"""The size above which a page of several objects is requested again with fewer. Tenants control object sizes."""
 LIST_TIMEOUT_SECONDS = 30.0
 """The timeout for one page of a list."""
 WATCH_TIMEOUT_SECONDS = 300
@@ -286,7 +286,7 @@ class KubernetesClient:
     async def create_warning_event(self, obj: Mapping[str, Any], message: str) -> None:
         metadata = obj["metadata"]
         now = datetime.now(UTC).strftime("%Y-%m-%dT%H:%M:%SZ")
-        # The same warning gets the same name, so a repetition is ignored as a conflict. A name has 253 characters at most.
+        # The same warning gets the same name, so a repetition is an ignored conflict. Names are limited to 253 bytes.
         digest = sha256(f"{metadata['uid']} {message}".encode()).hexdigest()[:16]
         name_prefix = metadata["name"][:200].rstrip("-.")
         object_ref = {key: metadata[key] for key in ("namespace", "name", "uid")}

@@ -32,7 +32,7 @@ MAX_BUILD_CHARS = 120
 _VERSION = re.compile(r"v?(\d+)(?:\.(\d+))?(?:\.(\d+))?(-[^+]*)?(\+.*)?", re.ASCII)
 """Captures the major, minor and patch numbers, the `-suffix` and the `+build` of a version that may be abbreviated."""
 _BUILD_LABEL = re.compile(r"[0-9]{3,40}|[0-9a-f]{7,40}", re.ASCII)
-"""A build number or a commit. As a major version, each would get its own queues, and strand those of the previous one."""
+"""A build number or a commit. As a major version, each would get its own queues, and strand the previous ones."""
 _IMAGE_TAG = re.compile(r"[^@]*:v?(\d+\.\d+\.\d+(?:[+-][^/@]*)?)(?:@.*)?", re.ASCII)
 """Captures an image's tag, if it is a full version."""
 _IMAGE_BUILD = re.compile(r"[^@]*?(?::latest|:([\w.-]+))?(?:@\w+:([0-9a-f]{12})[0-9a-f]*)?", re.ASCII)

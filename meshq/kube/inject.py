@@ -178,7 +178,7 @@ def _get_metadata(resource: Resource, field: str) -> str:
 
 
 def _get_workload_ref(resource: Resource) -> dict[str, Any]:
-    """Return the reference to the workload from which an Argo Rollout takes its pod template; empty if there is none."""
+    """Return the reference to the workload from which an Argo Rollout takes its pod template, or {}."""
     return get_mapping(resource.value, "spec", "workloadRef") if resource.kind == "Rollout" else {}
 
 

@@ -148,7 +148,7 @@ def _infer_protocol(
 
 
 def select_app_ports(ports: Sequence[Port]) -> list[Port]:
-    """Return the ports that are equally likely to be the app's port, in their original order. gRPC is the last choice."""
+    """Return the ports that are equally likely to be the app's port, in their original order. gRPC ranks last."""
     candidates = _deduplicate(port for port in ports if not port.is_unsupported and not port.is_internal)
     http_ports = [port for port in candidates if port.protocol == HTTP]
     if http_ports:

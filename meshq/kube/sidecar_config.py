@@ -37,10 +37,17 @@ SETTLEMENT_MARGIN_SECONDS = 5
 """Seconds by which a raised drain timeout exceeds the app's longest timeout, to publish the last result."""
 
 OPTION_ANNOTATIONS = {
-    "inject": "`disabled` skips injection for this pod. `enabled` injects a pod that would be skipped, such as a TLS server.",
-    "capture": "`disabled` turns off transparent capture, as on a namespace or a Service. `enabled` captures the pod's calls although an egress NetworkPolicy selects it. `strict` makes them fail instead of passing through.",
+    "inject": (
+        "`disabled` skips injection for this pod. `enabled` injects a pod that would be skipped, such as a TLS server."
+    ),
+    "capture": (
+        "`disabled` turns off transparent capture, as on a namespace or a Service. `enabled` captures the pod's "
+        "calls although an egress NetworkPolicy selects it. `strict` makes them fail instead of passing through."
+    ),
     "secret": "The Secret that holds the sidecar's settings. Default: `meshq-<service>`.",
-    "blob-secret": "A Secret whose keys become environment variables of the sidecar: the `AWS_*` credentials for `MESHQ_BLOB_URL`.",
+    "blob-secret": (
+        "A Secret whose keys become environment variables of the sidecar: the `AWS_*` credentials for `MESHQ_BLOB_URL`."
+    ),
     "sidecar-image": "The sidecar's image. Default: `--image` of `meshq inject`, or the Helm value `sidecarImage`.",
     "sidecar-cpu-request": "The sidecar's CPU request. Default: `50m`.",
     "sidecar-cpu-limit": "The sidecar's CPU limit. Default: none, because throttling delays calls.",

@@ -53,7 +53,8 @@ MethodOption = Annotated[
 TimeoutOption = Annotated[
     str | None,
     duration_option(
-        help="How long to wait for the response headers, such as 500ms or 2s. Default: 30s, restarted while an upload makes progress.",
+        help="How long to wait for the response headers, such as 500ms or 2s. "
+        "Default: 30s, restarted while an upload makes progress.",
     ),
 ]
 AsyncOption = Annotated[

@@ -474,7 +474,8 @@ def _count_dead_letters(client: MeshClient, topic: str) -> int | None:
         queues = [row for row in rows if row["kind"] == "dead" and row["topic"] == topic]
     if any(queue["ready"] is None for queue in queues):
         return None
-    return sum(queue["ready"] + (queue["inFlight"] or 0) for queue in queues)
+    counts: list[int] = [queue["ready"] + (queue["inFlight"] or 0) for queue in queues]
+    return sum(counts)
 
 
 def _send_with_progress(client: MeshClient, request: HttpRequest, topic: str, action: str) -> HttpResponse:
@@ -519,7 +520,8 @@ def _collect_errors(result: dict[str, Any], topic: str) -> list[str]:
         errors.append(_format_not_found(topic, result["missing"], result["remaining"]))
     if result["skipped"] and not result["dryRun"]:
         errors.append(
-            f"{pluralize(result['skipped'], 'dead letter')} skipped: the NOTE column (`detail` in JSON) gives the reason"
+            f"{pluralize(result['skipped'], 'dead letter')} skipped: "
+            "the NOTE column (`detail` in JSON) gives the reason"
         )
     if result["error"]:
         errors.append(f"some dead letters were not processed: {result['error']}")

@@ -8,7 +8,7 @@ import json
 import os
 import sys
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from enum import StrEnum
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated, Any
@@ -81,7 +81,7 @@ def install(
 
     Needs Helm: the command runs `helm template` on the chart in deploy/helm, and passes --values and --set to it.
     """
-    manifests_yaml = _render_manifests(namespace, profile, files, settings, "--include-crds", "--no-hooks")
+    manifests_yaml = _render_manifests(namespace, profile, files, settings, options=["--include-crds", "--no-hooks"])
     typer.echo(f"---\napiVersion: v1\nkind: Namespace\nmetadata:\n  name: {namespace}\n{manifests_yaml}", nl=False)
 
 
@@ -216,7 +216,11 @@ def generate_secrets(names: Annotated[list[str], typer.Argument(metavar="SECRET"
 
 
 def _render_manifests(
-    namespace: str, profile: Profile | None, files: list[str] | None, settings: list[str] | None, *options: str
+    namespace: str,
+    profile: Profile | None,
+    files: list[str] | None,
+    settings: list[str] | None,
+    options: Sequence[str] = (),
 ) -> str:
     from meshq.kube.install import CHART_DIR, HelmError, HelmNotFoundError, render_chart
 

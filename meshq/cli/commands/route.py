@@ -168,7 +168,8 @@ FastPathOption = Annotated[
     bool | None,
     typer.Option(
         "--fast-path/--no-fast-path",
-        help="Send request-reply calls to a ready instance's own queue, and to the shared queue only if they must wait.",
+        help="Send request-reply calls to a ready instance's own queue, "
+        "and to the shared queue only if they must wait.",
     ),
 ]
 AllowedCallersOption = Annotated[

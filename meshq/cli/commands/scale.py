@@ -357,7 +357,8 @@ SignalsAddressOption = Annotated[
     str | None,
     typer.Option(
         metavar="HOST:PORT",
-        help="Address of `meshq signals`, if meshq is not installed in the namespace meshq. Default: meshq-signals.meshq:3591.",
+        help="Address of `meshq signals`, if meshq is not installed in the namespace meshq. "
+        "Default: meshq-signals.meshq:3591.",
     ),
 ]
 KubernetesVersionOption = Annotated[str, typer.Option(metavar="VERSION", help="Kubernetes version of the cluster.")]

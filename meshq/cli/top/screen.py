@@ -83,7 +83,8 @@ class RowsWidget(Widget):
 
     @property
     def visible_row_count(self) -> int:
-        return max(1, self.size.height - 1)  # the first line is the heading
+        height: int = self.size.height
+        return max(1, height - 1)  # the first line is the heading
 
     @property
     def selected_row(self) -> Record | None:
@@ -376,7 +377,8 @@ class TopApp(App[None]):
         topic = LOST_TOPIC if row["key"] == LOST_QUEUE else row["key"]
         command_request = build_request("POST", f"/v1/dead/{quote_segment(topic)}/replay", {"all": True})
         self._confirm_and_send(
-            f"replay {row['dead']:,} dead letters of {format_topic(topic)}?\nEach is republished to its queue and retried.",
+            f"replay {row['dead']:,} dead letters of {format_topic(topic)}?\n"
+            "Each is republished to its queue and retried.",
             command_request,
             lambda result: f"{result['done']:,} replayed, {result['skipped']:,} skipped",
         )
