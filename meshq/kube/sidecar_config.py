@@ -293,7 +293,8 @@ def _find_port(app: detect.DetectedApp, number: int) -> ports.Port | None:
 def _parse_port_annotation(name: str, annotation: str) -> int:
     """Validate `app_port` or `app_grpc_port`. The loaded `app_port` holds either, as it defaults to the gRPC port."""
     number = _validate_settings({"service": "app", "service_version": "1.0.0", name: annotation}).app_port
-    assert number is not None
+    if number is None:
+        raise InjectionError(f"annotation {_annotation_key(name)} is empty: set a port, or remove it")
     return number
 
 

@@ -158,6 +158,7 @@ def test_annotations_override_sidecar_settings() -> None:
         (with_annotations(app_prot="80"), "unknown annotation meshq.io/app-prot; did you mean meshq.io/app-port?"),
         (with_annotations(labels="a=b"), "remove the annotation meshq.io/labels"),
         (with_annotations(app_port="eighty"), "annotation meshq.io/app-port: 'eighty' is not a whole number"),
+        (with_annotations(app_port=""), "annotation meshq.io/app-port is empty"),
         (with_annotations(drain_timeout="60s"), "set terminationGracePeriodSeconds to 65"),
         (
             with_annotations(app_port="80").replace('"80"', "80"),
