@@ -174,31 +174,20 @@ async def test_exception_in_test_body_propagates() -> None:
         await body()
 
 
-def test_uvloop_is_rejected() -> None:
-    import uvloop
-
-    async def test() -> None:
-        with pytest.raises(RuntimeError, match="needs asyncio's built-in event loop, not <uvloop"):
-            async with TestMesh():
-                pass
-
-    with asyncio.Runner(loop_factory=uvloop.new_event_loop) as runner:
-        runner.run(test())
+@pytest.mark.uvloop
+async def test_uvloop_is_rejected() -> None:
+    with pytest.raises(RuntimeError, match="needs asyncio's built-in event loop, not <uvloop"):
+        async with TestMesh():
+            pass
 
 
-def test_periodic_tasks_listed_by_the_virtual_clock_all_exist_in_the_sidecar() -> None:
+async def test_periodic_tasks_listed_by_the_virtual_clock_all_exist_in_the_sidecar() -> None:
     """Otherwise, advancing the clock by ten days would run hundreds of thousands of heartbeats."""
-    results: set[str] = set()
-
-    @run
-    async def test() -> None:
-        async with TestMesh() as mesh:
-            await mesh.serve(waiting_service())
-            await mesh.client("shop").send("orders", "POST /wait?seconds=60")
-            await mesh.advance(1)
-            results.update(task.get_name() for task in asyncio.all_tasks())
-
-    test()
+    async with TestMesh() as mesh:
+        await mesh.serve(waiting_service())
+        await mesh.client("shop").send("orders", "POST /wait?seconds=60")
+        await mesh.advance(1)
+        results = {task.get_name() for task in asyncio.all_tasks()}
     assert results >= PERIODIC_TASK_NAMES
     assert "serve orders" in results
 
