@@ -359,7 +359,8 @@ class _TableBuilder:
         target = meshed[0] if meshed else Template(labels=())
         policy = self._snapshot.get_policy(target.service)
         # The backends of an HTTPRoute replace the selector of its parent, which Flagger points at the primary alone.
-        is_parent = "HTTPRoute " in policy.managed_by and split_namespace(policy.service)[0] == port.name
+        has_route = any(owner.kind == "HTTPRoute" for owner in policy.owners)
+        is_parent = has_route and split_namespace(policy.service)[0] == port.name
         if is_parent:
             selected = [group for group in self._groups if group.template.service == target.service]
             templates += [group.template for group in selected if group.has_endpoints]

@@ -217,7 +217,7 @@ class Cluster:
             pods = [to_pod(pod) for pod in self._pod_objects]
             previous = snapshot.capture_tables.get(TABLE_NAME)
             table = build_table(Namespace(services, pods, policies=[]), snapshot, previous)
-            await registry.put_policy(TABLE_NAME, Policy(TABLE_NAME, managed_by="meshq controller", capture=table))
+            await registry.put_policy(TABLE_NAME, Policy(TABLE_NAME, capture=table))
             return True
         finally:
             await registry.close()

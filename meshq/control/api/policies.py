@@ -10,9 +10,9 @@ from meshq.control.api.parameters import Flag, Paging, ServiceName
 from meshq.control.api.routers import YAML_BODY, change_router, error_responses, read_router
 from meshq.control.errors import ConflictError, NotFoundError
 from meshq.core.errors import Code, as_problem_error
-from meshq.core.names import format_service, split_namespace
+from meshq.core.names import format_service
 from meshq.core.registry.instances import ServiceRecord
-from meshq.core.registry.route_policy import Policy
+from meshq.core.registry.route_policy import Policy, format_owners
 from meshq.core.registry.route_policy_codec import policy_as_json
 from meshq.policies.route_policy import RoutePolicy, find_policy_warnings
 
@@ -76,15 +76,16 @@ async def delete_route_policy(
 
 
 def _check_not_managed(policy: Policy | None) -> None:
-    if policy is not None and policy.managed_by:
-        name, namespace = split_namespace(policy.service)
-        command = f"kubectl edit meshservice {name}" + (f" -n {namespace}" if namespace else "")
-        remedy = f"change `route` or `scale` in the MeshService (`{command}`), or remove both blocks"
-        if policy.managed_by.startswith("HTTPRoute"):
-            remedy = "change the weights in that resource, and set other keys in a MeshService"
-        raise ConflictError(
-            f"the route policy of {format_service(policy.service)} is managed by {policy.managed_by}: {remedy}"
-        )
+    if policy is None or not policy.owners:
+        return
+    remedy = "change the weights in that resource, and set other keys in a MeshService"
+    for owner in policy.owners:
+        if owner.kind == "MeshService":
+            command = f"kubectl edit meshservice {owner.name} -n {owner.namespace}"
+            remedy = f"change `route` or `scale` in the MeshService (`{command}`), or remove both blocks"
+    raise ConflictError(
+        f"the route policy of {format_service(policy.service)} is managed by {format_owners(policy.owners)}: {remedy}"
+    )
 
 
 def _no_policy_error(service: str) -> NotFoundError:

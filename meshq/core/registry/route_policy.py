@@ -3,11 +3,13 @@
 `route_policy_codec` serialises policies, and `meshq.core.traffic.routing` applies them.
 """
 
-from collections.abc import Collection, Mapping
+from collections.abc import Collection, Mapping, Sequence
 from dataclasses import dataclass, field
 from enum import Enum
 from types import MappingProxyType
-from typing import NamedTuple
+from typing import Literal, NamedTuple
+
+from msgspec import Struct
 
 from meshq.core.job_limits import JobLimit
 from meshq.core.names import Version
@@ -77,6 +79,21 @@ class RetryPolicy(NamedTuple):
     delays: tuple[float, ...] = (1.0, 5.0, 30.0, 120.0)
 
 
+class Owner(Struct, frozen=True, kw_only=True):
+    """A Kubernetes resource that defines a route policy. An HTTPRoute defines only its `split`."""
+
+    kind: Literal["MeshService", "HTTPRoute"]
+    namespace: str
+    name: str
+    cluster: str
+
+
+def format_owners(owners: Sequence[Owner]) -> str:
+    """Describe a policy's owners, as in `MeshService shop/orders and HTTPRoute shop/canary in cluster 3f2a9c1b7d40`."""
+    resources = " and ".join(f"{owner.kind} {owner.namespace}/{owner.name}" for owner in owners)
+    return f"{resources} in cluster {owners[0].cluster}"
+
+
 @dataclass(frozen=True, slots=True)
 class Policy:
     """The route policy of one service. A field that is None or empty has no effect."""
@@ -102,8 +119,8 @@ class Policy:
     """The scaling policy; None selects the defaults of `ScalingPolicy`."""
     current: int | None = None
     """The major version for unversioned calls if there are no weights; None selects it automatically."""
-    managed_by: str = ""
-    """The Kubernetes resource that defines this policy. If it is set, the control API rejects changes."""
+    owners: tuple[Owner, ...] = ()
+    """The resources that define this policy, all in one cluster. If there are any, the control API rejects changes."""
     fast_path: bool = True
     """Whether request-reply calls go directly to an instance's own queue while that instance has capacity."""
     split: tuple[Subset, ...] = ()

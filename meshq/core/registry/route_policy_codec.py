@@ -12,6 +12,8 @@ from datetime import UTC, datetime, timedelta
 from types import MappingProxyType
 from typing import Any, TypeVar
 
+import msgspec
+
 from meshq.core.job_limits import MAX_CONCURRENCY, RATE_PATTERN, JobLimit
 from meshq.core.names import (
     OPERATOR_NAME,
@@ -30,11 +32,13 @@ from meshq.core.registry.route_policy import (
     MAX_TRAFFIC_WEIGHT,
     Deprecation,
     Mirror,
+    Owner,
     Policy,
     RetryPolicy,
     Subset,
     WhenAbsent,
     default_when_absent,
+    format_owners,
 )
 from meshq.core.scaling.model import DURATION_FIELDS, MAX_REPLICAS, ScalingPolicies, ScalingPolicy
 from meshq.core.scaling.policy import scaling_as_json
@@ -47,6 +51,14 @@ _EPOCH = datetime(1970, 1, 1, tzinfo=UTC)
 _MILLISECOND = timedelta(milliseconds=1)
 _DAY_MS = 86_400_000
 _T = TypeVar("_T")
+
+
+def encode_policy(policy: Policy) -> dict[str, Any]:
+    """Return the JSON that `decode_policy` reads: the normalised form, with the owners as records instead of text."""
+    stored_policy = policy_as_json(replace(policy, owners=()))
+    if policy.owners:
+        stored_policy["owners"] = msgspec.to_builtins(policy.owners)
+    return stored_policy
 
 
 def policy_as_json(policy: Policy) -> dict[str, Any]:
@@ -93,8 +105,8 @@ def policy_as_json(policy: Policy) -> dict[str, Any]:
         result["allow"] = sorted(format_service(caller, get_namespace(policy.service)) for caller in policy.allow)
     if policy.scale is not None:
         result["scale"] = scaling_as_json(policy.scale)
-    if policy.managed_by:
-        result["managedBy"] = policy.managed_by
+    if policy.owners:
+        result["managedBy"] = format_owners(policy.owners)
     if policy.capture is not None:
         result["capture"] = encode_table(policy.capture)
     return result
@@ -276,8 +288,8 @@ def decode_policy(service: str, stored_policy: object) -> tuple[Policy, str]:
             if key == "allow":
                 fields[field] = operator_allow_list
                 allow_error = f"allow: {error}"
-    if isinstance(managed_by := stored_policy.get("managedBy"), str):
-        fields["managed_by"] = managed_by
+    with suppress(msgspec.ValidationError):
+        fields["owners"] = msgspec.convert(stored_policy.get("owners", ()), tuple[Owner, ...])
     if service.startswith(TABLE_PREFIX):  # a service can write its own policy, and must not claim addresses there
         with suppress(ValueError, TypeError):
             fields["capture"] = decode_table(stored_policy.get("capture"))

@@ -32,7 +32,7 @@ from meshq.core.registry.instances import (
     ServiceRecord,
     Snapshot,
 )
-from meshq.core.registry.route_policy_codec import decode_policy, policy_as_json
+from meshq.core.registry.route_policy_codec import decode_policy, encode_policy
 from meshq.core.subscriptions.model import SubscriptionDeclaration
 
 _MAGIC = b"meshq-snapshot 1\n"
@@ -60,7 +60,7 @@ def encode_snapshot(snapshot: Snapshot, saved_ms: int) -> bytes:
             ]
             for service in snapshot.services.values()
         ],
-        "policies": {name: policy_as_json(policy) for name, policy in snapshot.policies.items()},
+        "policies": {name: encode_policy(policy) for name, policy in snapshot.policies.items()},
         "policyMs": snapshot.policy_updated_ms,
         "current": {service.name: service.current for service in snapshot.services.values() if service.current},
         "subscriptions": {name: [*map(str, service.subscriptions)] for name, service in snapshot.services.items()},

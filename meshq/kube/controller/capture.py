@@ -88,9 +88,7 @@ class CaptureReconciler:
             await asyncio.sleep(0)  # the leader must renew its lease meanwhile
         for key in stored.keys() | self._tables.keys():
             if (table := self._tables.get(key)) != stored.get(key):
-                await self._registry.put_policy(
-                    key, table and Policy(key, managed_by="meshq controller", capture=table)
-                )
+                await self._registry.put_policy(key, table and Policy(key, capture=table))
 
     def _list_namespaces(self, with_table: set[str]) -> dict[str, Namespace]:
         services = defaultdict[str, list[KubeObject]](list)

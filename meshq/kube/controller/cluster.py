@@ -12,6 +12,7 @@ from pydantic import ValidationError
 
 from meshq.core.names import OPERATOR_NAME, InvalidNameError, validate_service_name
 from meshq.core.registry.capture import TABLE_PREFIX
+from meshq.core.registry.route_policy import Policy
 from meshq.kube.errors import KubernetesApiError
 from meshq.kube.quota import MAX_MESH_SERVICE_BYTES, select_mesh_service
 from meshq.kube.sidecar_config import ANNOTATION_PREFIX, INJECT_METADATA_KEY, SERVICE_METADATA_KEY, get_capture_choice
@@ -147,10 +148,9 @@ class Cluster:
         """Identifies this cluster among several that share a mesh. `kube-system` lives as long as its cluster."""
         return sha256(self._namespaces.objects["", "kube-system"]["metadata"]["uid"].encode()).hexdigest()[:12]
 
-    @property
-    def owner_suffix(self) -> str:
-        """The end of `Policy.managed_by` if a resource in this cluster manages the policy."""
-        return f" in cluster {self.id}"
+    def owns(self, policy: Policy | None) -> bool:
+        """Return whether a resource in this cluster defines the route policy."""
+        return policy is not None and any(owner.cluster == self.id for owner in policy.owners)
 
     def list_services(self) -> list[KubeObject]:
         services = [*self._services.objects.values(), *(item.stub for item in self._services.rejected.values())]

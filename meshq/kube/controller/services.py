@@ -6,8 +6,8 @@ from dataclasses import replace
 
 from meshq.core.names import format_service
 from meshq.core.registry.instances import EMPTY_SNAPSHOT
-from meshq.core.registry.route_policy import Policy
-from meshq.core.registry.route_policy_codec import policy_as_json
+from meshq.core.registry.route_policy import Owner, Policy, format_owners
+from meshq.core.registry.route_policy_codec import encode_policy
 from meshq.interfaces import Clock, Registry, RegistryUnavailableError
 from meshq.kube.controller.access import get_accepted_access
 from meshq.kube.controller.cluster import (
@@ -72,7 +72,7 @@ class ServiceReconciler:
         policies = {name: self._splits.remove_from(policy) for name, policy in snapshot.policies.items()}
         services = self._cluster.list_services()
         for name in policies.keys() - map(get_service_id, services):
-            if self._is_from_this_cluster(policies[name]):
+            if self._cluster.owns(policies[name]):
                 policies[name] = None
         results: list[tuple[KubeObject, Condition, Condition]] = []
         for service in services:
@@ -82,7 +82,7 @@ class ServiceReconciler:
 
         for name, policy in policies.items():
             stored = snapshot.policies.get(name)
-            if policy is not stored and (policy and policy_as_json(policy)) != (stored and policy_as_json(stored)):
+            if policy is not stored and (policy and encode_policy(policy)) != (stored and encode_policy(stored)):
                 with self._errors.isolate(f"the route policy of {format_service(name)}"):
                     await self._put_policy(name, policy)
         for service, accepted, ready in results:
@@ -100,27 +100,29 @@ class ServiceReconciler:
     def _apply(self, service: KubeObject, policies: dict[str, Policy | None]) -> tuple[Condition, Condition]:
         """Set or remove a MeshService's entry in `policies`, and return its `Accepted` and `Ready` conditions."""
         name = get_service_id(service)
-        namespace = service["metadata"]["namespace"]
+        namespace, resource_name = get_namespaced_name(service)
         spec = self._cluster.get_spec(service)
         if not self._cluster.is_enabled(namespace) and not self._get_provisioning(service).is_true:
             spec = describe_disabled_namespace(namespace)
         if isinstance(spec, Condition):  # the last accepted policy stays in effect
             return spec, spec
         old_policy = policies.get(name)
-        is_ours = self._is_from_this_cluster(old_policy)
+        is_ours = self._cluster.owns(old_policy)
         if spec.route is None and spec.scale is None:
             policies[name] = None if is_ours else old_policy
-        elif old_policy is not None and old_policy.managed_by and not is_ours:
+        elif old_policy is not None and old_policy.owners and not is_ours:
             return ACCEPTED, Condition(
                 is_true=False,
                 reason="RouteConflict",
-                message=f"the route policy is managed by {old_policy.managed_by}: remove `route` and `scale` from one of the "
-                f"two resources or, if that one no longer exists, run `meshq route clear {format_service(name)} --force`",
+                message=f"the route policy is managed by {format_owners(old_policy.owners)}: remove `route` and "
+                "`scale` from one of the two resources or, if that one no longer exists, run "
+                f"`meshq route clear {format_service(name)} --force`",
             )
         else:
             route = (spec.route or RoutePolicy()).model_copy(update={"scale": spec.scale})
             policy = route.to_policy(name, now_ms=self._clock.mesh_ms(), previous_policy=old_policy)
-            policies[name] = replace(policy, managed_by=_describe(service) + self._cluster.owner_suffix)
+            owner = Owner(kind="MeshService", namespace=namespace, name=resource_name, cluster=self._cluster.id)
+            policies[name] = replace(policy, owners=(owner,))
         return ACCEPTED, self._get_ready(service, spec)
 
     def _get_ready(self, service: KubeObject, spec: MeshServiceSpec) -> Condition:
@@ -146,9 +148,6 @@ class ServiceReconciler:
             is_true=False, reason="ServerUnavailable", message=f"waiting for the registry: {error}", is_transient=True
         )
         self._errors.add(self._unavailable.message)
-
-    def _is_from_this_cluster(self, policy: Policy | None) -> bool:
-        return policy is not None and policy.managed_by.endswith(self._cluster.owner_suffix)
 
 
 def _describe(service: KubeObject) -> str:

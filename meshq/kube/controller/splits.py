@@ -1,6 +1,6 @@
 """Turns an HTTPRoute whose parent is a Service into that service's `split`. Flagger and Argo Rollouts write such routes.
 
-A route contributes only the `split` to a route policy, and adds itself to `managed_by`, so that a later leader can take
+A route contributes only the `split` to a route policy, and adds itself to its `owners`, so that a later leader can take
 exactly that part out again.
 """
 
@@ -11,7 +11,7 @@ from pydantic import ValidationError
 
 from meshq.core.names import format_service
 from meshq.core.registry.instances import Snapshot
-from meshq.core.registry.route_policy import Policy, Subset
+from meshq.core.registry.route_policy import Owner, Policy, Subset, format_owners
 from meshq.core.registry.route_policy_codec import policy_as_json
 from meshq.kube.controller.cluster import Cluster, ErrorLog, describe_disabled_namespace, format_now, join_service
 from meshq.kube.gateway_api import (
@@ -47,11 +47,10 @@ class RouteSplits:
 
     def remove_from(self, policy: Policy) -> Policy | None:
         """Return the policy without the part from an HTTPRoute of this cluster, or None if nothing else remains."""
-        others, separator, _ = policy.managed_by.partition("HTTPRoute ")
-        if not (separator and policy.managed_by.endswith(self._cluster.owner_suffix)):
+        other_owners = tuple(owner for owner in policy.owners if owner.kind != "HTTPRoute")
+        if other_owners == policy.owners or not self._cluster.owns(policy):
             return policy
-        owner = others and others.removesuffix(" and ") + self._cluster.owner_suffix
-        policy = replace(policy, split=(), managed_by=owner)
+        policy = replace(policy, split=(), owners=other_owners)
         return None if policy_as_json(policy) == policy_as_json(Policy(policy.service)) else policy
 
     def apply(
@@ -77,7 +76,7 @@ class RouteSplits:
     ) -> Iterator[tuple[KubeObject, list[Condition]]]:
         """Set the split of each parent Service, and yield its parentRef and conditions."""
         namespace, name = get_namespaced_name(route)
-        owner = f"HTTPRoute {namespace}/{name}{self._cluster.owner_suffix}"
+        owner = Owner(kind="HTTPRoute", namespace=namespace, name=name, cluster=self._cluster.id)
         split, route_condition, refs_condition = self._translate(route)
         for ref in filter(_is_service, route["spec"].get("parentRefs") or ()):
             service = join_service(ref["name"], namespace)
@@ -86,26 +85,26 @@ class RouteSplits:
             policy = policies.get(service) or Policy(service)
             stored = snapshot.get_policy(service)
             condition = self._check_parent(ref, namespace, policy, owner)
-            if condition is None and not policy.managed_by.endswith(owner):
+            if condition is None and owner not in policy.owners:
                 # A split stays in effect while its route is invalid. Without it, the canary would get a full share.
-                last_split = stored.split if stored.managed_by.endswith(owner) else ()
+                last_split = stored.split if owner in stored.owners else ()
                 if not last_split and service not in snapshot.services:
                     message = f"{format_service(service)} has never registered with the mesh: inject its pods"
                     condition = rejected_condition("NoMatchingParent", message)
                 elif split or last_split:
-                    others = policy.managed_by.replace(self._cluster.owner_suffix, " and ")
-                    policies[service] = replace(policy, split=split or last_split, managed_by=others + owner)
+                    policies[service] = replace(policy, split=split or last_split, owners=(*policy.owners, owner))
             yield ref, [condition or route_condition, refs_condition]
 
-    def _check_parent(self, ref: KubeObject, namespace: str, policy: Policy, owner: str) -> Condition | None:
+    def _check_parent(self, ref: KubeObject, namespace: str, policy: Policy, owner: Owner) -> Condition | None:
         """Return the reason why the route `owner` may not set the split in its parent's policy, if there is one."""
         if not self._cluster.is_enabled(namespace):
             return rejected_condition("NamespaceNotEnabled", describe_disabled_namespace(namespace).message)
         if ref.get("namespace", namespace) != namespace:
             return rejected_condition("UnsupportedValue", "the parent Service must be in the route's namespace")
-        is_foreign = policy.managed_by and not policy.managed_by.endswith(self._cluster.owner_suffix)
-        if is_foreign or (policy.split and not policy.managed_by.endswith(owner)):
-            source = policy.managed_by or "`meshq route set`"
+        is_foreign = policy.owners and not self._cluster.owns(policy)
+        has_other_split = policy.split and owner not in policy.owners
+        if is_foreign or has_other_split:
+            source = format_owners(policy.owners) if policy.owners else "`meshq route set`"
             return rejected_condition("RouteConflict", f"the service's split is set by {source}: remove one of the two")
         return None
 

@@ -36,7 +36,7 @@ from meshq.core.registry.instances import (
 from meshq.core.registry.load_reports import InstanceReport, LoadReport
 from meshq.core.registry.recovery import LostServiceData
 from meshq.core.registry.route_policy import Policy
-from meshq.core.registry.route_policy_codec import decode_policy, policy_as_json
+from meshq.core.registry.route_policy_codec import decode_policy, encode_policy
 from meshq.core.registry.snapshot_codec import decode_service_pauses
 from meshq.core.subscriptions.records import SubscriptionRecord, parse_record, record_as_json
 from meshq.interfaces import MAX_RETAINED_BROADCASTS, BroadcastChannel, Clock, FencedError
@@ -450,7 +450,7 @@ class EmbeddedRegistry:
         }
         content = {
             "majors": {name: {str(m): str(v) for m, v in majors.items()} for name, majors in self._majors.items()},
-            "policies": {name: policy_as_json(policy) for name, policy in self._policies.items()},
+            "policies": {name: encode_policy(policy) for name, policy in self._policies.items()},
             "policyMs": self._policy_updated_ms.copy(),
             "subscriptions": {name: records for name, records in subscriptions.items() if records},
             "pauses": self._pauses.copy(),

@@ -22,7 +22,7 @@ from meshq.core.registry.instances import (
     visible_state,
 )
 from meshq.core.registry.route_policy import Policy
-from meshq.core.registry.route_policy_codec import decode_policy, policy_as_json
+from meshq.core.registry.route_policy_codec import decode_policy, encode_policy
 from meshq.core.selectors import parse_selector
 from meshq.core.subscriptions import records
 from meshq.core.subscriptions.records import SubscriptionRecord
@@ -103,7 +103,7 @@ def encode_load(load: InstanceLoad) -> str:
 
 
 def encode_route_policy(policy: Policy | None) -> str:
-    return "" if policy is None else json.dumps(policy_as_json(policy), ensure_ascii=False)
+    return "" if policy is None else json.dumps(encode_policy(policy), ensure_ascii=False)
 
 
 def encode_current_version(current_version: CurrentVersionRecord) -> str:

@@ -7,7 +7,7 @@ import pytest
 
 from meshq.core.registry.instances import CurrentVersionRecord, InstanceLoad, InstanceState
 from meshq.core.registry.recovery import LostServiceData
-from meshq.core.registry.route_policy import Deprecation, Mirror, Policy, RetryPolicy, WhenAbsent
+from meshq.core.registry.route_policy import Deprecation, Mirror, Owner, Policy, RetryPolicy, WhenAbsent
 from meshq.core.subscriptions.parser import parse_subscription
 from meshq.core.subscriptions.records import SubscriptionRecord
 from tests.contract.registry.backends import (
@@ -47,6 +47,7 @@ async def test_route_policy_round_trips_through_snapshot(registries: RegistryBac
     for policy in (
         FULL_POLICY,
         Policy("orders", allow=frozenset()),
+        Policy("orders", owners=(Owner(kind="MeshService", namespace="shop", name="orders", cluster="a"),)),
         Policy("orders", weights=MappingProxyType({2: 1})),
     ):
         await operator.put_policy("orders", policy)

@@ -9,7 +9,7 @@ import pytest
 from ruamel.yaml import YAML
 
 from meshq.cli import client
-from meshq.core.registry.route_policy import Policy, WhenAbsent
+from meshq.core.registry.route_policy import Owner, Policy, WhenAbsent
 from tests.support.control import (
     register,
 )
@@ -38,7 +38,9 @@ async def test_policy_can_be_set_read_and_deleted(harness: Harness) -> None:
 
 
 async def test_managed_policy_is_changed_only_by_force_and_cannot_be_forged(harness: Harness) -> None:
-    await harness.registry.put_policy("orders", Policy("orders", managed_by="MeshService shop/orders"))
+    await harness.registry.put_policy(
+        "orders", Policy("orders", owners=(Owner(kind="MeshService", namespace="shop", name="orders", cluster="a"),))
+    )
     policy = (await harness.control("GET /v1/routes/orders")).json()
     put = await harness.control("PUT /v1/routes/orders", json=policy)
     for response in (put, await harness.control("DELETE /v1/routes/orders")):

@@ -8,7 +8,7 @@ import pytest
 
 from meshq.core.registry.capture import TABLE_PREFIX, CaptureCaller, CaptureTable
 from meshq.core.registry.instances import Snapshot
-from meshq.core.registry.route_policy import Policy
+from meshq.core.registry.route_policy import Owner, Policy
 from meshq.core.registry.route_policy_codec import decode_policy, policy_as_json
 from meshq.core.scaling.model import ScalingPolicies
 from meshq.kube.capture import (
@@ -228,7 +228,7 @@ def test_pod_is_coming_if_something_scales_from_zero(owner: str, minimum: int, i
 
 
 def test_parent_of_an_http_route_leaves_the_choice_of_pods_to_the_split() -> None:
-    route = Policy("orders_shop", managed_by="HTTPRoute shop/orders in cluster a")
+    route = Policy("orders_shop", owners=(Owner(kind="HTTPRoute", namespace="shop", name="orders", cluster="a"),))
     assert build(service(), [pod()], route=route).ports[0].selector == ()
     canary, policies = pod(metadata={"labels": {"tier": "canary"}}), [network_policy("Ingress", "canary")]
     assert build(service(), [pod(), canary], policies, route=route).ports[0].reason == "ingress-policy"

@@ -6,7 +6,7 @@ import pytest
 
 from meshq.core.names import parse_version
 from meshq.core.registry.instances import Instance, InstanceState
-from meshq.core.registry.route_policy import Policy, Subset
+from meshq.core.registry.route_policy import Owner, Policy, Subset
 from meshq.core.registry.route_policy_codec import policy_as_json
 from meshq.kube.controller.cluster import Cluster
 from meshq.kube.controller.provisioner import PROVISIONED
@@ -176,7 +176,7 @@ def test_route_changes_only_the_split_of_a_policy_from_the_cli(world: World) -> 
     "policy",
     [
         Policy("orders_shop", split=(Subset(None, (("a", "b"),), 1), Subset(None, (("a", "c"),), 1))),
-        Policy("orders_shop", managed_by="HTTPRoute shop/orders in cluster other"),
+        Policy("orders_shop", owners=(Owner(kind="HTTPRoute", namespace="shop", name="orders", cluster="other"),)),
     ],
     ids=["split from the CLI", "another cluster"],
 )
