@@ -49,8 +49,20 @@ LAG_SAMPLE_INTERVAL_SECONDS = 0.05
 def _build_report(service: str) -> LoadReport:
     """Return the load report of an app that receives calls and calls two other services."""
     handled = random.randrange(1_000_000)
-    calls = {f"other-{n}.v1": OutboundStats(handled, 1, 2, 0.04) for n in range(2)}
-    return LoadReport({f"{service}.v1": InboundStats(handled * 0.013, handled * 0.0004, handled, 7)}, calls, {}, 16)
+    calls = {
+        f"other-{n}.v1": OutboundStats(sent=handled, expired=1, pending_calls=2, oldest_pending_seconds=0.04)
+        for n in range(2)
+    }
+    return LoadReport(
+        inbound_stats={
+            f"{service}.v1": InboundStats(
+                busy_seconds=handled * 0.013, busy_squares=handled * 0.0004, handled=handled, failed=7
+            )
+        },
+        outbound_stats=calls,
+        spooled_counts={},
+        slots=16,
+    )
 
 
 class LoadStats:

@@ -4,6 +4,8 @@ from collections import Counter
 from collections.abc import Callable
 from dataclasses import dataclass
 
+from msgspec.structs import replace
+
 from meshq.core.registry.load_reports import InboundStats, LoadReport, NotReadyStatus, truncate_report
 from meshq.core.registry.request_stats import StatsRecorder, encode_window
 from meshq.interfaces import Clock
@@ -37,14 +39,15 @@ class LoadReporter:
         parked_counts = Counter(slot.message.source.topic for slot in status.receiver.admission.parked)
         for topic, stats in inbound_stats.items():
             count = status.receiver.calls.count_uncounted(topic)
-            inbound_stats[topic] = stats._replace(
+            inbound_stats[topic] = replace(
+                stats,
                 unacked_streams=min(stats.open_streams, max(0, -count) + parked_counts[topic]),
                 uncounted_in_flight=max(0, count),
                 fast_path_rate=self.inbound_counters.measure_fast_path_rate(topic, self.clock.monotonic()),
             )
         admission = status.receiver.admission.status
         report = LoadReport(
-            inbound_stats={topic: stats for topic, stats in inbound_stats.items() if any(stats)},
+            inbound_stats={topic: stats for topic, stats in inbound_stats.items() if stats != InboundStats()},
             outbound_stats=status.request_reply_client.get_stats_by_topic(),
             spooled_counts={}
             if status.spool_forwarder is None
@@ -71,4 +74,4 @@ class LoadReporter:
         checks = self.status.run_readiness_checks()
         reason = "; ".join(checks[name] for name in ("app", "waitFor") if checks.get(name))
         state_changed_at = self.status.membership.registration.state_changed_at
-        return NotReadyStatus(reason, self.clock.monotonic() - state_changed_at) if reason else None
+        return NotReadyStatus(reason=reason, seconds=self.clock.monotonic() - state_changed_at) if reason else None

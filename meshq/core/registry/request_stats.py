@@ -2,17 +2,18 @@
 
 The receiving sidecar counts each attempt. The calling sidecar counts only the request-reply calls that got no reply.
 
-A load report carries the window as msgpack: `[window seconds, rows]`. Each row is a `SeriesKey` followed by the fields
-of `RequestStats`. A reader ignores extra elements of a row.
+A load report carries the window. Its records are encoded as arrays, so a new field goes at the end of its class.
 """
 
 from collections import deque
-from collections.abc import Iterable, Mapping
-from dataclasses import dataclass, field
-from math import ceil, isfinite, log2
-from typing import Any, NamedTuple
+from collections.abc import Mapping
+from itertools import islice
+from math import ceil, log2
+from typing import Annotated, NamedTuple
 
-import msgpack
+from msgspec import Meta, Struct, field
+
+from meshq.core.registry.codec import Count, Quantity, decode_record, encode_record
 
 WINDOW_SECONDS = 60.0
 SLICE_SECONDS = 10.0
@@ -24,8 +25,12 @@ BUCKETS_PER_DOUBLING = 4
 """Gives buckets that are 19 % wide, so a percentile taken from the middle of its bucket is within 9 % of the truth."""
 MAX_BUCKET = 160
 """The last bucket, which ends at about 3.5 years."""
+_MAX_DECODED_SERIES = 1000
+_MAX_ENCODED_BYTES = 256 * 1024
+"""Several times the size of a full window. Decoding a larger one would stall the control API on every read."""
+_MAX_TEXT_LENGTH = 200
 
-Histogram = dict[int, int]
+Histogram = dict[Annotated[int, Meta(ge=0, le=MAX_BUCKET)], Count]
 """Maps a bucket number to its count. Bucket n ends at `MIN_LATENCY_SECONDS * 2 ** (n / BUCKETS_PER_DOUBLING)`."""
 
 
@@ -47,7 +52,7 @@ def estimate_percentile(histogram: Histogram, percent: float) -> float | None:
 
 
 class SeriesKey(NamedTuple):
-    """Identifies the requests from one caller to one topic."""
+    """Identifies the requests from one caller to one topic. It is a tuple, for `StatsRecorder.get_series`."""
 
     topic: str
     peer: str
@@ -58,13 +63,12 @@ class SeriesKey(NamedTuple):
     """Whether the calling sidecar counted these requests, because they got no reply."""
 
 
-@dataclass(slots=True)
-class RequestStats:
+class RequestStats(Struct, kw_only=True, array_like=True):
     """The counts and latency histograms of one series."""
 
-    requests: int = 0
-    failures: int = 0
-    timeouts: int = 0
+    requests: Count = 0
+    failures: Count = 0
+    timeouts: Count = 0
     """The failures in which a request-reply call timed out at the caller."""
     last_failure: str = ""
     """The most recent failure: the app's HTTP status, or an error code such as `timeout`."""
@@ -88,10 +92,10 @@ class RequestStats:
                 histogram[bucket] = histogram.get(bucket, 0) + count
 
 
-class StatsWindow(NamedTuple):
+class StatsWindow(Struct, frozen=True, kw_only=True, array_like=True):
     """One sidecar's request statistics for the last `seconds`."""
 
-    seconds: float
+    seconds: Quantity
     series: Mapping[SeriesKey, RequestStats]
 
 
@@ -126,7 +130,7 @@ class StatsRecorder:
         for series_slice in self._slices:
             for key, stats in series_slice.items():
                 _find_or_add(series, key).merge(stats)
-        return StatsWindow(now - max(self._started_at, self._slice_ends_at - WINDOW_SECONDS), series)
+        return StatsWindow(seconds=now - max(self._started_at, self._slice_ends_at - WINDOW_SECONDS), series=series)
 
     def _advance(self, now: float) -> None:
         slice_count = int((now - self._slice_ends_at) // SLICE_SECONDS) + 1
@@ -142,19 +146,7 @@ def _find_or_add(series: dict[SeriesKey, RequestStats], key: SeriesKey) -> Reque
 
 
 def encode_window(window: StatsWindow) -> bytes:
-    rows = [
-        (*key, stats.requests, stats.failures, stats.timeouts, stats.last_failure, stats.latency, stats.queue_wait, stats.processing)
-        for key, stats in window.series.items()
-    ]  # fmt: skip
-    packed_window: bytes = msgpack.packb((window.seconds, rows))
-    return packed_window
-
-
-_ROW_TYPES = (str, str, str, bool, int, int, int, str, dict, dict, dict)
-_MAX_DECODED_ROWS = 1000
-_MAX_ENCODED_BYTES = 256 * 1024
-"""Several times the size of a full window. Decoding a larger one would stall the control API on every read."""
-_MAX_TEXT_LENGTH = 200
+    return encode_record(window)
 
 
 def decode_window(packed_window: bytes) -> StatsWindow:
@@ -163,30 +155,17 @@ def decode_window(packed_window: bytes) -> StatsWindow:
     Raises:
         ValueError: The window is malformed or too large.
     """
-    if len(packed_window) > _MAX_ENCODED_BYTES:
-        raise ValueError(f"the request statistics have {len(packed_window)} bytes; the limit is {_MAX_ENCODED_BYTES}")
-    try:
-        seconds, rows = msgpack.unpackb(packed_window, strict_map_key=False)
-        if isfinite(seconds) and seconds >= 0:
-            return StatsWindow(seconds, dict(map(_decode_row, rows[:_MAX_DECODED_ROWS])))
-    except (TypeError, KeyError, msgpack.UnpackException, RecursionError) as error:
-        raise ValueError("the request statistics are malformed") from error
-    raise ValueError(f"{seconds!r} is not the length of a window")
+    window = decode_record(packed_window, StatsWindow, max_bytes=_MAX_ENCODED_BYTES)
+    series = {}
+    for key, stats in islice(window.series.items(), _MAX_DECODED_SERIES):
+        if not stats.timeouts <= stats.failures <= stats.requests:
+            raise ValueError("a series of the request statistics has inconsistent counts")
+        stats.last_failure = stats.last_failure[:_MAX_TEXT_LENGTH]
+        series[_truncate_key(key)] = stats
+    return StatsWindow(seconds=window.seconds, series=series)
 
 
-def _decode_row(row: Any) -> tuple[SeriesKey, RequestStats]:
-    values = row[: len(_ROW_TYPES)]
-    if tuple(map(type, values)) != _ROW_TYPES:
-        raise ValueError("a row of the request statistics has fields of the wrong type")
-    values = [value[:_MAX_TEXT_LENGTH] if isinstance(value, str) else value for value in values]
-    stats = RequestStats(*values[4:])
-    if not 0 <= stats.timeouts <= stats.failures <= stats.requests or not all(
-        map(_is_valid_histogram, (stats.latency, stats.queue_wait, stats.processing))
-    ):
-        raise ValueError("a row of the request statistics has invalid counts")
-    return SeriesKey(*values[:4]), stats
-
-
-def _is_valid_histogram(histogram: Histogram) -> bool:
-    numbers: Iterable[int] = (*histogram, *histogram.values())
-    return not histogram or (set(map(type, numbers)) == {int} and min(numbers) >= 0 and max(histogram) <= MAX_BUCKET)
+def _truncate_key(key: SeriesKey) -> SeriesKey:
+    return SeriesKey(
+        key.topic[:_MAX_TEXT_LENGTH], key.peer[:_MAX_TEXT_LENGTH], key.event[:_MAX_TEXT_LENGTH], key.is_outbound
+    )

@@ -4,6 +4,8 @@ from collections.abc import Iterable
 from enum import StrEnum
 from typing import NamedTuple
 
+from meshq.core.registry.codec import Count
+
 
 class AdmissionReason(StrEnum):
     """The condition that limits how many messages an instance takes."""
@@ -23,12 +25,17 @@ class AdmissionReason(StrEnum):
     ADAPTIVE_LIMIT = "adaptive-limit"
     LONG_JOBS = "long-jobs"
 
+    @classmethod
+    def _missing_(cls, value: object) -> "AdmissionReason":
+        """Ignore a reason from a newer release, so that it does not invalidate its load report."""
+        return cls.NONE
+
 
 class AdmissionStatus(NamedTuple):
     """The binding reason, and the limit that results from it."""
 
     reason: AdmissionReason
-    limit: int
+    limit: Count
     """How many jobs and events may run concurrently: 0 if none is taken, the configured concurrency with `NONE`."""
 
     @property

@@ -65,11 +65,11 @@ class CallCounts:
                 oldest_start_by_topic.setdefault(topic, pending_call.started_at)
         return {
             topic: OutboundStats(
-                topic_counts.sent_count,
-                topic_counts.expired_count,
-                pending_counts[topic],
-                max(0.0, now - oldest_start_by_topic.get(topic, now)),
-                waiting_counts[topic],
+                sent=topic_counts.sent_count,
+                expired=topic_counts.expired_count,
+                pending_calls=pending_counts[topic],
+                oldest_pending_seconds=max(0.0, now - oldest_start_by_topic.get(topic, now)),
+                waiting_calls=waiting_counts[topic],
             )
             for topic, topic_counts in self._counts_by_topic.items()
         }

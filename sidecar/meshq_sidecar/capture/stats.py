@@ -3,6 +3,8 @@
 import heapq
 import logging
 
+from msgspec.structs import replace
+
 from meshq.core.errors import Code
 from meshq.core.http import HttpResponse
 from meshq.core.registry.capture import PASSTHROUGH_REASONS, Endpoint
@@ -59,7 +61,7 @@ class CaptureStats:
         """Return the value of `LoadReport.capture_stats`, which has only the busiest series."""
         window = self._recorder.get_window(self._clock.monotonic())
         busiest = heapq.nlargest(MAX_SERIES, window.series.items(), key=lambda item: item[1].requests)
-        return encode_window(window._replace(series=dict(busiest))) if busiest else b""
+        return encode_window(replace(window, series=dict(busiest))) if busiest else b""
 
     def _count_passthrough(self, endpoint: Endpoint, reason: str) -> RequestStats:
         now = self._clock.monotonic()

@@ -1,7 +1,7 @@
 """Counters of handled messages for the load report."""
 
 from collections import Counter, defaultdict
-from dataclasses import astuple, dataclass
+from dataclasses import asdict, dataclass
 
 from meshq.core.http import (
     HttpResponse,
@@ -13,20 +13,20 @@ from meshq.core.registry.load_reports import InboundStats
 
 @dataclass(slots=True)
 class _TopicCounters:
-    """Mutable counterpart of `InboundStats`. The fields must be in the same order."""
+    """Mutable counterpart of `InboundStats`. The fields must have the same names."""
 
     busy_seconds: float = 0.0
-    busy_seconds_squared: float = 0.0
-    handled_count: int = 0
-    failed_count: int = 0
-    requeued_count: int = 0
+    busy_squares: float = 0.0
+    handled: int = 0
+    failed: int = 0
+    requeued: int = 0
     last_failure: str = ""
     handled_at_last_failure: int = 0
     stream_seconds: float = 0.0
     open_streams: int = 0
     unacked_streams: int = 0
-    fast_path_count: int = 0
-    throttled_count: int = 0
+    fast_path_calls: int = 0
+    throttled: int = 0
 
 
 class InboundCounters:
@@ -42,8 +42,8 @@ class InboundCounters:
     def record_duration(self, topic: str, seconds: float) -> None:
         counters = self._counters_by_topic[topic]
         counters.busy_seconds += seconds
-        counters.busy_seconds_squared += seconds * seconds
-        counters.handled_count += 1
+        counters.busy_squares += seconds * seconds
+        counters.handled += 1
 
     def add_open_streams(self, topic: str, count: int, now: float) -> None:
         """Change the number of streamed responses at `now` (monotonic seconds)."""
@@ -58,23 +58,23 @@ class InboundCounters:
 
     def record_failure(self, topic: str, outcome: HttpResponse | RequestFailure) -> None:
         if (counters := self._counters_by_topic.get(topic)) is not None:
-            counters.failed_count += 1
-            counters.handled_at_last_failure = counters.handled_count
+            counters.failed += 1
+            counters.handled_at_last_failure = counters.handled
             counters.last_failure = describe_failure(outcome)
 
     def record_requeue(self, topic: str) -> None:
         """Count a request-reply call that was returned to its queue."""
-        self._counters_by_topic[topic].requeued_count += 1
+        self._counters_by_topic[topic].requeued += 1
 
     def record_throttled(self, topic: str) -> None:
-        self._counters_by_topic[topic].throttled_count += 1
+        self._counters_by_topic[topic].throttled += 1
 
     def record_fast_path_call(self, topic: str) -> None:
-        self._counters_by_topic[topic].fast_path_count += 1
+        self._counters_by_topic[topic].fast_path_calls += 1
 
     def measure_fast_path_rate(self, topic: str, now: float) -> float:
         """Return the direct calls per second since the previous measurement."""
-        count = self._counters_by_topic[topic].fast_path_count if topic in self._counters_by_topic else 0
+        count = self._counters_by_topic[topic].fast_path_calls if topic in self._counters_by_topic else 0
         since, previous_count = self._fast_path_readings.get(topic, (now, 0))
         self._fast_path_readings[topic] = now, count
         return (count - previous_count) / max(1.0, now - since)
@@ -97,9 +97,9 @@ class InboundCounters:
         """Total processing time in seconds and total number of handled messages, over all topics."""
         all_counters = self._counters_by_topic.values()
         return sum(counters.busy_seconds for counters in all_counters), sum(
-            counters.handled_count for counters in all_counters
+            counters.handled for counters in all_counters
         )
 
     def get_stats_by_topic(self, now: float) -> dict[str, InboundStats]:
         self._update_stream_seconds(now)
-        return {topic: InboundStats(*astuple(counters)) for topic, counters in self._counters_by_topic.items()}
+        return {topic: InboundStats(**asdict(counters)) for topic, counters in self._counters_by_topic.items()}

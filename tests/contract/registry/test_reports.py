@@ -22,11 +22,15 @@ from tests.contract.registry.redis_backends import RedisServersRegistryBackend
 from tests.support.users import operator_url
 
 REPORT = LoadReport(
-    {"orders.v2": InboundStats(1.5, 2.25, 3, 1, 0, "503")},
-    {"billing.v1": OutboundStats(10, 1, 2, 0.75)},
-    {"stock.v1": 4},
-    16,
-    not_ready_status=NotReadyStatus("GET /healthz answered 503", 7.5),
+    inbound_stats={
+        "orders.v2": InboundStats(
+            busy_seconds=1.5, busy_squares=2.25, handled=3, failed=1, requeued=0, last_failure="503"
+        )
+    },
+    outbound_stats={"billing.v1": OutboundStats(sent=10, expired=1, pending_calls=2, oldest_pending_seconds=0.75)},
+    spooled_counts={"stock.v1": 4},
+    slots=16,
+    not_ready_status=NotReadyStatus(reason="GET /healthz answered 503", seconds=7.5),
 )
 KEY = "mq:{test:orders}:reports"
 

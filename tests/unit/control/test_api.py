@@ -87,11 +87,16 @@ def test_pending_retries_are_listed_by_topic_separately_from_other_delayed_messa
     work = {"orders.v1": InboundStats(last_failure="503")}
     reports = [
         InstanceReport(
-            "orders", instance_id, 0, LoadReport(work, retrying_counts={"orders.v1": count, "billing.v1": 9})
+            "orders",
+            instance_id,
+            0,
+            LoadReport(inbound_stats=work, retrying_counts={"orders.v1": count, "billing.v1": 9}),
         )
         for instance_id, count in (("a", 1), ("b", 3))
     ]
-    reports.append(InstanceReport("orders", "c", 0, LoadReport({"orders.v1": InboundStats(last_failure="timeout")})))
+    reports.append(
+        InstanceReport("orders", "c", 0, LoadReport(inbound_stats={"orders.v1": InboundStats(last_failure="timeout")}))
+    )
     queue_rows = build_rows(stats, include_all=False, pending_retries=count_pending_retries(reports))
     assert [(row["topic"], row["queue"], row["kind"], row["ready"], row.get("failures")) for row in queue_rows] == [
         ("orders.v1", "meshq.delay", "delay", 4, ["503"]),

@@ -220,7 +220,7 @@ async def test_mesh_check_warns_until_the_failure_rate_of_a_service_is_known(har
     assert (warning.status, warning.message) == (CheckStatus.WARNING, message)
     mesh_record = (await harness.control("GET /v1/overview")).json()["overview"]["mesh"]["mesh"]
     assert mesh_record["missingData"] == ["the failure rate of billing@1"], "for `meshq top` and the dashboard"
-    report = LoadReport(request_stats=encode_window(StatsWindow(5.0, {})))
+    report = LoadReport(request_stats=encode_window(StatsWindow(seconds=5.0, series={})))
     while await get_findings() == [warning]:
         await harness.registry.heartbeat("billing", "host-a", generation, InstanceLoad(), report)
         await asyncio.sleep(1)

@@ -151,9 +151,9 @@ def test_error_reported_by_a_gateway_is_listed_as_a_problem() -> None:
     found = problems.find_problems(
         {
             **_overview([]),
-            "services": build_overview({}, snapshot, [], GoldenMetrics(snapshot, [], 0, StatsWindow(0, {})), [])[
-                "services"
-            ],
+            "services": build_overview(
+                {}, snapshot, [], GoldenMetrics(snapshot, [], 0, StatsWindow(seconds=0, series={})), []
+            )["services"],
         }
     )
     assert [(each.summary, each.detail) for each in found] == [("gateway reports an error.", "port 443 is taken.")]
@@ -171,7 +171,7 @@ def test_version_is_slow_only_compared_with_one_that_succeeds(failed_rate: float
 
 
 async def test_api_and_cli_show_why_an_instance_is_not_ready(harness: Harness) -> None:
-    unready = NotReadyStatus("GET /healthz\nanswered 503", 40.0)
+    unready = NotReadyStatus(reason="GET /healthz\nanswered 503", seconds=40.0)
     for instance_id, state in (("sick", InstanceState.UNHEALTHY), ("well", InstanceState.READY)):
         generation = await register(harness, "orders", instance_id, state=state)
         await harness.registry.heartbeat(

@@ -118,7 +118,7 @@ async def test_rate_covers_the_last_minute(harness: Harness) -> None:
 
 
 def _window(*row: Any) -> bytes:
-    return bytes(msgpack.packb((60, [row])))
+    return bytes(msgpack.packb((60, {row[:4]: row[4:]})))
 
 
 @pytest.mark.parametrize(
@@ -126,7 +126,7 @@ def _window(*row: Any) -> bytes:
     [
         b"",
         b"\xc1",
-        msgpack.packb((float("nan"), [])),
+        msgpack.packb((float("nan"), {})),
         msgpack.packb((60, {"a": 1})),
         _window("shop.v1", "web", "", False, 1, 2, 0, "", {}, {}, {}),
         _window("shop.v1", "web", "", False, 1, 0, 0, "", {10**6: 1}, {}, {}),

@@ -49,7 +49,12 @@ def reported(instance_id: str, report: LoadReport, at_ms: int = 1, service: str 
 
 
 def work(busy_seconds: float, handled: int, failed: int = 0, topic: str = TOPIC, slots: int = 16) -> LoadReport:
-    return LoadReport(inbound_stats={topic: InboundStats(busy_seconds, busy_seconds**2, handled, failed)}, slots=slots)
+    return LoadReport(
+        inbound_stats={
+            topic: InboundStats(busy_seconds=busy_seconds, busy_squares=busy_seconds**2, handled=handled, failed=failed)
+        },
+        slots=slots,
+    )
 
 
 class BuilderDriver:
@@ -362,7 +367,10 @@ def test_reported_concurrency_of_zero_counts_as_unknown() -> None:
 
 def calls(expired: int = 0, oldest: float = 0.0, spooled: int = 0) -> LoadReport:
     return LoadReport(
-        outbound_stats={TOPIC: OutboundStats(100, expired, 50 - expired, oldest)}, spooled_counts={TOPIC: spooled}
+        outbound_stats={
+            TOPIC: OutboundStats(sent=100, expired=expired, pending_calls=50 - expired, oldest_pending_seconds=oldest)
+        },
+        spooled_counts={TOPIC: spooled},
     )
 
 

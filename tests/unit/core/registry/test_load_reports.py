@@ -1,7 +1,6 @@
 """The load reports that sidecars send with their heartbeats: their encoding and their contents."""
 
 import asyncio
-from dataclasses import replace
 from pathlib import Path
 from unittest.mock import ANY
 
@@ -9,6 +8,7 @@ import msgpack
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st
+from msgspec.structs import replace
 
 from meshq import Context, Service
 from meshq.core.http import FailureKind, HttpResponse, RequestFailure
@@ -24,7 +24,7 @@ from meshq.core.registry.load_reports import (
     encode_report,
     truncate_report,
 )
-from meshq.core.traffic.admission import AdmissionStatus
+from meshq.core.traffic.admission import AdmissionReason, AdmissionStatus
 from meshq.interfaces import BroadcastChannel
 from meshq_sidecar.inbound.load_counters import InboundCounters
 from tests.support.harness import Harness, Pod
@@ -36,32 +36,23 @@ seconds = st.floats(0, 1e12)
 topics = st.integers(0, 999).map("orders.v{}".format)
 reports = st.builds(
     LoadReport,
-    st.dictionaries(
+    inbound_stats=st.dictionaries(
         topics,
-        st.builds(
-            InboundStats,
-            seconds,
-            seconds,
-            counts,
-            counts,
-            counts,
-            st.text(max_size=5),
-            counts,
-            seconds,
-            *[counts] * 5,
-            seconds,
-        ),
+        st.builds(InboundStats, busy_seconds=seconds, handled=counts, last_failure=st.text(max_size=5)),
         max_size=20,
     ),
-    st.dictionaries(topics, st.builds(OutboundStats, counts, counts, counts, seconds, counts), max_size=20),
-    st.dictionaries(topics, counts, max_size=20),
-    st.integers(0, 10_000),
-    st.dictionaries(topics, counts, max_size=20),
-    st.lists(topics, max_size=3).map(tuple),
-    st.lists(st.text(max_size=5), max_size=3).map(tuple),
-    not_ready_status=st.none() | st.builds(NotReadyStatus, st.text(max_size=5), seconds),
+    outbound_stats=st.dictionaries(
+        topics, st.builds(OutboundStats, sent=counts, oldest_pending_seconds=seconds), max_size=20
+    ),
+    spooled_counts=st.dictionaries(topics, counts, max_size=20),
+    slots=st.integers(0, 10_000),
+    retrying_counts=st.dictionaries(topics, counts, max_size=20),
+    awaited_topics=st.lists(topics, max_size=3).map(tuple),
+    external_queues=st.lists(st.text(max_size=5), max_size=3).map(tuple),
+    not_ready_status=st.none() | st.builds(NotReadyStatus, reason=st.text(max_size=5), seconds=seconds),
     max_open=counts,
-    admission=st.none() | st.builds(AdmissionStatus, limit=counts),
+    admission=st.none()
+    | st.builds(AdmissionStatus, reason=st.sampled_from(AdmissionReason).filter(bool), limit=counts),
 ).map(truncate_report)
 ARBITRARY_VALUES = st.recursive(
     st.none() | st.booleans() | st.integers(-5, 2**63) | st.floats() | st.text(max_size=5) | st.binary(max_size=5),
@@ -75,7 +66,7 @@ def test_load_report_round_trips(report: LoadReport) -> None:
     assert decode_report(encode_report(report)) == report
 
 
-@given(st.dictionaries(st.sampled_from("wcsrnaeu"), ARBITRARY_VALUES))
+@given(st.dictionaries(st.sampled_from(LoadReport.__struct_fields__), ARBITRARY_VALUES))
 def test_any_map_decodes_as_report_or_is_rejected(content: dict[str, object]) -> None:
     try:
         report = decode_report(msgpack.packb(content))
@@ -90,20 +81,32 @@ def test_bytes_that_are_not_msgpack_map_are_rejected(packed: bytes) -> None:
         decode_report(packed)
     except ValueError:
         return
-    assert isinstance(msgpack.unpackb(packed), dict)
+    assert packed[0] in (*range(0x80, 0x90), 0xDE, 0xDF), "the type bytes of a map"
 
 
 def test_unknown_report_fields_are_ignored() -> None:
     packed = msgpack.packb(
         {
-            "w": {"orders.v1": [1.5, 2, 3, 1, 5, "503", 6, 0, 0, 0, 0, 0, 0, 0, "more"]},
+            "inbound_stats": {"orders.v1": [1.5, 2, 3, 1, 5, "503", 6, 0, 0, 0, 0, 0, 0, 0, "more"]},
             "z": [1],
-            "n": 4,
-            "u": ["a", 2, 3],
+            "slots": 4,
+            "not_ready_status": ["a", 2, 3],
         }
     )
     assert decode_report(packed) == LoadReport(
-        {"orders.v1": InboundStats(1.5, 2.0, 3, 1, 5, "503", 6)}, slots=4, not_ready_status=NotReadyStatus("a", 2.0)
+        inbound_stats={
+            "orders.v1": InboundStats(
+                busy_seconds=1.5,
+                busy_squares=2.0,
+                handled=3,
+                failed=1,
+                requeued=5,
+                last_failure="503",
+                handled_at_last_failure=6,
+            )
+        },
+        slots=4,
+        not_ready_status=NotReadyStatus(reason="a", seconds=2.0),
     )
     assert decode_report(msgpack.packb({})) == LoadReport()
 
@@ -112,20 +115,20 @@ def test_unknown_report_fields_are_ignored() -> None:
     "content",
     [
         [1],
-        {"w": [1]},
-        {"w": {1: [1.0, 1.0, 1, 0, *InboundStats()[4:]]}},
-        {"w": {"a.v1": [1.0, 1.0, 1]}},
-        {"w": {"a.v1": [float("nan"), 1.0, 1, 0, *InboundStats()[4:]]}},
-        {"w": {"a.v1": [float("inf"), 1.0, 1, 0, *InboundStats()[4:]]}},
-        {"w": {"a.v1": [1.0, -1.0, 1, 0, *InboundStats()[4:]]}},
-        {"w": {"a.v1": [1.0, 1.0, 1.0, 0, *InboundStats()[4:]]}},
-        {"c": {"a.v1": [1, 1, True, 0.0]}},
-        {"s": {"a.v1": -1}},
-        {"n": "16"},
-        {"a": "orders.v1"},
-        {"e": [7]},
-        {"u": ["it is slow"]},
-        {"u": [7, 1.0]},
+        {"inbound_stats": [1]},
+        {"inbound_stats": {1: [1.0, 1.0, 1, 0]}},
+        {"inbound_stats": {"a.v1": 1}},
+        {"inbound_stats": {"a.v1": [float("nan"), 1.0, 1, 0]}},
+        {"inbound_stats": {"a.v1": [float("inf"), 1.0, 1, 0]}},
+        {"inbound_stats": {"a.v1": [1.0, -1.0, 1, 0]}},
+        {"inbound_stats": {"a.v1": [1.0, 1.0, 1.0, 0]}},
+        {"outbound_stats": {"a.v1": [1, 1, True, 0.0]}},
+        {"spooled_counts": {"a.v1": -1}},
+        {"slots": "16"},
+        {"awaited_topics": "orders.v1"},
+        {"external_queues": [7]},
+        {"not_ready_status": ["it is slow"]},
+        {"not_ready_status": [7, 1.0]},
     ],
 )
 def test_malformed_report_is_rejected(content: object) -> None:
@@ -137,11 +140,11 @@ def test_report_keeps_only_busiest_topics() -> None:
     many = range(2 * MAX_TOPICS)
     report = truncate_report(
         LoadReport(
-            {f"w.v{n}": InboundStats(handled=n) for n in many},
-            {f"c.v{n}": OutboundStats(sent=n) for n in many},
-            {f"s.v{n}": n for n in many},
-            16,
-            {f"r.v{n}": n for n in many},
+            inbound_stats={f"w.v{n}": InboundStats(handled=n) for n in many},
+            outbound_stats={f"c.v{n}": OutboundStats(sent=n) for n in many},
+            spooled_counts={f"s.v{n}": n for n in many},
+            slots=16,
+            retrying_counts={f"r.v{n}": n for n in many},
         )
     )
     busiest = range(MAX_TOPICS, 2 * MAX_TOPICS)
@@ -150,15 +153,15 @@ def test_report_keeps_only_busiest_topics() -> None:
     assert set(report.spooled_counts) == {f"s.v{n}" for n in busiest}
     assert set(report.retrying_counts) == {f"r.v{n}" for n in busiest}
     assert len(encode_report(report)) < 32 * 1024
-    more = msgpack.packb({"s": {f"s.v{n}": n for n in many}})
+    more = msgpack.packb({"spooled_counts": {f"s.v{n}": n for n in many}})
     assert len(decode_report(more).spooled_counts) == MAX_TOPICS, "the decoder enforces the limit too"
 
 
 def test_invalid_unicode_in_health_message_is_encodable() -> None:
     """The app's JSON may contain a lone surrogate, which UTF-8 cannot encode."""
-    report = truncate_report(LoadReport(not_ready_status=NotReadyStatus("\ud800" + "x" * 1000, 1.0)))
+    report = truncate_report(LoadReport(not_ready_status=NotReadyStatus(reason="\ud800" + "x" * 1000, seconds=1.0)))
     assert decode_report(encode_report(report)).not_ready_status == NotReadyStatus(
-        "?" + "x" * (MAX_TEXT_LENGTH - 1), 1.0
+        reason="?" + "x" * (MAX_TEXT_LENGTH - 1), seconds=1.0
     )
 
 
@@ -175,8 +178,24 @@ def test_inbound_stats_are_summed_by_topic() -> None:
     done.record_failure("orders.v9", HttpResponse(503, []))
     done.record_requeue("orders.v2")
     assert done.get_stats_by_topic(0.0) == {
-        "orders.v1": InboundStats(4.0, 10.0, 2, 1, 0, "503", 2),
-        "orders.v2": InboundStats(0.5, 0.25, 1, 1, 1, "timeout", 1),
+        "orders.v1": InboundStats(
+            busy_seconds=4.0,
+            busy_squares=10.0,
+            handled=2,
+            failed=1,
+            requeued=0,
+            last_failure="503",
+            handled_at_last_failure=2,
+        ),
+        "orders.v2": InboundStats(
+            busy_seconds=0.5,
+            busy_squares=0.25,
+            handled=1,
+            failed=1,
+            requeued=1,
+            last_failure="timeout",
+            handled_at_last_failure=1,
+        ),
     }
 
 
@@ -236,8 +255,8 @@ async def test_load_reports_count_inbound_messages_at_callee_and_outbound_calls_
     await asyncio.sleep(3)
 
     work = InboundStats(
-        pytest.approx(9.0),
-        pytest.approx(17.0),
+        busy_seconds=pytest.approx(9.0),
+        busy_squares=pytest.approx(17.0),
         handled=7,
         failed=1,
         last_failure=ANY,
@@ -267,12 +286,23 @@ async def test_load_report_counts_calls_by_outcome_and_gives_age_of_oldest_pendi
     await web.call("orders", headers={"Meshq-Deadline": "1"})
 
     calls = (await next_report(harness, web)).outbound_stats
-    assert calls == {"orders.v1": OutboundStats(3, 1, 2, pytest.approx(harness.now - started_at, abs=0.3))}
+    assert calls == {
+        "orders.v1": OutboundStats(
+            sent=3, expired=1, pending_calls=2, oldest_pending_seconds=pytest.approx(harness.now - started_at, abs=0.3)
+        )
+    }
 
     abandoned.cancel()
     await asyncio.sleep(1)
     calls = (await next_report(harness, web)).outbound_stats
-    assert calls == {"orders.v1": OutboundStats(3, 1, 1, pytest.approx(harness.now - started_at - 1, abs=0.3))}
+    assert calls == {
+        "orders.v1": OutboundStats(
+            sent=3,
+            expired=1,
+            pending_calls=1,
+            oldest_pending_seconds=pytest.approx(harness.now - started_at - 1, abs=0.3),
+        )
+    }
 
 
 async def test_report_counts_spooled_calls_by_topic_across_restarts(harness: Harness, tmp_path: Path) -> None:
@@ -325,4 +355,4 @@ async def test_sidecar_waiting_for_a_dependency_requests_its_scale_from_zero_and
 
 
 def test_unknown_admission_reason_does_not_invalidate_the_report() -> None:
-    assert decode_report(msgpack.packb({"n": 4, "d": ["from-the-future", 1]})) == LoadReport(slots=4)
+    assert decode_report(msgpack.packb({"slots": 4, "admission": ["from-the-future", 1]})) == LoadReport(slots=4)
